@@ -7,10 +7,10 @@ use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use flockwork::io::transport::{GossipFrame, Incoming, LinkEvent, LinkState, LinkStatus, Transport, TransportConfig};
 use flockwork::model::id::{Generation, NodeId, ObjectId};
 use flockwork::model::member::WIRE_VERSION;
-use flockwork::model::wire::{Frame, Hello, Message};
+use flockwork_io::transport::{GossipFrame, Incoming, LinkEvent, LinkState, LinkStatus, Transport, TransportConfig};
+use flockwork_model::wire::{Frame, Hello, Message};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -42,12 +42,12 @@ impl Node {
         let mut config = TransportConfig::new(Hello { generation: Generation(generation), ..hello(id, addr) });
         set(&mut config);
         let (sender, incoming) = mpsc::channel(64);
-        let (transport, gossip) = Transport::start(listener, config, sender, tracker.clone(), stop.clone());
+        let (transport, gossip) = Transport::listen(listener, config, sender, tracker.clone(), stop.clone());
         Self { id, addr, transport, incoming, gossip, tracker, stop }
     }
 
     fn send(&self, to: &Self, seq: u64) {
-        self.transport.send(to.id, to.addr, &numbered(seq));
+        self.transport.send_frame(to.id, to.addr, &numbered(seq));
     }
 
     async fn next(&mut self) -> Incoming {
@@ -207,7 +207,7 @@ async fn invalid_frame_closes_only_the_connection_that_brought_it() {
     good.send(&node, 2);
     assert_eq!(node.next_number().await, (good.id, 2));
     // The node itself does not send frames that are too long either.
-    node.transport.send(good.id, good.addr, &Frame::Gossip(vec![0; 20_000]));
+    node.transport.send_frame(good.id, good.addr, &Frame::Gossip(vec![0; 20_000]));
     assert_eq!(node.link(good.id).dropped_frames, 1);
 }
 
@@ -254,7 +254,7 @@ async fn restarted_peer_replaces_its_earlier_run_which_is_then_refused() {
     // The membership decides which of two processes with one id is the member. A process at the address that the
     // membership names is accepted, even if the other one has started later.
     let elsewhere = Node::start_with(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap(), 2, 5, |_| {});
-    node.transport.send(NodeId(2), elsewhere.addr, &numbered(4));
+    node.transport.send_frame(NodeId(2), elsewhere.addr, &numbered(4));
     assert_eq!(node.next_event().await, (NodeId(2), LinkEvent::Up));
     assert_eq!(node.link(NodeId(2)).state, LinkState::Open);
 }
@@ -271,7 +271,7 @@ async fn closed_port_is_reported_and_the_link_recovers_when_the_peer_returns() {
     let listener = listener_to_close().await;
     let (peer, addr) = (NodeId(2), listener.local_addr().unwrap());
     drop(listener);
-    node.transport.send(peer, addr, &numbered(0));
+    node.transport.send_frame(peer, addr, &numbered(0));
     assert_eq!(node.next_event().await, (peer, LinkEvent::Refused));
     let link = node.link(peer);
     assert_eq!((link.queued_frames, link.dropped_frames), (0, 1));
@@ -284,7 +284,7 @@ async fn closed_port_is_reported_and_the_link_recovers_when_the_peer_returns() {
     };
     timeout(TEST_TIMEOUT, again).await.expect("backoff ends");
     let mut back = Node::start_with(TcpListener::bind(addr).await.unwrap(), 2, 2, |_| {});
-    node.transport.send(peer, addr, &numbered(1));
+    node.transport.send_frame(peer, addr, &numbered(1));
     assert_eq!(back.next_number().await, (node.id, 1));
     assert_eq!(node.next_event().await, (peer, LinkEvent::Up));
     assert_eq!(node.link(peer).state, LinkState::Open);
@@ -295,7 +295,7 @@ async fn call_is_repeated_if_the_peer_closes_the_connection_before_the_greeting(
     let mut node = Node::start(1).await;
     let dying = listener_to_close().await;
     let (peer, addr) = (NodeId(2), dying.local_addr().unwrap());
-    node.transport.send(peer, addr, &numbered(0));
+    node.transport.send_frame(peer, addr, &numbered(0));
     let (socket, _) = dying.accept().await.unwrap();
     drop((dying, socket));
     assert!(matches!(node.next_event().await, (_, LinkEvent::Unreachable(_))));
@@ -307,7 +307,7 @@ async fn call_is_repeated_if_the_peer_closes_the_connection_before_the_greeting(
 async fn connection_is_refused_if_another_node_answers_at_the_address() {
     let mut node = Node::start(1).await;
     let other = Node::start(3).await;
-    node.transport.send(NodeId(2), other.addr, &numbered(0));
+    node.transport.send_frame(NodeId(2), other.addr, &numbered(0));
     let (whom, event) = node.next_event().await;
     assert!(whom == NodeId(2) && matches!(event, LinkEvent::Unreachable(_)), "{event:?}");
 }
@@ -315,9 +315,9 @@ async fn connection_is_refused_if_another_node_answers_at_the_address() {
 #[tokio::test]
 async fn node_does_not_connect_to_itself() {
     let mut node = Node::start(1).await;
-    node.transport.send(NodeId(2), node.addr, &numbered(0));
+    node.transport.send_frame(NodeId(2), node.addr, &numbered(0));
     assert!(matches!(node.next_event().await, (NodeId(2), LinkEvent::Unreachable(_))));
-    node.transport.send(node.id, node.addr, &numbered(0));
+    node.transport.send_frame(node.id, node.addr, &numbered(0));
     assert_eq!(node.transport.links().len(), 1);
 }
 
@@ -334,7 +334,7 @@ async fn peer_that_never_reads_is_disconnected_and_does_not_delay_others() {
     let mut good = Node::start(2).await;
     let bulk = Frame::Gossip(vec![7; 1 << 20]);
     for _ in 0..40 {
-        node.transport.send(NodeId(9), node.addr, &bulk);
+        node.transport.send_frame(NodeId(9), node.addr, &bulk);
         assert!(node.link(NodeId(9)).queued_bytes <= 4 << 20);
     }
     assert!(node.link(NodeId(9)).dropped_frames > 0, "the queue is bounded");
@@ -367,7 +367,7 @@ async fn gossip_arrives_while_other_frames_are_not_read() {
     let (node, mut busy) = (Node::start(1).await, Node::start(2).await);
     for seq in 0..3 {
         node.send(&busy, seq);
-        node.transport.send(busy.id, busy.addr, &Frame::Gossip(vec![u8::try_from(seq).unwrap()]));
+        node.transport.send_frame(busy.id, busy.addr, &Frame::Gossip(vec![u8::try_from(seq).unwrap()]));
     }
     for seq in 0..3 {
         let heard = timeout(TEST_TIMEOUT, busy.gossip.recv()).await.expect("the message arrives in time");
@@ -375,7 +375,7 @@ async fn gossip_arrives_while_other_frames_are_not_read() {
     }
     // If gossip is not read, it is dropped, and other frames still arrive.
     for _ in 0..1_000 {
-        node.transport.send(busy.id, busy.addr, &Frame::Gossip(vec![7; 100]));
+        node.transport.send_frame(busy.id, busy.addr, &Frame::Gossip(vec![7; 100]));
     }
     node.send(&busy, 3);
     for seq in 0..4 {
@@ -389,7 +389,7 @@ async fn last_frames_of_a_stopping_node_arrive() {
     let (node, mut peer) = (Node::start(1).await, Node::start(2).await);
     node.send(&peer, 0);
     assert_eq!(peer.next_number().await.1, 0);
-    node.transport.send(peer.id, peer.addr, &Frame::Message(Message::CancelOffer { job: ObjectId(1) }));
+    node.transport.send_frame(peer.id, peer.addr, &Frame::Message(Message::CancelOffer { job: ObjectId(1) }));
     node.stop().await;
     loop {
         if let Incoming::Frame { frame, .. } = peer.next().await {
@@ -404,7 +404,7 @@ async fn traffic_is_counted_and_comparisons_also_separately() {
     let (one, mut other) = (Node::start(1).await, Node::start(2).await);
     one.send(&other, 1);
     let compare = Message::Compare { round: 2, takeover: false, horizon: 0, digests: Vec::new() };
-    one.transport.send(other.id, other.addr, &Frame::Message(compare));
+    one.transport.send_frame(other.id, other.addr, &Frame::Message(compare));
     for _ in 0..2 {
         while !matches!(other.next().await, Incoming::Frame { .. }) {}
     }

@@ -11,7 +11,7 @@ use std::{fs, io};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -48,6 +48,7 @@ use super::sandbox::shares::Shares;
 use super::supervision::oom_kills::MemoryWatch;
 use super::supervision::pod_deadlines::Cause;
 use super::supervision::storing::Storing;
+use crate::PodEvents;
 use crate::pod_api::PodApi;
 use flockwork_io::inherited;
 use flockwork_io::log::{debug, info, warn};
@@ -55,7 +56,7 @@ use flockwork_io::machine::{Machine, OwnGroups};
 use flockwork_io::private::{self, Access};
 use flockwork_io::procfs::{self, ListedProcess};
 use flockwork_model::id::AttemptKey;
-use flockwork_model::pod::{PodEnd, PodEvent, PodStart};
+use flockwork_model::pod::{PodEnd, PodStart};
 
 /// State that the tasks of all pods share.
 #[derive(Debug)]
@@ -182,7 +183,7 @@ impl Core {
     /// with the `earlier` parts, and starts no guard yet.
     pub(super) fn start(
         config: ExecutorConfig,
-        events: mpsc::UnboundedSender<PodEvent>,
+        events: PodEvents,
         tracker: TaskTracker,
         earlier: Option<(&Places, Endpoint)>,
     ) -> io::Result<Self> {
@@ -307,9 +308,9 @@ impl Core {
             Box::new(PodRank::new(Arc::clone(rank), spec, own_log))
         });
         let pod = Pod::new(start, session, token, log_in(self.layout.attempt(key)), rank);
-        pod.session.saves.notices.get_or_init(|| self.registry.notices.clone());
+        pod.session.saves.events.get_or_init(|| self.registry.events());
         if !spec.files_out.is_empty() && start.rank.as_ref().is_none_or(|rank| rank.number == 0) {
-            let (hook, checkpoints) = CheckpointHook::new(self.registry.notices.clone());
+            let (hook, checkpoints) = CheckpointHook::new(self.registry.events());
             pod.session.checkpoint_hook.get_or_init(|| hook);
             *pod.checkpoints.lock() = Some(checkpoints);
         }

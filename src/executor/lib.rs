@@ -46,6 +46,7 @@ mod cluster_access;
 mod config;
 mod context;
 mod drivers;
+mod events;
 mod files;
 mod handover;
 mod launch;
@@ -56,6 +57,7 @@ pub mod pod_api;
 mod ranks;
 mod reaping;
 mod registry;
+mod released;
 mod sandbox;
 mod supervision;
 mod tunnels;
@@ -64,7 +66,7 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
@@ -73,6 +75,7 @@ pub use config::{DEFAULT_CACHE_LIMIT_BYTES, ExecutorConfig};
 pub use drivers::docker::remove_containers_of;
 pub use drivers::handler::{HandlerContext, HandlerError, Handlers, LogWriter, Reporter};
 pub use drivers::job_tasks::TASKS_ARGUMENT;
+pub use events::PodEvents;
 pub use files::download::Parts;
 pub use files::placing::InputFile;
 pub use files::{FREED, FileReader, FileStore, JobInputs};
@@ -91,7 +94,9 @@ use flockwork_io::gpu_load::GpuLoad;
 use flockwork_io::log::error;
 use flockwork_model::activity::{MAX_ACTIVE_ATTEMPTS, NodeActivity};
 use flockwork_model::id::{AttemptKey, ObjectId};
-use flockwork_model::pod::{PodEvent, PodNotice, PodStart, Rejected};
+#[cfg(doc)]
+use flockwork_model::pod::PodEvent;
+use flockwork_model::pod::{PodStart, Rejected};
 use flockwork_model::request::Receipt;
 use flockwork_model::wire::{LogChunk, LogRequest};
 
@@ -110,21 +115,8 @@ pub struct Executor {
 }
 
 impl Executor {
-    /// Starts an executor, its guard and its pod API. Must be called within a Tokio runtime. The executor spawns its
-    /// tasks there, and `tracker` counts them.
-    ///
-    /// The executor sends its reports to `events`. The queue needs no limit, because the number of reports is limited:
-    /// two for each pod, one progress report per second, one log tail every few seconds, and as many checkpoints and
-    /// results as fit into the memory reserved for them.
-    ///
-    /// # Errors
-    /// If the directory cannot be created or read, if the guard program cannot be started, or if there is no Tokio
-    /// runtime. If only `awk` for the default guard is missing, the executor logs a warning and runs without a guard.
-    pub fn start(
-        config: ExecutorConfig,
-        events: mpsc::UnboundedSender<PodEvent>,
-        tracker: TaskTracker,
-    ) -> io::Result<Self> {
+    #[doc(hidden)]
+    pub fn start_anew(config: ExecutorConfig, events: PodEvents, tracker: TaskTracker) -> io::Result<Self> {
         let executor = Self::of(Core::start(config, events, tracker, None)?);
         executor.start_cleanups();
         Ok(executor)
@@ -290,12 +282,6 @@ impl Executor {
     #[doc(hidden)]
     pub fn rename_node(&self, name: String) {
         let _ = self.core.new_node_name.set(name);
-    }
-
-    /// Returns the notices about pods. Only the first caller gets them.
-    #[doc(hidden)]
-    pub fn notices(&self) -> mpsc::UnboundedReceiver<(AttemptKey, PodNotice)> {
-        self.core.registry.notices.subscribe()
     }
 
     /// Number of pods that were started and are not reported as ended yet.

@@ -3,44 +3,27 @@
 //! A pod leaves the registry and is reported as ended in one step. So all ends were reported when the registry is empty.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 
 use super::cgroups::node_cgroup::Tick;
 use super::output::log::AttemptLog;
 use super::pod::Pod;
+use crate::PodEvents;
 use flockwork_io::clock;
 use flockwork_io::log::error;
 use flockwork_model::id::{AttemptKey, ObjectId};
-use flockwork_model::pod::{PodArtifacts, PodEnd, PodEvent, PodNotice};
+use flockwork_model::pod::{PodArtifacts, PodEnd, PodEvent};
 
 #[derive(Debug)]
 pub(super) struct Registry {
     state: Mutex<State>,
-    events: mpsc::UnboundedSender<PodEvent>,
+    events: PodEvents,
     /// Notified when the last pod has ended.
     idle: Notify,
-    pub(super) notices: Notices,
-}
-
-/// Sends notices to the node, if it has asked for them. Clones share the receiver.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Notices(Arc<OnceLock<mpsc::UnboundedSender<(AttemptKey, PodNotice)>>>);
-
-impl Notices {
-    pub(super) fn subscribe(&self) -> mpsc::UnboundedReceiver<(AttemptKey, PodNotice)> {
-        let (sender, receiver) = mpsc::unbounded_channel();
-        self.0.get_or_init(|| sender);
-        receiver
-    }
-
-    pub(crate) fn send(&self, key: AttemptKey, notice: PodNotice) {
-        // Sending fails if the node loop has ended before its executor.
-        self.0.get().map(|sender| sender.send((key, notice)));
-    }
 }
 
 #[derive(Debug, Default)]
@@ -52,8 +35,8 @@ struct State {
 }
 
 impl Registry {
-    pub(super) fn new(events: mpsc::UnboundedSender<PodEvent>) -> Self {
-        Self { state: Mutex::default(), events, idle: Notify::new(), notices: Notices::default() }
+    pub(super) fn new(events: PodEvents) -> Self {
+        Self { state: Mutex::default(), events, idle: Notify::new() }
     }
 
     /// Adds a pod. Returns `None` if the pod must not start.
@@ -98,8 +81,11 @@ impl Registry {
     }
 
     pub(super) fn report(&self, event: PodEvent) {
-        // Sending fails if the node loop has ended before its executor.
-        let _ = self.events.send(event);
+        self.events.send(event);
+    }
+
+    pub(super) fn events(&self) -> PodEvents {
+        self.events.clone()
     }
 
     /// Stops all pods, and refuses further ones.

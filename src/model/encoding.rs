@@ -1,6 +1,6 @@
 //! Helps serde to write MessagePack, and to read values within limits of length, depth and memory.
 //!
-//! An optimized crate compiles its own copy of all generic code that it calls. So other crates read and write jobs and frames
+//! An optimized crate compiles its own copy of all generic code that it calls. So other crates read and write jobs
 //! through the plain functions of this file.
 
 use std::fmt;
@@ -12,7 +12,6 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::job::{Job, Submission};
 use crate::spec::Spec;
-use crate::wire::Frame;
 
 /// Writes `value` as MessagePack with field names.
 ///
@@ -22,10 +21,6 @@ pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, rmp_serde::en
     let mut bytes = Vec::with_capacity(128);
     rmp_serde::encode::write_named(&mut bytes, value)?;
     Ok(bytes)
-}
-
-pub fn frame_to_vec(frame: &Frame) -> Result<Vec<u8>, rmp_serde::encode::Error> {
-    to_vec(frame)
 }
 
 pub fn submission_to_vec(submission: &Submission) -> Result<Vec<u8>, rmp_serde::encode::Error> {

@@ -45,18 +45,13 @@ pub struct LaterSpec {
 #[serde(default)]
 #[non_exhaustive]
 pub struct LaterSubmission {
-    /// The submit creates no job. It keeps the job with its id for the `ttl` of the spec, as a repeated submit keeps a file.
-    #[doc(hidden)]
+    // No record has these fields. They mark the requests that `older_nodes` translates.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub only_keeps: bool,
-    /// The submit creates no job. It removes the files, logs and checkpoints of the ended job with its id.
-    #[doc(hidden)]
+    pub(crate) only_keeps: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub only_removes: bool,
-    /// Only submits have this field, and no record.
-    #[doc(hidden)]
+    pub(crate) only_removes: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub file_request: Option<FileRequest>,
+    pub(crate) file_request: Option<FileRequest>,
 }
 
 /// The later fields of a [`Job`]. Each merges by the greater encoded value.

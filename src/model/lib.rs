@@ -15,6 +15,8 @@ mod invalid_field;
 mod jobs;
 pub mod later;
 mod messages;
+pub mod older_nodes;
+pub mod released;
 pub mod stored;
 mod stream;
 pub mod time;
@@ -36,5 +38,5 @@ pub use self::jobs::{
     array, attempt, dependency, export, flow, hook, job, kind, queue, report, round, schedule, service, spec, trace,
 };
 pub use self::jobs::{end_cause, output_order, packed, saved_work};
+pub use self::messages::{call, sequence_numbers, tunnel};
 pub use self::messages::{request, wire};
-pub use self::messages::{sequence_numbers, tunnel};

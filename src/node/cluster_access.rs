@@ -28,7 +28,7 @@ impl ClusterAccess for Handle {
         node: NodeId,
         request: TunnelRequest,
     ) -> BoxFuture<'_, Result<Box<dyn Stream>, RequestError>> {
-        async move { self.tunnels()?.open(node, &request).await }.boxed()
+        async move { self.calls()?.open_tunnel(node, request).await }.boxed()
     }
 
     fn store_live_files(
@@ -37,7 +37,7 @@ impl ClusterAccess for Handle {
         key: AttemptKey,
         purpose: FilesFor,
     ) -> BoxFuture<'_, Result<StoredFiles, RequestError>> {
-        async move { self.tunnels()?.store_live_files(node, key, purpose).await }.boxed()
+        async move { self.calls()?.store_live_files(node, key, purpose).await }.boxed()
     }
 
     fn read_job(&self, job: ObjectId) -> BoxFuture<'_, Result<Arc<Job>, RequestError>> {

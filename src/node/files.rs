@@ -256,9 +256,9 @@ impl ClusterFiles {
             return self.handle.store_file(content.clone(), None, request).await.map(|()| true);
         }
         // The owner has the record, unless its disk is full.
-        let receipt = match self.handle.submit_file(None, record.id, None, request.clone()).await {
+        let receipt = match self.handle.use_file(None, record.id, request.clone()).await {
             Err(error) if error.code == ErrorCode::NotFound => {
-                self.handle.submit_file(holders.first().copied(), record.id, None, request).await
+                self.handle.use_file(holders.first().copied(), record.id, request).await
             }
             added => added,
         };
@@ -291,7 +291,7 @@ impl ClusterFiles {
     /// Searches a file that its owner does not have. An owner with a full disk refuses files, and others store them.
     async fn find_copy(&self, file: FileRef) -> Result<(Arc<Job>, Vec<NodeId>), RequestError> {
         for node in self.handle.snapshot().possible_holders(file.id) {
-            let answer = self.handle.ask_node(node, Request::Copy(file.id.into())).await;
+            let answer = self.handle.request_from(node, Request::Copy(file.id.into())).await;
             if let Ok(Response::Copy(Some(record))) = answer
                 && record.is_file()
                 && !record.is_freed()
@@ -319,7 +319,8 @@ impl ClusterFiles {
         if members.iter().any(|(_, is_live)| !is_live) {
             return false;
         }
-        let answers = stream::iter(members).map(|(node, _)| self.handle.ask_node(node, Request::Copy(file.id.into())));
+        let answers =
+            stream::iter(members).map(|(node, _)| self.handle.request_from(node, Request::Copy(file.id.into())));
         let lacks_it = |answer| {
             std::future::ready(
                 matches!(answer, Ok(Response::Copy(copy)) if copy.as_ref().is_none_or(|it| it.is_freed())),

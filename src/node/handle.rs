@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 
-use super::tunnels::Tunnels;
+use super::calls::Calls;
+use super::released::CommandSender;
 use crate::transfers::{MAX_SMALL_BYTES, Transfers, not_in_reach};
 use flockwork_model::activity::NodeActivity;
 use flockwork_model::blob::{Blob, BlobRef};
@@ -58,9 +59,8 @@ const MAX_SMALL_PIECE_BYTES: usize = 8 << 20;
 pub type ReplySender<T> = oneshot::Sender<Result<T, RequestError>>;
 
 /// A request to the node's loop.
-#[doc(hidden)]
 #[derive(Debug)]
-pub enum Command {
+pub(crate) enum Command {
     /// Submit jobs. The answer is [`Response::Submitted`], with one outcome for each job in the same order.
     Submit(Vec<JobDraft>, ReplySender<Response>),
     /// Store a part of a file. The answer is that of a submit with one job.
@@ -100,14 +100,14 @@ pub enum Command {
 /// Sends requests to a node in the same process.
 #[derive(Debug, Clone)]
 pub struct Handle {
-    commands: mpsc::Sender<Command>,
+    commands: CommandSender,
     snapshots: watch::Receiver<Arc<Snapshot>>,
     events: broadcast::Sender<(NodeId, Event)>,
     list_slots: Arc<Semaphore>,
     piece_bytes: Arc<Semaphore>,
     small_piece_bytes: Arc<Semaphore>,
     /// The loop owns them, so that a handle keeps no part of a stopped node alive.
-    tunnels: Weak<Tunnels>,
+    calls: Weak<Calls>,
     transfers: Weak<Transfers>,
     config: Option<Arc<Config>>,
     assessments: Option<watch::Receiver<Arc<Assessment>>>,
@@ -119,9 +119,8 @@ impl Handle {
     /// - `commands` carries the requests to the loop.
     /// - `snapshots` has the latest snapshot, which the loop renews regularly.
     /// - `events` carries all events of the cluster, each with the node that sent it.
-    #[doc(hidden)]
-    pub fn new(
-        commands: mpsc::Sender<Command>,
+    pub(crate) fn with_channels(
+        commands: CommandSender,
         snapshots: watch::Receiver<Arc<Snapshot>>,
         events: broadcast::Sender<(NodeId, Event)>,
     ) -> Self {
@@ -135,7 +134,7 @@ impl Handle {
             list_slots,
             piece_bytes,
             small_piece_bytes,
-            tunnels: Weak::new(),
+            calls: Weak::new(),
             transfers: Weak::new(),
             config: None,
             assessments: None,
@@ -144,13 +143,13 @@ impl Handle {
 
     pub(super) fn of_node(
         self,
-        tunnels: &Arc<Tunnels>,
+        calls: &Arc<Calls>,
         transfers: &Arc<Transfers>,
         assessments: watch::Receiver<Arc<Assessment>>,
         config: Config,
     ) -> Self {
         Self {
-            tunnels: Arc::downgrade(tunnels),
+            calls: Arc::downgrade(calls),
             transfers: Arc::downgrade(transfers),
             config: Some(Arc::new(config)),
             assessments: Some(assessments),
@@ -159,8 +158,8 @@ impl Handle {
     }
 
     #[doc(hidden)]
-    pub fn tunnels(&self) -> Result<Arc<Tunnels>, RequestError> {
-        self.tunnels.upgrade().ok_or_else(shutting_down)
+    pub fn calls(&self) -> Result<Arc<Calls>, RequestError> {
+        self.calls.upgrade().ok_or_else(shutting_down)
     }
 
     /// Submits jobs. If the outer result is an error, no job was accepted.
@@ -192,7 +191,8 @@ impl Handle {
         jobs: &[ObjectId],
         request: Spec,
     ) -> Result<Vec<Result<Submitted, RequestError>>, RequestError> {
-        self.change_ended(jobs, request, |later| later.only_keeps = true).await
+        let ttl = request.ttl.unwrap_or_default();
+        submitted(self.request(Request::Keep { jobs: jobs.to_vec(), ttl, token: request.token_id }).await?)
     }
 
     /// Removes the files, logs and checkpoints of these ended jobs.
@@ -201,23 +201,7 @@ impl Handle {
     /// As [`submit`](Self::submit).
     #[doc(hidden)]
     pub async fn remove(&self, jobs: &[ObjectId]) -> Result<Vec<Result<Submitted, RequestError>>, RequestError> {
-        self.change_ended(jobs, Spec::default(), |later| later.only_removes = true).await
-    }
-
-    async fn change_ended(
-        &self,
-        jobs: &[ObjectId],
-        request: Spec,
-        mark: fn(&mut flockwork_model::later::LaterSubmission),
-    ) -> Result<Vec<Result<Submitted, RequestError>>, RequestError> {
-        let snapshot = self.snapshot();
-        let mut submission = Submission::new(request, snapshot.now.wall, snapshot.node, Vec::new());
-        submission.update_later(mark);
-        let submission = Arc::new(submission);
-        let to_keep =
-            |id: &ObjectId| JobToCreate { id: *id, submission: Arc::clone(&submission), blob: None, imported: None };
-        let jobs = jobs.iter().map(to_keep).collect();
-        submitted(self.ask(Request::Submit { jobs, accept_without_ownership: false }).await?)
+        submitted(self.request(Request::Remove { jobs: jobs.to_vec() }).await?)
     }
 
     /// Stores the jobs of an export under their own ids. Jobs that exist stay as they are.
@@ -233,7 +217,7 @@ impl Handle {
             imported: Some(Arc::new(job)),
         };
         let jobs = jobs.into_iter().map(to_create).collect();
-        submitted(self.ask(Request::Submit { jobs, accept_without_ownership: false }).await?)
+        submitted(self.request(Request::Submit { jobs, accept_without_ownership: false }).await?)
     }
 
     /// Stores a part of a file: a piece with its bytes, or a list of stored parts. [`ClusterFiles`] stores whole files.
@@ -263,7 +247,7 @@ impl Handle {
             {
                 return stored;
             }
-            handle.submit_file(None, content.id(), Some((content, blob)), request).await
+            handle.store_file_at(None, content, blob, request).await
         });
         storing.await.map_err(|_| shutting_down())?.map(drop)
     }
@@ -273,46 +257,48 @@ impl Handle {
         lowest_level_of_all(&self.snapshot().view) >= STORAGE_LEVEL
     }
 
-    /// Has the replica `to`, or the owner, add a use to a file. With `file`, it is stored if it is new.
-    pub(super) async fn submit_file(
+    /// Has the replica `to`, or the owner, store a part of a file with a use.
+    pub(super) async fn store_file_at(
         &self,
         to: Option<NodeId>,
-        id: ObjectId,
-        file: Option<(FileContent, Option<Blob>)>,
-        request: FileRequest,
+        content: FileContent,
+        blob: Option<Blob>,
+        usage: FileRequest,
     ) -> Result<Receipt, RequestError> {
-        let (snapshot, (content, blob)) = (self.snapshot(), file.unzip());
+        let (snapshot, id) = (self.snapshot(), content.id());
         let replicas = snapshot.placement.preference_list(snapshot.placement.partition_of(id)).to_vec();
-        let mut submission = Submission {
-            file: content.map(Box::new),
+        let submission = Submission {
+            file: Some(Box::new(content)),
             ..Submission::new(Spec::default(), snapshot.now.wall, snapshot.node, replicas)
         };
-        submission.update_later(|later| later.file_request = Some(request));
-        let jobs = vec![JobToCreate { id, submission: Arc::new(submission), blob: blob.flatten(), imported: None }];
-        receipt_in(
-            self.send(|answer| Command::Ask(Request::Submit { jobs, accept_without_ownership: true }, to, answer))
-                .await?,
-        )
+        let file = JobToCreate { id, submission: Arc::new(submission), blob, imported: None };
+        let request = Request::StoreFile { file, usage: Some(usage), accept_without_ownership: true };
+        receipt_in(self.send(|answer| Command::Ask(request, to, answer)).await?)
     }
 
-    /// Sends a request to the nodes that can answer it. The methods below do this for single requests.
-    ///
-    /// # Errors
-    /// A node refused the request, or no node that can answer was reached in time.
-    pub async fn ask(&self, request: Request) -> Result<Response, RequestError> {
+    /// Has the replica `to`, or the owner, add a use to a file that it has.
+    pub(super) async fn use_file(
+        &self,
+        to: Option<NodeId>,
+        file: ObjectId,
+        usage: FileRequest,
+    ) -> Result<Receipt, RequestError> {
+        receipt_in(self.send(|answer| Command::Ask(Request::UseFile { file, usage }, to, answer)).await?)
+    }
+
+    /// Sends a request to the nodes that can answer it.
+    pub(crate) async fn request(&self, request: Request) -> Result<Response, RequestError> {
         self.send(|answer| Command::Ask(request, None, answer)).await
     }
 
     /// Sends a request to one node.
-    ///
-    /// # Errors
-    /// The node refused the request, is not live, or did not answer in time.
-    pub async fn ask_node(&self, node: NodeId, request: Request) -> Result<Response, RequestError> {
+    #[doc(hidden)]
+    pub async fn request_from(&self, node: NodeId, request: Request) -> Result<Response, RequestError> {
         self.send(|answer| Command::Ask(request, Some(node), answer)).await
     }
 
     async fn ask_about_job(&self, request: Request) -> Result<JobSnapshot, RequestError> {
-        let Response::Job(snapshot) = self.ask(request).await? else {
+        let Response::Job(snapshot) = self.request(request).await? else {
             return Err(wrong_answer());
         };
         Ok(snapshot)
@@ -389,7 +375,7 @@ impl Handle {
     /// # Errors
     /// As [`job`](Self::job).
     pub async fn explain(&self, prefix: JobIdPrefix) -> Result<Explanation, RequestError> {
-        let Response::Explanation(explanation) = self.ask(Request::Explain(prefix)).await? else {
+        let Response::Explanation(explanation) = self.request(Request::Explain(prefix)).await? else {
             return Err(wrong_answer());
         };
         Ok(explanation)
@@ -440,7 +426,7 @@ impl Handle {
     ) -> Result<JobPage<EncodedJob>, RequestError> {
         let _slot = self.list_slots.acquire().await;
         let partitions = PartitionSet::default();
-        let answer = self.ask(Request::List { filter, after, limit, partitions, accepts_encoded: true }).await?;
+        let answer = self.request(Request::List { filter, after, limit, partitions, accepts_encoded: true }).await?;
         if let Response::Jobs(page) = answer {
             return Ok(page.encode());
         }
@@ -453,7 +439,8 @@ impl Handle {
     /// # Errors
     /// The node is too busy, not ready, or shutting down.
     pub async fn queues(&self) -> Result<Vec<QueueStatus>, RequestError> {
-        let Response::Queues(mut queues) = self.ask(Request::Queues { partitions: PartitionSet::default() }).await?
+        let Response::Queues(mut queues) =
+            self.request(Request::Queues { partitions: PartitionSet::default() }).await?
         else {
             return Err(wrong_answer());
         };
@@ -473,7 +460,7 @@ impl Handle {
         self.send(|answer| Command::ReadLog(node, request, answer)).await
     }
 
-    /// Reads what the running attempts of `node` use. Never returns if that node does not answer.
+    /// Reads what the running attempts of `node` use.
     #[doc(hidden)]
     pub async fn activity(&self, node: NodeId, job: Option<ObjectId>) -> Result<NodeActivity, RequestError> {
         self.send(|answer| Command::ReadActivity(node, job, answer)).await
@@ -521,7 +508,7 @@ impl Handle {
     /// Gives another node an order to drain, or only asks it for its progress.
     #[doc(hidden)]
     pub async fn drain_other(&self, node: NodeId, order: Option<DrainOrder>) -> Result<DrainProgress, RequestError> {
-        let Response::Drain(progress) = self.ask_node(node, Request::Drain(order)).await? else {
+        let Response::Drain(progress) = self.request_from(node, Request::Drain(order)).await? else {
             return Err(wrong_answer());
         };
         Ok(progress)
@@ -540,7 +527,7 @@ impl Handle {
     /// # Errors
     /// This node is too busy, or shutting down.
     pub async fn dependents(&self, node: NodeId) -> Result<NodeImpact, RequestError> {
-        let Response::NodeImpact(impact) = self.ask(Request::NodeImpact(node)).await? else {
+        let Response::NodeImpact(impact) = self.request(Request::NodeImpact(node)).await? else {
             return Err(wrong_answer());
         };
         Ok(impact)
@@ -643,11 +630,11 @@ impl Handle {
     async fn send<T>(&self, command: impl FnOnce(ReplySender<T>) -> Command) -> Result<T, RequestError> {
         let (answer, answered) = oneshot::channel();
         self.commands.try_send(command(answer)).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(_) => {
+            mpsc::error::TrySendError::Full(()) => {
                 RequestError::new(ErrorCode::SlowDown, "this node already handles the maximum number of requests")
                     .with_hint("try again in a second, or ask another node")
             }
-            mpsc::error::TrySendError::Closed(_) => shutting_down(),
+            mpsc::error::TrySendError::Closed(()) => shutting_down(),
         })?;
         answered.await.unwrap_or_else(|_| Err(shutting_down()))
     }

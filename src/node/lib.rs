@@ -7,9 +7,9 @@
 
 #![allow(clippy::disallowed_methods, reason = "a node has a clock and tasks, and passes them to the lower layers")]
 
-mod activity_requests;
 mod address;
 mod builder;
+mod calls;
 mod cluster_access;
 pub mod counters;
 pub mod export;
@@ -18,11 +18,11 @@ mod gpu_watch;
 pub mod handle;
 mod info_changes;
 mod joining;
-mod log_requests;
 mod logs;
 mod naming;
 mod node_loop;
 mod publisher;
+pub mod released;
 mod reminders;
 pub mod restarts;
 mod results;
@@ -30,7 +30,6 @@ mod saved_shares;
 mod scrubbing;
 mod seeds;
 mod transfers;
-mod tunnels;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -48,9 +47,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::restarts::{Inheritance, Restarts};
-use flockwork_executor::Adoption;
+use flockwork_executor::{Adoption, PodEvents};
 use flockwork_executor::{Executor, ExecutorConfig, GuardProgram, Handlers, remove_containers_of, remove_work_dirs_of};
-use flockwork_io::blob_exchange::BlobExchange;
+use flockwork_io::calls::Caller;
 use flockwork_io::clock::Clock;
 use flockwork_io::credentials::{Credentials, CredentialsError};
 use flockwork_io::datagram::Datagrams;
@@ -66,7 +65,6 @@ use flockwork_model::features::FEATURE_LEVEL;
 use flockwork_model::gpu::GpuShares;
 use flockwork_model::id::{Generation, Incarnation, NodeId};
 use flockwork_model::member::{Fingerprint, Load, NodeInfo, PartitionSet, Status, WIRE_VERSION};
-use flockwork_model::pod::PodNotice;
 use flockwork_model::previous_run::PreviousRunOutcomes;
 use flockwork_model::reach::{alias, node_of_alias};
 use flockwork_model::spec::{Driver as PodDriver, InvalidField};
@@ -320,7 +318,7 @@ impl Node {
 
         let tracker = TaskTracker::new();
         let stop = CancellationToken::new();
-        let (pod_events, pods) = mpsc::unbounded_channel();
+        let (pod_events, pods) = PodEvents::channel();
         let (damaged_to, damaged) = mpsc::unbounded_channel();
         let blob_reader = store.blob_reader(damaged_to);
         let executor_config = ExecutorConfig {
@@ -351,7 +349,7 @@ impl Node {
         inheritance.iter().for_each(|it| it.node.peer.announce_in(&mut node_info));
         let (incoming_to, incoming) = mpsc::channel(MAX_WAITING_INCOMING);
         let (transport, gossip_frames) =
-            Transport::start(tcp, transport_config.clone(), incoming_to, tracker.clone(), stop.clone());
+            Transport::listen(tcp, transport_config.clone(), incoming_to, tracker.clone(), stop.clone());
         transport.change_own_reach(|own| *own = reach);
         let (probes_to, probes) = mpsc::channel(MAX_WAITING_PROBES);
         let listen_error = |error| StartError::Listen { addr: bound, error };
@@ -386,7 +384,7 @@ impl Node {
             stop.clone(),
         );
 
-        let blobs = BlobExchange::new(node_info.generation, blob_reader.clone(), transport.clone(), tracker.clone());
+        let caller = Caller::new(node_info.generation, transport.clone());
         let start = PeerStart {
             has_seeds: !options.seeds.is_empty(),
             records: loaded.records,
@@ -414,7 +412,8 @@ impl Node {
         let (events, _) = broadcast::channel(MAX_EVENT_LAG);
         let leave = CancellationToken::new();
         let (fetched_to, fetched) = mpsc::unbounded_channel();
-        let handle = Handle::new(commands_to, snapshots.clone(), events.clone());
+        let handle =
+            Handle::with_channels(released::CommandSender::Loop(commands_to), snapshots.clone(), events.clone());
         // Without encryption, the node must not appear in a network that the user has not named.
         if finds_address && !options.insecure {
             let (following, stop) =
@@ -426,9 +425,12 @@ impl Node {
             transport.clone(),
             options.faults.clone(),
             blob_reader,
-            blobs.clone(),
+            caller.clone(),
         ));
+        let server = calls::CallServer::new(executor.clone(), &transfers, restart_orders.clone());
+        transport.serve_tunnels(Box::new(server.clone()));
         let services = IoServices {
+            calls: Arc::new(calls::Calls::new(caller, server, snapshots)),
             clock,
             machine: Machine::new(&options.data_dir),
             transport,
@@ -437,7 +439,6 @@ impl Node {
             seeds: seeds.clone(),
             naming,
             executor,
-            blobs,
             transfers,
             fetched: fetched_to,
             store,
@@ -446,19 +447,10 @@ impl Node {
             quarantined,
             saved_shares,
         };
-        let tunnels = tunnels::Tunnels::start(
-            identity.node,
-            services.executor.clone(),
-            services.transport.clone(),
-            snapshots,
-            Arc::downgrade(&services.transfers),
-            restart_orders.clone(),
-        );
         let (assessments_to, assessments) = watch::channel(Arc::new(peer.assess(now)));
-        let handle = handle.of_node(&tunnels, &services.transfers, assessments, options.config.clone());
+        let handle = handle.of_node(&services.calls, &services.transfers, assessments, options.config.clone());
         services.executor.set_files(Arc::new(ClusterFiles::new(handle.clone())));
         services.executor.set_cluster(Arc::new(handle.clone()));
-        let pod_notices = services.executor.notices();
         // No step after this one can fail.
         if let Some(adoption) = adoption {
             services.executor.adopt(adoption).await.map_err(StartError::Executor)?;
@@ -483,8 +475,6 @@ impl Node {
             probes,
             node_infos: gossip.shared_infos(),
             pods,
-            storage_messages: services.transport.storage_messages(),
-            pod_notices,
             restarts: restart_commands,
             withheld_gpus,
             fetched,
@@ -494,15 +484,11 @@ impl Node {
             leave: leave.clone(),
         };
         for key in services.executor.recover_pods().await {
-            peer.handle_pod_notice(now, key, PodNotice::Recovering);
+            peer.handle_pod(now, PodEvent::Recovering { key });
         }
         let node_loop =
             NodeLoop::new(peer, services, snapshots_to, assessments_to, events.clone(), options.config.retention);
-        let running = async move {
-            let _tunnels = tunnels;
-            node_loop.run(inputs).await
-        };
-        let stopped = supervise(tokio::spawn(running), stop, tracker);
+        let stopped = supervise(tokio::spawn(node_loop.run(inputs)), stop, tracker);
         Ok(Self {
             handle,
             credentials,
@@ -593,7 +579,7 @@ fn offer_gpus(config: &mut Config) {
 async fn start_executor(
     executor_config: ExecutorConfig,
     config: &mut Config,
-    pod_events: mpsc::UnboundedSender<PodEvent>,
+    pod_events: PodEvents,
     tracker: &TaskTracker,
     inheritance: Option<&Inheritance>,
 ) -> Result<(Executor, PreviousRunOutcomes, Option<Adoption>), StartError> {
@@ -606,7 +592,7 @@ async fn start_executor(
                 Executor::start_after(executor_config, pod_events, tracker.clone(), (&node.executor, files)).await;
             started.map(|(executor, adoption)| (executor, Some(adoption)))
         }
-        None => Executor::start(executor_config, pod_events, tracker.clone()).map(|executor| (executor, None)),
+        None => Executor::start_anew(executor_config, pod_events, tracker.clone()).map(|executor| (executor, None)),
     };
     let (executor, adoption) = started.map_err(StartError::Executor)?;
     executor.offer_memory(config.capacity.memory);

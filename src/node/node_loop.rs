@@ -6,6 +6,7 @@
 //!   an idle node handles a single message at once. Messages that take longer than `YIELD_INTERVAL` get several rounds.
 
 mod blobs;
+mod calls;
 mod handover;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,10 +21,10 @@ use tokio_util::task::TaskTracker;
 
 use self::blobs::BlobNews;
 use super::restarts::RestartCommand;
+use crate::calls::{Calls, unsupported};
 use crate::scrubbing::Scrubbing;
 use crate::transfers::Transfers;
 use flockwork_executor::Executor;
-use flockwork_io::blob_exchange::BlobExchange;
 use flockwork_io::clock::Clock;
 use flockwork_io::crash_points::{self, CrashPoint};
 use flockwork_io::datagram::Datagrams;
@@ -35,13 +36,11 @@ use flockwork_io::transport::{Incoming, LinkEvent, RosterError, Transport};
 use flockwork_model::attempt::Phase;
 use flockwork_model::blob::{Blob, BlobId};
 use flockwork_model::gpu::WithheldGpus;
-use flockwork_model::id::{Actor, AttemptKey, KeyId, NodeId};
+use flockwork_model::id::{Actor, KeyId, NodeId};
 use flockwork_model::member::{Member, MemberState, NodeInfo, Status};
 use flockwork_model::part_time::full_time_members;
-use flockwork_model::pod::PodNotice;
 use flockwork_model::request::{ErrorCode, Event, EventKind, RequestError, Response};
 use flockwork_model::spec::Driver as PodDriver;
-use flockwork_model::stored::StorageMessage;
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::verdict::{ClusterState, ClusterVerdict};
 use flockwork_model::wire::{Frame, Message, Probe, UnknownFrame};
@@ -54,11 +53,9 @@ use flockwork_protocol::snapshot::{QuarantinedRecord, Snapshot};
 use flockwork_protocol::verdict::Assessment;
 
 use super::Stopped;
-use super::activity_requests::ActivityRequests;
 use super::counters::IoCounts;
 use super::handle::{Command, ReplySender};
 use super::info_changes::InfoChanges;
-use super::log_requests::LogRequests;
 use super::naming::Naming;
 use super::publisher::Publisher;
 use super::reminders::Reminders;
@@ -91,7 +88,7 @@ pub(super) struct IoServices {
     pub(super) seeds: Seeds,
     pub(super) naming: Naming,
     pub(super) executor: Executor,
-    pub(super) blobs: BlobExchange,
+    pub(super) calls: Arc<Calls>,
     pub(super) transfers: Arc<Transfers>,
     /// Receives the results of blob fetches.
     pub(super) fetched: mpsc::UnboundedSender<BlobNews>,
@@ -107,11 +104,9 @@ pub(super) struct IoServices {
 #[derive(Debug)]
 pub(super) struct Inputs {
     pub(super) incoming: mpsc::Receiver<Incoming>,
-    pub(super) storage_messages: mpsc::Receiver<(NodeId, StorageMessage)>,
     pub(super) probes: mpsc::Receiver<(SocketAddr, Probe)>,
     pub(super) node_infos: watch::Receiver<SharedInfos>,
     pub(super) pods: mpsc::UnboundedReceiver<PodEvent>,
-    pub(super) pod_notices: mpsc::UnboundedReceiver<(AttemptKey, PodNotice)>,
     pub(super) withheld_gpus: watch::Receiver<WithheldGpus>,
     pub(super) fetched: mpsc::UnboundedReceiver<BlobNews>,
     pub(super) damaged: mpsc::UnboundedReceiver<BlobId>,
@@ -135,8 +130,6 @@ pub(super) struct NodeLoop {
     /// The client requests that the `Peer` has not answered yet.
     pending_replies: BTreeMap<RequestId, ReplySender<Response>>,
     next_request: u64,
-    log_requests: LogRequests,
-    activity_requests: ActivityRequests,
     leave_deadline: Option<Moment>,
     /// When the node began to write to its disk, if it has not finished.
     committing_since: Option<Instant>,
@@ -172,10 +165,6 @@ impl NodeLoop {
         retention: Duration,
     ) -> Self {
         let publisher = Publisher::start(services.gossip.clone(), &services.tracker);
-        let log_requests =
-            LogRequests::new(services.executor.clone(), services.transport.clone(), services.tracker.clone());
-        let activity_requests =
-            ActivityRequests::new(services.executor.clone(), services.transport.clone(), services.tracker.clone());
         Self {
             peer,
             services,
@@ -185,8 +174,6 @@ impl NodeLoop {
             publisher,
             pending_replies: BTreeMap::new(),
             next_request: 1,
-            log_requests,
-            activity_requests,
             leave_deadline: None,
             committing_since: None,
             commit_times: Histogram::default(),
@@ -210,7 +197,6 @@ impl NodeLoop {
         let mut probes = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
         let mut pods = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
         let mut done = Vec::new();
-        let mut notices = Vec::new();
         let mut commands = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
         let (mut yielded_at, mut next_load_at) = (Instant::now(), Instant::now());
         let mut info_changes = InfoChanges::new();
@@ -261,10 +247,6 @@ impl NodeLoop {
                     Err(why) => break why,
                 },
                 Some(news) = inputs.fetched.recv() => self.handle_blob_news(news),
-                Some((from, message)) = inputs.storage_messages.recv() => {
-                    self.peer.handle_storage_message(self.services.clock.now(), from, message);
-                }
-                Some(notice) = inputs.pod_notices.recv() => notices.push(notice),
                 Some(blob) = inputs.damaged.recv() => self.peer.handle_blob_damaged(blob),
                 Ok(()) = inputs.revoked_tokens.changed() => {
                     self.peer.handle_revoked_tokens(self.services.clock.now(), inputs.revoked_tokens.borrow_and_update().clone());
@@ -312,15 +294,8 @@ impl NodeLoop {
                 // A job can fill the disk in an instant, and then send a checkpoint.
                 self.measure_disk();
             }
-            while let Ok(notice) = inputs.pod_notices.try_recv() {
-                notices.push(notice);
-            }
-            for (key, notice) in notices.drain(..) {
-                self.peer.handle_pod_notice(now, key, notice);
-            }
             for event in pods.drain(..) {
-                log_pod_event(&event);
-                pass_pod_crash_point(&event);
+                observe_pod_event(&event);
                 self.peer.handle_pod(now, event);
             }
             let mut snapshot_of_round = None;
@@ -332,7 +307,6 @@ impl NodeLoop {
             if self.peer.poll_timeout().is_some_and(|at| at <= now.moment) {
                 self.peer.handle_timeout(now);
             }
-            self.log_requests.end_expired(now.moment, self.peer.membership().view());
             if let Some(deadline) = self.leave_deadline.as_mut().filter(|_| self.services.executor.is_storing()) {
                 *deadline = (now.moment + LEAVE_TIMEOUT / 3).max(*deadline);
             }
@@ -356,8 +330,7 @@ impl NodeLoop {
     }
 
     fn wake_at(&self) -> Instant {
-        let logs = self.log_requests.next_deadline();
-        let wake = [self.peer.poll_timeout(), logs, self.leave_deadline].into_iter().flatten().min();
+        let wake = [self.peer.poll_timeout(), self.leave_deadline].into_iter().flatten().min();
         let latest = Instant::now() + SNAPSHOT_INTERVAL;
         wake.map_or(latest, |moment| self.services.clock.instant(moment).min(latest))
     }
@@ -388,28 +361,8 @@ impl NodeLoop {
                         self.peer.handle_probe(now, addr, probe, true);
                     }
                 }
-                Frame::LogRequest { call, request } => {
-                    if let Some(addr) = self.addr_of(from) {
-                        self.log_requests.handle_request((from, addr), call, request);
-                    }
-                }
-                Frame::LogResponse { call, response } => self.log_requests.handle_response(from, call, response),
-                Frame::ActivityRequest { call, job } => {
-                    if let Some(addr) = self.addr_of(from) {
-                        self.activity_requests.handle_request((from, addr), call, job);
-                    }
-                }
-                Frame::ActivityResponse { call, activity } => {
-                    self.activity_requests.handle_response(from, call, activity);
-                }
-                Frame::BlobRequest { call, blob, part } => {
-                    let Some(addr) = self.addr_of(from) else { return };
-                    match self.peer.unstored_blob(blob) {
-                        Some(blob) => self.services.blobs.answer_from_memory((from, addr), call, blob, part),
-                        None => self.services.blobs.handle_request((from, addr), call, blob, part),
-                    }
-                }
-                Frame::BlobResponse { call, part } => self.services.blobs.handle_response(from, call, part),
+                Frame::Call { id, call } => self.answer_call(from, id, call),
+                Frame::Answer { id, answer } => self.services.calls.caller.handle_answer(from, id, answer),
             },
             Incoming::Link { node, addr, event } => match event {
                 LinkEvent::Up => {
@@ -438,26 +391,18 @@ impl NodeLoop {
 
     /// Handles a frame that only a newer version knows. If a node waits for an answer, it gets an error.
     fn answer_unknown(&mut self, now: Now, from: NodeId, frame: UnknownFrame) {
-        let me = self.peer.membership().me();
-        let message = format!("node {} runs {}, which does not support this request", me.name, me.version);
-        let refusal = RequestError::new(ErrorCode::Unavailable, message).with_hint("upgrade this node first");
-        let answer = match frame {
+        let refusal = unsupported(&format!("node {}", self.peer.membership().me().name));
+        match frame {
             UnknownFrame::Request(call) => {
-                Frame::Message(Message::Response { call, response: Response::Refused(refusal) })
+                self.send(from, &Frame::Message(Message::Response { call, response: Response::Refused(refusal) }));
             }
-            UnknownFrame::LogRequest(call) => Frame::LogResponse { call, response: Err(refusal.message) },
+            UnknownFrame::Call(id) => self.send(from, &Frame::Answer { id, answer: Err(refusal) }),
             // This node cannot read the answer to its own request, so its own version is too old in this case as well.
             UnknownFrame::Response(call) => {
-                let response = Response::Refused(refusal);
-                return self.peer.handle_message(now, from, Message::Response { call, response });
+                self.peer.handle_message(now, from, Message::Response { call, response: Response::Refused(refusal) });
             }
-            UnknownFrame::LogResponse(call) => {
-                return self.log_requests.handle_response(from, call, Err(refusal.message));
-            }
-            UnknownFrame::Other => return,
-        };
-        if let Some(addr) = self.addr_of(from) {
-            self.services.transport.send(from, addr, &answer);
+            UnknownFrame::Answer(id) => self.services.calls.caller.handle_answer(from, id, Err(refusal)),
+            UnknownFrame::Other => {}
         }
     }
 
@@ -477,19 +422,8 @@ impl NodeLoop {
                 let id = self.expect_reply(answer);
                 self.peer.handle_request(now, id, request, to);
             }
-            Command::ReadLog(node, request, answer) if node == self.peer.membership().me().node => {
-                self.log_requests.read_here(request, answer);
-            }
-            Command::ReadLog(node, request, answer) => {
-                self.log_requests.ask(now.moment, node, self.addr_of(node), request, answer);
-            }
-            Command::ReadActivity(node, job, answer) if node == self.peer.membership().me().node => {
-                self.activity_requests.read_here(job, answer);
-            }
-            Command::ReadActivity(node, job, answer) => match self.addr_of(node) {
-                Some(addr) => self.activity_requests.ask((node, addr), job, answer),
-                None => send_reply(answer, Err(RequestError::new(ErrorCode::Unavailable, "its address is unknown"))),
-            },
+            Command::ReadLog(node, request, answer) => self.read_log(node, request, answer),
+            Command::ReadActivity(node, job, answer) => self.read_activity(node, job, answer),
             Command::ReadBlob(blob, nodes, answer) => self.read_blob(blob, &nodes, answer),
             Command::Drain(on, answer) => {
                 self.peer.drain(now, on);
@@ -625,11 +559,11 @@ impl NodeLoop {
                 }
                 Effect::Send { to, message } => self.send(to, &Frame::Message(message)),
                 Effect::Probe { to, addr, probe, by_link: true } => {
-                    self.services.transport.send(to, addr, &Frame::Probe(probe));
+                    self.services.transport.send_frame(to, addr, &Frame::Probe(probe));
                 }
                 Effect::Probe { to, addr, probe, by_link: false } => self.send_probe(to, addr, probe),
-                Effect::Gossip { node_info, urgent } => {
-                    self.publisher.publish(*node_info, self.peer.sync_report().clone(), urgent);
+                Effect::Gossip { node_info, report, urgent } => {
+                    self.publisher.publish(*node_info, *report, urgent);
                 }
                 Effect::ExchangeGossip { addr } => self.services.gossip.contact([addr]),
                 Effect::StartPod(start) => {
@@ -642,12 +576,12 @@ impl NodeLoop {
                     debug!(job = %key.job, "stopping a pod");
                     self.services.executor.stop_pod(key);
                 }
-                Effect::KeepRankFiles(_) => {}
                 Effect::ReleaseRank { key, files } => self.services.executor.release_rank(key, files),
                 Effect::SetPodTimeout { key, timeout } => self.services.executor.set_timeout(key, timeout),
                 Effect::RevokePodAccess(key) => self.services.executor.silence(key),
                 Effect::AnswerPod { answer, result } => self.services.executor.answer_pod(answer, result),
                 Effect::FetchBlob { from, blob } => self.fetch_blob(from, blob),
+                Effect::VerifyBlobs { asker, blobs } => self.verify_blobs(asker, blobs),
                 Effect::Reply { request, response } => {
                     if let Some(answer) = self.pending_replies.remove(&request) {
                         let result = if let Response::Refused(error) = response { Err(error) } else { Ok(response) };
@@ -663,7 +597,6 @@ impl NodeLoop {
                 Effect::LogEvent(event) => self.log_event(&event),
             }
         }
-        self.carry_out_storage_work();
         LoopAction::Continue
     }
 
@@ -673,13 +606,13 @@ impl NodeLoop {
         // A node without keys for datagrams gets them by the connection.
         let is_sent = !transport.needs_link(to, addr) && datagrams.send_probe(addr, &probe);
         if !is_sent || datagrams.are_in_doubt(addr) && transport.is_connected(to) {
-            transport.send(to, addr, &Frame::Probe(probe));
+            transport.send_frame(to, addr, &Frame::Probe(probe));
         }
     }
 
     fn send(&self, to: NodeId, frame: &Frame) {
         if let Some(addr) = self.addr_of(to) {
-            self.services.transport.send(to, addr, frame);
+            self.services.transport.send_frame(to, addr, frame);
         }
     }
 
@@ -688,7 +621,7 @@ impl NodeLoop {
         known.or_else(|| self.services.transport.address_of(node))
     }
 
-    /// Writes an event into the log, and renews the snapshot if the event changes it.
+    /// Writes an event into the log, and tells the IO services about a changed member.
     fn log_event(&mut self, event: &Event) {
         match &event.kind {
             EventKind::Member { node, name, state, status, was, reason } => {
@@ -697,6 +630,9 @@ impl NodeLoop {
                     MemberState::Suspect => info!(%node, name, reason, "member is suspected"),
                     MemberState::Alive => info!(%node, name, ?status, ?was, reason, "member is alive"),
                     MemberState::Left => info!(%node, name, reason, "member left"),
+                }
+                if matches!(state, MemberState::Down | MemberState::Left) {
+                    self.services.calls.caller.handle_node_down(*node);
                 }
                 if let Some(addr) = self.addr_of(*node) {
                     self.services.gossip.handle_member(*node, addr, *state, *was);
@@ -845,9 +781,9 @@ impl NodeLoop {
         }
         self.peer.say_goodbye(now);
         while let Some(effect) = self.peer.poll_effect(now) {
-            if let Effect::Gossip { node_info, .. } = effect {
+            if let Effect::Gossip { node_info, report, .. } = effect {
                 for _ in 0..LEAVE_ANNOUNCEMENTS {
-                    self.publisher.publish(NodeInfo::clone(&node_info), self.peer.sync_report().clone(), true);
+                    self.publisher.publish(NodeInfo::clone(&node_info), (*report).clone(), true);
                     self.publisher.wait_until_published().await;
                     tokio::time::sleep(ANNOUNCEMENT_INTERVAL).await;
                 }
@@ -909,14 +845,6 @@ fn stop_after_disk_error(reason: &str) -> LoopAction {
     LoopAction::Stop(Stopped::Failed(format!("the disk cannot be trusted any more: {reason}")))
 }
 
-fn pass_pod_crash_point(event: &PodEvent) {
-    match event {
-        PodEvent::Started { .. } => crash_points::pass(CrashPoint::Running),
-        PodEvent::Ended { .. } => crash_points::pass(CrashPoint::Report),
-        PodEvent::Postponed { .. } | PodEvent::Reported { .. } => {}
-    }
-}
-
 /// Passes the crash points of a commit, for attempts of this start (`me`) only: records of earlier starts are written
 /// again when they are sealed.
 fn pass_commit_crash_point(commit: &Commit, me: Actor) {
@@ -932,11 +860,19 @@ fn pass_commit_crash_point(commit: &Commit, me: Actor) {
     }
 }
 
-fn log_pod_event(event: &PodEvent) {
+/// Logs an event, and passes its crash point.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other events are details")]
+fn observe_pod_event(event: &PodEvent) {
     match event {
-        PodEvent::Started { key, .. } => debug!(job = %key.job, "pod started"),
+        PodEvent::Started { key, .. } => {
+            debug!(job = %key.job, "pod started");
+            crash_points::pass(CrashPoint::Running);
+        }
         PodEvent::Postponed { key } => debug!(job = %key.job, "pod postponed"),
-        PodEvent::Reported { key, report } => trace!(job = %key.job, ?report, "pod reports"),
-        PodEvent::Ended { key, end, .. } => debug!(job = %key.job, ?end, "pod ended"),
+        PodEvent::Ended { key, end, .. } => {
+            debug!(job = %key.job, ?end, "pod ended");
+            crash_points::pass(CrashPoint::Report);
+        }
+        _ => trace!(?event, "pod reports"),
     }
 }

@@ -20,6 +20,7 @@ pub use flockwork_model::pod::{
     Host, OutputTails, PodArtifacts, PodEnd, PodEvent, PodReport, PodStart, RankStart, Rejected,
 };
 use flockwork_model::request::{Event, Receipt, Response};
+use flockwork_model::sync_report::SyncReport;
 use flockwork_model::wire::{Message, Probe};
 
 use super::client_requests::RequestId;
@@ -39,10 +40,11 @@ pub enum Effect {
         /// Whether to use the peer connection. Otherwise the packet is sent as a datagram.
         by_link: bool,
     },
-    /// Gossip this node info from now on, together with [`Peer::sync_report`](super::peer::Peer::sync_report).
+    /// Gossip this node info and this report from now on.
     Gossip {
         /// The complete node info. It replaces the previous one.
         node_info: Box<NodeInfo>,
+        report: Box<SyncReport>,
         /// Whether to gossip at once and not at the next interval.
         urgent: bool,
     },
@@ -55,8 +57,6 @@ pub enum Effect {
     StartSequence(Vec<PodStart>),
     /// End a pod: send SIGTERM, and SIGKILL after the grace period.
     StopPod(AttemptKey),
-    /// Never requested: every pod stores its files. Programs for version 0.3.0 name this variant.
-    KeepRankFiles(AttemptKey),
     /// Let the pod of a rank end: that of rank 0 after [`PodReport::Exited`], or an idle one with exit code 0.
     ReleaseRank {
         key: AttemptKey,
@@ -77,6 +77,8 @@ pub enum Effect {
     },
     /// Request a blob from another node, and report the [`BlobFetchResult`].
     FetchBlob { from: NodeId, blob: BlobRef },
+    /// Read these blobs from the disk for a draining node, and report the damaged ones.
+    VerifyBlobs { asker: NodeId, blobs: Vec<BlobRef> },
     /// Answer a client of this node. An error is a [`Response::Refused`].
     Reply { request: RequestId, response: Response },
     /// Publish an event of the cluster to the clients that follow events.

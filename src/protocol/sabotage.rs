@@ -1,7 +1,7 @@
 //! Plants one known bug in a simulated node, to prove that the simulator's checkers can fail.
 //!
 //! A checker that never found anything may be unable to find anything. Each [`Bug`] breaks one rule of the protocol,
-//! and a checker must catch each of them within a few seeds. This command tries all of them:
+//! and a checker must catch each of them within a few seeds. This command tries them:
 //!
 //! ```sh
 //! cargo run --release --features sabotage --example simulate -- --sabotage
@@ -92,11 +92,19 @@ pub enum Bug {
     PreemptAtOnce,
     /// A new owner does not look for ended jobs whose hooks are missing.
     ForgetHooksAtTakeover,
+    /// Every job may use held capacity.
+    IgnoreHolds,
+    /// No job may use held capacity, however soon it ends.
+    NeverBackfill,
+    /// The end of a save also ends the uses by clients and other jobs.
+    FreeSharedWithSave,
+    /// Only the members in reach must agree before a file is freed.
+    IgnoreAbsentMembers,
 }
 
 impl Bug {
-    /// All bugs.
-    pub const ALL: [Self; 39] = [
+    /// The bugs that `simulate --sabotage` searches for. Each of the others has a story of its own.
+    pub const SEARCHED: [Self; 39] = [
         Self::AcknowledgeBeforeSync,
         Self::AcknowledgeWithTooFew,
         Self::SkipAntiEntropy,
@@ -139,76 +147,18 @@ impl Bug {
     ];
 }
 
-/// A rule of placement to break. [`Bug`] is released, so it can get no further variant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum PlacementBug {
-    /// Every job may use held capacity.
-    IgnoreHolds,
-    /// No job may use held capacity, however soon it ends.
-    NeverBackfill,
-}
-
-/// A rule of freeing files to break.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum StorageBug {
-    /// The end of a save also ends the uses by clients and other jobs.
-    FreeSharedWithSave,
-    /// Only the members in reach must agree.
-    IgnoreAbsentMembers,
-}
-
 /// The bug planted in a `Peer`, if any.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Sabotage {
     #[cfg(feature = "sabotage")]
     planted: Option<Bug>,
-    #[cfg(feature = "sabotage")]
-    in_placement: Option<PlacementBug>,
-    #[cfg(feature = "sabotage")]
-    in_storage: Option<StorageBug>,
 }
 
 impl Sabotage {
     /// Plants one bug, or none.
     #[cfg(feature = "sabotage")]
     pub fn new(planted: Option<Bug>) -> Self {
-        Self { planted, ..Self::default() }
-    }
-
-    /// Plants a bug of freeing files too.
-    #[cfg(feature = "sabotage")]
-    #[must_use]
-    pub fn with_in_storage(self, in_storage: Option<StorageBug>) -> Self {
-        Self { in_storage, ..self }
-    }
-
-    #[cfg(feature = "sabotage")]
-    pub(crate) fn has_in_storage(self, bug: StorageBug) -> bool {
-        self.in_storage == Some(bug)
-    }
-
-    #[cfg(not(feature = "sabotage"))]
-    pub(crate) const fn has_in_storage(self, _bug: StorageBug) -> bool {
-        false
-    }
-
-    /// Plants a bug of placement too.
-    #[cfg(feature = "sabotage")]
-    #[must_use]
-    pub fn with(self, in_placement: Option<PlacementBug>) -> Self {
-        Self { in_placement, ..self }
-    }
-
-    #[cfg(feature = "sabotage")]
-    pub(crate) fn has_in_placement(self, bug: PlacementBug) -> bool {
-        self.in_placement == Some(bug)
-    }
-
-    #[cfg(not(feature = "sabotage"))]
-    pub(crate) const fn has_in_placement(self, _bug: PlacementBug) -> bool {
-        false
+        Self { planted }
     }
 
     #[cfg(feature = "sabotage")]

@@ -88,7 +88,10 @@ struct OpenRequest {
 impl Clients {
     pub fn opened(&mut self, id: RequestId, now: Duration, process: u64, what: ClientRequest) {
         let within = match &what {
-            ClientRequest::File(..) | ClientRequest::Other(Request::Submit { .. }) => Duration::from_secs(60),
+            ClientRequest::File(..)
+            | ClientRequest::Other(Request::StoreFile { .. } | Request::Keep { .. } | Request::Remove { .. }) => {
+                Duration::from_secs(60)
+            }
             ClientRequest::Submit(_) => Duration::from_secs(10),
             ClientRequest::Other(Request::List { .. } | Request::Copy(_) | Request::NodeImpact(_)) => {
                 Duration::from_secs(3)
@@ -322,8 +325,12 @@ impl World {
                     }
                 }
             }
-            (ClientRequest::Other(Request::Submit { jobs, .. }), Response::Submitted(outcomes)) => {
-                self.handle_used_file(node, &jobs[0], outcomes);
+            (ClientRequest::Other(Request::Keep { .. } | Request::Remove { .. }), Response::Submitted(_)) => {}
+            (
+                ClientRequest::Other(Request::StoreFile { file, usage: Some(usage), .. }),
+                Response::Submitted(outcomes),
+            ) => {
+                self.handle_used_file(node, file, usage, outcomes);
             }
             (ClientRequest::File(content, _), Response::Submitted(outcomes)) => {
                 self.handle_stored_file(node, content.reference(), outcomes);

@@ -4,7 +4,7 @@ use flockwork_model::blob::Blob;
 use flockwork_model::file::{FileContent, FileRef};
 use flockwork_model::id::{AttemptKey, Dot, ObjectId};
 use flockwork_model::job::Submission;
-use flockwork_model::pod::PodNotice;
+use flockwork_model::pod::PodEvent;
 use flockwork_model::request::{JobToCreate, Request, SubmitOutcome};
 use flockwork_model::spec::Spec;
 use flockwork_model::stored::{FileRequest, Purpose, Save, SaveKind};
@@ -57,35 +57,32 @@ impl World {
     /// Stores a file. After `Purpose::Read`, the client submits a job that names it.
     pub fn use_file(&mut self, node: usize, content: &str, purpose: Purpose) -> FileRef {
         let blob = Blob::new(content.to_owned());
-        let (content, mut submission) = (FileContent::Piece(blob.reference()), self.bare_submission(node));
+        let content = FileContent::Piece(blob.reference());
+        let mut submission =
+            Submission::new(Spec::default(), self.local_now(node).wall, self.nodes[node].id, Vec::new());
         submission.file = Some(Box::new(content.clone()));
-        submission.update_later(|later| later.file_request = Some(FileRequest { purpose, time_order: None }));
-        self.ask_for(node, content.id(), submission, Some(blob));
+        let file = JobToCreate { id: content.id(), submission: Arc::new(submission), blob: Some(blob), imported: None };
+        let usage = Some(FileRequest { purpose, time_order: None });
+        self.send_request(
+            node,
+            ClientRequest::Other(Request::StoreFile { file, usage, accept_without_ownership: false }),
+        );
         content.reference()
     }
 
     pub fn remove_job(&mut self, node: usize, job: ObjectId) {
-        let mut submission = self.bare_submission(node);
-        submission.update_later(|later| later.only_removes = true);
         self.clients.file_uses.removed.insert(job);
-        self.ask_for(node, job, submission, None);
+        self.send_request(node, ClientRequest::Other(Request::Remove { jobs: vec![job] }));
     }
 
-    fn bare_submission(&self, node: usize) -> Submission {
-        Submission::new(Spec::default(), self.local_now(node).wall, self.nodes[node].id, Vec::new())
-    }
-
-    fn ask_for(&mut self, node: usize, id: ObjectId, submission: Submission, blob: Option<Blob>) {
-        let jobs = vec![JobToCreate { id, submission: Arc::new(submission), blob, imported: None }];
-        self.send_request(node, ClientRequest::Other(Request::Submit { jobs, accept_without_ownership: false }));
-    }
-
-    pub fn handle_used_file(&mut self, node: usize, asked: &JobToCreate, outcomes: &[SubmitOutcome]) {
-        let (Some(request), Some(content), [SubmitOutcome::Written(_)]) =
-            (&asked.submission.later().file_request, &asked.submission.file, outcomes)
-        else {
-            return;
-        };
+    pub fn handle_used_file(
+        &mut self,
+        node: usize,
+        asked: &JobToCreate,
+        request: &FileRequest,
+        outcomes: &[SubmitOutcome],
+    ) {
+        let (Some(content), [SubmitOutcome::Written(_)]) = (&asked.submission.file, outcomes) else { return };
         self.note(node, || format!("has stored the file {} for {:?}", short(asked.id.0), request.purpose));
         match request.purpose {
             Purpose::Upload => self.handle_stored_file(node, content.reference(), outcomes),
@@ -98,7 +95,7 @@ impl World {
                 let (job, newest) = self.clients.file_uses.saves.get_mut(&claim).expect("the save has begun");
                 *newest = Some((save.serial, asked.id)).max(*newest);
                 let key = AttemptKey { job: *job, claim };
-                self.call(node, |peer| peer.handle_pod_notice(now, key, PodNotice::Saved(save)));
+                self.call(node, |peer| peer.handle_pod(now, PodEvent::Saved { key, save }));
             }
         }
     }

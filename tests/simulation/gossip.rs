@@ -117,7 +117,7 @@ impl Gossip {
 
 impl World {
     /// Spreads the node's own info after a change.
-    pub fn gossip_own(&mut self, node: usize, info: NodeInfo, urgent: bool) {
+    pub fn gossip_own(&mut self, node: usize, info: NodeInfo, report: SyncReport, urgent: bool) {
         let (me, now) = (self.nodes[node].id, self.now);
         let Some(process) = self.nodes[node].process.as_mut() else {
             return;
@@ -128,7 +128,7 @@ impl World {
             heartbeat: before.0 + 1,
             version: before.1 + 1,
             info: Arc::new(info),
-            report: Arc::new(process.peer.sync_report().clone()),
+            report: Arc::new(report),
         };
         process.gossip.known.insert(me, (own.clone(), now));
         if urgent {

@@ -12,7 +12,6 @@ use std::time::Duration;
 use crate::gossip::GossipEntries;
 use flockwork_model::id::NodeId;
 use flockwork_model::sequence_numbers::NUMBERS_PER_RUN;
-use flockwork_model::stored::StorageMessage;
 use flockwork_model::time::Now;
 use flockwork_model::wire::{Message, Probe};
 
@@ -76,8 +75,6 @@ impl Network {
 pub enum Packet {
     /// A message over the connection between two processes.
     Message { sender: u64, addressee: u64, message: Box<Message> },
-    /// The same, for a message about stored files.
-    Storage { addressee: u64, message: StorageMessage },
     /// A packet of the failure detector. It has an addressee if it travels over the connection.
     Probe { addressee: Option<u64>, from_addr: SocketAddr, probe: Probe },
     /// Node info. The receiver sends back what is newer there if `answer` is set.
@@ -88,7 +85,7 @@ impl Packet {
     /// The only process that may receive the packet; `None` for datagrams.
     pub fn process(&self) -> Option<u64> {
         match self {
-            Self::Message { addressee, .. } | Self::Storage { addressee, .. } => Some(*addressee),
+            Self::Message { addressee, .. } => Some(*addressee),
             Self::Probe { addressee, .. } => *addressee,
             Self::Gossip { .. } => None,
         }
@@ -200,24 +197,6 @@ impl World {
         self.transmit(from, to, packet);
     }
 
-    /// Sends the messages of a node about stored files. Its disk has no damage.
-    pub fn send_storage_messages(&mut self, from: usize) {
-        let mut messages = Vec::new();
-        self.call(from, |peer| {
-            while let Some((node, _)) = peer.poll_blobs_to_verify() {
-                peer.handle_verified(node, &[]);
-            }
-            messages.extend(std::iter::from_fn(|| peer.poll_storage_message()));
-        });
-        for (to, message) in messages {
-            if let Some(to) = self.place_of(to)
-                && let Some(addressee) = self.connect(from, to)
-            {
-                self.transmit(from, to, Packet::Storage { addressee, message });
-            }
-        }
-    }
-
     pub fn send_probe(&mut self, from: usize, _to: NodeId, addr: SocketAddr, probe: Probe, by_link: bool) {
         let Some(to) = self.nodes.iter().position(|node| node.addr == addr) else {
             return;
@@ -241,9 +220,6 @@ impl World {
             Packet::Message { sender: process, addressee, message } => {
                 self.link_up(now, node, from, (process, addressee));
                 self.call(node, |peer| peer.handle_message(now, sender, *message));
-            }
-            Packet::Storage { message, .. } => {
-                self.call(node, |peer| peer.handle_storage_message(now, sender, message));
             }
             Packet::Probe { addressee, from_addr, probe } => {
                 self.call(node, |peer| peer.handle_probe(now, from_addr, probe, addressee.is_some()));
@@ -273,7 +249,6 @@ fn kind_of(packet: &Packet) -> String {
         Packet::Message { message, .. } => {
             format!("{message:?}").chars().take_while(char::is_ascii_alphabetic).collect()
         }
-        Packet::Storage { .. } => "Storage".to_owned(),
         Packet::Probe { .. } => "Probe".to_owned(),
         Packet::Gossip { .. } => "Gossip".to_owned(),
     }
@@ -285,6 +260,16 @@ pub fn describe(packet: &Packet) -> String {
         return String::new();
     };
     match &**message {
+        Message::DurableSave { .. }
+        | Message::RemovedJobs { .. }
+        | Message::RemovedAttempts { .. }
+        | Message::ReleasedFiles { .. }
+        | Message::AskNeeded { .. }
+        | Message::Needed { .. }
+        | Message::Verify { .. }
+        | Message::Verified { .. }
+        | Message::AskKnown { .. }
+        | Message::Known { .. } => String::new(),
         Message::Push { seq, records, .. } => {
             let records: Vec<String> = records
                 .iter()

@@ -65,7 +65,7 @@ pub fn search_all(options: SearchOptions, told: impl Fn(&BugResult) + Sync) -> V
     std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
-                while let Some(bug) = Bug::ALL.get(next.fetch_add(1, Ordering::Relaxed)) {
+                while let Some(bug) = Bug::SEARCHED.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let one = search_one(*bug, options);
                     told(&one);
                     caught.lock().unwrap().push(one);

@@ -36,7 +36,6 @@ use flockwork_protocol::client_requests::RequestId;
 use flockwork_protocol::effect::{BlobFetchResult, Effect, PodEnd, PodEvent};
 use flockwork_protocol::peer::{Peer, PeerStart};
 use flockwork_protocol::sabotage::Bug;
-use flockwork_protocol::sabotage::{PlacementBug, StorageBug};
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 
@@ -125,8 +124,6 @@ pub struct Options {
     pub start_offset: Duration,
     /// The rule that all nodes break, if any.
     pub planted: Option<Bug>,
-    pub planted_in_placement: Option<PlacementBug>,
-    pub planted_in_storage: Option<StorageBug>,
     /// Whether nodes gossip and probe only every few seconds, so that days pass quickly. This is for runs without faults.
     pub is_leisurely: bool,
 }
@@ -147,8 +144,6 @@ impl Options {
             file_retention: Duration::from_secs(24 * 3_600),
             start_offset: Duration::ZERO,
             planted: None,
-            planted_in_placement: None,
-            planted_in_storage: None,
             is_leisurely: false,
         }
     }
@@ -755,7 +750,6 @@ impl World {
             );
             self.execute_effect(node, effect);
         }
-        self.send_storage_messages(node);
         self.track_pending_deletes(node);
         self.advance_leaving(node);
         let Some(process) = self.nodes[node].process.as_ref() else {
@@ -787,12 +781,14 @@ impl World {
                 }
             }
             Effect::Probe { to, addr, probe, by_link } => self.send_probe(node, to, addr, probe, by_link),
-            Effect::Gossip { node_info, urgent } => self.gossip_own(node, *node_info, urgent),
+            Effect::Gossip { node_info, report, urgent } => self.gossip_own(node, *node_info, *report, urgent),
             Effect::StartPod(start) => self.start_pod(node, start),
             Effect::StartSequence(starts) => self.start_sequence(node, starts),
             Effect::StopPod(key) => self.stop_pod(node, key),
             Effect::ReleaseRank { key, .. } => self.release_rank(node, key),
-            Effect::KeepRankFiles(_) | Effect::RevokePodAccess(_) | Effect::SetPodTimeout { .. } => {}
+            // The simulated disk has no damage.
+            Effect::VerifyBlobs { asker, .. } => self.call(node, |peer| peer.handle_verified(asker, &[])),
+            Effect::RevokePodAccess(_) | Effect::SetPodTimeout { .. } => {}
             Effect::AnswerPod { answer, result } => self.handle_pod_answer(node, answer, result),
             Effect::FetchBlob { from, blob } => self.fetch_blob(node, from, blob),
             Effect::Reply { request, response } => self.handle_reply(node, request, response),
@@ -1247,11 +1243,7 @@ impl World {
 /// Makes `peer` break the rule `bug`, if there is one.
 #[cfg(feature = "sabotage")]
 fn planted(options: &Options, mut peer: Peer) -> Peer {
-    peer.plant(
-        flockwork_protocol::sabotage::Sabotage::new(options.planted)
-            .with(options.planted_in_placement)
-            .with_in_storage(options.planted_in_storage),
-    );
+    peer.plant(flockwork_protocol::sabotage::Sabotage::new(options.planted));
     peer
 }
 

@@ -45,5 +45,5 @@ pub(crate) async fn restart(
             "order with a binary"
         );
     }
-    Ok(Json(app.handle().tunnels()?.order_restart(&member.info, order).await?))
+    Ok(Json(app.handle().calls()?.order_restart(&member.info, order).await?))
 }

@@ -128,7 +128,7 @@ type ReplicaCopy = Result<Option<Arc<Job>>, RequestError>;
 
 async fn read_copy(app: &App, node: NodeId, job: ObjectId) -> (NodeId, ReplicaCopy) {
     let _turn = app.turn(Work::OneJob).await;
-    let copy = match app.handle().ask_node(node, Request::Copy(job.into())).await {
+    let copy = match app.handle().request_from(node, Request::Copy(job.into())).await {
         Ok(Response::Copy(copy)) => Ok(copy),
         Ok(_) => Err(RequestError::new(ErrorCode::Internal, "the node sent no copy of a job")),
         Err(error) => Err(error),

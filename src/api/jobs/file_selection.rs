@@ -137,8 +137,8 @@ async fn live_layers(app: &App, job: &Job) -> Result<(Vec<FileRef>, Vec<String>)
         None => running_attempt(job)?,
     };
     let attempt = job.attempts.get(&key.claim).map(|attempt| &**attempt);
-    let (tunnels, _slot) = (app.handle().tunnels()?, app.long_slot()?);
-    let storing = app.stop().run_until_cancelled(tunnels.store_live_files(node, key, FilesFor::Client));
+    let (calls, _slot) = (app.handle().calls()?, app.long_slot()?);
+    let storing = app.stop().run_until_cancelled(calls.store_live_files(node, key, FilesFor::Client));
     let stored = storing.await.ok_or_else(shutting_down)?.map_err(|error| {
         match attempt.and_then(Attempt::reason_for_stopping) {
             Some(why) => error.with_hint(format!("`flockwork wait {id}` waits until its files are stored: {why}")),

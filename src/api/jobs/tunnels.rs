@@ -14,6 +14,7 @@ use crate::http::errors::{ApiError, ErrorBody};
 use crate::http::input::{JobPath, NoQuery, Query, read_json};
 use flockwork_io::log::info;
 use flockwork_io::tunnel::upgrade::Upgrade;
+use flockwork_model::call::EndWorkers;
 use flockwork_model::id::{AttemptKey, NodeId};
 use flockwork_model::job::{CacheKey, Job, JobState};
 use flockwork_model::kind::Kind;
@@ -39,10 +40,12 @@ pub(crate) async fn end_workers(
     let job = app.job(prefix).await?.record;
     Requester::current().check_change(job.shown_id(), job.spec())?;
     if let Some((claim, attempt)) = job.attempts.iter().max_by_key(|(_, attempt)| attempt.fence()) {
-        let (tunnels, _slot) = (app.handle().tunnels()?, app.long_slot()?);
-        let target = Target::EndOfWorkers(CacheKey::of(&job.spec().of_worker()));
-        let request = TunnelRequest { attempt: AttemptKey { job: job.id, claim: *claim }, target };
-        tunnels.open(attempt.claim.executor.node, &request).await?;
+        let (calls, _slot) = (app.handle().calls()?, app.long_slot()?);
+        let workers = EndWorkers {
+            attempt: AttemptKey { job: job.id, claim: *claim },
+            spec: CacheKey::of(&job.spec().of_worker()),
+        };
+        calls.end_workers(attempt.claim.executor.node, workers).await?;
     }
     Ok(StatusCode::NO_CONTENT)
 }
@@ -124,7 +127,7 @@ pub(crate) async fn open(
         info!(target: "audit", by = requester.name(), job = %record.id, program = command.first(), "ran a command in a job");
     }
     let slot = app.long_slot()?;
-    let executor = app.handle().tunnels()?.open(node, &TunnelRequest { attempt, target }).await?;
+    let executor = app.handle().calls()?.open_tunnel(node, TunnelRequest { attempt, target }).await?;
     Ok(upgrade.join(executor, async move {
         let _slot = slot;
         app.stop().run_until_cancelled(token.ended()).await;

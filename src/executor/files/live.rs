@@ -13,12 +13,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::outputs::{Collected, NotStored, Occasion};
 use crate::Executor;
+use crate::PodEvents;
 use crate::context::Core;
 use crate::pod::Pod;
-use crate::registry::Notices;
 use flockwork_io::log::warn;
 use flockwork_model::id::AttemptKey;
-use flockwork_model::pod::PodNotice;
+use flockwork_model::pod::PodEvent;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::stored::{Purpose, Save, SaveKind};
 use flockwork_model::tunnel::{FilesFor, StoredFiles};
@@ -30,16 +30,16 @@ const CHECKPOINT_DELAY: Duration = Duration::from_secs(45);
 #[derive(Debug)]
 pub(crate) struct CheckpointHook {
     requests: mpsc::UnboundedSender<oneshot::Sender<()>>,
-    notices: Notices,
+    events: PodEvents,
 }
 
 /// The checkpoints that wait for the files of a pod.
 pub(crate) type Checkpoints = mpsc::UnboundedReceiver<oneshot::Sender<()>>;
 
 impl CheckpointHook {
-    pub(crate) fn new(notices: Notices) -> (Self, Checkpoints) {
+    pub(crate) fn new(events: PodEvents) -> (Self, Checkpoints) {
         let (requests, checkpoints) = mpsc::unbounded_channel();
-        (Self { requests, notices }, checkpoints)
+        (Self { requests, events }, checkpoints)
     }
 
     /// Waits until the files are recorded. A pod that is `stopping` has no time for that, and its files follow at its end.
@@ -50,7 +50,7 @@ impl CheckpointHook {
             tokio::time::timeout(CHECKPOINT_DELAY, stored).await.ok()?.ok()
         };
         if stopping.run_until_cancelled(storing).await.flatten().is_none() {
-            self.notices.send(key, PodNotice::CheckpointFiles { directory: None, is_behind: true });
+            self.events.send(PodEvent::CheckpointFiles { key, directory: None, is_behind: true });
         }
     }
 }
@@ -67,7 +67,7 @@ pub(crate) async fn keep_storing(core: &Core, pod: &Pod, key: AttemptKey) -> Inf
         match Box::pin(store(core, pod, key, Purpose::Save(save))).await {
             Ok(StoredFiles { directory, notes }) => {
                 let is_behind = !checkpoints.is_empty() || !notes.is_empty();
-                core.registry.notices.send(key, PodNotice::CheckpointFiles { directory, is_behind });
+                core.registry.report(PodEvent::CheckpointFiles { key, directory, is_behind });
                 pod.session.saves.note_recorded_files(save);
                 waiting.drain(..).for_each(|done| _ = done.send(()));
             }

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 
 use crate::context::Core;
 use flockwork_model::id::AttemptKey;
-use flockwork_model::pod::PodNotice;
+use flockwork_model::pod::PodEvent;
 use flockwork_model::stored::Transfer;
 
 /// Each report is a write to the record of the job.
@@ -26,7 +26,7 @@ pub(crate) async fn report<T>(
         let ended = tokio::time::timeout(INTERVAL, &mut transfer).await.ok();
         let state = ended.is_none().then(|| kind(bytes.load(Ordering::Relaxed)));
         if std::mem::replace(&mut reported, state) != state {
-            core.registry.notices.send(key, PodNotice::Transfer(state));
+            core.registry.report(PodEvent::Transfer { key, transfer: state });
         }
         if let Some(result) = ended {
             return result;

@@ -15,13 +15,14 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use rustix::process::{Pid, Signal, WaitOptions};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{OwnedRwLockWriteGuard, mpsc};
+use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
 use self::pod::{CarriedPod, PodFiles};
 pub(crate) use self::supervised::{Gate, Supervised};
+use crate::PodEvents;
 use crate::caches::files::handover::{CarriedCache, FilesByPath};
 use crate::context::{Core, Places};
 use crate::files::work_dirs::{CarriedPool, WorkDirPool};
@@ -32,7 +33,6 @@ use crate::{Executor, ExecutorConfig};
 use flockwork_io::handover::{Descriptors, Record};
 use flockwork_io::procfs::{self, Stat};
 use flockwork_model::id::AttemptKey;
-use flockwork_model::pod::PodEvent;
 
 /// How long new requests to the pod API wait for the open ones. Released clients give up after 90 s.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -122,7 +122,7 @@ impl Executor {
     /// Like [`start`](Self::start), with the record of a frozen executor. This process must have started no other one yet.
     pub async fn start_after(
         config: ExecutorConfig,
-        events: mpsc::UnboundedSender<PodEvent>,
+        events: PodEvents,
         tracker: TaskTracker,
         (record, files): (&Record, &Descriptors),
     ) -> io::Result<(Self, Adoption)> {

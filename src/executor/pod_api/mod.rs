@@ -49,11 +49,12 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::PodEvents;
 use flockwork_io::clock;
 use flockwork_model::blob::{Blob, MAX_CHECKPOINT_BYTES, MAX_RESULT_BYTES};
 use flockwork_model::id::AttemptKey;
@@ -182,7 +183,7 @@ struct Shared {
     token_key: TokenKey,
     sessions: Mutex<BTreeMap<AttemptKey, Arc<PodSession>>>,
     pending: Mutex<PendingReports>,
-    events: mpsc::UnboundedSender<PodEvent>,
+    events: PodEvents,
     /// Free memory for bodies, in KiB.
     memory: Arc<Semaphore>,
     /// The part of `memory` that each person with a token can still use, by the name of the token.
@@ -211,7 +212,7 @@ impl PodApi {
     /// If there is no Tokio runtime.
     pub(crate) fn start(
         Endpoint { listener, secret }: Endpoint,
-        events: mpsc::UnboundedSender<PodEvent>,
+        events: PodEvents,
         tracker: TaskTracker,
         closing: CancellationToken,
     ) -> io::Result<Self> {
@@ -470,7 +471,7 @@ impl PodSession {
 
     fn send_event(&self, event: PodEvent) {
         // Sending fails if the node loop has ended before this server.
-        let _ = self.shared.events.send(event);
+        self.shared.events.send(event);
     }
 
     /// Handles a result. The last one counts. Returns like [`checkpoint`](Self::checkpoint).

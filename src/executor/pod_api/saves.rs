@@ -7,14 +7,14 @@ use std::sync::OnceLock;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::registry::Notices;
+use crate::PodEvents;
 use flockwork_model::id::{AttemptKey, Dot};
-use flockwork_model::pod::PodNotice;
+use flockwork_model::pod::PodEvent;
 use flockwork_model::stored::{Purpose, Save, SaveKind};
 
 #[derive(Debug, Default)]
 pub(crate) struct Saves {
-    pub(crate) notices: OnceLock<Notices>,
+    pub(crate) events: OnceLock<PodEvents>,
     pub(super) state: Mutex<State>,
 }
 
@@ -58,7 +58,9 @@ impl Saves {
     pub(super) fn handle_accepted(&self, key: AttemptKey, saves: Vec<Save>, has_all_copies: bool) {
         let previous = std::mem::replace(&mut self.state.lock().previous, saves.clone());
         for save in if has_all_copies { saves } else { previous } {
-            self.notices.get().inspect(|notices| notices.send(key, PodNotice::Saved(save)));
+            if let Some(events) = self.events.get() {
+                events.send(PodEvent::Saved { key, save });
+            }
         }
     }
 }

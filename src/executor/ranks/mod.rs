@@ -145,9 +145,6 @@ impl Executor {
         let _ = self.core.cluster.set(others);
     }
 
-    /// Does nothing, because every pod stores its files.
-    pub fn keep_rank_files(&self, _key: AttemptKey) {}
-
     /// Lets the pod of a rank end. See `Effect::ReleaseRank`.
     pub fn release_rank(&self, key: AttemptKey, files: Vec<(usize, FileRef)>) {
         let Some(pod) = self.core.registry.get(key) else { return };

@@ -23,7 +23,7 @@ use flockwork_io::log::warn;
 use flockwork_model::attempt::Exit;
 use flockwork_model::blob::{Blob, MAX_RESULT_BYTES};
 use flockwork_model::id::AttemptKey;
-use flockwork_model::pod::{PodArtifacts, PodEnd, PodEvent, PodNotice, PodReport, PodStart};
+use flockwork_model::pod::{PodArtifacts, PodEnd, PodEvent, PodReport, PodStart};
 use flockwork_model::spec::Driver;
 use flockwork_model::tunnel::StoredFiles;
 
@@ -76,7 +76,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         let seen = || by_itself.and_then(|exit| clearing.cgroups.oom_kills.remark(exit, kills));
         let lack_of_memory = ended.facts.out_of_memory.get().cloned().or_else(seen);
         if lack_of_memory.is_some() && by_itself.is_some_and(|exit| exit != Exit::Code(0)) {
-            clearing.registry.notices.send(key, PodNotice::OutOfMemory);
+            clearing.registry.report(PodEvent::OutOfMemory { key });
         }
         known.remark = lack_of_memory.or_else(|| ended.facts.remark.get().cloned());
         known.killed_processes = ended.facts.killed_processes.get().cloned();

@@ -21,7 +21,7 @@ use flockwork_io::log::warn;
 use flockwork_io::node_options::DEFAULT_STORE_TIMEOUT;
 use flockwork_model::attempt::Exit;
 use flockwork_model::id::AttemptKey;
-use flockwork_model::pod::{PodEnd, PodNotice};
+use flockwork_model::pod::{PodEnd, PodEvent};
 use flockwork_model::stored::{Purpose, Save, SaveKind, Transfer};
 use flockwork_model::tunnel::StoredFiles;
 
@@ -96,7 +96,7 @@ pub(super) async fn store_files(
     warn!(job = %key.job, error.reason, "cannot store the files of a job yet");
     if !error.is_lasting {
         let why = format!("its program has ended, and the node keeps trying: {}", error.reason);
-        core.registry.notices.send(key, PodNotice::StoringDelayed(why));
+        core.registry.report(PodEvent::StoringDelayed { key, reason: why });
     }
     let (failed_at, mut pause) = (Instant::now(), MIN_PAUSE);
     let timeout = storing.timeout.lock().unwrap_or(DEFAULT_STORE_TIMEOUT);
@@ -113,7 +113,7 @@ pub(super) async fn store_files(
     let Some(dir) = pod.facts.cwd.get().filter(|_| !pod.spec().files_out.is_empty()) else { return Err(error.reason) };
     if !storing.closed.is_cancelled() {
         keep_directory(pod, key, Stage::GivenUp).await;
-        core.registry.notices.send(key, PodNotice::StoringGivenUp);
+        core.registry.report(PodEvent::StoringGivenUp { key });
     }
     warn!(job = %key.job, dir = %dir.display(), error.reason, "files of --out are not stored, and stay on this node");
     Err(format!(

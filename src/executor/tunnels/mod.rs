@@ -78,7 +78,6 @@ impl Executor {
                 return Err(RequestError::new(ErrorCode::SlowDown, message));
             };
             let far_end = match request.target {
-                Target::Files(_) | Target::EndOfWorkers(_) => Err("this request needs no open tunnel".to_owned()),
                 Target::Terminal(terminal) => pod.entrance.attach(terminal).map(FarEnd::Terminal),
                 Target::Port(port) => {
                     let (inside, _visit) = pod.entrance.enter().ok_or_else(not_running)?;

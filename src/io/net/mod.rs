@@ -1,6 +1,7 @@
 //! Carries messages between nodes: over connections, in datagrams and by gossip.
 
-pub mod blob_exchange;
+pub mod blob_parts;
+pub mod calls;
 pub mod datagram;
 pub mod gossip;
 pub mod http_connection;

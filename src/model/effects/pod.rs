@@ -77,26 +77,21 @@ pub enum PodEvent {
         /// The pod's result, log tails and usage.
         left: Box<PodArtifacts>,
     },
-}
-
-/// News about a pod beside its [`PodEvent`]s, whose released type cannot grow.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PodNotice {
     /// The pod is about to report a checkpoint, or has stored the files for one. Without `directory`, the earlier one stays.
-    CheckpointFiles { directory: Option<FileRef>, is_behind: bool },
+    CheckpointFiles { key: AttemptKey, directory: Option<FileRef>, is_behind: bool },
     /// A checkpoint is durable, and this save belongs to it.
-    Saved(Save),
+    Saved { key: AttemptKey, save: Save },
     /// A long transfer goes on, or has ended.
-    Transfer(Option<Transfer>),
+    Transfer { key: AttemptKey, transfer: Option<Transfer> },
     /// The pod has failed for lack of memory.
-    OutOfMemory,
-    /// The processes have ended, and their files cannot be stored yet. The text is for people.
-    StoringDelayed(String),
+    OutOfMemory { key: AttemptKey },
+    /// The processes have ended, and their files cannot be stored yet. The reason is for people.
+    StoringDelayed { key: AttemptKey, reason: String },
     /// The executor no longer tries to store the files, and keeps their directory.
-    StoringGivenUp,
+    StoringGivenUp { key: AttemptKey },
     /// The executor stores the files of a pod from before its restart, and will report the end of that pod. If the pod
     /// died with its node, that end is [`PodEnd::KilledByGuard`].
-    Recovering,
+    Recovering { key: AttemptKey },
 }
 
 /// A report of a running pod.

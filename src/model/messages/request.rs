@@ -14,13 +14,14 @@ use crate::array::TaskOf;
 use crate::blob::Blob;
 use crate::encoding::{at_most, read_untrusted};
 use crate::export::records::ExportedJob;
-use crate::id::{JobIdPrefix, NodeId, ObjectId};
+use crate::id::{JobIdPrefix, KeyId, NodeId, ObjectId};
 use crate::job::{CacheKey, EqualJob, Job, JobState, Submission, Update, Version};
 use crate::member::{DrainOrder, DrainProgress};
 use crate::member::{MemberState, PartitionSet, Status};
 use crate::queue::QueueStatus;
 use crate::schedule::ScheduleAction;
 use crate::spec::{InvalidField, Spec};
+use crate::stored::FileRequest;
 use crate::time::Timestamp;
 
 /// A job that a client submits, before it has an id.
@@ -65,6 +66,30 @@ pub enum Request {
         /// Whether the node shall store the jobs even if it is not their owner, because the owner does not answer.
         #[serde(rename = "insist")]
         accept_without_ownership: bool,
+    },
+    /// Store a part of a file, or keep it for longer if it exists. The answer is [`Response::Submitted`].
+    StoreFile {
+        /// The record of the part, with the bytes of a piece.
+        file: JobToCreate,
+        /// `None` while a member does not record the uses of files.
+        usage: Option<FileRequest>,
+        /// The same as in `Submit`.
+        accept_without_ownership: bool,
+    },
+    /// Add a use to a stored file. The answer is [`Response::Submitted`].
+    UseFile { file: ObjectId, usage: FileRequest },
+    /// Keep these jobs for `ttl`, counted from now. The answer is [`Response::Submitted`], with one outcome for each.
+    Keep {
+        #[serde(deserialize_with = "at_most::<_, _, MAX_SUBMIT_JOBS>")]
+        jobs: Vec<ObjectId>,
+        ttl: Duration,
+        /// The token of a client with the role `submit`, whose `ttl` is limited.
+        token: Option<KeyId>,
+    },
+    /// Remove the files, logs and checkpoints of these ended jobs. The answer is the same as for `Keep`.
+    Remove {
+        #[serde(deserialize_with = "at_most::<_, _, MAX_SUBMIT_JOBS>")]
+        jobs: Vec<ObjectId>,
     },
     /// Read a job. The answer is [`Response::Job`].
     Job(JobIdPrefix),
@@ -269,11 +294,53 @@ impl NamePattern {
 }
 
 impl Request {
+    /// Returns the records for which the answer has an outcome each, in the order of the outcomes.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "all other answers have no outcomes")]
+    pub fn written_ids(&self) -> Vec<ObjectId> {
+        match self {
+            Self::UseFile { file, .. } => vec![*file],
+            Self::Keep { jobs, .. } | Self::Remove { jobs } => jobs.clone(),
+            _ => self.new_records().iter().map(|record| record.id).collect(),
+        }
+    }
+
+    /// Returns the records that the request creates, unless they exist.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "all other requests create nothing")]
+    pub fn new_records(&self) -> &[JobToCreate] {
+        match self {
+            Self::Submit { jobs, .. } => jobs,
+            Self::StoreFile { file, .. } => std::slice::from_ref(file),
+            _ => &[],
+        }
+    }
+
+    /// Returns the same request for the [records](Self::written_ids) at these positions only.
+    #[must_use]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "all other requests cannot be divided")]
+    pub fn for_positions(&self, positions: &[usize], accept_without_ownership: bool) -> Self {
+        fn select<T: Clone>(all: &[T], positions: &[usize]) -> Vec<T> {
+            positions.iter().map(|at| all[*at].clone()).collect()
+        }
+        match self {
+            Self::Submit { jobs, .. } => Self::Submit { jobs: select(jobs, positions), accept_without_ownership },
+            Self::StoreFile { file, usage, .. } => {
+                Self::StoreFile { file: file.clone(), usage: usage.clone(), accept_without_ownership }
+            }
+            Self::Keep { jobs, ttl, token } => Self::Keep { jobs: select(jobs, positions), ttl: *ttl, token: *token },
+            Self::Remove { jobs } => Self::Remove { jobs: select(jobs, positions) },
+            _ => self.clone(),
+        }
+    }
+
     /// How long the answering node may wait for news.
     pub fn patience(&self) -> Duration {
         match self {
             Self::Watch { patience, .. } | Self::Events { patience, .. } => *patience,
             Self::Submit { .. }
+            | Self::StoreFile { .. }
+            | Self::UseFile { .. }
+            | Self::Keep { .. }
+            | Self::Remove { .. }
             | Self::Job(_)
             | Self::Cancel { .. }
             | Self::Pause { .. }

@@ -6,9 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::file::FileRef;
 use crate::id::AttemptKey;
-use crate::job::CacheKey;
 
-/// The first message on a tunnel between two nodes. The executor answers with `Result<(), RequestError>`.
+/// The [call](crate::call) that opens a tunnel. After its answer, the connection carries the messages of the tunnel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelRequest {
     pub attempt: AttemptKey,
@@ -27,10 +26,6 @@ pub enum Target {
     Terminal(Terminal),
     /// A TCP port on which the attempt listens.
     Port(u16),
-    /// The executor stores the files of `files_out` as they are now, and then names the [`StoredFiles`].
-    Files(FilesFor),
-    /// The executor ends the idle workers whose spec has this hash, and then answers.
-    EndOfWorkers(CacheKey),
 }
 
 /// The purpose for which the files of a running attempt are stored.

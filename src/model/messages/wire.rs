@@ -12,15 +12,17 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::request::{Request, Response};
-use crate::activity::NodeActivity;
-use crate::blob::{Blob, BlobId};
+use super::call::{Answer, Call};
+use super::request::{Request, RequestError, Response};
+use crate::blob::Blob;
 use crate::id::{Dot, Generation, Incarnation, KeyId, NodeId, ObjectId, Partition};
 use crate::job::{Job, Version};
 use crate::member::{AbsentMembers, Load};
+use crate::older_nodes;
 use crate::resources::Resources;
 use crate::roster::Statement;
 use crate::sharing::{Head, MAX_HEADS, Ticket};
+use crate::stored::Save;
 use crate::time::Timestamp;
 
 pub use super::limits::*;
@@ -76,52 +78,12 @@ pub enum Frame {
         /// Whether the receiver answers with the statements that this frame lacks, if the versions differ.
         wants_answer: bool,
     },
-    /// A request for a part of an attempt's log, to the node that ran the attempt.
-    LogRequest {
-        /// The id of the request, repeated in the answer.
-        call: u64,
-        /// The requested part.
-        request: LogRequest,
-    },
-    /// The answer to a `LogRequest`.
-    LogResponse {
-        /// The id of the request.
-        call: u64,
-        /// The part of the log, or the reason why there is none.
-        response: Result<LogChunk, String>,
-    },
-    /// A request for a part of a blob.
-    BlobRequest {
-        /// The id of the request, repeated in the answer.
-        call: u64,
-        /// The id of the blob.
-        blob: BlobId,
-        /// The index of the part, from 0.
-        part: u32,
-    },
-    /// The answer to a `BlobRequest`.
-    BlobResponse {
-        /// The id of the request.
-        call: u64,
-        /// The part of the blob, or why there is none.
-        part: BlobPart,
-    },
     /// Helps to open a connection to a node that cannot be dialled.
     Relay(RelayMessage),
-    /// Asks a node what its running attempts use.
-    ActivityRequest {
-        /// The id of the request, repeated in the answer.
-        call: u64,
-        /// Limits the answer to the attempts of this job, or of its tasks.
-        job: Option<ObjectId>,
-    },
-    /// The answer to an `ActivityRequest`.
-    ActivityResponse {
-        /// The id of the request.
-        call: u64,
-        /// The running attempts.
-        activity: NodeActivity,
-    },
+    /// A call that takes the link. The answer repeats `id`.
+    Call { id: u64, call: Call },
+    /// Answers a `Call`.
+    Answer { id: u64, answer: Result<Answer, RequestError> },
 }
 
 /// A random number by which a new connection names the call that it belongs to.
@@ -176,21 +138,26 @@ pub enum UnknownFrame {
     Request(u64),
     /// The answer to this node's request with this id.
     Response(u64),
-    /// A log request with this id. Its sender waits for a [`Frame::LogResponse`].
-    LogRequest(u64),
-    /// The answer to this node's log request with this id.
-    LogResponse(u64),
+    /// A call with this id. Its sender waits for a [`Frame::Answer`].
+    Call(u64),
+    /// The answer to this node's call with this id.
+    Answer(u64),
     /// No node waits for an answer.
     Other,
 }
 
 impl Frame {
-    /// Reads a frame.
+    /// Encodes the frame for a node with this feature level. If the level is unknown, pass 0.
+    pub fn to_vec(&self, feature_level: u16) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+        older_nodes::write_frame(self, feature_level)
+    }
+
+    /// Reads a frame, also that of an older node.
     ///
     /// # Errors
     /// The bytes are no frame, or the frame comes from a newer version.
     pub fn read(bytes: &[u8]) -> Result<Self, UnreadableFrame> {
-        read_untrusted(bytes)
+        older_nodes::read_frame(bytes)
             .map_err(|error| UnreadableFrame { reason: error.to_string(), kind: UnknownFrame::read(bytes) })
     }
 }
@@ -200,32 +167,36 @@ impl UnknownFrame {
     /// the frame.
     fn read(bytes: &[u8]) -> Option<Self> {
         #[derive(Deserialize)]
-        struct Call {
+        struct OfMessage {
             call: u64,
+        }
+        #[derive(Deserialize)]
+        struct OfCall {
+            id: u64,
         }
         #[derive(Deserialize)]
         struct AnyMessage {
             #[serde(rename = "Request")]
-            request: Option<Call>,
+            request: Option<OfMessage>,
             #[serde(rename = "Response")]
-            response: Option<Call>,
+            response: Option<OfMessage>,
         }
         #[derive(Deserialize)]
         struct AnyFrame {
             #[serde(rename = "Message")]
             message: Option<AnyMessage>,
-            #[serde(rename = "LogRequest")]
-            log_request: Option<Call>,
-            #[serde(rename = "LogResponse")]
-            log_response: Option<Call>,
+            #[serde(rename = "Call")]
+            call: Option<OfCall>,
+            #[serde(rename = "Answer")]
+            answer: Option<OfCall>,
         }
-        let AnyFrame { message, log_request, log_response } = read_untrusted(bytes).ok()?;
+        let AnyFrame { message, call, answer } = read_untrusted(bytes).ok()?;
         let (request, response) = message.map_or((None, None), |message| (message.request, message.response));
-        Some(match (request, response, log_request, log_response) {
-            (Some(Call { call }), ..) => Self::Request(call),
-            (_, Some(Call { call }), ..) => Self::Response(call),
-            (_, _, Some(Call { call }), _) => Self::LogRequest(call),
-            (.., Some(Call { call })) => Self::LogResponse(call),
+        Some(match (request, response, call, answer) {
+            (Some(OfMessage { call }), ..) => Self::Request(call),
+            (_, Some(OfMessage { call }), ..) => Self::Response(call),
+            (_, _, Some(OfCall { id }), _) => Self::Call(id),
+            (.., Some(OfCall { id })) => Self::Answer(id),
             (None, None, None, None) => Self::Other,
         })
     }
@@ -386,6 +357,59 @@ pub enum Message {
         jobs: Vec<ObjectId>,
         /// Whether their files are needed, or only their outcomes.
         with_files: bool,
+    },
+    /// Says that this save is durable, so the earlier ones of its series have ended.
+    DurableSave { save: Save },
+    /// Says that these jobs were removed, so their logs must go.
+    RemovedJobs {
+        #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
+        jobs: Vec<ObjectId>,
+    },
+    /// Says that the attempts with these claims belong to removed jobs that no other job needs.
+    RemovedAttempts {
+        #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
+        claims: Vec<Dot>,
+    },
+    /// Says that these files have lost a reference.
+    ReleasedFiles {
+        #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
+        files: Vec<ObjectId>,
+    },
+    /// Asks to which of these files or jobs the receiver refers. The answer repeats `round`.
+    AskNeeded {
+        round: u64,
+        #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
+        ids: Vec<ObjectId>,
+    },
+    /// Answers an `AskNeeded`.
+    Needed {
+        round: u64,
+        #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
+        ids: Vec<ObjectId>,
+    },
+    /// Asks the receiver to read the blobs of these records, because the sender is about to drop its copies.
+    Verify {
+        #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
+        jobs: Vec<ObjectId>,
+    },
+    /// Answers a `Verify` with the records whose blobs are whole.
+    Verified {
+        #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
+        jobs: Vec<ObjectId>,
+    },
+    /// Asks which of these jobs the receiver holds, because the sender was off for long. The answer repeats `round`.
+    AskKnown {
+        round: u64,
+        #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
+        jobs: Vec<ObjectId>,
+    },
+    /// Answers an `AskKnown`.
+    Known {
+        round: u64,
+        /// The hour up to which the sender has deleted records.
+        horizon: u32,
+        #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
+        jobs: Vec<ObjectId>,
     },
     /// Asks whether the receiver can run a job. If so, the receiver reserves capacity for a short time.
     Offer {
@@ -641,7 +665,10 @@ mod tests {
         let kind = |bytes: &[u8]| Frame::read(bytes).unwrap_err().kind;
         assert_eq!(kind(&newer(&["Message", "Request"], 7)), Some(UnknownFrame::Request(7)));
         assert_eq!(kind(&newer(&["Message", "Response"], 8)), Some(UnknownFrame::Response(8)));
-        assert_eq!(kind(&newer(&["LogRequest"], 9)), Some(UnknownFrame::LogRequest(9)));
+        let call = serde_json::json!({"Call": {"id": 9, "call": {"Teleport": 1}}});
+        assert_eq!(kind(&written(&call)), Some(UnknownFrame::Call(9)));
+        let released = crate::released::Frame::read(&newer(&["LogRequest"], 9)).unwrap_err().kind;
+        assert_eq!(released, Some(crate::released::UnknownFrame::LogRequest(9)));
         assert_eq!(kind(&newer(&["Message", "Teleport"], 1)), Some(UnknownFrame::Other));
         assert_eq!(kind(&newer(&["Letter"], 1)), Some(UnknownFrame::Other));
         assert_eq!(kind(b"garbage"), None);

@@ -2,14 +2,12 @@
 
 mod contents;
 mod disk;
-mod message;
 mod packs;
 pub mod shards;
 mod uses;
 
 pub use contents::{Contents, DirectoryBody, MAX_JOB_PATHS, MAX_TREE_FILES, TimeOrder, needs_packs};
 pub use disk::{Disk, Transfer, absent_holders, room_in};
-pub use message::StorageMessage;
 pub use packs::{MAX_PACKED_BYTES, Pack, PackCutter, PackPlace};
 pub use uses::{FileRequest, FileUses, Purpose, Save, SaveKind, Series};
 

@@ -66,7 +66,7 @@ impl Purpose {
     pub const SUBMIT: Self = Self::Read(40);
 }
 
-/// The part of a submit that concerns a stored file. Without a content, the submit adds a use to a file that exists.
+/// The use that a request adds to a stored file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileRequest {
     pub purpose: Purpose,

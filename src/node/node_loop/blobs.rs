@@ -6,7 +6,7 @@ use super::{NodeLoop, send_reply};
 use crate::handle::ReplySender;
 use crate::scrubbing::find_damaged;
 use crate::transfers::not_in_reach;
-use flockwork_io::blob_exchange::PeerAddress;
+use flockwork_io::calls::PeerAddress;
 use flockwork_io::tasks::spawn_boxed;
 use flockwork_model::blob::{Blob, BlobFetchResult, BlobId, BlobRef};
 use flockwork_model::id::NodeId;
@@ -32,7 +32,7 @@ impl NodeLoop {
     }
 
     /// Runs a task, but no longer than the loop.
-    fn spawn(&self, task: impl Future<Output = Option<BlobNews>> + Send + 'static) {
+    pub(super) fn spawn(&self, task: impl Future<Output = Option<BlobNews>> + Send + 'static) {
         let news = self.services.fetched.clone();
         spawn_boxed(&self.services.tracker, async move {
             tokio::select! {
@@ -74,16 +74,9 @@ impl NodeLoop {
         });
     }
 
-    pub(super) fn carry_out_storage_work(&mut self) {
-        while let Some((to, message)) = self.peer.poll_storage_message() {
-            if let Some(addr) = self.addr_of(to) {
-                self.services.transport.send_storage_message(to, addr, &message);
-            }
-        }
-        while let Some((node, blobs)) = self.peer.poll_blobs_to_verify() {
-            let damaged = find_damaged(self.services.transfers.reader.clone(), blobs);
-            self.spawn(async move { Some(BlobNews::Verified(node, damaged.await)) });
-        }
+    pub(super) fn verify_blobs(&self, asker: NodeId, blobs: Vec<BlobRef>) {
+        let damaged = find_damaged(self.services.transfers.reader.clone(), blobs);
+        self.spawn(async move { Some(BlobNews::Verified(asker, damaged.await)) });
     }
 
     /// Does the work that is due every two seconds.

@@ -35,9 +35,6 @@ impl NodeLoop {
     /// Writes all reports of pods to the disk. Other inputs wait, because they would cause further commits.
     async fn finish_commits(&mut self, inputs: &mut Inputs) -> LoopAction {
         let now = self.services.clock.now();
-        while let Ok((key, notice)) = inputs.pod_notices.try_recv() {
-            self.peer.handle_pod_notice(now, key, notice);
-        }
         while let Ok(event) = inputs.pods.try_recv() {
             self.peer.handle_pod(now, event);
         }

@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use flockwork_io::calls::CallConnection;
 use flockwork_io::http_connection::Stream;
 
 /// How long a transfer may be without progress.
@@ -20,7 +21,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// The connections to one node in one direction. Many would crowd out the probes on a slow link.
 pub(super) struct Line {
     pub(super) turns: Semaphore,
-    idle: Mutex<Vec<(Instant, Box<dyn Stream>)>>,
+    idle: Mutex<Vec<(Instant, CallConnection)>>,
     /// How long the last transfer took for a piece, with its wait for a turn.
     pub(super) pace: Mutex<Duration>,
 }
@@ -36,11 +37,11 @@ impl Line {
         Self { turns: Semaphore::new(connections), idle: Mutex::default(), pace: Mutex::default() }
     }
 
-    pub(super) fn take(&self) -> Option<Box<dyn Stream>> {
+    pub(super) fn take(&self) -> Option<CallConnection> {
         self.idle.lock().pop().map(|(_, connection)| connection)
     }
 
-    pub(super) fn give_back(&self, connection: Box<dyn Stream>) {
+    pub(super) fn give_back(&self, connection: CallConnection) {
         self.idle.lock().push((Instant::now(), connection));
     }
 

@@ -3,7 +3,7 @@
 //! - TCP adapts to the link, and no record or probe waits behind these bytes.
 //! - A transfer fails only without progress. After a broken connection, a read continues where it was.
 //! - A node fetches a blob once, also if a job and its own replica need it at the same time.
-//! - Small blobs, and those of older nodes, take the link: see [`BlobExchange`].
+//! - Small blobs, and those of older nodes, take the link: see [`blob_parts`].
 
 mod lines;
 
@@ -13,19 +13,17 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
-use tokio::io::AsyncWriteExt;
 
 use self::lines::{Line, receive, send};
 use crate::handle::Handle;
-use crate::tunnels::{read_eventually, read_value, write_eventually, write_value};
-use flockwork_io::blob_exchange::{BlobExchange, PeerAddress};
+use flockwork_io::blob_parts;
+use flockwork_io::calls::{CallConnection, CallError, Caller, PeerAddress, output_of};
 use flockwork_io::faults::Faults;
-use flockwork_io::http_connection::Stream;
 use flockwork_io::log::debug;
 use flockwork_io::store::{BlobError, BlobReader};
 use flockwork_io::transport::Transport;
 use flockwork_model::blob::{Blob, BlobFetchResult, BlobRef, MAX_CHECKPOINT_BYTES};
+use flockwork_model::call::{Answer, ReadBlob, Route, StorePiece};
 use flockwork_model::features::STORAGE_LEVEL;
 use flockwork_model::file::{FileContent, PIECE_BYTES};
 use flockwork_model::id::NodeId;
@@ -37,14 +35,6 @@ pub(crate) const MAX_SMALL_BYTES: u64 = 64 << 10;
 /// A piece waits for its copies while this node has sent bytes within `COPY_PAUSE`, but at most for `COPY_TIMEOUT`.
 const COPY_PAUSE: Duration = Duration::from_secs(5);
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
-
-#[derive(Debug, Serialize, Deserialize)]
-enum Call {
-    /// The answer says whether the bytes from this offset on follow.
-    Read(BlobRef, u64),
-    /// The bytes of the piece follow. The answer is that of [`Transfers::store_here`].
-    Store(BlobRef, FileRequest),
-}
 
 /// The value is the number of connections. A store also waits for the disks of the replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,7 +56,7 @@ pub(crate) struct Transfers {
     transport: Transport,
     faults: Faults,
     pub(crate) reader: BlobReader,
-    exchange: BlobExchange,
+    caller: Caller,
     lines: Mutex<BTreeMap<(NodeId, Direction), Arc<Line>>>,
     fetches: Mutex<BTreeMap<BlobRef, Weak<tokio::sync::Mutex<Fetch>>>>,
     sent_at: Mutex<Option<Instant>>,
@@ -78,10 +68,10 @@ impl Transfers {
         transport: Transport,
         faults: Faults,
         reader: BlobReader,
-        exchange: BlobExchange,
+        caller: Caller,
     ) -> Self {
         let (lines, fetches, sent_at) = Default::default();
-        Self { handle, transport, faults, reader, exchange, lines, fetches, sent_at }
+        Self { handle, transport, faults, reader, caller, lines, fetches, sent_at }
     }
 
     /// Closes unused connections. Call this every few seconds.
@@ -96,13 +86,11 @@ impl Transfers {
         )
     }
 
-    async fn connect(&self, (node, addr): PeerAddress, idle: Option<Box<dyn Stream>>) -> io::Result<Box<dyn Stream>> {
-        if let Some(connection) = idle.filter(|_| !self.faults.separates_from(addr)) {
-            return Ok(connection);
+    async fn connect(&self, to: PeerAddress, idle: Option<CallConnection>) -> Result<CallConnection, CallError> {
+        match idle.filter(|_| !self.faults.separates_from(to.1)) {
+            Some(connection) => Ok(connection),
+            None => self.caller.connect(to).await,
         }
-        let mut connection = self.transport.open_tunnel(node, addr).await.map_err(io::Error::other)?;
-        // An empty request tells this tunnel from those into jobs.
-        connection.write_u32(0).await.map(|()| connection)
     }
 
     /// Reads a blob from this node's disk, or from the fastest of `others` that has it.
@@ -139,7 +127,7 @@ impl Transfers {
         let has_lines =
             self.handle.snapshot().view.get(&from.0).is_none_or(|it| it.info.feature_level >= STORAGE_LEVEL);
         if !has_lines || !(MAX_SMALL_BYTES + 1..=MAX_CHECKPOINT_BYTES).contains(&blob.size) {
-            return self.exchange.fetch(from, blob).await;
+            return blob_parts::fetch(&self.caller, from, blob).await;
         }
         let fetch = {
             let mut fetches = self.fetches.lock();
@@ -159,7 +147,7 @@ impl Transfers {
     }
 
     /// Completes `bytes`. Returns `false` if the other node lacks the blob.
-    async fn read(&self, from: PeerAddress, blob: BlobRef, bytes: &mut Vec<u8>) -> io::Result<bool> {
+    async fn read(&self, from: PeerAddress, blob: BlobRef, bytes: &mut Vec<u8>) -> Result<bool, CallError> {
         let (line, begun) = (self.line(from.0, Direction::Read), Instant::now());
         let _turn = line.turns.acquire().await;
         let mut idle = line.take();
@@ -167,10 +155,9 @@ impl Transfers {
             let (before, was_idle) = (bytes.len(), idle.is_some());
             let reading = async {
                 let mut connection = self.connect(from, idle.take()).await?;
-                write_value(&mut connection, &Call::Read(blob, before as u64)).await?;
-                let is_there: bool = read_value(&mut connection).await?;
+                let is_there = connection.call(ReadBlob { blob, offset: before as u64 }).await?;
                 if is_there {
-                    receive(&mut connection, bytes, blob.size).await?;
+                    receive(connection.stream(), bytes, blob.size).await?;
                 }
                 line.give_back(connection);
                 Ok(is_there)
@@ -195,43 +182,40 @@ impl Transfers {
         let mut refusal = None;
         for info in replicas.iter().filter_map(|node| snapshot.view.get(node)).map(|member| &member.info) {
             let stored = if info.node == snapshot.node {
-                Ok(self.store_here(piece.clone(), request).await)
+                self.store_here(piece.clone(), request).await.map_err(CallError::Refused)
             } else {
                 self.store_there((info.node, info.cluster_addr), piece, request).await
             };
             match stored {
-                Ok(Ok(receipt)) => return Some(Ok(receipt)),
-                Ok(Err(error)) if error.code == ErrorCode::Full => refusal = Some(Err(error)),
+                Ok(receipt) => return Some(Ok(receipt)),
+                Err(CallError::Refused(error)) if error.code == ErrorCode::Full => refusal = Some(Err(error)),
                 failed => debug!(node = %info.node, ?failed, "a replica has not taken a piece"),
             }
         }
         refusal
     }
 
-    async fn store_there(
-        &self,
-        to: PeerAddress,
-        piece: &Blob,
-        request: &FileRequest,
-    ) -> io::Result<Result<Receipt, RequestError>> {
+    async fn store_there(&self, to: PeerAddress, piece: &Blob, request: &FileRequest) -> Result<Receipt, CallError> {
         let (line, begun) = (self.line(to.0, Direction::Store), Instant::now());
         let _turn = line.turns.acquire().await;
         let mut connection = self.connect(to, line.take()).await?;
-        write_value(&mut connection, &Call::Store(piece.reference(), request.clone())).await?;
-        send(&mut connection, piece.bytes(), || ()).await?;
+        connection.send_call(StorePiece { piece: piece.reference(), usage: request.clone() }.into()).await?;
+        send(connection.stream(), piece.bytes(), || ()).await?;
         self.transport.count_blob(piece.bytes().len(), true);
-        let stored = read_eventually(&mut connection).await?;
-        line.give_back(connection);
-        *line.pace.lock() = begun.elapsed();
-        Ok(stored)
+        let stored = connection.receive_answer().await.and_then(output_of::<StorePiece>);
+        if matches!(stored, Ok(_) | Err(CallError::Refused(_))) {
+            line.give_back(connection);
+            *line.pace.lock() = begun.elapsed();
+        }
+        stored
     }
 
     async fn store_here(&self, piece: Blob, request: &FileRequest) -> Result<Receipt, RequestError> {
         let (content, me, begun) = (FileContent::Piece(piece.reference()), self.handle.snapshot().node, Instant::now());
         let piece = self.reader.stage(piece).await;
         loop {
-            let file = Some((content.clone(), Some(piece.clone())));
-            let receipt = self.handle.submit_file(Some(me), content.id(), file, request.clone()).await?;
+            let receipt =
+                self.handle.store_file_at(Some(me), content.clone(), Some(piece.clone()), request.clone()).await?;
             let is_copying = self.sent_at.lock().is_some_and(|at| at.elapsed() < COPY_PAUSE);
             if receipt.stored >= receipt.wanted || !is_copying || begun.elapsed() > COPY_TIMEOUT {
                 return Ok(receipt);
@@ -239,34 +223,33 @@ impl Transfers {
         }
     }
 
-    /// Answers the calls on a connection, until it is closed or idle.
-    pub(crate) async fn serve(&self, mut connection: Box<dyn Stream>) -> io::Result<()> {
-        while let Ok(call) = read_value(&mut connection).await {
-            match call {
-                Call::Read(blob, offset) => {
-                    let found = match self.handle.read_blob(blob, Vec::new()).await {
-                        Err(error) if error != not_in_reach() => return Err(io::Error::other(error.message)),
-                        found => found.ok(),
-                    };
-                    let rest = found
-                        .as_ref()
-                        .filter(|it| it.reference() == blob)
-                        .and_then(|it| it.bytes().get(offset as usize..));
-                    write_value(&mut connection, &rest.is_some()).await?;
-                    send(&mut connection, rest.unwrap_or_default(), || *self.sent_at.lock() = Some(Instant::now()))
-                        .await?;
-                    self.transport.count_blob(rest.map_or(0, <[u8]>::len), true);
-                }
-                Call::Store(piece, request) => {
-                    let mut bytes = Vec::new();
-                    receive(&mut connection, &mut bytes, piece.size.min(PIECE_BYTES as u64)).await?;
-                    self.transport.count_blob(bytes.len(), false);
-                    let storing = self.store_here(hashed(bytes, piece).await?, &request);
-                    write_eventually(&mut connection, Box::pin(storing)).await?;
-                }
-            }
-        }
+    pub(crate) async fn send_blob(
+        &self,
+        connection: &mut CallConnection,
+        ReadBlob { blob, offset }: ReadBlob,
+    ) -> io::Result<()> {
+        let found = match self.handle.read_blob(blob, Vec::new()).await {
+            Err(error) if error != not_in_reach() => return Err(io::Error::other(error.message)),
+            found => found.ok().filter(|found| found.reference() == blob),
+        };
+        let rest = found.as_ref().and_then(|found| found.bytes().get(offset as usize..));
+        connection.send_answer(Ok(Answer::ReadBlob(rest.is_some()))).await?;
+        send(connection.stream(), rest.unwrap_or_default(), || *self.sent_at.lock() = Some(Instant::now())).await?;
+        self.transport.count_blob(rest.map_or(0, <[u8]>::len), true);
         Ok(())
+    }
+
+    pub(crate) async fn receive_piece(
+        &self,
+        connection: &mut CallConnection,
+        StorePiece { piece, usage }: StorePiece,
+    ) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        receive(connection.stream(), &mut bytes, piece.size.min(PIECE_BYTES as u64)).await?;
+        self.transport.count_blob(bytes.len(), false);
+        let piece = hashed(bytes, piece).await?;
+        let storing = async { self.store_here(piece, &usage).await.map(Answer::StorePiece) };
+        connection.answer_with(Route::PatientConnection, Box::pin(storing)).await
     }
 }
 

@@ -98,7 +98,7 @@ pub struct Routing<'a> {
 /// A part of a request. One node answers it.
 #[derive(Debug)]
 enum Part {
-    /// The jobs at these positions of a submit.
+    /// The records at these positions of a request that writes.
     Jobs(Vec<usize>),
     /// The whole request, for the owner of the partition.
     Owner(Partition),
@@ -113,13 +113,15 @@ enum Part {
 fn route(request: &Request, routing: Routing<'_>) -> (Part, Duration, Option<Response>) {
     let placement = routing.placement;
     let owner = |job: ObjectId| (Part::Owner(placement.partition_of(job)), REQUEST_TIMEOUT, None);
+    let owners = |timeout| {
+        // No owner has accepted any of the records yet.
+        let outcomes = vec![SubmitOutcome::NotOwner; request.written_ids().len()];
+        (Part::Jobs((0..outcomes.len()).collect()), timeout, Some(Response::Submitted(outcomes)))
+    };
     let replicas = |empty| (Part::Partitions(placement.all().collect()), GATHER_TIMEOUT, Some(empty));
     match request {
-        Request::Submit { jobs, .. } => {
-            // No owner has accepted any of the jobs yet.
-            let outcomes = vec![SubmitOutcome::NotOwner; jobs.len()];
-            (Part::Jobs((0..jobs.len()).collect()), SUBMIT_TIMEOUT, Some(Response::Submitted(outcomes)))
-        }
+        Request::Submit { .. } | Request::Keep { .. } | Request::Remove { .. } => owners(SUBMIT_TIMEOUT),
+        Request::StoreFile { .. } | Request::UseFile { .. } => owners(FILE_TIMEOUT),
         Request::Job(job)
         | Request::Cancel { job, .. }
         | Request::Pause { job, .. }
@@ -167,12 +169,26 @@ pub struct ClientRequests {
 #[derive(Debug)]
 struct OpenRequest {
     request: Request,
+    /// See [`Request::written_ids`].
+    written: Vec<ObjectId>,
     deadline: Moment,
     /// The answers that have arrived, if several nodes answer.
     answer: Option<Response>,
     calls: BTreeSet<u64>,
     /// The replicas of partitions for which no node could answer.
     unreachable: BTreeSet<NodeId>,
+}
+
+impl OpenRequest {
+    /// Returns those of the request's `records` that no node has written or refused yet.
+    fn without_outcome<'a, T>(&'a self, records: &'a [T]) -> impl Iterator<Item = &'a T> {
+        let outcomes = if let Some(Response::Submitted(outcomes)) = &self.answer { &outcomes[..] } else { &[] };
+        records
+            .iter()
+            .zip(outcomes)
+            .filter(|(_, outcome)| **outcome == SubmitOutcome::NotOwner)
+            .map(|(record, _)| record)
+    }
 }
 
 /// One part of a request, with the node that was asked.
@@ -258,7 +274,7 @@ impl ClientRequests {
             Some(node) => (Part::Node(node), GATHER_TIMEOUT, None),
             None => route(&request, routing),
         };
-        let is_file = matches!(&request, Request::Submit { jobs, .. } if jobs.iter().any(|job| job.submission.later().file_request.is_some()));
+        let is_file = matches!(request, Request::StoreFile { .. } | Request::UseFile { .. });
         let timeout = if is_file { FILE_TIMEOUT } else { timeout };
         self.open(requester, now + request.patience() + timeout, request, answer);
         self.ask(now, requester, part, &BTreeSet::new(), routing);
@@ -312,7 +328,7 @@ impl ClientRequests {
                 for (at, outcome) in jobs.iter().zip(new.into_iter().chain(iter::repeat(SubmitOutcome::NotOwner))) {
                     if outcome == SubmitOutcome::NotOwner {
                         without_owner.push(*at);
-                    } else if is_full(&outcome) && has_other_replica(&open.request, *at, &unresponsive, routing) {
+                    } else if is_full(&outcome) && has_other_replica(open.written[*at], &unresponsive, routing) {
                         without_space.push(*at);
                     } else {
                         outcomes[*at] = outcome;
@@ -343,15 +359,11 @@ impl ClientRequests {
 
     /// Returns the jobs whose submits are still open. Another node may yet be asked to store them.
     pub fn submitting(&self) -> BTreeSet<ObjectId> {
-        self.open_submits().map(|job| job.id).collect()
+        self.open.values().flat_map(|open| open.without_outcome(&open.written)).copied().collect()
     }
 
     pub(crate) fn open_submits(&self) -> impl Iterator<Item = &JobToCreate> {
-        let submits = self.open.values().filter_map(|open| match (&open.request, &open.answer) {
-            (Request::Submit { jobs, .. }, Some(Response::Submitted(outcomes))) => Some(jobs.iter().zip(outcomes)),
-            _ => None,
-        });
-        submits.flatten().filter(|(_, outcome)| **outcome == SubmitOutcome::NotOwner).map(|(job, _)| job)
+        self.open.values().flat_map(|open| open.without_outcome(open.request.new_records()))
     }
 
     /// Returns the next call to send: the receiver, the number of the call, and the message.
@@ -384,7 +396,10 @@ impl ClientRequests {
     fn open(&mut self, requester: Requester, deadline: Moment, request: Request, answer: Option<Response>) {
         self.deadlines.insert((deadline, requester));
         let (calls, unreachable) = (BTreeSet::new(), BTreeSet::new());
-        self.open.insert(requester, OpenRequest { request, deadline, answer, calls, unreachable });
+        self.open.insert(
+            requester,
+            OpenRequest { written: request.written_ids(), request, deadline, answer, calls, unreachable },
+        );
     }
 
     /// Sends a part of a request to the nodes that should answer it, except for those in `unresponsive`.
@@ -417,18 +432,17 @@ impl ClientRequests {
                 return self.reply(requester, Response::Refused(error));
             }
             (Part::Node(node), request) => calls.push((node, Part::Node(node), request.clone())),
-            (Part::Jobs(positions), Request::Submit { jobs, .. }) => {
+            (Part::Jobs(positions), request) => {
                 let mut by_node: BTreeMap<(NodeId, bool), Vec<usize>> = BTreeMap::new();
                 for at in positions {
-                    let partition = routing.placement.partition_of(jobs[at].id);
+                    let partition = routing.placement.partition_of(open.written[at]);
                     let node = choose_replica(partition, unresponsive, routing);
                     let is_not_owner = routing.placement.owner(partition) != Some(node);
                     by_node.entry((node, is_not_owner)).or_default().push(at);
                 }
                 for ((node, is_not_owner), positions) in by_node {
                     for chunk in positions.chunks(MAX_SUBMIT_JOBS) {
-                        let jobs = chunk.iter().map(|at| jobs[*at].clone()).collect();
-                        let request = Request::Submit { jobs, accept_without_ownership: is_not_owner };
+                        let request = request.for_positions(chunk, is_not_owner);
                         calls.push((node, Part::Jobs(chunk.to_vec()), request));
                     }
                 }
@@ -448,7 +462,6 @@ impl ClientRequests {
                     calls.push((node, Part::Partitions(partitions), request));
                 }
             }
-            (Part::Jobs(_), _) => {}
         }
         for (node, part, request) in calls {
             let resend_at = now + self.patience(&request) + self.resend_after;
@@ -461,7 +474,11 @@ impl ClientRequests {
     /// How long a node may take for this request before it counts as unresponsive, in addition to `resend_after`.
     fn patience(&self, request: &Request) -> Duration {
         match request {
-            Request::Submit { .. } => self.acknowledge_timeout,
+            Request::Submit { .. }
+            | Request::StoreFile { .. }
+            | Request::UseFile { .. }
+            | Request::Keep { .. }
+            | Request::Remove { .. } => self.acknowledge_timeout,
             Request::EqualJobs { .. } => EQUAL_JOBS_PATIENCE,
             // The answer can be large.
             Request::List { .. } | Request::NodeImpact(_) | Request::Queues { .. } => self.resend_after,
@@ -559,8 +576,8 @@ impl ClientRequests {
             file: Some(Box::new(content)),
             ..Submission::new(Spec::default(), now.wall, routing.me, preference_list)
         };
-        let jobs = vec![JobToCreate { id, submission: Arc::new(submission), blob, imported: None }];
-        let request = Request::Submit { jobs, accept_without_ownership: false };
+        let file = JobToCreate { id, submission: Arc::new(submission), blob, imported: None };
+        let request = Request::StoreFile { file, usage: None, accept_without_ownership: false };
         let (positions, outcome) = match refusal {
             Ok(()) => (vec![0], SubmitOutcome::NotOwner),
             Err(error) => (Vec::new(), SubmitOutcome::Refused(error)),
@@ -646,10 +663,9 @@ fn is_full(outcome: &SubmitOutcome) -> bool {
     matches!(outcome, SubmitOutcome::Refused(error) if error.code == ErrorCode::Full)
 }
 
-/// Whether an active replica of the job at this position of a submit is not in `unresponsive`.
-fn has_other_replica(submit: &Request, at: usize, unresponsive: &BTreeSet<NodeId>, routing: Routing<'_>) -> bool {
-    let Request::Submit { jobs, .. } = submit else { return false };
-    let replicas = routing.placement.active_replicas(routing.placement.partition_of(jobs[at].id));
+/// Whether an active replica of the job is not in `unresponsive`.
+fn has_other_replica(job: ObjectId, unresponsive: &BTreeSet<NodeId>, routing: Routing<'_>) -> bool {
+    let replicas = routing.placement.active_replicas(routing.placement.partition_of(job));
     replicas.iter().any(|node| !unresponsive.contains(node))
 }
 

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flockwork_model::id::{NodeId, ObjectId};
-use flockwork_model::stored::StorageMessage;
 use flockwork_model::time::{Moment, Timestamp};
 use flockwork_model::wire::MAX_KEPT_FILES;
 
@@ -37,7 +36,7 @@ pub(crate) struct OldDisk {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     Wait,
-    Ask(Vec<NodeId>, StorageMessage),
+    Ask { nodes: Vec<NodeId>, round: u64, jobs: Vec<ObjectId> },
     Done,
 }
 
@@ -74,7 +73,7 @@ impl OldDisk {
         }
         self.ask_at = now + RESEND_DELAY;
         let silent = live.iter().copied().filter(|node| !self.answered.contains(node)).collect();
-        Step::Ask(silent, StorageMessage::AskKnown(self.round, self.question.clone()))
+        Step::Ask { nodes: silent, round: self.round, jobs: self.question.clone() }
     }
 
     pub(crate) fn handle_known(&mut self, from: NodeId, round: u64, horizon: u32, jobs: &[ObjectId]) {

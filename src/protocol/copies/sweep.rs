@@ -11,9 +11,9 @@ use std::time::Duration;
 use flockwork_model::id::{Dot, Generation, NodeId, ObjectId};
 use flockwork_model::job::Version;
 use flockwork_model::sequence_numbers::SequenceNumbers;
-use flockwork_model::stored::StorageMessage;
 use flockwork_model::time::Moment;
 use flockwork_model::wire::MAX_KEPT_FILES;
+use flockwork_model::wire::Message;
 
 pub(crate) const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(64);
@@ -93,7 +93,7 @@ impl Sweep {
         now: Moment,
         members: Option<BTreeSet<NodeId>>,
         standing: impl Fn(ObjectId) -> Standing,
-    ) -> Option<StorageMessage> {
+    ) -> Option<Message> {
         (self.round, self.next_at) = (None, Some(now + ROUND_TIMEOUT));
         let (awaited, mut asked) = (members?, BTreeMap::new());
         self.candidates.retain(|id, candidate| {
@@ -114,7 +114,7 @@ impl Sweep {
             return None;
         }
         let round = self.round.insert(Round { number: self.numbers.take(), asked, awaited });
-        Some(StorageMessage::AskNeeded(round.number, round.asked.keys().copied().collect()))
+        Some(Message::AskNeeded { round: round.number, ids: round.asked.keys().copied().collect() })
     }
 
     /// Handles an answer. Returns the candidates that are unused in these versions.
@@ -162,7 +162,7 @@ mod tests {
             now = now + ROUND_TIMEOUT;
             let question = sweep
                 .handle_timeout(now, Some([1, 2].map(NodeId).into()), |_| Standing::Open(Version(*version), MIN_PAUSE));
-            let Some(StorageMessage::AskNeeded(number, _)) = question else { panic!("no question") };
+            let Some(Message::AskNeeded { round: number, .. }) = question else { panic!("no question") };
             assert!(sweep.handle_needed(now, NodeId(1), number, &[]).is_empty());
             answer.is_some_and(|needed| !sweep.handle_needed(now, NodeId(2), number, needed).is_empty())
         })

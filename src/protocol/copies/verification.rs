@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flockwork_model::id::{NodeId, ObjectId};
-use flockwork_model::stored::StorageMessage;
 use flockwork_model::time::Moment;
+use flockwork_model::wire::Message;
 
 /// The blobs about which one question asks. Each record counts with [`MIN_BYTES`] at least.
 const MAX_ASKED_BYTES: u64 = 64 << 20;
@@ -41,14 +41,14 @@ impl Verification {
         self.replicas.extract_if(.., |node, _| is_gone(*node)).flat_map(|(_, it)| it.unverified.into_keys()).collect()
     }
 
-    pub(crate) fn poll_question(&mut self, now: Moment) -> Option<(NodeId, StorageMessage)> {
+    pub(crate) fn poll_question(&mut self, now: Moment) -> Option<(NodeId, Message)> {
         let (node, replica) = self.replicas.iter_mut().find(|(_, it)| it.ask_at <= now && !it.unverified.is_empty())?;
         replica.ask_at = now + RESEND_DELAY;
         let jobs = replica
             .unverified
             .iter()
             .scan(0, |sum, (job, bytes)| (std::mem::replace(sum, *sum + bytes) < MAX_ASKED_BYTES).then_some(*job));
-        Some((*node, StorageMessage::Verify(jobs.collect())))
+        Some((*node, Message::Verify { jobs: jobs.collect() }))
     }
 
     pub(crate) fn handle_answer(&mut self, now: Moment, from: NodeId, jobs: &[ObjectId]) {

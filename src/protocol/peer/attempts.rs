@@ -336,6 +336,19 @@ impl Peer {
                     });
                 }
             }
+            PodEvent::Recovering { key } => self.handle_recovering_pod(now, key),
+            PodEvent::OutOfMemory { key } => {
+                if let Some(pod) = self.pods.get_mut(key.claim) {
+                    pod.cause.get_or_insert(EndCause::OutOfMemory);
+                }
+            }
+            PodEvent::StoringDelayed { key, reason } => self.announce_stop(now, key, &reason),
+            PodEvent::StoringGivenUp { key } => self.note_unstored_files(now, key),
+            PodEvent::Saved { key, save } => self.announce_save(now, key, save),
+            PodEvent::Transfer { key, transfer } => self.note_transfer(now, key, transfer),
+            PodEvent::CheckpointFiles { key, directory, is_behind } => {
+                self.note_checkpoint_files(now, key, directory, is_behind);
+            }
             PodEvent::Reported { key, report } => self.handle_report(now, key, report),
             PodEvent::Ended { key, at, end, left } => self.remove_pod(now, key, self.ended_pod(key, at, end), *left),
         }

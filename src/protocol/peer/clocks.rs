@@ -16,8 +16,8 @@ use flockwork_model::job::Update;
 use flockwork_model::kind::Kind;
 use flockwork_model::member::NodeInfo;
 use flockwork_model::sequence_numbers::SequenceNumbers;
-use flockwork_model::stored::StorageMessage;
 use flockwork_model::time::Now;
+use flockwork_model::wire::Message;
 
 /// How long a doubt about the time lasts at least, also with a shorter retention.
 const MIN_PATIENCE: Duration = Duration::from_hours(24);
@@ -98,26 +98,38 @@ impl Peer {
         jobs.retain(|job| self.records.get(*job).is_some() && !is_old(*job));
         // A new node has deleted nothing, whatever its clock says.
         let horizon = if self.clock.is_stranger() { 0 } else { self.horizon(now) };
-        self.tell(now, from, StorageMessage::Known(round, horizon, jobs));
+        self.tell(now, from, Message::Known { round, horizon, jobs });
     }
 
-    /// Continues the search for jobs that only this node's old disk has. Returns whether it has just ended.
+    pub(super) fn handle_known(&mut self, from: NodeId, round: u64, horizon: u32, jobs: &[ObjectId]) {
+        if let Some(old_disk) = &mut self.old_disk {
+            old_disk.handle_known(from, round, horizon, jobs);
+        }
+    }
+
+    /// Continues the search for jobs that only this node's old disk has. Returns whether anything followed.
     pub(super) fn check_old_disk(&mut self, now: Now) -> bool {
         let Some(mut old_disk) = self.old_disk.take() else { return false };
         let others = self.membership.view().values().filter(|it| it.is_live() && it.info.node != self.me.node);
         if others.clone().any(|member| member.info.feature_level < STORAGE_LEVEL) {
             return true;
         }
+        let mut has_asked = false;
         match old_disk.poll(now.moment, &others.map(|member| member.info.node).collect::<Vec<_>>()) {
             Step::Wait => {}
-            Step::Ask(nodes, question) => nodes.into_iter().for_each(|node| self.tell(now, node, question.clone())),
+            Step::Ask { nodes, round, jobs } => {
+                for node in nodes {
+                    has_asked = true;
+                    self.send(node, Message::AskKnown { round, jobs: jobs.clone() });
+                }
+            }
             Step::Done => {
                 old_disk.unknown().iter().for_each(|job| self.pause_if_expired(now, &old_disk, *job));
                 return true;
             }
         }
         self.old_disk = Some(old_disk);
-        false
+        has_asked
     }
 
     fn pause_if_expired(&mut self, now: Now, old_disk: &OldDisk, job: ObjectId) {

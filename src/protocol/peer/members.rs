@@ -14,7 +14,7 @@ use rand::Rng;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::{Member, MemberState, NodeInfo, PartitionSet, Status, WaitingDemand};
 use flockwork_model::part_time::{PART_TIME_WEIGHT, full_time_members};
-use flockwork_model::request::{ErrorCode, EventKind, Request, RequestError};
+use flockwork_model::request::{ErrorCode, EventKind, RequestError};
 use flockwork_model::service::MAX_SERVICES_OF_NODE;
 use flockwork_model::spec::Driver;
 use flockwork_model::time::Now;
@@ -227,8 +227,10 @@ impl Peer {
     /// Notes which records a message gives to node `to`, before it is sent.
     pub(super) fn note_sent_copies(&mut self, to: NodeId, message: &Message) {
         self.note_copies(to, message);
-        if let Message::Request { request: Request::Submit { jobs, .. }, .. } = message {
-            jobs.iter().for_each(|job| self.note_holder(to, job.id));
+        if let Message::Request { request, .. } = message {
+            for job in request.written_ids() {
+                self.note_holder(to, job);
+            }
         }
     }
 
@@ -320,7 +322,8 @@ impl Peer {
         }
         self.published = Some((now.moment, info.clone()));
         if changed {
-            self.storage_queue.send(Effect::Gossip { node_info: Box::new(info), urgent });
+            let report = Box::new(self.verdict.own_report().clone());
+            self.storage_queue.send(Effect::Gossip { node_info: Box::new(info), report, urgent });
         }
         // The periodic tasks above may have created new outputs.
         changed || due

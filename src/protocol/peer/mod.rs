@@ -443,6 +443,11 @@ impl Peer {
 
     pub fn handle_message(&mut self, now: Now, from: NodeId, message: Message) {
         self.membership.handle_message_from(now, from);
+        self.deliver(now, from, message);
+    }
+
+    /// Passes on a message of a member, which may be this node.
+    fn deliver(&mut self, now: Now, from: NodeId, message: Message) {
         if self.status() == Status::Left {
             // This node is about to stop. If it accepted data now, the sender would count a copy that disappears.
             return;
@@ -494,6 +499,20 @@ impl Peer {
             Message::Checked { round, same } => self.handle_checked(now, from, round, &same),
             Message::KeepFiles { files, until, are_parts } => self.handle_keep_files(now, &files, until, are_parts),
             Message::KeepJobs { jobs, with_files } => self.handle_keep_jobs(&jobs, with_files),
+            Message::DurableSave { save } => self.end_earlier_saves(now, save),
+            Message::RemovedJobs { jobs } => {
+                for job in jobs {
+                    self.storage_queue.send(Effect::DeleteJobFiles(job));
+                }
+            }
+            Message::RemovedAttempts { claims } => self.handle_removed_attempts(now, &claims),
+            Message::ReleasedFiles { files } => self.handle_released_files(now, &files),
+            Message::AskNeeded { round, ids } => self.answer_sweep(now, from, round, ids),
+            Message::Needed { round, ids } => self.handle_needed(now, from, round, &ids),
+            Message::AskKnown { round, jobs } => self.answer_old_disk(now, from, round, jobs),
+            Message::Known { round, horizon, jobs } => self.handle_known(from, round, horizon, &jobs),
+            Message::Verify { jobs } => self.begin_to_verify(from, jobs),
+            Message::Verified { jobs } => self.handle_verified_copies(now.moment, from, jobs),
             Message::Offer { .. }
             | Message::OfferAnswer { .. }
             | Message::CancelOffer { .. }
@@ -731,7 +750,7 @@ impl Peer {
             self.send(to, message);
         }
         progress |= self.fetch_blobs(now);
-        self.ask_for_verification(now.moment);
+        progress |= self.ask_for_verification(now.moment);
         while let Some((to, message)) = self.comparison.poll_message(now.moment, self.horizon(now), &self.records) {
             progress = true;
             self.send(to, message);

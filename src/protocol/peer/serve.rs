@@ -21,7 +21,7 @@ use flockwork_model::request::{
 };
 use flockwork_model::shape::Shape;
 use flockwork_model::spec::{Durability, InvalidField};
-use flockwork_model::stored::StorageMessage;
+use flockwork_model::stored::FileRequest;
 use flockwork_model::time::{Now, Timestamp};
 use flockwork_model::wire::{MAX_LIST_RECORDS, Message};
 
@@ -92,7 +92,13 @@ impl Peer {
             Request::Copy(prefix) => self.records.with_prefix(*prefix).next()?.0,
             Request::Watch { job, .. } => *job,
             Request::EqualJobs { keys } => return Some(keys.len().clamp(1, MAX_WEIGHT_PER_STEP)),
-            Request::Submit { .. } | Request::Events { .. } | Request::Drain(_) => {
+            Request::Submit { .. }
+            | Request::StoreFile { .. }
+            | Request::UseFile { .. }
+            | Request::Keep { .. }
+            | Request::Remove { .. }
+            | Request::Events { .. }
+            | Request::Drain(_) => {
                 return None;
             }
         };
@@ -109,7 +115,28 @@ impl Peer {
         }
         let (Ok(response) | Err(response)) = match request {
             Request::Submit { jobs, accept_without_ownership } => {
-                return self.serve_submit(now, caller, jobs, accept_without_ownership);
+                let usage = FileRequest::default();
+                let written = jobs
+                    .into_iter()
+                    .map(|job| self.create_record(now, job, &usage, accept_without_ownership))
+                    .collect();
+                return self.await_copies(now, caller, written);
+            }
+            Request::StoreFile { file, usage, accept_without_ownership } => {
+                let written = self.create_record(now, file, &usage.unwrap_or_default(), accept_without_ownership);
+                return self.await_copies(now, caller, vec![written]);
+            }
+            Request::UseFile { file, usage } => {
+                let written = self.use_file(now, file, &usage);
+                return self.await_copies(now, caller, vec![written]);
+            }
+            Request::Keep { jobs, ttl, token } => {
+                let written = jobs.into_iter().map(|job| self.keep_on_request(now, job, ttl, token)).collect();
+                return self.await_copies(now, caller, written);
+            }
+            Request::Remove { jobs } => {
+                let written = self.remove_jobs(now, &jobs);
+                return self.await_copies(now, caller, written);
             }
             Request::Job(prefix) => self.find(prefix).map(|job| self.job_answer(now, job)),
             request @ Request::Watch { job, known, patience } => {
@@ -257,15 +284,15 @@ impl Peer {
         })
     }
 
-    fn serve_submit(&mut self, now: Now, caller: Caller, jobs: Vec<JobToCreate>, accept_without_ownership: bool) {
-        if jobs.is_empty() {
+    /// Answers a request with one outcome for each of its records, when those that were written have enough copies.
+    fn await_copies(&mut self, now: Now, caller: Caller, written: Vec<Result<CreatedJob, SubmitOutcome>>) {
+        if written.is_empty() {
             return self.answer_at_once(caller, Response::Submitted(Vec::new()));
         }
-        let submit = self.pending_submits.insert(caller, jobs.len());
+        let submit = self.pending_submits.insert(caller, written.len());
         let mut awaited = Vec::new();
-        let removes = jobs.iter().all(|job| job.submission.later().only_removes);
-        for (at, job) in jobs.into_iter().enumerate() {
-            match self.create_job(now, job, accept_without_ownership) {
+        for (at, result) in written.into_iter().enumerate() {
+            match result {
                 Ok(created) => awaited.push((at, created)),
                 Err(outcome) => self.add_submit_outcome(submit, at, outcome),
             }
@@ -280,37 +307,22 @@ impl Peer {
                 self.replication.handle_stored_here(id, revision);
             }
         }
-        if removes {
-            self.tell_all(now, &StorageMessage::RemovedJobs(distinct.iter().copied().collect()));
-        }
         for id in distinct {
             self.check_copies(now, id);
         }
     }
 
-    /// Creates one job of a submit, or returns why it was not created.
-    fn create_job(
+    /// Creates the record of a job or a file, or returns why it was not created. Only files have a `usage`.
+    fn create_record(
         &mut self,
         now: Now,
         job: JobToCreate,
+        usage: &FileRequest,
         accept_without_ownership: bool,
     ) -> Result<CreatedJob, SubmitOutcome> {
         let JobToCreate { id, submission, blob, imported } = job;
         let partition = self.records.partition_of(id);
         let refused = |refusal| Err(SubmitOutcome::Refused(refusal));
-        if submission.later().only_keeps {
-            return self.keep_on_request(now, id, &submission.spec);
-        }
-        if submission.later().only_removes {
-            return self.remove_on_request(now, id);
-        }
-        if submission.later().file_request.is_some() && submission.file.is_none() {
-            return if self.has_file(id) {
-                Ok(self.store_file(now, id, submission, None))
-            } else {
-                refused(unknown_job(id.into(), self.membership.view()))
-            };
-        }
         let is_last_replica = || self.ring.active_replicas(partition).iter().all(|node| *node == self.me.node);
         let takes = match self.status() {
             _ if self.is_part_time() => false,
@@ -365,7 +377,7 @@ impl Peer {
             return refused(refusal);
         }
         if submission.file.is_some() {
-            return Ok(self.store_file(now, id, submission, blob));
+            return Ok(self.store_file(now, id, submission, blob, usage));
         }
         if let Err(invalid) = submission.spec.validate() {
             return refused(invalid.into());
@@ -430,7 +442,7 @@ impl Peer {
     fn refusal_by_quota(&self, submission: &Submission) -> Option<RequestError> {
         let of_person = Submitter::name_hash_of(&submission.spec).map(QuotaHolder::Person);
         let holder = if submission.file.is_some() { QuotaHolder::Files } else { of_person? };
-        if let Err(refusal) = self.check_ttl(&submission.spec) {
+        if let Err(refusal) = self.check_ttl(submission.spec.ttl, submission.spec.token_id) {
             return Some(refusal);
         }
         let exceeded = self.exceeded_quota(holder, false)?;

@@ -13,7 +13,7 @@ use flockwork_model::sharing::Ticket;
 use flockwork_model::time::Moment;
 
 use crate::placement::forecast::{Forecast, Wait};
-use crate::sabotage::{PlacementBug, Sabotage};
+use crate::sabotage::{Bug, Sabotage};
 
 /// How long a place lasts after the owner's last request.
 const PLACE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -158,8 +158,8 @@ impl Holds {
         let gives_way = other.lane.preemptible && !place.ticket.lane.preemptible && !is_about_to_start;
         let ends_in_time = other.time().is_some_and(|time| Some(now + time) <= place.backfill_until);
         other.outranks(&place.ticket)
-            || (gives_way || ends_in_time) && !self.sabotage.has_in_placement(PlacementBug::NeverBackfill)
-            || self.sabotage.has_in_placement(PlacementBug::IgnoreHolds)
+            || (gives_way || ends_in_time) && !self.sabotage.has(Bug::NeverBackfill)
+            || self.sabotage.has(Bug::IgnoreHolds)
     }
 }
 

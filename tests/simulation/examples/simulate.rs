@@ -71,8 +71,8 @@ fn bug_of(name: &str) -> Result<Bug, String> {
     if !cfg!(feature = "sabotage") {
         return Err(NO_BUGS.to_owned());
     }
-    let known = || Bug::ALL.iter().map(|bug| format!("{bug:?}")).collect::<Vec<_>>().join(", ");
-    let bug = Bug::ALL.iter().find(|bug| format!("{bug:?}") == name);
+    let known = || Bug::SEARCHED.iter().map(|bug| format!("{bug:?}")).collect::<Vec<_>>().join(", ");
+    let bug = Bug::SEARCHED.iter().find(|bug| format!("{bug:?}") == name);
     bug.copied().ok_or_else(|| format!("unknown bug `{name}`; the known ones are: {}", known()))
 }
 

@@ -8,7 +8,7 @@ use flockwork_model::id::AttemptKey;
 use flockwork_model::job::JobState;
 use flockwork_model::spec::Spec;
 use flockwork_model::stored::Purpose;
-use flockwork_protocol::sabotage::StorageBug;
+use flockwork_protocol::sabotage::Bug;
 
 use super::cluster_of;
 use flockwork_simulation::pods::work;
@@ -139,8 +139,8 @@ fn replaced_save_is_freed_while_a_node_is_off_and_there_after_its_return() {
 
 #[test]
 fn replaced_save_stays_if_another_job_names_it() {
-    let violation_with = |planted_in_storage| {
-        let mut world = cluster_of(Options { planted_in_storage, ..Options::new(1, 3) });
+    let violation_with = |planted| {
+        let mut world = cluster_of(Options { planted, ..Options::new(1, 3) });
         let saver = attempt(&mut world);
         world.use_file(0, "first", Purpose::Read(5));
         save(&mut world, saver, "first");
@@ -149,7 +149,7 @@ fn replaced_save_stays_if_another_job_names_it() {
         first_violation(world)
     };
     assert_eq!(violation_with(None), "");
-    assert!(violation_with(Some(StorageBug::FreeSharedWithSave)).contains("no needed piece is deleted"));
+    assert!(violation_with(Some(Bug::FreeSharedWithSave)).contains("no needed piece is deleted"));
 }
 
 #[test]
@@ -172,8 +172,8 @@ fn removal_frees_within_a_minute_what_no_client_and_no_other_job_needs() {
 
 #[test]
 fn removal_waits_for_the_other_side_of_a_network_partition() {
-    let violation_with = |planted_in_storage| {
-        let mut world = cluster_of(Options { planted_in_storage, ..Options::new(1, 5) });
+    let violation_with = |planted| {
+        let mut world = cluster_of(Options { planted, ..Options::new(1, 5) });
         let saver = attempt(&mut world);
         let file = save(&mut world, saver, "model");
         world.run_for(90 * SECOND);
@@ -189,7 +189,7 @@ fn removal_waits_for_the_other_side_of_a_network_partition() {
         first_violation(world)
     };
     assert_eq!(violation_with(None), "");
-    assert!(violation_with(Some(StorageBug::IgnoreAbsentMembers)).contains("no needed piece is deleted"));
+    assert!(violation_with(Some(Bug::IgnoreAbsentMembers)).contains("no needed piece is deleted"));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use flockwork_model::id::ObjectId;
 use flockwork_model::spec::Spec;
 
-use flockwork_protocol::sabotage::PlacementBug;
+use flockwork_protocol::sabotage::Bug;
 
 use flockwork_model::array::Array;
 use flockwork_model::gpu::WithheldGpus;
@@ -58,8 +58,8 @@ fn large_among_small(user: &str) -> Vec<Row> {
     (0..32).map(task).chain([row(60, HOUR, 8, user)]).chain((32..160).map(task)).collect()
 }
 
-fn violation_with(bug: Option<PlacementBug>, rows: &[Row]) -> String {
-    let mut world = World::new(Options { planted_in_placement: bug, ..workloads::options(1) });
+fn violation_with(bug: Option<Bug>, rows: &[Row]) -> String {
+    let mut world = World::new(Options { planted: bug, ..workloads::options(1) });
     world.replay(rows, drop);
     world.findings.violations.first().map(ToString::to_string).unwrap_or_default()
 }
@@ -75,12 +75,12 @@ fn large_job_starts_when_the_tasks_in_its_way_have_ended() {
 
 #[test]
 fn checkers_find_starvation_and_idle_capacity() {
-    assert!(violation_with(Some(PlacementBug::IgnoreHolds), &large_among_small("ana")).contains("starves"));
+    assert!(violation_with(Some(Bug::IgnoreHolds), &large_among_small("ana")).contains("starves"));
     let mut rows = [8, 8, 8, 7].map(|gpus| row(0, HOUR, gpus, "ana")).to_vec();
     rows[3].limit = 3 * HOUR;
     rows.extend([row(60, HOUR, 8, "ana"), Row { limit: HOUR, ..row(120, 600, 1, "ana") }]);
     assert_eq!(violation_with(None, &rows), "");
-    assert!(violation_with(Some(PlacementBug::NeverBackfill), &rows).contains("idles"));
+    assert!(violation_with(Some(Bug::NeverBackfill), &rows).contains("idles"));
 }
 
 #[test]

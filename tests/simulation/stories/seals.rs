@@ -1,12 +1,11 @@
 //! Tests that a job becomes final only after all nodes that may know more were asked, and never runs again.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::member::Status;
-use flockwork_model::request::{JobToCreate, Request};
+use flockwork_model::request::Request;
 use flockwork_model::spec::Spec;
 use flockwork_protocol::client_requests::RequestId;
 
@@ -374,11 +373,7 @@ fn job_that_a_client_keeps_outlasts_its_ttl_and_its_owner() {
         let mut world = cluster(3);
         let job = world.submit(0, Spec { ttl: Some(SECOND * 600), ..work(1_000, 0) });
         world.wait_until("the job is sealed", |world| !is_sealed_first || world.is_sealed(job));
-        let mut submission = Arc::unwrap_or_clone(world.merged(job).unwrap().submission);
-        submission.spec = Spec { ttl: Some(SECOND * 3 * 3_600), ..Spec::default() };
-        submission.update_later(|later| later.only_keeps = true);
-        let jobs = vec![JobToCreate { id: job, submission: Arc::new(submission), blob: None, imported: None }];
-        let request = world.ask(1, Request::Submit { jobs, accept_without_ownership: false }).unwrap();
+        let request = world.ask(1, Request::Keep { jobs: vec![job], ttl: SECOND * 3 * 3_600, token: None }).unwrap();
         world.outcome(request).unwrap();
         let owner = world.owner(job);
         world.kill(owner);

@@ -44,7 +44,7 @@ impl Node {
             TransportConfig { credentials: credentials.clone(), close_unused_after, ..TransportConfig::new(hello) };
         let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
         let ((events, incoming), (probes, _)) = (mpsc::channel(4_096), mpsc::channel(1));
-        let links = Transport::start(listener, config, events, tracker.clone(), stop.clone());
+        let links = Transport::listen(listener, config, events, tracker.clone(), stop.clone());
         let (clock, faults, transport) = (Clock::new(), Faults::disarmed(), links.0.clone());
         let datagrams = Datagrams::start(socket, probes, clock, faults, credentials, &tracker, stop.clone()).unwrap();
         let config = GossipConfig { interval: NEVER, seeds: Vec::new() };

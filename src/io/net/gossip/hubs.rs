@@ -80,7 +80,7 @@ impl Shared {
         hubs.truncate(MAX_HUBS);
         let wanted = others.into_iter().sample(&mut rand::rng(), MAX_HUBS - hubs.len());
         for (node, addr) in hubs.iter().chain(&wanted) {
-            transport.send(*node, *addr, &Frame::Relay(RelayMessage::Keep));
+            transport.send_frame(*node, *addr, &Frame::Relay(RelayMessage::Keep));
         }
         let mut hubs: Vec<NodeId> = hubs.into_iter().map(|(node, _)| node).collect();
         hubs.sort_by_key(|node| before.iter().position(|other| other == node).unwrap_or(MAX_HUBS));

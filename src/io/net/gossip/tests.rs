@@ -76,7 +76,7 @@ impl Node {
         // Gossip must arrive although this channel is not read.
         let (incoming, unread) = mpsc::channel(64);
         let config = TransportConfig::new(hello);
-        let transport = Transport::start(listener, config, incoming, tracker.clone(), stop.clone());
+        let transport = Transport::listen(listener, config, incoming, tracker.clone(), stop.clone());
         let (probes, _) = mpsc::channel(1);
         let datagrams =
             Datagrams::start(socket, probes, Clock::new(), Faults::disarmed(), None, &tracker, stop.clone()).unwrap();

@@ -264,7 +264,11 @@ impl GossipView {
 
     /// Where the latest run of each node can be reached.
     pub(super) fn directory(&self) -> BTreeMap<NodeId, Entry> {
-        let entry = |seen: &KnownNode| Entry { cluster_addr: seen.run.addr, reach: seen.reach.clone() };
+        let entry = |seen: &KnownNode| Entry {
+            cluster_addr: seen.run.addr,
+            reach: seen.reach.clone(),
+            feature_level: seen.info.as_ref().map_or(0, |info| info.feature_level),
+        };
         self.latest_runs().map(|seen| (seen.run.node, entry(seen))).collect()
     }
 

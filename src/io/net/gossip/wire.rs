@@ -279,7 +279,7 @@ impl Wire {
         let reads_compressed = run.is_some_and(|run| run.node == node && self.reading_compressed.lock().contains(&run));
         let message = if packed[0] == COMPRESSED && reads_compressed { packed } else { plain };
         self.by_link.count(message.len());
-        self.transport.send(node, addr, &Frame::Gossip(message.to_vec()));
+        self.transport.send_frame(node, addr, &Frame::Gossip(message.to_vec()));
     }
 
     /// The next message that is safe for the library. Never returns after the node has stopped.

@@ -28,7 +28,6 @@ use tokio_util::sync::CancellationToken;
 use flockwork_model::encoding;
 use flockwork_model::id::{Generation, KeyId, NodeId};
 use flockwork_model::roster::NotAdmitted;
-use flockwork_model::stored::StorageMessage;
 use flockwork_model::wire::{Credential, Frame, Hello, UnreadableFrame, memory_for};
 
 use super::TransportConfig;
@@ -202,8 +201,8 @@ pub(super) enum EncodeError {
 }
 
 /// Encodes `frame` without its length field.
-pub(super) fn encode(frame: &Frame, max_bytes: usize) -> Result<Bytes, EncodeError> {
-    let encoded = encoding::frame_to_vec(frame)?;
+pub(super) fn encode(frame: &Frame, feature_level: u16, max_bytes: usize) -> Result<Bytes, EncodeError> {
+    let encoded = frame.to_vec(feature_level)?;
     if encoded.len() > max_bytes { Err(EncodeError::TooLong(encoded.len())) } else { Ok(encoded.into()) }
 }
 
@@ -587,8 +586,6 @@ impl End {
 #[derive(Debug)]
 pub(super) struct Received {
     pub(super) frame: Result<Frame, UnreadableFrame>,
-    /// The frame, if it is of this kind. The released type `Frame` can get no variant for it.
-    pub(super) storage: Option<StorageMessage>,
     /// Its size on the wire, without the length field.
     pub(super) bytes: usize,
     /// Its share of the memory for received frames. It is held until the frame has been handled.
@@ -612,13 +609,11 @@ async fn read(encoded: Bytes, memory: &Arc<Semaphore>) -> Result<Received, Strin
     let reserved = needed.min(FRAMES_MEMORY_BYTES) as u32;
     let memory = Arc::clone(memory).acquire_many_owned(reserved).await.map_err(|error| error.to_string())?;
     let frame = if is_large {
-        let encoded = encoded.clone();
         tokio::task::spawn_blocking(move || Frame::read(&encoded)).await.map_err(apart)?
     } else {
         Frame::read(&encoded)
     };
-    let storage = frame.is_err().then(|| StorageMessage::read(&encoded)).flatten();
-    Ok(Received { frame, storage, bytes, memory })
+    Ok(Received { frame, bytes, memory })
 }
 
 impl HandshakeResult {

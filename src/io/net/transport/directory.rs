@@ -12,6 +12,7 @@ use flockwork_model::reach::{Path, PathReport, Reach, node_of_alias};
 pub(crate) struct Entry {
     pub(crate) cluster_addr: SocketAddr,
     pub(crate) reach: Option<Reach>,
+    pub(crate) feature_level: u16,
 }
 
 #[derive(Debug, Default)]
@@ -32,6 +33,11 @@ impl Directory {
         self.others.get(&node).map(|entry| entry.cluster_addr)
     }
 
+    /// Returns 0 for an unknown node.
+    pub(super) fn feature_level(&self, node: NodeId) -> u16 {
+        self.others.get(&node).map_or(0, |entry| entry.feature_level)
+    }
+
     /// The address at which a hub listens.
     pub(super) fn hub_address(&self, hub: NodeId) -> Option<SocketAddr> {
         self.others.get(&hub).filter(|entry| entry.reach.is_none()).map(|entry| entry.cluster_addr)
@@ -42,6 +48,10 @@ impl Transport {
     /// Replaces what is known about the other nodes.
     pub(crate) fn set_directory(&self, others: BTreeMap<NodeId, Entry>) {
         self.shared.directory.lock().others = others;
+    }
+
+    pub(crate) fn feature_level_of(&self, node: NodeId) -> u16 {
+        self.shared.directory.lock().feature_level(node)
     }
 
     /// The reach of this node. `None` while it listens at its cluster address.

@@ -20,7 +20,7 @@
 //!
 //! Invariants:
 //!
-//! - [`Transport::send`] never blocks. The queue of each peer is limited in bytes. A peer that does not read delays
+//! - [`Transport::send_frame`] never blocks. The queue of each peer is limited in bytes. A peer that does not read delays
 //!   only itself.
 //! - Nothing that arrives before a valid `Hello` has any effect, except a `preamble`: it joins a call whose ticket a
 //!   member has made (`relay`), or makes this node dial the sender (`call_back`).
@@ -65,9 +65,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::tasks::spawn_boxed;
-use bytes::Bytes;
 use flockwork_model::id::NodeId;
-use flockwork_model::stored::StorageMessage;
 use flockwork_model::wire::{Frame, Hello, UnknownFrame, UnreadableFrame};
 
 pub use self::call_back::{Dialled, ask_to_be_dialled};
@@ -301,7 +299,7 @@ pub async fn ask_announced_addr(config: &TransportConfig, addr: SocketAddr, with
 /// A gossip message with its sender, according to the sender's `Hello`.
 pub type GossipFrame = (NodeId, Vec<u8>);
 
-/// The peer connections of this node. Cheap to clone. They close when the token given to [`start`](Self::start) is
+/// The peer connections of this node. Cheap to clone. They close when the token given to [`listen`](Self::listen) is
 /// cancelled.
 #[derive(Debug, Clone)]
 pub struct Transport {
@@ -331,7 +329,6 @@ struct Shared {
     directory: Mutex<Directory>,
     relays: Relays,
     tunnel_server: OnceLock<Box<dyn TunnelServer>>,
-    storage_inbox: OnceLock<mpsc::Sender<(NodeId, StorageMessage)>>,
 }
 
 impl Shared {
@@ -353,12 +350,7 @@ impl Shared {
         if self.config.faults.drops_from(peer.addr()) {
             return true;
         }
-        let (from, Received { frame, storage, memory, .. }) = (peer.node, received);
-        if let Some(message) = storage {
-            // While this node starts, the message is lost like any other.
-            let Some(inbox) = self.storage_inbox.get() else { return true };
-            return inbox.send((from, message)).await.is_ok();
-        }
+        let (from, Received { frame, memory, .. }) = (peer.node, received);
         let frame = match frame {
             Ok(frame) => frame,
             Err(UnreadableFrame { reason, kind }) => {
@@ -387,19 +379,11 @@ impl Shared {
         true
     }
 
-    /// See [`Transport::send`].
+    /// See [`Transport::send_frame`].
     fn send(self: &Arc<Self>, to: NodeId, addr: SocketAddr, frame: &Frame) {
-        self.send_encoded(to, addr, Some(frame), connection::encode(frame, self.config.max_frame_bytes));
-    }
-
-    fn send_encoded(
-        self: &Arc<Self>,
-        to: NodeId,
-        addr: SocketAddr,
-        frame: Option<&Frame>,
-        encoded: Result<Bytes, connection::EncodeError>,
-    ) {
-        let is_urgent = matches!(frame, Some(Frame::Probe(_) | Frame::Relay(_)));
+        let feature_level = self.directory.lock().feature_level(to);
+        let encoded = connection::encode(frame, feature_level, self.config.max_frame_bytes);
+        let is_urgent = matches!(frame, Frame::Probe(_) | Frame::Relay(_));
         let (dropped, reason) = match encoded {
             Ok(_) if self.config.faults.drops_to(addr) => (None, "a simulated fault separates the nodes".to_owned()),
             Ok(_) if to == self.config.hello.node => (None, "the receiver is this node itself".to_owned()),
@@ -412,7 +396,7 @@ impl Shared {
                     // The lock on `peers` keeps the link from being removed before the frame is queued.
                     let bytes = encoded.len();
                     match peer.queue(addr, encoded, is_urgent, self.config.queue_bytes) {
-                        Ok(()) => return self.meters.count_sent(frame, bytes),
+                        Ok(()) => return self.meters.count_sent(Some(frame), bytes),
                         Err(reason) => (Some(peer.clone()), reason.to_owned()),
                     }
                 }
@@ -449,7 +433,7 @@ impl Transport {
     /// Gossip messages go to the returned receiver. If it is full, further gossip messages are dropped, so gossip never
     /// delays other frames. All other frames go to `incoming`. The caller must keep reading it: while it is full, the
     /// transport reads nothing from any peer.
-    pub fn start(
+    pub fn listen(
         listener: TcpListener,
         config: TransportConfig,
         incoming: mpsc::Sender<Incoming>,
@@ -464,7 +448,6 @@ impl Transport {
             directory: Mutex::default(),
             relays: Relays::default(),
             tunnel_server: OnceLock::new(),
-            storage_inbox: OnceLock::new(),
             config,
             incoming,
             gossip,
@@ -486,25 +469,8 @@ impl Transport {
 
     /// Sends `frame` to node `to`, which listens at `addr`. Never blocks. The frame is dropped and counted if the link
     /// is in backoff, if the queue is full, or if the frame is too long.
-    pub fn send(&self, to: NodeId, addr: SocketAddr, frame: &Frame) {
+    pub fn send_frame(&self, to: NodeId, addr: SocketAddr, frame: &Frame) {
         self.shared.send(to, addr, frame);
-    }
-
-    /// Sends a message like a frame.
-    pub fn send_storage_message(&self, to: NodeId, addr: SocketAddr, message: &StorageMessage) {
-        self.shared.send_encoded(
-            to,
-            addr,
-            None,
-            flockwork_model::encoding::to_vec(message).map(Into::into).map_err(Into::into),
-        );
-    }
-
-    /// Returns the receiver of these messages. Only that of the first call gets any.
-    pub fn storage_messages(&self) -> mpsc::Receiver<(NodeId, StorageMessage)> {
-        let (inbox, messages) = mpsc::channel(MAX_QUEUED_GOSSIP);
-        self.shared.storage_inbox.get_or_init(|| inbox);
-        messages
     }
 
     /// Accepts connections on a further listener, until `stop` is cancelled or the transport stops.

@@ -1,4 +1,4 @@
-//! Opens and accepts the connections of tunnels. Each takes the same ways and the same handshake as a link.
+//! Opens and accepts the connections of calls and tunnels. Each takes the same ways and the same handshake as a link.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -33,10 +33,6 @@ impl Peer {
         self.verdict.handle_seed_search(seeds);
     }
 
-    pub fn sync_report(&self) -> &SyncReport {
-        self.verdict.own_report()
-    }
-
     /// Returns the verdict of this node on the whole cluster.
     pub fn assess(&self, now: Now) -> Assessment {
         self.verdict.assess(now, self.membership.view(), self.ring.fingerprint())

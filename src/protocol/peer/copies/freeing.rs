@@ -8,85 +8,66 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::copies::sweep::{MIN_PAUSE, Standing};
-use crate::effect::Effect;
 use crate::peer::Peer;
 use crate::peer::serve::CreatedJob;
-use crate::sabotage::StorageBug;
+use crate::sabotage::Bug;
 use crate::storage::file_index::{first_task, needs_of};
 use flockwork_model::features::{STORAGE_LEVEL, lowest_level_of_all};
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{AttemptKey, Dot, NodeId, ObjectId};
 use flockwork_model::job::{Job, Version};
-use flockwork_model::member::Status;
 use flockwork_model::part_time::full_time_members;
 use flockwork_model::request::{ErrorCode, RequestError, SubmitOutcome};
 use flockwork_model::spec::Durability;
-use flockwork_model::stored::{Save, SaveKind, StorageMessage};
+use flockwork_model::stored::{Save, SaveKind};
 use flockwork_model::time::Now;
-use flockwork_model::wire::MAX_KEPT_FILES;
+use flockwork_model::wire::{MAX_KEPT_FILES, Message};
 
 /// The time for which the offer to reuse an attempt, with its directories, can be on its way.
 const OFFER_TIME: Duration = Duration::from_secs(10);
 
 impl Peer {
-    /// Returns the next of these messages to send. Call this after [`poll_effect`](Self::poll_effect).
-    pub fn poll_storage_message(&mut self) -> Option<(NodeId, StorageMessage)> {
-        self.kept_files.outbox.pop_front()
-    }
-
-    pub fn handle_storage_message(&mut self, now: Now, from: NodeId, message: StorageMessage) {
-        match message {
-            _ if self.status() == Status::Left => {}
-            StorageMessage::Replaced(save) => self.end_earlier_saves(now, save),
-            StorageMessage::RemovedJobs(jobs) => {
-                jobs.into_iter().for_each(|job| self.storage_queue.send(Effect::DeleteJobFiles(job)));
-            }
-            StorageMessage::RemovedAttempts(claims) => {
-                for claim in claims {
-                    for file in self.records.files().saved_by(claim) {
-                        self.kept_files.sweep.add_of_removed(now.moment, file, claim);
-                    }
-                }
-            }
-            StorageMessage::Released(files) => {
-                let held = files.into_iter().filter(|file| self.records.get(*file).is_some());
-                held.for_each(|file| self.kept_files.sweep.add(now.moment, file));
-            }
-            StorageMessage::AskNeeded(round, mut ids) => {
-                let dot = Dot { actor: self.me, counter: 0 };
-                let submits =
-                    self.client_requests.open_submits().map(|job| Job::new(job.id, Arc::clone(&job.submission), dot));
-                let named: BTreeSet<ObjectId> = submits.flat_map(|job| needs_of(&job).collect::<Vec<_>>()).collect();
-                ids.retain(|id| {
-                    [*id, first_task(*id)].iter().any(|id| named.contains(id) || self.records.files().refers_to(*id))
-                });
-                self.tell(now, from, StorageMessage::Needed(round, ids));
-            }
-            StorageMessage::Needed(round, ids) => {
-                let unused = self.kept_files.sweep.handle_needed(now.moment, from, round, &ids);
-                self.free(now, unused);
-            }
-            StorageMessage::AskKnown(round, jobs) => self.answer_old_disk(now, from, round, jobs),
-            StorageMessage::Known(round, horizon, jobs) => {
-                self.old_disk.iter_mut().for_each(|disk| disk.handle_known(from, round, horizon, &jobs));
-            }
-            StorageMessage::Verify(jobs) => self.kept_files.verification.handle_question(from, jobs),
-            StorageMessage::Verified(jobs) => {
-                self.kept_files.verification.handle_answer(now.moment, from, &jobs);
-                self.jobs_to_reconcile.extend(jobs);
+    /// Makes candidates of the files that removed attempts have saved.
+    pub(in crate::peer) fn handle_removed_attempts(&mut self, now: Now, claims: &[Dot]) {
+        for claim in claims {
+            for file in self.records.files().saved_by(*claim) {
+                self.kept_files.sweep.add_of_removed(now.moment, file, *claim);
             }
         }
     }
 
-    pub(in crate::peer) fn tell(&mut self, now: Now, to: NodeId, message: StorageMessage) {
+    pub(in crate::peer) fn handle_released_files(&mut self, now: Now, files: &[ObjectId]) {
+        for file in files.iter().filter(|file| self.records.get(**file).is_some()) {
+            self.kept_files.sweep.add(now.moment, *file);
+        }
+    }
+
+    /// Answers to which of `ids` the records and the open submits of this node refer.
+    pub(in crate::peer) fn answer_sweep(&mut self, now: Now, from: NodeId, round: u64, mut ids: Vec<ObjectId>) {
+        let dot = Dot { actor: self.me, counter: 0 };
+        let submits = self.client_requests.open_submits().map(|job| Job::new(job.id, Arc::clone(&job.submission), dot));
+        let named: BTreeSet<ObjectId> = submits.flat_map(|job| needs_of(&job).collect::<Vec<_>>()).collect();
+        ids.retain(|id| {
+            [*id, first_task(*id)].iter().any(|id| named.contains(id) || self.records.files().refers_to(*id))
+        });
+        self.tell(now, from, Message::Needed { round, ids });
+    }
+
+    pub(in crate::peer) fn handle_needed(&mut self, now: Now, from: NodeId, round: u64, ids: &[ObjectId]) {
+        let unused = self.kept_files.sweep.handle_needed(now.moment, from, round, ids);
+        self.free(now, unused);
+    }
+
+    /// Sends a message to a member, which may be this node.
+    pub(in crate::peer) fn tell(&mut self, now: Now, to: NodeId, message: Message) {
         if to == self.me.node {
-            self.handle_storage_message(now, to, message);
+            self.deliver(now, to, message);
         } else {
-            self.kept_files.outbox.push_back((to, message));
+            self.send(to, message);
         }
     }
 
-    pub(in crate::peer) fn tell_all(&mut self, now: Now, message: &StorageMessage) {
+    pub(in crate::peer) fn tell_all(&mut self, now: Now, message: &Message) {
         let members =
             self.membership.view().values().filter(|it| it.is_live() && it.info.feature_level >= STORAGE_LEVEL);
         for node in members.map(|member| member.info.node).collect::<Vec<_>>() {
@@ -106,11 +87,11 @@ impl Peer {
             is_newest && **claim != key.claim && !it.is_live() && it.outcome.reported_by_executor
         });
         for save in ended.map(|(claim, _)| Save::last(*claim, SaveKind::Checkpoint)).chain([save]) {
-            self.tell_all(now, &StorageMessage::Replaced(save));
+            self.tell_all(now, &Message::DurableSave { save });
         }
     }
 
-    fn end_earlier_saves(&mut self, now: Now, newest: Save) {
+    pub(in crate::peer) fn end_earlier_saves(&mut self, now: Now, newest: Save) {
         let is_earlier = |save: &Save| save.series == newest.series && save.serial < newest.serial;
         for file in self.records.files().saved_by(newest.series.0) {
             let record = self.records.get(file).map(|held| held.record());
@@ -120,7 +101,7 @@ impl Peer {
                 continue;
             };
             record.end_saves(is_earlier);
-            if self.sabotage.has_in_storage(StorageBug::FreeSharedWithSave) {
+            if self.sabotage.has(Bug::FreeSharedWithSave) {
                 record.end_shared_uses();
             }
             if !record.is_freed() {
@@ -130,8 +111,20 @@ impl Peer {
         }
     }
 
+    /// Removes ended jobs, and tells all members to delete their logs.
+    pub(in crate::peer) fn remove_jobs(
+        &mut self,
+        now: Now,
+        jobs: &[ObjectId],
+    ) -> Vec<Result<CreatedJob, SubmitOutcome>> {
+        let written: Vec<_> = jobs.iter().map(|job| self.remove_on_request(now, *job)).collect();
+        let jobs = written.iter().flatten().map(|removed| removed.id).collect();
+        self.tell_all(now, &Message::RemovedJobs { jobs });
+        written
+    }
+
     /// Marks an ended job as removed.
-    pub(in crate::peer) fn remove_on_request(&mut self, now: Now, job: ObjectId) -> Result<CreatedJob, SubmitOutcome> {
+    fn remove_on_request(&mut self, now: Now, job: ObjectId) -> Result<CreatedJob, SubmitOutcome> {
         let mut record = Arc::unwrap_or_clone(self.owned_job(job)?);
         if !record.state().is_terminal() {
             let message = format!("job {} has not ended", record.shown_id());
@@ -152,7 +145,7 @@ impl Peer {
             && !self.status().is_starting()
             && self.hold_back.is_none();
         let live = view.values().filter(|member| member.is_live()).map(|member| member.info.node);
-        (is_ready || self.sabotage.has_in_storage(StorageBug::IgnoreAbsentMembers)).then(|| live.collect())
+        (is_ready || self.sabotage.has(Bug::IgnoreAbsentMembers)).then(|| live.collect())
     }
 
     /// Asks all members about the candidates that are due.
@@ -203,10 +196,10 @@ impl Peer {
             }
         }
         for claims in claims.chunks(MAX_KEPT_FILES) {
-            self.tell_all(now, &StorageMessage::RemovedAttempts(claims.to_vec()));
+            self.tell_all(now, &Message::RemovedAttempts { claims: claims.to_vec() });
         }
         for files in Vec::from_iter(files).chunks(MAX_KEPT_FILES) {
-            self.tell_all(now, &StorageMessage::Released(files.to_vec()));
+            self.tell_all(now, &Message::ReleasedFiles { files: files.to_vec() });
         }
     }
 }

@@ -1,12 +1,13 @@
 //! `Peer` connects [`Verification`](crate::copies::verification::Verification) with its records and blobs.
 
+use crate::effect::Effect;
 use crate::peer::Peer;
-use flockwork_model::blob::{BlobId, BlobRef};
+use flockwork_model::blob::BlobId;
 use flockwork_model::features::STORAGE_LEVEL;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::Status;
-use flockwork_model::stored::StorageMessage;
 use flockwork_model::time::Moment;
+use flockwork_model::wire::Message;
 
 impl Peer {
     /// Whether this draining node must keep a copy that the other replicas have confirmed, but not read.
@@ -26,22 +27,32 @@ impl Peer {
         self.status() == Status::Draining && self.leaving.is_none()
     }
 
-    pub(in crate::peer) fn ask_for_verification(&mut self, now: Moment) {
+    /// Returns whether any replica was asked.
+    pub(in crate::peer) fn ask_for_verification(&mut self, now: Moment) -> bool {
         let is_draining = self.is_draining();
         self.jobs_to_reconcile
             .extend(self.kept_files.verification.forget(|node| !is_draining || !self.membership.is_live(node)));
-        while let Some(question) = self.kept_files.verification.poll_question(now) {
-            self.kept_files.outbox.push_back(question);
+        let mut has_asked = false;
+        while let Some((to, question)) = self.kept_files.verification.poll_question(now) {
+            has_asked = true;
+            self.send(to, question);
         }
+        has_asked
     }
 
-    /// Returns blobs that must be read from the disk for a draining node. The caller then calls [`handle_verified`](Self::handle_verified).
-    pub fn poll_blobs_to_verify(&mut self) -> Option<(NodeId, Vec<BlobRef>)> {
-        let (node, jobs) = self.kept_files.verification.poll_read()?;
-        Some((
-            node,
-            jobs.iter().filter_map(|job| self.records.get(*job)).flat_map(|held| held.record().blobs()).collect(),
-        ))
+    pub(in crate::peer) fn handle_verified_copies(&mut self, now: Moment, from: NodeId, jobs: Vec<ObjectId>) {
+        self.kept_files.verification.handle_answer(now, from, &jobs);
+        self.jobs_to_reconcile.extend(jobs);
+    }
+
+    /// Has the blobs of these records read from the disk, for a draining node.
+    pub(in crate::peer) fn begin_to_verify(&mut self, from: NodeId, jobs: Vec<ObjectId>) {
+        self.kept_files.verification.handle_question(from, jobs);
+        while let Some((asker, jobs)) = self.kept_files.verification.poll_read() {
+            let records = jobs.iter().filter_map(|job| self.records.get(*job));
+            let blobs = records.flat_map(|held| held.record().blobs()).collect();
+            self.storage_queue.send(Effect::VerifyBlobs { asker, blobs });
+        }
     }
 
     /// Answers the draining node, and fetches the damaged blobs from it.
@@ -52,6 +63,6 @@ impl Peer {
             held.record().blobs().iter().for_each(|blob| self.blobs.note_likely_holder(blob.id, node));
         }
         jobs.retain(|job| !self.expects_blobs(*job) && self.storage_queue.is_stored(*job));
-        self.kept_files.outbox.push_back((node, StorageMessage::Verified(jobs)));
+        self.send(node, Message::Verified { jobs });
     }
 }

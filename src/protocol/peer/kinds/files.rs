@@ -11,18 +11,19 @@
 //!   majority, unless all members agree that they do not need it.
 //! - **Recent saves** are not postponed. They have their time from the save, and a postponement would be a shared use.
 
-use std::collections::VecDeque;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::unknown_job::unknown_job;
 use flockwork_model::blob::Blob;
 use flockwork_model::features::{STORAGE_LEVEL, lowest_level_of_all};
 use flockwork_model::file::{FileContent, PIECE_BYTES};
 use flockwork_model::id::{Clock, Generation, NodeId, ObjectId};
 use flockwork_model::job::{Job, Submission};
+use flockwork_model::request::SubmitOutcome;
 use flockwork_model::spec::Durability;
-use flockwork_model::stored::{Disk, StorageMessage};
+use flockwork_model::stored::{Disk, FileRequest};
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::{MAX_KEPT_FILES, Message};
 
@@ -59,7 +60,6 @@ pub(in crate::peer) struct KeptFiles {
     swept_hour: u32,
     pub(in crate::peer) sweep: Sweep,
     pub(in crate::peer) verification: Verification,
-    pub(in crate::peer) outbox: VecDeque<(NodeId, StorageMessage)>,
 }
 
 impl KeptFiles {
@@ -77,7 +77,6 @@ impl KeptFiles {
             swept_hour: 0,
             sweep,
             verification: Verification::default(),
-            outbox: VecDeque::new(),
         }
     }
 
@@ -96,20 +95,17 @@ impl Peer {
         &mut self,
         now: Now,
         id: ObjectId,
-        mut submission: Arc<Submission>,
+        submission: Arc<Submission>,
         blob: Option<Blob>,
+        usage: &FileRequest,
     ) -> CreatedJob {
-        let request = submission.later().file_request.clone();
-        if request.is_some() {
-            Arc::make_mut(&mut submission).update_later(|later| later.file_request = None);
-        }
         let came = blob.map(|blob| self.blobs.add_own_content(blob)).unwrap_or_default();
         self.save_received_blobs(now, &came);
         let (known, dot) = (self.records.get(id).map(|held| Arc::unwrap_or_clone(held.record())), self.next_dot());
         let (existed, retention) = (known.is_some(), self.config.file_retention);
         let mut record = known.unwrap_or_else(|| Job { clock: Clock::new(), ..Job::new(id, submission, dot) });
         if record.later().uses.is_some() || lowest_level_of_all(self.membership.view()) >= STORAGE_LEVEL {
-            record.add_use(dot, self.clock.latest(now), retention, &request.unwrap_or_default());
+            record.add_use(dot, self.clock.latest(now), retention, usage);
         } else {
             record.keep_until(dot, self.clock.latest(now) + retention);
         }
@@ -118,6 +114,19 @@ impl Peer {
         // Each piece of a large file would wait for a replica that is off.
         let wanted = self.copies_wanted(Durability::Majority, self.records.partition_of(id));
         self.existing_job(now, id, wanted.min(self.targets(id).len() as u32 + 1), existed)
+    }
+
+    /// Adds a use to a file that this node has.
+    pub(in crate::peer) fn use_file(
+        &mut self,
+        now: Now,
+        id: ObjectId,
+        usage: &FileRequest,
+    ) -> Result<CreatedJob, SubmitOutcome> {
+        let Some(record) = self.records.get(id).filter(|_| self.has_file(id)).map(|held| held.record()) else {
+            return Err(SubmitOutcome::Refused(unknown_job(id.into(), self.membership.view())));
+        };
+        Ok(self.store_file(now, id, Arc::clone(&record.submission), None, usage))
     }
 
     /// Whether this node has the record of a file that is not freed.

@@ -13,10 +13,10 @@ use std::time::Duration;
 use flockwork_model::config::MIN_RETENTION;
 use flockwork_model::dependency::Condition;
 use flockwork_model::features::FLOWS_LEVEL;
-use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
+use flockwork_model::id::{JobIdPrefix, KeyId, NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::request::{RequestError, SubmitOutcome};
-use flockwork_model::spec::{Durability, InvalidField, Spec};
+use flockwork_model::spec::{Durability, InvalidField};
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::{MAX_KEPT_FILES, Message};
 
@@ -162,17 +162,18 @@ impl Peer {
         }
     }
 
-    /// Keeps a job for the `ttl` of `request`, which also names the person who asks.
+    /// Keeps a job for `ttl`. A client with the role `submit` has a `token`.
     pub(in crate::peer) fn keep_on_request(
         &mut self,
         now: Now,
         job: ObjectId,
-        request: &Spec,
+        ttl: Duration,
+        token: Option<KeyId>,
     ) -> Result<CreatedJob, SubmitOutcome> {
         let partition = self.records.partition_of(job);
         let record = self.owned_job(job)?;
-        self.check_ttl(request).map_err(SubmitOutcome::Refused)?;
-        self.keep_job(now, &record, self.clock.latest(now) + request.ttl.unwrap_or_default());
+        self.check_ttl(Some(ttl), token).map_err(SubmitOutcome::Refused)?;
+        self.keep_job(now, &record, self.clock.latest(now) + ttl);
         Ok(self.existing_job(now, job, self.copies_wanted(Durability::Majority, partition), true))
     }
 
@@ -191,9 +192,9 @@ impl Peer {
     }
 
     /// Limits the `ttl` of the role `submit`. The space of a kept job is lost to all others.
-    pub(in crate::peer) fn check_ttl(&self, spec: &Spec) -> Result<(), RequestError> {
+    pub(in crate::peer) fn check_ttl(&self, ttl: Option<Duration>, token: Option<KeyId>) -> Result<(), RequestError> {
         let most = self.config.retention.max(ALWAYS_ALLOWED_TTL).max(self.needed_jobs.allowed_ttl);
-        if spec.token_id.is_none() || spec.ttl <= Some(most) {
+        if token.is_none() || ttl <= Some(most) {
             return Ok(());
         }
         let message = format!("must be at most {} with the role submit", humantime::format_duration(most));

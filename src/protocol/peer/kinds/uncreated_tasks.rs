@@ -31,6 +31,10 @@ impl Peer {
             | Request::Schedule { .. }
             | Request::Update { .. }
             | Request::Submit { .. }
+            | Request::StoreFile { .. }
+            | Request::UseFile { .. }
+            | Request::Keep { .. }
+            | Request::Remove { .. }
             | Request::List { .. }
             | Request::Queues { .. }
             | Request::Drain(_)

@@ -1,0 +1,159 @@
+//! Defines the calls with which a node asks the executor, the disk or the program of another node.
+//!
+//! - A call has exactly one answer, or its caller gives up. It does not pass a `Peer`, and is not repeated.
+//! - A short call takes the link. Any other call gets a connection of its own, so that no record waits behind it.
+//!
+//! **A new call** needs a line in the list below, and an arm in `node/calls/server.rs`.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::activity::NodeActivity;
+use crate::blob::{BlobId, BlobRef};
+use crate::id::{AttemptKey, ObjectId};
+use crate::job::CacheKey;
+use crate::request::{Receipt, RequestError};
+use crate::restart::{RestartOrder, RestartState};
+use crate::stored::FileRequest;
+use crate::tunnel::{FilesFor, StoredFiles, TunnelRequest};
+use crate::wire::{BlobPart, LogChunk, LogRequest};
+
+/// How long the answer about a log may take, in addition to the time for which the call waits for output.
+const LOG_TIMEOUT: Duration = Duration::from_secs(5);
+const ACTIVITY_TIMEOUT: Duration = Duration::from_secs(30);
+const BLOB_PART_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The arguments of one kind of call. They determine the type of its answer.
+pub trait Arguments: Into<Call> {
+    type Output;
+
+    /// Returns `None` for the answer to another kind of call. Only a faulty node sends one.
+    fn output_of(answer: Answer) -> Option<Self::Output>;
+}
+
+/// Declares each call once, as `Name(Arguments) -> Output`.
+macro_rules! calls {
+    ($($(#[$doc:meta])* $name:ident($arguments:ty) -> $output:ty;)*) => {
+        /// A call with its arguments.
+        #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+        pub enum Call {
+            $($(#[$doc])* $name($arguments),)*
+        }
+
+        /// The answer to the [`Call`] of the same name.
+        #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+        pub enum Answer {
+            $($name($output),)*
+        }
+
+        $(impl From<$arguments> for Call {
+            fn from(arguments: $arguments) -> Self {
+                Self::$name(arguments)
+            }
+        }
+
+        impl Arguments for $arguments {
+            type Output = $output;
+
+            fn output_of(answer: Answer) -> Option<$output> {
+                if let Answer::$name(output) = answer { Some(output) } else { None }
+            }
+        })*
+    };
+}
+
+calls! {
+    /// Reads a part of an attempt's log. The error says why the node has none.
+    ReadLog(LogRequest) -> Result<LogChunk, String>;
+    /// Reads what the running attempts use.
+    ReadActivity(ReadActivity) -> NodeActivity;
+    /// Reads a part of a small blob.
+    ReadBlobPart(ReadBlobPart) -> BlobPart;
+    /// Reads a large blob. If the answer is `true`, its bytes follow.
+    ReadBlob(ReadBlob) -> bool;
+    /// Stores a piece of a file, whose bytes follow the call.
+    StorePiece(StorePiece) -> Receipt;
+    /// Stores the files of a running attempt as they are now.
+    StoreLiveFiles(StoreLiveFiles) -> StoredFiles;
+    /// Ends idle workers.
+    EndWorkers(EndWorkers) -> ();
+    /// Passes an order on to the program of the node.
+    Restart(RestartOrder) -> RestartState;
+    /// Opens a tunnel into an attempt.
+    OpenTunnel(TunnelRequest) -> ();
+}
+
+/// How a call travels, and how long its caller waits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Route {
+    Link {
+        timeout: Duration,
+    },
+    /// A connection of its own. The answer must come soon.
+    Connection,
+    /// A connection of its own. The caller waits as long as it gets [`Reply::Working`].
+    PatientConnection,
+}
+
+impl Call {
+    pub fn route(&self) -> Route {
+        match self {
+            Self::ReadLog(request) => {
+                Route::Link { timeout: Duration::from_millis(request.wait_ms.into()) + LOG_TIMEOUT }
+            }
+            Self::ReadActivity(_) => Route::Link { timeout: ACTIVITY_TIMEOUT },
+            Self::ReadBlobPart(_) => Route::Link { timeout: BLOB_PART_TIMEOUT },
+            Self::ReadBlob(_) | Self::EndWorkers(_) | Self::OpenTunnel(_) => Route::Connection,
+            Self::StorePiece(_) | Self::StoreLiveFiles(_) | Self::Restart(_) => Route::PatientConnection,
+        }
+    }
+}
+
+/// A message of the called node on the connection of a call.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Reply {
+    /// The answer is not ready yet.
+    Working,
+    Done(Result<Answer, RequestError>),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadActivity {
+    /// Limits the answer to the attempts of this job, or of its tasks.
+    pub job: Option<ObjectId>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadBlobPart {
+    pub blob: BlobId,
+    /// The index of the part, from 0.
+    pub part: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadBlob {
+    pub blob: BlobRef,
+    /// The number of bytes that the caller has already.
+    pub offset: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StorePiece {
+    pub piece: BlobRef,
+    pub usage: FileRequest,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreLiveFiles {
+    pub attempt: AttemptKey,
+    pub purpose: FilesFor,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EndWorkers {
+    /// An attempt that one of the workers has run.
+    pub attempt: AttemptKey,
+    /// The hash of the workers' spec.
+    pub spec: CacheKey,
+}

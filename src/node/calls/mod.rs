@@ -1,0 +1,151 @@
+//! `Calls` makes the [calls](flockwork_model::call) of this node's clients, to any member including this node.
+//!
+//! The coordinator has checked the rights of the client. Each method explains a missing answer in its own words.
+
+mod server;
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+pub(crate) use self::server::{CallServer, unsupported};
+use flockwork_io::calls::{CallConnection, CallError, Caller, PeerAddress, output_of};
+use flockwork_io::http_connection::Stream;
+use flockwork_io::transport::TunnelServer;
+use flockwork_io::tunnel::MAX_CONTENT_BYTES;
+use flockwork_model::activity::NodeActivity;
+use flockwork_model::call::{Arguments, EndWorkers, ReadActivity, StoreLiveFiles};
+use flockwork_model::features::{FEATURE_LEVEL, RESTART_LEVEL, SAVED_WORK_LEVEL, TUNNELS_LEVEL};
+use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
+use flockwork_model::member::NodeInfo;
+use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::restart::{RestartOrder, RestartState};
+use flockwork_model::tunnel::{FilesFor, StoredFiles, TunnelRequest};
+use flockwork_model::wire::{LogChunk, LogRequest};
+use flockwork_protocol::snapshot::Snapshot;
+
+/// Calls the executors and the programs of all members.
+#[derive(Debug)]
+pub struct Calls {
+    me: NodeId,
+    pub(crate) caller: Caller,
+    pub(crate) server: CallServer,
+    snapshots: watch::Receiver<Arc<Snapshot>>,
+}
+
+impl Calls {
+    pub(crate) fn new(caller: Caller, server: CallServer, snapshots: watch::Receiver<Arc<Snapshot>>) -> Self {
+        let me = snapshots.borrow().node;
+        Self { me, caller, server, snapshots }
+    }
+
+    async fn call<A: Arguments>(&self, to: PeerAddress, arguments: A) -> Result<A::Output, CallError> {
+        if to.0 == self.me {
+            output_of::<A>(self.server.answer(arguments.into()).await?)
+        } else {
+            self.caller.call(to, arguments).await
+        }
+    }
+
+    pub(crate) async fn read_log(&self, to: PeerAddress, request: LogRequest) -> Result<LogChunk, RequestError> {
+        let reason = match self.call(to, request).await {
+            // A chunk whose end overflows is refused, so that later sums are safe.
+            Ok(Ok(chunk)) if chunk.offset.checked_add(chunk.bytes.len() as u64).is_some() => return Ok(chunk),
+            Ok(Ok(_)) => "the node sent an invalid part of the log".to_owned(),
+            Ok(Err(reason)) => reason,
+            Err(CallError::Refused(refusal)) => return Err(refusal),
+            Err(CallError::Unreachable(_) | CallError::NoAnswer(_)) => return Err(log_out_of_reach(to.0)),
+        };
+        Err(RequestError::new(ErrorCode::NotFound, reason))
+    }
+
+    pub(crate) async fn read_activity(
+        &self,
+        to: PeerAddress,
+        job: Option<ObjectId>,
+    ) -> Result<NodeActivity, RequestError> {
+        self.call(to, ReadActivity { job })
+            .await
+            .map_err(|error| explain(error, &to.0.to_string(), ErrorCode::Unavailable))
+    }
+
+    /// Returns the connection of a tunnel that the executor `node` has accepted.
+    pub async fn open_tunnel(&self, node: NodeId, request: TunnelRequest) -> Result<Box<dyn Stream>, RequestError> {
+        let info = self.executor(node, TUNNELS_LEVEL, "lets no client into a job")?;
+        let opening = async {
+            let mut connection = if node == self.me {
+                let (near, far) = tokio::io::duplex(2 * MAX_CONTENT_BYTES);
+                tokio::spawn(self.server.serve(Box::new(far)));
+                CallConnection::new(Box::new(near), FEATURE_LEVEL)
+            } else {
+                self.caller.connect((node, info.cluster_addr)).await?
+            };
+            connection.call(request).await?;
+            Ok(connection.into_stream())
+        };
+        // Clients repeat a request after `Unavailable`, but this command may have started.
+        opening.await.map_err(|error| explain(error, &info.name, ErrorCode::Internal))
+    }
+
+    /// Has the executor `node` store the files of a running attempt. This takes as long as the files need.
+    pub async fn store_live_files(
+        &self,
+        node: NodeId,
+        attempt: AttemptKey,
+        purpose: FilesFor,
+    ) -> Result<StoredFiles, RequestError> {
+        let info = self.executor(node, SAVED_WORK_LEVEL, "sends no files of running jobs")?;
+        self.call_member(&info, StoreLiveFiles { attempt, purpose }).await
+    }
+
+    pub async fn end_workers(&self, node: NodeId, workers: EndWorkers) -> Result<(), RequestError> {
+        self.call_member(&self.executor(node, SAVED_WORK_LEVEL, "ends no workers on request")?, workers).await
+    }
+
+    /// Passes an order on to the program of a member. This takes as long as the member needs to fetch and check a binary.
+    pub async fn order_restart(&self, info: &NodeInfo, order: RestartOrder) -> Result<RestartState, RequestError> {
+        let NodeInfo { name, version, .. } = info;
+        if info.feature_level < RESTART_LEVEL {
+            let message = format!("it runs {version}, which cannot restart itself");
+            let hint = format!(
+                "once by hand: `flockwork drain {name}`, then stop its service, replace its binary, and start it"
+            );
+            return Err(RequestError::new(ErrorCode::Conflict, message).with_hint(hint));
+        }
+        self.call_member(info, order).await
+    }
+
+    /// Makes a call that a client may repeat.
+    async fn call_member<A: Arguments>(&self, info: &NodeInfo, arguments: A) -> Result<A::Output, RequestError> {
+        let called = self.call((info.node, info.cluster_addr), arguments).await;
+        called.map_err(|error| explain(error, &info.name, ErrorCode::Unavailable))
+    }
+
+    /// Returns the executor of a job, if it has this feature level. `lack` describes an older one.
+    fn executor(&self, node: NodeId, level: u16, lack: &str) -> Result<NodeInfo, RequestError> {
+        let refusal = |message: String| RequestError::new(ErrorCode::Conflict, message);
+        let info = self.snapshots.borrow().view.get(&node).map(|member| member.info.clone());
+        let info = info.ok_or_else(|| refusal(format!("node {node}, which runs the job, is no member")))?;
+        if info.feature_level < level {
+            let message = format!("node {} runs {}, which {lack}", info.name, info.version);
+            return Err(refusal(message).with_hint("upgrade it first"));
+        }
+        Ok(info)
+    }
+}
+
+/// Returns the error for a client. A call without an answer gets `code_if_silent`.
+fn explain(error: CallError, node: &str, code_if_silent: ErrorCode) -> RequestError {
+    match error {
+        CallError::Refused(refusal) => refusal,
+        CallError::Unreachable(why) => {
+            RequestError::new(ErrorCode::Unavailable, format!("node {node} cannot be reached: {why}"))
+        }
+        CallError::NoAnswer(why) => RequestError::new(code_if_silent, format!("node {node} did not answer: {why}")),
+    }
+}
+
+pub(crate) fn log_out_of_reach(node: NodeId) -> RequestError {
+    RequestError::new(ErrorCode::Unavailable, format!("node {node}, which has the log, cannot be reached"))
+        .with_hint("the log is available again when the node is up")
+}
