@@ -82,6 +82,14 @@ pub struct LaterAttempt {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<EndCause>,
+    /// Set if a rank above 0 has run out of memory, or was preempted.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rank_cause: Option<EndCause>,
+    /// The number of changes of this field, and why the executor stops the attempt while it still runs.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stopping: Option<(u64, String)>,
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint_files: Option<CheckpointFiles>,

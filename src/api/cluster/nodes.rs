@@ -124,20 +124,10 @@ impl PathView {
             Some(Path::Through(hub)) => ("relayed", Some(name(hub)), None),
             Some(Path::Unused) | None => ("unused", None, None),
             Some(Path::Failed(_)) if has_left => ("unused", None, None),
-            Some(Path::Failed(reason)) => ("failed", None, Some(with_hub_names(reason, snapshot))),
+            Some(Path::Failed(reason)) => ("failed", None, Some(reason.clone())),
         };
         Self { kind, through, reason, is_indirect: report.is_some_and(|report| report.is_indirect) }
     }
-}
-
-/// Replaces the ids of hubs in the reason for a failed call by their names, which the transport does not know.
-fn with_hub_names(reason: &str, snapshot: &Snapshot) -> String {
-    if !reason.contains("through node ") {
-        return reason.to_owned();
-    }
-    snapshot.view.iter().fold(reason.to_owned(), |text, (id, hub)| {
-        text.replace(&format!("through node {id}:"), &format!("through {}:", hub.info.name))
-    })
 }
 
 /// Resources of a node, all of them or those in use.

@@ -123,6 +123,9 @@ pub(crate) struct JobView {
     /// True if a time limit ended the job. In an answer to `/wait`, true if the job had not ended before the timeout of
     /// the request.
     pub(super) timed_out: bool,
+    /// Whether the running attempt is being stopped. Present while the job runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) stopping: Option<bool>,
     /// True if the job was cancelled because a job in `after` ended in another way than required.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) skipped: bool,
@@ -701,6 +704,11 @@ impl JobView {
             starts_by: (record.state() == JobState::Pending).then(|| latest_start(&snapshot.view, record.id)).flatten(),
             exit_code: exit.exit_code,
             signal: exit.signal,
+            stopping: (state == JobState::Running).then(|| {
+                record
+                    .current_attempt()
+                    .is_some_and(|(_, attempt)| record.stop.is_some() || attempt.reason_for_stopping().is_some())
+            }),
             timed_out: ended && (exit.timed_out || ended_by_limit),
             skipped: state == JobState::Cancelled && record.stop.as_ref().is_some_and(|stop| stop.skipped),
             paused: record.is_paused() || record.is_held(),

@@ -53,6 +53,9 @@ pub(crate) struct Job {
     pub(crate) is_final: bool,
     #[serde(default)]
     pub(crate) timed_out: bool,
+    /// Absent unless the job runs, and from nodes up to version 0.4.0.
+    #[serde(default)]
+    pub(crate) stopping: Option<bool>,
     #[serde(default)]
     pub(crate) retry_of: Option<String>,
     #[serde(default)]

@@ -16,14 +16,12 @@ use crate::blob::BlobRef;
 use crate::file::FileRef;
 use crate::id::{Actor, Clock, Dot, Fence};
 use crate::later::LaterAttempt;
+use crate::old_reasons;
 use crate::time::Timestamp;
 use crate::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 
 /// The beginning of a reason that names a circumstance of a failure, and not its cause.
 pub const NOTE_PREFIX: &str = "note: ";
-/// The beginning of the reason of a running attempt that its executor returns.
-#[doc(hidden)]
-pub const STOPPING_PREFIX: &str = "stopping: ";
 
 /// The phase of an attempt.
 ///
@@ -317,7 +315,8 @@ impl Attempt {
 
     /// Why the executor stops this attempt so that the job continues later, while the attempt still runs.
     pub fn reason_for_stopping(&self) -> Option<&str> {
-        self.outcome.reason.strip_prefix(STOPPING_PREFIX).filter(|_| self.is_live())
+        let stored = self.later().stopping.as_ref().map(|(_, reason)| reason.as_str());
+        stored.or_else(|| old_reasons::why_stopping(&self.outcome.reason)).filter(|_| self.is_live())
     }
 
     /// Whether the program could not start, and the attempt was returned so that another node tries.

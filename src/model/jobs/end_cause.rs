@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::attempt::{Attempt, Exit, Phase};
+use crate::old_reasons;
 
 /// Why an attempt has ended. Later versions may add causes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -52,11 +53,6 @@ impl EndCause {
             Self::NotStarted => "it could not start",
         }
     }
-
-    /// Finds the cause in a reason of version 0.3.0, or of a rank above 0. Neither stores a cause.
-    pub fn of_reason(reason: &str) -> Option<Self> {
-        [Self::OutOfMemory, Self::Preemption].into_iter().find(|cause| reason.contains(cause.reason()))
-    }
 }
 
 impl Attempt {
@@ -64,18 +60,20 @@ impl Attempt {
     #[doc(hidden)]
     pub fn end_cause(&self) -> Option<EndCause> {
         let stored = self.later().cause;
+        let of_other_rank_or_old = || self.later().rank_cause.or_else(|| old_reasons::end_cause(&self.outcome.reason));
         match (self.phase(), self.outcome.exit) {
             (Phase::Claimed | Phase::Running, _) => None,
             (Phase::Succeeded, _) => Some(EndCause::Exit),
             (Phase::Lost, _) => Some(EndCause::NodeLost),
             _ if self.started_at.is_none() => Some(EndCause::NotStarted),
-            (Phase::Returned | Phase::Stopped, _) => stored.or_else(|| EndCause::of_reason(&self.outcome.reason)),
+            (Phase::Returned | Phase::Stopped, _) => stored.or_else(of_other_rank_or_old),
             (Phase::Failed, Some(Exit::TimedOut)) => Some(EndCause::Timeout),
             (Phase::Failed, None) => Some(EndCause::HeartbeatTimeout),
             (Phase::Failed, Some(exit)) => {
-                let own = stored.filter(|cause| *cause == EndCause::OutOfMemory);
+                let is_out_of_memory = |cause: &EndCause| *cause == EndCause::OutOfMemory;
+                let own = stored.filter(is_out_of_memory);
                 let usual = if matches!(exit, Exit::Signal(_)) { EndCause::Signal } else { EndCause::Exit };
-                own.or_else(|| EndCause::of_reason(&self.outcome.reason)).or(Some(usual))
+                own.or_else(of_other_rank_or_old).filter(is_out_of_memory).or(Some(usual))
             }
         }
     }

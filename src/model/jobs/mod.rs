@@ -12,6 +12,7 @@ pub mod headline;
 pub mod hook;
 pub mod job;
 pub mod kind;
+pub mod old_reasons;
 pub mod output_order;
 pub mod packed;
 pub mod queue;

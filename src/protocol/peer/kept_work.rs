@@ -1,10 +1,11 @@
 //! `Peer` records what the executor says about the files of its attempts, also for attempts from before a restart.
 
-use flockwork_model::attempt::{AttemptOutcome, Phase, STOPPING_PREFIX};
+use flockwork_model::attempt::{AttemptOutcome, Phase};
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::features::{UNKNOWN_FIELDS_LEVEL, lowest_level};
 use flockwork_model::file::FileRef;
 use flockwork_model::id::AttemptKey;
+use flockwork_model::old_reasons::STOPPING_PREFIX;
 use flockwork_model::saved_work::CheckpointFiles;
 use flockwork_model::stored::Transfer;
 use flockwork_model::time::Now;
@@ -59,10 +60,17 @@ impl Peer {
         if self.follower_number(key).is_some() {
             return;
         }
+        let has_field = self.may_write_later_fields();
         self.write(now, key.job, |record, dot| {
             let running = record.attempts.get(&key.claim).filter(|attempt| attempt.outcome.phase == Phase::Running);
             if let Some(outcome) = running.map(|attempt| AttemptOutcome::clone(&attempt.outcome)) {
                 record.advance(key.claim, AttemptOutcome { dot, reason: format!("{STOPPING_PREFIX}{why}"), ..outcome });
+                if has_field {
+                    record.update_attempt(dot, key.claim, |later| {
+                        let count = later.stopping.as_ref().map_or(1, |(count, _)| count + 1);
+                        later.stopping = Some((count, why.to_owned()));
+                    });
+                }
             }
         });
     }

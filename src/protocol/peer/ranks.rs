@@ -248,8 +248,13 @@ impl Peer {
     ) {
         let PodArtifacts { usage, files, remark, result, .. } = left;
         let remark = if result.is_some() { "its result is dropped: only rank 0 has one".to_owned() } else { remark };
+        let cause = ending.cause;
+        let concerns_attempt =
+            matches!(cause, Some(EndCause::OutOfMemory | EndCause::Preemption)) && self.may_write_later_fields();
         self.write(now, key.job, |record, dot| {
-            let cause = ending.cause;
+            if concerns_attempt {
+                record.update_attempt(dot, key.claim, |later| later.rank_cause = later.rank_cause.or(cause));
+            }
             let end = end_of_rank(&attempt_outcome(record, key.claim, dot, ending, remark), cause);
             record.change_rank(dot, key.claim, number, |rank| {
                 rank.note_end(end);

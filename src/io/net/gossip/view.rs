@@ -267,7 +267,7 @@ impl GossipView {
         let entry = |seen: &KnownNode| Entry {
             cluster_addr: seen.run.addr,
             reach: seen.reach.clone(),
-            feature_level: seen.info.as_ref().map_or(0, |info| info.feature_level),
+            info: seen.info.clone(),
         };
         self.latest_runs().map(|seen| (seen.run.node, entry(seen))).collect()
     }

@@ -2,17 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use super::{LinkState, Transport};
 use flockwork_model::id::NodeId;
+use flockwork_model::member::NodeInfo;
 use flockwork_model::reach::{Path, PathReport, Reach, node_of_alias};
 
 /// The latest run of another node, as gossip describes it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub(crate) struct Entry {
     pub(crate) cluster_addr: SocketAddr,
     pub(crate) reach: Option<Reach>,
-    pub(crate) feature_level: u16,
+    pub(crate) info: Option<Arc<NodeInfo>>,
 }
 
 #[derive(Debug, Default)]
@@ -35,7 +37,16 @@ impl Directory {
 
     /// Returns 0 for an unknown node.
     pub(super) fn feature_level(&self, node: NodeId) -> u16 {
-        self.others.get(&node).map_or(0, |entry| entry.feature_level)
+        self.info(node).map_or(0, |info| info.feature_level)
+    }
+
+    /// Names a node for people.
+    pub(super) fn name(&self, node: NodeId) -> String {
+        self.info(node).map_or_else(|| format!("node {node}"), |info| info.name.clone())
+    }
+
+    fn info(&self, node: NodeId) -> Option<&NodeInfo> {
+        self.others.get(&node)?.info.as_deref()
     }
 
     /// The address at which a hub listens.

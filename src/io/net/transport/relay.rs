@@ -193,7 +193,8 @@ impl Shared {
             let stream = self.connect_through(hub, node, is_relayed).await.map_err(HandshakeError::Connect)?;
             self.handshake.call_over(std::future::ready(Ok(stream)), Some(node), addr, purpose).await
         };
-        let mut greeted = calling.await.map_err(|error| format!("through node {hub}: {error}"))?;
+        let mut greeted =
+            calling.await.map_err(|error| format!("through {}: {error}", self.directory.lock().name(hub)))?;
         greeted.hub = is_relayed.then_some(hub);
         Ok(greeted)
     }

@@ -3,6 +3,7 @@
 use flockwork_model::attempt::Phase;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::job::JobState;
+use flockwork_model::old_reasons;
 
 use crate::client::answers::Job;
 use crate::output::error::Failure;
@@ -100,11 +101,11 @@ impl SlurmState {
         let reason = job.reason.as_deref().unwrap_or_default();
         let is_out_of_memory = match job.representative_attempt().and_then(|attempt| attempt.cause.as_deref()) {
             Some(cause) => cause == "out_of_memory",
-            None => EndCause::of_reason(reason) == Some(EndCause::OutOfMemory),
+            None => old_reasons::end_cause(reason) == Some(EndCause::OutOfMemory),
         };
         match job.state {
             JobState::Pending => Self::Pending,
-            JobState::Running if reason.starts_with("stopping") => Self::Completing,
+            JobState::Running if job.stopping.unwrap_or_else(|| old_reasons::is_stopping(reason)) => Self::Completing,
             JobState::Running => Self::Running,
             JobState::Succeeded => Self::Completed,
             JobState::Cancelled => Self::Cancelled,
@@ -137,6 +138,8 @@ mod tests {
             (json!({"state": "pending"}), "PENDING", "PD"),
             (json!({"state": "running"}), "RUNNING", "R"),
             (json!({"state": "running", "reason": "stopping (cancelled): ..."}), "COMPLETING", "CG"),
+            (json!({"state": "running", "stopping": true}), "COMPLETING", "CG"),
+            (json!({"state": "running", "stopping": false, "reason": "stopping"}), "RUNNING", "R"),
             (json!({"state": "succeeded"}), "COMPLETED", "CD"),
             (json!({"exit_code": 1}), "FAILED", "F"),
             (json!({"reason": "attempt 1: ended by signal 9 on b: out of memory"}), "OUT_OF_MEMORY", "OOM"),
