@@ -324,7 +324,7 @@ enum LocalCommand {
 enum ConfigCommand {
     /// Print every setting and its source: flag, environment, file, remembered or default
     #[command(after_help = help::CONFIG)]
-    Show(Box<options::NodeFlags>),
+    Show(Box<node::settings::NodeFlags>),
 }
 
 /// The commands that need the upper layers. The program passes them in, so this crate is built beside those layers.

@@ -27,7 +27,7 @@ use super::files::FileStore;
 use super::files::live::CheckpointHook;
 use super::files::pools::WorkDirPools;
 use super::handover::Gate;
-use super::launch::environment::inherited_environment;
+use super::launch::environment::{chosen_environment, inherited_environment};
 use super::launch::name_service::NameService;
 use super::launch::permits::MAX_PARALLEL_SPAWNS;
 use super::layout::{Layout, directory_id};
@@ -48,11 +48,12 @@ use super::sandbox::shares::Shares;
 use super::supervision::oom_kills::MemoryWatch;
 use super::supervision::pod_deadlines::Cause;
 use super::supervision::storing::Storing;
-use crate::PodEvents;
+use crate::ExecutorStart;
 use crate::pod_api::PodApi;
 use flockwork_io::inherited;
 use flockwork_io::log::{debug, info, warn};
 use flockwork_io::machine::{Machine, OwnGroups};
+use flockwork_io::node_options::LaterOptions;
 use flockwork_io::private::{self, Access};
 use flockwork_io::procfs::{self, ListedProcess};
 use flockwork_model::id::AttemptKey;
@@ -62,6 +63,7 @@ use flockwork_model::pod::{PodEnd, PodStart};
 #[derive(Debug)]
 pub(super) struct Core {
     pub(super) config: ExecutorConfig,
+    pub(super) options: LaterOptions,
     pub(super) layout: Layout,
     pub(super) origin: NodeRunMarker,
     /// Whether no executor has run in this directory before.
@@ -74,7 +76,7 @@ pub(super) struct Core {
     pub(super) caches: Caches,
     pub(super) workers: Workers,
     pub(super) storing: Storing,
-    /// Set when the node can reach others.
+    /// Only an executor that a program uses without a node lacks these two.
     pub(super) files: OnceLock<Arc<dyn FileStore>>,
     pub(super) cluster: OnceLock<Arc<dyn ClusterAccess>>,
     /// The name of the node, if it has changed since the start.
@@ -103,7 +105,7 @@ pub(super) struct Launching {
     /// Environment variables of the node that every pod inherits.
     pub(super) inherited_environment: Vec<(&'static str, OsString)>,
     /// The further variables that the operator has named. Containers get them too.
-    pub(super) chosen_environment: OnceLock<Vec<(&'static str, OsString)>>,
+    pub(super) chosen_environment: Vec<(&'static str, OsString)>,
     pub(super) names: NameService,
     pub(super) permits: Semaphore,
 }
@@ -181,12 +183,8 @@ impl Core {
 
     /// Prepares the directory and the control groups, and starts the guard and the pod API. After a restart, it continues
     /// with the `earlier` parts, and starts no guard yet.
-    pub(super) fn start(
-        config: ExecutorConfig,
-        events: PodEvents,
-        tracker: TaskTracker,
-        earlier: Option<(&Places, Endpoint)>,
-    ) -> io::Result<Self> {
+    pub(super) fn start(start: ExecutorStart, earlier: Option<(&Places, Endpoint)>) -> io::Result<Self> {
+        let ExecutorStart { config, options, offered_memory, events, tracker } = start;
         let runtime = Handle::try_current().map_err(io::Error::other)?;
         inherited::close_on_exec();
         private::create_dir(&config.dir, Access::Passage)?;
@@ -230,13 +228,13 @@ impl Core {
             launching: Launching {
                 dev_null: fs::File::open("/dev/null")?,
                 inherited_environment: inherited_environment(),
-                chosen_environment: OnceLock::new(),
+                chosen_environment: chosen_environment(&options.inherited_env),
                 names: NameService::new(runtime.clone(), Arc::clone(&children)),
                 permits: Semaphore::new(MAX_PARALLEL_SPAWNS),
             },
             work_dirs: Arc::new(WorkDirPools::new(&layout, &origin)),
             caches: Caches::open(&config, &layout, origin.start),
-            workers: Workers::new(Machine::new(&layout.dir)),
+            workers: Workers::new(Machine::new(&layout.dir), offered_memory),
             storing: Storing::default(),
             files: OnceLock::new(),
             cluster: OnceLock::new(),
@@ -260,6 +258,7 @@ impl Core {
                 sweeping: Semaphore::new(1),
             },
             config,
+            options,
             layout,
             origin,
             is_first_start,

@@ -59,6 +59,7 @@ mod reaping;
 mod registry;
 mod released;
 mod sandbox;
+mod start;
 mod supervision;
 mod tunnels;
 
@@ -68,7 +69,6 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use tokio_util::task::TaskTracker;
 
 pub use cluster_access::ClusterAccess;
 pub use config::{DEFAULT_CACHE_LIMIT_BYTES, ExecutorConfig};
@@ -84,6 +84,7 @@ pub use pod_api::ReportError;
 pub use reaping::cleanup::remove_work_dirs_of;
 pub use reaping::guard::{GUARD_ARGUMENT, GuardProgram, guard_main};
 pub use sandbox::shares::MAX_PROCESSES_APART;
+pub use start::{ExecutorStart, PreparedExecutor};
 
 use self::context::Core;
 use self::drivers::sequence;
@@ -115,9 +116,8 @@ pub struct Executor {
 }
 
 impl Executor {
-    #[doc(hidden)]
-    pub fn start_anew(config: ExecutorConfig, events: PodEvents, tracker: TaskTracker) -> io::Result<Self> {
-        let executor = Self::of(Core::start(config, events, tracker, None)?);
+    fn start_anew(start: ExecutorStart) -> io::Result<Self> {
+        let executor = Self::of(Core::start(start, None)?);
         executor.start_cleanups();
         Ok(executor)
     }
@@ -136,13 +136,6 @@ impl Executor {
         core.tasks.spawn(cleanup::watch_for_leftover_containers(Arc::clone(core)));
         core.tasks.spawn(core.caches.clone().keep_trimming(core.tasks.closing.clone()));
         core.tasks.spawn(Arc::clone(&core.reaping.children).keep_reaping(core.tasks.closing.clone()));
-    }
-
-    /// Passes these variables of the node on to each job that does not set them. Only the first call has an effect.
-    #[doc(hidden)]
-    pub fn inherit_env(&self, names: Vec<String>) {
-        let with_value = |name: String| std::env::var_os(&name).map(|value| (&*name.leak(), value));
-        self.core.launching.chosen_environment.get_or_init(|| names.into_iter().filter_map(with_value).collect());
     }
 
     /// Whether control groups enforce the CPU and memory limits of processes.

@@ -5,9 +5,11 @@ use std::io;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
 
-use crate::{Executor, ExecutorConfig, PodEvents};
+use crate::{Executor, ExecutorConfig, ExecutorStart, PodEvents};
+use flockwork_io::node_options::LaterOptions;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::released::PodEvent;
+use flockwork_model::resources::Memory;
 
 impl Executor {
     /// Starts an executor, its guard and its pod API. Must be called within a Tokio runtime. The executor spawns its
@@ -31,7 +33,13 @@ impl Executor {
                 let _ = events.send(event);
             }
         });
-        Self::start_anew(config, events, tracker)
+        Self::start_anew(ExecutorStart {
+            config,
+            options: LaterOptions::default(),
+            offered_memory: Memory::default(),
+            events,
+            tracker,
+        })
     }
 
     /// Does nothing, because every pod stores its files.

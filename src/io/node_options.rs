@@ -23,9 +23,6 @@ pub const DEFAULT_HTTP_PORT: u16 = 7070;
 /// The default of [`NodeOptions::log_limit_bytes`]: 64 MiB.
 pub const DEFAULT_LOG_LIMIT_BYTES: u64 = 64 << 20;
 
-/// How long a node tries to store the files of an ended attempt, by default.
-pub const DEFAULT_STORE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-
 /// The default of [`NodeOptions::cache_limit_bytes`]: 20 GiB.
 pub const DEFAULT_CACHE_LIMIT_BYTES: u64 = 20 << 30;
 
@@ -67,6 +64,31 @@ pub struct NodeOptions {
     pub faults: Faults,
     /// If false, the node takes no jobs until `Handle::set_open` allows it.
     pub starts_open: bool,
+}
+
+/// The options that are newer than version 0.3.0. Programs may list all fields of [`NodeOptions`], so it cannot grow.
+///
+/// All layers pass this struct on as a whole. The methods of `NodeBuilder` explain the options.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LaterOptions {
+    pub store_timeout: Duration,
+    pub max_ttl: Duration,
+    pub ignores_gpu_state: bool,
+    pub inherited_env: Vec<String>,
+    /// Whether the first start of a secure node waits until a seed answers, instead of founding a cluster.
+    pub waits_for_seed: bool,
+}
+
+impl Default for LaterOptions {
+    fn default() -> Self {
+        Self {
+            store_timeout: Duration::from_mins(30),
+            max_ttl: Duration::from_hours(24),
+            ignores_gpu_state: false,
+            inherited_env: Vec::new(),
+            waits_for_seed: false,
+        }
+    }
 }
 
 impl NodeOptions {

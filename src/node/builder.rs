@@ -1,7 +1,4 @@
 //! Collects everything with which a node starts.
-//!
-//! Programs may list all fields of [`NodeOptions`] and of its `Config`, so these structs cannot grow. A later option is a
-//! private field of [`NodeBuilder`], with a default and a method that sets it.
 
 use std::time::Duration;
 
@@ -9,7 +6,7 @@ use tokio::sync::mpsc;
 
 use crate::restarts::{Inheritance, Order};
 use flockwork_executor::{GuardProgram, Handlers};
-use flockwork_io::node_options::{DEFAULT_STORE_TIMEOUT, NodeOptions};
+use flockwork_io::node_options::{LaterOptions, NodeOptions};
 
 use crate::{Node, StartError};
 
@@ -20,11 +17,7 @@ pub struct NodeBuilder {
     pub(crate) options: NodeOptions,
     pub(crate) handlers: Handlers,
     pub(crate) guard: GuardProgram,
-    pub(crate) store_timeout: Duration,
-    pub(crate) ignores_gpu_state: bool,
-    pub(crate) max_ttl: Duration,
-    pub(crate) inherited_env: Vec<String>,
-    pub(crate) waits_for_seed: bool,
+    pub(crate) later: LaterOptions,
     pub(crate) restart_orders: Option<mpsc::Sender<Order>>,
     pub(crate) inheritance: Option<Inheritance>,
 }
@@ -35,11 +28,7 @@ impl NodeBuilder {
             options,
             handlers: Handlers::new(),
             guard: GuardProgram::default(),
-            store_timeout: DEFAULT_STORE_TIMEOUT,
-            ignores_gpu_state: false,
-            max_ttl: Duration::ZERO,
-            inherited_env: Vec::new(),
-            waits_for_seed: false,
+            later: LaterOptions::default(),
             restart_orders: None,
             inheritance: None,
         }
@@ -58,28 +47,28 @@ impl NodeBuilder {
     /// Sets how long the node tries to store the files of an ended attempt. The default is 30 minutes. The attempt keeps its
     /// capacity meanwhile. Afterwards it fails, and its files stay on this node.
     pub fn store_timeout(self, store_timeout: Duration) -> Self {
-        Self { store_timeout, ..self }
+        Self { later: LaterOptions { store_timeout, ..self.later }, ..self }
     }
 
     /// Gives out also the GPUs that other processes use heavily, or for which the driver reports an error.
     pub fn ignore_gpu_state(self, ignores_gpu_state: bool) -> Self {
-        Self { ignores_gpu_state, ..self }
+        Self { later: LaterOptions { ignores_gpu_state, ..self.later }, ..self }
     }
 
     /// Raises the longest `ttl` of the role `submit`. By default that is the retention, and at least a day.
     pub fn max_ttl(self, max_ttl: Duration) -> Self {
-        Self { max_ttl, ..self }
+        Self { later: LaterOptions { max_ttl, ..self.later }, ..self }
     }
 
     /// Names further variables of this process that all jobs get, unless they set them.
     pub fn inherit_env(self, inherited_env: Vec<String>) -> Self {
-        Self { inherited_env, ..self }
+        Self { later: LaterOptions { inherited_env, ..self.later }, ..self }
     }
 
-    /// Lets the first start of a secure node wait until a seed answers, instead of founding a cluster.
+    /// Replaces the options that the four methods above set.
     #[doc(hidden)]
-    pub fn wait_for_seed(self, waits_for_seed: bool) -> Self {
-        Self { waits_for_seed, ..self }
+    pub fn later_options(self, later: LaterOptions) -> Self {
+        Self { later, ..self }
     }
 
     /// Passes orders to restart on to the program. With an `inheritance`, this start is the result of one.
@@ -93,6 +82,6 @@ impl NodeBuilder {
     /// # Errors
     /// See [`StartError`]. Everything that was already started is stopped again.
     pub async fn start(self) -> Result<Node, StartError> {
-        Node::start_boxed(self).await
+        crate::start::start(self).await
     }
 }

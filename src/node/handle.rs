@@ -143,13 +143,13 @@ impl Handle {
 
     pub(super) fn of_node(
         self,
-        calls: &Arc<Calls>,
+        calls: &Weak<Calls>,
         transfers: &Arc<Transfers>,
         assessments: watch::Receiver<Arc<Assessment>>,
         config: Config,
     ) -> Self {
         Self {
-            calls: Arc::downgrade(calls),
+            calls: Weak::clone(calls),
             transfers: Arc::downgrade(transfers),
             config: Some(Arc::new(config)),
             assessments: Some(assessments),

@@ -118,14 +118,20 @@ pub(super) struct Inputs {
     pub(super) restarts: mpsc::UnboundedReceiver<RestartCommand>,
 }
 
+/// The channels on which the loop publishes for the handles.
+#[derive(Debug)]
+pub(super) struct Outputs {
+    pub(super) snapshots: watch::Sender<Arc<Snapshot>>,
+    pub(super) assessments: watch::Sender<Arc<Assessment>>,
+    pub(super) events: broadcast::Sender<(NodeId, Event)>,
+}
+
 /// The state of the loop: the `Peer`, the IO services, and the requests that wait for an answer.
 #[derive(Debug)]
 pub(super) struct NodeLoop {
     peer: Peer,
     services: IoServices,
-    snapshots: watch::Sender<Arc<Snapshot>>,
-    assessments: watch::Sender<Arc<Assessment>>,
-    events: broadcast::Sender<(NodeId, Event)>,
+    outputs: Outputs,
     publisher: Publisher,
     /// The client requests that the `Peer` has not answered yet.
     pending_replies: BTreeMap<RequestId, ReplySender<Response>>,
@@ -156,21 +162,12 @@ enum LoopAction {
 }
 
 impl NodeLoop {
-    pub(super) fn new(
-        peer: Peer,
-        services: IoServices,
-        snapshots: watch::Sender<Arc<Snapshot>>,
-        assessments: watch::Sender<Arc<Assessment>>,
-        events: broadcast::Sender<(NodeId, Event)>,
-        retention: Duration,
-    ) -> Self {
+    pub(super) fn new(peer: Peer, services: IoServices, outputs: Outputs, retention: Duration) -> Self {
         let publisher = Publisher::start(services.gossip.clone(), &services.tracker);
         Self {
             peer,
             services,
-            snapshots,
-            assessments,
-            events,
+            outputs,
             publisher,
             pending_replies: BTreeMap::new(),
             next_request: 1,
@@ -303,7 +300,7 @@ impl NodeLoop {
                 self.handle_command(command, &mut snapshot_of_round);
             }
             let now = self.services.clock.now();
-            self.peer.set_listening(now, self.events.receiver_count() > 0);
+            self.peer.set_listening(now, self.outputs.events.receiver_count() > 0);
             if self.peer.poll_timeout().is_some_and(|at| at <= now.moment) {
                 self.peer.handle_timeout(now);
             }
@@ -456,7 +453,7 @@ impl NodeLoop {
                     self.publish_assessment();
                 }
                 let fresh = Arc::clone(snapshot.get_or_insert_with(|| Arc::new(self.snapshot())));
-                if fresh.node_info.http_addr != self.snapshots.borrow().node_info.http_addr {
+                if fresh.node_info.http_addr != self.outputs.snapshots.borrow().node_info.http_addr {
                     self.publish_snapshot();
                 }
                 send_reply(answer, Ok(fresh));
@@ -590,7 +587,7 @@ impl NodeLoop {
                 }
                 Effect::PublishEvent { node, event } => {
                     // There may be no receiver.
-                    let _ = self.events.send((node, event));
+                    let _ = self.outputs.events.send((node, event));
                 }
                 Effect::DeleteJobFiles(job) => self.services.executor.sweep(job),
                 Effect::ReleaseLog { key, has_tails } => self.services.executor.release_log(key, has_tails),
@@ -687,7 +684,7 @@ impl NodeLoop {
     fn publish_assessment(&mut self) {
         self.peer.handle_seed_search(self.services.seeds.search());
         let assessment = Arc::new(self.peer.assess(self.services.clock.now()));
-        let before = self.assessments.send_replace(Arc::clone(&assessment));
+        let before = self.outputs.assessments.send_replace(Arc::clone(&assessment));
         let ClusterVerdict { state, reason, .. } = &assessment.verdict;
         if *state == ClusterState::Stuck && before.verdict.state != *state {
             warn!(reason, "the cluster is stuck");
@@ -718,7 +715,7 @@ impl NodeLoop {
             self.conflict = conflict;
         }
         self.services.saved_shares.save(snapshot.node_info.load.sharing.as_deref(), false, &self.services.tracker);
-        self.snapshots.send_replace(Arc::new(snapshot));
+        self.outputs.snapshots.send_replace(Arc::new(snapshot));
     }
 
     fn begin_leaving(&mut self) {

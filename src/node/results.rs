@@ -125,7 +125,9 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::{Config, GuardProgram, Handlers, Machine, Node, NodeOptions};
+    use crate::{GuardProgram, Handlers, Node, NodeOptions};
+    use flockwork_io::machine::Machine;
+    use flockwork_model::config::Config;
     use flockwork_model::config::Profile;
     use flockwork_model::file::PIECE_BYTES;
     use flockwork_model::spec::Spec;

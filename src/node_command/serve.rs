@@ -54,25 +54,28 @@ async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
     if args.until_stdin_closes {
         interrupts.watch_stdin();
     }
-    private::create_dir(&plan.data_dir.value, Access::Passage)
-        .map_err(|error| failed(format!("cannot create the directory {}: {error}", plan.data_dir.value.display())))?;
+    private::create_dir(&plan.settings.data_dir.value, Access::Passage).map_err(|error| {
+        failed(format!("cannot create the directory {}: {error}", plan.settings.data_dir.value.display()))
+    })?;
     let cannot_listen =
         |error| listen_failure(plan, format!("cannot listen for clients on {}: {error}", plan.http.value), &error);
     let (listeners, owns_localhost) = match &inherited {
         Some((carried, files)) => {
             carried.listeners(files, plan.http.value).await.map(|all| (all, carried.owns_localhost))
         }
-        None => listen(plan, docker_socket(&plan.docker)?).await,
+        None => listen(plan, docker_socket(&plan.settings.docker)?).await,
     }
     .map_err(cannot_listen)?;
     let bound = listeners[0].local_addr().map_err(cannot_listen)?;
     let copies = listeners.iter().map(|listener| listener.as_fd().try_clone_to_owned().map_err(cannot_listen));
     let copies = copies.collect::<Result<_, _>>()?;
-    let machine = Machine::new(&plan.data_dir.value);
+    let machine = Machine::new(&plan.settings.data_dir.value);
     let found = match inherited.as_ref().map(|(carried, _)| carried.gpus.clone()) {
         // The pods have their GPUs by the positions in this list.
-        Some((chosen, gpus @ Some(_))) if chosen == plan.gpus.value => gpus::Found { gpus, warnings: Vec::new() },
-        Some(_) | None => gpus::find(plan.gpus.value.clone()).await,
+        Some((chosen, gpus @ Some(_))) if chosen == plan.settings.gpus.value => {
+            gpus::Found { gpus, warnings: Vec::new() }
+        }
+        Some(_) | None => gpus::find(plan.settings.gpus.value.clone()).await,
     };
     found.warnings.iter().for_each(|warning| warn!("{warning}"));
     let faults = if args.enable_fault_injection { Faults::armed() } else { Faults::disarmed() };
@@ -89,14 +92,7 @@ async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
     let inheritance =
         inherited.map(|(it, files)| Inheritance { node: it.node, files, may_move: it.purpose == Purpose::Move });
     let builder = Node::builder(options).guard(GuardProgram::ThisProgram);
-    let starting = builder
-        .restartable(orders_to, inheritance)
-        .inherit_env(plan.inherit_env.value.clone())
-        .max_ttl(plan.max_ttl.value)
-        .store_timeout(plan.store_timeout.value)
-        .ignore_gpu_state(plan.ignore_gpu_state.value)
-        .wait_for_seed(plan.waits_for_seed())
-        .start();
+    let starting = builder.restartable(orders_to, inheritance).later_options(plan.later_options()).start();
     let started = tokio::select! {
         started = starting => started,
         () = interrupts.next(), if plan.waits_for_seed() => return Ok(exit::SUCCESS),
@@ -111,8 +107,8 @@ async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
     let stop = CancellationToken::new();
     let config = ApiConfig {
         allowed_hosts: plan.host_names(),
-        allows_localhost: owns_localhost || plan.insecure.value,
-        insecure: plan.insecure.value,
+        allows_localhost: owns_localhost || plan.settings.insecure.value,
+        insecure: plan.settings.insecure.value,
         credentials: node.credentials(),
         faults,
         ..ApiConfig::default()
@@ -127,14 +123,14 @@ async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
     let mut restarter = Restarter::new(running, orders, origin);
     let mut duties = Box::pin(async {
         tokio::select! {
-            ended = announce::when_ready(session.printer, &node, &data_dir, plan.insecure.value), if is_first_start => ended,
+            ended = announce::when_ready(session.printer, &node, &data_dir, plan.settings.insecure.value), if is_first_start => ended,
             why = node.stopped() => Err(match why {
                 Stopped::Refused(reason) => Failure::new(Kind::Refused, reason),
                 Stopped::Left | Stopped::Failed(_) => failed(format!("the node stopped: {why}")),
             }),
             ended = &mut serving => Err(failed(format!("the HTTP server stopped: {ended:?}"))),
-            () = drained_when_idle(&handle, plan.idle_exit.value) => Ok(()),
-            never = only_when::follow(&handle, plan.only_when.value.as_deref()) => match never {},
+            () = drained_when_idle(&handle, plan.settings.idle_exit.value) => Ok(()),
+            never = only_when::follow(&handle, plan.settings.only_when.value.as_deref()) => match never {},
         }
     });
     let ended = loop {
@@ -164,7 +160,7 @@ async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
 /// Returns the listeners for clients, and whether they have both loopback addresses.
 async fn listen(plan: &NodePlan, docker: Option<PathBuf>) -> std::io::Result<(Vec<TcpListener>, bool)> {
     let listener = match TcpListener::bind(plan.http.value).await {
-        Err(_) if Node::remove_leftover_containers(&plan.data_dir.value, docker).await => {
+        Err(_) if Node::remove_leftover_containers(&plan.settings.data_dir.value, docker).await => {
             TcpListener::bind(plan.http.value).await?
         }
         bound => bound?,

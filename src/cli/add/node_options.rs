@@ -2,7 +2,7 @@
 
 use clap::{Args, Command};
 
-use crate::node::options::NodeFlags;
+use crate::node::settings::NodeFlags;
 use crate::output::error::Failure;
 
 /// Checks the user's options before any host is contacted. The host checks what depends on its machine.

@@ -20,11 +20,11 @@ pub(crate) fn install(session: &Session, plan: &NodePlan, matches: &ArgMatches) 
     // The service has another working directory, and none of this shell's variables.
     let absolute =
         |option: &str, path: &Path| std::path::absolute(path).map(|path| format!("--{option}={}", path.display()));
-    if plan.data_dir.source != Source::Default || std::env::var_os("XDG_DATA_HOME").is_some() {
-        options.push(absolute("data-dir", &plan.data_dir.value)?);
+    if plan.settings.data_dir.source != Source::Default || std::env::var_os("XDG_DATA_HOME").is_some() {
+        options.push(absolute("data-dir", &plan.settings.data_dir.value)?);
     }
     options.extend(matches.get_one::<PathBuf>("config").map(|file| absolute("config", file)).transpose()?);
-    options.extend(plan.insecure.value.then(|| "--insecure".to_owned()));
+    options.extend(plan.settings.insecure.value.then(|| "--insecure".to_owned()));
     let invite = plan.join.as_ref().map(ToString::to_string).unwrap_or_default();
     note("installing the service, and waiting for the node");
     let node = Ok(installer::start_node(InstallRequest { invite, cluster_options: Vec::new(), options })?);

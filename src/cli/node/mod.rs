@@ -3,5 +3,6 @@
 pub(super) mod addresses;
 pub(super) mod options;
 mod remembered;
+pub(crate) mod settings;
 pub(super) mod show_config;
 mod start_hints;

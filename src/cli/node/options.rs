@@ -7,32 +7,24 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
-use clap::builder::FalseyValueParser;
 use clap::{ArgMatches, Args, FromArgMatches};
-use flockwork_io::gpus::GpuList;
-use flockwork_io::node_options::{
-    DEFAULT_CACHE_LIMIT_BYTES, DEFAULT_CLUSTER_PORT, DEFAULT_HTTP_PORT, DEFAULT_LOG_LIMIT_BYTES, DEFAULT_STORE_TIMEOUT,
-    NodeOptions,
-};
+use flockwork_io::node_options::{LaterOptions, NodeOptions};
 use flockwork_io::telemetry::LogFormat;
-use flockwork_model::config::{Config, DEFAULT_RETENTION, Profile};
+use flockwork_model::config::Config;
 use flockwork_model::gpu::Gpu;
 use flockwork_model::invite::Invite;
 use flockwork_model::member::ClusterSettings;
 use flockwork_model::part_time::PART_TIME_WEIGHT;
-use flockwork_model::resources::{Cpus, Memory, Resources};
-use flockwork_model::time::duration;
-use std::time::Duration;
+use flockwork_model::resources::{Cpus, Resources};
 
 use super::addresses::{self, Findings};
 use super::remembered::{self, Remembered, Start};
-use crate::access::invites;
+use super::settings::{NodeFlags, NodeSettings};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 use crate::settings::config::{Setting, Source, Sources, timing};
 use crate::settings::shared_home;
 use crate::settings::state::user_folder;
-use crate::submit::job_options::{key_value, named_resource};
 
 /// The name of the default data directory.
 const DATA_DIR_NAME: &str = "node";
@@ -62,151 +54,15 @@ pub struct NodeArgs {
     pub enable_fault_injection: bool,
 }
 
-/// The settings of a node, as flags and environment variables.
-#[derive(Debug, Clone, Args)]
-#[command(next_help_heading = "Node")]
-pub(crate) struct NodeFlags {
-    /// Name of the node, unique in the cluster [default: the host name, with the node's id if that name is taken]
-    #[arg(long, value_name = "NAME", env = "FLOCKWORK_NAME")]
-    name: Option<String>,
-    /// Directory for its identity, job records and job logs [default: ~/.local/share/flockwork/node]
-    #[arg(long, value_name = "DIR", env = "FLOCKWORK_DATA_DIR")]
-    data_dir: Option<PathBuf>,
-    /// Address for other nodes, TCP and UDP; :PORT keeps the default host, and port 0 selects a free port [default: port 7071
-    /// of the address that reaches the seed, or else 127.0.0.1:7071]
-    #[arg(long, value_name = "HOST:PORT", env = "FLOCKWORK_LISTEN")]
-    listen: Option<String>,
-    /// Address for clients; :PORT keeps the default host, and port 0 selects a free port [default: 127.0.0.1:7070]
-    #[arg(long, value_name = "HOST:PORT", env = "FLOCKWORK_HTTP")]
-    http: Option<String>,
-    /// Host name that other nodes and clients use, if it differs from --listen and --http
-    #[arg(long, value_name = "HOST", env = "FLOCKWORK_ADVERTISE")]
-    advertise: Option<String>,
-    /// Cluster address of any node; all nodes can get the same one. Without it, the node founds a cluster. May be repeated
-    #[arg(long = "seed", value_name = "HOST:PORT", env = "FLOCKWORK_SEED", value_delimiter = ',')]
-    seeds: Option<Vec<String>>,
-    /// Invite of the cluster to join at the first start, as `flockwork invite` prints it; - reads it from standard
-    /// input
-    #[arg(long, value_name = "INVITE", env = invites::JOIN_VARIABLE, hide_env_values = true)]
-    join: Option<String>,
-    /// Forget the options that the data directory remembers from earlier starts
-    #[arg(long)]
-    reset_options: bool,
-    /// How many jobs run here at once [default: one per processor]
-    #[arg(long, value_name = "N", env = "FLOCKWORK_SLOTS")]
-    slots: Option<u32>,
-    /// Processors that jobs can reserve [default: all]
-    #[arg(long, value_name = "N", env = "FLOCKWORK_CPUS")]
-    cpus: Option<Cpus>,
-    /// Memory that jobs can reserve [default: all]
-    #[arg(long, value_name = "SIZE", env = "FLOCKWORK_MEMORY")]
-    memory: Option<Memory>,
-    /// Leave the cluster and end when no job has run here for this time, for machines of a batch system or a cloud
-    /// [default: stay]
-    #[arg(long, value_name = "TIME", env = "FLOCKWORK_IDLE_EXIT", value_parser = duration::parse)]
-    idle_exit: Option<Duration>,
-    /// Take jobs only while this shell command succeeds; it runs every 5 seconds. When it fails, the running jobs are
-    /// stopped and continue elsewhere [default: always]
-    #[arg(long, value_name = "COMMAND", env = "FLOCKWORK_ONLY_WHEN")]
-    only_when: Option<String>,
-    /// Only run jobs: store no replicas, and do not count for the majority. For laptops, desktops and spot machines. The
-    /// node still has the keys of a member
-    #[arg(long, env = "FLOCKWORK_PART_TIME", value_parser = FalseyValueParser::new())]
-    part_time: bool,
-    /// GPUs that jobs can reserve, as indexes or UUIDs such as 0,1, or none [default: those in CUDA_VISIBLE_DEVICES, or
-    /// all that nvidia-smi reports]
-    #[arg(long, value_name = "LIST|none")]
-    gpus: Option<GpuList>,
-    /// Give out also the GPUs that other processes use heavily, or for which the driver reports an error
-    #[arg(long)]
-    ignore_gpu_state: bool,
-    /// Another resource that jobs can reserve, such as license=3. May be repeated
-    #[arg(long = "resource", value_name = "NAME=N", value_parser = named_resource)]
-    resources: Option<Vec<(String, u32)>>,
-    /// Label that jobs can select with --require. May be repeated
-    #[arg(long = "label", value_name = "K=V", value_parser = key_value)]
-    labels: Option<Vec<(String, String)>>,
-    /// Variable of the node that all jobs get unless they set it, such as HTTPS_PROXY. May be repeated
-    #[arg(long, value_name = "NAME", env = "FLOCKWORK_INHERIT_ENV", value_delimiter = ',')]
-    inherit_env: Option<Vec<String>>,
-    /// Set of timings for the network between the nodes: local, lan or wan [default: lan]
-    #[arg(long, value_name = "PROFILE", env = "FLOCKWORK_PROFILE", value_parser = profile)]
-    profile: Option<Profile>,
-    /// How many nodes store each job; must be equal on all nodes [default: 3]
-    #[arg(long, value_name = "R", env = "FLOCKWORK_REPLICAS")]
-    replicas: Option<u32>,
-    /// Number of partitions, a power of two; must be equal on all nodes [default: 1024]
-    #[arg(long, value_name = "Q", env = "FLOCKWORK_PARTITIONS")]
-    partitions: Option<u32>,
-    /// Name of the cluster; nodes of other clusters cannot join [default: flockwork]
-    #[arg(long, value_name = "NAME", env = "FLOCKWORK_CLUSTER")]
-    cluster: Option<String>,
-    /// Time until a node that is down is forgotten; must be equal on all nodes [default: 1day]
-    #[arg(long, value_name = "TIME", env = "FLOCKWORK_FORGET_AFTER", value_parser = duration::parse)]
-    forget_after: Option<Duration>,
-    /// How long ended jobs are kept after all replicas agree on their end [default: 7days]
-    #[arg(long, value_name = "TIME", env = "FLOCKWORK_RETENTION", value_parser = duration::parse)]
-    retention: Option<Duration>,
-    /// Longest --ttl that the role submit may ask for; --retention is always allowed [default: 1day]
-    #[arg(long, value_name = "TIME", env = "FLOCKWORK_MAX_TTL", value_parser = duration::parse)]
-    max_ttl: Option<Duration>,
-    /// How long to try to store the files of an ended attempt; then it fails, and they stay on this node [default: 30m]
-    #[arg(long, value_name = "TIME", env = "FLOCKWORK_STORE_TIMEOUT", value_parser = duration::parse)]
-    store_timeout: Option<Duration>,
-    /// How much of each output stream of an attempt is kept [default: 64MiB]
-    #[arg(long, value_name = "SIZE", env = "FLOCKWORK_LOG_LIMIT")]
-    log_limit: Option<Memory>,
-    /// Disk space for cached input files, and for the cache directory of each person [default: 20GiB]
-    #[arg(long, value_name = "SIZE", env = "FLOCKWORK_CACHE_LIMIT")]
-    cache_limit: Option<Memory>,
-    /// Docker socket of this machine, for jobs in containers: unix:///PATH, or off
-    /// [default: DOCKER_HOST, or unix:///var/run/docker.sock]
-    #[arg(long, value_name = "WHERE", env = "FLOCKWORK_DOCKER")]
-    docker: Option<String>,
-    /// Additional host name that clients may use for this node. Allowed without it: localhost, IP addresses, the
-    /// host name, and the names in --http, --listen and --advertise. May be repeated
-    #[arg(long = "allow-host", value_name = "NAME", env = "FLOCKWORK_ALLOW_HOSTS", value_delimiter = ',')]
-    allow_hosts: Option<Vec<String>>,
-    /// Answer everyone who can reach the node, and encrypt nothing. All nodes of a cluster need the same setting
-    #[arg(long, env = "FLOCKWORK_INSECURE", value_parser = FalseyValueParser::new())]
-    insecure: bool,
-}
-
 /// The settings of a node with their sources. `None` values are filled in from the machine by [`NodePlan::options`].
 #[derive(Debug, Clone)]
 pub struct NodePlan {
-    pub(crate) name: Setting<Option<String>>,
-    pub data_dir: Setting<PathBuf>,
+    pub settings: NodeSettings,
+    /// The addresses for which the texts in `settings` stand.
     pub listen: Setting<SocketAddr>,
     pub http: Setting<SocketAddr>,
-    pub(crate) advertise: Setting<Option<String>>,
-    pub(crate) seeds: Setting<Vec<String>>,
     /// Not shown by `config show`, because it is secret.
     pub(crate) join: Option<Invite>,
-    pub(crate) slots: Setting<Option<u32>>,
-    pub(crate) cpus: Setting<Option<Cpus>>,
-    pub(crate) memory: Setting<Option<Memory>>,
-    pub idle_exit: Setting<Option<Duration>>,
-    pub only_when: Setting<Option<String>>,
-    pub(crate) part_time: Setting<bool>,
-    pub gpus: Setting<Option<GpuList>>,
-    pub ignore_gpu_state: Setting<bool>,
-    pub(crate) resources: Setting<BTreeMap<String, u32>>,
-    pub(crate) labels: Setting<BTreeMap<String, String>>,
-    pub(crate) profile: Setting<Profile>,
-    pub(crate) replicas: Setting<u32>,
-    pub(crate) partitions: Setting<u32>,
-    pub(crate) cluster: Setting<String>,
-    pub(crate) forget_after: Setting<Duration>,
-    pub(crate) retention: Setting<Duration>,
-    pub max_ttl: Setting<Duration>,
-    pub store_timeout: Setting<Duration>,
-    pub(crate) log_limit: Setting<Memory>,
-    pub(crate) cache_limit: Setting<Memory>,
-    pub docker: Setting<String>,
-    pub(crate) allow_hosts: Setting<Vec<String>>,
-    pub insecure: Setting<bool>,
-    pub inherit_env: Setting<Vec<String>>,
     /// The hosts in `listen` and `http` as the user wrote them, before they were resolved.
     own_hosts: [String; 2],
     /// Their ports, if the user wrote no host.
@@ -226,11 +82,14 @@ impl NodePlan {
 
     /// Like [`settle`](Self::settle), but an address without a host is still on loopback.
     fn read(flags: &NodeFlags, matches: &ArgMatches, sources: &Sources<'_>) -> Result<Self, Failure> {
-        let file = &sources.file.node;
-        let default_dir = data_folder().map(|folder| shared_home::own_path(&folder, DATA_DIR_NAME));
-        let data_dir = sources
-            .settle("data_dir", flags.data_dir.clone(), file.data_dir.clone(), default_dir.unwrap_or_default())
-            .map(crate::settings::config::with_home);
+        let given = NodeSettings::settle(flags.clone(), sources);
+        let mut data_dir = given.data_dir;
+        if data_dir.source == Source::Default
+            && let Some(folder) = data_folder()
+        {
+            data_dir.value = shared_home::own_path(&folder, DATA_DIR_NAME);
+        }
+        let data_dir = data_dir.map(crate::settings::config::with_home);
         let join = flags.join.as_deref().filter(|text| !text.is_empty()).map(str::parse::<Invite>).transpose();
         let join = join.map_err(|error| Failure::usage(format!("--join: {error}")))?;
         let join = join.or_else(|| {
@@ -239,13 +98,13 @@ impl NodePlan {
         let start = Start {
             data_dir: &data_dir.value,
             invite_addresses: join.as_ref().map_or(&[], |invite| &invite.addresses),
-            is_insecure: flags.insecure || file.insecure == Some(true),
+            is_insecure: given.insecure.value,
             resets: flags.reset_options,
         };
         let remembered = Remembered::read(start, matches, sources)?;
         let (matches, ids) = remembered.add_to(matches)?;
         let flags = NodeFlags::from_arg_matches(&matches).map_err(|error| Failure::usage(error.to_string()))?;
-        Self::from_all(flags, &matches, &sources.with_remembered(&matches, ids), data_dir, join, remembered)
+        Self::from_all(flags, &sources.with_remembered(&matches, ids), data_dir, join, remembered)
     }
 
     /// Returns the plan for a node that starts now, and tells the user what comes from its data directory.
@@ -255,9 +114,9 @@ impl NodePlan {
         sources: &Sources<'_>,
     ) -> Result<Self, Failure> {
         let plan = Self::read(&args.settings, matches, sources)?;
-        let expected_dir = plan.data_dir.value.clone();
+        let expected_dir = plan.settings.data_dir.value.clone();
         let mut plan = plan.claim_data_dir()?;
-        if plan.data_dir.value != expected_dir {
+        if plan.settings.data_dir.value != expected_dir {
             plan = Self::read(&args.settings, matches, sources)?;
         }
         plan.remembered.report();
@@ -306,120 +165,54 @@ impl NodePlan {
     /// Like [`read`](Self::read), for `flags` that include the remembered options.
     fn from_all(
         flags: NodeFlags,
-        matches: &ArgMatches,
         sources: &Sources<'_>,
         data_dir: Setting<PathBuf>,
         join: Option<Invite>,
         remembered: Remembered,
     ) -> Result<Self, Failure> {
-        let file = sources.file.node.clone();
-        let profile = sources.settle("profile", flags.profile, file.profile, Profile::default());
-        // A flag that is off counts as not given, so the settings file can still turn it on.
-        let insecure = flags.insecure.then_some(true);
-        let listen = sources.settle("listen", flags.listen, file.listen, format!(":{DEFAULT_CLUSTER_PORT}"));
-        let http = sources.settle("http", flags.http, file.http, format!(":{DEFAULT_HTTP_PORT}"));
+        let settings = NodeSettings { data_dir, ..NodeSettings::settle(flags, sources) };
+        let (listen, http) = (settings.listen.clone(), settings.http.clone());
         let ports_alone = [&listen, &http].map(|setting| port_alone(&setting.value));
         let with_host = |text: String| {
             port_alone(&text).map_or(text, |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)).to_string())
         };
         let (listen, http) = (listen.map(with_host), http.map(with_host));
-        let was_typed = matches.value_source("insecure") != Some(clap::parser::ValueSource::DefaultValue);
         let plan = Self {
-            name: sources.settle("name", flags.name.map(Some), file.name.map(Some), None),
-            data_dir,
             findings: Findings::default(),
             ports_alone,
             remembered,
             own_hosts: [&listen, &http].map(|setting| host_in(&setting.value).to_owned()),
             listen: address("listen", listen)?,
             http: address("http", http)?,
-            advertise: sources.settle("advertise", flags.advertise.map(Some), file.advertise.map(Some), None),
-            seeds: sources.settle("seeds", flags.seeds, file.seeds, Vec::new()),
             join,
-            slots: sources.settle("slots", flags.slots.map(Some), file.slots.map(Some), None),
-            cpus: sources.settle("cpus", flags.cpus.map(Some), file.cpus.map(Some), None),
-            memory: sources.settle("memory", flags.memory.map(Some), file.memory.map(Some), None),
-            idle_exit: sources.settle("idle_exit", flags.idle_exit.map(Some), file.idle_exit.map(Some), None),
-            only_when: sources.settle("only_when", flags.only_when.map(Some), file.only_when.map(Some), None),
-            part_time: sources.settle("part_time", flags.part_time.then_some(true), file.part_time, false),
-            gpus: sources.settle("gpus", flags.gpus.map(Some), file.gpus.map(Some), None),
-            ignore_gpu_state: sources.settle(
-                "ignore_gpu_state",
-                flags.ignore_gpu_state.then_some(true),
-                file.ignore_gpu_state,
-                false,
-            ),
-            resources: sources.settle(
-                "resources",
-                flags.resources.map(|resources| resources.into_iter().collect()),
-                file.resources,
-                BTreeMap::new(),
-            ),
-            labels: sources.settle(
-                "labels",
-                flags.labels.map(|labels| labels.into_iter().collect()),
-                file.labels,
-                BTreeMap::new(),
-            ),
-            timing: timing(profile.value, &file.timing)?,
-            profile,
-            replicas: sources.settle("replicas", flags.replicas, file.replicas, 3),
-            partitions: sources.settle("partitions", flags.partitions, file.partitions, 1_024),
-            cluster: sources.settle("cluster", flags.cluster, file.cluster, "flockwork".to_owned()),
-            retention: sources.settle("retention", flags.retention, file.retention, DEFAULT_RETENTION),
-            max_ttl: sources.settle("max_ttl", flags.max_ttl, file.max_ttl, Duration::from_secs(24 * 3_600)),
-            store_timeout: sources.settle(
-                "store_timeout",
-                flags.store_timeout,
-                file.store_timeout,
-                DEFAULT_STORE_TIMEOUT,
-            ),
-            forget_after: sources.settle(
-                "forget_after",
-                flags.forget_after,
-                file.forget_after,
-                Duration::from_secs(24 * 3_600),
-            ),
-            log_limit: sources.settle(
-                "log_limit",
-                flags.log_limit,
-                file.log_limit,
-                Memory { bytes: DEFAULT_LOG_LIMIT_BYTES },
-            ),
-            cache_limit: sources.settle(
-                "cache_limit",
-                flags.cache_limit,
-                file.cache_limit,
-                Memory { bytes: DEFAULT_CACHE_LIMIT_BYTES },
-            ),
-            docker: sources.settle("docker", flags.docker, file.docker, default_docker()),
-            allow_hosts: sources.settle("allow_hosts", flags.allow_hosts, file.allow_hosts, Vec::new()),
-            inherit_env: sources.settle("inherit_env", flags.inherit_env, file.inherit_env, Vec::new()),
-            insecure: sources.settle("insecure", insecure.filter(|_| was_typed), file.insecure, false),
+            timing: timing(settings.profile.value, &sources.file.node.timing)?,
+            settings,
         };
         plan.check()?;
-        crate::submit::warnings::of_memory("memory", plan.memory.value.unwrap_or_default());
-        crate::submit::warnings::of_memory("log_limit", plan.log_limit.value);
-        crate::submit::warnings::of_memory("cache_limit", plan.cache_limit.value);
-        crate::submit::warnings::of_duration("retention", plan.retention.value);
-        crate::submit::warnings::of_duration("forget_after", plan.forget_after.value);
+        crate::submit::warnings::of_memory("memory", plan.settings.memory.value.unwrap_or_default());
+        crate::submit::warnings::of_memory("log_limit", plan.settings.log_limit.value);
+        crate::submit::warnings::of_memory("cache_limit", plan.settings.cache_limit.value);
+        crate::submit::warnings::of_duration("retention", plan.settings.retention.value);
+        crate::submit::warnings::of_duration("forget_after", plan.settings.forget_after.value);
         Ok(plan)
     }
 
     /// Reserves the default data directory for this machine, if the node uses it.
     fn claim_data_dir(mut self) -> Result<Self, Failure> {
-        let Some(folder) = data_folder().filter(|_| self.data_dir.source == Source::Default) else { return Ok(self) };
+        let Some(folder) = data_folder().filter(|_| self.settings.data_dir.source == Source::Default) else {
+            return Ok(self);
+        };
         shared_home::claim(&folder).map_err(|error| {
             Failure::new(Kind::Failed, format!("cannot write to the directory {}: {error}", folder.display()))
         })?;
         // Another machine may have been faster.
-        self.data_dir.value = shared_home::own_path(&folder, DATA_DIR_NAME);
+        self.settings.data_dir.value = shared_home::own_path(&folder, DATA_DIR_NAME);
         let existing = shared_home::all_paths(&folder, DATA_DIR_NAME);
-        if let Some(other) = existing.first().filter(|_| !existing.contains(&self.data_dir.value)) {
+        if let Some(other) = existing.first().filter(|_| !existing.contains(&self.settings.data_dir.value)) {
             note(&format!(
                 "warning: this node is new, with its data in {}, because {} belongs to another machine. If this machine \
                  had another host name before, stop the node, and name its earlier directory with --data-dir",
-                self.data_dir.value.display(),
+                self.settings.data_dir.value.display(),
                 other.display(),
             ));
         }
@@ -427,11 +220,11 @@ impl NodePlan {
     }
 
     fn check(&self) -> Result<(), Failure> {
-        if !self.data_dir.value.is_absolute() && self.data_dir.value.as_os_str().is_empty() {
+        if !self.settings.data_dir.value.is_absolute() && self.settings.data_dir.value.as_os_str().is_empty() {
             return Err(Failure::usage("no data directory: neither HOME nor XDG_DATA_HOME is set")
                 .with_hint("set one with --data-dir"));
         }
-        if let Some(wrong) = self.allow_hosts.value.iter().find(|name| name.contains([':', '/', '*', ' '])) {
+        if let Some(wrong) = self.settings.allow_hosts.value.iter().find(|name| name.contains([':', '/', '*', ' '])) {
             return Err(Failure::usage(format!(
                 "--allow-host {wrong}: write a host name alone, for instance build.example"
             )));
@@ -443,12 +236,13 @@ impl NodePlan {
         };
         let is_set_by_node =
             |name: &str| ["PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "CUDA_VISIBLE_DEVICES"].contains(&name);
-        if let Some(wrong) = self.inherit_env.value.iter().find(|name| !is_name(name) || is_set_by_node(name)) {
+        if let Some(wrong) = self.settings.inherit_env.value.iter().find(|name| !is_name(name) || is_set_by_node(name))
+        {
             return Err(Failure::usage(format!(
                 "--inherit-env {wrong}: name a variable that the node does not set, such as HTTPS_PROXY"
             )));
         }
-        if self.only_when.value.as_ref().is_some_and(|command| command.trim().is_empty()) {
+        if self.settings.only_when.value.as_ref().is_some_and(|command| command.trim().is_empty()) {
             return Err(Failure::usage("--only-when: write a shell command, such as 'test ! -e /tmp/busy'"));
         }
         // The capacity and the host are placeholders. All other options are final, so errors are found before a port is opened.
@@ -465,7 +259,14 @@ impl NodePlan {
         if self.ports_alone[0].is_some() && !self.remembered.invite_addresses().is_empty() {
             own_hosts[0] = self.listen.value.ip().to_string();
         }
-        self.allow_hosts.value.iter().chain(&own_hosts).chain(&self.advertise.value).cloned().collect()
+        self.settings
+            .allow_hosts
+            .value
+            .iter()
+            .chain(&own_hosts)
+            .chain(&self.settings.advertise.value)
+            .cloned()
+            .collect()
     }
 
     /// Returns the options to start the node. `machine` is the capacity of the machine, `gpus` are the GPUs that the node
@@ -477,92 +278,59 @@ impl NodePlan {
         http_addr: SocketAddr,
     ) -> Result<NodeOptions, Failure> {
         let capacity = Resources {
-            cpus: self.cpus.value.unwrap_or(machine.cpus),
-            memory: self.memory.value.unwrap_or(machine.memory),
-            slots: self.slots.value.unwrap_or(machine.slots),
-            named: self.resources.value.clone(),
+            cpus: self.settings.cpus.value.unwrap_or(machine.cpus),
+            memory: self.settings.memory.value.unwrap_or(machine.memory),
+            slots: self.settings.slots.value.unwrap_or(machine.slots),
+            named: self.settings.resources.value.clone(),
             ..machine
         };
-        let usual = Config::new(self.profile.value, capacity);
-        let advertise = self.advertise.value.clone();
-        let seeds = self.seeds.value.iter().chain(self.remembered.invite_addresses());
+        let usual = Config::new(self.settings.profile.value, capacity);
+        let advertise = self.settings.advertise.value.clone();
+        let seeds = self.settings.seeds.value.iter().chain(self.remembered.invite_addresses());
         let seeds = seeds.map(|seed| {
             if self.findings.own_names.contains(seed) { self.listen.value.to_string() } else { seed.clone() }
         });
         Ok(NodeOptions {
-            name: self.name.value.clone(),
-            data_dir: self.data_dir.value.clone(),
+            name: self.settings.name.value.clone(),
+            data_dir: self.settings.data_dir.value.clone(),
             listen: self.listen.value,
             http_addr: advertised(http_addr, advertise.as_deref())?,
             advertise: advertise.or(self.findings.announced.map(|ip| ip.to_string())),
             seeds: seeds.collect(),
             invite: self.join.clone(),
             config: Config {
-                retention: self.retention.value,
+                retention: self.settings.retention.value,
                 cluster: ClusterSettings {
-                    name: self.cluster.value.clone(),
-                    partitions: self.partitions.value,
-                    replicas: self.replicas.value,
-                    forget_after: self.forget_after.value,
+                    name: self.settings.cluster.value.clone(),
+                    partitions: self.settings.partitions.value,
+                    replicas: self.settings.replicas.value,
+                    forget_after: self.settings.forget_after.value,
                 },
                 timing: self.timing.clone(),
-                labels: self.labels.value.clone(),
-                leaves_when_idle: self.idle_exit.value.is_some(),
+                labels: self.settings.labels.value.clone(),
+                leaves_when_idle: self.settings.idle_exit.value.is_some(),
                 gpus,
-                weight: if self.part_time.value { PART_TIME_WEIGHT } else { usual.weight },
+                weight: if self.settings.part_time.value { PART_TIME_WEIGHT } else { usual.weight },
                 ..usual
             },
-            insecure: self.insecure.value,
-            log_limit_bytes: self.log_limit.value.bytes,
-            cache_limit_bytes: self.cache_limit.value.bytes,
-            docker: docker_socket(&self.docker)?,
+            insecure: self.settings.insecure.value,
+            log_limit_bytes: self.settings.log_limit.value.bytes,
+            cache_limit_bytes: self.settings.cache_limit.value.bytes,
+            docker: docker_socket(&self.settings.docker)?,
             faults: flockwork_io::faults::Faults::disarmed(),
-            starts_open: self.only_when.value.is_none(),
+            starts_open: self.settings.only_when.value.is_none(),
         })
     }
 
     /// Returns every setting with its name in the settings file, its value and its source.
     pub(crate) fn entries(&self) -> Vec<(&'static str, Option<serde_json::Value>, Source)> {
-        fn entry<T: serde::Serialize>(
-            name: &'static str,
-            setting: &Setting<T>,
-        ) -> (&'static str, Option<serde_json::Value>, Source) {
-            let value = serde_json::to_value(&setting.value).ok().filter(|value| !value.is_null());
-            (name, value, setting.source.clone())
-        }
-        let time_text = |time: &Duration| humantime::format_duration(*time).to_string();
-        vec![
-            entry("name", &self.name),
-            entry("data_dir", &self.data_dir),
-            entry("listen", &self.listen),
-            entry("http", &self.http),
-            entry("advertise", &self.advertise),
-            entry("seeds", &self.seeds),
-            entry("slots", &self.slots),
-            entry("cpus", &self.cpus),
-            entry("memory", &self.memory),
-            entry("idle_exit", &self.idle_exit.clone().map(|time| time.as_ref().map(time_text))),
-            entry("only_when", &self.only_when),
-            entry("part_time", &self.part_time),
-            entry("gpus", &self.gpus),
-            entry("ignore_gpu_state", &self.ignore_gpu_state),
-            entry("resources", &self.resources),
-            entry("labels", &self.labels),
-            entry("profile", &self.profile),
-            entry("replicas", &self.replicas),
-            entry("partitions", &self.partitions),
-            entry("cluster", &self.cluster),
-            entry("retention", &self.retention.clone().map(|time| time_text(&time))),
-            entry("max_ttl", &self.max_ttl.clone().map(|time| time_text(&time))),
-            entry("store_timeout", &self.store_timeout.clone().map(|time| time_text(&time))),
-            entry("forget_after", &self.forget_after.clone().map(|time| time_text(&time))),
-            entry("log_limit", &self.log_limit),
-            entry("cache_limit", &self.cache_limit),
-            entry("docker", &self.docker),
-            entry("allow_hosts", &self.allow_hosts),
-            entry("inherit_env", &self.inherit_env),
-            entry("insecure", &self.insecure),
-        ]
+        let [listen, http] = [&self.listen, &self.http].map(|setting| setting.clone().map(|addr| addr.to_string()));
+        NodeSettings { listen, http, ..self.settings.clone() }.into_entries()
+    }
+
+    /// Returns the options that [`options`](Self::options) cannot hold.
+    pub fn later_options(&self) -> LaterOptions {
+        self.settings.later_options(self.waits_for_seed())
     }
 }
 
@@ -574,14 +342,6 @@ fn data_folder() -> Option<PathBuf> {
 /// Returns the port of `:PORT`.
 fn port_alone(text: &str) -> Option<u16> {
     text.strip_prefix(':')?.parse().ok()
-}
-
-/// Returns the default socket of the Docker command line.
-fn default_docker() -> String {
-    std::env::var("DOCKER_HOST")
-        .ok()
-        .filter(|host| !host.is_empty())
-        .unwrap_or_else(|| "unix:///var/run/docker.sock".to_owned())
 }
 
 /// Returns the path of the Docker socket, or `None` if the node does not run containers.
@@ -636,20 +396,12 @@ pub(super) fn unresolved(message: String) -> Failure {
     Failure::new(Kind::Failed, message).with_hint("check the name; if it is right, try again when DNS answers")
 }
 
-fn profile(text: &str) -> Result<Profile, String> {
-    match text {
-        "local" => Ok(Profile::Local),
-        "lan" => Ok(Profile::Lan),
-        "wan" => Ok(Profile::Wan),
-        _ => Err("it must be local, lan or wan".to_owned()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use clap::{CommandFactory, FromArgMatches};
 
     use super::*;
+    use flockwork_model::resources::Memory;
 
     fn plan(arguments: &[&str]) -> Result<NodePlan, Failure> {
         let all = ["flockwork", "node", "--config", "/dev/null", "--data-dir", "/tmp/x"].iter().chain(arguments);

@@ -19,7 +19,7 @@ use flockwork_io::private;
 use flockwork_model::invite::Invite;
 use serde::{Deserialize, Serialize};
 
-use super::options::NodeFlags;
+use super::settings::NodeFlags;
 use crate::local::node_process::quoted;
 use crate::output::error::Failure;
 use crate::output::render::note;

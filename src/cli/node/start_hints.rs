@@ -11,11 +11,11 @@ const CLUSTER_OPTIONS: [&str; 5] = ["--cluster=", "--replicas=", "--partitions="
 impl NodePlan {
     /// The hint for a port that is in use, most likely by a node with the same options.
     pub fn second_node_hint(&self) -> String {
-        let mut words = vec![format!("--data-dir={}", unused_dir(&self.data_dir.value).display())];
+        let mut words = vec![format!("--data-dir={}", unused_dir(&self.settings.data_dir.value).display())];
         words.extend(
             self.option_words().into_iter().filter(|word| CLUSTER_OPTIONS.iter().any(|name| word.starts_with(name))),
         );
-        let start = if self.insecure.value {
+        let start = if self.settings.insecure.value {
             let mut first = self.listen.value;
             first.set_ip(self.findings.announced.unwrap_or(first.ip()));
             words.push(format!("--seed={first}"));
@@ -31,7 +31,7 @@ impl NodePlan {
 
     /// The hint for a node that a seed has refused. `None` if the node has an invite, because the refusal then has the advice.
     pub fn invite_hint(&self) -> Option<String> {
-        let seeds = quoted(&self.seeds.value.join(","));
+        let seeds = quoted(&self.settings.seeds.value.join(","));
         self.join.is_none().then(|| {
             format!(
                 "a seed address gives no trust. Get INVITE from `flockwork invite -o id` on the seed, and run: \

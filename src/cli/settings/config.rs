@@ -19,23 +19,20 @@
 //! - An unknown setting is an error, because it is most likely misspelt.
 //! - Every value has its source, which `flockwork config show` prints.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use flockwork_io::gpus::GpuList;
 use flockwork_io::node_options::DEFAULT_HTTP_PORT;
 use flockwork_model::config::{Profile, Timing};
-use flockwork_model::resources::{Cpus, Memory};
-use flockwork_model::time::duration;
 use serde::{Deserialize, Serialize};
 
 use super::login::Login;
 use super::state::{StateFolder, user_folder};
 use super::text::{self, one_line};
+use crate::node::settings::NodeTable;
 use crate::output::error::Failure;
 use crate::output::render::{OutputForm, note};
 
@@ -47,50 +44,7 @@ pub(crate) struct SettingsFile {
     pub(crate) output: Option<OutputForm>,
     pub(crate) on_failure: Option<String>,
     pub(crate) on_end: Option<String>,
-    pub(crate) node: NodeSettings,
-}
-
-/// The `[node]` table of the settings file: settings of `flockwork node`.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(crate) struct NodeSettings {
-    pub(crate) name: Option<String>,
-    pub(crate) data_dir: Option<PathBuf>,
-    pub(crate) listen: Option<String>,
-    pub(crate) http: Option<String>,
-    pub(crate) advertise: Option<String>,
-    pub(crate) seeds: Option<Vec<String>>,
-    pub(crate) slots: Option<u32>,
-    pub(crate) cpus: Option<Cpus>,
-    pub(crate) memory: Option<Memory>,
-    #[serde(with = "duration::option")]
-    pub(crate) idle_exit: Option<Duration>,
-    pub(crate) only_when: Option<String>,
-    pub(crate) part_time: Option<bool>,
-    pub(crate) gpus: Option<GpuList>,
-    pub(crate) ignore_gpu_state: Option<bool>,
-    pub(crate) resources: Option<BTreeMap<String, u32>>,
-    pub(crate) labels: Option<BTreeMap<String, String>>,
-    pub(crate) profile: Option<Profile>,
-    pub(crate) replicas: Option<u32>,
-    pub(crate) partitions: Option<u32>,
-    pub(crate) cluster: Option<String>,
-    #[serde(with = "duration::option")]
-    pub(crate) forget_after: Option<Duration>,
-    #[serde(with = "duration::option")]
-    pub(crate) retention: Option<Duration>,
-    #[serde(with = "duration::option")]
-    pub(crate) max_ttl: Option<Duration>,
-    #[serde(with = "duration::option")]
-    pub(crate) store_timeout: Option<Duration>,
-    pub(crate) log_limit: Option<Memory>,
-    pub(crate) cache_limit: Option<Memory>,
-    pub(crate) docker: Option<String>,
-    pub(crate) allow_hosts: Option<Vec<String>>,
-    pub(crate) inherit_env: Option<Vec<String>>,
-    pub(crate) insecure: Option<bool>,
-    /// Timings that replace those of the profile.
-    pub(crate) timing: toml::Table,
+    pub(crate) node: NodeTable,
 }
 
 /// `addr = "a,b"` or `addr = ["a", "b"]`.
@@ -275,6 +229,8 @@ pub(crate) fn timing(profile: Profile, changes: &toml::Table) -> Result<Timing, 
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

@@ -18,18 +18,17 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedRwLockWriteGuard;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
-use tokio_util::task::TaskTracker;
 
 use self::pod::{CarriedPod, PodFiles};
 pub(crate) use self::supervised::{Gate, Supervised};
-use crate::PodEvents;
+use crate::Executor;
+use crate::ExecutorStart;
 use crate::caches::files::handover::{CarriedCache, FilesByPath};
 use crate::context::{Core, Places};
 use crate::files::work_dirs::{CarriedPool, WorkDirPool};
 use crate::output::streams::PausedCopier;
 use crate::pod::Pod;
 use crate::pod_api::{CarriedEndpoint, Pause};
-use crate::{Executor, ExecutorConfig};
 use flockwork_io::handover::{Descriptors, Record};
 use flockwork_io::procfs::{self, Stat};
 use flockwork_model::id::AttemptKey;
@@ -120,14 +119,12 @@ impl Executor {
     }
 
     /// Like [`start`](Self::start), with the record of a frozen executor. This process must have started no other one yet.
-    pub async fn start_after(
-        config: ExecutorConfig,
-        events: PodEvents,
-        tracker: TaskTracker,
+    pub(crate) async fn start_after(
+        start: ExecutorStart,
         (record, files): (&Record, &Descriptors),
     ) -> io::Result<(Self, Adoption)> {
         let carried: Carried = record.read()?;
-        let core = Core::start(config, events, tracker, Some((&carried.places, carried.endpoint.open(files)?)))?;
+        let core = Core::start(start, Some((&carried.places, carried.endpoint.open(files)?)))?;
         core.docker.check().await;
         let is_helper = |process: &Pid| {
             Stat::of(*process).and_then(|stat| stat.parent()) == Some(std::process::id())

@@ -37,6 +37,11 @@ pub(crate) fn inherited_environment() -> Vec<(&'static str, OsString)> {
     [("PATH", path)].into_iter().chain(others).chain(program).collect()
 }
 
+/// Returns those of the operator's variables that the node has.
+pub(crate) fn chosen_environment(names: &[String]) -> Vec<(&'static str, OsString)> {
+    names.iter().filter_map(|name| std::env::var_os(name).map(|value| (&*name.clone().leak(), value))).collect()
+}
+
 /// The variables that let common programs follow the options of a job. The job's own `env` replaces them.
 pub(crate) fn defaults_for_programs(spec: &Spec) -> impl Iterator<Item = (&'static str, String)> {
     // Python would collect its output until the end, and users could not follow a running job.

@@ -563,7 +563,7 @@ pub(super) fn job_variables(
     let is_set = |name: &str| {
         spec.env.contains_key(name) || spec.submitter_env.contains_key(name) || spec.secrets.iter().any(|it| it == name)
     };
-    let of_node = core.launching.chosen_environment.get().into_iter().flatten().filter(|(name, _)| !is_set(name));
+    let of_node = core.launching.chosen_environment.iter().filter(|(name, _)| !is_set(name));
     of_node.cloned().chain(variables).chain(array).chain(traceparent).chain(of_rank.into_iter().flatten()).collect()
 }
 

@@ -137,14 +137,6 @@ async fn add_files(
 }
 
 impl Executor {
-    /// Sets the way to other nodes. Call this once, before the first pod starts.
-    #[doc(hidden)]
-    pub fn set_cluster(&self, others: Arc<dyn ClusterAccess>) {
-        self.core.pod_api.set_cluster(Arc::clone(&others));
-        // A second call has no effect.
-        let _ = self.core.cluster.set(others);
-    }
-
     /// Lets the pod of a rank end. See `Effect::ReleaseRank`.
     pub fn release_rank(&self, key: AttemptKey, files: Vec<(usize, FileRef)>) {
         let Some(pod) = self.core.registry.get(key) else { return };

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -18,7 +17,6 @@ use crate::files::progress;
 use crate::files::unstored::{self, Stage};
 use crate::pod::Pod;
 use flockwork_io::log::warn;
-use flockwork_io::node_options::DEFAULT_STORE_TIMEOUT;
 use flockwork_model::attempt::Exit;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::pod::{PodEnd, PodEvent};
@@ -35,7 +33,6 @@ const MAX_PAUSE: Duration = Duration::from_secs(4);
 /// The state that all pods share while they store their files.
 #[derive(Debug, Default)]
 pub(crate) struct Storing {
-    timeout: Mutex<Option<Duration>>,
     first_tries: TaskTracker,
     /// Cancelled when the node begins to leave. No pod gives up then, because the next start tries again.
     leaving: CancellationToken,
@@ -44,12 +41,6 @@ pub(crate) struct Storing {
 }
 
 impl Executor {
-    /// Sets how long the files of an ended pod may fail to be stored, before its attempt fails.
-    #[doc(hidden)]
-    pub fn set_store_timeout(&self, timeout: Duration) {
-        *self.core.storing.timeout.lock() = Some(timeout);
-    }
-
     /// Leaves the files that cannot be stored to the next start of the node.
     #[doc(hidden)]
     pub fn begin_leaving(&self) {
@@ -99,7 +90,7 @@ pub(super) async fn store_files(
         core.registry.report(PodEvent::StoringDelayed { key, reason: why });
     }
     let (failed_at, mut pause) = (Instant::now(), MIN_PAUSE);
-    let timeout = storing.timeout.lock().unwrap_or(DEFAULT_STORE_TIMEOUT);
+    let timeout = core.options.store_timeout;
     let is_awaited = || pod.stop.is_cancelled() || matches!(end, PodEnd::Stopped(_) | PodEnd::KilledByGuard);
     let has_time = || failed_at.elapsed() < if is_awaited() { timeout.min(STOPPED_TIMEOUT) } else { timeout };
     while !error.is_lasting && (has_time() || storing.leaving.is_cancelled()) {

@@ -62,6 +62,10 @@ impl CallServer {
         Self { executor, parts, transfers: Arc::downgrade(transfers), restart_orders, places }
     }
 
+    pub(crate) fn executor(&self) -> &Executor {
+        &self.executor
+    }
+
     /// Answers a call that no bytes follow.
     pub(crate) fn answer(&self, call: Call) -> BoxFuture<'_, Result<Answer, RequestError>> {
         Box::pin(async move {

@@ -160,7 +160,7 @@ impl<'a> Restarter<'a> {
             order.binary.as_ref().map(|new| binary::version_path(installed(), &new.sha256)).filter(|it| !it.exists());
         let purpose = match &order.binary {
             Some(_) if has_binary && order.generation.is_none() => return Ok(Purpose::Restart),
-            Some(_) if plan.insecure.value => {
+            Some(_) if plan.settings.insecure.value => {
                 return Err(refusal("it runs with --insecure, so it accepts no binary")
                     .with_hint("replace its binary, and run `flockwork restart`"));
             }
@@ -221,7 +221,7 @@ impl<'a> Restarter<'a> {
             node,
             listeners,
             owns_localhost: *owns_localhost,
-            gpus: (plan.gpus.value.clone(), gpus.clone()),
+            gpus: (plan.settings.gpus.value.clone(), gpus.clone()),
             purpose: purpose.clone(),
             had_company: has_company(&handle.snapshot()),
             installed: installed().to_owned(),

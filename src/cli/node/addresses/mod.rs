@@ -24,7 +24,7 @@ const ROUTE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sets the addresses of a node that starts now, and tells the user. A new node waits for a route to a seed.
 pub(super) async fn choose(plan: &mut NodePlan, until_stdin_closes: bool) -> Result<(), Failure> {
-    let mut chosen = apply_rule(plan, LastAddresses::read(&plan.data_dir.value));
+    let mut chosen = apply_rule(plan, LastAddresses::read(&plan.settings.data_dir.value));
     if let Err(NoAddress::SeedsUnroutable(reasons)) = &chosen {
         let mut interrupts = Interrupts::listen()?;
         if until_stdin_closes {
@@ -34,7 +34,7 @@ pub(super) async fn choose(plan: &mut NodePlan, until_stdin_closes: bool) -> Res
         while matches!(chosen, Err(NoAddress::SeedsUnroutable(_)))
             && tokio::time::timeout(ROUTE_INTERVAL, interrupts.next()).await.is_err()
         {
-            chosen = apply_rule(plan, LastAddresses::read(&plan.data_dir.value));
+            chosen = apply_rule(plan, LastAddresses::read(&plan.settings.data_dir.value));
         }
     }
     chosen.map_err(failure)?;
@@ -60,24 +60,27 @@ pub(crate) fn has_route(address: &str) -> bool {
 fn apply_rule(plan: &mut NodePlan, last: Option<LastAddresses>) -> Result<(), NoAddress> {
     let listen = wanted(&plan.listen, plan.ports_alone[0]);
     let lost = if let Wanted::Lost(lost) = listen { Some(lost) } else { None };
-    if plan.advertise.source == Source::Remembered && plan.advertise.value == lost.map(|lost| lost.ip().to_string()) {
-        plan.advertise.value = None;
+    if plan.settings.advertise.source == Source::Remembered
+        && plan.settings.advertise.value == lost.map(|lost| lost.ip().to_string())
+    {
+        plan.settings.advertise.value = None;
     }
-    let advertised = plan.advertise.value.as_ref().zip(lost).map(|(host, lost)| format!("{host}:{}", lost.port()));
+    let advertised =
+        plan.settings.advertise.value.as_ref().zip(lost).map(|(host, lost)| format!("{host}:{}", lost.port()));
     let members = last.iter().flat_map(|last| &last.members).copied().filter(is_in_network);
     // A lookup can take long. A seed without a port never gets a route, and the running node reports it.
     let needs_seeds = !matches!(listen, Wanted::Address(given) if !given.ip().is_unspecified());
-    let seeds = plan.seeds.value.iter().filter(|seed| needs_seeds && has_port(seed));
+    let seeds = plan.settings.seeds.value.iter().filter(|seed| needs_seeds && has_port(seed));
     let contact = |text: &String| Contact { text: text.clone(), route: route(text) };
     let Addresses { listen, http, findings } = rule::choose(&AddressFacts {
         listen,
         http: wanted(&plan.http, plan.ports_alone[1]),
-        has_advertise: plan.advertise.value.is_some(),
-        is_insecure: plan.insecure.value,
+        has_advertise: plan.settings.advertise.value.is_some(),
+        is_insecure: plan.settings.insecure.value,
         has_new_invite: plan.join.is_some(),
         invite: plan.remembered.invite_addresses().iter().map(contact).collect(),
         seeds: seeds.map(contact).collect(),
-        are_seeds_remembered: plan.seeds.source == Source::Remembered,
+        are_seeds_remembered: plan.settings.seeds.source == Source::Remembered,
         last_start: last_start(plan, last.as_ref()),
         towards_members: members.map(own_ip_towards).collect(),
         towards_advertised: advertised.and_then(|address| Some(route(&address).ok()?.from)),
@@ -105,7 +108,7 @@ fn last_start(plan: &NodePlan, last: Option<&LastAddresses>) -> LastStart {
     }
     // The database has the announced address. After `--advertise`, or as an alias, it says nothing about the open port.
     let announced = last.and_then(|last| last.own).filter(is_in_network);
-    let was_bound = plan.advertise.value.is_none() && !remembered.had_option("advertise");
+    let was_bound = plan.settings.advertise.value.is_none() && !remembered.had_option("advertise");
     match announced.filter(|_| was_bound).or(remembered.last_found_listen()) {
         Some(address) => LastStart::InNetwork {
             address,

@@ -26,7 +26,6 @@ use tokio_util::task::TaskTracker;
 
 use super::key::{WorkerKey, needs_devices};
 use super::worker::{IdleWorker, Worker};
-use crate::Executor;
 use crate::context::Core;
 use crate::launch::account::Identity;
 use flockwork_io::machine::Machine;
@@ -52,7 +51,7 @@ pub(crate) struct Workers {
     /// Idle workers leave this much of the machine's memory available.
     spare_bytes: u64,
     /// The memory that the node offers to jobs.
-    offered_bytes: AtomicU64,
+    offered_bytes: u64,
     /// The memory that running pods have reserved.
     reserved_bytes: AtomicU64,
     ending: TaskTracker,
@@ -77,24 +76,14 @@ impl Drop for ReservedMemory<'_> {
     }
 }
 
-impl Executor {
-    /// Sets how much memory idle workers and the reservations of jobs may take together. By default, it is that of the machine.
-    #[doc(hidden)]
-    pub fn offer_memory(&self, memory: Memory) {
-        if memory.bytes > 0 {
-            self.core.workers.offered_bytes.store(memory.bytes, Ordering::Relaxed);
-        }
-    }
-}
-
 impl Workers {
-    pub(crate) fn new(machine: Machine) -> Self {
+    pub(crate) fn new(machine: Machine, offered: Memory) -> Self {
         let total_bytes = machine.capacity().memory.bytes;
         Self {
             state: Mutex::default(),
             machine: Mutex::new(machine),
             spare_bytes: total_bytes / 10,
-            offered_bytes: AtomicU64::new(total_bytes),
+            offered_bytes: if offered.bytes > 0 { offered.bytes } else { total_bytes },
             reserved_bytes: AtomicU64::new(0),
             ending: TaskTracker::new(),
         }
@@ -132,8 +121,7 @@ impl Workers {
     /// `spared` stays, because it is a part of this reservation.
     fn take_for_memory(&self, new_bytes: u64, spared: Option<&WorkerKey>) -> Vec<IdleWorker> {
         let available = self.machine.lock().sample().memory_available_bytes;
-        let [offered, reserved] =
-            [&self.offered_bytes, &self.reserved_bytes].map(|bytes| bytes.load(Ordering::Relaxed));
+        let [offered, reserved] = [self.offered_bytes, self.reserved_bytes.load(Ordering::Relaxed)];
         let idle = &mut self.state.lock().idle;
         let kept = idle.iter().rposition(|idle| Some(&idle.worker.key) == spared).map(|at| idle.remove(at));
         let resident: u64 = idle.iter().map(|idle| idle.resident_bytes).sum();
