@@ -32,21 +32,27 @@ counters! {
         preempted: "pods_preempted_total", "Preemptible attempts that this node stopped for other jobs.";
         lost: "attempts_lost_total",
             "Attempts that this node, as the owner of their jobs, declared lost because their executor was down.";
-        merged: "records_merged_total", "Job records from other nodes that changed this node's copy.";
-        rejected_records: "records_rejected_total", "Invalid job records from other nodes that this node rejected.";
         quarantined_records: "records_quarantined_total",
             "Job records that this node quarantined: it keeps them without using them, because they are invalid.";
         takeovers: "takeovers_total", "Partitions that this node began to take over as their owner.";
         comparisons: "comparisons_total", "Comparisons between the records of this node and those of another replica.";
         differing_partitions: "comparisons_differing_partitions_total",
             "Partitions that differed from another replica in a comparison.";
-        misplaced_copies_handed_off: "strays_handed_over_total",
-            "Misplaced copies that this node dropped after the right nodes had confirmed theirs.";
         sealed: "records_sealed_total", "Ended jobs that this node, as their owner, marked as final.";
-        expired: "records_expired_total", "Final jobs that this node deleted after their retention time.";
-        late_reports: "late_reports_total", "Reports about jobs that were already final. Such reports change nothing.";
         overlaps_published: "overlaps_told_total",
             "Pairs of attempts of one job that ran, or may have run, at the same time.";
+    }
+}
+
+counters! {
+    /// Counts the changes among the copies of this node.
+    struct RecordCounters {
+        merged: "records_merged_total", "Job records from other nodes that changed this node's copy.";
+        rejected_records: "records_rejected_total", "Invalid job records from other nodes that this node rejected.";
+        misplaced_copies_handed_off: "strays_handed_over_total",
+            "Misplaced copies that this node dropped after the right nodes had confirmed theirs.";
+        expired: "records_expired_total", "Final jobs that this node deleted after their retention time.";
+        late_reports: "late_reports_total", "Reports about jobs that were already final. Such reports change nothing.";
     }
 }
 
@@ -85,6 +91,8 @@ counters! {
 
 /// Returns the help text of the counter with this name.
 pub fn help_of(name: &str) -> Option<&'static str> {
-    let mut all = [PeerCounters::HELP, DetectorCounters::HELP, MembershipCounters::HELP].into_iter().flatten();
+    let mut all = [PeerCounters::HELP, RecordCounters::HELP, DetectorCounters::HELP, MembershipCounters::HELP]
+        .into_iter()
+        .flatten();
     all.find(|(known, _)| *known == name).map(|(_, help)| *help)
 }

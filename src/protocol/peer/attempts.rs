@@ -1,4 +1,4 @@
-//! `Peer` starts, stops and reports the attempts of which this node is the executor.
+//! `Peer` starts the pods of this node, and decides again when their records change.
 //!
 //! 1. The owner claims this node for an attempt. When enough nodes have stored the claim, the owner tells this node to
 //!    start.
@@ -7,7 +7,7 @@
 //!    start.
 //! 4. When the pod ends, the node writes the outcome of the attempt into the job record.
 //!
-//! [`lifecycle`](crate::lifecycle) decides what an executor does about an attempt. `pod_reports` handles
+//! [`lifecycle`](crate::lifecycle) decides what an executor does about an attempt. `reports` handles
 //! progress, checkpoints and results.
 
 use std::sync::Arc;
@@ -16,24 +16,26 @@ use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{AttemptKey, Dot, Fence, ObjectId};
 use flockwork_model::job::{Job, JobState, StopKind};
-
+use flockwork_model::previous_run::PreviousRunEnd;
 use flockwork_model::spec::OnPartition;
 use flockwork_model::time::{Now, Timestamp};
 
-use super::super::effect::{Effect, PodArtifacts, PodEnd, PodEvent, PodStart};
-use super::super::lifecycle::{ExecutorAction, NO_MAJORITY, PodState, executor_decides};
-use super::super::records::Held;
-use super::super::sabotage::Bug;
 use super::Peer;
-use flockwork_model::previous_run::PreviousRunEnd;
+use crate::effect::{Effect, PodArtifacts, PodEnd, PodEvent, PodStart};
+use crate::lifecycle::{ExecutorAction, NO_MAJORITY, PodState, executor_decides};
+use crate::records::Held;
+use crate::sabotage::Bug;
 
 /// Number of gossip intervals for which a node starts no exclusive job after a pause, or after it has reached a
 /// majority again. In this time it learns the recent decisions of other nodes. The owner repeats its request to start.
 const VIEW_UPDATE_GOSSIP_INTERVALS: u32 = 4;
+
 /// Reason of an attempt that is returned because its reservation expired and the capacity is in use.
 pub(super) const NO_FREE_CAPACITY: &str = "the node has no free capacity for it any more";
+
 /// Reason of an attempt that is returned because its node drains or is closed to jobs.
 pub(super) const NO_NEW_WORK: &str = "the node takes no new work";
+
 /// Reason of an attempt that is returned because the guard ended its pod while the node was frozen.
 const NODE_WAS_FROZEN: &str = "the node was frozen for so long that its guard ended the pod";
 
@@ -216,6 +218,9 @@ impl Peer {
         let has_content = saved.is_some_and(|saved| saved.stored.is_some() || !self.blobs.is_missing(saved.blob.id))
             && !self.sabotage.has(Bug::IgnoreCheckpoint);
         self.pods.start(now.moment, key, saved, has_content);
+        if has_content {
+            self.keep_for_pods(job, self.pods.unread_checkpoints(job).collect());
+        }
         if let Some(pod) = self.pods.get_mut(claim) {
             pod.is_preemptible = record.spec().preemptible;
             pod.rank = record.round(claim).and_then(|round| round.rank_on(self.me.node)).unwrap_or(0);
@@ -287,7 +292,7 @@ impl Peer {
             return true;
         }
         self.membership.notice_pause(now);
-        self.drain_membership(now);
+        self.read_membership();
         let caught_up_after =
             self.membership.scale().for_news(self.config.timing.gossip_interval * VIEW_UPDATE_GOSSIP_INTERVALS);
         let is_alone = self.membership.view().len() == 1;
@@ -302,8 +307,10 @@ impl Peer {
 
     /// Returns whether the attempt must wait because its checkpoint, or the output for a hook, is still being fetched.
     fn waits_for_checkpoint(&mut self, now: Now, record: &Job, key: AttemptKey) -> bool {
-        let awaited = self.newer_checkpoints.get(&record.id).map(|awaited| &awaited.checkpoint);
-        let blob = awaited.or(record.checkpoint.as_ref()).map(|checkpoint| checkpoint.blob.id);
+        let blob = self
+            .awaited_checkpoint(record.id)
+            .or(record.checkpoint.as_deref().map(|known| &**known))
+            .map(|checkpoint| checkpoint.blob.id);
         let may_arrive =
             blob.into_iter().chain(record.hook_tails().map(|tail| tail.id)).any(|id| self.blobs.may_arrive(id));
         self.pods.waits_for_checkpoint(now.moment, key, may_arrive)
@@ -344,7 +351,7 @@ impl Peer {
             }
             PodEvent::StoringDelayed { key, reason } => self.announce_stop(now, key, &reason),
             PodEvent::StoringGivenUp { key } => self.note_unstored_files(now, key),
-            PodEvent::Saved { key, save } => self.announce_save(now, key, save),
+            PodEvent::Saved { key, save } => self.announce_save(key, save),
             PodEvent::Transfer { key, transfer } => self.note_transfer(now, key, transfer),
             PodEvent::CheckpointFiles { key, directory, is_behind } => {
                 self.note_checkpoint_files(now, key, directory, is_behind);
@@ -368,7 +375,9 @@ impl Peer {
         if ending.cause != Some(EndCause::NodeLost) {
             self.dispatcher.end_use(now.moment, key.job);
         }
-        self.gossip_urgently |= pod.is_some_and(|pod| !pod.services.is_empty());
+        if pod.is_some_and(|pod| !pod.services.is_empty()) {
+            self.gossip_at_once();
+        }
         self.dispatcher.release_capacity(key.claim);
         if self.sabotage.has(Bug::IgnoreLateReports)
             && self.records.get(key.job).is_some_and(|held| held.record().is_superseded(key.claim))
@@ -384,6 +393,27 @@ impl Peer {
         }
         self.note_end_of_task(now, key);
         self.jobs_to_reconcile.insert(key.job);
+    }
+
+    /// Starts the pods of a job that have waited for a blob.
+    pub(super) fn start_waiting_pods(&mut self, now: Now, job: ObjectId) {
+        for claim in self.pods.waiting_of(job) {
+            self.start_pod(now, job, claim);
+        }
+    }
+
+    /// Returns whether a start that has waited for the disk may still leave. If not, the attempt is returned.
+    pub(super) fn check_start(&mut self, now: Now, start: &PodStart) -> bool {
+        let is_exclusive = start.submission.spec.on_partition == OnPartition::Pause;
+        if let Some(reason) = self.pods.reason_not_to_start(now.moment, start.key.claim, is_exclusive) {
+            self.cancel_start(now, start.key, reason);
+            return false;
+        }
+        // The executor has ignored a time limit that came before the pod.
+        if let Some(timeout) = self.pods.get(start.key.claim).and_then(|pod| pod.changed_timeout) {
+            self.storage_queue.send(Effect::SetPodTimeout { key: start.key, timeout });
+        }
+        true
     }
 }
 

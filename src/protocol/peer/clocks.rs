@@ -3,11 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::Peer;
-use crate::cluster::clock::{ClusterClock, TOLERANCE, distance};
-use crate::copies::old_disk::{OldDisk, Step};
-use crate::records::Records;
-use crate::sabotage::Bug;
 use flockwork_model::attempt::LostMark;
 use flockwork_model::config::Config;
 use flockwork_model::features::STORAGE_LEVEL;
@@ -19,27 +14,14 @@ use flockwork_model::sequence_numbers::SequenceNumbers;
 use flockwork_model::time::Now;
 use flockwork_model::wire::Message;
 
+use super::{ClusterEvent, Peer};
+use crate::cluster::clock::{ClusterClock, TOLERANCE, distance};
+use crate::copies::old_disk::{OldDisk, Step};
+use crate::records::Records;
+use crate::sabotage::Bug;
+
 /// How long a doubt about the time lasts at least, also with a shorter retention.
 const MIN_PATIENCE: Duration = Duration::from_hours(24);
-
-/// Returns both state machines for a node that starts with these stored `members`.
-pub(super) fn at_start(
-    now: Now,
-    me: Actor,
-    config: &Config,
-    has_seeds: bool,
-    members: &[NodeInfo],
-    records: &Records,
-) -> (ClusterClock, Option<OldDisk>) {
-    let saved = members.iter().find(|info| info.node == me.node).and_then(|own| own.load.sharing.as_ref()?.saved_clock);
-    let others: BTreeSet<NodeId> = members.iter().map(|info| info.node).filter(|node| *node != me.node).collect();
-    let old = saved.filter(|saved| distance(saved.trusted, now.wall) > TOLERANCE && (has_seeds || !others.is_empty()));
-    let old_disk = old.map(|saved| {
-        let (open, round) = (records.open().iter().copied().collect(), SequenceNumbers::of(me.generation).take());
-        OldDisk::new(saved.trusted, open, round, now.moment + config.timing.join_grace)
-    });
-    (ClusterClock::new(now, saved, others, config.retention.max(MIN_PATIENCE), has_seeds), old_disk)
-}
 
 impl Peer {
     /// Handles by how many milliseconds the clocks of other members are ahead of this node's.
@@ -79,12 +61,10 @@ impl Peer {
         if self.sabotage.has(Bug::DropFilesAtStart) { now.wall } else { self.clock.earliest(now) }.hour()
     }
 
-    pub(super) fn update_clock(&mut self, now: Now) {
+    /// Returns whether the clock must be saved.
+    pub(super) fn update_clock(&mut self, now: Now) -> bool {
         // An old disk must still look old after a crash.
-        if self.old_disk.is_none() && self.clock.update(now, self.membership.view().keys().copied()) {
-            let members = self.unlisted_holders.save(self.members_to_save());
-            self.storage_queue.save_members(members);
-        }
+        self.old_disk.is_none() && self.clock.update(now, self.membership.view().keys().copied())
     }
 
     pub(super) fn handle_horizon(&mut self, now: Now, from: NodeId, hour: u32) {
@@ -98,7 +78,7 @@ impl Peer {
         jobs.retain(|job| self.records.get(*job).is_some() && !is_old(*job));
         // A new node has deleted nothing, whatever its clock says.
         let horizon = if self.clock.is_stranger() { 0 } else { self.horizon(now) };
-        self.tell(now, from, Message::Known { round, horizon, jobs });
+        self.tell(from, Message::Known { round, horizon, jobs });
     }
 
     pub(super) fn handle_known(&mut self, from: NodeId, round: u64, horizon: u32, jobs: &[ObjectId]) {
@@ -107,32 +87,7 @@ impl Peer {
         }
     }
 
-    /// Continues the search for jobs that only this node's old disk has. Returns whether anything followed.
-    pub(super) fn check_old_disk(&mut self, now: Now) -> bool {
-        let Some(mut old_disk) = self.old_disk.take() else { return false };
-        let others = self.membership.view().values().filter(|it| it.is_live() && it.info.node != self.me.node);
-        if others.clone().any(|member| member.info.feature_level < STORAGE_LEVEL) {
-            return true;
-        }
-        let mut has_asked = false;
-        match old_disk.poll(now.moment, &others.map(|member| member.info.node).collect::<Vec<_>>()) {
-            Step::Wait => {}
-            Step::Ask { nodes, round, jobs } => {
-                for node in nodes {
-                    has_asked = true;
-                    self.send(node, Message::AskKnown { round, jobs: jobs.clone() });
-                }
-            }
-            Step::Done => {
-                old_disk.unknown().iter().for_each(|job| self.pause_if_expired(now, &old_disk, *job));
-                return true;
-            }
-        }
-        self.old_disk = Some(old_disk);
-        has_asked
-    }
-
-    fn pause_if_expired(&mut self, now: Now, old_disk: &OldDisk, job: ObjectId) {
+    pub(super) fn pause_if_expired(&mut self, now: Now, old_disk: &OldDisk, job: ObjectId) {
         let Some(record) = self.records.get(job).map(|held| held.record()) else { return };
         let retention = record.spec().ttl.unwrap_or(self.config.retention);
         if record.state().is_terminal() || record.stop.is_some() || !old_disk.may_have_expired(retention) {
@@ -163,4 +118,54 @@ impl Peer {
             )
         })
     }
+
+    /// Saves the members in any case, because the node's own entry has its clock.
+    pub(super) fn save_clock(&mut self) {
+        let members = self.unlisted_holders.save(self.members_to_save());
+        self.storage_queue.save_members(members);
+    }
+
+    /// Continues the search for jobs that only this node's old disk has. Returns whether it has just ended.
+    pub(super) fn search_old_disk(&mut self, now: Now) -> bool {
+        let Some(mut old_disk) = self.old_disk.take() else { return false };
+        let others =
+            self.membership.view().values().filter(|member| member.is_live() && member.info.node != self.me.node);
+        if others.clone().any(|member| member.info.feature_level < STORAGE_LEVEL) {
+            return true;
+        }
+        match old_disk.poll(now.moment, &others.map(|member| member.info.node).collect::<Vec<_>>()) {
+            Step::Wait => {}
+            Step::Ask { nodes, round, jobs } => {
+                for to in nodes {
+                    let message = Message::AskKnown { round, jobs: jobs.clone() };
+                    self.cluster_events.push_back(ClusterEvent::Send { to, message });
+                }
+            }
+            Step::Done => {
+                self.cluster_events.push_back(ClusterEvent::OldDiskSearched(Box::new(old_disk)));
+                return true;
+            }
+        }
+        self.old_disk = Some(old_disk);
+        false
+    }
+}
+
+/// Returns both state machines for a node that starts with these stored `members`.
+pub(super) fn at_start(
+    now: Now,
+    me: Actor,
+    config: &Config,
+    has_seeds: bool,
+    members: &[NodeInfo],
+    records: &Records,
+) -> (ClusterClock, Option<OldDisk>) {
+    let saved = members.iter().find(|info| info.node == me.node).and_then(|own| own.load.sharing.as_ref()?.saved_clock);
+    let others: BTreeSet<NodeId> = members.iter().map(|info| info.node).filter(|node| *node != me.node).collect();
+    let old = saved.filter(|saved| distance(saved.trusted, now.wall) > TOLERANCE && (has_seeds || !others.is_empty()));
+    let old_disk = old.map(|saved| {
+        let (open, round) = (records.open().iter().copied().collect(), SequenceNumbers::of(me.generation).take());
+        OldDisk::new(saved.trusted, open, round, now.moment + config.timing.join_grace)
+    });
+    (ClusterClock::new(now, saved, others, config.retention.max(MIN_PATIENCE), has_seeds), old_disk)
 }

@@ -15,32 +15,27 @@ use flockwork_model::member::{DrainOrder, DrainProgress, Member, MemberState, St
 use flockwork_model::part_time::full_time_members;
 use flockwork_model::time::{Moment, Now};
 
-use super::super::comparison::Purpose;
-use super::super::handoff::{Handoff, TooFewCopies};
-use super::super::records::Held;
-use super::super::sabotage::Bug;
 use super::Peer;
+use crate::comparison::Purpose;
+use crate::handoff::{Handoff, TooFewCopies};
+use crate::records::Held;
+use crate::sabotage::Bug;
 
 impl Peer {
     /// Starts a drain (`true`) or ends it (`false`). Has no effect once the node leaves.
     pub fn drain(&mut self, now: Now, on: bool) {
-        if self.leaving.is_some() {
-            return;
-        }
-        match (on, self.status()) {
-            (true, Status::Serving) => self.membership.set_status(now, Status::Draining),
-            (false, Status::Draining) => self.membership.set_status(now, Status::Serving),
-            (_, Status::ReadOnly) => self.full_disk.handle_drain(on),
-            (false, Status::Joining | Status::Restarting) => self.intake.end_drain(),
-            (_, Status::Joining | Status::Restarting | Status::Serving | Status::Draining | Status::Left) => {}
+        if self.status() == Status::ReadOnly {
+            self.full_disk.handle_drain(on);
+        } else {
+            self.set_draining(now, on);
         }
     }
 
     /// Begins to leave the cluster: stops the pods, which continue on other nodes, and hands off the records.
     /// [`has_handed_off`](Self::has_handed_off) says when this is done.
     pub fn leave(&mut self, now: Now) {
-        self.leaving = Some(Handoff::new(self.find_too_few_copies()));
-        self.membership.set_status(now, Status::Draining);
+        self.begin_handoff();
+        self.begin_to_leave(now);
         self.save_changed_members();
         self.return_pods(now, EndCause::NodeStop);
     }
@@ -187,5 +182,24 @@ impl Peer {
     pub fn say_goodbye(&mut self, now: Now) {
         self.membership.set_status(now, Status::Left);
         self.gossip_urgently = true;
+    }
+
+    pub(super) fn set_draining(&mut self, now: Now, on: bool) {
+        match (on, self.status()) {
+            _ if self.is_leaving => {}
+            (true, Status::Serving) => self.membership.set_status(now, Status::Draining),
+            (false, Status::Draining) => self.membership.set_status(now, Status::Serving),
+            (false, Status::Joining | Status::Restarting) => self.intake.end_drain(),
+            _ => {}
+        }
+    }
+
+    fn begin_handoff(&mut self) {
+        self.leaving = Some(Handoff::new(self.find_too_few_copies()));
+    }
+
+    fn begin_to_leave(&mut self, now: Now) {
+        self.is_leaving = true;
+        self.membership.set_status(now, Status::Draining);
     }
 }

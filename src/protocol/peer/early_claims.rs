@@ -11,10 +11,10 @@ use flockwork_model::job::Job;
 use flockwork_model::member::{Member, MemberState};
 use flockwork_model::time::Now;
 
-use super::super::early_claims::{MAX_SEQUENCE_PODS, fits_into_sequence, group_of, group_of_eligible, run_time};
-use super::super::effect::{Effect, PodStart};
-use super::super::sabotage::Bug;
-use super::Peer;
+use super::{Action, Peer};
+use crate::early_claims::{MAX_SEQUENCE_PODS, fits_into_sequence, group_of, group_of_eligible, run_time};
+use crate::effect::{Effect, PodStart};
+use crate::sabotage::Bug;
 
 impl Peer {
     /// Claims batches of tasks that no node has a slot for. Returns whether any task was claimed.
@@ -155,7 +155,7 @@ impl Peer {
         let Some(record) = self.records.get(key.job).map(|held| held.record()) else { return };
         if let Some(attempt) = record.attempts.get(&key.claim) {
             let group = group_of(&record);
-            self.task_rates.handle_end(now.moment, group, attempt);
+            self.actions.push_back(Action::CountEnd { record: Arc::clone(&record), claim: key.claim });
             self.dispatcher.handle_outcome(now.moment, &record, attempt);
             self.early_claims.handle_run_time(group, run_time(attempt).unwrap_or(Duration::MAX));
         }

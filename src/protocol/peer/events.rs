@@ -1,4 +1,4 @@
-//! `Peer` publishes events about jobs and members, and a snapshot of its state.
+//! `Peer` publishes events about jobs and members.
 //!
 //! - The owner of a job's partition publishes the events about the job, after the change is on disk.
 //! - If a sealed record replaces a copy that has further attempts, the node with that copy publishes them.
@@ -8,21 +8,30 @@
 use std::sync::Arc;
 
 use flockwork_model::attempt::{Attempt, Phase};
-use flockwork_model::id::{NodeId, ObjectId, Partition};
+use flockwork_model::id::{NodeId, Partition};
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::member::Status;
 use flockwork_model::request::{Event, EventKind, Response};
 use flockwork_model::ring::Placement;
 use flockwork_model::time::{Moment, Now};
 
-use super::super::client_requests::Requester;
-use super::super::effect::Effect;
-use super::super::histogram::Histogram;
-use super::super::long_polls::Topic;
-use super::super::membership::Membership;
-use super::super::records::Records;
-use super::super::snapshot::{JobCounts, Snapshot};
 use super::Peer;
+use crate::client_requests::Requester;
+use crate::effect::Effect;
+use crate::histogram::Histogram;
+use crate::long_polls::Topic;
+use crate::membership::Membership;
+use crate::records::Records;
+use crate::snapshot::{JobCounts, Snapshot};
+
+/// The parts of a job record whose change causes an event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct JobEventState {
+    state: JobState,
+    attempt: Option<(u32, NodeId, Phase)>,
+    /// Number of pairs of attempts that may have run at once, and of those that certainly did.
+    overlaps: (usize, usize),
+}
 
 impl Peer {
     /// Publishes an event to the clients that read this node's events. An event about a job waits until the change is
@@ -36,7 +45,7 @@ impl Peer {
         } else {
             self.storage_queue.send(note);
         }
-        self.serve_waiting(now, Topic::Events);
+        self.wake(now.moment, Topic::Events);
     }
 
     /// Asks the live members for their next events, if a client of this node follows events.
@@ -60,7 +69,7 @@ impl Peer {
 
     /// Returns the state of this node, for the API, the metrics and the debug pages.
     pub fn snapshot(&self, now: Now) -> Snapshot {
-        let owned = self.ring.owned().filter(|partition| self.ownership.is_caught_up(*partition));
+        let owned = self.ring.owned().filter(|partition| self.decides_for(*partition));
         let jobs = JobCounts {
             held: self.records.len() as u64,
             open: self.records.open().len() as u64,
@@ -75,7 +84,8 @@ impl Peer {
             Status::Left => Some("leaving the cluster".to_owned()),
             Status::Serving | Status::Draining => None,
         });
-        let counters = self.counters.values().chain(self.membership.counters()).collect();
+        let counters =
+            self.counters.values().chain(self.record_counters.values()).chain(self.membership.counters()).collect();
         Snapshot {
             now,
             node: self.me.node,
@@ -109,7 +119,7 @@ impl Peer {
 
     /// Returns whether all records of this node are on disk and confirmed by the nodes that should have them.
     pub fn is_fully_replicated(&self) -> bool {
-        self.has_no_pending_push() && self.storage_queue.is_settled()
+        self.replication.spreading().next().is_none() && self.storage_queue.is_settled()
     }
 
     /// Returns the membership, for the debug pages and the simulator's checkers.
@@ -129,15 +139,14 @@ impl Peer {
 
     /// Publishes an event if this node owns the job and its state, its representative attempt or its overlaps have
     /// changed.
-    pub(super) fn publish_state_change(&mut self, now: Now, job: ObjectId, before: Option<JobEventState>) {
-        let is_owner = self.ownership.is_caught_up(self.records.partition_of(job));
-        let held = self.records.get(job).filter(|held| is_owner && !held.summary.is_file());
-        let Some(record) = held.map(|held| held.record()) else {
+    fn publish_state_change(&mut self, now: Now, before: Option<&Job>, record: &Job) {
+        let job = record.id;
+        if record.is_file() || !self.decides_for(self.records.partition_of(job)) {
             return;
-        };
-        let after = event_state(&record);
+        }
+        let (before, after) = (before.map(event_state), event_state(record));
         if before.is_none_or(|before| before.overlaps < after.overlaps) {
-            self.publish_overlaps(now, &record);
+            self.publish_overlaps(now, record);
         }
         if before == Some(after) {
             return;
@@ -189,18 +198,16 @@ impl Peer {
             }
         }
     }
+
+    /// Wakes the requests that watch a changed job, and publishes its event.
+    pub(super) fn handle_change(&mut self, now: Now, before: Option<&Job>, after: &Job) {
+        self.wake(now.moment, Topic::Job(after.id));
+        self.wake_watchers_of_uncreated_tasks(now, after.id);
+        self.publish_state_change(now, before, after);
+    }
 }
 
-/// The parts of a job record whose change causes an event.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct JobEventState {
-    state: JobState,
-    attempt: Option<(u32, NodeId, Phase)>,
-    /// Number of pairs of attempts that may have run at once, and of those that certainly did.
-    overlaps: (usize, usize),
-}
-
-pub(super) fn event_state(record: &Job) -> JobEventState {
+fn event_state(record: &Job) -> JobEventState {
     let attempt = record.representative_attempt().map(|a| (a.claim.number, a.claim.executor.node, a.phase()));
     JobEventState { state: record.state(), attempt, overlaps: overlaps_of(record) }
 }

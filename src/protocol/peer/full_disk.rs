@@ -27,20 +27,20 @@ const REFUSAL_TIME: Duration = Duration::from_secs(30);
 
 /// The retry state of a disk on which writes failed because it was full.
 #[derive(Debug, Default)]
-pub(super) struct FullDisk {
+pub(crate) struct FullDisk {
     failed_at: Option<Moment>,
     pause: Duration,
     due: Option<(Moment, FullDiskStep)>,
     /// The status to which the node returns when its disk accepts writes again.
-    pub(super) status_before: Option<Status>,
+    pub(crate) status_before: Option<Status>,
     nearly_full_until: Option<Moment>,
-    /// See [`Peer::handle_free_disk`](super::Peer::handle_free_disk). `None` before the first measurement.
-    pub(super) free_bytes_for_people: Option<u64>,
+    /// See [`Peer::handle_free_disk`](crate::peer::Peer::handle_free_disk). `None` before the first measurement.
+    pub(crate) free_bytes_for_people: Option<u64>,
 }
 
 /// The next step for a node whose disk was full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FullDiskStep {
+pub(crate) enum FullDiskStep {
     /// Try to write again.
     Retry,
     /// Return to the earlier status: all writes have succeeded for a while.
@@ -48,7 +48,7 @@ pub(super) enum FullDiskStep {
 }
 
 impl FullDisk {
-    pub(super) fn handle_failure(&mut self, now: Moment, status: Status) {
+    pub(crate) fn handle_failure(&mut self, now: Moment, status: Status) {
         if status != Status::ReadOnly {
             self.status_before = Some(status);
         }
@@ -59,37 +59,37 @@ impl FullDisk {
     }
 
     /// Handles a successful write of a read-only node.
-    pub(super) fn handle_success(&mut self, now: Moment) {
+    pub(crate) fn handle_success(&mut self, now: Moment) {
         if !matches!(self.due, Some((_, FullDiskStep::Recovery))) {
             self.due = Some((now + self.pause, FullDiskStep::Recovery));
         }
     }
 
     /// Handles the start (`on`) or the end of a drain while the node is read-only.
-    pub(super) fn handle_drain(&mut self, on: bool) {
+    pub(crate) fn handle_drain(&mut self, on: bool) {
         if let Some(status @ (Status::Serving | Status::Draining)) = &mut self.status_before {
             *status = if on { Status::Draining } else { Status::Serving };
         }
     }
 
-    pub(super) fn handle_nearly_full(&mut self, now: Moment) {
+    pub(crate) fn handle_nearly_full(&mut self, now: Moment) {
         self.nearly_full_until = Some(now + REFUSAL_TIME);
     }
 
-    pub(super) fn handle_space(&mut self) {
+    pub(crate) fn handle_space(&mut self) {
         self.nearly_full_until = None;
     }
 
-    pub(super) fn is_nearly_full(&self, now: Moment) -> bool {
+    pub(crate) fn is_nearly_full(&self, now: Moment) -> bool {
         self.nearly_full_until.is_some_and(|until| now < until)
     }
 
-    pub(super) fn poll_timeout(&self) -> Option<Moment> {
+    pub(crate) fn poll_timeout(&self) -> Option<Moment> {
         self.due.map(|(at, _)| at)
     }
 
     /// Returns the step that is due, once.
-    pub(super) fn handle_timeout(&mut self, now: Moment) -> Option<FullDiskStep> {
+    pub(crate) fn handle_timeout(&mut self, now: Moment) -> Option<FullDiskStep> {
         self.due.take_if(|(at, _)| *at <= now).map(|(_, due)| due)
     }
 }

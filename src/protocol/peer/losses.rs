@@ -10,54 +10,28 @@ use flockwork_model::attempt::LostMark;
 use flockwork_model::features::{PROTECTED_ATTEMPTS_LEVEL, lowest_level_of_all};
 use flockwork_model::id::{AttemptKey, Dot, NodeId, ObjectId};
 use flockwork_model::job::Job;
-use flockwork_model::member::NodeInfo;
-use flockwork_model::member::PartitionSet;
+use flockwork_model::member::{NodeInfo, PartitionSet};
 use flockwork_model::sharing::Sharing;
 use flockwork_model::spec::OnPartition;
 use flockwork_model::time::Now;
 
-use super::super::absences::{Concerned, Evidence};
-use super::super::lifecycle::returned_executors;
-use super::super::sabotage::Bug;
 use super::Peer;
+use crate::absences::{Concerned, Evidence};
+use crate::lifecycle::returned_executors;
+use crate::sabotage::Bug;
 
 impl Peer {
-    /// Updates what this node knows about absent members. Returns whether jobs must be reconciled.
-    pub(super) fn refresh_absences(&mut self, now: Now) -> bool {
-        let concerned = self.absences.update(now, &self.membership, &self.ring, &self.config.timing);
-        if let Some(concerned) = concerned {
-            self.reconcile_open_jobs(concerned);
-        }
-        concerned.is_some()
-    }
-
-    fn reconcile_open_jobs(&mut self, concerned: Concerned) {
+    pub(super) fn reconcile_open_jobs(&mut self, concerned: Concerned) {
         let has_run = |job: &ObjectId| self.records.get(*job).is_some_and(|held| held.summary.has_attempts());
         let is_concerned = |job: &ObjectId| concerned == Concerned::AllJobs || has_run(job);
         self.jobs_to_reconcile.extend(self.records.open().iter().copied().filter(is_concerned));
-    }
-
-    /// Updates whether this node holds back jobs from before its start.
-    pub(super) fn refresh_hold_back(&mut self) {
-        let is_released = self.old_copies.update(self.me.node, self.membership.view());
-        let hold_back = self.old_copies.hold_back();
-        if hold_back == self.hold_back {
-            return;
-        }
-        self.hold_back = hold_back;
-        self.reconcile_open_jobs(Concerned::AllJobs);
-        self.save_changed_members();
-        if is_released && !self.status().is_starting() {
-            // The newer copies may be on nodes that are no replicas. A takeover compares with those, too.
-            self.take_over_again();
-        }
     }
 
     /// Returns the members to save for the next start. Its own info has its clock, and the members to await.
     pub(super) fn members_to_save(&self) -> Vec<NodeInfo> {
         let mut members = self.membership.remembered();
         let live = members.iter().map(|member| member.node).filter(|node| self.membership.is_live(*node));
-        let outlasting = live.filter(|node| self.leaving.is_some() && !self.ring.is_part_time(*node));
+        let outlasting = live.filter(|node| self.is_leaving && !self.ring.is_part_time(*node));
         let awaited: BTreeSet<NodeId> = self.old_copies.own().chain(outlasting).collect();
         let mut own = NodeInfo {
             awaited: Some(awaited),
@@ -149,5 +123,25 @@ impl Peer {
             let review_at = self.records.review_at(record.id).map_or(again_at, |at| at.min(again_at));
             self.records.schedule_review(record.id, Some(review_at));
         }
+    }
+
+    /// Updates what this node knows about absent members. Returns which jobs must be reconciled.
+    pub(super) fn update_absences(&mut self, now: Now) -> Option<Concerned> {
+        self.absences.update(now, &self.membership, &self.ring, &self.config.timing)
+    }
+
+    /// Updates whether this node holds back jobs from before its start. Returns whether that has changed.
+    pub(super) fn update_hold_back(&mut self) -> bool {
+        let is_released = self.old_copies.update(self.me.node, self.membership.view());
+        let hold_back = self.old_copies.hold_back();
+        if hold_back == self.hold_back {
+            return false;
+        }
+        self.hold_back = hold_back;
+        if is_released && !self.status().is_starting() {
+            // The newer copies may be on nodes that are no replicas. A takeover compares with those, too.
+            self.take_over_again();
+        }
+        true
     }
 }

@@ -12,34 +12,50 @@ use std::time::Duration;
 use rand::Rng;
 
 use flockwork_model::id::{NodeId, ObjectId};
-use flockwork_model::member::{Member, MemberState, NodeInfo, PartitionSet, Status, WaitingDemand};
+use flockwork_model::member::{Load, Member, MemberState, NodeInfo, PartitionSet, Status, WaitingDemand};
 use flockwork_model::part_time::{PART_TIME_WEIGHT, full_time_members};
 use flockwork_model::request::{ErrorCode, EventKind, RequestError};
-use flockwork_model::service::MAX_SERVICES_OF_NODE;
+use flockwork_model::service::{MAX_SERVICES_OF_NODE, ServiceInstance};
 use flockwork_model::spec::Driver;
-use flockwork_model::time::Now;
+use flockwork_model::sync_report::SyncReport;
+use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::{Message, Probe};
 
-use super::super::autoscale::summarize_waiting_jobs;
-use super::super::effect::Effect;
-use super::super::membership::{CannotForget, MembershipOutput};
-use super::super::sabotage::Bug;
-use super::Peer;
+use super::{ClusterEvent, Peer};
+use crate::autoscale::summarize_waiting_jobs;
+use crate::effect::Effect;
+use crate::membership::{CannotForget, MembershipOutput};
+use crate::sabotage::Bug;
 
 /// Smallest change of the CPU load that is gossiped, in thousandths.
 const MIN_CPU_CHANGE_PERMILLE: u16 = 100;
+
 /// Smallest change of the free memory that is gossiped, as a divisor: 16 means a sixteenth of the last value.
 const MIN_MEMORY_CHANGE_DIVISOR: u64 = 16;
+
 /// How often the number of waiting jobs is gossiped while it stays above zero.
 const BACKLOG_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// How long a node of a large cluster collects changes of the members before it saves them, at least.
 const MEMBERS_SAVE_DELAY: Duration = Duration::from_secs(3);
+
+/// What the other parts add to the node info of this node.
+#[derive(Debug)]
+struct Workload {
+    load: Load,
+    idle_since: Option<Timestamp>,
+    waiting: Vec<WaitingDemand>,
+    services: Vec<ServiceInstance>,
+    held_partitions: PartitionSet,
+}
 
 impl Peer {
     pub fn handle_node_infos(&mut self, now: Now, node_infos: Vec<NodeInfo>) {
         let nodes: Vec<NodeId> = node_infos.iter().map(|info| info.node).collect();
         self.membership.handle_node_infos(now, node_infos);
-        nodes.into_iter().for_each(|node| self.dispatch(now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node)));
+        for node in nodes {
+            self.dispatch(now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
+        }
     }
 
     pub fn handle_probe(&mut self, now: Now, from: SocketAddr, probe: Probe, by_link: bool) {
@@ -119,7 +135,7 @@ impl Peer {
     }
 
     /// Begins to serve when a joining node sees the same ring as the serving members, or after `join_grace`.
-    pub(super) fn try_to_join(&mut self, now: Now) {
+    fn try_to_join(&mut self, now: Now) {
         if !self.status().is_starting() || !self.membership.may_join() || self.old_disk.is_some() {
             return;
         }
@@ -144,77 +160,16 @@ impl Peer {
         };
         if joined || waited >= timing.join_grace {
             self.membership.set_status(now, Status::Serving);
-            self.drain(now, self.intake.was_draining());
+            self.set_draining(now, self.intake.was_draining());
             self.gossip_urgently = true;
         }
-    }
-
-    pub(super) fn drain_membership(&mut self, now: Now) -> bool {
-        let mut progress = false;
-        while let Some(output) = self.membership.poll_output() {
-            progress = true;
-            match output {
-                MembershipOutput::Probe { to, addr, probe, by_link } => {
-                    self.storage_queue.send(Effect::Probe { to, addr, probe, by_link });
-                }
-                MembershipOutput::OwnInfoChanged { urgent } => self.gossip_urgently |= urgent,
-                MembershipOutput::MemberChanged { node, was, reason } => {
-                    if let Some(member) = self.membership.view().get(&node) {
-                        let kind = EventKind::Member {
-                            node,
-                            name: member.info.name.clone(),
-                            state: member.state,
-                            status: member.info.status,
-                            was,
-                            reason,
-                        };
-                        if !member.is_live() {
-                            self.handle_node_down(node);
-                        } else if was.is_none_or(|was| matches!(was, MemberState::Down | MemberState::Left)) {
-                            self.blobs.handle_node_returned(node);
-                            self.dispatch(now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
-                        }
-                        self.publish_event(now, kind);
-                    }
-                    self.save_members_soon(now);
-                }
-                MembershipOutput::SendAbsentMembers { to, members } => {
-                    self.send(to, Message::AbsentMembers { members });
-                }
-                MembershipOutput::Call { addr } => self.storage_queue.send(Effect::ExchangeGossip { addr }),
-                MembershipOutput::Forgotten { node, name } => {
-                    self.handle_node_down(node);
-                    self.publish_event(now, EventKind::Forgotten { node, name });
-                    self.save_members_soon(now);
-                }
-                MembershipOutput::LateTick { by } => {
-                    // A member must be silent for a whole grace period before others take over its decisions. A short
-                    // pause therefore changes nothing, and busy machines often cause one.
-                    if by < self.membership.timing().suspicion_min / 2 || self.sabotage.has(Bug::TrustViewAfterPause) {
-                        continue;
-                    }
-                    // This process was paused. Other nodes may have taken over its decisions.
-                    self.take_over_again();
-                }
-            }
-        }
-        progress
     }
 
     /// Gives up all partitions, and compares with the other nodes before this node decides again.
     pub(super) fn take_over_again(&mut self) {
         self.ownership.handle_pause();
-        self.comparison.start_over();
+        self.cluster_events.push_back(ClusterEvent::PartitionsLost);
         self.ring.handle_pause();
-    }
-
-    /// Saves the members now, or in a large cluster together with the changes that follow.
-    fn save_members_soon(&mut self, now: Now) {
-        if self.membership.scale().is_small() {
-            self.save_changed_members();
-        } else {
-            self.save_members_at.get_or_insert(now.moment + self.membership.scale().for_calls(MEMBERS_SAVE_DELAY));
-        }
     }
 
     /// Saves the members for the next start of this node, if they have changed.
@@ -253,13 +208,6 @@ impl Peer {
         (!nodes.is_empty()).then(|| nodes[self.rng.next_u32() as usize % nodes.len()])
     }
 
-    fn handle_node_down(&mut self, node: NodeId) {
-        self.replication.handle_node_down(node);
-        self.comparison.handle_node_down(node);
-
-        self.jobs_to_reconcile.extend(self.dispatcher.handle_node_down(node));
-    }
-
     /// Returns the partitions of which this node holds records, or may hold some after a restart. On a full disk,
     /// dropped records stay until the disk accepts writes again.
     fn held_or_on_disk(&self) -> PartitionSet {
@@ -271,62 +219,36 @@ impl Peer {
     /// Publishes this node's info if it has changed and the gossip interval is over, or at once if the change is
     /// urgent. Returns whether there may be more to do.
     pub(super) fn gossip(&mut self, now: Now) -> bool {
-        let due =
-            self.published.as_ref().is_none_or(|(at, _)| now.moment.since(*at) >= self.config.timing.gossip_interval);
-        if !due && !self.gossip_urgently {
+        if !self.must_gossip(now.moment) {
             return false;
         }
-        let (mut load, held, ring) =
-            (self.dispatcher.load(&self.placement_context(now)), self.held_or_on_disk(), self.ring.fingerprint());
-        let (departed, dismissed) = (self.membership.departed(), self.membership.dismissed());
+        let is_due = self.is_gossip_due(now.moment);
+        let mut load = self.dispatcher.load(&self.placement_context(now));
         let idle_since = self.dispatch(now, |dispatcher, cx| dispatcher.idle_since(cx));
-        let known = self.membership.me();
-        let waiting = if load.backlog.min(known.load.backlog) > 0 && now.moment < self.next_backlog_update {
-            load.backlog = known.load.backlog;
-            known.waiting.clone()
-        } else {
-            self.next_backlog_update = now.moment + BACKLOG_UPDATE_INTERVAL;
+        let waiting = if self.wants_backlog(now.moment, &load) {
             self.waiting_demands(now)
+        } else {
+            load.backlog = self.membership.me().load.backlog;
+            self.membership.me().waiting.clone()
         };
         load.sharing = self.dispatch(now, |dispatcher, cx| dispatcher.sharing_to_gossip(cx, &load));
         let services = self.pods.services().take(MAX_SERVICES_OF_NODE).cloned().collect();
-        let awaited = self.old_copies.to_gossip();
-        self.membership.update_own(|info| {
-            info.awaited = awaited;
-            info.departed = departed;
-            info.dismissed = dismissed;
-            info.load = load;
-            info.idle_since = idle_since;
-            info.waiting = waiting;
-            info.services = services;
-            info.held_partitions = held;
-            info.ring = ring;
-        });
-        let info = self.membership.me().clone();
+        let held_partitions = self.held_or_on_disk();
+        self.set_workload(Workload { load, idle_since, waiting, services, held_partitions });
+
         // The report travels with the ring, so a member that sees the new ring also sees the copies that must move.
-        let has_new_report = self.update_convergence(now);
-        let changed = has_new_report || self.published.as_ref().is_none_or(|(_, published)| *published != info);
-        let urgent = std::mem::take(&mut self.gossip_urgently);
-        if due {
-            if self.save_members_at.take_if(|at| *at <= now.moment).is_some() {
-                self.save_changed_members();
-            }
+        let observation = self.observe(now);
+        let has_new_report = self.verdict.handle_observation(now, observation, self.membership.view());
+        if let Some(effect) = self.take_changed_info(now.moment, &self.verdict.own_report().clone(), has_new_report) {
+            self.storage_queue.send(effect);
+        }
+        if is_due {
             self.try_to_join(now);
-            let mut holders = std::mem::take(&mut self.unlisted_holders);
-            if let Some(members) = holders.save_partitions(now.moment, || self.members_to_save()) {
-                self.storage_queue.save_members(members);
-            }
-            self.unlisted_holders = holders;
+            self.save_members_when_due(now.moment);
             self.compare_with_handoff_targets(now.moment);
             self.follow_events(now.moment);
         }
-        self.published = Some((now.moment, info.clone()));
-        if changed {
-            let report = Box::new(self.verdict.own_report().clone());
-            self.storage_queue.send(Effect::Gossip { node_info: Box::new(info), report, urgent });
-        }
-        // The periodic tasks above may have created new outputs.
-        changed || due
+        true
     }
 
     /// Returns the resources for which jobs wait that this node owns. The tasks that an array has not created yet are
@@ -336,6 +258,141 @@ impl Peer {
         let waiting = self.dispatcher.queue().waiting_jobs(now).chain(self.arrays.uncreated_tasks(tasks));
         summarize_waiting_jobs(waiting, self.membership.view(), |queue| {
             self.dispatcher.free_places(&self.placement_context(now), queue)
+        })
+    }
+
+    /// Turns the outputs of the membership into events. Returns whether there were any.
+    pub(super) fn read_membership(&mut self) -> bool {
+        let mut progress = false;
+        while let Some(output) = self.membership.poll_output() {
+            progress = true;
+            match output {
+                MembershipOutput::Probe { to, addr, probe, by_link } => {
+                    self.cluster_events.push_back(ClusterEvent::Effect(Effect::Probe { to, addr, probe, by_link }));
+                }
+                MembershipOutput::Call { addr } => {
+                    self.cluster_events.push_back(ClusterEvent::Effect(Effect::ExchangeGossip { addr }));
+                }
+                MembershipOutput::SendAbsentMembers { to, members } => {
+                    self.cluster_events
+                        .push_back(ClusterEvent::Send { to, message: Message::AbsentMembers { members } });
+                }
+                MembershipOutput::OwnInfoChanged { urgent } => self.gossip_urgently |= urgent,
+                MembershipOutput::MemberChanged { node, was, reason } => {
+                    // If the member was forgotten since, that output follows.
+                    let Some(member) = self.membership.view().get(&node) else { continue };
+                    if !member.is_live() {
+                        self.cluster_events.push_back(ClusterEvent::MemberGone(node));
+                    } else if was.is_none_or(|was| matches!(was, MemberState::Down | MemberState::Left)) {
+                        self.cluster_events.push_back(ClusterEvent::MemberBack(node));
+                    }
+                    let (name, state, status) = (member.info.name.clone(), member.state, member.info.status);
+                    let kind = EventKind::Member { node, name, state, status, was, reason };
+                    self.cluster_events.push_back(ClusterEvent::MembersChanged(kind));
+                }
+                MembershipOutput::Forgotten { node, name } => {
+                    self.cluster_events.push_back(ClusterEvent::MemberGone(node));
+                    self.cluster_events.push_back(ClusterEvent::MembersChanged(EventKind::Forgotten { node, name }));
+                }
+                MembershipOutput::LateTick { by } => {
+                    // A member must be silent for a whole grace period before others take over its decisions. A short
+                    // pause therefore changes nothing, and busy machines often cause one.
+                    if by >= self.membership.timing().suspicion_min / 2 && !self.sabotage.has(Bug::TrustViewAfterPause)
+                    {
+                        self.take_over_again();
+                    }
+                }
+            }
+        }
+        progress
+    }
+
+    /// Returns whether the members must be saved now. A large cluster saves them with the changes that follow.
+    pub(super) fn note_changed_members(&mut self, now: Moment) -> bool {
+        let scale = self.membership.scale();
+        if !scale.is_small() {
+            self.save_members_at.get_or_insert(now + scale.for_calls(MEMBERS_SAVE_DELAY));
+        }
+        scale.is_small()
+    }
+
+    /// Returns `true` once, when the delayed save of the members is due.
+    fn take_due_members(&mut self, now: Moment) -> bool {
+        self.save_members_at.take_if(|at| *at <= now).is_some()
+    }
+
+    /// Saves the members, if a change of them or of the partitions that they hold has waited long enough.
+    fn save_members_when_due(&mut self, now: Moment) {
+        if self.take_due_members(now) {
+            self.save_changed_members();
+        }
+        let mut holders = std::mem::take(&mut self.unlisted_holders);
+        if let Some(members) = holders.save_partitions(now, || self.members_to_save()) {
+            self.storage_queue.save_members(members);
+        }
+        self.unlisted_holders = holders;
+    }
+
+    pub(super) fn review_unlisted_holders(&mut self, now: Moment) {
+        let gossip_interval = self.membership.scale().for_comparisons(self.config.timing.gossip_interval);
+        self.unlisted_holders.review(now, self.membership.view(), gossip_interval);
+    }
+
+    /// Lets the next change of the node info leave without waiting for the gossip interval.
+    pub(super) fn gossip_at_once(&mut self) {
+        self.gossip_urgently = true;
+    }
+
+    fn is_gossip_due(&self, now: Moment) -> bool {
+        self.published.as_ref().is_none_or(|(at, _)| now.since(*at) >= self.config.timing.gossip_interval)
+    }
+
+    fn must_gossip(&self, now: Moment) -> bool {
+        self.gossip_urgently || self.is_gossip_due(now)
+    }
+
+    pub(super) fn next_gossip_at(&self, is_idle: bool) -> Option<Moment> {
+        // An idle node of a large cluster does its periodic work when a probe wakes it.
+        let intervals = if is_idle && !self.membership.scale().is_quick() { 2 } else { 1 };
+        self.published.as_ref().map(|(at, _)| *at + self.config.timing.gossip_interval * intervals)
+    }
+
+    /// Whether the waiting jobs in the node info must be counted again. If so, the caller must do that.
+    fn wants_backlog(&mut self, now: Moment, load: &Load) -> bool {
+        if load.backlog.min(self.membership.me().load.backlog) > 0 && now < self.next_backlog_update {
+            return false;
+        }
+        self.next_backlog_update = now + BACKLOG_UPDATE_INTERVAL;
+        true
+    }
+
+    /// Brings the node info up to date.
+    fn set_workload(&mut self, workload: Workload) {
+        let (departed, dismissed) = (self.membership.departed(), self.membership.dismissed());
+        let (awaited, ring) = (self.old_copies.to_gossip(), self.ring.fingerprint());
+        self.membership.update_own(|info| {
+            info.awaited = awaited;
+            info.departed = departed;
+            info.dismissed = dismissed;
+            info.load = workload.load;
+            info.idle_since = workload.idle_since;
+            info.waiting = workload.waiting;
+            info.services = workload.services;
+            info.held_partitions = workload.held_partitions;
+            info.ring = ring;
+        });
+    }
+
+    /// Begins the next gossip interval. Returns the effect that gossips the node info, if it or the report is new.
+    fn take_changed_info(&mut self, now: Moment, report: &SyncReport, has_new_report: bool) -> Option<Effect> {
+        let info = self.membership.me();
+        let before = self.published.replace((now, info.clone()));
+        let urgent = std::mem::take(&mut self.gossip_urgently);
+        let has_changed = has_new_report || before.is_none_or(|(_, before)| before != *info);
+        has_changed.then(|| Effect::Gossip {
+            node_info: Box::new(info.clone()),
+            report: Box::new(report.clone()),
+            urgent,
         })
     }
 }

@@ -16,8 +16,8 @@ use flockwork_model::report::Checkpoint;
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::unknown::Extended;
 
-use super::super::pods::CHECKPOINT_FETCH_TIMEOUT;
-use super::Peer;
+use super::{Peer, ReplicaEvent};
+use crate::pods::CHECKPOINT_FETCH_TIMEOUT;
 
 /// The newest checkpoint of a job, whose content this node is fetching.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Peer {
         if awaited.is_none_or(|awaited| awaited.checkpoint < *newer) {
             let until = awaited.map_or(now.moment + CHECKPOINT_FETCH_TIMEOUT, |awaited| awaited.until);
             let awaited = NewerCheckpoint { checkpoint: newer.clone(), until };
-            self.change_blob_references(job, |peer| _ = peer.newer_checkpoints.insert(job, awaited));
+            self.change_blob_references(job, |replica| _ = replica.newer_checkpoints.insert(job, awaited));
         }
         self.blobs.note_likely_holder(newer.blob.id, from);
         let mut record = Arc::unwrap_or_clone(record);
@@ -72,12 +72,16 @@ impl Peer {
             record.checkpoint = Some(newer);
             self.save_record(now, Arc::new(record));
         }
-        self.change_blob_references(job, |peer| _ = peer.newer_checkpoints.remove(&job));
-        self.jobs_to_reconcile.insert(job);
+        self.change_blob_references(job, |replica| _ = replica.newer_checkpoints.remove(&job));
+        self.replica_events.push_back(ReplicaEvent::Reconsider(job));
     }
 
     /// Until when this node, as owner, must not place the job, because a newer checkpoint is on its way.
     pub(super) fn expects_checkpoint_until(&self, now: Moment, job: ObjectId) -> Option<Moment> {
         self.newer_checkpoints.get(&job).map(|awaited| awaited.until).filter(|until| *until > now)
+    }
+
+    pub(super) fn awaited_checkpoint(&self, job: ObjectId) -> Option<&Checkpoint> {
+        self.newer_checkpoints.get(&job).map(|awaited| &**awaited.checkpoint)
     }
 }

@@ -16,7 +16,7 @@ impl Peer {
     /// Returns the jobs and copies that would be affected if `node` failed, in the partitions that this node decides
     /// for.
     pub(super) fn node_impact(&self, node: NodeId) -> NodeImpact {
-        let decided = || self.ring.owned().filter(|partition| self.ownership.is_caught_up(*partition));
+        let decided = || self.ring.owned().filter(|partition| self.decides_for(*partition));
         let mut found = NodeImpact { partitions: decided().collect(), ..NodeImpact::default() };
         for job in self.records.open() {
             self.count_if_running(&mut found, node, *job);

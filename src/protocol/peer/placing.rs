@@ -6,46 +6,49 @@ use std::sync::Arc;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{Actor, Dot, NodeId, ObjectId};
 use flockwork_model::job::Job;
-use flockwork_model::member::{Load, NodeInfo};
+use flockwork_model::member::NodeInfo;
 use flockwork_model::reach::node_of_alias;
 use flockwork_model::round::Rank;
-use flockwork_model::time::Now;
-use flockwork_model::wire::Message;
-
-use crate::lifecycle::{OwnerAction, owner_decides};
-use crate::placement::dispatcher::{Action, Context, Dispatcher};
-use crate::sabotage::Bug;
+use flockwork_model::time::{Moment, Now};
 
 use super::Peer;
 use crate::early_claims::group_of;
-
-/// Borrows only the fields that the context needs, so that the dispatcher can change meanwhile.
-macro_rules! context {
-    ($peer:ident, $now:ident) => {
-        Context {
-            now: $now,
-            me: $peer.membership.me(),
-            takes_jobs: $peer.takes_jobs(),
-            view: $peer.membership.view(),
-            ring: &$peer.ring,
-            scale: $peer.membership.scale(),
-            gossip_interval: $peer.config.timing.gossip_interval,
-            exclusive_start_delay: $peer.exclusive_start_delay(),
-            records: &$peer.records,
-            changed: &$peer.jobs_to_reconcile,
-            pods: &$peer.pods,
-        }
-    };
-}
+use crate::lifecycle::{OwnerAction, owner_decides};
+use crate::placement::dispatcher::{Action as Placed, Context, Dispatcher};
+use crate::sabotage::Bug;
 
 impl Peer {
     pub(super) fn placement_context(&self, now: Now) -> Context<'_> {
-        context!(self, now)
+        Context {
+            now,
+            me: self.membership.me(),
+            takes_jobs: self.takes_jobs(),
+            view: self.membership.view(),
+            ring: &self.ring,
+            scale: self.membership.scale(),
+            gossip_interval: self.config.timing.gossip_interval,
+            exclusive_start_delay: self.exclusive_start_delay(),
+            records: &self.records,
+            changed: &self.jobs_to_reconcile,
+            pods: &self.pods,
+        }
     }
 
-    /// Gives the dispatcher an input. Its actions follow in [`place`](Self::place).
+    /// Gives the dispatcher an input. `Peer` carries out its actions later in this step.
     pub(super) fn dispatch<T>(&mut self, now: Now, input: impl FnOnce(&mut Dispatcher, &Context<'_>) -> T) -> T {
-        let context = context!(self, now);
+        let context = Context {
+            now,
+            me: self.membership.me(),
+            takes_jobs: self.takes_jobs(),
+            view: self.membership.view(),
+            ring: &self.ring,
+            scale: self.membership.scale(),
+            gossip_interval: self.config.timing.gossip_interval,
+            exclusive_start_delay: self.exclusive_start_delay(),
+            records: &self.records,
+            changed: &self.jobs_to_reconcile,
+            pods: &self.pods,
+        };
         input(&mut self.dispatcher, &context)
     }
 
@@ -54,21 +57,12 @@ impl Peer {
         self.dispatcher.withhold_gpus(gpus);
     }
 
-    pub(super) fn handle_placement_message(&mut self, now: Now, from: NodeId, message: Message) {
-        if let Message::OfferAnswer { load, .. } = &message {
-            let sharing = self.membership.view().get(&from).and_then(|member| member.info.load.sharing.clone());
-            self.membership.update_load(from, Load { sharing, ..load.clone() });
-        }
-        self.dispatch(now, |dispatcher, cx| dispatcher.handle_message(cx, from, message));
-        self.carry_out_placement(now);
-    }
-
     /// Lets the dispatcher work. Returns whether anything followed.
     pub(super) fn place(&mut self, now: Now) -> bool {
         self.dispatch(now, Dispatcher::review);
         let mut progress = self.carry_out_placement(now);
         if self.dispatcher.wants_pass() {
-            progress |= self.start_early_claims(now);
+            progress |= self.start_early_claims(now) | self.hand_out(now);
             self.dispatch(now, Dispatcher::pass);
             progress |= self.carry_out_placement(now);
             progress |= self.claim_early(now);
@@ -76,25 +70,26 @@ impl Peer {
         progress
     }
 
-    fn carry_out_placement(&mut self, now: Now) -> bool {
+    pub(super) fn carry_out_placement(&mut self, now: Now) -> bool {
         let mut progress = false;
         while let Some(action) = self.dispatcher.poll_action() {
             progress = true;
             match action {
-                Action::Send(to, message) => self.send(to, *message),
-                Action::Claim(job, nodes) => self.claim(now, job, &nodes),
-                Action::Reconsider(job) => _ = self.jobs_to_reconcile.insert(job),
-                Action::Preempt(key) => {
+                Placed::Send(to, message) => self.send(to, *message),
+                Placed::Claim(job, nodes) => self.claim_job(now, job, &nodes),
+                Placed::Reconsider(job) => _ = self.jobs_to_reconcile.insert(job),
+                Placed::Preempt(key) => {
                     self.counters.preempted += 1;
                     self.end_pod(now, key, EndCause::Preemption);
                 }
             }
+            self.hand_out(now);
         }
         progress
     }
 
     /// Claims a job for the nodes that have reserved capacity, if it is still due and they still take jobs.
-    fn claim(&mut self, now: Now, job: ObjectId, nodes: &[NodeId]) {
+    fn claim_job(&mut self, now: Now, job: ObjectId, nodes: &[NodeId]) {
         let info_of =
             |node: &NodeId| self.membership.view().get(node).filter(|member| member.takes_work()).map(|it| &it.info);
         let (Some(record), Some(infos)) =
@@ -143,7 +138,7 @@ impl Peer {
 
     /// Returns the record of a job for which this node would still look for an executor.
     fn record_if_due(&self, now: Now, job: ObjectId) -> Option<Arc<Job>> {
-        let held = self.records.get(job).filter(|_| self.ownership.is_caught_up(self.records.partition_of(job)))?;
+        let held = self.records.get(job).filter(|_| self.decides_for(self.records.partition_of(job)))?;
         Some(held.record()).filter(|record| {
             self.sabotaged(now, record, owner_decides(now.moment, record, &self.owner_context(now.moment, &held)))
                 == OwnerAction::Place
@@ -170,6 +165,13 @@ impl Peer {
             let (mut load, need) = (member.info.load.clone(), after.need());
             load.used = (0..freed).fold(load.used, |used, _| used.minus(&used.choose(&need)));
             self.membership.update_load(from, load);
+        }
+    }
+
+    /// Handles the end of an attempt that this node ran.
+    pub(super) fn handle_own_end(&mut self, now: Moment, record: &Job, claim: Dot) {
+        if let Some(attempt) = record.attempts.get(&claim) {
+            self.task_rates.handle_end(now, group_of(record), attempt);
         }
     }
 }

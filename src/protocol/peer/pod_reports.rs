@@ -6,7 +6,6 @@
 //! - Nothing of these is stored for a person who has used up the quota of the disk.
 //! - When a pod ends, its outcome and everything it leaves behind are written in one change.
 
-use crate::placement::scheduler::tries_another_node;
 use flockwork_model::attempt::Phase;
 use flockwork_model::blob::Blob;
 use flockwork_model::end_cause::EndCause;
@@ -18,11 +17,11 @@ use flockwork_model::report::{Checkpoint, LogTails, ResultRef, StoredCheckpoint}
 use flockwork_model::request::Receipt;
 use flockwork_model::time::{Now, Timestamp};
 
-use super::super::effect::{Effect, OutputTails, PodArtifacts, PodReport, Rejected};
-
 use super::attempts::{EndedPod, attempt_outcome};
 use super::ranks::conclude_attempt;
 use super::{CopyWaiter, Peer};
+use crate::effect::{Effect, OutputTails, PodArtifacts, PodReport, Rejected};
+use crate::placement::scheduler::tries_another_node;
 
 /// Factor by which the wait for copies of a report exceeds `acknowledge_within`, because a checkpoint can be large.
 const ACKNOWLEDGE_TIMEOUT_FACTOR: u32 = 4;
@@ -77,7 +76,7 @@ impl Peer {
             PodReport::Services(services) => {
                 if let Some(pod) = self.pods.get_mut(key.claim) {
                     pod.services = services;
-                    self.gossip_urgently = true;
+                    self.gossip_at_once();
                 }
             }
             PodReport::Output { at, tails: contents } => {
@@ -114,7 +113,7 @@ impl Peer {
         // The pod may have started with a newer checkpoint than the one known at the claim.
         let chain = claim.claim.chain().max(resumed.map_or(0, |chain| chain.saturating_add(1)));
         // An attempt that outlasts a rival saves above the rival's checkpoints.
-        let awaited = self.newer_checkpoints.get(&key.job).map(|awaited| &**awaited.checkpoint);
+        let awaited = self.awaited_checkpoint(key.job);
         let known = awaited.into_iter().chain(record.as_ref().and_then(|record| record.checkpoint()));
         let above = known.map(|known| known.chain.saturating_add(u32::from(known.claim != key.claim)));
         let chain = above.filter(|_| claim.is_protected()).fold(chain, u32::max);
@@ -199,7 +198,8 @@ impl Peer {
                 .is_some_and(|held| tries_another_node(&held.record(), self.me.node, self.membership.view()));
         // `write` changes nothing if the record is sealed or was dropped.
         let (mut has_tails, is_cut_off) = (false, self.would_fail_cut_off(key));
-        self.write(now, key.job, |record, dot| {
+        let more_follow = self.records.get(key.job).is_some_and(|held| self.early_claims.is_busy_with(&held.record()));
+        self.write_outcome(now, key.job, more_follow, |record, dot| {
             has_tails = has_space;
             if let Some(progress) = progress {
                 record.report_progress(dot, key.claim, progress);

@@ -6,10 +6,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::effect::{Effect, Host, PodArtifacts, PodEnd, PodStart, RankStart};
-use crate::lifecycle::PodState;
-use crate::ranks::{RankAction, RankContext, end_of_rank, lost, outcome_of_round, rank_decides};
-use crate::sabotage::Bug;
 use flockwork_model::attempt::{AttemptOutcome, Usage};
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{AttemptKey, Dot, ObjectId};
@@ -20,6 +16,10 @@ use flockwork_model::time::{Moment, Now};
 
 use super::Peer;
 use super::attempts::{EndedPod, NO_FREE_CAPACITY, NO_NEW_WORK, attempt_outcome};
+use crate::effect::{Effect, Host, PodArtifacts, PodEnd, PodStart, RankStart};
+use crate::lifecycle::PodState;
+use crate::ranks::{RankAction, RankContext, end_of_rank, lost, outcome_of_round, rank_decides};
+use crate::sabotage::Bug;
 
 /// How often a node looks whether the other nodes of its rounds are lost.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(200);
@@ -29,16 +29,6 @@ const REVIEW_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) struct OwnRanks {
     ranks: BTreeMap<Dot, OwnRank>,
     review_at: Option<Moment>,
-}
-
-#[derive(Debug)]
-struct OwnRank {
-    job: ObjectId,
-    known_since: Moment,
-    /// The start of the pod, while it waits for the other ranks.
-    held: Option<PodStart>,
-    has_exited: bool,
-    is_released: bool,
 }
 
 impl OwnRanks {
@@ -53,6 +43,16 @@ impl OwnRanks {
     }
 }
 
+#[derive(Debug)]
+struct OwnRank {
+    job: ObjectId,
+    known_since: Moment,
+    /// The start of the pod, while it waits for the other ranks.
+    held: Option<PodStart>,
+    has_exited: bool,
+    is_released: bool,
+}
+
 impl Peer {
     /// Reconciles the jobs of this node's ranks from time to time.
     pub(super) fn review_ranks(&mut self, now: Now) {
@@ -65,6 +65,7 @@ impl Peer {
                 self.jobs_to_reconcile.insert(job);
             } else if self.own_ranks.ranks.remove(&claim).is_some_and(|own| own.held.is_some()) {
                 // A seal without this round has replaced the record.
+                self.release_start_checkpoint(AttemptKey { job, claim });
                 self.pods.remove(claim);
             } else if self.pods.get(claim).is_some() {
                 self.end_pod(now, AttemptKey { job, claim }, EndCause::Superseded);

@@ -11,23 +11,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::copies::young_tasks;
 use flockwork_model::attempt::{LostMark, Phase};
-use flockwork_model::id::{Dot, KeyId, NodeId, ObjectId};
+use flockwork_model::id::{AttemptKey, Dot, KeyId, NodeId, ObjectId};
 use flockwork_model::job::{Job, JobState, StopKind, StopRequest, Version};
-use flockwork_model::request::EventKind;
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::Message;
 
-use super::super::blobs::Blobs;
-use super::super::effect::Effect;
-use super::super::lifecycle::{OwnerAction, OwnerContext, TOKEN_REVOKED, due_at, owner_decides};
-use super::super::long_polls::Topic;
-use super::super::records::Held;
-use super::super::reported_outcomes::JobOutcomes;
-use super::super::sabotage::Bug;
-use super::events::event_state;
-use super::{CopyWaiter, Peer, PendingClaim};
+use super::serve::CreatedJob;
+use super::{Action, CopyWaiter, Peer, PendingClaim, ReplicaEvent};
+use crate::blobs::Blobs;
+use crate::copies::young_tasks;
+use crate::effect::Effect;
+use crate::lifecycle::{OwnerAction, OwnerContext, TOKEN_REVOKED, due_at, owner_decides};
+use crate::records::Held;
+use crate::reported_outcomes::JobOutcomes;
+use crate::sabotage::Bug;
 
 /// Longest time in which a pod ends after it was told to, including the time to kill it.
 const POD_STOP_TIMEOUT: Duration = Duration::from_secs(6);
@@ -38,7 +36,7 @@ const SHORT_COMMIT_DELAY: Duration = Duration::from_millis(20);
 impl Peer {
     /// Handles the present set of revoked tokens whose jobs are cancelled.
     pub fn handle_revoked_tokens(&mut self, now: Now, tokens: BTreeSet<KeyId>) {
-        if !tokens.is_subset(&self.revoked_tokens) {
+        if self.set_revoked_tokens(tokens) {
             for job in self.records.open_with_token().collect::<Vec<_>>() {
                 // Running jobs come first. There are few of them.
                 if self.records.get(job).is_some_and(|held| held.state() == JobState::Running) {
@@ -48,18 +46,16 @@ impl Peer {
                 }
             }
         }
-        self.revoked_tokens = tokens;
     }
 
-    /// Changes a record of this node. If the change has an effect, saves the record and pushes it to the other
-    /// replicas.
-    pub(super) fn change(&mut self, now: Now, job: ObjectId, write: impl FnOnce(&mut Job)) {
+    /// Changes a record. If the change has an effect, saves the record and pushes it to the other replicas.
+    fn change(&mut self, now: Now, job: ObjectId, more_follow: bool, write: impl FnOnce(&mut Job)) {
         let Some(held) = self.records.unpack_cached(job) else {
             return;
         };
         if held.is_final() {
             // A sealed record does not change any more. Late reports are only counted.
-            self.counters.late_reports += 1;
+            self.record_counters.late_reports += 1;
             return;
         }
         let before = held.record();
@@ -67,14 +63,15 @@ impl Peer {
         write(&mut record);
         if record != *before {
             self.statistics.observe_write(&before, &record);
-            self.save_and_push(now, record);
+            let delay = self.push_delay(&record, more_follow);
+            self.save_and_push_after(now, record, delay);
         }
     }
 
     /// Changes a record like [`change`](Self::change), with a new write ID. Returns this ID.
     pub(super) fn write(&mut self, now: Now, job: ObjectId, write: impl FnOnce(&mut Job, Dot)) -> Dot {
         let dot = self.next_dot();
-        self.change(now, job, |record| write(record, dot));
+        self.change(now, job, false, |record| write(record, dot));
         dot
     }
 
@@ -86,23 +83,18 @@ impl Peer {
 
     /// Saves a record and pushes it to the other replicas. Returns its new revision on this node.
     pub(super) fn save_and_push(&mut self, now: Now, record: Job) -> u64 {
-        let job = record.id;
-        let delay = self.push_delay(&record);
-        let (revision, _) = self.save_record(now, Arc::new(record));
-        let targets = self.targets(job);
-        let first = self.ring.other_replicas(self.records.partition_of(job)).find(|node| targets.contains(node));
-        self.replication.spread_delayed(first.zip(delay), now.moment, job, revision, targets);
-        revision
+        let delay = self.push_delay(&record, false);
+        self.save_and_push_after(now, record, delay)
     }
 
     /// Returns how long a change may wait for other pushes, on its way to all replicas but one.
-    fn push_delay(&self, record: &Job) -> Option<Duration> {
+    fn push_delay(&self, record: &Job, more_follow: bool) -> Option<Duration> {
         let (partition, short) = (self.records.partition_of(record.id), self.config.timing.resend_after);
         let before = self.records.get(record.id)?.record();
         if record.state() == JobState::Succeeded && before.state() != JobState::Succeeded {
             let owner = self.ring.owner(partition).and_then(|owner| self.membership.view().get(&owner));
-            let more_follow = young_tasks::has_succeeded(record) && owner.is_some_and(|it| it.info.load.backlog > 0);
-            return (more_follow || self.early_claims.is_busy_with(record)).then_some(short);
+            let has_backlog = young_tasks::has_succeeded(record) && owner.is_some_and(|it| it.info.load.backlog > 0);
+            return (more_follow || has_backlog).then_some(short);
         }
         let is_start = young_tasks::is_start(&before, record);
         // Replicas compare with each other, and would find the difference.
@@ -113,19 +105,13 @@ impl Peer {
         let job = record.id;
         let before = self.records.get(job).map(|held| held.record());
         let is_start = before.as_ref().is_some_and(|before| young_tasks::is_start(before, &record));
-        let before = before.map(|before| event_state(&before));
         self.update_blob_references(job, &record);
-        self.handle_task_change(&record);
-        self.note_new_files(now, &record);
-
         let is_running = record.attempts.values().any(|attempt| attempt.is_live());
         // Pods wait until their claims and checkpoints are on disk.
         let is_urgent = record.submission.task_of.is_none()
             || record.checkpoint.is_some()
             || record.attempts.values().any(|attempt| attempt.outcome.phase == Phase::Claimed);
-        if !is_running {
-            self.jobs_to_reconcile.extend(self.dispatcher.handle_rest(now.moment, &record));
-        }
+        self.replica_events.push_back(ReplicaEvent::Changed { before, after: Arc::clone(&record) });
         let put = self.records.put(now.moment, record);
         self.update_missing_blobs(job);
         if is_urgent {
@@ -133,10 +119,6 @@ impl Peer {
         } else {
             self.storage_queue.save_by(now.moment + self.commit_delay(job, is_running && !is_start), job);
         }
-        self.jobs_to_reconcile.insert(job);
-        self.serve_waiting(now, Topic::Job(job));
-        self.serve_watchers_of_uncreated_tasks(now, job);
-        self.publish_state_change(now, job, before);
         put
     }
 
@@ -163,9 +145,8 @@ impl Peer {
             return Some(held.version);
         }
         if let Err(invalid) = record.validate() {
-            self.counters.rejected_records += 1;
-            self.quarantine.note_refused(job, format!("rejected an invalid record from node {from}: {invalid}"));
-            self.publish_event(now, EventKind::Rejected { job, from, reason: invalid.to_string() });
+            self.record_counters.rejected_records += 1;
+            self.replica_events.push_back(ReplicaEvent::Rejected { job, from, reason: invalid.to_string() });
             return None;
         }
         if record.expires_hour().is_some_and(|hour| hour < self.horizon(now))
@@ -175,8 +156,7 @@ impl Peer {
             // replica that stored it. A copy whose expiry was postponed stays.
             let is_postponed = |held: &Held<'_>| held.is_final() && held.counts_at(self.horizon(now));
             if self.records.get(job).is_some_and(|held| !is_postponed(&held)) {
-                self.counters.expired += 1;
-                self.drop_record(job);
+                self.expire_record(job);
             }
             return Some(record.version());
         }
@@ -205,12 +185,12 @@ impl Peer {
                     self.replication.push_once(job, from);
                     return Some(version);
                 }
-                self.publish_attempts_missing_in_seal(now, &merged, &before);
-                self.handle_ends_on(now, from, &before, &merged);
-                Arc::new(merged)
+                let after = Arc::new(merged);
+                self.replica_events.push_back(ReplicaEvent::Merged { from, before, after: Arc::clone(&after) });
+                after
             }
         };
-        self.counters.merged += 1;
+        self.record_counters.merged += 1;
         let lacking_there = *merged != *record;
         let (revision, _) = self.save_record(now, merged);
         hint(&mut self.blobs);
@@ -220,7 +200,7 @@ impl Peer {
         }
         if !self.ring.is_replica(self.records.partition_of(job)) {
             let targets = self.permanent_targets(job);
-            if self.leaving.is_some() {
+            if self.is_leaving {
                 // The handoff may be past this partition, and waits until the replicas have the new revision.
                 self.replication.spread(now.moment, job, revision, targets);
             } else {
@@ -235,7 +215,7 @@ impl Peer {
     pub(super) fn repeat_reported_outcomes(&mut self, now: Now, job: ObjectId) {
         let is_meant = |known: &&JobOutcomes| self.records.get(job).is_some_and(|held| known.concern(&held.record()));
         if let Some(outcomes) = self.reported_outcomes.of(job).filter(is_meant).cloned() {
-            self.change(now, job, |record| outcomes.repeat_in(record));
+            self.change(now, job, false, |record| outcomes.repeat_in(record));
         }
     }
 
@@ -262,35 +242,22 @@ impl Peer {
     pub(super) fn may_decide(&mut self, job: ObjectId) -> bool {
         if self.quarantine.count_decision(job) {
             self.counters.quarantined_records += 1;
-            self.stop_deciding(job);
+            self.actions.push_back(Action::StopDeciding(job));
         }
         !self.quarantine.holds(job)
     }
 
     /// Computes and starts the next action for a job.
     pub(super) fn reconcile(&mut self, now: Now, job: ObjectId) {
-        if !self.may_decide(job) {
-            return;
+        self.count_work(job);
+        if self.may_decide(job) {
+            self.reconcile_own_attempts(now, job);
+            self.hand_out(now);
+            self.reconcile_as_owner(now, job);
+            self.hand_out(now);
+            self.drop_if_confirmed(now, job);
         }
-        self.reconcile_own_attempts(now, job);
-        if self.ownership.is_caught_up(self.records.partition_of(job)) {
-            self.decide_as_owner(now, job);
-            let has_open_attempts =
-                |held: &Held<'_>| held.summary.has_unreported_attempts() && !held.state().is_terminal();
-            let held = self.records.get(job);
-            let owes_hooks = held.as_ref().is_some_and(|held| held.summary.owes_hooks());
-            if let Some(record) = held.filter(has_open_attempts).map(|held| held.record()) {
-                self.inquire_about_executors(now, &record);
-            }
-            if owes_hooks {
-                self.create_hooks(now, job);
-            } else {
-                self.failure_searches.remove(job);
-            }
-        } else {
-            self.stop_deciding(job);
-        }
-        self.drop_if_confirmed(now, job);
+        self.hand_out(now);
     }
 
     fn decide_as_owner(&mut self, now: Now, job: ObjectId) {
@@ -443,7 +410,7 @@ impl Peer {
         }
     }
 
-    fn stop_deciding(&mut self, job: ObjectId) {
+    pub(super) fn stop_deciding(&mut self, job: ObjectId) {
         self.failure_searches.remove(job);
         self.dispatcher.forget(self.me.node, job);
         self.arrays.remove(job);
@@ -478,30 +445,19 @@ impl Peer {
         if !keep && self.awaits_verification(job) {
             return;
         }
-        let Some(held) = self.records.get(job) else { return };
         self.replication.forget(job);
-        if !keep && (self.leaving.is_none() || self.sabotage.has(Bug::DropCopiesAtStop)) {
-            if held.summary.has_attempts() && !held.is_final() {
-                self.reported_outcomes.remember(&held.record(), self.me.node);
-            }
-            if held.summary.is_task() {
-                self.storage_queue.save_by(now.moment + self.commit_delay(job, false), job);
-            } else {
-                self.storage_queue.save(job);
-            }
-            self.counters.misplaced_copies_handed_off += 1;
+        if !keep && (!self.is_leaving || self.sabotage.has(Bug::DropCopiesAtStop)) {
             self.rebalance.handle_handoff();
-            self.remove_blob_references(job);
-            self.records.remove(job);
+            self.drop_handed_off_copy(now, job);
         }
     }
 
     /// Drops a record that has expired, and the files that its attempts left on this machine.
     pub(super) fn drop_record(&mut self, job: ObjectId) {
         self.replication.forget(job);
-        self.stop_deciding(job);
+        self.records.schedule_review(job, None);
         self.remove_blob_references(job);
-        self.quarantine.forget(job);
+        self.replica_events.push_back(ReplicaEvent::Dropped(job));
         self.records.remove(job);
         self.storage_queue.save(job);
         self.storage_queue.send_when_stored(Effect::DeleteJobFiles(job));
@@ -511,26 +467,21 @@ impl Peer {
     pub(super) fn check_copies(&mut self, now: Now, job: ObjectId) {
         let is_full_time = |node| !self.ring.is_part_time(node);
         for waited in self.replication.satisfied_among(now.moment, job, self.me.node, is_full_time) {
-            let enough = waited.replicas.len() >= waited.wanted as usize;
             match waited.token {
                 CopyWaiter::Submit { submit, at, existed } => {
                     let outcome = self.submit_outcome(job, waited.replicas, waited.wanted, existed);
-                    self.add_submit_outcome(submit, at, outcome);
+                    self.replica_events.push_back(ReplicaEvent::SubmitCopied { submit, at, outcome });
                 }
                 CopyWaiter::Pod(answer) => self.answer_pod(job, answer, waited.replicas, waited.wanted),
                 CopyWaiter::Claim(claim) => {
-                    let still_wanted = self.pending_claims.get(&job).is_some_and(|waiting| waiting.claim == claim);
-                    if enough && still_wanted {
-                        self.tell_executor(now, job, claim);
-                    } else if still_wanted {
-                        self.pending_claims.remove(&job);
-                        self.jobs_to_reconcile.insert(job);
-                    }
+                    let has_enough = waited.replicas.len() >= waited.wanted as usize;
+                    self.replica_events
+                        .push_back(ReplicaEvent::ClaimCopied { key: AttemptKey { job, claim }, has_enough });
                 }
             }
         }
         if self.replication.is_complete(job) {
-            self.jobs_to_reconcile.insert(job);
+            self.replica_events.push_back(ReplicaEvent::Reconsider(job));
         }
     }
 
@@ -545,24 +496,14 @@ impl Peer {
             },
             Some(_) | None => {}
         }
-        let Some(held) = self.records.get(job) else {
-            return;
-        };
-        let revision = held.revision;
         let wanted = self.ring.copies_for_safety(self.records.partition_of(job));
-        if !self.replication.is_spreading(job) {
-            let targets = self.targets(job);
-            self.replication.spread(now.moment, job, revision, targets);
-        }
+        let written = self.existing_job(now, job, wanted, true);
         self.pending_claims.insert(job, PendingClaim { claim, tell_again_at: None });
         if self.sabotage.has(Bug::StartBeforeReplicated) {
             return self.tell_executor(now, job, claim);
         }
         let deadline = now.moment + self.config.timing.resend_after * 2;
-        self.replication.wait(job, revision, wanted, deadline, CopyWaiter::Claim(claim));
-        if self.storage_queue.is_stored(job) {
-            self.replication.handle_stored_here(job, revision);
-        }
+        self.wait_for_copies(&written, deadline, CopyWaiter::Claim(claim));
         self.check_copies(now, job);
     }
 
@@ -578,9 +519,99 @@ impl Peer {
         self.pending_claims.insert(job, PendingClaim { claim, tell_again_at: Some(tell_again_at) });
         self.records.schedule_review(job, Some(tell_again_at));
         if executor.node == self.me.node {
-            self.start_pod(now, job, claim);
+            self.actions.push_back(Action::StartPod(AttemptKey { job, claim }));
         } else {
             self.send(executor.node, Message::Start { record, claim });
+        }
+    }
+
+    /// Returns whether one of the tokens is new.
+    fn set_revoked_tokens(&mut self, tokens: BTreeSet<KeyId>) -> bool {
+        let has_new = !tokens.is_subset(&self.revoked_tokens);
+        self.revoked_tokens = tokens;
+        has_new
+    }
+
+    /// Writes the outcome of an attempt. If `more_follow`, its push may wait for the outcomes of the next tasks.
+    pub(super) fn write_outcome(
+        &mut self,
+        now: Now,
+        job: ObjectId,
+        more_follow: bool,
+        write: impl FnOnce(&mut Job, Dot),
+    ) {
+        let dot = self.next_dot();
+        self.change(now, job, more_follow, |record| write(record, dot));
+    }
+
+    fn save_and_push_after(&mut self, now: Now, record: Job, delay: Option<Duration>) -> u64 {
+        let job = record.id;
+        let (revision, _) = self.save_record(now, Arc::new(record));
+        let targets = self.targets(job);
+        let first = self.ring.other_replicas(self.records.partition_of(job)).find(|node| targets.contains(node));
+        self.replication.spread_delayed(first.zip(delay), now.moment, job, revision, targets);
+        revision
+    }
+
+    /// Carries out the next action for a job, or forgets the job if this node does not own it.
+    fn reconcile_as_owner(&mut self, now: Now, job: ObjectId) {
+        if !self.decides_for(self.records.partition_of(job)) {
+            return self.stop_deciding(job);
+        }
+        self.decide_as_owner(now, job);
+        let has_open_attempts = |held: &Held<'_>| held.summary.has_unreported_attempts() && !held.state().is_terminal();
+        let held = self.records.get(job);
+        let owes_hooks = held.as_ref().is_some_and(|held| held.summary.owes_hooks());
+        if let Some(record) = held.filter(has_open_attempts).map(|held| held.record()) {
+            self.inquire_about_executors(now, &record);
+        }
+        if owes_hooks {
+            self.create_hooks(now, job);
+        } else {
+            self.failure_searches.remove(job);
+        }
+    }
+
+    /// Drops a misplaced copy that the replicas have confirmed. The outcomes that this node has reported are remembered.
+    fn drop_handed_off_copy(&mut self, now: Now, job: ObjectId) {
+        let Some(held) = self.records.get(job) else { return };
+        if held.summary.has_attempts() && !held.is_final() {
+            self.reported_outcomes.remember(&held.record(), self.me.node);
+        }
+        if held.summary.is_task() {
+            self.storage_queue.save_by(now.moment + self.commit_delay(job, false), job);
+        } else {
+            self.storage_queue.save(job);
+        }
+        self.record_counters.misplaced_copies_handed_off += 1;
+        self.remove_blob_references(job);
+        self.records.remove(job);
+    }
+
+    pub(super) fn expire_record(&mut self, job: ObjectId) {
+        self.record_counters.expired += 1;
+        self.drop_record(job);
+    }
+
+    /// Lets `waiter` wait until `wanted` nodes have stored this revision. The caller then calls [`check_copies`](Self::check_copies).
+    pub(super) fn wait_for_copies(&mut self, written: &CreatedJob, deadline: Moment, waiter: CopyWaiter) {
+        let is_submit = matches!(waiter, CopyWaiter::Submit { .. });
+        self.replication.wait(written.id, written.revision, written.wanted, deadline, waiter);
+        if self.storage_queue.is_stored(written.id) || is_submit && self.sabotage.has(Bug::AcknowledgeBeforeSync) {
+            self.replication.handle_stored_here(written.id, written.revision);
+        }
+    }
+
+    /// Tells the executor to start, or begins to wait again if the claim has too few copies.
+    pub(super) fn handle_copied_claim(&mut self, now: Now, AttemptKey { job, claim }: AttemptKey, has_enough: bool) {
+        if self.pending_claims.get(&job).is_none_or(|waiting| waiting.claim != claim) {
+            return;
+        }
+        if has_enough {
+            self.tell_executor(now, job, claim);
+        } else {
+            self.pending_claims.remove(&job);
+            self.jobs_to_reconcile.insert(job);
         }
     }
 }

@@ -10,13 +10,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Peer;
-use crate::attempts::intake::reason_to_await;
-use crate::lifecycle::PodState;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::features::{RESTART_LEVEL, lowest_level_of_all};
-use flockwork_model::id::AttemptKey;
-use flockwork_model::id::{Dot, Generation, ObjectId};
+use flockwork_model::id::{AttemptKey, Dot, Generation, ObjectId};
 use flockwork_model::job::JobState;
 use flockwork_model::member::{MemberState, NodeInfo, Status};
 use flockwork_model::part_time::full_time_members;
@@ -25,6 +21,10 @@ use flockwork_model::restart::{AwaitedJob, RestartStage};
 use flockwork_model::service::ServiceInstance;
 use flockwork_model::spec::OnPartition;
 use flockwork_model::time::Now;
+
+use super::Peer;
+use crate::attempts::intake::reason_to_await;
+use crate::lifecycle::PodState;
 
 /// The gossip intervals between the announcement and the restart, in a small cluster.
 const ANNOUNCEMENT_GOSSIP_INTERVALS: u32 = 3;
@@ -46,6 +46,17 @@ pub struct CarriedPeer {
     pods: Vec<CarriedPod>,
 }
 
+impl CarriedPeer {
+    pub fn pods(&self) -> usize {
+        self.pods.len()
+    }
+
+    /// Completes the first info of the next start.
+    pub fn announce_in(&self, info: &mut NodeInfo) {
+        Arc::make_mut(info.load.sharing.get_or_insert_default()).pods_since = Some(self.pods_since);
+    }
+}
+
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct CarriedPod {
     key: AttemptKey,
@@ -58,17 +69,6 @@ struct CarriedPod {
     services: Vec<ServiceInstance>,
     /// The time limit that the executor knows.
     timeout: Option<Duration>,
-}
-
-impl CarriedPeer {
-    pub fn pods(&self) -> usize {
-        self.pods.len()
-    }
-
-    /// Completes the first info of the next start.
-    pub fn announce_in(&self, info: &mut NodeInfo) {
-        Arc::make_mut(info.load.sharing.get_or_insert_default()).pods_since = Some(self.pods_since);
-    }
 }
 
 impl Peer {
@@ -109,7 +109,7 @@ impl Peer {
     }
 
     fn may_restart(&self) -> bool {
-        self.leaving.is_none() && self.status() != Status::ReadOnly
+        !self.is_leaving && self.status() != Status::ReadOnly
     }
 
     fn pods_to_await(&self) -> impl Iterator<Item = (AttemptKey, &'static str)> {
@@ -188,16 +188,23 @@ impl Peer {
 
     /// Tells the members at once if this node's drivers or the stage of its restart have changed.
     pub(super) fn publish_intake(&mut self) {
+        if self.update_intake_info() {
+            self.dispatcher.handle_view_change();
+            self.dispatcher.wake();
+        }
+    }
+
+    /// Copies the drivers and the stage of a restart into the node info. Returns whether they have changed.
+    fn update_intake_info(&mut self) -> bool {
         let (drivers, stage, known) = (self.intake.drivers_to_gossip(), self.intake.stage(), self.membership.me());
         if (&drivers, stage) == (&known.drivers, known.restart_stage()) {
-            return;
+            return false;
         }
         self.membership.update_own(|info| {
             info.drivers = drivers;
             Arc::make_mut(info.load.sharing.get_or_insert_default()).restart = stage;
         });
         self.gossip_urgently = true;
-        self.dispatcher.handle_view_change();
-        self.dispatcher.wake();
+        true
     }
 }

@@ -15,21 +15,21 @@ use flockwork_model::member::{PartitionSet, Status};
 use flockwork_model::ring::Placement;
 use flockwork_model::time::{Moment, Now};
 
-use super::super::comparison::Purpose;
-use super::super::ring::FormerRing;
-use super::super::sabotage::Bug;
 use super::Peer;
+use crate::absences::Concerned;
+use crate::comparison::Purpose;
+use crate::ring::{FormerRing, ViewChange};
+use crate::sabotage::Bug;
 
 impl Peer {
     /// Updates the ring if the view has changed, and starts what follows from it. Returns whether the view had changed.
     pub(super) fn refresh_ring(&mut self, now: Now) -> bool {
-        let (epoch, view) = (self.membership.view_epoch(), self.membership.view());
-        let Some(change) = self.ring.handle_view(now.moment, epoch, view) else {
-            return false;
-        };
-        let has_run = |job: &ObjectId| self.records.get(*job).is_some_and(|held| held.summary.has_attempts());
-        let is_concerned = |job: &ObjectId| change.has_majority_changed || has_run(job);
-        self.jobs_to_reconcile.extend(self.records.open().iter().copied().filter(is_concerned));
+        let Some(change) = self.update_ring(now.moment) else { return false };
+        self.reconcile_open_jobs(if change.has_majority_changed {
+            Concerned::AllJobs
+        } else {
+            Concerned::JobsWithAttempts
+        });
         self.dispatcher.handle_view_change();
         self.comparison.set_scale(self.membership.scale());
         if let Some(former) = change.former {
@@ -41,7 +41,9 @@ impl Peer {
 
     fn handle_ring_change(&mut self, now: Now, former: &FormerRing) {
         if former.placement.fingerprint() != self.ring.fingerprint() {
-            self.gossip_urgently |= self.status() == Status::Serving && self.membership.scale().is_small();
+            if self.status() == Status::Serving && self.membership.scale().is_small() {
+                self.gossip_at_once();
+            }
             self.rebalance.begin(now);
         }
         for partition in self.ring.all() {
@@ -127,7 +129,7 @@ impl Peer {
         }
     }
 
-    pub(super) fn update_owner(&mut self, now: Moment, partition: Partition, before: &Placement) {
+    fn update_owner(&mut self, now: Moment, partition: Partition, before: &Placement) {
         if !self.may_own(partition) {
             if self.ownership.release(partition) {
                 self.end_takeover(partition);
@@ -136,7 +138,7 @@ impl Peer {
         }
         let is_back = |node: &NodeId| !before.active_replicas(partition).contains(node);
         let returned: Vec<NodeId> = self.ring.other_replicas(partition).filter(is_back).collect();
-        if self.ownership.handle_replicas(partition, &returned, |node| self.membership.is_live(node)) {
+        if self.handle_returned_replicas(partition, &returned) {
             self.reconcile_partition(partition);
         }
         if self.ownership.owned_since(partition).is_some() {
@@ -178,7 +180,7 @@ impl Peer {
             waiting_for.clear();
         }
         self.ownership.take_over(now, partition, waiting_for);
-        if self.ownership.is_caught_up(partition) {
+        if self.decides_for(partition) {
             self.reconcile_partition(partition);
         }
     }
@@ -201,5 +203,15 @@ impl Peer {
     fn end_takeover(&mut self, partition: Partition) {
         self.comparison.withdraw_takeover(partition, self.records.count_in(partition) > 0);
         self.reconcile_partition(partition);
+    }
+
+    /// Returns `None` if the view is unchanged.
+    fn update_ring(&mut self, now: Moment) -> Option<ViewChange> {
+        self.ring.handle_view(now, self.membership.view_epoch(), self.membership.view())
+    }
+
+    /// Handles the active replicas of an owned partition that are new. Returns whether its jobs must be reconciled.
+    fn handle_returned_replicas(&mut self, partition: Partition, returned: &[NodeId]) -> bool {
+        self.ownership.handle_replicas(partition, returned, |node| self.membership.is_live(node))
     }
 }

@@ -22,21 +22,21 @@ use flockwork_model::request::{
 use flockwork_model::shape::Shape;
 use flockwork_model::spec::{Durability, InvalidField};
 use flockwork_model::stored::FileRequest;
-use flockwork_model::time::{Now, Timestamp};
+use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::{MAX_LIST_RECORDS, Message};
 
-use super::super::effect::Effect;
-use super::super::heavy_requests::MAX_WEIGHT_PER_STEP;
-use super::super::lifecycle::{OwnerAction, TOKEN_REVOKED, due_at, owner_decides};
-use super::super::long_polls::Topic;
-use super::super::membership::Protocol;
-use super::super::pending_reason::{obstacle_of_tasks, pending_reason, wait_for_nodes};
-use super::super::quotas::{Exceeded, MAX_UNFINISHED, QuotaHolder};
-use super::super::records::{Held, Records};
-use super::super::ring::majority;
-use super::super::sabotage::Bug;
-use super::super::storage_queue::Outgoing;
-use super::{CopyWaiter, Peer};
+use super::{Action, CopyWaiter, Peer};
+use crate::effect::Effect;
+use crate::heavy_requests::MAX_WEIGHT_PER_STEP;
+use crate::lifecycle::{OwnerAction, TOKEN_REVOKED, due_at, owner_decides};
+use crate::long_polls::Topic;
+use crate::membership::Protocol;
+use crate::pending_reason::{obstacle_of_tasks, pending_reason, wait_for_nodes};
+use crate::quotas::{Exceeded, MAX_UNFINISHED, QuotaHolder};
+use crate::records::{Held, Records};
+use crate::ring::majority;
+use crate::sabotage::Bug;
+use crate::storage_queue::Outgoing;
 use crate::unknown_job::{unknown_job, with_absent_holders};
 
 /// Maximum number of job IDs that an error names if an ID prefix matches several jobs.
@@ -45,9 +45,12 @@ const MAX_IDS_IN_HINT: usize = 4;
 /// A node accepts jobs with much input until they use the memory that it offers to jobs, divided by this number.
 const INPUT_MEMORY_DIVISOR: u64 = 4;
 
+/// A node takes copies of a person's blobs up to this multiple of the quota. Several nodes can accept blobs at the same time.
+const COPY_QUOTA_FACTOR: u64 = 4;
+
 /// Where a request came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Caller {
+pub(crate) enum Caller {
     /// A client of this node.
     LocalClient {
         /// The number of the call, by which its sender finds the request again.
@@ -61,8 +64,13 @@ pub(super) enum Caller {
     },
 }
 
-/// A node takes copies of a person's blobs up to this multiple of the quota. Several nodes can accept blobs at the same time.
-const COPY_QUOTA_FACTOR: u64 = 4;
+/// A job of a submit that is in memory and not yet on enough disks.
+pub(crate) struct CreatedJob {
+    pub(crate) id: ObjectId,
+    pub(crate) revision: u64,
+    pub(crate) wanted: u32,
+    pub(crate) existed: bool,
+}
 
 impl Peer {
     /// Serves a request at once, or when it is its turn among the heavy ones.
@@ -106,9 +114,9 @@ impl Peer {
     }
 
     /// Answers a request, or lets it wait for news.
-    pub(super) fn serve_now(&mut self, now: Now, caller: Caller, request: Request) {
+    fn serve_now(&mut self, now: Now, caller: Caller, request: Request) {
         if let Some(task) = self.task_without_record(&request) {
-            if let Some(response) = self.serve_task_without_record(now, caller, request, task) {
+            if let Some(response) = self.serve_task_without_record(now, (caller, request), task) {
                 self.storage_queue.send_when_stored(outgoing(caller, response));
             }
             return;
@@ -177,10 +185,7 @@ impl Peer {
             }
             // The asking owner stores its own copy, so this answer need not wait for the disk.
             Request::EqualJobs { keys } => return self.answer_at_once(caller, self.equal_jobs(&keys)),
-            Request::Drain(order) => {
-                let progress = self.serve_drain(now, order);
-                return self.answer_at_once(caller, Response::Drain(progress));
-            }
+            Request::Drain(order) => return self.actions.push_back(Action::Drain { caller, order }),
             Request::NodeImpact(node) => {
                 return self.answer_at_once(caller, Response::NodeImpact(self.node_impact(node)));
             }
@@ -193,13 +198,6 @@ impl Peer {
         };
         // The answer leaves as soon as everything that this node has written so far is on its disk.
         self.storage_queue.send_when_stored(outgoing(caller, response));
-    }
-
-    /// Serves the requests again that wait for news about `topic`.
-    pub(super) fn serve_waiting(&mut self, now: Now, topic: Topic) {
-        for (caller, request) in self.long_polls.take(now.moment, topic) {
-            self.serve(now, caller, request);
-        }
     }
 
     /// Returns the only job whose ID begins with the prefix, or the response to send if there is not exactly one.
@@ -224,7 +222,7 @@ impl Peer {
             }
             (None, _) => {
                 let partition = self.ring.partition_of(prefix.low);
-                let decides = self.ownership.is_caught_up(partition);
+                let decides = self.decides_for(partition);
                 let is_stored_here = self.ring.preference_list(partition).iter().any(|it| self.membership.is_live(*it));
                 if decides && !is_stored_here && self.absences.may_have_other_side() {
                     let message = format!("no node that would store the job {prefix} is in reach");
@@ -245,7 +243,7 @@ impl Peer {
         if self.records.get(task).is_some() {
             return Ok(task);
         }
-        if !self.ownership.is_caught_up(self.records.partition_of(array)) {
+        if !self.decides_for(self.records.partition_of(array)) {
             return Err(Response::NotOwner);
         }
         let error = RequestError::new(ErrorCode::NotFound, format!("job {array} has no task {number}"));
@@ -278,7 +276,7 @@ impl Peer {
             record: held.record(),
             version: held.version,
             by: me,
-            by_owner: self.ownership.is_caught_up(partition),
+            by_owner: self.decides_for(partition),
             as_of: now.wall,
             replicas: active.iter().map(|node| (*node, *node == me || agrees(*node))).collect(),
         })
@@ -300,12 +298,8 @@ impl Peer {
         let deadline = now.moment + self.config.timing.acknowledge_within;
         // One job can occur many times, with the same key. Each check goes through all its waiters.
         let distinct: BTreeSet<ObjectId> = awaited.iter().map(|(_, created)| created.id).collect();
-        for (at, CreatedJob { id, revision, wanted, existed }) in awaited {
-            let waiter = CopyWaiter::Submit { submit, at, existed };
-            self.replication.wait(id, revision, wanted, deadline, waiter);
-            if self.storage_queue.is_stored(id) || self.sabotage.has(Bug::AcknowledgeBeforeSync) {
-                self.replication.handle_stored_here(id, revision);
-            }
+        for (at, written) in awaited {
+            self.wait_for_copies(&written, deadline, CopyWaiter::Submit { submit, at, existed: written.existed });
         }
         for id in distinct {
             self.check_copies(now, id);
@@ -326,14 +320,14 @@ impl Peer {
         let is_last_replica = || self.ring.active_replicas(partition).iter().all(|node| *node == self.me.node);
         let takes = match self.status() {
             _ if self.is_part_time() => false,
-            Status::Serving => self.ownership.is_caught_up(partition) || accept_without_ownership,
+            Status::Serving => self.decides_for(partition) || accept_without_ownership,
             // The jobs that still run must be able to store their work. If all nodes drain, they stay replicas.
             Status::Draining if submission.file.is_some() && (is_last_replica() || self.ring.is_replica(partition)) => {
                 true
             }
             // A draining node still acknowledges jobs that it already has. It creates no new ones: it would be their
             // only replica and then stop.
-            Status::Draining if self.records.get(id).is_some() => self.ownership.is_caught_up(partition),
+            Status::Draining if self.records.get(id).is_some() => self.decides_for(partition),
             Status::Draining if is_last_replica() => {
                 let refusal = RequestError::new(
                     ErrorCode::Unavailable,
@@ -574,7 +568,7 @@ impl Peer {
 
     pub(super) fn explain(&self, now: Now, job: ObjectId) -> Response {
         let partition = self.records.partition_of(job);
-        let Some(held) = self.records.get(job).filter(|_| self.ownership.is_caught_up(partition)) else {
+        let Some(held) = self.records.get(job).filter(|_| self.decides_for(partition)) else {
             return Response::NotOwner;
         };
         let record = held.record();
@@ -673,8 +667,36 @@ impl Peer {
         }
     }
 
-    fn answer_at_once(&mut self, caller: Caller, response: Response) {
+    pub(super) fn answer_at_once(&mut self, caller: Caller, response: Response) {
         self.storage_queue.send(outgoing(caller, response));
+    }
+
+    /// Ends the wait of the requests for news about `topic`.
+    pub(super) fn wake(&mut self, now: Moment, topic: Topic) {
+        self.woken.extend(self.long_polls.take(now, topic));
+    }
+
+    pub(super) fn wake_overdue(&mut self, now: Moment) {
+        while let Some(overdue) = self.long_polls.take_overdue(now) {
+            self.woken.push_back(overdue);
+        }
+    }
+
+    /// Serves one request again whose wait has ended. Returns `false` if there is none.
+    pub(super) fn serve_woken(&mut self, now: Now) -> bool {
+        let Some((caller, request)) = self.woken.pop_front() else { return false };
+        self.serve(now, caller, request);
+        true
+    }
+
+    /// Serves the heavy requests whose turn it is. Returns whether there were any.
+    pub(super) fn serve_heavy(&mut self, now: Now) -> bool {
+        let mut progress = false;
+        while let Some((caller, request)) = self.heavy_requests.poll(now.moment) {
+            progress = true;
+            self.serve_now(now, caller, request);
+        }
+        progress
     }
 }
 
@@ -685,12 +707,4 @@ fn outgoing(caller: Caller, response: Response) -> Outgoing {
             Outgoing::Effect(Effect::Send { to: node, message: Message::Response { call, response } })
         }
     }
-}
-
-/// A job of a submit that is in memory and not yet on enough disks.
-pub(super) struct CreatedJob {
-    pub(super) id: ObjectId,
-    pub(super) revision: u64,
-    pub(super) wanted: u32,
-    pub(super) existed: bool,
 }

@@ -16,11 +16,11 @@ use flockwork_model::job::Job;
 use flockwork_model::time::Now;
 
 use crate::effect::{BlobFetchResult, Effect};
-use crate::peer::Peer;
+use crate::peer::{Peer, ReplicaEvent};
 
 impl Peer {
     /// Updates the references to blobs before `record` replaces the record that is held.
-    pub(in crate::peer) fn update_blob_references(&mut self, job: ObjectId, record: &Job) {
+    pub(crate) fn update_blob_references(&mut self, job: ObjectId, record: &Job) {
         let before = self.blobs_of(job);
         let after = record.blobs().into_iter().chain(self.other_checkpoints(job)).collect();
         for id in self.blobs.update_references(job, &before, &after) {
@@ -28,7 +28,7 @@ impl Peer {
         }
     }
 
-    pub(in crate::peer) fn remove_blob_references(&mut self, job: ObjectId) {
+    pub(crate) fn remove_blob_references(&mut self, job: ObjectId) {
         let before = self.blobs_of(job);
         self.newer_checkpoints.remove(&job);
         let after = self.other_checkpoints(job).collect();
@@ -39,14 +39,15 @@ impl Peer {
     }
 
     /// Releases the checkpoint of a pod that has started or does not start any more.
-    pub(in crate::peer) fn release_start_checkpoint(&mut self, key: AttemptKey) {
+    pub(crate) fn release_start_checkpoint(&mut self, key: AttemptKey) {
         if self.pods.unread_checkpoints(key.job).next().is_some() {
-            self.change_blob_references(key.job, |peer| peer.pods.release_checkpoint(key.claim));
+            self.pods.release_checkpoint(key.claim);
+            self.keep_for_pods(key.job, self.pods.unread_checkpoints(key.job).collect());
         }
     }
 
     /// Runs `change`, which adds or removes references to blobs outside of the job's record.
-    pub(in crate::peer) fn change_blob_references(&mut self, job: ObjectId, change: impl FnOnce(&mut Self)) {
+    pub(crate) fn change_blob_references(&mut self, job: ObjectId, change: impl FnOnce(&mut Self)) {
         let before = self.blobs_of(job);
         change(self);
         let after = self.blobs_of(job);
@@ -58,7 +59,7 @@ impl Peer {
     /// The checkpoints of the job that are needed although its record may not refer to them.
     fn other_checkpoints(&self, job: ObjectId) -> impl Iterator<Item = BlobRef> + '_ {
         let newer = self.newer_checkpoints.get(&job).map(|newer| newer.checkpoint.blob);
-        newer.into_iter().chain(self.pods.unread_checkpoints(job))
+        newer.into_iter().chain(self.unread_checkpoints.get(&job).into_iter().flatten().copied())
     }
 
     fn blobs_of(&self, job: ObjectId) -> BTreeSet<BlobRef> {
@@ -67,7 +68,7 @@ impl Peer {
         named.into_iter().chain(self.other_checkpoints(job)).collect()
     }
 
-    pub(in crate::peer) fn update_missing_blobs(&mut self, job: ObjectId) {
+    pub(crate) fn update_missing_blobs(&mut self, job: ObjectId) {
         let lacking = self.blobs_of(job).iter().any(|name| self.blobs.is_missing(name.id));
         self.records.set_lacks_blobs(job, lacking);
         if !lacking && self.unacknowledged_pushes.contains_key(&job) && self.keeps_record(job) {
@@ -81,7 +82,7 @@ impl Peer {
     }
 
     /// Fetches missing blobs from other nodes. Returns whether there was anything to do.
-    pub(in crate::peer) fn fetch_blobs(&mut self, now: Now) -> bool {
+    pub(crate) fn fetch_blobs(&mut self, now: Now) -> bool {
         let mut progress = false;
         let mut nowhere = Vec::new();
         loop {
@@ -152,7 +153,7 @@ impl Peer {
     }
 
     /// Saves blobs that were missing, and continues what waited for them.
-    pub(in crate::peer) fn save_received_blobs(&mut self, now: Now, came: &[BlobId]) {
+    pub(crate) fn save_received_blobs(&mut self, now: Now, came: &[BlobId]) {
         for id in came {
             self.storage_queue.save_blob(*id);
             // A record counts as stored only when its blobs are, so it is saved again in the same commit.
@@ -164,15 +165,33 @@ impl Peer {
     }
 
     /// Continues what waited for a blob. The blob has arrived, or no live node has it.
-    pub(in crate::peer) fn continue_after_blob(&mut self, now: Now, id: BlobId) {
+    pub(crate) fn continue_after_blob(&mut self, now: Now, id: BlobId) {
         for job in self.blobs.jobs_of(id) {
             self.resolve_newer_checkpoint(now, job, id);
             self.update_missing_blobs(job);
             if !self.expects_blobs(job) {
                 self.request_push(job);
             }
-            for claim in self.pods.waiting_of(job) {
-                self.start_pod(now, job, claim);
+            self.replica_events.push_back(ReplicaEvent::BlobSettled(job));
+        }
+    }
+
+    /// Sets the checkpoints that the starting pods of a job have yet to read. They stay, also if the record gets a newer one.
+    pub(crate) fn keep_for_pods(&mut self, job: ObjectId, checkpoints: Vec<BlobRef>) {
+        self.change_blob_references(job, |replica| {
+            if checkpoints.is_empty() {
+                replica.unread_checkpoints.remove(&job);
+            } else {
+                replica.unread_checkpoints.insert(job, checkpoints);
+            }
+        });
+    }
+
+    /// Asks `node` first for the missing blobs of these records.
+    pub(super) fn expect_blobs_from(&mut self, node: NodeId, jobs: &[ObjectId]) {
+        for held in jobs.iter().filter_map(|job| self.records.get(*job)).filter(|held| held.lacks_blobs) {
+            for blob in held.record().blobs() {
+                self.blobs.note_likely_holder(blob.id, node);
             }
         }
     }

@@ -21,7 +21,7 @@ use flockwork_model::job::Version;
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::{MAX_FETCHED_RECORDS, Message};
 
-use crate::comparison::{ComparisonResult, Difference, Purpose};
+use crate::comparison::{ComparisonAction, ComparisonAnswer, ComparisonResult, Difference, Purpose};
 use crate::peer::Peer;
 use crate::replication::MAX_PUSH_BYTES;
 use crate::sabotage::Bug;
@@ -31,38 +31,38 @@ const COMPLETE_COMPARISON_ODDS: u32 = 16;
 
 /// For each partition and node: the digest of both copies in the latest comparison, or `None` if they differed.
 #[derive(Debug, Default)]
-pub(in crate::peer) struct InSyncReplicas(BTreeMap<(Partition, NodeId), Option<Version>>);
+pub(crate) struct InSyncReplicas(BTreeMap<(Partition, NodeId), Option<Version>>);
 
 impl InSyncReplicas {
     /// Returns whether the latest comparison of `partition` with `peer` found no difference. Without a comparison:
     /// `false`.
-    pub(in crate::peer) fn agrees(&self, partition: Partition, peer: NodeId) -> bool {
+    pub(crate) fn agrees(&self, partition: Partition, peer: NodeId) -> bool {
         matches!(self.0.get(&(partition, peer)), Some(Some(_)))
     }
 
     /// Returns whether the copies were equal with this digest. `None` without a comparison.
-    fn agrees_on(&self, partition: Partition, peer: NodeId, digest: Version) -> Option<bool> {
+    pub(crate) fn agrees_on(&self, partition: Partition, peer: NodeId, digest: Version) -> Option<bool> {
         self.0.get(&(partition, peer)).map(|agreed| *agreed == Some(digest))
     }
 
     /// Returns whether the latest comparison of `partition` with `peer` found a difference. Without a comparison: `false`.
-    fn differs(&self, partition: Partition, peer: NodeId) -> bool {
+    pub(crate) fn differs(&self, partition: Partition, peer: NodeId) -> bool {
         self.0.get(&(partition, peer)) == Some(&None)
     }
 
     /// Returns the partitions that differed in the latest comparison, each with the other node.
-    pub(super) fn differing(&self) -> impl Iterator<Item = (Partition, NodeId)> + '_ {
+    pub(crate) fn differing(&self) -> impl Iterator<Item = (Partition, NodeId)> + '_ {
         self.0.iter().filter(|(_, agreed)| agreed.is_none()).map(|(key, _)| *key)
     }
 
     /// Notes the result of a comparison. Returns `true` if the copies differ now and the previous comparison did not
     /// show this.
-    fn note(&mut self, partition: Partition, peer: NodeId, agreed: Option<Version>) -> bool {
+    pub(crate) fn note(&mut self, partition: Partition, peer: NodeId, agreed: Option<Version>) -> bool {
         self.0.insert((partition, peer), agreed) != Some(None) && agreed.is_none()
     }
 
     /// Forgets the results for `partition` with nodes that are not in `peers`.
-    pub(in crate::peer) fn retain(&mut self, partition: Partition, peers: &[NodeId]) {
+    pub(crate) fn retain(&mut self, partition: Partition, peers: &[NodeId]) {
         let of_partition = self.0.range((partition, NodeId(0))..=(partition, NodeId(u32::MAX)));
         let others: Vec<_> = of_partition.map(|(key, _)| *key).filter(|(_, node)| !peers.contains(node)).collect();
         for other in others {
@@ -73,7 +73,7 @@ impl InSyncReplicas {
 
 /// The records that another node has asked for in a comparison, and has not been sent yet.
 #[derive(Debug)]
-pub(in crate::peer) struct OpenFetch {
+pub(crate) struct OpenFetch {
     from: NodeId,
     round: u64,
     jobs: VecDeque<ObjectId>,
@@ -82,7 +82,7 @@ pub(in crate::peer) struct OpenFetch {
 impl Peer {
     /// Starts a comparison with one random live member: all partitions that both should hold, and misplaced copies that
     /// the member should have.
-    pub(in crate::peer) fn compare_with_random_member(&mut self, now: Now) {
+    pub(crate) fn compare_with_random_member(&mut self, now: Now) {
         if self.sabotage.has(Bug::SkipAntiEntropy) {
             return;
         }
@@ -106,7 +106,9 @@ impl Peer {
                 // An executor has few records of a partition, and the answer would list all. A push brings back what is newer.
                 let running =
                     self.records.in_partition(partition).filter(|(_, held)| held.runs_on(self.membership.me()));
-                running.for_each(|(job, _)| self.replication.push_once(job, peer));
+                for job in running.map(|(job, _)| job).collect::<Vec<_>>() {
+                    self.replication.push_once(job, peer);
+                }
             } else if is_complete || self.may_differ(now, partition, peer) {
                 self.comparison.request(peer, partition, Purpose::Routine);
             }
@@ -134,15 +136,9 @@ impl Peer {
 
     /// Answers a comparison that another node began. That node treats sealed records as expired if their hour is before
     /// `horizon`. If `takeover` is true, this node stops deciding for the partitions.
-    pub(in crate::peer) fn handle_compare(
-        &mut self,
-        now: Now,
-        from: NodeId,
-        round: u64,
-        takeover: bool,
-        horizon: u32,
-        digests: &[(Partition, Version)],
-    ) {
+    pub(crate) fn handle_compare(&mut self, now: Now, from: NodeId, question: Message) {
+        let Message::Compare { round, takeover, horizon, digests } = question else { return };
+        self.handle_horizon(now, from, horizon);
         let is_in_range = |(partition, _): &(Partition, Version)| u32::from(partition.0) < self.ring.partitions();
         if !self.membership.is_live(from) || !digests.iter().all(is_in_range) {
             // If the sender is down in this node's view, another node has taken over its partitions. The sender must
@@ -154,7 +150,7 @@ impl Peer {
             return self.send(from, Message::Differences { round, horizon, partitions, unsaved });
         }
         let mut differing = Vec::new();
-        for (partition, theirs) in digests {
+        for (partition, theirs) in &digests {
             if takeover {
                 self.step_down(now.moment, *partition, from);
             }
@@ -175,16 +171,16 @@ impl Peer {
     }
 
     /// Notes the records that a comparison found missing on another node. They are sent in parts, over several steps.
-    pub(in crate::peer) fn handle_fetch(&mut self, from: NodeId, round: u64, jobs: Vec<ObjectId>) {
+    pub(crate) fn handle_fetch(&mut self, from: NodeId, round: u64, jobs: Vec<ObjectId>) {
         // A node has one comparison with this node at a time.
         self.fetches.retain(|fetch| fetch.from != from || fetch.round >= round);
         self.fetches.push_back(OpenFetch { from, round, jobs: jobs.into() });
     }
 
     /// Sends the next part of the oldest fetch. Returns `false` if there is none.
-    pub(in crate::peer) fn continue_fetch(&mut self, now: Moment) -> bool {
+    pub(crate) fn continue_fetch(&mut self, now: Moment) -> bool {
         let Some(fetch) = self.fetches.front_mut() else { return false };
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let (mut records, mut bytes, mut weight) = (Vec::new(), 0, 0);
         while records.len() < MAX_FETCHED_RECORDS
             && bytes < MAX_PUSH_BYTES
             && let Some(job) = fetch.jobs.pop_front()
@@ -192,10 +188,11 @@ impl Peer {
             let Some(held) = self.records.get(job) else { continue };
             records.push(held.record());
             bytes += held.load_bytes();
-            self.work += held.weight();
+            weight += held.weight();
         }
         let (to, round, last) = (fetch.from, fetch.round, fetch.jobs.is_empty());
         self.fetches.pop_front_if(|_| last);
+        self.add_work(weight);
         let known_for = self.records.known_for(now, &records);
         self.send(to, Message::Fetched { round, records, known_for, last });
         true
@@ -203,7 +200,7 @@ impl Peer {
 
     /// Applies what a comparison found in the partitions that differ: notes the equal copies, and which blobs the other
     /// node has.
-    pub(in crate::peer) fn apply_difference(&mut self, now: Now, peer: NodeId, difference: &Difference) {
+    fn apply_difference(&mut self, now: Now, peer: NodeId, difference: &Difference) {
         for (job, version) in &difference.same {
             let is_misplaced = !self.ring.is_replica(self.records.partition_of(*job));
             if let Some(held) = self.records.get(*job).filter(|held| !is_misplaced && held.compared() == *version) {
@@ -220,25 +217,11 @@ impl Peer {
 
     /// Applies the result of a comparison: confirms equal copies, repeats the comparison if copies differed, and
     /// continues takeovers.
-    pub(in crate::peer) fn finish_comparison(&mut self, now: Now, compared: ComparisonResult) {
-        let ComparisonResult { peer, purpose, asked_at, horizon, same, differed, unsaved } = compared;
+    fn finish_comparison(&mut self, now: Now, compared: ComparisonResult) {
+        self.confirm_equal_partitions(now, &compared);
+        let ComparisonResult { peer, purpose, asked_at, same, differed, .. } = compared;
         self.counters.comparisons += 1;
         self.counters.differing_partitions += differed.len() as u64;
-        for (partition, digest) in &same {
-            // If this node will hand off its copy, it needs acknowledgements: an equal copy alone is no promise to keep
-            // the record. Also, the answer does not cover records that changed here after the question was sent.
-            if !self.ring.is_replica(*partition) || self.records.digest(*partition, horizon) != *digest {
-                continue;
-            }
-            let is_pushed = |job: &ObjectId| self.replication.is_spreading(*job) && !unsaved.contains(job);
-            let held = self.records.in_partition(*partition);
-            let confirmed = held.filter(|(job, held)| is_pushed(job) && held.counts_at(horizon));
-            let confirmed: Vec<_> = confirmed.map(|(job, held)| (job, held.revision, held.version)).collect();
-            for (job, revision, version) in confirmed {
-                self.replication.note_copy(job, peer, revision, version);
-                self.check_copies(now, job);
-            }
-        }
         let shown = same.iter().map(|(p, digest)| (*p, Some(*digest))).chain(differed.iter().map(|p| (*p, None)));
         for (partition, agreed) in shown {
             // Ignore nodes that are no active replicas, because they will drop their copies.
@@ -259,12 +242,79 @@ impl Peer {
 
     /// Pushes records again that have waited for confirmation for longer than `compare_interval`. A comparison does not
     /// confirm a record that changed meanwhile, so such records remain.
-    pub(in crate::peer) fn resend_overdue_objects(&mut self, now: Moment) {
+    pub(crate) fn resend_overdue_objects(&mut self, now: Moment) {
         let overdue = self.replication.take_overdue(now, self.config.timing.compare_interval);
         for job in &overdue {
             self.retarget(*job);
             self.jobs_to_reconcile.insert(*job);
         }
         self.replication.push_again(&overdue);
+    }
+
+    /// Continues the comparisons that have got an answer. Returns whether there were any.
+    pub(crate) fn carry_out_comparisons(&mut self, now: Now) -> bool {
+        let mut progress = false;
+        while let Some(action) = self.comparison.poll_action() {
+            progress = true;
+            match action {
+                ComparisonAction::Ask(peer, message) => self.send(peer, message),
+                ComparisonAction::Done(compared) => self.finish_comparison(now, compared),
+            }
+        }
+        progress
+    }
+
+    /// Begins the verifications and comparisons that are due. Returns whether there were any.
+    pub(crate) fn send_questions(&mut self, now: Now) -> bool {
+        let mut progress = self.ask_for_verification(now.moment);
+        while let Some((to, message)) = self.comparison.poll_message(now.moment, self.horizon(now), &self.records) {
+            progress = true;
+            self.send(to, message);
+        }
+        progress
+    }
+
+    pub(crate) fn handle_differences(&mut self, now: Now, from: NodeId, answer: ComparisonAnswer) {
+        // A node that has only misplaced copies hands them off. If it also fetched newer versions, it would never finish.
+        let (me, ring, records) = (self.membership.me(), &self.ring, &self.records);
+        let wants = |job: ObjectId| match records.get(job) {
+            Some(held) => ring.is_replica(records.partition_of(job)) || held.runs_on(me),
+            None => ring.should_keep(me.node, records.partition_of(job)),
+        };
+        let difference = self.comparison.handle_differences(now.moment, from, answer, records, wants);
+        self.apply_difference(now, from, &difference);
+    }
+
+    pub(crate) fn handle_fetched(&mut self, now: Now, from: NodeId, fetched: Message) {
+        let Message::Fetched { round, records, known_for, last } = fetched else { return };
+        let known_for = BTreeMap::from_iter(known_for);
+        let mut came = Vec::with_capacity(records.len());
+        for record in records {
+            let job = record.id;
+            if let Some(version) = self.absorb_known(now, from, record, known_for.get(&job)) {
+                came.push((job, version));
+            }
+        }
+        self.comparison.handle_fetched(now.moment, from, round, came, last);
+    }
+
+    /// Counts the pending pushes of the partitions that were equal as confirmed.
+    fn confirm_equal_partitions(&mut self, now: Now, compared: &ComparisonResult) {
+        let &ComparisonResult { peer, horizon, .. } = compared;
+        for (partition, digest) in &compared.same {
+            // If this node will hand off its copy, it needs acknowledgements: an equal copy alone is no promise to keep
+            // the record. Also, the answer does not cover records that changed here after the question was sent.
+            if !self.ring.is_replica(*partition) || self.records.digest(*partition, horizon) != *digest {
+                continue;
+            }
+            let is_pushed = |job: &ObjectId| self.replication.is_spreading(*job) && !compared.unsaved.contains(job);
+            let held = self.records.in_partition(*partition);
+            let confirmed = held.filter(|(job, held)| is_pushed(job) && held.counts_at(horizon));
+            let confirmed: Vec<_> = confirmed.map(|(job, held)| (job, held.revision, held.version)).collect();
+            for (job, revision, version) in confirmed {
+                self.replication.note_copy(job, peer, revision, version);
+                self.check_copies(now, job);
+            }
+        }
     }
 }

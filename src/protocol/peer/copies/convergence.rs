@@ -39,7 +39,7 @@ impl Peer {
     }
 
     /// Returns how far the cluster has converged, as this node sees it.
-    pub(in crate::peer) fn convergence(&self, now: Now) -> Convergence {
+    pub(crate) fn convergence(&self, now: Now) -> Convergence {
         let live = self.membership.view().values().filter(|member| member.is_live());
         let replicated_partitions = self.ring.replicated().count() as u32;
         let behind = self.partitions_behind(now.moment);
@@ -58,20 +58,19 @@ impl Peer {
         }
     }
 
-    /// Updates the verdict, and how many records are left to move. Returns whether the sync report has changed.
-    pub(in crate::peer) fn update_convergence(&mut self, now: Now) -> bool {
+    /// Updates how many records are left to move, and returns what the verdict needs.
+    pub(crate) fn observe(&mut self, now: Now) -> Observation {
         let behind = self.partitions_behind(now.moment);
         self.convergence.update(now, self.is_converged_now(&behind));
         self.rebalance.update(self.count_misplaced_copies(), behind.len() as u32);
-        let observation = Observation {
+        Observation {
             ring: self.ring.fingerprint(),
             live_members: self.membership.view().values().filter(|member| member.is_live()).count(),
             records: self.records.len(),
             commits: self.storage_queue.commits(),
             waits: self.waits(),
             differing: self.differing_partitions(behind),
-        };
-        self.verdict.handle_observation(now, observation, self.membership.view())
+        }
     }
 
     fn waits(&self) -> Vec<(Wait, u64)> {
@@ -99,7 +98,7 @@ impl Peer {
         let unequal = behind.into_iter().chain(self.comparison.differing());
         let mut differing: BTreeMap<_, _> = unequal.map(|partition| (partition, None)).collect();
         // A node that stops keeps its copies on purpose, and so does one whose partition has too few.
-        for partition in self.records.partitions_held().iter().filter(|_| self.leaving.is_none()) {
+        for partition in self.records.partitions_held().iter().filter(|_| !self.is_leaving) {
             if let Some(job) = self.misplaced_copies_in(partition).next()
                 && !self.has_too_few_copies(partition)
             {
@@ -121,12 +120,12 @@ impl Peer {
     }
 
     /// Returns the partitions of this node whose copies, as far as it knows, are not equal everywhere.
-    pub(super) fn partitions_behind(&self, now: Moment) -> BTreeSet<Partition> {
+    fn partitions_behind(&self, now: Moment) -> BTreeSet<Partition> {
         let spreading = self.replication.spreading();
         let lagging = spreading.filter(|(_, since)| now.since(*since) > MAX_PUSH_DELAY);
         let lagging: PartitionSet = lagging.map(|(job, _)| self.records.partition_of(job)).collect();
         let lagging = lagging.iter().filter(|partition| self.ring.is_replica(*partition));
-        let not_caught_up = self.ring.owned().filter(|partition| !self.ownership.is_caught_up(*partition));
+        let not_caught_up = self.ring.owned().filter(|partition| !self.decides_for(*partition));
         let differing = self.in_sync_replicas.differing();
         // A temporary replica receives only new writes at first. The older records count as missing copies, not as
         // differences.
@@ -145,10 +144,6 @@ impl Peer {
     /// Returns whether the partition has open jobs. Their records change often, so copies differ for a moment.
     fn is_busy(&self, partition: Partition) -> bool {
         self.records.in_partition(partition).any(|(_, held)| !held.state().is_terminal())
-    }
-
-    pub(in crate::peer) fn has_no_pending_push(&self) -> bool {
-        self.replication.spreading().next().is_none()
     }
 
     /// Returns how many records of this node have fewer copies than wanted because members are down.

@@ -7,11 +7,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::copies::sweep::{MIN_PAUSE, Standing};
-use crate::peer::Peer;
-use crate::peer::serve::CreatedJob;
-use crate::sabotage::Bug;
-use crate::storage::file_index::{first_task, needs_of};
 use flockwork_model::features::{STORAGE_LEVEL, lowest_level_of_all};
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{AttemptKey, Dot, NodeId, ObjectId};
@@ -23,60 +18,66 @@ use flockwork_model::stored::{Save, SaveKind};
 use flockwork_model::time::Now;
 use flockwork_model::wire::{MAX_KEPT_FILES, Message};
 
+use crate::copies::sweep::{MIN_PAUSE, Standing};
+use crate::peer::serve::CreatedJob;
+use crate::peer::{Action, Peer};
+use crate::sabotage::Bug;
+use crate::storage::file_index::{first_task, needs_of};
+
 /// The time for which the offer to reuse an attempt, with its directories, can be on its way.
 const OFFER_TIME: Duration = Duration::from_secs(10);
 
 impl Peer {
     /// Makes candidates of the files that removed attempts have saved.
-    pub(in crate::peer) fn handle_removed_attempts(&mut self, now: Now, claims: &[Dot]) {
+    pub(crate) fn handle_removed_attempts(&mut self, now: Now, claims: &[Dot]) {
         for claim in claims {
             for file in self.records.files().saved_by(*claim) {
-                self.kept_files.sweep.add_of_removed(now.moment, file, *claim);
+                self.sweep.add_of_removed(now.moment, file, *claim);
             }
         }
     }
 
-    pub(in crate::peer) fn handle_released_files(&mut self, now: Now, files: &[ObjectId]) {
+    pub(crate) fn handle_released_files(&mut self, now: Now, files: &[ObjectId]) {
         for file in files.iter().filter(|file| self.records.get(**file).is_some()) {
-            self.kept_files.sweep.add(now.moment, *file);
+            self.sweep.add(now.moment, *file);
         }
     }
 
     /// Answers to which of `ids` the records and the open submits of this node refer.
-    pub(in crate::peer) fn answer_sweep(&mut self, now: Now, from: NodeId, round: u64, mut ids: Vec<ObjectId>) {
+    pub(crate) fn answer_sweep(&mut self, from: NodeId, round: u64, mut ids: Vec<ObjectId>) {
         let dot = Dot { actor: self.me, counter: 0 };
         let submits = self.client_requests.open_submits().map(|job| Job::new(job.id, Arc::clone(&job.submission), dot));
         let named: BTreeSet<ObjectId> = submits.flat_map(|job| needs_of(&job).collect::<Vec<_>>()).collect();
         ids.retain(|id| {
             [*id, first_task(*id)].iter().any(|id| named.contains(id) || self.records.files().refers_to(*id))
         });
-        self.tell(now, from, Message::Needed { round, ids });
+        self.tell(from, Message::Needed { round, ids });
     }
 
-    pub(in crate::peer) fn handle_needed(&mut self, now: Now, from: NodeId, round: u64, ids: &[ObjectId]) {
-        let unused = self.kept_files.sweep.handle_needed(now.moment, from, round, ids);
+    pub(crate) fn handle_needed(&mut self, now: Now, from: NodeId, round: u64, ids: &[ObjectId]) {
+        let unused = self.sweep.handle_needed(now.moment, from, round, ids);
         self.free(now, unused);
     }
 
     /// Sends a message to a member, which may be this node.
-    pub(in crate::peer) fn tell(&mut self, now: Now, to: NodeId, message: Message) {
+    pub(crate) fn tell(&mut self, to: NodeId, message: Message) {
         if to == self.me.node {
-            self.deliver(now, to, message);
+            self.actions.push_back(Action::Deliver(Box::new(message)));
         } else {
             self.send(to, message);
         }
     }
 
-    pub(in crate::peer) fn tell_all(&mut self, now: Now, message: &Message) {
+    fn tell_all(&mut self, message: &Message) {
         let members =
             self.membership.view().values().filter(|it| it.is_live() && it.info.feature_level >= STORAGE_LEVEL);
         for node in members.map(|member| member.info.node).collect::<Vec<_>>() {
-            self.tell(now, node, message.clone());
+            self.tell(node, message.clone());
         }
     }
 
     /// Announces a durable save. It also replaces the checkpoints of the attempts that can save no more.
-    pub(in crate::peer) fn announce_save(&mut self, now: Now, key: AttemptKey, save: Save) {
+    pub(crate) fn announce_save(&mut self, key: AttemptKey, save: Save) {
         let Some(record) = self.records.get(key.job).map(|held| held.record()) else { return };
         if lowest_level_of_all(self.membership.view()) < STORAGE_LEVEL {
             return;
@@ -87,11 +88,11 @@ impl Peer {
             is_newest && **claim != key.claim && !it.is_live() && it.outcome.reported_by_executor
         });
         for save in ended.map(|(claim, _)| Save::last(*claim, SaveKind::Checkpoint)).chain([save]) {
-            self.tell_all(now, &Message::DurableSave { save });
+            self.tell_all(&Message::DurableSave { save });
         }
     }
 
-    pub(in crate::peer) fn end_earlier_saves(&mut self, now: Now, newest: Save) {
+    pub(crate) fn end_earlier_saves(&mut self, now: Now, newest: Save) {
         let is_earlier = |save: &Save| save.series == newest.series && save.serial < newest.serial;
         for file in self.records.files().saved_by(newest.series.0) {
             let record = self.records.get(file).map(|held| held.record());
@@ -105,21 +106,17 @@ impl Peer {
                 record.end_shared_uses();
             }
             if !record.is_freed() {
-                self.kept_files.sweep.add(now.moment, file);
+                self.sweep.add(now.moment, file);
             }
             self.save_and_push(now, record);
         }
     }
 
     /// Removes ended jobs, and tells all members to delete their logs.
-    pub(in crate::peer) fn remove_jobs(
-        &mut self,
-        now: Now,
-        jobs: &[ObjectId],
-    ) -> Vec<Result<CreatedJob, SubmitOutcome>> {
+    pub(crate) fn remove_jobs(&mut self, now: Now, jobs: &[ObjectId]) -> Vec<Result<CreatedJob, SubmitOutcome>> {
         let written: Vec<_> = jobs.iter().map(|job| self.remove_on_request(now, *job)).collect();
         let jobs = written.iter().flatten().map(|removed| removed.id).collect();
-        self.tell_all(now, &Message::RemovedJobs { jobs });
+        self.tell_all(&Message::RemovedJobs { jobs });
         written
     }
 
@@ -132,7 +129,7 @@ impl Peer {
         }
         record.update_later(|later| later.removed = true);
         self.save_and_push(now, record);
-        self.kept_files.sweep.add(now.moment, job);
+        self.actions.push_back(Action::FreeFilesOf(job));
         Ok(self.existing_job(now, job, self.copies_wanted(Durability::Majority, self.records.partition_of(job)), true))
     }
 
@@ -149,8 +146,8 @@ impl Peer {
     }
 
     /// Asks all members about the candidates that are due.
-    pub(in crate::peer) fn sweep(&mut self, now: Now) {
-        if self.kept_files.sweep.poll_timeout().is_none_or(|at| at > now.moment) {
+    pub(crate) fn ask_about_candidates(&mut self, now: Now) {
+        if self.sweep.poll_timeout().is_none_or(|at| at > now.moment) {
             return;
         }
         let (members, horizon, wall) =
@@ -169,8 +166,8 @@ impl Peer {
                 _ => Standing::Open(held.version, MIN_PAUSE),
             }
         };
-        if let Some(question) = self.kept_files.sweep.handle_timeout(now.moment, members, standing) {
-            self.tell_all(now, &question);
+        if let Some(question) = self.sweep.handle_timeout(now.moment, members, standing) {
+            self.tell_all(&question);
         }
     }
 
@@ -179,7 +176,7 @@ impl Peer {
         let (mut files, mut claims) = (BTreeSet::new(), Vec::new());
         for (id, version) in unused {
             let Some(held) = self.records.get(id).filter(|held| held.version == version) else {
-                self.kept_files.sweep.add(now.moment, id);
+                self.sweep.add(now.moment, id);
                 continue;
             };
             let mut record = Arc::unwrap_or_clone(held.record());
@@ -187,19 +184,18 @@ impl Peer {
             if !record.is_file() {
                 claims.extend(record.attempts.keys());
             } else if held.counts_at(self.horizon(now)) {
-                record.end_saves(|save| self.kept_files.sweep.is_removed(save.series.0));
+                record.end_saves(|save| self.sweep.is_removed(save.series.0));
                 record.end_shared_uses();
                 self.save_and_push(now, record);
             } else {
-                self.counters.expired += 1;
-                self.drop_record(id);
+                self.expire_record(id);
             }
         }
         for claims in claims.chunks(MAX_KEPT_FILES) {
-            self.tell_all(now, &Message::RemovedAttempts { claims: claims.to_vec() });
+            self.tell_all(&Message::RemovedAttempts { claims: claims.to_vec() });
         }
         for files in Vec::from_iter(files).chunks(MAX_KEPT_FILES) {
-            self.tell_all(now, &Message::ReleasedFiles { files: files.to_vec() });
+            self.tell_all(&Message::ReleasedFiles { files: files.to_vec() });
         }
     }
 }

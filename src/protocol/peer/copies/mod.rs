@@ -1,11 +1,11 @@
 //! `Peer` sends, receives, compares and finally deletes the copies of records.
 
 mod blobs;
-pub(super) mod comparing;
+pub(crate) mod comparing;
 mod convergence;
 mod freeing;
 mod pushes;
-pub(super) mod quarantine;
+pub(crate) mod quarantine;
 mod replica_roles;
 mod retention;
 mod verifying;

@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flockwork_model::id::{NodeId, ObjectId};
-use flockwork_model::job::Job;
+use flockwork_model::job::{Job, Version};
 use flockwork_model::member::Status;
-use flockwork_model::time::Now;
+use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::Message;
 
 use crate::effect::Effect;
@@ -30,7 +30,7 @@ impl Peer {
     ///
     /// A full disk can delay the acknowledgement for long. `acknowledge` leaves out the records that were dropped in
     /// the meantime.
-    pub(in crate::peer) fn handle_push(&mut self, now: Now, from: NodeId, push: Message) {
+    pub(crate) fn handle_push(&mut self, now: Now, from: NodeId, push: Message) {
         let Message::Push { seq, records, blobs, lacking, known_for } = push else { return };
         let (lacking, known_for) = (BTreeSet::from_iter(lacking), BTreeMap::from_iter(known_for));
         let came = self.blobs.add_content(blobs);
@@ -70,7 +70,7 @@ impl Peer {
 
     /// Returns the acknowledgement of a push that is on disk now. It covers the records that this node still has and
     /// will keep.
-    pub(in crate::peer) fn acknowledge(&mut self, to: NodeId, seq: u64, copies: Vec<Option<StoredHere>>) -> Effect {
+    pub(crate) fn acknowledge(&mut self, to: NodeId, seq: u64, copies: Vec<Option<StoredHere>>) -> Effect {
         let mut versions = Vec::with_capacity(copies.len());
         for copy in copies {
             let job = copy.and_then(|copy| copy.job);
@@ -85,7 +85,7 @@ impl Peer {
     }
 
     /// Pushes records again to `from`, which could not acknowledge them the first time and asks for them now.
-    pub(in crate::peer) fn handle_request_push(&mut self, from: NodeId, jobs: &[ObjectId]) {
+    pub(crate) fn handle_request_push(&mut self, from: NodeId, jobs: &[ObjectId]) {
         for job in jobs {
             if self.targets(*job).contains(&from) {
                 self.replication.push_once(*job, from);
@@ -94,7 +94,7 @@ impl Peer {
     }
 
     /// After a ring change: asks for the records that were not acknowledged and that this node would keep now.
-    pub(in crate::peer) fn request_unacknowledged_pushes(&mut self) {
+    pub(crate) fn request_unacknowledged_pushes(&mut self) {
         let kept: Vec<ObjectId> = self
             .unacknowledged_pushes
             .keys()
@@ -121,5 +121,22 @@ impl Peer {
             && !active.is_empty()
             && !active.contains(&self.me.node)
             && !record.live_executors().any(|executor| executor.node == self.me.node)
+    }
+
+    /// Returns whether any push was due.
+    pub(crate) fn send_pushes(&mut self, now: Moment) -> bool {
+        let mut progress = false;
+        while let Some((to, message)) = self.replication.poll_push(now, &self.records, &mut self.blobs) {
+            progress = true;
+            self.send(to, message);
+        }
+        progress
+    }
+
+    /// Handles the acknowledgement of a push.
+    pub(crate) fn handle_stored(&mut self, now: Now, from: NodeId, seq: u64, versions: &[Option<Version>]) {
+        for job in self.replication.handle_stored(now.moment, from, seq, versions) {
+            self.check_copies(now, job);
+        }
     }
 }

@@ -19,7 +19,7 @@ const MAX_NAMED: usize = 100;
 
 /// The records on which this node does not act, and those that it rejected.
 #[derive(Debug, Default)]
-pub(in crate::peer) struct Quarantine {
+pub(crate) struct Quarantine {
     /// The number of decisions about each record in this step.
     decisions: BTreeMap<ObjectId, u32>,
     /// Records that this node holds and does not act on.
@@ -32,12 +32,12 @@ pub(in crate::peer) struct Quarantine {
 
 impl Quarantine {
     /// Returns whether this node must not act on the record.
-    pub(in crate::peer) fn holds(&self, job: ObjectId) -> bool {
+    pub(crate) fn holds(&self, job: ObjectId) -> bool {
         self.kept.contains_key(&job)
     }
 
     /// Counts a decision. Returns `true` if it was one too many: the record is quarantined from now on.
-    pub(in crate::peer) fn count_decision(&mut self, job: ObjectId) -> bool {
+    pub(crate) fn count_decision(&mut self, job: ObjectId) -> bool {
         let count = self.decisions.entry(job).or_default();
         *count += 1;
         if *count <= MAX_DECISIONS || self.kept.contains_key(&job) {
@@ -49,12 +49,12 @@ impl Quarantine {
     }
 
     /// Ends the step: nothing is left to do until the next input.
-    pub(in crate::peer) fn end_step(&mut self) {
+    pub(crate) fn end_step(&mut self) {
         self.decisions.clear();
     }
 
     /// Lists an invalid record that was rejected.
-    pub(in crate::peer) fn note_refused(&mut self, job: ObjectId, reason: String) {
+    pub(crate) fn note_refused(&mut self, job: ObjectId, reason: String) {
         self.refused.retain(|refused| refused.job != Some(job));
         self.refused.push(QuarantinedRecord { job: Some(job), reason });
         if self.refused.len() > MAX_NAMED {
@@ -62,22 +62,22 @@ impl Quarantine {
         }
     }
 
-    pub(in crate::peer) fn note_paused(&mut self, job: ObjectId) {
+    pub(crate) fn note_paused(&mut self, job: ObjectId) {
         if self.paused.len() < MAX_NAMED {
             self.paused.push(job);
         }
     }
 
-    pub(in crate::peer) fn paused(&self) -> impl Iterator<Item = ObjectId> {
+    pub(crate) fn paused(&self) -> impl Iterator<Item = ObjectId> {
         self.paused.iter().copied()
     }
 
-    pub(in crate::peer) fn forget(&mut self, job: ObjectId) {
+    pub(crate) fn forget(&mut self, job: ObjectId) {
         self.kept.remove(&job);
     }
 
     /// Returns the quarantined and the rejected records, for the API.
-    pub(in crate::peer) fn named(&self) -> Vec<QuarantinedRecord> {
+    pub(crate) fn named(&self) -> Vec<QuarantinedRecord> {
         self.kept.values().take(MAX_NAMED).chain(&self.refused).cloned().collect()
     }
 }

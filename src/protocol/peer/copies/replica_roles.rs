@@ -16,7 +16,7 @@ use crate::sabotage::Bug;
 
 impl Peer {
     /// Returns the other live nodes that receive new writes to the record: the active replicas and the executors.
-    pub(in crate::peer) fn targets(&self, job: ObjectId) -> BTreeSet<NodeId> {
+    pub(crate) fn targets(&self, job: ObjectId) -> BTreeSet<NodeId> {
         let active = self.ring.other_replicas(self.records.partition_of(job));
         let executors = self.records.get(job).map(|held| held.live_executors()).unwrap_or_default();
         let executors = executors.into_iter().map(|executor| executor.node);
@@ -24,7 +24,7 @@ impl Peer {
     }
 
     /// Returns the [`targets`](Self::targets) that should hold the record even if it has not changed lately.
-    pub(in crate::peer) fn permanent_targets(&self, job: ObjectId) -> BTreeSet<NodeId> {
+    pub(crate) fn permanent_targets(&self, job: ObjectId) -> BTreeSet<NodeId> {
         let partition = self.records.partition_of(job);
         let mut targets = self.targets(job);
         targets.retain(|node| !self.ring.is_temporary_replica(*node, partition));
@@ -43,7 +43,7 @@ impl Peer {
 
     /// Returns whether this node is an active replica of the partition, or will be after its restart. So a restarting
     /// node does not hand off what is on its disk.
-    pub(in crate::peer) fn is_replica_after_restart(&self, partition: Partition) -> bool {
+    pub(crate) fn is_replica_after_restart(&self, partition: Partition) -> bool {
         let is_back =
             self.status() == Status::Restarting && self.ring.preference_list(partition).contains(&self.me.node);
         is_back || self.ring.is_replica(partition)
@@ -51,10 +51,10 @@ impl Peer {
 
     /// Returns whether this node must keep its misplaced copies of the partition, because the partition has fewer
     /// permanent replicas than its preference list has nodes. A node that drains or leaves does not wait for more.
-    pub(in crate::peer) fn has_too_few_copies(&self, partition: Partition) -> bool {
+    pub(crate) fn has_too_few_copies(&self, partition: Partition) -> bool {
         let is_leaving = match self.status() {
             Status::Draining | Status::Left => true,
-            Status::Joining | Status::Restarting | Status::Serving | Status::ReadOnly => self.leaving.is_some(),
+            Status::Joining | Status::Restarting | Status::Serving | Status::ReadOnly => self.is_leaving,
         };
         let active = self.ring.active_replicas(partition).iter();
         let permanent = active.filter(|node| self.ring.should_keep(**node, partition)).count();
@@ -87,7 +87,7 @@ impl Peer {
     }
 
     /// Tracks which nodes have the misplaced copies of `partition`, so that this node can drop them.
-    pub(in crate::peer) fn track_misplaced_copies(&mut self, now: Moment, partition: Partition) {
+    pub(crate) fn track_misplaced_copies(&mut self, now: Moment, partition: Partition) {
         let copies: Vec<(ObjectId, u64)> =
             self.records.in_partition(partition).map(|(job, held)| (job, held.revision)).collect();
         for (job, revision) in copies {

@@ -41,8 +41,7 @@ use flockwork_model::id::{NodeId, ObjectId, Partition};
 use flockwork_model::job::{Job, Seal, Version};
 use flockwork_model::member::{Member, MemberState};
 use flockwork_model::part_time::full_time_members;
-use flockwork_model::time::Now;
-use flockwork_model::time::Timestamp;
+use flockwork_model::time::{Now, Timestamp};
 use flockwork_model::wire::Message;
 
 use crate::membership::wall_time;
@@ -52,7 +51,9 @@ use crate::sabotage::Bug;
 
 /// Extra retention of a record that was sealed without a possible holder, as a multiple of `forget_after`.
 const EXTRA_RETENTION_FACTOR: u32 = 30;
+
 const MAX_EXPIRED_PER_ROUND: usize = 4_096;
+
 /// An executor that falls silent this long after it has reported an outcome has that outcome on its disk.
 const OUTCOME_COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -69,7 +70,7 @@ struct Lookups {
 impl Peer {
     /// Asks the nodes that may hold copies of ended records to agree to their seals. Seals the records on which all
     /// have agreed twice.
-    pub(in crate::peer) fn ask_for_agreement(&mut self, now: Now) {
+    pub(crate) fn ask_for_agreement(&mut self, now: Now) {
         let mut ready = Vec::new();
         let mut lookups = Lookups::default();
         let submitting = self.client_requests.submitting();
@@ -153,7 +154,7 @@ impl Peer {
     /// - It has the same version on disk with all blobs, or it has no copy and need not have one.
     /// - It knows of no other node that may hold a copy and has not gossiped this yet.
     /// - It is not the coordinator of an unanswered submit of the job.
-    pub(in crate::peer) fn handle_check(&mut self, from: NodeId, round: u64, versions: &[(ObjectId, Version)]) {
+    pub(crate) fn handle_check(&mut self, from: NodeId, round: u64, versions: &[(ObjectId, Version)]) {
         let submitting = self.client_requests.submitting();
         let mut has_unlisted_holder: BTreeMap<Partition, bool> = BTreeMap::new();
         let same = versions
@@ -188,7 +189,7 @@ impl Peer {
             || view.values().any(|member| is_silent(member) && member.info.held_partitions.contains(partition))
     }
 
-    pub(in crate::peer) fn handle_checked(&mut self, now: Now, from: NodeId, round: u64, same: &[bool]) {
+    pub(crate) fn handle_checked(&mut self, now: Now, from: NodeId, round: u64, same: &[bool]) {
         let (mut lookups, submitting) = (Lookups::default(), self.client_requests.submitting());
         for ((job, version), same) in self.agreement.handle_answer(from, round).into_iter().zip(same) {
             let partition = self.records.partition_of(job);
@@ -273,7 +274,7 @@ impl Peer {
     }
 
     /// Deletes the sealed records that have expired by this node's clock.
-    pub(in crate::peer) fn expire_objects(&mut self, now: Now) {
+    pub(crate) fn expire_objects(&mut self, now: Now) {
         if self.sabotage.has(Bug::DropBeforeSealed) {
             for job in self.records.to_seal().clone() {
                 self.drop_record(job);
@@ -285,8 +286,7 @@ impl Peer {
             self.sweep_expired_files(now);
         }
         for job in self.records.expired(hour, MAX_EXPIRED_PER_ROUND, with_files) {
-            self.counters.expired += 1;
-            self.drop_record(job);
+            self.expire_record(job);
         }
     }
 }

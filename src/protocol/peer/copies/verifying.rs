@@ -1,7 +1,5 @@
 //! `Peer` connects [`Verification`](crate::copies::verification::Verification) with its records and blobs.
 
-use crate::effect::Effect;
-use crate::peer::Peer;
 use flockwork_model::blob::BlobId;
 use flockwork_model::features::STORAGE_LEVEL;
 use flockwork_model::id::{NodeId, ObjectId};
@@ -9,9 +7,12 @@ use flockwork_model::member::Status;
 use flockwork_model::time::Moment;
 use flockwork_model::wire::Message;
 
+use crate::effect::Effect;
+use crate::peer::Peer;
+
 impl Peer {
     /// Whether this draining node must keep a copy that the other replicas have confirmed, but not read.
-    pub(in crate::peer) fn awaits_verification(&mut self, job: ObjectId) -> bool {
+    pub(crate) fn awaits_verification(&mut self, job: ObjectId) -> bool {
         let held =
             self.records.get(job).filter(|held| self.is_draining() && held.summary.names_blobs() && !held.lacks_blobs);
         let Some(bytes) = held.map(|held| held.record().blobs().iter().map(|blob| blob.size).sum()) else {
@@ -20,35 +21,34 @@ impl Peer {
         let can_verify =
             |node: &NodeId| self.membership.view().get(node).is_some_and(|it| it.info.feature_level >= STORAGE_LEVEL);
         let replicas: Vec<NodeId> = self.permanent_targets(job).into_iter().filter(can_verify).collect();
-        replicas.into_iter().filter(|node| !self.kept_files.verification.require(*node, job, bytes)).count() > 0
+        replicas.into_iter().filter(|node| !self.verification.require(*node, job, bytes)).count() > 0
     }
 
     fn is_draining(&self) -> bool {
-        self.status() == Status::Draining && self.leaving.is_none()
+        self.status() == Status::Draining && !self.is_leaving
     }
 
     /// Returns whether any replica was asked.
-    pub(in crate::peer) fn ask_for_verification(&mut self, now: Moment) -> bool {
+    pub(super) fn ask_for_verification(&mut self, now: Moment) -> bool {
         let is_draining = self.is_draining();
-        self.jobs_to_reconcile
-            .extend(self.kept_files.verification.forget(|node| !is_draining || !self.membership.is_live(node)));
+        self.jobs_to_reconcile.extend(self.verification.forget(|node| !is_draining || !self.membership.is_live(node)));
         let mut has_asked = false;
-        while let Some((to, question)) = self.kept_files.verification.poll_question(now) {
+        while let Some((to, question)) = self.verification.poll_question(now) {
             has_asked = true;
             self.send(to, question);
         }
         has_asked
     }
 
-    pub(in crate::peer) fn handle_verified_copies(&mut self, now: Moment, from: NodeId, jobs: Vec<ObjectId>) {
-        self.kept_files.verification.handle_answer(now, from, &jobs);
+    pub(crate) fn handle_verified_copies(&mut self, now: Moment, from: NodeId, jobs: Vec<ObjectId>) {
+        self.verification.handle_answer(now, from, &jobs);
         self.jobs_to_reconcile.extend(jobs);
     }
 
     /// Has the blobs of these records read from the disk, for a draining node.
-    pub(in crate::peer) fn begin_to_verify(&mut self, from: NodeId, jobs: Vec<ObjectId>) {
-        self.kept_files.verification.handle_question(from, jobs);
-        while let Some((asker, jobs)) = self.kept_files.verification.poll_read() {
+    pub(crate) fn begin_to_verify(&mut self, from: NodeId, jobs: Vec<ObjectId>) {
+        self.verification.handle_question(from, jobs);
+        while let Some((asker, jobs)) = self.verification.poll_read() {
             let records = jobs.iter().filter_map(|job| self.records.get(*job));
             let blobs = records.flat_map(|held| held.record().blobs()).collect();
             self.storage_queue.send(Effect::VerifyBlobs { asker, blobs });
@@ -58,10 +58,8 @@ impl Peer {
     /// Answers the draining node, and fetches the damaged blobs from it.
     pub fn handle_verified(&mut self, node: NodeId, damaged: &[BlobId]) {
         damaged.iter().for_each(|blob| self.handle_blob_damaged(*blob));
-        let mut jobs = self.kept_files.verification.take_question(node);
-        for held in jobs.iter().filter_map(|job| self.records.get(*job)).filter(|held| held.lacks_blobs) {
-            held.record().blobs().iter().for_each(|blob| self.blobs.note_likely_holder(blob.id, node));
-        }
+        let mut jobs = self.verification.take_question(node);
+        self.expect_blobs_from(node, &jobs);
         jobs.retain(|job| !self.expects_blobs(*job) && self.storage_queue.is_stored(*job));
         self.send(node, Message::Verified { jobs });
     }

@@ -27,7 +27,7 @@ const BACKLOG_DELAY: Duration = Duration::from_millis(100);
 
 impl Peer {
     /// Runs an array whose first task is due.
-    pub(in crate::peer) fn run_array(&mut self, now: Now, array: ObjectId) {
+    pub(crate) fn run_array(&mut self, now: Now, array: ObjectId) {
         let view = self.membership.view();
         let slots = view.values().filter(|member| Member::takes_work(member)).map(|member| member.info.capacity.slots);
         let early_claims = self.task_rates.allowed_claims(now.moment, array, |node| self.slots_of(node));
@@ -81,7 +81,7 @@ impl Peer {
     }
 
     /// Returns the task of an array or a schedule that has the highest number.
-    pub(in crate::peer) fn newest_task(&self, array: ObjectId) -> Option<Held<'_>> {
+    pub(crate) fn newest_task(&self, array: ObjectId) -> Option<Held<'_>> {
         self.records.get(array.of_task(self.records.newest_task(array)?.0))
     }
 
@@ -105,11 +105,11 @@ impl Peer {
     }
 
     /// Runs the arrays whose tasks have changed. Returns whether there were any.
-    pub(in crate::peer) fn run_changed_arrays(&mut self, now: Now) -> bool {
+    pub(crate) fn run_changed_arrays(&mut self, now: Now) -> bool {
         let mut has_run = false;
         while let Some(array) = self.arrays.poll_changed() {
             has_run = true;
-            if self.work < MAX_WORK_PER_STEP {
+            if !self.is_exhausted() {
                 self.run_array(now, array);
             } else {
                 self.jobs_to_reconcile.insert(array);
@@ -119,7 +119,7 @@ impl Peer {
     }
 
     /// Notes that a task of an array has changed, if this node owns the array.
-    pub(in crate::peer) fn handle_task_change(&mut self, task: &Job) {
+    pub(crate) fn handle_task_change(&mut self, task: &Job) {
         if let Some(task_of) = &task.submission.task_of
             && !self.arrays.handle_task_change(task_of.array)
             && self.decides_for(self.records.partition_of(task.id))
@@ -129,7 +129,7 @@ impl Peer {
     }
 
     /// Whether an array or a schedule can be sealed: all its tasks are sealed, and its record has their present states.
-    pub(in crate::peer) fn is_array_complete(&self, array: &Job) -> bool {
+    pub(crate) fn is_array_complete(&self, array: &Job) -> bool {
         if array.spec().schedule.is_some() {
             return !self.records.has_unsealed_tasks(array.id);
         }

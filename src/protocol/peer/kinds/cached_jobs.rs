@@ -13,7 +13,7 @@ use crate::peer::Peer;
 
 impl Peer {
     /// Continues the search for an equal job. Returns `false` if the due job must run.
-    pub(in crate::peer) fn awaits_equal_job(&mut self, now: Now, record: &Job) -> bool {
+    pub(crate) fn awaits_equal_job(&mut self, now: Now, record: &Job) -> bool {
         if !record.may_reuse() {
             return false;
         }
@@ -33,14 +33,14 @@ impl Peer {
     }
 
     /// Asks all owners for jobs that equal the due ones. Returns whether there were any to ask for.
-    pub(in crate::peer) fn look_up_equal_jobs(&mut self, now: Now) -> bool {
+    pub(crate) fn look_up_equal_jobs(&mut self, now: Now) -> bool {
         let Some(request) = self.cache_lookups.poll_request() else { return false };
         self.request(now.moment, Requester::Cache(None), request, None);
         true
     }
 
     /// Handles the answer about an input of due jobs, or without `input` that about equal jobs.
-    pub(in crate::peer) fn handle_cache_answer(&mut self, now: Now, input: Option<ObjectId>, response: &Response) {
+    pub(crate) fn handle_cache_answer(&mut self, now: Now, input: Option<ObjectId>, response: &Response) {
         if let Some(input) = input {
             // The jobs continue in the next step. Hundreds of decisions about a job in one step count as a fault.
             for job in self.cache_lookups.handle_input(input, response) {
@@ -67,7 +67,7 @@ impl Peer {
     }
 
     /// Answers with an attempt for each key that one of this node's records has. Any complete copy will do.
-    pub(in crate::peer) fn equal_jobs(&self, keys: &[CacheKey]) -> Response {
+    pub(crate) fn equal_jobs(&self, keys: &[CacheKey]) -> Response {
         let offer = |key: &CacheKey| self.records.reusable(*key)?.record().offer_for_reuse(*key, self.me.node);
         Response::EqualJobs(keys.iter().filter_map(offer).collect())
     }

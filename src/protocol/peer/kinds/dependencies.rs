@@ -9,15 +9,15 @@ use flockwork_model::time::Now;
 
 use crate::client_requests::Requester;
 use crate::dependencies::{DependencyStep, QuestionOutcome};
-use crate::peer::Peer;
+use crate::peer::{Action, Peer};
 
 /// How long the owner waits before it reads a dependency again that it could not read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Peer {
     /// Asks whether the next dependency of the job has ended. Starts or skips the job when its dependencies are decided.
-    pub(in crate::peer) fn ask_about_dependency(&mut self, now: Now, record: &Job) {
-        self.needed_jobs.handle_waiting(record.id);
+    pub(crate) fn ask_about_dependency(&mut self, now: Now, record: &Job) {
+        self.actions.push_back(Action::KeepDependenciesOf(record.id));
         match self.dependencies.next_step(record) {
             DependencyStep::Start => {
                 let at = self.clock.corrected(now).wall;
@@ -41,7 +41,7 @@ impl Peer {
     }
 
     /// Handles the answer about a job for which others wait.
-    pub(in crate::peer) fn handle_dependency(&mut self, now: Now, awaited: ObjectId, response: &Response) {
+    pub(crate) fn handle_dependency(&mut self, now: Now, awaited: ObjectId, response: &Response) {
         let response = self.doubting_absence(response);
         let (jobs, review_at) = match self.dependencies.handle_response(awaited, response) {
             QuestionOutcome::AskAgain(request) => {

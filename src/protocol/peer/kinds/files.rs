@@ -1,4 +1,4 @@
-//! `Peer` stores files, and keeps them as long as jobs refer to them.
+//! `Peer` keeps files as long as jobs refer to them.
 //!
 //! A file is a record that refers to a blob or to other files (see `model/file.rs`). The record has an expiry time.
 //! Every node deletes it after that time, by its own clock.
@@ -15,11 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::unknown_job::unknown_job;
 use flockwork_model::blob::Blob;
 use flockwork_model::features::{STORAGE_LEVEL, lowest_level_of_all};
 use flockwork_model::file::{FileContent, PIECE_BYTES};
-use flockwork_model::id::{Clock, Generation, NodeId, ObjectId};
+use flockwork_model::id::{Clock, NodeId, ObjectId};
 use flockwork_model::job::{Job, Submission};
 use flockwork_model::request::SubmitOutcome;
 use flockwork_model::spec::Durability;
@@ -27,13 +26,11 @@ use flockwork_model::stored::{Disk, FileRequest};
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::{MAX_KEPT_FILES, Message};
 
-use crate::copies::sweep::Sweep;
-use crate::copies::verification::Verification;
 use crate::peer::Peer;
 use crate::peer::serve::CreatedJob;
 use crate::records::Held;
 use crate::sabotage::Bug;
-use crate::storage::file_index::FileIndex;
+use crate::unknown_job::unknown_job;
 
 /// How many times an owner postpones the end of a file within its retention. Single messages may be lost.
 const ROUNDS_PER_RETENTION: u32 = 4;
@@ -43,7 +40,7 @@ const HEAVY_BYTES_PER_SECOND: f64 = 4e6;
 
 /// Which files this node keeps for longer, and which it may give up.
 #[derive(Debug)]
-pub(in crate::peer) struct KeptFiles {
+pub(crate) struct KeptFiles {
     /// When the files of all jobs are kept for longer again.
     next_round: Moment,
     /// Jobs that refer to files since the last round.
@@ -58,15 +55,11 @@ pub(in crate::peer) struct KeptFiles {
     paused_until: Option<Moment>,
     /// The hour in which expired files last became candidates of `sweep`.
     swept_hour: u32,
-    pub(in crate::peer) sweep: Sweep,
-    pub(in crate::peer) verification: Verification,
 }
 
 impl KeptFiles {
     /// Begins the first round soon after the start, when the node knows what it owns.
-    pub(in crate::peer) fn new(now: Moment, start: Generation, retention: Duration, files: &FileIndex) -> Self {
-        let mut sweep = Sweep::new(start);
-        files.removed_jobs().iter().for_each(|job| sweep.add(now, *job));
+    pub(crate) fn new(now: Moment, retention: Duration) -> Self {
         Self {
             next_round: now + retention / (8 * ROUNDS_PER_RETENTION),
             new: BTreeSet::new(),
@@ -75,23 +68,21 @@ impl KeptFiles {
             clear_recent_at: now,
             paused_until: None,
             swept_hour: 0,
-            sweep,
-            verification: Verification::default(),
         }
     }
 
-    pub(in crate::peer) fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.to_keep.is_empty() && self.paused_until.is_none()
     }
 
-    pub(in crate::peer) fn poll_timeout(&self) -> Option<Moment> {
-        self.paused_until.into_iter().chain(self.sweep.poll_timeout()).min()
+    pub(crate) fn poll_timeout(&self) -> Option<Moment> {
+        self.paused_until
     }
 }
 
 impl Peer {
     /// Stores the record of a file, with the bytes of a piece. If the file exists, keeps it for longer.
-    pub(in crate::peer) fn store_file(
+    pub(crate) fn store_file(
         &mut self,
         now: Now,
         id: ObjectId,
@@ -117,7 +108,7 @@ impl Peer {
     }
 
     /// Adds a use to a file that this node has.
-    pub(in crate::peer) fn use_file(
+    pub(crate) fn use_file(
         &mut self,
         now: Now,
         id: ObjectId,
@@ -130,16 +121,16 @@ impl Peer {
     }
 
     /// Whether this node has the record of a file that is not freed.
-    pub(in crate::peer) fn has_file(&self, id: ObjectId) -> bool {
+    pub(crate) fn has_file(&self, id: ObjectId) -> bool {
         self.records.get(id).is_some_and(|held| held.summary.is_file() && !held.record().is_freed())
     }
 
     /// Asks the members about expired files, while this node may not delete them by itself.
-    pub(in crate::peer) fn sweep_expired_files(&mut self, now: Now) {
+    pub(crate) fn sweep_expired_files(&mut self, now: Now) {
         let hour = self.horizon(now);
         if std::mem::replace(&mut self.kept_files.swept_hour, hour) != hour {
             for file in self.records.expired(hour, usize::MAX, true) {
-                self.kept_files.sweep.add(now.moment, file);
+                self.sweep.add(now.moment, file);
             }
         }
     }
@@ -153,7 +144,7 @@ impl Peer {
     }
 
     /// Whether this is a piece of a file whose bytes are not on disk yet.
-    pub(super) fn is_unstored_piece(&self, file: ObjectId) -> bool {
+    fn is_unstored_piece(&self, file: ObjectId) -> bool {
         let held = self.records.get(file).filter(|held| held.summary.is_file() && held.summary.names_blobs());
         held.is_some_and(|held| held.record().blobs().iter().any(|blob| self.blobs.unstored(blob.id).is_some()))
     }
@@ -184,18 +175,18 @@ impl Peer {
     }
 
     /// Whether this node may delete files whose time has passed.
-    pub(in crate::peer) fn may_drop_files(&self, now: Moment) -> bool {
+    pub(crate) fn may_drop_files(&self, now: Moment) -> bool {
         let calm_since = self.ring.majority_since().unwrap_or(now).max(self.started);
         self.sabotage.has(Bug::DropFilesAtStart) || now.since(calm_since) >= self.config.file_retention / 2
     }
 
     /// Notes a job that refers to files, so that its owner soon keeps them for longer.
-    pub(in crate::peer) fn note_new_files(&mut self, now: Now, record: &Job) {
+    pub(crate) fn note_new_files(&mut self, now: Now, before: Option<&Job>, record: &Job) {
         if record.is_file() || record.files().next().is_none() {
             return;
         }
-        let known = self.records.get(record.id).filter(|held| held.summary.names_files());
-        if known.is_none_or(|held| self.files_to_keep(now, &held.record()) != self.files_to_keep(now, record)) {
+        let known = before.filter(|before| before.files().next().is_some());
+        if known.is_none_or(|known| self.files_to_keep(now, known) != self.files_to_keep(now, record)) {
             self.kept_files.new.insert(record.id);
         }
     }
@@ -228,7 +219,7 @@ impl Peer {
     }
 
     /// Postpones the end of the files to which this node's jobs refer: for new jobs at once, for all from time to time.
-    pub(in crate::peer) fn keep_needed_files(&mut self, now: Now) {
+    pub(crate) fn keep_needed_files(&mut self, now: Now) {
         if self.sabotage.has(Bug::ForgetNeededFiles) {
             return;
         }
@@ -265,13 +256,7 @@ impl Peer {
     }
 
     /// Notes files that must be kept until a later time. Directories can be large, so this takes several steps.
-    pub(in crate::peer) fn handle_keep_files(
-        &mut self,
-        now: Now,
-        files: &[ObjectId],
-        until: Timestamp,
-        are_parts: bool,
-    ) {
+    pub(crate) fn handle_keep_files(&mut self, now: Now, files: &[ObjectId], until: Timestamp, are_parts: bool) {
         // A sender with a wrong clock must not keep files for ever.
         let until = until.min(self.clock.latest(now) + self.config.file_retention);
         if self.kept_files.clear_recent_at <= now.moment {
@@ -289,7 +274,7 @@ impl Peer {
     ///
     /// A directory in a directory is kept, but not its files. No client needs that, and the work for deeply nested
     /// directories would have no limit.
-    pub(in crate::peer) fn keep_next_file(&mut self, now: Now) -> bool {
+    pub(crate) fn keep_next_file(&mut self, now: Now) -> bool {
         self.kept_files.paused_until.take_if(|until| *until <= now.moment);
         if self.kept_files.paused_until.is_some() {
             return false;

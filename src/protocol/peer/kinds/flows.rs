@@ -14,13 +14,11 @@ use crate::peer::Peer;
 
 impl Peer {
     /// Carries out the next action for a flow that has not ended.
-    pub(in crate::peer) fn run_flow(&mut self, now: Now, record: &Job) {
+    pub(crate) fn run_flow(&mut self, now: Now, record: &Job) {
         let flow = record.id;
         match self.flows.next_action(now.moment, record) {
             FlowAction::Submit(steps) => {
-                let routing = self.ring.routing(self.membership.view());
-                let requester = Requester::Flow(flow, FlowQuestion::Submit);
-                self.client_requests.handle_submit(now, requester, steps, routing, &mut self.rng);
+                self.submit(now, Requester::Flow(flow, FlowQuestion::Submit), steps);
             }
             FlowAction::Ask(requests, review_at) => {
                 for (question, request) in requests {
@@ -39,13 +37,7 @@ impl Peer {
     }
 
     /// Handles the answer to a request about the steps of a flow.
-    pub(in crate::peer) fn handle_flow_answer(
-        &mut self,
-        now: Now,
-        flow: ObjectId,
-        question: FlowQuestion,
-        response: &Response,
-    ) {
+    pub(crate) fn handle_flow_answer(&mut self, now: Now, flow: ObjectId, question: FlowQuestion, response: &Response) {
         self.flows.handle_response(now.moment, flow, question, self.doubting_absence(response));
         // The flow continues in the next step. Hundreds of decisions about a job in one step count as a fault.
         self.records.schedule_review(flow, Some(now.moment));

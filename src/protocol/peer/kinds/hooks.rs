@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Peer {
     /// Carries out the next action for a job that [owes hooks](Job::owes_hooks).
-    pub(in crate::peer) fn create_hooks(&mut self, now: Now, job: ObjectId) {
+    pub(crate) fn create_hooks(&mut self, now: Now, job: ObjectId) {
         let Some(record) = self.records.get(job).map(|held| held.record()) else { return };
         if record.submission.first_unknown().is_some() {
             return;
@@ -79,7 +79,7 @@ impl Peer {
     }
 
     /// Handles the answer about a task or a step of a failed job.
-    pub(in crate::peer) fn handle_hook_answer(&mut self, now: Now, job: ObjectId, response: Response) {
+    pub(crate) fn handle_hook_answer(&mut self, now: Now, job: ObjectId, response: Response) {
         let has_news = self.failure_searches.handle_response(job, response);
         if self.records.get(job).is_none() {
             self.failure_searches.remove(job);

@@ -3,9 +3,9 @@
 mod arrays;
 mod cached_jobs;
 mod dependencies;
-pub(super) mod files;
+pub(crate) mod files;
 mod flows;
 mod hooks;
-pub(super) mod needed_jobs;
+pub(crate) mod needed_jobs;
 mod schedules;
 mod uncreated_tasks;

@@ -1,4 +1,4 @@
-//! `Peer` keeps ended jobs from expiring while other jobs need their outcomes or their files, or a client asks for it.
+//! `Peer` keeps ended jobs from expiring while other jobs need their outcomes or their files.
 //!
 //! - The owner of a job that has not ended names the jobs that it needs to their owners: at once, and then in each round.
 //!   A flow needs its steps.
@@ -36,38 +36,28 @@ const ALWAYS_ALLOWED_TTL: Duration = Duration::from_secs(24 * 3_600);
 
 /// The jobs of this owner that need others, and its jobs that others need.
 #[derive(Debug, Default)]
-pub(in crate::peer) struct NeededJobs {
+pub(crate) struct NeededJobs {
     next_round: Option<Moment>,
     /// The jobs whose needs this node has yet to name.
     needing: BTreeSet<ObjectId>,
     /// The jobs that this node has yet to keep. The flag is true if their files are needed too.
     to_keep: BTreeSet<(ObjectId, bool)>,
-    /// See [`Peer::allow_ttl`].
-    allowed_ttl: Duration,
 }
 
 impl NeededJobs {
     /// Notes a job that waits for others.
-    pub(super) fn handle_waiting(&mut self, job: ObjectId) {
+    pub(crate) fn handle_waiting(&mut self, job: ObjectId) {
         self.needing.insert(job);
     }
 
-    pub(in crate::peer) fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.to_keep.is_empty()
     }
 }
 
-/// Returns the jobs in `after` that the job still needs. The flag is true if it needs their files.
-fn needs_of(record: &Job) -> impl Iterator<Item = (ObjectId, bool)> + '_ {
-    // A job that has expired counts as ended.
-    let awaited =
-        record.spec().after.iter().filter(|after| after.condition != Condition::Ended && waits_for_jobs(record));
-    awaited.map(|after| (after.job, false)).chain(record.spec().sources().map(|job| (job, true)))
-}
-
 impl Peer {
     /// Tells the owners of the jobs that this node's jobs need to keep them. Many jobs take several calls.
-    pub(in crate::peer) fn name_needed_jobs(&mut self, now: Now) {
+    pub(crate) fn name_needed_jobs(&mut self, now: Now) {
         if self.needed_jobs.next_round.is_none_or(|at| at <= now.moment) {
             self.needed_jobs.next_round = Some(now.moment + ROUND_INTERVAL);
             // An array names the needs of its tasks.
@@ -111,13 +101,13 @@ impl Peer {
     }
 
     /// Notes jobs that must be kept.
-    pub(in crate::peer) fn handle_keep_jobs(&mut self, jobs: &[ObjectId], with_files: bool) {
+    pub(crate) fn handle_keep_jobs(&mut self, jobs: &[ObjectId], with_files: bool) {
         let is_job = |job: &&ObjectId| self.records.get(**job).is_some_and(|held| !held.summary.is_file());
         self.needed_jobs.to_keep.extend(jobs.iter().filter(is_job).map(|job| (*job, with_files)));
     }
 
     /// Keeps one of the noted jobs for longer, if half of its time has passed. Returns `false` if none is left.
-    pub(in crate::peer) fn keep_next_job(&mut self, now: Now) -> bool {
+    pub(crate) fn keep_next_job(&mut self, now: Now) -> bool {
         let Some((job, with_files)) = self.needed_jobs.to_keep.pop_first() else { return false };
         let Some(record) = self.records.get(job).map(|held| held.record()) else { return true };
         self.count_work(job);
@@ -163,7 +153,7 @@ impl Peer {
     }
 
     /// Keeps a job for `ttl`. A client with the role `submit` has a `token`.
-    pub(in crate::peer) fn keep_on_request(
+    pub(crate) fn keep_on_request(
         &mut self,
         now: Now,
         job: ObjectId,
@@ -178,8 +168,8 @@ impl Peer {
     }
 
     /// Returns the record of a job that this node owns. The write of any other node could be lost to a seal.
-    pub(in crate::peer) fn owned_job(&self, job: ObjectId) -> Result<Arc<Job>, SubmitOutcome> {
-        if !self.ownership.is_caught_up(self.records.partition_of(job)) {
+    pub(crate) fn owned_job(&self, job: ObjectId) -> Result<Arc<Job>, SubmitOutcome> {
+        if !self.decides_for(self.records.partition_of(job)) {
             return Err(SubmitOutcome::NotOwner);
         }
         let record = self.records.get(job).filter(|held| !held.summary.is_file()).map(|held| held.record());
@@ -188,12 +178,12 @@ impl Peer {
 
     /// Lets people with the role `submit` ask for this `ttl`, also if the retention is shorter.
     pub fn allow_ttl(&mut self, ttl: Duration) {
-        self.needed_jobs.allowed_ttl = ttl;
+        self.allowed_ttl = ttl;
     }
 
     /// Limits the `ttl` of the role `submit`. The space of a kept job is lost to all others.
-    pub(in crate::peer) fn check_ttl(&self, ttl: Option<Duration>, token: Option<KeyId>) -> Result<(), RequestError> {
-        let most = self.config.retention.max(ALWAYS_ALLOWED_TTL).max(self.needed_jobs.allowed_ttl);
+    pub(crate) fn check_ttl(&self, ttl: Option<Duration>, token: Option<KeyId>) -> Result<(), RequestError> {
+        let most = self.config.retention.max(ALWAYS_ALLOWED_TTL).max(self.allowed_ttl);
         if token.is_none() || ttl <= Some(most) {
             return Ok(());
         }
@@ -201,4 +191,12 @@ impl Peer {
         let hint = "`flockwork update ID --ttl` can be repeated later, and the node option --max-ttl raises the limit";
         Err(RequestError::from(InvalidField::new("ttl", message)).with_hint(hint))
     }
+}
+
+/// Returns the jobs in `after` that the job still needs. The flag is true if it needs their files.
+fn needs_of(record: &Job) -> impl Iterator<Item = (ObjectId, bool)> + '_ {
+    // A job that has expired counts as ended.
+    let awaited =
+        record.spec().after.iter().filter(|after| after.condition != Condition::Ended && waits_for_jobs(record));
+    awaited.map(|after| (after.job, false)).chain(record.spec().sources().map(|job| (job, true)))
 }

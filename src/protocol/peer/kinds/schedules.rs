@@ -25,7 +25,7 @@ use flockwork_model::time::{Now, Timestamp};
 
 use crate::arrays::TasksToStop;
 use crate::lifecycle::waits_for_jobs;
-use crate::peer::{MAX_WORK_PER_STEP, Peer};
+use crate::peer::Peer;
 use crate::sabotage::Bug;
 use crate::schedules::{DueRuns, ScheduleStep, next_step};
 
@@ -35,13 +35,9 @@ const REPLACED: &str = "the next run of its schedule is due";
 /// A schedule reads the clock again after this time, because the clock may have been corrected.
 const MAX_WAIT: Duration = Duration::from_mins(1);
 
-fn stop_runs(reason: &'static str) -> TasksToStop {
-    TasksToStop { kind: StopKind::Cancelled, reason, running: true }
-}
-
 impl Peer {
     /// Pauses or resumes a schedule, and returns the answer for the client.
-    pub(in crate::peer) fn pause_schedule(&mut self, now: Now, job: ObjectId, is_paused: bool) -> Response {
+    pub(crate) fn pause_schedule(&mut self, now: Now, job: ObjectId, is_paused: bool) -> Response {
         if let Err(refusal) = self.schedule_record(job) {
             return Response::Refused(refusal);
         }
@@ -51,7 +47,7 @@ impl Peer {
     }
 
     /// Triggers or retires a schedule, and returns the answer for the client.
-    pub(in crate::peer) fn act_on_schedule(&mut self, now: Now, job: ObjectId, action: ScheduleAction) -> Response {
+    pub(crate) fn act_on_schedule(&mut self, now: Now, job: ObjectId, action: ScheduleAction) -> Response {
         let answered = self.schedule_record(job).and_then(|record| match action {
             ScheduleAction::Trigger { at } => self.trigger(now, &record, at),
             ScheduleAction::Retire { reason } => {
@@ -135,7 +131,7 @@ impl Peer {
     }
 
     /// Begins the runs of a schedule that are due, and plans the next review.
-    pub(in crate::peer) fn run_schedule(&mut self, now: Now, record: &Job) {
+    pub(crate) fn run_schedule(&mut self, now: Now, record: &Job) {
         let (id, spec) = (record.id, record.spec());
         let start = record.submission.submitted_at;
         let Some((schedule, times)) =
@@ -181,7 +177,7 @@ impl Peer {
                 self.save_and_push(now, run);
             }
             self.count_work(id.of_task(number));
-            if self.work >= MAX_WORK_PER_STEP {
+            if self.is_exhausted() {
                 // The new run causes another call, which begins the others.
                 break;
             }
@@ -207,4 +203,8 @@ impl Peer {
             record.handle_until(dot, handled_until);
         });
     }
+}
+
+fn stop_runs(reason: &'static str) -> TasksToStop {
+    TasksToStop { kind: StopKind::Cancelled, reason, running: true }
 }

@@ -23,7 +23,7 @@ use crate::unknown_job::unknown_job;
 
 impl Peer {
     /// Returns the task that a request names, if this node owns its array and has no record with its number.
-    pub(in crate::peer) fn task_without_record(&self, request: &Request) -> Option<TaskOf> {
+    pub(crate) fn task_without_record(&self, request: &Request) -> Option<TaskOf> {
         let prefix = match request {
             Request::Job(job) | Request::Cancel { job, .. } | Request::Explain(job) => *job,
             Request::Watch { job, .. } => JobIdPrefix::from(*job),
@@ -52,16 +52,14 @@ impl Peer {
         // An older owner would tell the jobs which wait for the task that it has expired. So no new wait may begin.
         let is_supported =
             matches!(request, Request::Watch { .. }) || lowest_level(self.membership.view()) >= UNCREATED_TASKS_LEVEL;
-        (is_supported && self.ownership.is_caught_up(self.records.partition_of(array)))
-            .then_some(TaskOf { array, number })
+        (is_supported && self.decides_for(self.records.partition_of(array))).then_some(TaskOf { array, number })
     }
 
     /// Returns the answer to a request about such a task, or `None` if the request waits for news.
-    pub(in crate::peer) fn serve_task_without_record(
+    pub(crate) fn serve_task_without_record(
         &mut self,
         now: Now,
-        caller: Caller,
-        request: Request,
+        (caller, request): (Caller, Request),
         task: TaskOf,
     ) -> Option<Response> {
         let record = match self.job_of_task(task) {
@@ -152,13 +150,13 @@ impl Peer {
     }
 
     /// Serves the requests again that wait for uncreated tasks, if the array has stopped creating tasks.
-    pub(in crate::peer) fn serve_watchers_of_uncreated_tasks(&mut self, now: Now, array: ObjectId) {
+    pub(crate) fn wake_watchers_of_uncreated_tasks(&mut self, now: Now, array: ObjectId) {
         let Some(held) = self.records.get(array).filter(|held| held.summary.is_array()) else { return };
         let record = held.record();
         if record.stop.is_some() || record.tasks.as_ref().is_some_and(|tasks| tasks.is_halted) {
             for task in self.long_polls.watched_jobs(array.of_task(0), array.of_task(u32::MAX)) {
                 if self.records.get(task).is_none() {
-                    self.serve_waiting(now, Topic::Job(task));
+                    self.wake(now.moment, Topic::Job(task));
                 }
             }
         }
