@@ -34,34 +34,26 @@
 //! | [`VerdictMonitor`] | whether the whole cluster is converged, converging, split or stuck |
 //! | [`StorageQueue`] | what must be on disk before an effect may leave |
 //!
-//! [`lifecycle`](super::lifecycle) decides the next action for a job, as a pure function. The files of this folder
+//! [`lifecycle`](crate::lifecycle) decides the next action for a job, as a pure function. The files of this folder
 //! carry out the decisions.
 
-mod attempts;
-mod clocks;
-mod copies;
-mod drain;
-mod early_claims;
-mod events;
-mod full_disk;
-mod imports;
-mod kept_work;
-mod kinds;
-mod losses;
-mod members;
-mod newer_checkpoints;
-mod node_impact;
-mod placing;
-mod pod_reports;
-mod ranks;
-mod reconcile;
-mod restarting;
-mod ring_changes;
-mod serve;
-mod updates;
+mod agenda;
+mod base;
+mod clients;
+mod cluster;
+mod messages;
+mod owner;
+mod quarantine;
+mod reading;
+mod repair;
+mod replica;
+mod retention;
+mod runner;
+mod steps;
+mod stopping;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -69,27 +61,35 @@ use rand::{Rng, SeedableRng};
 
 use flockwork_model::blob::{Blob, BlobRef};
 use flockwork_model::config::Config;
-use flockwork_model::file::FileContent;
-use flockwork_model::id::{Actor, AttemptKey, Dot, KeyId, NodeId, ObjectId};
-use flockwork_model::job::Job;
-use flockwork_model::member::{DrainOrder, Load, NodeInfo, Status};
+use flockwork_model::file::{FileContent, PIECE_BYTES};
+use flockwork_model::id::{Actor, Dot, KeyId, NodeId, ObjectId};
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::member::{NodeInfo, Status};
 use flockwork_model::packed::PackedRecord;
 use flockwork_model::previous_run::PreviousRunOutcomes;
-use flockwork_model::request::{EventKind, JobDraft, Request, Response, SubmitOutcome};
-use flockwork_model::restart::RestartStage;
+use flockwork_model::request::{JobDraft, Request};
+use flockwork_model::spec::Driver;
+use flockwork_model::stored::Disk;
+use flockwork_model::sync_report::SyncReport;
 use flockwork_model::time::{Moment, Now, Timestamp};
-use flockwork_model::wire::Message;
+use flockwork_model::wire::Probe;
 
-use self::clocks::at_start;
-use self::copies::comparing::{InSyncReplicas, OpenFetch};
-use self::copies::quarantine::Quarantine;
-use self::full_disk::{FullDisk, FullDiskStep};
-use self::kinds::files::KeptFiles;
-use self::kinds::needed_jobs::NeededJobs;
-use self::newer_checkpoints::NewerCheckpoint;
-use self::ranks::OwnRanks;
-use self::serve::Caller;
-use crate::absences::{Absences, Concerned};
+use self::agenda::Action;
+use self::clients::Caller;
+use self::cluster::ClusterEvent;
+use self::cluster::clocks::at_start;
+use self::owner::claims::PendingClaim;
+use self::quarantine::Quarantine;
+use self::repair::comparing::OpenFetch;
+use self::replica::ReplicaEvent;
+use self::replica::equal_copies::InSyncReplicas;
+use self::replica::full_disk::FullDisk;
+use self::replica::newer_checkpoints::NewerCheckpoint;
+use self::replica::receipts::CopyWaiter;
+use self::retention::files::KeptFiles;
+use self::retention::needed_jobs::NeededJobs;
+use self::runner::ranks::OwnRanks;
+use crate::absences::Absences;
 use crate::agreement::Agreement;
 use crate::arrays::Arrays;
 use crate::attempts::intake::Intake;
@@ -97,7 +97,7 @@ use crate::blobs::Blobs;
 use crate::cache_lookups::CacheLookups;
 use crate::client_requests::{ClientRequests, RequestId, Requester};
 use crate::cluster::clock::ClusterClock;
-use crate::comparison::{Comparison, ComparisonAnswer};
+use crate::comparison::Comparison;
 use crate::convergence::{ConvergenceTimer, Rebalance};
 use crate::copies::old_disk::OldDisk;
 use crate::copies::sweep::Sweep;
@@ -105,7 +105,6 @@ use crate::copies::verification::Verification;
 use crate::counters::{PeerCounters, RecordCounters};
 use crate::dependencies::Dependencies;
 use crate::early_claims::{EarlyClaims, TaskRates};
-use crate::effect::{Commit, Effect};
 use crate::event_follower::EventFollower;
 use crate::event_log::EventLog;
 use crate::flows::Flows;
@@ -126,18 +125,11 @@ use crate::reported_outcomes::ReportedOutcomes;
 use crate::review_batch::ReviewBatch;
 use crate::ring::Ring;
 use crate::sabotage::Sabotage;
-use crate::storage_queue::{Outgoing, StorageQueue};
+use crate::storage_queue::StorageQueue;
 use crate::unlisted_holders::UnlistedHolders;
-use crate::verdict::VerdictMonitor;
+use crate::verdict::{SeedSearch, VerdictMonitor};
 
-pub use crate::peer::restarting::{CarriedPeer, Settling};
-
-/// How much a node works before it handles new inputs, as the total weight of the records. A node that becomes the owner of
-/// a million jobs stays responsive.
-const MAX_WORK_PER_STEP: usize = 512;
-
-/// The total weight of the due jobs that one step begins to review. Each may be reconciled twice, before and after its change.
-const MAX_REVIEW_WEIGHT_PER_STEP: usize = MAX_WORK_PER_STEP / 4;
+pub use crate::peer::runner::restarting::{CarriedPeer, Settling};
 
 /// The settings and the stored state with which a [`Peer`] starts.
 #[derive(Debug)]
@@ -156,109 +148,6 @@ pub struct PeerStart {
     /// How the pods of this node's earlier runs ended, as far as that is known.
     pub previous_run: PreviousRunOutcomes,
     pub seed: u64,
-}
-
-/// A request or action that waits until enough nodes have stored a record.
-#[derive(Debug)]
-pub(crate) enum CopyWaiter {
-    /// One job of a submit.
-    Submit {
-        submit: u64,
-        /// The position of the job in it.
-        at: usize,
-        existed: bool,
-    },
-    /// A claim whose executor may start the pod when enough copies exist.
-    Claim(Dot),
-    /// A report of a pod. The number identifies the answer that the pod waits for.
-    Pod(u64),
-}
-
-/// A claim that must be stored on enough nodes before its executor starts the pod.
-#[derive(Debug)]
-struct PendingClaim {
-    claim: Dot,
-    /// `None` while the owner waits for copies. Then the time at which the executor is told again, if it has not
-    /// started.
-    tell_again_at: Option<Moment>,
-}
-
-/// A job for another part, which `Peer` passes on before the next decision.
-#[derive(Debug)]
-pub(crate) enum Action {
-    /// Handle a message that this node has sent to itself.
-    Deliver(Box<Message>),
-    /// Start the pod of a claim that has enough copies.
-    StartPod(AttemptKey),
-    /// Count an attempt that has ended on this node.
-    CountEnd { record: Arc<Job>, claim: Dot },
-    /// Forget a job whose record is quarantined.
-    StopDeciding(ObjectId),
-    /// Keep the jobs for which this job waits.
-    KeepDependenciesOf(ObjectId),
-    /// Free the files of this removed job, unless they are needed.
-    FreeFilesOf(ObjectId),
-    /// Carry out an order to drain, and answer with the progress.
-    Drain { caller: Caller, order: Option<DrainOrder> },
-}
-
-/// A change in the cluster that concerns other parts.
-#[derive(Debug)]
-enum ClusterEvent {
-    /// A probe or an exchange of gossip.
-    Effect(Effect),
-    Send {
-        to: NodeId,
-        message: Message,
-    },
-    /// The member is down, has left or was forgotten.
-    MemberGone(NodeId),
-    /// The member is new, or live again.
-    MemberBack(NodeId),
-    /// The members have changed as this event for clients says.
-    MembersChanged(EventKind),
-    /// This node has given up all partitions. Comparisons from before prove nothing.
-    PartitionsLost,
-    /// All members were asked about the jobs on this node's old disk.
-    OldDiskSearched(Box<OldDisk>),
-}
-
-/// A change among the records that concerns other parts.
-#[derive(Debug)]
-enum ReplicaEvent {
-    Changed {
-        before: Option<Arc<Job>>,
-        after: Arc<Job>,
-    },
-    /// The copy of node `from` has changed a record. `Changed` follows.
-    Merged {
-        from: NodeId,
-        before: Arc<Job>,
-        after: Arc<Job>,
-    },
-    /// Node `from` has sent an invalid record.
-    Rejected {
-        job: ObjectId,
-        from: NodeId,
-        reason: String,
-    },
-    /// The record has expired, or had no space.
-    Dropped(ObjectId),
-    /// The record is unchanged, but its job may have another next action.
-    Reconsider(ObjectId),
-    /// A blob of the job has arrived, or no live node has it.
-    BlobSettled(ObjectId),
-    /// The record at position `at` of a submit has its copies, or its time is over.
-    SubmitCopied {
-        submit: u64,
-        at: usize,
-        outcome: SubmitOutcome,
-    },
-    /// The same for a claim.
-    ClaimCopied {
-        key: AttemptKey,
-        has_enough: bool,
-    },
 }
 
 /// All protocol state machines of one node. The module documentation explains how to use it.
@@ -539,149 +428,11 @@ impl Peer {
         self.request(now.moment, Requester::Client(id), request, to);
     }
 
-    fn request(&mut self, now: Moment, requester: Requester, request: Request, to: Option<NodeId>) {
-        let routing = self.ring.routing(self.membership.view());
-        self.client_requests.handle_request(now, requester, request, to, routing);
-    }
-
-    fn handle_response(&mut self, now: Now, from: NodeId, call: u64, response: Response) {
-        let routing = self.ring.routing(self.membership.view());
-        self.client_requests.handle_response(now.moment, from, call, response, routing);
-    }
-
     /// Sets whether a client of this node follows the events of the cluster.
     pub fn set_listening(&mut self, now: Now, on: bool) {
         if self.event_follower.set_active(on) {
             self.follow_events(now.moment);
         }
-    }
-
-    pub fn handle_message(&mut self, now: Now, from: NodeId, message: Message) {
-        self.membership.handle_message_from(now, from);
-        self.hand_out(now);
-        self.deliver(now, from, message);
-    }
-
-    /// Passes on a message of a member, which may be this node.
-    fn deliver(&mut self, now: Now, from: NodeId, message: Message) {
-        if self.status() == Status::Left {
-            // This node is about to stop. If it accepted data now, the sender would count a copy that disappears.
-            return;
-        }
-        self.note_copies(from, &message);
-        match message {
-            push @ Message::Push { .. } => self.handle_push(now, from, push),
-            Message::RequestPush { jobs } => self.handle_request_push(from, &jobs),
-            Message::Stored { seq, versions } => self.handle_stored(now, from, seq, &versions),
-            Message::AbsentMembers { members } => {
-                if self.membership.is_live(from) {
-                    self.membership.handle_absent_members(now, members);
-                }
-            }
-            question @ Message::Compare { .. } => self.handle_compare(now, from, question),
-            Message::Differences { round, horizon, partitions, unsaved } => {
-                self.handle_horizon(now, from, horizon);
-                self.handle_differences(now, from, ComparisonAnswer { round, horizon, partitions, unsaved });
-            }
-            Message::Fetch { round, jobs } => self.handle_fetch(from, round, jobs),
-            fetched @ Message::Fetched { .. } => self.handle_fetched(now, from, fetched),
-            Message::Check { round, versions } => self.handle_check(from, round, &versions),
-            Message::Checked { round, same } => self.handle_checked(now, from, round, &same),
-            Message::KeepFiles { files, until, are_parts } => self.handle_keep_files(now, &files, until, are_parts),
-            Message::KeepJobs { jobs, with_files } => self.handle_keep_jobs(&jobs, with_files),
-            Message::DurableSave { save } => self.end_earlier_saves(now, save),
-            Message::RemovedJobs { jobs } => {
-                for job in jobs {
-                    self.storage_queue.send(Effect::DeleteJobFiles(job));
-                }
-            }
-            Message::RemovedAttempts { claims } => self.handle_removed_attempts(now, &claims),
-            Message::ReleasedFiles { files } => self.handle_released_files(now, &files),
-            Message::AskNeeded { round, ids } => self.answer_sweep(from, round, ids),
-            Message::Needed { round, ids } => self.handle_needed(now, from, round, &ids),
-            Message::AskKnown { round, jobs } => self.answer_old_disk(now, from, round, jobs),
-            Message::Known { round, horizon, jobs } => self.handle_known(from, round, horizon, &jobs),
-            Message::Verify { jobs } => self.begin_to_verify(from, jobs),
-            Message::Verified { jobs } => self.handle_verified_copies(now.moment, from, jobs),
-            Message::Offer { .. }
-            | Message::OfferAnswer { .. }
-            | Message::CancelOffer { .. }
-            | Message::RequestWork { .. }
-            | Message::RequestTurn { .. }
-            | Message::Heads { .. }
-            | Message::KeepCapacity { .. }
-            | Message::Preempt { .. }
-            | Message::CannotPreempt { .. } => {
-                if let Message::OfferAnswer { load, .. } = &message {
-                    let sharing = self.membership.view().get(&from).and_then(|member| member.info.load.sharing.clone());
-                    self.membership.update_load(from, Load { sharing, ..load.clone() });
-                }
-                self.dispatch(now, |dispatcher, cx| dispatcher.handle_message(cx, from, message));
-                self.carry_out_placement(now);
-            }
-            Message::Start { record, claim } => {
-                let job = record.id;
-                if self.absorb(now, from, record).is_some() {
-                    self.hand_out(now);
-                    self.start_pod(now, job, claim);
-                }
-            }
-            Message::Request { call, request } => self.serve(now, Caller::Peer { node: from, call }, request),
-            Message::Response { call, response } => self.handle_response(now, from, call, response),
-        }
-    }
-
-    /// Handles the success of commit `number`: its contents are on disk.
-    pub fn handle_committed(&mut self, now: Now, number: u64) {
-        let durable = self.storage_queue.handle_committed(number);
-        for found in self.blobs.handle_stored(&durable.blobs) {
-            self.continue_after_blob(now, found);
-        }
-        for (job, revision) in durable.records {
-            self.replication.handle_stored_here(job, revision);
-            self.check_copies(now, job);
-        }
-        if self.status() == Status::ReadOnly {
-            self.full_disk.handle_success(now.moment);
-        }
-    }
-
-    /// Handles the failure of commit `number` because the disk is full. The disk is unchanged.
-    pub fn handle_commit_failed(&mut self, now: Now, number: u64) {
-        self.storage_queue.handle_commit_failed(number);
-        self.full_disk.handle_failure(now.moment, self.status());
-        if self.status() != Status::ReadOnly {
-            self.membership.set_status(now, Status::ReadOnly);
-        }
-    }
-
-    /// Returns the next effect to carry out, or `None` when nothing is left to do.
-    pub fn poll_effect(&mut self, now: Now) -> Option<Effect> {
-        loop {
-            match self.storage_queue.poll() {
-                Some(Outgoing::Effect(Effect::StartPod(start))) => {
-                    if self.check_start(now, &start) {
-                        return Some(Effect::StartPod(start));
-                    }
-                }
-                Some(Outgoing::Effect(effect)) => return Some(effect),
-                Some(Outgoing::Answer { call, response }) => self.handle_response(now, self.me.node, call, response),
-                Some(Outgoing::Stored { to, seq, copies }) => return Some(self.acknowledge(to, seq, copies)),
-                None if self.run_internal_steps(now) => {}
-                None => break,
-            }
-        }
-        // The remaining work follows in the next step, after the inputs that have arrived in the meantime.
-        let has_work = self.heavy_requests.end_step() | self.dispatcher.end_step()
-            || self.repair_has_work()
-            || self.retention_has_work();
-        self.review_batch.update(|job| {
-            !self.jobs_to_reconcile.contains(&job)
-                && self.storage_queue.is_stored(job)
-                && self.replication.is_complete(job)
-        });
-        self.end_agenda_step(now.moment, has_work);
-        self.next_commit(now).map(Effect::Commit)
     }
 
     /// Returns the latest time for the next call of [`handle_timeout`](Self::handle_timeout).
@@ -703,348 +454,77 @@ impl Peer {
         timeouts.into_iter().flatten().min()
     }
 
-    pub fn handle_timeout(&mut self, now: Now) {
-        let moment = now.moment;
-        self.membership.handle_timeout(now);
-        self.handle_replica_timeout(now);
-        self.hand_out(now);
-        self.comparison.handle_timeout(moment);
-        self.dispatch(now, Dispatcher::handle_timeout);
-        self.handle_runner_timeout(now);
-        self.hand_out(now);
-        self.client_requests.handle_timeout(moment, self.ring.routing(self.membership.view()));
-        for partition in self.ownership.handle_timeout(moment) {
-            self.begin_takeover(moment, partition, None);
-        }
-        self.end_overdue_delays(now);
-        self.begin_reviews(moment);
-        self.wake_overdue(moment);
-        self.ask_about_candidates(now);
-        self.retry_full_disk(now);
-        if self.next_routine <= moment {
-            self.next_routine = moment + self.jittered(self.config.timing.compare_interval);
-            if self.update_clock(now) {
-                self.save_clock();
-            }
-            self.compare_with_random_member(now);
-            self.resend_overdue_objects(moment);
-            self.review_unlisted_holders(moment);
-            self.review_retention(now);
-            self.records.evict_idle();
+    pub fn handle_node_infos(&mut self, now: Now, node_infos: Vec<NodeInfo>) {
+        let nodes: Vec<NodeId> = node_infos.iter().map(|info| info.node).collect();
+        self.membership.handle_node_infos(now, node_infos);
+        for node in nodes {
+            self.dispatch(now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
         }
     }
 
-    /// Begins one batch of the reviews that are due. The others stay due, so a new job never waits behind thousands of them.
-    fn begin_reviews(&mut self, now: Moment) {
-        if self.review_batch.next_begins_at(now) > now {
-            return;
+    pub fn handle_probe(&mut self, now: Now, from: SocketAddr, probe: Probe, by_link: bool) {
+        self.membership.handle_probe(now, from, probe, by_link);
+    }
+
+    /// Handles a refused connection: no process listens at the address of `node`.
+    pub fn handle_refused(&mut self, now: Now, node: NodeId) {
+        self.membership.handle_refused(now, node);
+        self.verdict.handle_refused(now.moment, node);
+    }
+
+    /// Handles a connection attempt to `node` that got no answer.
+    pub fn handle_no_connection(&mut self, now: Now, node: NodeId) {
+        self.membership.handle_no_connection(now, node);
+    }
+
+    pub fn handle_link_up(&mut self, now: Now, node: NodeId) {
+        self.membership.handle_link_up(now, node);
+        self.verdict.handle_link_up(node);
+    }
+
+    /// Handles the loss of the last connection to `node`, or a failed attempt to open one.
+    pub fn handle_link_down(&mut self, now: Now, node: NodeId) {
+        self.membership.handle_link_down(now, node);
+    }
+
+    /// Handles the sync reports of all nodes that gossip knows. Pass their node infos first.
+    pub fn handle_sync_reports(&mut self, reports: Vec<(NodeId, SyncReport)>) {
+        self.verdict.handle_reports(reports, self.membership.view());
+    }
+
+    pub fn handle_seed_search(&mut self, seeds: SeedSearch) {
+        self.verdict.handle_seed_search(seeds);
+    }
+
+    /// Sets whether this node can run jobs that need `driver`.
+    pub fn handle_driver(&mut self, driver: Driver, is_available: bool) {
+        self.intake.set_driver(driver, is_available);
+        self.publish_intake();
+    }
+
+    /// Gossips a measurement of the disk, if it has changed much.
+    pub fn handle_disk(&mut self, disk: Disk) {
+        if disk.free > 2 * disk.reserved + PIECE_BYTES as u64 {
+            self.full_disk.handle_space();
         }
-        let (mut jobs, mut weight) = (Vec::new(), 0);
-        while let Some(job) = self.records.take_due_review(now) {
-            weight += self.records.get(job).map_or(1, |held| held.weight());
-            self.jobs_to_reconcile.insert(job);
-            jobs.push(job);
-            if weight >= MAX_REVIEW_WEIGHT_PER_STEP {
-                return self.review_batch.handle_full(now, jobs);
-            }
-        }
+        self.dispatcher.report_disk(disk);
     }
 
-    /// Gives each part a turn. Returns whether any had something to do.
-    fn run_internal_steps(&mut self, now: Now) -> bool {
-        let mut progress = self.read_membership() | self.hand_out(now);
-        if self.update_hold_back() {
-            self.reconcile_open_jobs(Concerned::AllJobs);
-            self.save_changed_members();
-        }
-        progress |= self.search_old_disk(now) | self.hand_out(now);
-        progress |= self.refresh_ring(now);
-        if let Some(concerned) = self.update_absences(now) {
-            progress = true;
-            self.reconcile_open_jobs(concerned);
-        }
-        progress |= self.carry_out_comparisons(now);
-        progress |= self.exchange_requests(now);
-        while self.work < MAX_WORK_PER_STEP / 2 && (self.continue_fetch(now.moment) || self.keep_next(now)) {
-            progress = true;
-        }
-        progress |= self.hand_out(now);
-        while !self.is_exhausted()
-            && let Some(job) = self.take_job_to_reconcile()
-        {
-            progress = true;
-            self.reconcile(now, job);
-        }
-        progress |= self.run_changed_arrays(now) | self.hand_out(now);
-        progress |= self.look_up_equal_jobs(now);
-        progress |= self.place(now);
-        progress |= self.send_pushes(now.moment);
-        progress |= self.fetch_blobs(now);
-        progress |= self.send_questions(now);
-        progress | self.hand_out(now) | self.gossip(now)
+    /// Sets the GPUs that this node does not give out.
+    pub fn withhold_gpus(&mut self, gpus: flockwork_model::gpu::WithheldGpus) {
+        self.dispatcher.withhold_gpus(gpus);
     }
 
-    fn take_job_to_reconcile(&mut self) -> Option<ObjectId> {
-        let jobs = &mut self.jobs_to_reconcile;
-        let job = *jobs.range(self.reconcile_from..).next().or_else(|| jobs.first())?;
-        jobs.remove(&job);
-        self.reconcile_from = if jobs.is_empty() { ObjectId(0) } else { job };
-        Some(job)
-    }
-
-    fn count_work(&mut self, job: ObjectId) {
-        self.add_work(self.records.get(job).map_or(1, |held| held.weight()));
-    }
-
-    fn status(&self) -> Status {
-        self.membership.me().status
-    }
-
-    fn is_part_time(&self) -> bool {
-        self.ring.is_part_time(self.me.node)
-    }
-
-    /// Returns the ID of this node's next write. Each ID is used once, for all records together.
-    fn next_dot(&mut self) -> Dot {
-        let dot = self.next_write;
-        self.next_write.counter += 1;
-        dot
-    }
-
-    fn send(&mut self, to: NodeId, message: Message) {
-        // These messages are repeated.
-        if self.old_disk.is_some() && matches!(message, Message::Push { .. } | Message::Fetched { .. }) {
-            return;
-        }
-        self.note_sent_copies(to, &message);
-        self.storage_queue.send(Effect::Send { to, message });
-    }
-
-    fn jittered(&mut self, interval: Duration) -> Duration {
-        let share = f64::from(self.rng.next_u32()) / f64::from(u32::MAX);
-        interval.mul_f64(0.75 + share / 2.0)
-    }
-
-    fn submit(&mut self, now: Now, requester: Requester, drafts: Vec<JobDraft>) {
-        let routing = self.ring.routing(self.membership.view());
-        self.client_requests.handle_submit(now, requester, drafts, routing, &mut self.rng);
-    }
-
-    /// Plans another step at once, if jobs are left or `has_other_work` is true.
-    fn end_agenda_step(&mut self, now: Moment, has_other_work: bool) {
-        self.work = 0;
-        self.quarantine.end_step();
-        self.continue_at = (has_other_work || !self.jobs_to_reconcile.is_empty()).then_some(now);
-    }
-
-    fn add_work(&mut self, weight: usize) {
-        self.work += weight;
-    }
-
-    /// Whether this step has reached its limit.
-    fn is_exhausted(&self) -> bool {
-        self.work >= MAX_WORK_PER_STEP
-    }
-
-    /// Call this only when no other work is left, so that the commit has as many changes as possible.
-    fn next_commit(&mut self, now: Now) -> Option<Commit> {
-        if self.is_leaving || self.intake.stage() == Some(RestartStage::Announced) {
-            self.storage_queue.end_delay();
-        }
-        self.storage_queue.poll_commit(self.clock.corrected(now), &self.records, &self.blobs)
-    }
-
-    fn cluster_timeout(&self) -> Option<Moment> {
-        let timeouts = [
-            self.membership.poll_timeout(),
-            self.ownership.poll_timeout(),
-            self.ring.poll_timeout(),
-            self.absences.poll_timeout(),
-        ];
-        timeouts.into_iter().flatten().min()
-    }
-
-    fn replica_timeout(&self) -> Option<Moment> {
-        let timeouts = [
-            self.replication.poll_timeout(),
-            self.storage_queue.poll_timeout(),
-            self.blobs.poll_timeout(),
-            self.full_disk.poll_timeout(),
-        ];
-        timeouts.into_iter().flatten().min()
-    }
-
-    fn retention_timeout(&self) -> Option<Moment> {
-        self.kept_files.poll_timeout().into_iter().chain(self.sweep.poll_timeout()).min()
-    }
-
-    fn runner_timeout(&self) -> Option<Moment> {
-        [self.own_ranks.poll_timeout(), self.early_claims.poll_timeout(), self.pods.poll_timeout()]
-            .into_iter()
-            .flatten()
-            .min()
-    }
-
-    fn repair_has_work(&self) -> bool {
-        !self.fetches.is_empty()
-    }
-
-    fn retention_has_work(&self) -> bool {
-        self.kept_files.has_work() || self.needed_jobs.has_work()
-    }
-
-    fn handle_replica_timeout(&mut self, now: Now) {
-        for job in self.replication.handle_timeout(now.moment) {
-            self.check_copies(now, job);
-        }
-        self.storage_queue.handle_timeout(now.moment);
-        self.blobs.handle_timeout(now.moment);
-    }
-
-    fn handle_runner_timeout(&mut self, now: Now) {
-        self.review_ranks(now);
-        self.return_overdue_early_claims(now);
-        self.start_without_checkpoints(now);
-    }
-
-    /// Writes or serves again, when the pause after a full disk is over.
-    fn retry_full_disk(&mut self, now: Now) {
-        match self.full_disk.handle_timeout(now.moment) {
-            Some(FullDiskStep::Retry) => self.storage_queue.resume(),
-            Some(FullDiskStep::Recovery) => {
-                let status = self.full_disk.status_before.filter(|_| !self.is_leaving);
-                self.membership.set_status(now, status.unwrap_or(Status::Draining));
-            }
-            None => {}
-        }
-    }
-
-    /// Does the work that is due once in each `compare_interval`.
-    fn review_retention(&mut self, now: Now) {
-        self.ask_for_agreement(now);
-        self.expire_objects(now);
-        self.keep_needed_files(now);
-        self.name_needed_jobs(now);
-    }
-
-    /// Keeps one file or job for longer. Returns `false` if none is left.
-    fn keep_next(&mut self, now: Now) -> bool {
-        self.keep_next_file(now) || self.keep_next_job(now)
-    }
-
-    /// Sends and serves the requests that are ready, and passes each answer to the part that has asked.
-    fn exchange_requests(&mut self, now: Now) -> bool {
-        let mut progress = false;
-        while let Some((node, call, request)) = self.client_requests.poll_call() {
-            progress = true;
-            if node == self.me.node {
-                self.serve(now, Caller::LocalClient { call }, request);
-                self.hand_out(now);
-            } else {
-                self.send(node, Message::Request { call, request });
-            }
-        }
-        progress |= self.serve_heavy(now);
-        while let Some((requester, response)) = self.client_requests.poll_reply() {
-            progress = true;
-            match requester {
-                Requester::Client(request) => self.storage_queue.send(Effect::Reply { request, response }),
-                Requester::EventFollower(node) => self.handle_followed_events(now.moment, node, response),
-                Requester::Dependency(job) => self.handle_dependency(now, job, &response),
-                Requester::Cache(input) => self.handle_cache_answer(now, input, &response),
-                Requester::Hook(job) => self.handle_hook_answer(now, job, response),
-                Requester::Flow(flow, question) => self.handle_flow_answer(now, flow, question, &response),
-            }
-        }
-        progress
-    }
-
-    /// Passes on all events and actions of the parts, also those that follow from them. Returns whether there were any.
-    fn hand_out(&mut self, now: Now) -> bool {
-        let mut progress = false;
-        loop {
-            if let Some(event) = self.cluster_events.pop_front() {
-                self.handle_cluster_event(now, event);
-            } else if let Some(event) = self.replica_events.pop_front() {
-                self.handle_replica_event(now, event);
-            } else if let Some(action) = self.actions.pop_front() {
-                self.carry_out_action(now, action);
-            } else if !self.serve_woken(now) {
-                return progress;
-            }
-            progress = true;
-        }
-    }
-
-    fn handle_cluster_event(&mut self, now: Now, event: ClusterEvent) {
-        match event {
-            ClusterEvent::Effect(effect) => self.storage_queue.send(effect),
-            ClusterEvent::Send { to, message } => self.send(to, message),
-            ClusterEvent::MemberGone(node) => {
-                self.replication.handle_node_down(node);
-                self.comparison.handle_node_down(node);
-                self.jobs_to_reconcile.extend(self.dispatcher.handle_node_down(node));
-            }
-            ClusterEvent::MemberBack(node) => {
-                self.blobs.handle_node_returned(node);
-                self.dispatch(now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
-            }
-            ClusterEvent::MembersChanged(kind) => {
-                self.publish_event(now, kind);
-                if self.note_changed_members(now.moment) {
-                    self.save_changed_members();
+    /// Handles the present set of revoked tokens whose jobs are cancelled.
+    pub fn handle_revoked_tokens(&mut self, now: Now, tokens: BTreeSet<KeyId>) {
+        if self.set_revoked_tokens(tokens) {
+            for job in self.records.open_with_token().collect::<Vec<_>>() {
+                // Running jobs come first. There are few of them.
+                if self.records.get(job).is_some_and(|held| held.state() == JobState::Running) {
+                    self.jobs_to_reconcile.insert(job);
+                } else {
+                    self.records.schedule_review(job, Some(now.moment));
                 }
-            }
-            ClusterEvent::PartitionsLost => self.comparison.start_over(),
-            ClusterEvent::OldDiskSearched(old_disk) => {
-                for job in old_disk.unknown() {
-                    self.pause_if_expired(now, &old_disk, *job);
-                }
-            }
-        }
-    }
-
-    fn handle_replica_event(&mut self, now: Now, event: ReplicaEvent) {
-        match event {
-            ReplicaEvent::Changed { before, after } => {
-                self.jobs_to_reconcile.insert(after.id);
-                self.handle_task_change(&after);
-                self.note_new_files(now, before.as_deref(), &after);
-                if !after.attempts.values().any(|attempt| attempt.is_live()) {
-                    self.jobs_to_reconcile.extend(self.dispatcher.handle_rest(now.moment, &after));
-                }
-                self.handle_change(now, before.as_deref(), &after);
-            }
-            ReplicaEvent::Merged { from, before, after } => {
-                self.publish_attempts_missing_in_seal(now, &after, &before);
-                self.handle_ends_on(now, from, &before, &after);
-            }
-            ReplicaEvent::Rejected { job, from, reason } => {
-                self.quarantine.note_refused(job, format!("rejected an invalid record from node {from}: {reason}"));
-                self.publish_event(now, EventKind::Rejected { job, from, reason });
-            }
-            ReplicaEvent::Dropped(job) => {
-                self.stop_deciding(job);
-                self.quarantine.forget(job);
-            }
-            ReplicaEvent::Reconsider(job) => _ = self.jobs_to_reconcile.insert(job),
-            ReplicaEvent::BlobSettled(job) => self.start_waiting_pods(now, job),
-            ReplicaEvent::SubmitCopied { submit, at, outcome } => self.add_submit_outcome(submit, at, outcome),
-            ReplicaEvent::ClaimCopied { key, has_enough } => self.handle_copied_claim(now, key, has_enough),
-        }
-    }
-
-    fn carry_out_action(&mut self, now: Now, action: Action) {
-        match action {
-            Action::Deliver(message) => self.deliver(now, self.me.node, *message),
-            Action::StartPod(key) => self.start_pod(now, key.job, key.claim),
-            Action::CountEnd { record, claim } => self.handle_own_end(now.moment, &record, claim),
-            Action::StopDeciding(job) => self.stop_deciding(job),
-            Action::KeepDependenciesOf(job) => self.needed_jobs.handle_waiting(job),
-            Action::FreeFilesOf(job) => self.sweep.add(now.moment, job),
-            Action::Drain { caller, order } => {
-                let progress = self.serve_drain(now, order);
-                self.answer_at_once(caller, Response::Drain(progress));
             }
         }
     }

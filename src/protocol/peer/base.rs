@@ -1,0 +1,155 @@
+//! `Peer` bundles the parts that all others borrow. Its methods are the small steps that take two of them.
+
+use std::time::Duration;
+
+use rand::Rng;
+
+use flockwork_model::features::STORAGE_LEVEL;
+use flockwork_model::id::{NodeId, ObjectId, Partition};
+use flockwork_model::member::Member;
+use flockwork_model::request::{JobDraft, Request, Response};
+use flockwork_model::time::{Moment, Now};
+use flockwork_model::wire::Message;
+
+use super::Peer;
+use super::agenda::{Action, MAX_WORK_PER_STEP};
+use crate::absences::Concerned;
+use crate::client_requests::Requester;
+use crate::placement::dispatcher::{Context, Dispatcher};
+use crate::sabotage::Bug;
+
+/// The total weight of the due jobs that one step begins to review. Each may be reconciled twice, before and after its change.
+const MAX_REVIEW_WEIGHT_PER_STEP: usize = MAX_WORK_PER_STEP / 4;
+
+impl Peer {
+    pub(super) fn request(&mut self, now: Moment, requester: Requester, request: Request, to: Option<NodeId>) {
+        let routing = self.ring.routing(self.membership.view());
+        self.client_requests.handle_request(now, requester, request, to, routing);
+    }
+
+    pub(super) fn submit(&mut self, now: Now, requester: Requester, drafts: Vec<JobDraft>) {
+        let routing = self.ring.routing(self.membership.view());
+        self.client_requests.handle_submit(now, requester, drafts, routing, &mut self.rng);
+    }
+
+    pub(super) fn handle_response(&mut self, now: Now, from: NodeId, call: u64, response: Response) {
+        let routing = self.ring.routing(self.membership.view());
+        self.client_requests.handle_response(now.moment, from, call, response, routing);
+    }
+
+    /// Sends a message to a member, which may be this node.
+    pub(super) fn tell(&mut self, to: NodeId, message: Message) {
+        if to == self.me.node {
+            self.actions.push_back(Action::Deliver(Box::new(message)));
+        } else {
+            self.send(to, message);
+        }
+    }
+
+    pub(super) fn tell_all(&mut self, message: &Message) {
+        let members =
+            self.membership.view().values().filter(|it| it.is_live() && it.info.feature_level >= STORAGE_LEVEL);
+        for node in members.map(|member| member.info.node).collect::<Vec<_>>() {
+            self.tell(node, message.clone());
+        }
+    }
+
+    /// Gives the dispatcher an input. `Peer` carries out its actions later in this step.
+    pub(super) fn dispatch<T>(&mut self, now: Now, input: impl FnOnce(&mut Dispatcher, &Context<'_>) -> T) -> T {
+        let context = Context {
+            now,
+            me: self.membership.me(),
+            takes_jobs: self.takes_jobs(),
+            view: self.membership.view(),
+            ring: &self.ring,
+            scale: self.membership.scale(),
+            gossip_interval: self.config.timing.gossip_interval,
+            exclusive_start_delay: self.exclusive_start_delay(),
+            records: &self.records,
+            changed: &self.jobs_to_reconcile,
+            pods: &self.pods,
+        };
+        input(&mut self.dispatcher, &context)
+    }
+
+    pub(super) fn placement_context(&self, now: Now) -> Context<'_> {
+        Context {
+            now,
+            me: self.membership.me(),
+            takes_jobs: self.takes_jobs(),
+            view: self.membership.view(),
+            ring: &self.ring,
+            scale: self.membership.scale(),
+            gossip_interval: self.config.timing.gossip_interval,
+            exclusive_start_delay: self.exclusive_start_delay(),
+            records: &self.records,
+            changed: &self.jobs_to_reconcile,
+            pods: &self.pods,
+        }
+    }
+
+    /// Tells the members at once if this node's drivers or the stage of its restart have changed.
+    pub(super) fn publish_intake(&mut self) {
+        if self.update_intake_info() {
+            self.dispatcher.handle_view_change();
+            self.dispatcher.wake();
+        }
+    }
+
+    pub(super) fn count_work(&mut self, job: ObjectId) {
+        self.add_work(self.records.get(job).map_or(1, |held| held.weight()));
+    }
+
+    /// Counts a decision about the job. Returns `false` if the record is quarantined: this node must not act on it
+    /// then.
+    pub(super) fn may_decide(&mut self, job: ObjectId) -> bool {
+        if self.quarantine.count_decision(job) {
+            self.counters.quarantined_records += 1;
+            self.actions.push_back(Action::StopDeciding(job));
+        }
+        !self.quarantine.holds(job)
+    }
+
+    /// Reconciles the jobs of a partition that are open or owe hooks, because this node has begun or stopped deciding.
+    pub(super) fn reconcile_partition(&mut self, partition: Partition) {
+        let with_hooks = !self.sabotage.has(Bug::ForgetHooksAtTakeover);
+        let jobs = self.records.in_partition(partition);
+        let open = jobs.filter(|(_, held)| !held.state().is_terminal() || with_hooks && held.summary.owes_hooks());
+        self.jobs_to_reconcile.extend(open.map(|(job, _)| job));
+    }
+
+    pub(super) fn reconcile_open_jobs(&mut self, concerned: Concerned) {
+        let has_run = |job: &ObjectId| self.records.get(*job).is_some_and(|held| held.summary.has_attempts());
+        let is_concerned = |job: &ObjectId| concerned == Concerned::AllJobs || has_run(job);
+        self.jobs_to_reconcile.extend(self.records.open().iter().copied().filter(is_concerned));
+    }
+
+    /// Begins one batch of the reviews that are due. The others stay due, so a new job never waits behind thousands of them.
+    pub(super) fn begin_reviews(&mut self, now: Moment) {
+        if self.review_batch.next_begins_at(now) > now {
+            return;
+        }
+        let (mut jobs, mut weight) = (Vec::new(), 0);
+        while let Some(job) = self.records.take_due_review(now) {
+            weight += self.records.get(job).map_or(1, |held| held.weight());
+            self.jobs_to_reconcile.insert(job);
+            jobs.push(job);
+            if weight >= MAX_REVIEW_WEIGHT_PER_STEP {
+                return self.review_batch.handle_full(now, jobs);
+            }
+        }
+    }
+
+    pub(super) fn jittered(&mut self, interval: Duration) -> Duration {
+        let share = f64::from(self.rng.next_u32()) / f64::from(u32::MAX);
+        interval.mul_f64(0.75 + share / 2.0)
+    }
+
+    /// Returns one of the other live members that are `wanted`, or `None` if there are none.
+    pub(super) fn random_member(&mut self, wanted: impl Fn(&Member) -> bool) -> Option<NodeId> {
+        let is_wanted = |member: &&Member| member.is_live() && member.info.node != self.me.node && wanted(member);
+        let members = self.membership.view().values().filter(is_wanted);
+        let nodes: Vec<NodeId> = members.map(|member| member.info.node).collect();
+        (!nodes.is_empty()).then(|| nodes[self.rng.next_u32() as usize % nodes.len()])
+    }
+}

@@ -1,0 +1,117 @@
+//! `Peer` explains why a job runs or does not run.
+
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::JobState;
+use flockwork_model::member::Member;
+use flockwork_model::request::{Explanation, Response};
+use flockwork_model::shape::Shape;
+use flockwork_model::time::{Now, Timestamp};
+
+use crate::lifecycle::{OwnerAction, TOKEN_REVOKED, due_at, owner_decides};
+use crate::membership::Protocol;
+use crate::peer::Peer;
+use crate::pending_reason::{obstacle_of_tasks, pending_reason, wait_for_nodes};
+use crate::records::Held;
+
+impl Peer {
+    pub(super) fn explain(&self, now: Now, job: ObjectId) -> Response {
+        let partition = self.records.partition_of(job);
+        let Some(held) = self.records.get(job).filter(|_| self.decides_for(partition)) else {
+            return Response::NotOwner;
+        };
+        let record = held.record();
+        let view = self.membership.view();
+        let shape = Shape::of_job(&record);
+        let obstacle = |member: &Member| {
+            let obstacle = shape
+                .obstacle_of_rank(record.spec().nodes.unwrap_or(1) as usize, member)
+                .map(|obstacle| obstacle.to_string());
+            obstacle.or_else(|| self.reason_unreachable(member.info.node))
+        };
+        let live = view.values().filter(|member| member.is_live());
+        let nodes = live.map(|member| (member.info.node, obstacle(member))).collect();
+        let due = due_at(&record, &self.owner_context(now.moment, &held));
+        let due_at = (due > now.moment && held.state() == JobState::Pending).then(|| now.wall + due.since(now.moment));
+        Response::Explanation(Explanation {
+            id: job,
+            state: held.state(),
+            reason: [self.reason_for_state(now, &held, due_at)]
+                .into_iter()
+                .chain(self.dispatcher.explain(&self.placement_context(now), &record))
+                .collect::<Vec<_>>()
+                .join("; "),
+            owner: self.me.node,
+            due_at,
+            ahead: self.dispatcher.queue().ahead_of(job),
+            nodes,
+        })
+    }
+
+    /// Returns why this node cannot send a job to a live member, or `None` if it can.
+    fn reason_unreachable(&self, node: NodeId) -> Option<String> {
+        self.membership.blocked(node).filter(|protocol| *protocol == Protocol::Tcp)?;
+        Some(format!("TCP from {} is blocked, perhaps by a firewall", self.membership.me().name))
+    }
+
+    fn reason_for_state(&self, now: Now, held: &Held<'_>, due_at: Option<Timestamp>) -> String {
+        let record = &held.record();
+        let view = self.membership.view();
+        if record.has_tasks()
+            && !held.state().is_terminal()
+            && let Some(reason) = self.reason_to_hold_tasks(record.id)
+        {
+            return reason.into();
+        }
+        if let Some(reason) = wait_for_nodes(record, view, now, self.absences.down(), self.hold_back.as_ref()) {
+            return reason;
+        }
+        if let Some(reason) = record.flow_text() {
+            return reason;
+        }
+        if let Some(reason) = pending_reason(record, view, now.wall, due_at) {
+            return reason.with_queue_setting(record, self.records.queues(), now.wall);
+        }
+        let name = |node: NodeId| view.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone());
+        match owner_decides(now.moment, record, &self.owner_context(now.moment, held)) {
+            OwnerAction::Place => "waits for free resources".into(),
+            OwnerAction::AwaitJobs(_) => "waits for other jobs".into(),
+            OwnerAction::Wait(_) | OwnerAction::Confirm(_) => match record.current_attempt() {
+                Some((_, attempt)) => {
+                    let node = attempt.nodes().map(name).collect::<Vec<_>>().join(", ");
+                    let verb = if attempt.started_at.is_some() { "runs on" } else { "is about to start on" };
+                    let stopping = if record.stop.is_some() { ", and is being stopped" } else { "" };
+                    format!("attempt {} {verb} {node}{stopping}", attempt.claim.number)
+                }
+                None => "the job waits for its next attempt".into(),
+            },
+            OwnerAction::MarkLost(_) | OwnerAction::MarkLostProvisionally(_) => {
+                "the node that ran the job is down; another node will run it".into()
+            }
+            OwnerAction::TimeOut(reason) => reason,
+            OwnerAction::CancelForToken => TOKEN_REVOKED.into(),
+            OwnerAction::RunTasks(_) => {
+                let counts = record.counts_text().unwrap_or_else(|| "its first tasks are about to be created".into());
+                [Some(counts), obstacle_of_tasks(record, view)].into_iter().flatten().collect::<Vec<_>>().join("; ")
+            }
+            OwnerAction::Nothing => match held.state() {
+                JobState::Succeeded => "the job succeeded".into(),
+                JobState::Cancelled => {
+                    let reason = record.stop.as_ref().map(|stop| stop.reason.as_str()).filter(|r| !r.is_empty());
+                    reason.map_or_else(
+                        || "the job was cancelled".into(),
+                        |reason| format!("the job was cancelled: {reason}"),
+                    )
+                }
+                JobState::Failed => match &record.stop {
+                    Some(stop) => stop.reason.clone(),
+                    None => format!(
+                        "no attempt is left: {} failed, {} were lost with their node",
+                        record.failures(),
+                        record.losses()
+                    ),
+                },
+                JobState::Pending | JobState::Running => "no action is needed".into(),
+            },
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! `Peer` finds the job that a request names, changes it, and answers with its record.
+
+use std::sync::Arc;
+
+use flockwork_model::features::{UNCREATED_TASKS_LEVEL, lowest_level, require_changes};
+use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
+use flockwork_model::job::{Job, StopKind, Update};
+use flockwork_model::kind::Kind;
+use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError, Response};
+use flockwork_model::schedule::ScheduleAction;
+use flockwork_model::time::Now;
+
+use crate::peer::Peer;
+use crate::records::Held;
+use crate::unknown_job::{unknown_job, with_absent_holders};
+
+/// Maximum number of job IDs that an error names if an ID prefix matches several jobs.
+const MAX_IDS_IN_HINT: usize = 4;
+
+impl Peer {
+    /// Returns the only job whose ID begins with the prefix, or the response to send if there is not exactly one.
+    pub(super) fn find(&self, prefix: JobIdPrefix) -> Result<ObjectId, Response> {
+        // The ids of tasks begin with the first digits of their arrays, so only their full ids count.
+        let is_full = prefix.low == prefix.high;
+        let is_job = |held: &Held<'_>| !held.summary.is_task() && !held.summary.is_file();
+        let found = self.records.with_prefix(prefix).filter(|(_, held)| is_full || is_job(held));
+        let mut found = found.map(|(job, _)| job);
+        match (found.next(), found.next()) {
+            (Some(job), None) => match prefix.task {
+                Some(number) => self.find_task(job, number),
+                None => Ok(job),
+            },
+            (Some(first), Some(second)) => {
+                let named: Vec<String> =
+                    [first, second].into_iter().chain(found).take(MAX_IDS_IN_HINT).map(|job| job.to_string()).collect();
+                let refusal =
+                    RequestError::new(ErrorCode::Conflict, format!("several jobs have ids that begin with {prefix}"))
+                        .with_hint(format!("give more characters of the ID, for example {}", named.join(" or ")));
+                Err(Response::Refused(refusal))
+            }
+            (None, _) => {
+                let partition = self.ring.partition_of(prefix.low);
+                let decides = self.decides_for(partition);
+                let is_stored_here = self.ring.preference_list(partition).iter().any(|it| self.membership.is_live(*it));
+                if decides && !is_stored_here && self.absences.may_have_other_side() {
+                    let message = format!("no node that would store the job {prefix} is in reach");
+                    let error = RequestError::new(ErrorCode::Unavailable, message);
+                    return Err(Response::Refused(with_absent_holders(error, self.membership.view())));
+                }
+                Err(if decides {
+                    Response::Refused(unknown_job(prefix, self.membership.view()))
+                } else {
+                    Response::NotOwner
+                })
+            }
+        }
+    }
+
+    fn find_task(&self, array: ObjectId, number: u32) -> Result<ObjectId, Response> {
+        let task = array.of_task(number);
+        if self.records.get(task).is_some() {
+            return Ok(task);
+        }
+        if !self.decides_for(self.records.partition_of(array)) {
+            return Err(Response::NotOwner);
+        }
+        let error = RequestError::new(ErrorCode::NotFound, format!("job {array} has no task {number}"));
+        let creates_more =
+            self.records.get(array).is_some_and(|held| held.summary.is_array() && !held.state().is_terminal());
+        let has_older_node = lowest_level(self.membership.view()) < UNCREATED_TASKS_LEVEL;
+        Err(Response::Refused(if creates_more && has_older_node {
+            error.with_hint("until all nodes are upgraded, a task can be named only after its array has created it")
+        } else {
+            error
+        }))
+    }
+
+    pub(super) fn job_answer(&self, now: Now, job: ObjectId) -> Response {
+        let Some(held) = self.records.get(job) else {
+            return Response::NotOwner;
+        };
+        let partition = self.records.partition_of(job);
+        let known_copies = self.replication.known_copies(job, held.version);
+        let agrees = |node: NodeId| match &known_copies {
+            Some(copies) => copies.contains(&node),
+            None => {
+                self.in_sync_replicas.agrees(partition, node)
+                    || !self.replication.is_spreading(job) && !self.ring.is_temporary_replica(node, partition)
+            }
+        };
+        let me = self.me.node;
+        let active = self.ring.active_replicas(partition);
+        Response::Job(JobSnapshot {
+            record: held.record(),
+            version: held.version,
+            by: me,
+            by_owner: self.decides_for(partition),
+            as_of: now.wall,
+            replicas: active.iter().map(|node| (*node, *node == me || agrees(*node))).collect(),
+        })
+    }
+
+    /// Changes a job, and returns the answer for the client.
+    pub(super) fn update_job(&mut self, now: Now, job: ObjectId, update: &Update) -> Response {
+        let Some(record) = self.records.get(job).map(|held| held.record()) else { return Response::NotOwner };
+        if let Err(refusal) = record.check_update(update).and_then(|()| require_changes(self.membership.view())) {
+            return Response::Refused(refusal);
+        }
+        self.write(now, job, |record, dot| record.update(dot, now.wall, update));
+        self.job_answer(now, job)
+    }
+
+    /// Pauses or resumes a schedule, and returns the answer for the client.
+    pub(super) fn pause_schedule(&mut self, now: Now, job: ObjectId, is_paused: bool) -> Response {
+        if let Err(refusal) = self.schedule_record(job) {
+            return Response::Refused(refusal);
+        }
+        let at = self.clock.agreed(now);
+        self.write(now, job, |record, dot| record.set_paused(dot, is_paused, at));
+        self.job_answer(now, job)
+    }
+
+    /// Triggers or retires a schedule, and returns the answer for the client.
+    pub(super) fn act_on_schedule(&mut self, now: Now, job: ObjectId, action: ScheduleAction) -> Response {
+        let answered = self.schedule_record(job).and_then(|record| match action {
+            ScheduleAction::Trigger { at } => self.trigger(now, &record, at),
+            ScheduleAction::Retire { reason } => {
+                self.stop_job(now, job, StopKind::TimedOut, reason, false);
+                Ok(job)
+            }
+        });
+        answered.map_or_else(Response::Refused, |job| self.job_answer(now, job))
+    }
+
+    fn schedule_record(&self, job: ObjectId) -> Result<Arc<Job>, RequestError> {
+        self.records.get(job).map(|held| held.record()).filter(|record| record.kind() == Kind::Schedule).ok_or_else(
+            || {
+                RequestError::new(ErrorCode::Conflict, format!("job {job} is no schedule"))
+                    .with_hint("a schedule is a job with `--cron` or `--every`")
+            },
+        )
+    }
+}

@@ -1,0 +1,216 @@
+//! `Peer` answers requests about jobs, from other nodes and from this node's own clients.
+//!
+//! - An answer that contains a record waits until the record is on this node's disk. A crash cannot take back what a
+//!   client was told.
+//! - A request can wait for news, for example for a change of a job or for the next event (*long poll*). It is answered
+//!   when the news arrives or when its time is over.
+//! - Only a node that is caught up as owner of a partition says that a job does not exist. Other nodes answer
+//!   `NotOwner`.
+
+mod events;
+mod explaining;
+mod jobs;
+mod node_impact;
+mod submits;
+mod uncreated_tasks;
+
+use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
+use flockwork_model::job::StopKind;
+use flockwork_model::request::{Request, Response};
+use flockwork_model::stored::FileRequest;
+use flockwork_model::time::{Moment, Now};
+use flockwork_model::wire::{MAX_LIST_RECORDS, Message};
+
+use super::Peer;
+use super::agenda::Action;
+use crate::effect::Effect;
+use crate::heavy_requests::MAX_WEIGHT_PER_STEP;
+use crate::long_polls::Topic;
+use crate::records::Held;
+use crate::storage_queue::Outgoing;
+
+/// Where a request came from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Caller {
+    /// A client of this node.
+    LocalClient {
+        /// The number of the call, by which its sender finds the request again.
+        call: u64,
+    },
+    /// Another node, which coordinates the request of its client.
+    Peer {
+        node: NodeId,
+        /// The number of the call, by which its sender finds the request again.
+        call: u64,
+    },
+}
+
+impl Peer {
+    /// Serves a request at once, or when it is its turn among the heavy ones.
+    pub(crate) fn serve(&mut self, now: Now, caller: Caller, request: Request) {
+        match self.weight_if_heavy(&request) {
+            Some(weight) => {
+                let deadline = now.moment + self.config.timing.resend_after * 2;
+                self.heavy_requests.insert(deadline, weight, (caller, request));
+            }
+            None => self.serve_now(now, caller, request),
+        }
+    }
+
+    fn weight_if_heavy(&self, request: &Request) -> Option<usize> {
+        let weight_of = |job| self.records.get(job).filter(Held::is_heavy).map(|held| held.weight());
+        if let Some(task) = self.task_without_record(request) {
+            return weight_of(task.array);
+        }
+        let job = match request {
+            Request::List { .. } | Request::NodeImpact(_) | Request::Queues { .. } => return Some(MAX_WEIGHT_PER_STEP),
+            Request::Job(job)
+            | Request::Cancel { job, .. }
+            | Request::Pause { job, .. }
+            | Request::Schedule { job, .. }
+            | Request::Update { job, .. }
+            | Request::Explain(job) => self.find(*job).ok()?,
+            Request::Copy(prefix) => self.records.with_prefix(*prefix).next()?.0,
+            Request::Watch { job, .. } => *job,
+            Request::EqualJobs { keys } => return Some(keys.len().clamp(1, MAX_WEIGHT_PER_STEP)),
+            Request::Submit { .. }
+            | Request::StoreFile { .. }
+            | Request::UseFile { .. }
+            | Request::Keep { .. }
+            | Request::Remove { .. }
+            | Request::Events { .. }
+            | Request::Drain(_) => {
+                return None;
+            }
+        };
+        weight_of(job)
+    }
+
+    /// Answers a request, or lets it wait for news.
+    fn serve_now(&mut self, now: Now, caller: Caller, request: Request) {
+        if let Some(task) = self.task_without_record(&request) {
+            if let Some(response) = self.serve_task_without_record(now, (caller, request), task) {
+                self.storage_queue.send_when_stored(outgoing(caller, response));
+            }
+            return;
+        }
+        let (Ok(response) | Err(response)) = match request {
+            Request::Submit { jobs, accept_without_ownership } => {
+                let usage = FileRequest::default();
+                let written = jobs
+                    .into_iter()
+                    .map(|job| self.create_record(now, job, &usage, accept_without_ownership))
+                    .collect();
+                return self.await_copies(now, caller, written);
+            }
+            Request::StoreFile { file, usage, accept_without_ownership } => {
+                let written = self.create_record(now, file, &usage.unwrap_or_default(), accept_without_ownership);
+                return self.await_copies(now, caller, vec![written]);
+            }
+            Request::UseFile { file, usage } => {
+                let written = self.use_file(now, file, &usage);
+                return self.await_copies(now, caller, vec![written]);
+            }
+            Request::Keep { jobs, ttl, token } => {
+                let written = jobs.into_iter().map(|job| self.keep_on_request(now, job, ttl, token)).collect();
+                return self.await_copies(now, caller, written);
+            }
+            Request::Remove { jobs } => {
+                let written = self.remove_jobs(now, &jobs);
+                return self.await_copies(now, caller, written);
+            }
+            Request::Job(prefix) => self.find(prefix).map(|job| self.job_answer(now, job)),
+            request @ Request::Watch { job, known, patience } => {
+                let found = self.find(JobIdPrefix::from(job));
+                let is_known = found.is_ok() && self.records.get(job).map(|held| held.version) == known;
+                if is_known && !self.long_polls.refuses(patience) {
+                    return self.long_polls.insert(now.moment, Topic::Job(job), caller, request);
+                }
+                found.map(|job| self.job_answer(now, job))
+            }
+            Request::Cancel { job, reason } => self.find(job).map(|job| {
+                if self.records.get(job).is_some_and(|held| !held.state().is_terminal()) {
+                    self.stop_job(now, job, StopKind::Cancelled, reason, false);
+                }
+                self.job_answer(now, job)
+            }),
+            Request::Pause { job, is_paused } => self.find(job).map(|job| self.pause_schedule(now, job, is_paused)),
+            Request::Schedule { job, action } => self.find(job).map(|job| self.act_on_schedule(now, job, action)),
+            Request::Update { job, update } => self.find(job).map(|job| self.update_job(now, job, &update)),
+            Request::Explain(prefix) => self.find(prefix).map(|job| self.explain(now, job)),
+            Request::List { filter, after, limit, partitions, accepts_encoded } => {
+                let limit = (limit as usize).min(MAX_LIST_RECORDS);
+                let page = self.records.list(&filter, after, limit, &partitions);
+                match accepts_encoded {
+                    true => Ok(Response::EncodedJobs(page)),
+                    false => page.decode().map(Response::Jobs).map_err(Response::Refused),
+                }
+            }
+            Request::Queues { partitions } => {
+                let is_wanted = |name: &str| {
+                    let any_job = ObjectId(0).in_queue(name);
+                    partitions.contains(self.records.partition_of(any_job))
+                };
+                Ok(Response::Queues(self.records.queues().statuses(is_wanted)))
+            }
+            Request::Copy(prefix) => {
+                Ok(Response::Copy(self.records.with_prefix(prefix).next().map(|(_, held)| held.record())))
+            }
+            // The asking owner stores its own copy, so this answer need not wait for the disk.
+            Request::EqualJobs { keys } => return self.answer_at_once(caller, self.equal_jobs(&keys)),
+            Request::Drain(order) => return self.actions.push_back(Action::Drain { caller, order }),
+            Request::NodeImpact(node) => {
+                return self.answer_at_once(caller, Response::NodeImpact(self.node_impact(node)));
+            }
+            request @ Request::Events { after: Some(known), patience }
+                if !self.event_log.has_news(known) && !self.long_polls.refuses(patience) =>
+            {
+                return self.long_polls.insert(now.moment, Topic::Events, caller, request);
+            }
+            Request::Events { after, .. } => Ok(self.event_log.read(after)),
+        };
+        // The answer leaves as soon as everything that this node has written so far is on its disk.
+        self.storage_queue.send_when_stored(outgoing(caller, response));
+    }
+
+    /// Ends the wait of the requests for news about `topic`.
+    fn wake(&mut self, now: Moment, topic: Topic) {
+        self.woken.extend(self.long_polls.take(now, topic));
+    }
+
+    pub(crate) fn wake_overdue(&mut self, now: Moment) {
+        while let Some(overdue) = self.long_polls.take_overdue(now) {
+            self.woken.push_back(overdue);
+        }
+    }
+
+    /// Serves one request again whose wait has ended. Returns `false` if there is none.
+    pub(crate) fn serve_woken(&mut self, now: Now) -> bool {
+        let Some((caller, request)) = self.woken.pop_front() else { return false };
+        self.serve(now, caller, request);
+        true
+    }
+
+    /// Serves the heavy requests whose turn it is. Returns whether there were any.
+    pub(crate) fn serve_heavy(&mut self, now: Now) -> bool {
+        let mut progress = false;
+        while let Some((caller, request)) = self.heavy_requests.poll(now.moment) {
+            progress = true;
+            self.serve_now(now, caller, request);
+        }
+        progress
+    }
+
+    pub(crate) fn answer_at_once(&mut self, caller: Caller, response: Response) {
+        self.storage_queue.send(outgoing(caller, response));
+    }
+}
+
+fn outgoing(caller: Caller, response: Response) -> Outgoing {
+    match caller {
+        Caller::LocalClient { call } => Outgoing::Answer { call, response },
+        Caller::Peer { node, call } => {
+            Outgoing::Effect(Effect::Send { to: node, message: Message::Response { call, response } })
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! `Peer` creates, keeps and removes records on request, and answers when they have enough copies.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flockwork_model::id::{JobIdPrefix, KeyId, ObjectId};
+use flockwork_model::job::{Job, Submission};
+use flockwork_model::member::Status;
+use flockwork_model::packed::{JOBS_PER_ARRAY, Submitter};
+use flockwork_model::request::{ErrorCode, JobToCreate, RequestError, Response, SubmitOutcome};
+use flockwork_model::spec::{Durability, InvalidField};
+use flockwork_model::stored::FileRequest;
+use flockwork_model::time::Now;
+use flockwork_model::wire::Message;
+
+use super::Caller;
+use crate::peer::Peer;
+use crate::peer::agenda::Action;
+use crate::peer::replica::receipts::{CopyWaiter, CreatedJob};
+use crate::quotas::{Exceeded, MAX_UNFINISHED, QuotaHolder};
+use crate::records::Held;
+
+/// People with the role `submit` may ask for this `ttl`, also if the retention time of the nodes is shorter.
+const ALWAYS_ALLOWED_TTL: Duration = Duration::from_secs(24 * 3_600);
+
+impl Peer {
+    /// Answers a request with one outcome for each of its records, when those that were written have enough copies.
+    pub(super) fn await_copies(&mut self, now: Now, caller: Caller, written: Vec<Result<CreatedJob, SubmitOutcome>>) {
+        if written.is_empty() {
+            return self.answer_at_once(caller, Response::Submitted(Vec::new()));
+        }
+        let submit = self.pending_submits.insert(caller, written.len());
+        let mut awaited = Vec::new();
+        for (at, result) in written.into_iter().enumerate() {
+            match result {
+                Ok(created) => awaited.push((at, created)),
+                Err(outcome) => self.add_submit_outcome(submit, at, outcome),
+            }
+        }
+        let deadline = now.moment + self.config.timing.acknowledge_within;
+        // One job can occur many times, with the same key. Each check goes through all its waiters.
+        let distinct: BTreeSet<ObjectId> = awaited.iter().map(|(_, created)| created.id).collect();
+        for (at, written) in awaited {
+            self.wait_for_copies(&written, deadline, CopyWaiter::Submit { submit, at, existed: written.existed });
+        }
+        for id in distinct {
+            self.check_copies(now, id);
+        }
+    }
+
+    /// Notes the outcome of one job of a submit. Answers the submit if this was the last one.
+    pub(crate) fn add_submit_outcome(&mut self, submit: u64, at: usize, outcome: SubmitOutcome) {
+        if let Some((caller, outcomes)) = self.pending_submits.add_outcome(submit, at, outcome) {
+            // The copies that the receipts count are on disk already. The answer need not wait for a later commit.
+            self.answer_at_once(caller, Response::Submitted(outcomes));
+        }
+    }
+
+    /// Creates the record of a job or a file, or returns why it was not created. Only files have a `usage`.
+    pub(super) fn create_record(
+        &mut self,
+        now: Now,
+        job: JobToCreate,
+        usage: &FileRequest,
+        accept_without_ownership: bool,
+    ) -> Result<CreatedJob, SubmitOutcome> {
+        let JobToCreate { id, submission, blob, imported } = job;
+        let partition = self.records.partition_of(id);
+        let refused = |refusal| Err(SubmitOutcome::Refused(refusal));
+        let is_last_replica = || self.ring.active_replicas(partition).iter().all(|node| *node == self.me.node);
+        let takes = match self.status() {
+            _ if self.is_part_time() => false,
+            Status::Serving => self.decides_for(partition) || accept_without_ownership,
+            // The jobs that still run must be able to store their work. If all nodes drain, they stay replicas.
+            Status::Draining if submission.file.is_some() && (is_last_replica() || self.ring.is_replica(partition)) => {
+                true
+            }
+            // A draining node still acknowledges jobs that it already has. It creates no new ones: it would be their
+            // only replica and then stop.
+            Status::Draining if self.records.get(id).is_some() => self.decides_for(partition),
+            Status::Draining if is_last_replica() => {
+                let refusal = RequestError::new(
+                    ErrorCode::Unavailable,
+                    "this node is draining, and no other node in reach accepts jobs",
+                );
+                return refused(refusal.with_hint("submit to another node, or end the drain with `flockwork undrain`"));
+            }
+            Status::Draining | Status::Joining | Status::Restarting | Status::ReadOnly | Status::Left => false,
+        };
+        if !takes {
+            return Err(SubmitOutcome::NotOwner);
+        }
+        if let Some(imported) = &imported {
+            if let Err(invalid) = imported.validate() {
+                return refused(invalid.into());
+            }
+            if imported.record.id != id || imported.record.submission != submission {
+                return refused(InvalidField::new("imported", "must be the record of the submitted job").into());
+            }
+            if let Some(known) = self.known_import(now, &imported.record) {
+                return Ok(known);
+            }
+        }
+        // The last free space is for the records of jobs.
+        if submission.file.is_some() && self.full_disk.is_nearly_full(now.moment) && !self.has_file(id) {
+            let name = &self.membership.me().name;
+            return refused(RequestError::new(ErrorCode::Full, format!("the disk of node {name} is nearly full")));
+        }
+        let is_new = self.records.get(id).is_none();
+        if is_new && blob.is_some() && self.blobs.is_disk_behind() {
+            let message = format!("the disk of node {} is too slow for more files", self.membership.me().name);
+            return refused(RequestError::new(ErrorCode::Full, message).with_hint("try again later"));
+        }
+        if is_new && self.has_no_memory_for(&submission) {
+            let name = &self.membership.me().name;
+            let message = format!("node {name} has no memory for more large inputs and directories");
+            let hint = "give the input as a file, with `--in FILE`, and many files as one archive";
+            return refused(RequestError::new(ErrorCode::Full, message).with_hint(hint));
+        }
+        if is_new && let Some(refusal) = self.refusal_by_quota(&submission) {
+            return refused(refusal);
+        }
+        if submission.file.is_some() {
+            return Ok(self.store_file(now, id, submission, blob, usage));
+        }
+        if let Err(invalid) = submission.spec.validate() {
+            return refused(invalid.into());
+        }
+        let wanted = self.copies_wanted(submission.spec.durability, partition);
+        // Only 48 bits of an id depend on the spec, so another person could search for a spec with the same id.
+        let is_of_submitter = |held: &Held<'_>| held.record().spec().submitted_by == submission.spec.submitted_by;
+        if let Some(held) = self.records.get(id).filter(is_of_submitter) {
+            let existed = held.record().submission != submission;
+            return Ok(self.existing_job(now, id, wanted, existed));
+        }
+        if submission.spec.key.is_some() {
+            let (low, high) = id.key_range();
+            if let Some((other, _)) = self.records.with_prefix(JobIdPrefix { low, high, task: None }).next() {
+                let refusal = RequestError {
+                    field: Some("key".into()),
+                    hint: Some(format!("`flockwork job {other}` shows the job; use another key for another spec")),
+                    ..RequestError::new(
+                        ErrorCode::Conflict,
+                        format!("the key was used for another spec, by job {other}"),
+                    )
+                };
+                return refused(refusal);
+            }
+        }
+        if let Some(imported) = imported {
+            let revision = self.store_import(now, Arc::unwrap_or_clone(imported));
+            return Ok(CreatedJob { id, revision, wanted, existed: false });
+        }
+        self.counters.submitted += 1;
+        let dot = self.next_dot();
+        let revision = self.save_and_push(now, Job::new(id, submission, dot));
+        Ok(CreatedJob { id, revision, wanted, existed: false })
+    }
+
+    /// Returns the error for a new job or file whose quota is used up, or that would use it for too long.
+    fn refusal_by_quota(&self, submission: &Submission) -> Option<RequestError> {
+        let of_person = Submitter::name_hash_of(&submission.spec).map(QuotaHolder::Person);
+        let holder = if submission.file.is_some() { QuotaHolder::Files } else { of_person? };
+        if let Err(refusal) = self.check_ttl(submission.spec.ttl, submission.spec.token_id) {
+            return Some(refusal);
+        }
+        let exceeded = self.exceeded_quota(holder, false)?;
+        let (node, person) = (&self.membership.me().name, submission.spec.submitted_by.as_deref().unwrap_or_default());
+        let (message, hint) = match (holder, exceeded) {
+            (QuotaHolder::Files, _) => {
+                (format!("node {node} has no memory for more files"), "store many small files as one archive")
+            }
+            (QuotaHolder::Person(_), Exceeded::Memory) => (
+                format!("the jobs of {person} use all their memory on node {node}"),
+                "ended jobs count until they are deleted: wait for that, and use `--ttl` for new ones",
+            ),
+            (QuotaHolder::Person(_), Exceeded::Disk) => (
+                format!("the disk of node {node} is too full for more jobs of {person}"),
+                "a person may store as much as is still free: `flockwork df` lists jobs, and `flockwork rm` frees their space",
+            ),
+            (QuotaHolder::Person(_), Exceeded::Unfinished) => (
+                format!(
+                    "{person} has {MAX_UNFINISHED} unfinished jobs on node {node}, where an array or a schedule counts as \
+                     {JOBS_PER_ARRAY}, and a large job as several"
+                ),
+                "wait until some have ended, or cancel some; one array can have many tasks",
+            ),
+        };
+        Some(RequestError::new(ErrorCode::Full, message).with_hint(hint))
+    }
+
+    /// Keeps a job for `ttl`. A client with the role `submit` has a `token`.
+    pub(super) fn keep_on_request(
+        &mut self,
+        now: Now,
+        job: ObjectId,
+        ttl: Duration,
+        token: Option<KeyId>,
+    ) -> Result<CreatedJob, SubmitOutcome> {
+        let partition = self.records.partition_of(job);
+        let record = self.owned_job(job)?;
+        self.check_ttl(Some(ttl), token).map_err(SubmitOutcome::Refused)?;
+        self.keep_job(now, &record, self.clock.latest(now) + ttl);
+        Ok(self.existing_job(now, job, self.copies_wanted(Durability::Majority, partition), true))
+    }
+
+    /// Lets people with the role `submit` ask for this `ttl`, also if the retention is shorter.
+    pub fn allow_ttl(&mut self, ttl: Duration) {
+        self.allowed_ttl = ttl;
+    }
+
+    /// Limits the `ttl` of the role `submit`. The space of a kept job is lost to all others.
+    fn check_ttl(&self, ttl: Option<Duration>, token: Option<KeyId>) -> Result<(), RequestError> {
+        let most = self.config.retention.max(ALWAYS_ALLOWED_TTL).max(self.allowed_ttl);
+        if token.is_none() || ttl <= Some(most) {
+            return Ok(());
+        }
+        let message = format!("must be at most {} with the role submit", humantime::format_duration(most));
+        let hint = "`flockwork update ID --ttl` can be repeated later, and the node option --max-ttl raises the limit";
+        Err(RequestError::from(InvalidField::new("ttl", message)).with_hint(hint))
+    }
+
+    /// Removes ended jobs, and tells all members to delete their logs.
+    pub(super) fn remove_jobs(&mut self, now: Now, jobs: &[ObjectId]) -> Vec<Result<CreatedJob, SubmitOutcome>> {
+        let written: Vec<_> = jobs.iter().map(|job| self.remove_on_request(now, *job)).collect();
+        let jobs = written.iter().flatten().map(|removed| removed.id).collect();
+        self.tell_all(&Message::RemovedJobs { jobs });
+        written
+    }
+
+    /// Marks an ended job as removed.
+    fn remove_on_request(&mut self, now: Now, job: ObjectId) -> Result<CreatedJob, SubmitOutcome> {
+        let mut record = Arc::unwrap_or_clone(self.owned_job(job)?);
+        if !record.state().is_terminal() {
+            let message = format!("job {} has not ended", record.shown_id());
+            return Err(SubmitOutcome::Refused(RequestError::new(ErrorCode::Conflict, message)));
+        }
+        record.update_later(|later| later.removed = true);
+        self.save_and_push(now, record);
+        self.actions.push_back(Action::FreeFilesOf(job));
+        Ok(self.existing_job(now, job, self.copies_wanted(Durability::Majority, self.records.partition_of(job)), true))
+    }
+}

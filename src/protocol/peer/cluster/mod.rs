@@ -1,0 +1,182 @@
+//! `Peer` knows the members, the ring, the time, and the role of this node among the members.
+//!
+//! It holds no record and sends nothing. What follows from a change leaves as a [`ClusterEvent`].
+
+pub(crate) mod clocks;
+pub(crate) mod own_info;
+pub(crate) mod roles;
+
+use std::collections::BTreeSet;
+
+use flockwork_model::features::{UNKNOWN_FIELDS_LEVEL, lowest_level};
+use flockwork_model::id::{KeyId, NodeId};
+use flockwork_model::member::{MemberState, Status};
+use flockwork_model::request::{ErrorCode, EventKind, RequestError};
+use flockwork_model::time::{Moment, Now};
+use flockwork_model::wire::Message;
+
+use super::Peer;
+use crate::absences::Concerned;
+use crate::copies::old_disk::OldDisk;
+use crate::effect::Effect;
+use crate::membership::{CannotForget, MembershipOutput};
+use crate::ring::ViewChange;
+use crate::sabotage::Bug;
+
+/// A change in the cluster that concerns other parts.
+#[derive(Debug)]
+pub(crate) enum ClusterEvent {
+    /// A probe or an exchange of gossip.
+    Effect(Effect),
+    Send {
+        to: NodeId,
+        message: Message,
+    },
+    /// The member is down, has left or was forgotten.
+    MemberGone(NodeId),
+    /// The member is new, or live again.
+    MemberBack(NodeId),
+    /// The members have changed as this event for clients says.
+    MembersChanged(EventKind),
+    /// This node has given up all partitions. Comparisons from before prove nothing.
+    PartitionsLost,
+    /// All members were asked about the jobs on this node's old disk.
+    OldDiskSearched(Box<OldDisk>),
+}
+
+impl Peer {
+    pub(crate) fn status(&self) -> Status {
+        self.membership.me().status
+    }
+
+    pub(crate) fn is_part_time(&self) -> bool {
+        self.ring.is_part_time(self.me.node)
+    }
+
+    /// Whether `node` is a part-time member that is down or has left.
+    pub(crate) fn is_away(&self, node: NodeId) -> bool {
+        self.ring.is_part_time(node) && !self.membership.is_live(node)
+    }
+
+    pub(crate) fn slots_of(&self, node: NodeId) -> u32 {
+        self.membership.view().get(&node).map_or(0, |member| member.info.capacity.slots)
+    }
+
+    /// Version 0.1.0 would drop later fields from its copy, and the copies would never become equal.
+    pub(crate) fn may_write_later_fields(&self) -> bool {
+        lowest_level(self.membership.view()) >= UNKNOWN_FIELDS_LEVEL
+    }
+
+    /// Turns the outputs of the membership into events. Returns whether there were any.
+    pub(crate) fn read_membership(&mut self) -> bool {
+        let mut progress = false;
+        while let Some(output) = self.membership.poll_output() {
+            progress = true;
+            match output {
+                MembershipOutput::Probe { to, addr, probe, by_link } => {
+                    self.cluster_events.push_back(ClusterEvent::Effect(Effect::Probe { to, addr, probe, by_link }));
+                }
+                MembershipOutput::Call { addr } => {
+                    self.cluster_events.push_back(ClusterEvent::Effect(Effect::ExchangeGossip { addr }));
+                }
+                MembershipOutput::SendAbsentMembers { to, members } => {
+                    self.cluster_events
+                        .push_back(ClusterEvent::Send { to, message: Message::AbsentMembers { members } });
+                }
+                MembershipOutput::OwnInfoChanged { urgent } => self.gossip_urgently |= urgent,
+                MembershipOutput::MemberChanged { node, was, reason } => {
+                    // If the member was forgotten since, that output follows.
+                    let Some(member) = self.membership.view().get(&node) else { continue };
+                    if !member.is_live() {
+                        self.cluster_events.push_back(ClusterEvent::MemberGone(node));
+                    } else if was.is_none_or(|was| matches!(was, MemberState::Down | MemberState::Left)) {
+                        self.cluster_events.push_back(ClusterEvent::MemberBack(node));
+                    }
+                    let (name, state, status) = (member.info.name.clone(), member.state, member.info.status);
+                    let kind = EventKind::Member { node, name, state, status, was, reason };
+                    self.cluster_events.push_back(ClusterEvent::MembersChanged(kind));
+                }
+                MembershipOutput::Forgotten { node, name } => {
+                    self.cluster_events.push_back(ClusterEvent::MemberGone(node));
+                    self.cluster_events.push_back(ClusterEvent::MembersChanged(EventKind::Forgotten { node, name }));
+                }
+                MembershipOutput::LateTick { by } => {
+                    // A member must be silent for a whole grace period before others take over its decisions. A short
+                    // pause therefore changes nothing, and busy machines often cause one.
+                    if by >= self.membership.timing().suspicion_min / 2 && !self.sabotage.has(Bug::TrustViewAfterPause)
+                    {
+                        self.take_over_again();
+                    }
+                }
+            }
+        }
+        progress
+    }
+
+    /// Forgets a member that is down or has left, before `forget_after` has passed. An operator does this if the member
+    /// will not return.
+    ///
+    /// # Errors
+    /// If the member is alive or suspect, or if no such member is known.
+    pub fn forget(&mut self, now: Now, node: NodeId) -> Result<(), RequestError> {
+        self.membership.dismiss(now, node).map_err(|cannot| {
+            let (code, hint) = match &cannot {
+                CannotForget::Unknown(_) => (ErrorCode::NotFound, "`flockwork nodes` lists the members".to_owned()),
+                CannotForget::IsLive { name, state: MemberState::Suspect } => (
+                    ErrorCode::Conflict,
+                    format!("wait a few seconds until the members have decided whether {name} is down"),
+                ),
+                CannotForget::IsLive { name, .. } => {
+                    let hint = format!("only a node that is down is forgotten: `flockwork drain {name}`, then stop it");
+                    (ErrorCode::Conflict, hint)
+                }
+            };
+            RequestError::new(code, cannot.to_string()).with_hint(hint)
+        })?;
+        // The operator is likely to look at the member list of other nodes next.
+        self.gossip_urgently = true;
+        Ok(())
+    }
+
+    /// Returns `None` if the view is unchanged.
+    pub(crate) fn update_ring(&mut self, now: Moment) -> Option<ViewChange> {
+        self.ring.handle_view(now, self.membership.view_epoch(), self.membership.view())
+    }
+
+    /// Updates what this node knows about absent members. Returns which jobs must be reconciled.
+    pub(crate) fn update_absences(&mut self, now: Now) -> Option<Concerned> {
+        self.absences.update(now, &self.membership, &self.ring, &self.config.timing)
+    }
+
+    /// Updates whether this node holds back jobs from before its start. Returns whether that has changed.
+    pub(crate) fn update_hold_back(&mut self) -> bool {
+        let is_released = self.old_copies.update(self.me.node, self.membership.view());
+        let hold_back = self.old_copies.hold_back();
+        if hold_back == self.hold_back {
+            return false;
+        }
+        self.hold_back = hold_back;
+        if is_released && !self.status().is_starting() {
+            // The newer copies may be on nodes that are no replicas. A takeover compares with those, too.
+            self.take_over_again();
+        }
+        true
+    }
+
+    /// Returns whether one of the tokens is new.
+    pub(crate) fn set_revoked_tokens(&mut self, tokens: BTreeSet<KeyId>) -> bool {
+        let has_new = !tokens.is_subset(&self.revoked_tokens);
+        self.revoked_tokens = tokens;
+        has_new
+    }
+
+    pub(crate) fn cluster_timeout(&self) -> Option<Moment> {
+        let timeouts = [
+            self.membership.poll_timeout(),
+            self.ownership.poll_timeout(),
+            self.ring.poll_timeout(),
+            self.absences.poll_timeout(),
+        ];
+        timeouts.into_iter().flatten().min()
+    }
+}

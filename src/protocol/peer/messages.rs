@@ -1,0 +1,88 @@
+//! `Peer` passes each message of a member to the part that it concerns.
+
+use flockwork_model::id::NodeId;
+use flockwork_model::member::{Load, Status};
+use flockwork_model::time::Now;
+use flockwork_model::wire::Message;
+
+use super::Peer;
+use super::clients::Caller;
+use crate::comparison::ComparisonAnswer;
+use crate::effect::Effect;
+
+impl Peer {
+    pub fn handle_message(&mut self, now: Now, from: NodeId, message: Message) {
+        self.membership.handle_message_from(now, from);
+        self.hand_out(now);
+        self.deliver(now, from, message);
+    }
+
+    /// Passes on a message of a member, which may be this node.
+    pub(super) fn deliver(&mut self, now: Now, from: NodeId, message: Message) {
+        if self.status() == Status::Left {
+            // This node is about to stop. If it accepted data now, the sender would count a copy that disappears.
+            return;
+        }
+        self.note_copies(from, &message);
+        match message {
+            push @ Message::Push { .. } => self.handle_push(now, from, push),
+            Message::RequestPush { jobs } => self.handle_request_push(from, &jobs),
+            Message::Stored { seq, versions } => self.handle_stored(now, from, seq, &versions),
+            Message::AbsentMembers { members } => {
+                if self.membership.is_live(from) {
+                    self.membership.handle_absent_members(now, members);
+                }
+            }
+            question @ Message::Compare { .. } => self.handle_compare(now, from, question),
+            Message::Differences { round, horizon, partitions, unsaved } => {
+                self.handle_horizon(now, from, horizon);
+                self.handle_differences(now, from, ComparisonAnswer { round, horizon, partitions, unsaved });
+            }
+            Message::Fetch { round, jobs } => self.handle_fetch(from, round, jobs),
+            fetched @ Message::Fetched { .. } => self.handle_fetched(now, from, fetched),
+            Message::Check { round, versions } => self.handle_check(from, round, &versions),
+            Message::Checked { round, same } => self.handle_checked(now, from, round, &same),
+            Message::KeepFiles { files, until, are_parts } => self.handle_keep_files(now, &files, until, are_parts),
+            Message::KeepJobs { jobs, with_files } => self.handle_keep_jobs(&jobs, with_files),
+            Message::DurableSave { save } => self.end_earlier_saves(now, save),
+            Message::RemovedJobs { jobs } => {
+                for job in jobs {
+                    self.storage_queue.send(Effect::DeleteJobFiles(job));
+                }
+            }
+            Message::RemovedAttempts { claims } => self.handle_removed_attempts(now, &claims),
+            Message::ReleasedFiles { files } => self.handle_released_files(now, &files),
+            Message::AskNeeded { round, ids } => self.answer_sweep(from, round, ids),
+            Message::Needed { round, ids } => self.handle_needed(now, from, round, &ids),
+            Message::AskKnown { round, jobs } => self.answer_old_disk(now, from, round, jobs),
+            Message::Known { round, horizon, jobs } => self.handle_known(from, round, horizon, &jobs),
+            Message::Verify { jobs } => self.begin_to_verify(from, jobs),
+            Message::Verified { jobs } => self.handle_verified_copies(now.moment, from, jobs),
+            Message::Offer { .. }
+            | Message::OfferAnswer { .. }
+            | Message::CancelOffer { .. }
+            | Message::RequestWork { .. }
+            | Message::RequestTurn { .. }
+            | Message::Heads { .. }
+            | Message::KeepCapacity { .. }
+            | Message::Preempt { .. }
+            | Message::CannotPreempt { .. } => {
+                if let Message::OfferAnswer { load, .. } = &message {
+                    let sharing = self.membership.view().get(&from).and_then(|member| member.info.load.sharing.clone());
+                    self.membership.update_load(from, Load { sharing, ..load.clone() });
+                }
+                self.dispatch(now, |dispatcher, cx| dispatcher.handle_message(cx, from, message));
+                self.carry_out_placement(now);
+            }
+            Message::Start { record, claim } => {
+                let job = record.id;
+                if self.absorb(now, from, record).is_some() {
+                    self.hand_out(now);
+                    self.start_pod(now, job, claim);
+                }
+            }
+            Message::Request { call, request } => self.serve(now, Caller::Peer { node: from, call }, request),
+            Message::Response { call, response } => self.handle_response(now, from, call, response),
+        }
+    }
+}

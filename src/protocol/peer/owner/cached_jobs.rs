@@ -1,0 +1,74 @@
+//! `Peer` lets due jobs with `cache` reuse the attempts of equal jobs, and offers its own records to other owners.
+//!
+//! [`CacheLookups`](crate::cache_lookups::CacheLookups) decides, and this file carries it out.
+
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{CacheKey, Job};
+use flockwork_model::request::{Request, Response};
+use flockwork_model::time::Now;
+
+use crate::cache_lookups::CacheStep;
+use crate::client_requests::Requester;
+use crate::peer::Peer;
+
+impl Peer {
+    /// Continues the search for an equal job. Returns `false` if the due job must run.
+    pub(super) fn awaits_equal_job(&mut self, now: Now, record: &Job) -> bool {
+        if !record.may_reuse() {
+            return false;
+        }
+        let array = record.submission.task_of.and_then(|task| Some(self.records.get(task.array)?.record()));
+        match self.cache_lookups.next_step(record, array.as_deref()) {
+            CacheStep::Run => return false,
+            CacheStep::Wait(inputs) => {
+                for input in inputs {
+                    self.request(now.moment, Requester::Cache(Some(input)), Request::Job(input.into()), None);
+                }
+            }
+            CacheStep::StoreInputsHash(hash) => {
+                self.write(now, record.id, |record, dot| record.set_inputs_hash(dot, hash));
+            }
+        }
+        true
+    }
+
+    /// Asks all owners for jobs that equal the due ones. Returns whether there were any to ask for.
+    pub(crate) fn look_up_equal_jobs(&mut self, now: Now) -> bool {
+        let Some(request) = self.cache_lookups.poll_request() else { return false };
+        self.request(now.moment, Requester::Cache(None), request, None);
+        true
+    }
+
+    /// Handles the answer about an input of due jobs, or without `input` that about equal jobs.
+    pub(crate) fn handle_cache_answer(&mut self, now: Now, input: Option<ObjectId>, response: &Response) {
+        if let Some(input) = input {
+            // The jobs continue in the next step. Hundreds of decisions about a job in one step count as a fault.
+            for job in self.cache_lookups.handle_input(input, response) {
+                self.records.schedule_review(job, Some(now.moment));
+            }
+            return;
+        }
+        for (job, equal) in self.cache_lookups.handle_response(response) {
+            self.jobs_to_reconcile.insert(job);
+            if let Some(array) = self.records.array_of_task(job) {
+                self.arrays.handle_lookup(array, equal.is_some());
+            }
+            let Some(equal) = equal else { continue };
+            self.count_work(job);
+            self.write(now, job, |record, dot| {
+                let mut reusing = record.clone();
+                reusing.reuse(dot, equal);
+                if reusing.is_reusable() && reusing.validate().is_ok() {
+                    *record = reusing;
+                }
+            });
+            equal.attempt.blobs().for_each(|blob| self.blobs.note_likely_holder(blob.id, equal.reuse.holder));
+        }
+    }
+
+    /// Answers with an attempt for each key that one of this node's records has. Any complete copy will do.
+    pub(crate) fn equal_jobs(&self, keys: &[CacheKey]) -> Response {
+        let offer = |key: &CacheKey| self.records.reusable(*key)?.record().offer_for_reuse(*key, self.me.node);
+        Response::EqualJobs(keys.iter().filter_map(offer).collect())
+    }
+}

@@ -1,0 +1,57 @@
+//! `Peer` starts jobs that wait for others, or cancels them if they can never start.
+
+use std::time::Duration;
+
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, StopKind};
+use flockwork_model::request::{ErrorCode, Response};
+use flockwork_model::time::Now;
+
+use crate::client_requests::Requester;
+use crate::dependencies::{DependencyStep, QuestionOutcome};
+use crate::peer::Peer;
+use crate::peer::agenda::Action;
+
+/// How long the owner waits before it reads a dependency again that it could not read.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+impl Peer {
+    /// Asks whether the next dependency of the job has ended. Starts or skips the job when its dependencies are decided.
+    pub(super) fn ask_about_dependency(&mut self, now: Now, record: &Job) {
+        self.actions.push_back(Action::KeepDependenciesOf(record.id));
+        match self.dependencies.next_step(record) {
+            DependencyStep::Start => {
+                let at = self.clock.corrected(now).wall;
+                self.write(now, record.id, |record, dot| record.release(dot, at));
+            }
+            DependencyStep::Ask(job, request) => self.request(now.moment, Requester::Dependency(job), request, None),
+            DependencyStep::Skip(reason) => self.stop_job(now, record.id, StopKind::Cancelled, reason, true),
+            DependencyStep::CancelWithFlow(flow) => {
+                self.stop_job(now, record.id, StopKind::Cancelled, format!("its flow {flow} was stopped"), false);
+            }
+            DependencyStep::Wait => {}
+        }
+    }
+
+    /// Returns the answer, unless it says that a job does not exist and this node's side of a network partition may only
+    /// lack a copy.
+    pub(super) fn doubting_absence<'a>(&self, response: &'a Response) -> &'a Response {
+        let is_unknown = matches!(response, Response::Refused(error) if error.code == ErrorCode::NotFound);
+        let may_exist = self.absences.may_have_other_side() || self.hold_back.is_some();
+        if is_unknown && may_exist { &Response::NotOwner } else { response }
+    }
+
+    /// Handles the answer about a job for which others wait.
+    pub(crate) fn handle_dependency(&mut self, now: Now, awaited: ObjectId, response: &Response) {
+        let response = self.doubting_absence(response);
+        let (jobs, review_at) = match self.dependencies.handle_response(awaited, response) {
+            QuestionOutcome::AskAgain(request) => {
+                return self.request(now.moment, Requester::Dependency(awaited), request, None);
+            }
+            // The jobs continue in the next step. Hundreds of decisions about a job in one step count as a fault.
+            QuestionOutcome::Ended(jobs) => (jobs, now.moment),
+            QuestionOutcome::Unknown(jobs) => (jobs, now.moment + RETRY_DELAY),
+        };
+        jobs.into_iter().for_each(|job| self.records.schedule_review(job, Some(review_at)));
+    }
+}

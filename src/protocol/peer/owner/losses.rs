@@ -1,0 +1,93 @@
+//! `Peer` marks attempts on absent nodes as lost, and pauses the jobs that only an old disk knows.
+
+use flockwork_model::attempt::LostMark;
+use flockwork_model::id::{Dot, NodeId, ObjectId};
+use flockwork_model::job::{Job, Update};
+use flockwork_model::kind::Kind;
+use flockwork_model::time::Now;
+
+use crate::absences::Evidence;
+use crate::copies::old_disk::OldDisk;
+use crate::lifecycle::returned_executors;
+use crate::peer::Peer;
+use crate::sabotage::Bug;
+
+impl Peer {
+    pub(super) fn mark_lost(&mut self, now: Now, job: ObjectId, lost: Vec<(Dot, String)>, mark: LostMark) {
+        for (claim, reason) in lost {
+            // This node is about to report the attempt, which may have succeeded.
+            if self.pods.is_recovering(claim) {
+                continue;
+            }
+            if !self.may_decide(job) {
+                return;
+            }
+            let record = self.records.get(job).map(|held| held.record());
+            let is_live = record.is_some_and(|record| record.attempts.get(&claim).is_some_and(|it| it.is_live()));
+            self.counters.lost += u64::from(is_live);
+            let mark = if self.sabotage.has(Bug::TrustMinority) { LostMark::Firm } else { mark };
+            self.write(now, job, |record, dot| record.mark_lost(dot, claim, mark, now.wall, reason));
+        }
+    }
+
+    /// Collects what the owner needs to decide about the attempts without a report:
+    ///
+    /// - An executor that is back gets the record, so that it can refute its mark.
+    /// - An executor that is down is probed more often than other down members, so that its return is noticed in time.
+    /// - Members are asked whether they are in reach, if too few are known to miss an executor.
+    pub(super) fn inquire_about_executors(&mut self, now: Now, record: &Job) {
+        let returned: Vec<NodeId> = returned_executors(record, self.membership.view()).collect();
+        for node in returned.iter().filter(|node| **node != self.me.node) {
+            self.replication.push_once(record.id, *node);
+        }
+        let mut is_waiting = !returned.is_empty();
+        for attempt in record.unreported_attempts() {
+            let node = attempt.claim.executor.node;
+            let Some(evidence) = self.absences.down().get(&node).map(|absence| absence.evidence) else { continue };
+            if attempt.is_live() {
+                self.membership.probe_soon(now, node);
+                is_waiting = true;
+            }
+            if evidence == Evidence::OwnSide && self.ring.majority_since().is_some() {
+                self.membership.call_witnesses(now, node);
+            }
+        }
+        if is_waiting {
+            let again_at = now.moment + self.config.timing.probe_interval;
+            let review_at = self.records.review_at(record.id).map_or(again_at, |at| at.min(again_at));
+            self.records.schedule_review(record.id, Some(review_at));
+        }
+    }
+
+    pub(crate) fn pause_if_expired(&mut self, now: Now, old_disk: &OldDisk, job: ObjectId) {
+        let Some(record) = self.records.get(job).map(|held| held.record()) else { return };
+        let retention = record.spec().ttl.unwrap_or(self.config.retention);
+        if record.state().is_terminal() || record.stop.is_some() || !old_disk.may_have_expired(retention) {
+            return;
+        }
+        let (at, hold) = (self.clock.agreed(now), Update { hold: Some(true), ..Update::default() });
+        match record.kind() {
+            Kind::Schedule => self.write(now, job, |record, dot| record.set_paused(dot, true, at)),
+            Kind::Job | Kind::Array => self.write(now, job, |record, dot| record.update(dot, at, &hold)),
+            Kind::Flow | Kind::QueueSetting | Kind::File => return,
+        };
+        let live = record.attempts.iter().filter(|(_, attempt)| attempt.is_live());
+        let lost = live.map(|(claim, _)| (*claim, "only an old disk knows of it".to_owned())).collect();
+        self.mark_lost(now, job, lost, LostMark::Firm);
+        self.quarantine.note_paused(job);
+    }
+
+    /// Names the jobs from an old disk that still wait for a decision.
+    pub(crate) fn old_disk_warning(&self) -> Option<String> {
+        let records = self.quarantine.paused().filter_map(|job| Some(self.records.get(job)?.record()));
+        let paused = records.filter(|it| it.is_held() || it.is_paused() && it.stop.is_none());
+        let ids: Vec<String> = paused.map(|record| record.shown_id()).take(10).collect();
+        (!ids.is_empty()).then(|| {
+            let (name, ids) = (&self.membership.me().name, ids.join(" "));
+            format!(
+                "the old disk of {name} has jobs that no other node knows, and that may have ended long ago. \
+                     They are paused: resume or cancel {ids}"
+            )
+        })
+    }
+}

@@ -1,0 +1,91 @@
+//! `Peer` shows the state of its parts to the node loop and to the simulator's checkers.
+
+use std::sync::Arc;
+
+use flockwork_model::blob::{Blob, BlobId};
+use flockwork_model::member::Status;
+use flockwork_model::ring::Placement;
+use flockwork_model::time::Now;
+
+use super::Peer;
+use crate::histogram::Histogram;
+use crate::membership::Membership;
+use crate::records::Records;
+use crate::snapshot::{JobCounts, Snapshot};
+use crate::verdict::Assessment;
+
+impl Peer {
+    /// Returns the state of this node, for the API, the metrics and the debug pages.
+    pub fn snapshot(&self, now: Now) -> Snapshot {
+        let owned = self.ring.owned().filter(|partition| self.decides_for(*partition));
+        let jobs = JobCounts {
+            held: self.records.len() as u64,
+            open: self.records.open().len() as u64,
+            owned: owned.map(|partition| u64::from(self.records.open_in(partition))).sum(),
+            waiting: self.dispatcher.queue().backlog() as u64,
+            impossible: self.dispatcher.queue().unplaceable() as u64,
+            pods: self.pods.iter().count() as u64,
+        };
+        let not_ready = self.membership.conflict().or_else(|| match self.status() {
+            Status::Joining | Status::Restarting => Some("looking for the other nodes of the cluster".to_owned()),
+            Status::ReadOnly => Some("the disk is full: nothing can be written".to_owned()),
+            Status::Left => Some("leaving the cluster".to_owned()),
+            Status::Serving | Status::Draining => None,
+        });
+        let counters =
+            self.counters.values().chain(self.record_counters.values()).chain(self.membership.counters()).collect();
+        Snapshot {
+            now,
+            node: self.me.node,
+            generation: self.me.generation,
+            node_info: self.membership.me().clone(),
+            not_ready,
+            complaints: self.membership.complaints().into_iter().chain(self.old_disk_warning()).collect(),
+            seeds_unanswered: 0,
+            local_health: self.membership.local_health(),
+            view: self.membership.view().clone(),
+            absences: self.absences.down().clone(),
+            hold_back: self.hold_back.clone(),
+            placement: Arc::clone(self.ring.placement()),
+            convergence: self.convergence(now),
+            quarantined: self.quarantine.named(),
+            jobs,
+            statistics: self.statistics.clone(),
+            round_trips: self.membership.round_trips(),
+            commit_times: Histogram::default(),
+            counters,
+            paths: Default::default(),
+            clock_skews_ms: Vec::new(),
+            free_disk_bytes: 0,
+        }
+    }
+
+    /// Returns the verdict of this node on the whole cluster.
+    pub fn assess(&self, now: Now) -> Assessment {
+        self.verdict.assess(now, self.membership.view(), self.ring.fingerprint())
+    }
+
+    /// Returns the job records of this node, for the simulator's checkers.
+    pub fn records(&self) -> &Records {
+        &self.records
+    }
+
+    /// Returns the membership, for the debug pages and the simulator's checkers.
+    pub fn membership(&self) -> &Membership {
+        &self.membership
+    }
+
+    /// Returns the ring as this node computes it.
+    pub fn placement(&self) -> &Placement {
+        &self.ring
+    }
+
+    pub fn blobs(&self) -> &crate::blobs::Blobs {
+        &self.blobs
+    }
+
+    /// Returns a blob that this node has in memory and not yet on disk, for nodes that ask for it.
+    pub fn unstored_blob(&self, id: BlobId) -> Option<&Blob> {
+        self.blobs.unstored(id)
+    }
+}

@@ -1,0 +1,94 @@
+//! `Peer` drops a misplaced copy when the replicas have confirmed theirs.
+//!
+//! A draining node first has the replicas read the blobs: see [`Verification`](crate::copies::verification::Verification).
+
+use flockwork_model::blob::BlobId;
+use flockwork_model::features::STORAGE_LEVEL;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::time::{Moment, Now};
+use flockwork_model::wire::Message;
+
+use crate::effect::Effect;
+use crate::peer::Peer;
+use crate::sabotage::Bug;
+
+impl Peer {
+    /// Ends the replication of a record when all its targets have confirmed it. Also drops this node's copy if the ring
+    /// gives the record to other nodes, they have enough copies, no attempt runs here, and this node is not stopping.
+    pub(crate) fn drop_if_confirmed(&mut self, now: Now, job: ObjectId) {
+        if !self.replication.is_spreading(job) || !self.replication.is_complete(job) {
+            return;
+        }
+        let Some(held) = self.records.get(job) else {
+            return;
+        };
+        let partition = self.records.partition_of(job);
+        let active = self.ring.active_replicas(partition);
+        let keep = active.is_empty()
+            || self.sabotage.has(Bug::KeepMisplacedCopies)
+            || self.is_replica_after_restart(partition)
+            || self.has_too_few_copies(partition)
+            || self.pods.runs(job)
+            || held.runs_on(self.membership.me());
+        if keep && !active.contains(&self.me.node) {
+            return;
+        }
+        if !keep && self.awaits_verification(job) {
+            return;
+        }
+        self.replication.forget(job);
+        if !keep && (!self.is_leaving || self.sabotage.has(Bug::DropCopiesAtStop)) {
+            self.rebalance.handle_handoff();
+            self.drop_handed_off_copy(now, job);
+        }
+    }
+
+    /// Whether this draining node must keep a copy that the other replicas have confirmed, but not read.
+    fn awaits_verification(&mut self, job: ObjectId) -> bool {
+        let held =
+            self.records.get(job).filter(|held| self.is_draining() && held.summary.names_blobs() && !held.lacks_blobs);
+        let Some(bytes) = held.map(|held| held.record().blobs().iter().map(|blob| blob.size).sum()) else {
+            return false;
+        };
+        let can_verify =
+            |node: &NodeId| self.membership.view().get(node).is_some_and(|it| it.info.feature_level >= STORAGE_LEVEL);
+        let replicas: Vec<NodeId> = self.permanent_targets(job).into_iter().filter(can_verify).collect();
+        replicas.into_iter().filter(|node| !self.verification.require(*node, job, bytes)).count() > 0
+    }
+
+    /// Returns whether any replica was asked.
+    pub(super) fn ask_for_verification(&mut self, now: Moment) -> bool {
+        let is_draining = self.is_draining();
+        self.jobs_to_reconcile.extend(self.verification.forget(|node| !is_draining || !self.membership.is_live(node)));
+        let mut has_asked = false;
+        while let Some((to, question)) = self.verification.poll_question(now) {
+            has_asked = true;
+            self.send(to, question);
+        }
+        has_asked
+    }
+
+    pub(crate) fn handle_verified_copies(&mut self, now: Moment, from: NodeId, jobs: Vec<ObjectId>) {
+        self.verification.handle_answer(now, from, &jobs);
+        self.jobs_to_reconcile.extend(jobs);
+    }
+
+    /// Has the blobs of these records read from the disk, for a draining node.
+    pub(crate) fn begin_to_verify(&mut self, from: NodeId, jobs: Vec<ObjectId>) {
+        self.verification.handle_question(from, jobs);
+        while let Some((asker, jobs)) = self.verification.poll_read() {
+            let records = jobs.iter().filter_map(|job| self.records.get(*job));
+            let blobs = records.flat_map(|held| held.record().blobs()).collect();
+            self.storage_queue.send(Effect::VerifyBlobs { asker, blobs });
+        }
+    }
+
+    /// Answers the draining node, and fetches the damaged blobs from it.
+    pub fn handle_verified(&mut self, node: NodeId, damaged: &[BlobId]) {
+        damaged.iter().for_each(|blob| self.handle_blob_damaged(*blob));
+        let mut jobs = self.verification.take_question(node);
+        self.expect_blobs_from(node, &jobs);
+        jobs.retain(|job| !self.expects_blobs(*job) && self.storage_queue.is_stored(*job));
+        self.send(node, Message::Verified { jobs });
+    }
+}

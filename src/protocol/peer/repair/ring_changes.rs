@@ -1,0 +1,156 @@
+//! `Peer` reacts to a changed cluster view: it updates the ring, and moves ownership and records.
+//!
+//! - Any change of a member can change the next action for a job that has attempts, so these jobs are reconciled. If a
+//!   majority was gained or lost, all open jobs are.
+//! - After a change of the ring this node takes partitions over or gives them up, compares with the nodes that should
+//!   hold a copy now, and sends pending pushes to the new replicas.
+//!
+//! [`Ring`](crate::ring::Ring) says which nodes store a partition, and
+//! [`Ownership`](crate::ownership::Ownership) when this node decides for it.
+
+use std::collections::BTreeSet;
+
+use flockwork_model::id::{NodeId, Partition};
+use flockwork_model::member::Status;
+use flockwork_model::ring::Placement;
+use flockwork_model::time::{Moment, Now};
+
+use crate::absences::Concerned;
+use crate::comparison::Purpose;
+use crate::peer::Peer;
+use crate::ring::FormerRing;
+use crate::sabotage::Bug;
+
+impl Peer {
+    /// Updates the ring if the view has changed, and starts what follows from it. Returns whether the view had changed.
+    pub(crate) fn refresh_ring(&mut self, now: Now) -> bool {
+        let Some(change) = self.update_ring(now.moment) else { return false };
+        self.reconcile_open_jobs(if change.has_majority_changed {
+            Concerned::AllJobs
+        } else {
+            Concerned::JobsWithAttempts
+        });
+        self.dispatcher.handle_view_change();
+        self.comparison.set_scale(self.membership.scale());
+        if let Some(former) = change.former {
+            self.handle_ring_change(now, &former);
+        }
+        self.client_requests.handle_view_change(now.moment, self.ring.routing(self.membership.view()));
+        true
+    }
+
+    fn handle_ring_change(&mut self, now: Now, former: &FormerRing) {
+        if former.placement.fingerprint() != self.ring.fingerprint() {
+            if self.status() == Status::Serving && self.membership.scale().is_small() {
+                self.gossip_at_once();
+            }
+            self.rebalance.begin(now);
+        }
+        for partition in self.ring.all() {
+            self.update_owner(now.moment, partition, &former.placement);
+            self.in_sync_replicas.retain(partition, self.ring.active_replicas(partition));
+            if self.records.count_in(partition) > 0 {
+                self.compare_with_new_replicas(now.moment, partition, former);
+            }
+        }
+        let moved = self.ring.changed_since(former);
+        self.recheck_executor_copies(&moved, former);
+        self.retarget_all(&moved);
+        self.request_unacknowledged_pushes();
+    }
+
+    /// Compares a partition with the nodes that should hold all its records now and did not before.
+    fn compare_with_new_replicas(&mut self, now: Moment, partition: Partition, former: &FormerRing) {
+        let me = self.me.node;
+        let is_misplaced = !self.is_replica_after_restart(partition);
+        if is_misplaced {
+            self.track_misplaced_copies(now, partition);
+        }
+        if !is_misplaced && !self.ring.should_keep(me, partition) {
+            return;
+        }
+        let is_new = |node: NodeId| !former.should_keep(node, partition);
+        let is_wanted =
+            |node: &NodeId| self.ring.should_keep(*node, partition) && (is_misplaced || is_new(*node) || is_new(me));
+        for node in self.ring.other_replicas(partition).filter(is_wanted) {
+            self.comparison.request(node, partition, Purpose::Routine);
+        }
+    }
+
+    /// Ends the delay of repairs for members that have been down for `repair_after`.
+    pub(crate) fn end_overdue_delays(&mut self, now: Now) {
+        let overdue = self.ring.handle_timeout(now.moment);
+        for partition in overdue.iter() {
+            if self.ring.is_replica(partition) || self.records.count_in(partition) > 0 {
+                for node in self.ring.other_replicas(partition) {
+                    self.comparison.request(node, partition, Purpose::Routine);
+                }
+            }
+        }
+        if !overdue.is_empty() {
+            self.rebalance.begin(now);
+            self.retarget_all(&overdue);
+            self.request_unacknowledged_pushes();
+        }
+    }
+
+    fn update_owner(&mut self, now: Moment, partition: Partition, before: &Placement) {
+        if !self.may_own(partition) {
+            if self.ownership.release(partition) {
+                self.end_takeover(partition);
+            }
+            return;
+        }
+        let is_back = |node: &NodeId| !before.active_replicas(partition).contains(node);
+        let returned: Vec<NodeId> = self.ring.other_replicas(partition).filter(is_back).collect();
+        if self.handle_returned_replicas(partition, &returned) {
+            self.reconcile_partition(partition);
+        }
+        if self.ownership.owned_since(partition).is_some() {
+            for node in returned {
+                self.comparison.request(node, partition, Purpose::Takeover);
+            }
+        }
+        self.begin_takeover(now, partition, before.owner(partition));
+    }
+
+    /// Starts to take over `partition`: compares with every live node that may know more. These are the nodes on its
+    /// lists, the nodes that gossip that they hold records of it, and `decided`, which owned the partition before and
+    /// may not have gossiped yet what it holds.
+    pub(crate) fn begin_takeover(&mut self, now: Moment, partition: Partition, decided: Option<NodeId>) {
+        if !self.ownership.may_take_over(now, partition) || !self.may_own(partition) {
+            return;
+        }
+        let single = [self.ring.next_candidate(partition), self.ownership.taken_by(partition), decided];
+        let mut waiting_for: BTreeSet<NodeId> = self
+            .ring
+            .all_replicas(partition)
+            .chain(single.into_iter().flatten())
+            .chain(self.membership.holders(partition))
+            .filter(|node| *node != self.me.node && self.membership.is_live(*node))
+            .collect();
+        self.counters.takeovers += 1;
+        for node in &waiting_for {
+            self.comparison.request(*node, partition, Purpose::Takeover);
+        }
+        if self.sabotage.has(Bug::ActBeforeComparing) {
+            waiting_for.clear();
+        }
+        self.ownership.take_over(now, partition, waiting_for);
+        if self.decides_for(partition) {
+            self.reconcile_partition(partition);
+        }
+    }
+
+    pub(super) fn step_down(&mut self, now: Moment, partition: Partition, to: NodeId) {
+        let until = now + self.membership.scale().for_news(self.config.timing.gossip_interval * 4);
+        if self.ownership.step_down(partition, to, until) {
+            self.end_takeover(partition);
+        }
+    }
+
+    fn end_takeover(&mut self, partition: Partition) {
+        self.comparison.withdraw_takeover(partition, self.records.count_in(partition) > 0);
+        self.reconcile_partition(partition);
+    }
+}

@@ -1,0 +1,190 @@
+//! `Peer` keeps the blobs that its job records refer to, and fetches those that are missing.
+//!
+//! - A blob (checkpoint, result or log tail) is kept while a record or a starting pod refers to it. It is deleted with
+//!   the last reference.
+//! - This node acknowledges a pushed record only when it has all blobs of the record, or no live node has them.
+//! - An attempt waits for its checkpoint before it starts.
+//!
+//! [`Blobs`](crate::blobs::Blobs) counts the references and chooses which node to ask. This file connects it
+//! with the records.
+
+use std::collections::BTreeSet;
+
+use flockwork_model::blob::{Blob, BlobId, BlobRef};
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::Job;
+use flockwork_model::time::Now;
+
+use super::ReplicaEvent;
+use crate::effect::{BlobFetchResult, Effect};
+use crate::peer::Peer;
+
+impl Peer {
+    /// Updates the references to blobs before `record` replaces the record that is held.
+    pub(super) fn update_blob_references(&mut self, job: ObjectId, record: &Job) {
+        let before = self.blobs_of(job);
+        let after = record.blobs().into_iter().chain(self.other_checkpoints(job)).collect();
+        for id in self.blobs.update_references(job, &before, &after) {
+            self.storage_queue.save_blob(id);
+        }
+    }
+
+    pub(super) fn remove_blob_references(&mut self, job: ObjectId) {
+        let before = self.blobs_of(job);
+        self.newer_checkpoints.remove(&job);
+        let after = self.other_checkpoints(job).collect();
+        for id in self.blobs.update_references(job, &before, &after) {
+            self.storage_queue.save_blob(id);
+        }
+        self.unacknowledged_pushes.remove(&job);
+    }
+
+    /// Sets the checkpoints that the starting pods of a job have yet to read. They stay, also if the record gets a newer one.
+    pub(crate) fn keep_for_pods(&mut self, job: ObjectId, checkpoints: Vec<BlobRef>) {
+        self.change_blob_references(job, |replica| {
+            if checkpoints.is_empty() {
+                replica.unread_checkpoints.remove(&job);
+            } else {
+                replica.unread_checkpoints.insert(job, checkpoints);
+            }
+        });
+    }
+
+    /// Runs `change`, which adds or removes references to blobs outside of the job's record.
+    pub(super) fn change_blob_references(&mut self, job: ObjectId, change: impl FnOnce(&mut Self)) {
+        let before = self.blobs_of(job);
+        change(self);
+        let after = self.blobs_of(job);
+        for id in self.blobs.update_references(job, &before, &after) {
+            self.storage_queue.save_blob(id);
+        }
+    }
+
+    /// The checkpoints of the job that are needed although its record may not refer to them.
+    fn other_checkpoints(&self, job: ObjectId) -> impl Iterator<Item = BlobRef> + '_ {
+        let newer = self.newer_checkpoints.get(&job).map(|newer| newer.checkpoint.blob);
+        newer.into_iter().chain(self.unread_checkpoints.get(&job).into_iter().flatten().copied())
+    }
+
+    fn blobs_of(&self, job: ObjectId) -> BTreeSet<BlobRef> {
+        let held = self.records.get(job).filter(|held| held.summary.names_blobs());
+        let named = held.map(|held| held.record().blobs()).unwrap_or_default();
+        named.into_iter().chain(self.other_checkpoints(job)).collect()
+    }
+
+    pub(super) fn update_missing_blobs(&mut self, job: ObjectId) {
+        let lacking = self.blobs_of(job).iter().any(|name| self.blobs.is_missing(name.id));
+        self.records.set_lacks_blobs(job, lacking);
+        if !lacking && self.unacknowledged_pushes.contains_key(&job) && self.keeps_record(job) {
+            // The record with missing blobs was replaced by one without.
+            self.request_push(job);
+        }
+    }
+
+    pub(crate) fn expects_blobs(&self, job: ObjectId) -> bool {
+        self.blobs.missing_count() > 0 && self.blobs_of(job).iter().any(|name| self.blobs.may_arrive(name.id))
+    }
+
+    /// Asks `node` first for the missing blobs of these records.
+    pub(crate) fn expect_blobs_from(&mut self, node: NodeId, jobs: &[ObjectId]) {
+        for held in jobs.iter().filter_map(|job| self.records.get(*job)).filter(|held| held.lacks_blobs) {
+            for blob in held.record().blobs() {
+                self.blobs.note_likely_holder(blob.id, node);
+            }
+        }
+    }
+
+    /// Fetches missing blobs from other nodes. Returns whether there was anything to do.
+    pub(crate) fn fetch_blobs(&mut self, now: Now) -> bool {
+        let mut progress = false;
+        let mut nowhere = Vec::new();
+        loop {
+            let (records, ring, membership, me) = (&self.records, &self.ring, &self.membership, self.me.node);
+            let candidates = |job: ObjectId| -> BTreeSet<NodeId> {
+                let record = records.get(job).map(|held| held.record());
+                let attempts = record.iter().flat_map(|record| record.attempts.values());
+                let executors = attempts.flat_map(|attempt| attempt.nodes());
+                let source = record.as_ref().and_then(|record| Some(record.reused.as_ref()?.source));
+                let reported = record.as_ref().and_then(|record| Some(record.submission.hook_of.as_ref()?.source));
+                let jobs = [job].into_iter().chain(source).chain(reported);
+                let nodes = jobs.flat_map(|job| ring.all_replicas(records.partition_of(job))).chain(executors);
+                nodes.filter(|node| *node != me && membership.is_live(*node)).collect()
+            };
+            let Some((from, blob)) = self.blobs.poll_fetch(now.moment, candidates, &mut nowhere) else { break };
+            progress = true;
+            let jobs = self.blobs.jobs_of(blob.id);
+            if jobs.iter().any(|job| self.may_copy_blob(*job)) {
+                self.storage_queue.send(Effect::FetchBlob { from, blob });
+                continue;
+            }
+            // The search continues later. An ended job must be sealed meanwhile, or it would never free its space.
+            let has_ended = |job: &ObjectId| self.records.get(*job).is_some_and(|held| held.state().is_terminal());
+            let outcome = if jobs.iter().all(has_ended) { BlobFetchResult::Absent } else { BlobFetchResult::Failed };
+            self.blobs.handle_fetched(from, blob.id, outcome);
+        }
+        for id in nowhere {
+            progress = true;
+            self.continue_after_blob(now, id);
+        }
+        progress
+    }
+
+    /// Handles the result of an [`Effect::FetchBlob`].
+    pub fn handle_blob(&mut self, now: Now, from: NodeId, id: BlobId, fetched: BlobFetchResult) {
+        if self.blobs.handle_fetched(from, id, fetched) {
+            self.save_received_blobs(now, &[id]);
+        }
+    }
+
+    /// Whether a record of this node lacks the blob, and may get it.
+    pub fn misses_blob(&self, id: BlobId) -> bool {
+        self.blobs.is_missing(id) && self.blobs.jobs_of(id).into_iter().any(|job| self.may_copy_blob(job))
+    }
+
+    /// Takes a blob that this node has fetched for a client, so that it need not be fetched again.
+    pub fn handle_read_blob(&mut self, now: Now, blob: Blob) {
+        let came = self.blobs.add_content([blob]);
+        self.blobs.drop_unreferenced_content();
+        self.save_received_blobs(now, &came);
+    }
+
+    /// Handles a blob that was damaged on disk and deleted. It is fetched again from another node.
+    pub fn handle_blob_damaged(&mut self, id: BlobId) {
+        self.blobs.handle_damaged(id);
+        for job in self.blobs.jobs_of(id) {
+            self.update_missing_blobs(job);
+        }
+    }
+
+    /// Keeps blobs of a pod of this node. The next change of its record must refer to them.
+    pub(crate) fn keep_own_blobs(&mut self, now: Now, blobs: impl IntoIterator<Item = Blob>) {
+        for blob in blobs {
+            let came = self.blobs.add_own_content(blob);
+            self.save_received_blobs(now, &came);
+        }
+    }
+
+    /// Saves blobs that were missing, and continues what waited for them.
+    pub(super) fn save_received_blobs(&mut self, now: Now, came: &[BlobId]) {
+        for id in came {
+            self.storage_queue.save_blob(*id);
+            // A record counts as stored only when its blobs are, so it is saved again in the same commit.
+            for job in self.blobs.jobs_of(*id) {
+                self.storage_queue.save(job);
+            }
+            self.continue_after_blob(now, *id);
+        }
+    }
+
+    /// Continues what waited for a blob. The blob has arrived, or no live node has it.
+    pub(super) fn continue_after_blob(&mut self, now: Now, id: BlobId) {
+        for job in self.blobs.jobs_of(id) {
+            self.resolve_newer_checkpoint(now, job, id);
+            self.update_missing_blobs(job);
+            if !self.expects_blobs(job) {
+                self.request_push(job);
+            }
+            self.replica_events.push_back(ReplicaEvent::BlobSettled(job));
+        }
+    }
+}

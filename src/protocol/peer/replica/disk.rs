@@ -1,0 +1,95 @@
+//! `Peer` commits its changes, and makes the node read-only while the disk is full.
+
+use flockwork_model::id::ObjectId;
+use flockwork_model::member::{PartitionSet, Status};
+use flockwork_model::restart::RestartStage;
+use flockwork_model::time::Now;
+
+use super::full_disk::FullDiskStep;
+use crate::effect::Commit;
+use crate::peer::Peer;
+
+impl Peer {
+    /// Call this only when no other work is left, so that the commit has as many changes as possible.
+    pub(crate) fn next_commit(&mut self, now: Now) -> Option<Commit> {
+        if self.is_leaving || self.intake.stage() == Some(RestartStage::Announced) {
+            self.storage_queue.end_delay();
+        }
+        self.storage_queue.poll_commit(self.clock.corrected(now), &self.records, &self.blobs)
+    }
+
+    /// Handles the success of commit `number`: its contents are on disk.
+    pub fn handle_committed(&mut self, now: Now, number: u64) {
+        let durable = self.storage_queue.handle_committed(number);
+        for found in self.blobs.handle_stored(&durable.blobs) {
+            self.continue_after_blob(now, found);
+        }
+        for (job, revision) in durable.records {
+            self.replication.handle_stored_here(job, revision);
+            self.check_copies(now, job);
+        }
+        if self.status() == Status::ReadOnly {
+            self.full_disk.handle_success(now.moment);
+        }
+    }
+
+    /// Handles the failure of commit `number` because the disk is full. The disk is unchanged.
+    pub fn handle_commit_failed(&mut self, now: Now, number: u64) {
+        self.storage_queue.handle_commit_failed(number);
+        self.full_disk.handle_failure(now.moment, self.status());
+        if self.status() != Status::ReadOnly {
+            self.membership.set_status(now, Status::ReadOnly);
+        }
+    }
+
+    /// Writes or serves again, when the pause after a full disk is over.
+    pub(crate) fn retry_full_disk(&mut self, now: Now) {
+        match self.full_disk.handle_timeout(now.moment) {
+            Some(FullDiskStep::Retry) => self.storage_queue.resume(),
+            Some(FullDiskStep::Recovery) => {
+                let status = self.full_disk.status_before.filter(|_| !self.is_leaving);
+                self.membership.set_status(now, status.unwrap_or(Status::Draining));
+            }
+            None => {}
+        }
+    }
+
+    /// Gives up the pieces in commit `number`, because they would fill the disk. The other writes of the commit are
+    /// repeated.
+    pub fn refuse_pieces(&mut self, now: Now, number: u64) {
+        self.storage_queue.handle_commit_failed(number);
+        self.storage_queue.resume();
+        self.full_disk.handle_nearly_full(now.moment);
+        // The requests that wait for copies of these pieces get their answers at once.
+        let deadline = Now { moment: now.moment + self.config.timing.acknowledge_within, ..now };
+        let pieces: Vec<ObjectId> = self.storage_queue.unsaved().filter(|file| self.is_unstored_piece(*file)).collect();
+        for file in pieces {
+            self.check_copies(deadline, file);
+            self.drop_record(file);
+        }
+    }
+
+    /// Whether this is a piece of a file whose bytes are not on disk yet.
+    fn is_unstored_piece(&self, file: ObjectId) -> bool {
+        let held = self.records.get(file).filter(|held| held.summary.is_file() && held.summary.names_blobs());
+        held.is_some_and(|held| held.record().blobs().iter().any(|blob| self.blobs.unstored(blob.id).is_some()))
+    }
+
+    /// For a while, this node takes no new files.
+    pub fn note_nearly_full_disk(&mut self, now: Now) {
+        self.full_disk.handle_nearly_full(now.moment);
+    }
+
+    /// Handles a measurement of the disk: people with the role `submit` share `bytes` free bytes.
+    pub fn handle_free_disk(&mut self, bytes: u64) {
+        self.full_disk.free_bytes_for_people = Some(bytes);
+    }
+
+    /// Returns the partitions of which this node holds records, or may hold some after a restart. On a full disk,
+    /// dropped records stay until the disk accepts writes again.
+    pub(crate) fn held_or_on_disk(&self) -> PartitionSet {
+        let mut held = self.records.partitions_held().clone();
+        self.storage_queue.unsaved().for_each(|job| held.insert(self.records.partition_of(job)));
+        held
+    }
+}

@@ -1,0 +1,62 @@
+//! `Peer` stores the records of files, and adds uses to them.
+
+use std::sync::Arc;
+
+use flockwork_model::blob::Blob;
+use flockwork_model::features::{STORAGE_LEVEL, lowest_level_of_all};
+use flockwork_model::id::{Clock, ObjectId};
+use flockwork_model::job::{Job, Submission};
+use flockwork_model::request::SubmitOutcome;
+use flockwork_model::spec::Durability;
+use flockwork_model::stored::FileRequest;
+use flockwork_model::time::Now;
+
+use super::receipts::CreatedJob;
+use crate::peer::Peer;
+use crate::unknown_job::unknown_job;
+
+impl Peer {
+    /// Stores the record of a file, with the bytes of a piece. If the file exists, keeps it for longer.
+    pub(crate) fn store_file(
+        &mut self,
+        now: Now,
+        id: ObjectId,
+        submission: Arc<Submission>,
+        blob: Option<Blob>,
+        usage: &FileRequest,
+    ) -> CreatedJob {
+        let came = blob.map(|blob| self.blobs.add_own_content(blob)).unwrap_or_default();
+        self.save_received_blobs(now, &came);
+        let (known, dot) = (self.records.get(id).map(|held| Arc::unwrap_or_clone(held.record())), self.next_dot());
+        let (existed, retention) = (known.is_some(), self.config.file_retention);
+        let mut record = known.unwrap_or_else(|| Job { clock: Clock::new(), ..Job::new(id, submission, dot) });
+        if record.later().uses.is_some() || lowest_level_of_all(self.membership.view()) >= STORAGE_LEVEL {
+            record.add_use(dot, self.clock.latest(now), retention, usage);
+        } else {
+            record.keep_until(dot, self.clock.latest(now) + retention);
+        }
+        self.save_and_push(now, record);
+        self.blobs.drop_unreferenced_content();
+        // Each piece of a large file would wait for a replica that is off.
+        let wanted = self.copies_wanted(Durability::Majority, self.records.partition_of(id));
+        self.existing_job(now, id, wanted.min(self.targets(id).len() as u32 + 1), existed)
+    }
+
+    /// Adds a use to a file that this node has.
+    pub(crate) fn use_file(
+        &mut self,
+        now: Now,
+        id: ObjectId,
+        usage: &FileRequest,
+    ) -> Result<CreatedJob, SubmitOutcome> {
+        let Some(record) = self.records.get(id).filter(|_| self.has_file(id)).map(|held| held.record()) else {
+            return Err(SubmitOutcome::Refused(unknown_job(id.into(), self.membership.view())));
+        };
+        Ok(self.store_file(now, id, Arc::clone(&record.submission), None, usage))
+    }
+
+    /// Whether this node has the record of a file that is not freed.
+    pub(crate) fn has_file(&self, id: ObjectId) -> bool {
+        self.records.get(id).is_some_and(|held| held.summary.is_file() && !held.record().is_freed())
+    }
+}

@@ -1,0 +1,144 @@
+//! `Peer` frees stored files before they expire: those of replaced checkpoints, and those of removed jobs.
+//!
+//! - Each replica ends a replaced save by itself. A replica that is off learns of it from the tombstones.
+//! - All other uses end by a [`Sweep`](crate::copies::sweep::Sweep), from the top: job, directory, file, piece.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flockwork_model::features::{STORAGE_LEVEL, lowest_level_of_all};
+use flockwork_model::file::FileContent;
+use flockwork_model::id::{Dot, NodeId, ObjectId};
+use flockwork_model::job::{Job, Version};
+use flockwork_model::part_time::full_time_members;
+use flockwork_model::stored::Save;
+use flockwork_model::time::Now;
+use flockwork_model::wire::{MAX_KEPT_FILES, Message};
+
+use crate::copies::sweep::{MIN_PAUSE, Standing};
+use crate::peer::Peer;
+use crate::sabotage::Bug;
+use crate::storage::file_index::{first_task, needs_of};
+
+/// The time for which the offer to reuse an attempt, with its directories, can be on its way.
+const OFFER_TIME: Duration = Duration::from_secs(10);
+
+impl Peer {
+    pub(crate) fn end_earlier_saves(&mut self, now: Now, newest: Save) {
+        let is_earlier = |save: &Save| save.series == newest.series && save.serial < newest.serial;
+        for file in self.records.files().saved_by(newest.series.0) {
+            let record = self.records.get(file).map(|held| held.record());
+            let Some(mut record) =
+                record.filter(|it| it.saves().any(|save| is_earlier(&save))).map(Arc::unwrap_or_clone)
+            else {
+                continue;
+            };
+            record.end_saves(is_earlier);
+            if self.sabotage.has(Bug::FreeSharedWithSave) {
+                record.end_shared_uses();
+            }
+            if !record.is_freed() {
+                self.sweep.add(now.moment, file);
+            }
+            self.save_and_push(now, record);
+        }
+    }
+
+    /// Makes candidates of the files that removed attempts have saved.
+    pub(crate) fn handle_removed_attempts(&mut self, now: Now, claims: &[Dot]) {
+        for claim in claims {
+            for file in self.records.files().saved_by(*claim) {
+                self.sweep.add_of_removed(now.moment, file, *claim);
+            }
+        }
+    }
+
+    pub(crate) fn handle_released_files(&mut self, now: Now, files: &[ObjectId]) {
+        for file in files.iter().filter(|file| self.records.get(**file).is_some()) {
+            self.sweep.add(now.moment, *file);
+        }
+    }
+
+    /// Asks all members about the candidates that are due.
+    pub(crate) fn ask_about_candidates(&mut self, now: Now) {
+        if self.sweep.poll_timeout().is_none_or(|at| at > now.moment) {
+            return;
+        }
+        let (members, horizon, wall) =
+            (self.members_that_must_agree(), self.horizon(now), self.clock.corrected(now).wall);
+        let standing = |id| {
+            let Some(held) = self.records.get(id) else { return Standing::Gone };
+            let record = held.record();
+            match (record.submission.file.as_deref(), record.promised_until().filter(|until| *until > wall)) {
+                (None, _) if !record.is_removed() => Standing::Gone,
+                (Some(_), _) if record.is_freed() && held.counts_at(horizon) => Standing::Gone,
+                (Some(_), Some(until)) => Standing::Promised(until.since(wall)),
+                // No attempt that can be reused has an expired directory.
+                (Some(FileContent::Directory(_)), None) if held.counts_at(horizon) => {
+                    Standing::Open(held.version, OFFER_TIME)
+                }
+                _ => Standing::Open(held.version, MIN_PAUSE),
+            }
+        };
+        if let Some(question) = self.sweep.handle_timeout(now.moment, members, standing) {
+            self.tell_all(&question);
+        }
+    }
+
+    /// Returns the members that must agree, or `None` if one that may hold a record cannot answer.
+    fn members_that_must_agree(&self) -> Option<BTreeSet<NodeId>> {
+        let (view, ring) = (self.membership.view(), self.ring.fingerprint());
+        let is_ready = full_time_members(view).all(|it| it.info.ring == ring)
+            && flockwork_model::stored::absent_holders(view).next().is_none()
+            && lowest_level_of_all(view) >= STORAGE_LEVEL
+            && !self.status().is_starting()
+            && self.hold_back.is_none();
+        let live = view.values().filter(|member| member.is_live()).map(|member| member.info.node);
+        (is_ready || self.sabotage.has(Bug::IgnoreAbsentMembers)).then(|| live.collect())
+    }
+
+    /// Answers to which of `ids` the records and the open submits of this node refer.
+    pub(crate) fn answer_sweep(&mut self, from: NodeId, round: u64, mut ids: Vec<ObjectId>) {
+        let dot = Dot { actor: self.me, counter: 0 };
+        let submits = self.client_requests.open_submits().map(|job| Job::new(job.id, Arc::clone(&job.submission), dot));
+        let named: BTreeSet<ObjectId> = submits.flat_map(|job| needs_of(&job).collect::<Vec<_>>()).collect();
+        ids.retain(|id| {
+            [*id, first_task(*id)].iter().any(|id| named.contains(id) || self.records.files().refers_to(*id))
+        });
+        self.tell(from, Message::Needed { round, ids });
+    }
+
+    pub(crate) fn handle_needed(&mut self, now: Now, from: NodeId, round: u64, ids: &[ObjectId]) {
+        let unused = self.sweep.handle_needed(now.moment, from, round, ids);
+        self.free(now, unused);
+    }
+
+    /// Frees what no member needs, and makes candidates of the files to which it referred.
+    fn free(&mut self, now: Now, unused: Vec<(ObjectId, Version)>) {
+        let (mut files, mut claims) = (BTreeSet::new(), Vec::new());
+        for (id, version) in unused {
+            let Some(held) = self.records.get(id).filter(|held| held.version == version) else {
+                self.sweep.add(now.moment, id);
+                continue;
+            };
+            let mut record = Arc::unwrap_or_clone(held.record());
+            files.extend(record.files_before_removal().map(|file| file.id));
+            if !record.is_file() {
+                claims.extend(record.attempts.keys());
+            } else if held.counts_at(self.horizon(now)) {
+                record.end_saves(|save| self.sweep.is_removed(save.series.0));
+                record.end_shared_uses();
+                self.save_and_push(now, record);
+            } else {
+                self.expire_record(id);
+            }
+        }
+        for claims in claims.chunks(MAX_KEPT_FILES) {
+            self.tell_all(&Message::RemovedAttempts { claims: claims.to_vec() });
+        }
+        for files in Vec::from_iter(files).chunks(MAX_KEPT_FILES) {
+            self.tell_all(&Message::ReleasedFiles { files: files.to_vec() });
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! `Peer` stops pods, and writes the outcomes of attempts.
+
+use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
+use flockwork_model::end_cause::EndCause;
+use flockwork_model::id::{AttemptKey, Dot, ObjectId};
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::previous_run::PreviousRunEnd;
+use flockwork_model::time::{Now, Timestamp};
+
+use crate::effect::{Effect, PodArtifacts, PodEnd, PodEvent};
+use crate::peer::Peer;
+use crate::records::Held;
+use crate::sabotage::Bug;
+
+/// Reason of an attempt that is returned because the guard ended its pod while the node was frozen.
+const NODE_WAS_FROZEN: &str = "the node was frozen for so long that its guard ended the pod";
+
+/// How a pod of this node ended, and when.
+#[derive(Debug)]
+pub(super) struct EndedPod {
+    pub(super) at: Timestamp,
+    pub(super) end: PodEnd,
+    /// Why the pod was told to end; empty if it was not.
+    pub(super) because: &'static str,
+    pub(super) cause: Option<EndCause>,
+}
+
+impl EndedPod {
+    /// Turns a success into a failure, because the result cannot be stored.
+    pub(super) fn lose_result(&mut self) {
+        if self.end == PodEnd::Exited(Exit::Code(0)) {
+            self.end = PodEnd::ResultLost;
+        }
+    }
+}
+
+impl Peer {
+    /// Tells a pod of this node to end. The attempt is returned, unless its job is over. The pod may still save a
+    /// checkpoint, unless it is superseded.
+    pub(crate) fn end_pod(&mut self, now: Now, key: AttemptKey, cause: EndCause) {
+        self.end_pod_with_reason(now, key, cause, cause.reason());
+    }
+
+    pub(super) fn end_pod_with_reason(&mut self, now: Now, key: AttemptKey, cause: EndCause, reason: &'static str) {
+        if self.pods.stop(key.claim, cause, reason).is_none() {
+            return;
+        }
+        if cause == EndCause::Superseded {
+            self.storage_queue.send(Effect::RevokePodAccess(key));
+        }
+        self.storage_queue.send(Effect::StopPod(key));
+        let record = self.records.get(key.job).map(|held| held.record());
+        if record.is_some_and(|record| record.spec().stop_grace.is_some() && record.stop.is_none()) {
+            self.announce_stop(now, key, reason);
+        }
+    }
+
+    /// Reports that a pod was not started, so that another node can run the attempt.
+    pub(super) fn cancel_start(&mut self, now: Now, key: AttemptKey, reason: &str) {
+        let end = PodEnd::NodeCannotStart { reason: reason.to_owned() };
+        self.handle_pod(now, PodEvent::Ended { key, at: now.wall, end, left: Box::default() });
+    }
+
+    /// Reports an attempt that did not run here and counts against no limit.
+    pub(super) fn return_attempt(&mut self, now: Now, job: ObjectId, claim: Dot, reason: &str) {
+        self.write(now, job, |record, dot| {
+            let (phase, at, reason) = (Phase::Returned, now.wall, reason.to_owned());
+            record.advance(claim, AttemptOutcome { phase, reported_by_executor: true, dot, at, exit: None, reason });
+        });
+        self.note_end_of_task(now, AttemptKey { job, claim });
+    }
+
+    /// Reports an attempt that was marked as lost before this node could start it.
+    pub(super) fn report_not_started(&mut self, now: Now, key: AttemptKey) {
+        let end = PodEnd::NodeCannotStart { reason: "its node was away when it should start".to_owned() };
+        let ending = EndedPod { at: now.wall, end, because: "", cause: None };
+        self.write(now, key.job, |record, dot| {
+            let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
+            record.advance(key.claim, outcome);
+        });
+    }
+
+    /// Reports an attempt of an earlier run of this node as lost, with the time of its end if that is known.
+    pub(super) fn report_lost_in_restart(&mut self, now: Now, key: AttemptKey, left: PodArtifacts) {
+        let executor = |held: Held<'_>| Some(held.record().attempts.get(&key.claim)?.claim.executor);
+        let Some(executor) = self.records.get(key.job).and_then(executor) else { return };
+        let (at, exit, reason) = match self.previous_run.end_of(executor.generation, key) {
+            Some(PreviousRunEnd::KilledAt(at)) => {
+                (at, Some(Exit::KILLED), "the node stopped unexpectedly, and its pods were killed")
+            }
+            Some(PreviousRunEnd::EndedBefore(at)) => (at, None, "the machine was restarted"),
+            None => (now.wall, None, "the node was restarted"),
+        };
+        self.write(now, key.job, |record, dot| {
+            left.files.into_iter().for_each(|files| record.save_files(dot, key.claim, files));
+            let (phase, reason) = (Phase::Lost, with_remark(reason, &left.remark));
+            record.advance(key.claim, AttemptOutcome { phase, reported_by_executor: true, dot, at, exit, reason });
+        });
+    }
+
+    /// Adds to the end of a pod why it was told to end.
+    pub(super) fn ended_pod(&self, key: AttemptKey, at: Timestamp, end: PodEnd) -> EndedPod {
+        let (because, cause) = self.pods.get(key.claim).map_or(("", None), |pod| (pod.ended_because, pod.cause));
+        EndedPod { at, end, because, cause }
+    }
+
+    /// Frees the capacity of a pod that has ended or will not start, and writes its end.
+    pub(super) fn remove_pod(&mut self, now: Now, key: AttemptKey, ending: EndedPod, left: PodArtifacts) {
+        self.release_start_checkpoint(key);
+        let follower = self.follower_number(key);
+        let pod = self.pods.remove(key.claim);
+        if ending.cause != Some(EndCause::NodeLost) {
+            self.dispatcher.end_use(now.moment, key.job);
+        }
+        if pod.is_some_and(|pod| !pod.services.is_empty()) {
+            self.gossip_at_once();
+        }
+        self.dispatcher.release_capacity(key.claim);
+        if self.sabotage.has(Bug::IgnoreLateReports)
+            && self.records.get(key.job).is_some_and(|held| held.record().is_superseded(key.claim))
+        {
+            return;
+        }
+        match follower {
+            Some(number) => self.handle_end_of_follower(now, key, number, ending, left),
+            None if ending.cause == Some(EndCause::NodeLost) && ending.end == PodEnd::KilledByGuard => {
+                self.report_lost_in_restart(now, key, left);
+            }
+            None => self.handle_end(now, key, ending, left),
+        }
+        self.note_end_of_task(now, key);
+        self.jobs_to_reconcile.insert(key.job);
+    }
+
+    /// Whether a failure of this attempt would be [one while cut off](flockwork_model::attempt::Attempt::failed_cut_off).
+    /// A job without any lost attempt to spare must not run again.
+    pub(super) fn would_fail_cut_off(&self, key: AttemptKey) -> bool {
+        let held = self.records.get(key.job).filter(|_| self.absences.may_have_other_side());
+        let Some(record) = held.map(|held| held.record()).filter(|record| record.spec().lost_limit > 0) else {
+            return false;
+        };
+        let attempt = record.attempts.get(&key.claim);
+        // After a restart, all members are suspected until they have answered.
+        if attempt.is_some_and(|it| it.claim.executor != self.me) && self.absences.down().is_empty() {
+            return false;
+        }
+        attempt.is_some_and(|attempt| attempt.cut_off || attempt.claim.majority == Some(true))
+            || self.is_from_before_cut(key.job)
+    }
+}
+
+/// Returns the outcome of an attempt whose pod ended, as its executor reports it. An attempt that was told to end
+/// although the job is not over is returned: it counts against no limit.
+pub(super) fn attempt_outcome(record: &Job, claim: Dot, dot: Dot, ending: EndedPod, remark: String) -> AttemptOutcome {
+    let EndedPod { at, end, because, .. } = ending;
+    let is_lost = record.attempts.get(&claim).is_some_and(|attempt| attempt.phase() == Phase::Lost);
+    // The job failed because this attempt was lost, and must not begin again now that its node is back.
+    let has_failed = is_lost && record.stop.is_none() && record.state() == JobState::Failed;
+    let (phase, exit, reason) = match end {
+        PodEnd::Stopped(_) | PodEnd::KilledByGuard | PodEnd::NodeCannotStart { .. } if has_failed => {
+            (Phase::Lost, None, "its node was away, and the job had failed when it returned".to_owned())
+        }
+        PodEnd::Exited(Exit::Code(0)) => (Phase::Succeeded, Some(Exit::Code(0)), remark),
+        PodEnd::Exited(exit) => (Phase::Failed, Some(exit), remark),
+        PodEnd::ResultLost => (Phase::Failed, Some(Exit::Code(0)), remark),
+        PodEnd::Silent(limit) => (
+            Phase::Failed,
+            None,
+            with_remark(&format!("no heartbeat for {}", humantime::format_duration(limit)), &remark),
+        ),
+        PodEnd::Stopped(exit) => {
+            let over = record.stop.is_some() || record.is_superseded(claim) || record.state().is_terminal();
+            (if over { Phase::Stopped } else { Phase::Returned }, Some(exit), with_remark(because, &remark))
+        }
+        PodEnd::KilledByGuard => (Phase::Returned, Some(Exit::KILLED), with_remark(NODE_WAS_FROZEN, &remark)),
+        PodEnd::CouldNotStart { code, reason } => (Phase::Failed, Some(Exit::Code(code)), reason),
+        PodEnd::NodeCannotStart { reason } => (Phase::Returned, None, reason),
+    };
+    AttemptOutcome { phase, reported_by_executor: true, dot, at, exit, reason }
+}
+
+fn with_remark(reason: &str, remark: &str) -> String {
+    [reason, remark].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ")
+}

@@ -1,0 +1,218 @@
+//! `Peer` stores what pods of this node report: progress, checkpoints, results and log tails.
+//!
+//! - A pod that sends a checkpoint or a result gets its answer when enough nodes have it on disk, or with fewer when
+//!   the time is over. The answer names the nodes.
+//! - A checkpoint is accepted while the attempt is current, also in its grace period: a retry can continue from it.
+//! - Nothing of these is stored for a person who has used up the quota of the disk.
+//! - When a pod ends, its outcome and everything it leaves behind are written in one change.
+
+use flockwork_model::attempt::Phase;
+use flockwork_model::blob::Blob;
+use flockwork_model::end_cause::EndCause;
+use flockwork_model::features::{OUTPUT_ORDER_LEVEL, lowest_level};
+use flockwork_model::id::AttemptKey;
+use flockwork_model::pod::PodEnd;
+use flockwork_model::report::{Checkpoint, LogTails, ResultRef, StoredCheckpoint};
+use flockwork_model::time::{Now, Timestamp};
+
+use super::ends::{EndedPod, attempt_outcome};
+use super::ranks::conclude_attempt;
+use crate::effect::{Effect, OutputTails, PodArtifacts, PodReport, Rejected};
+use crate::peer::Peer;
+use crate::placement::scheduler::tries_another_node;
+
+/// A checkpoint as its pod has reported it.
+struct SavedWork {
+    serial: u64,
+    at: Timestamp,
+    blob: Blob,
+    stored: Option<StoredCheckpoint>,
+}
+
+impl Peer {
+    pub(super) fn handle_report(&mut self, now: Now, key: AttemptKey, report: PodReport) {
+        let is_follower = self.pods.get(key.claim).is_some_and(|pod| pod.rank > 0);
+        match report {
+            PodReport::Checkpoint { answer, .. }
+            | PodReport::StoredCheckpoint { answer, .. }
+            | PodReport::Result { answer, .. }
+                if is_follower =>
+            {
+                self.storage_queue.send(Effect::AnswerPod { answer, result: Err(Rejected::OtherRank) });
+            }
+            // The job shows the progress and the log of rank 0, which has the output of all ranks.
+            PodReport::Progress(_) | PodReport::Output { .. } if is_follower => {}
+            PodReport::Exited(end) => self.handle_exit_of_first_rank(now, key, end),
+            PodReport::Checkpoint { answer, blob, .. } | PodReport::Result { answer, blob, .. }
+                if !self.may_store_blob(key.job, blob.size()) =>
+            {
+                self.storage_queue.send(Effect::AnswerPod { answer, result: Err(Rejected::NoSpace) });
+            }
+            PodReport::Progress(progress) => {
+                if progress.validate().is_ok() && !self.is_stale(key) {
+                    self.write(now, key.job, |record, dot| record.report_progress(dot, key.claim, progress));
+                }
+            }
+            PodReport::Checkpoint { answer, serial, at, blob } => {
+                self.save_checkpoint(now, key, answer, SavedWork { serial, at, blob, stored: None });
+            }
+            PodReport::StoredCheckpoint { answer, serial, at, stored } => {
+                let blob = Blob::new(StoredCheckpoint::STAND_IN);
+                self.save_checkpoint(now, key, answer, SavedWork { serial, at, blob, stored: Some(stored) });
+            }
+            PodReport::Result { answer, serial, blob } => {
+                if self.is_over(key) {
+                    self.storage_queue.send(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
+                } else {
+                    self.save_result(now, key, answer, serial, blob);
+                }
+            }
+            PodReport::Requeue => self.end_pod(now, key, EndCause::Requeue),
+            PodReport::Services(services) => {
+                if let Some(pod) = self.pods.get_mut(key.claim) {
+                    pod.services = services;
+                    self.gossip_at_once();
+                }
+            }
+            PodReport::Output { at, tails: contents } => {
+                if !self.is_over(key) && self.may_store_blob(key.job, 0) {
+                    let tails = self.without_new_fields(contents.references(Some(at)));
+                    self.keep_own_blobs(now, contents.into_blobs());
+                    self.write(now, key.job, |record, dot| record.save_result_and_tails(dot, key.claim, None, tails));
+                    self.blobs.drop_unreferenced_content();
+                }
+            }
+        }
+    }
+
+    fn save_result(&mut self, now: Now, key: AttemptKey, answer: u64, serial: u64, blob: Blob) {
+        let result = ResultRef::posted(serial, blob.reference());
+        self.keep_own_blobs(now, [blob]);
+        self.write(now, key.job, |record, dot| {
+            record.save_result_and_tails(dot, key.claim, Some(result), LogTails::default());
+        });
+        self.blobs.drop_unreferenced_content();
+        self.answer_when_copied(now, key.job, answer);
+    }
+
+    fn save_checkpoint(&mut self, now: Now, key: AttemptKey, answer: u64, work: SavedWork) {
+        if self.is_stale(key) {
+            return self.storage_queue.send(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
+        }
+        let SavedWork { serial, at, blob, stored } = work;
+        let resumed = self.pods.get(key.claim).and_then(|pod| pod.resumed);
+        let record = self.records.unpack_cached(key.job).map(|held| held.record());
+        let Some(claim) = record.as_ref().and_then(|record| record.attempts.get(&key.claim)) else {
+            return self.storage_queue.send(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
+        };
+        // The pod may have started with a newer checkpoint than the one known at the claim.
+        let chain = claim.claim.chain().max(resumed.map_or(0, |chain| chain.saturating_add(1)));
+        // An attempt that outlasts a rival saves above the rival's checkpoints.
+        let awaited = self.awaited_checkpoint(key.job);
+        let known = awaited.into_iter().chain(record.as_ref().and_then(|record| record.checkpoint()));
+        let above = known.map(|known| known.chain.saturating_add(u32::from(known.claim != key.claim)));
+        let chain = above.filter(|_| claim.is_protected()).fold(chain, u32::max);
+        let claim = &claim.claim;
+        let checkpoint = Checkpoint {
+            chain,
+            number: claim.number,
+            node: self.me.node,
+            serial,
+            claim: key.claim,
+            blob: blob.reference(),
+            saved_at: at,
+            stored,
+        };
+        self.keep_own_blobs(now, [blob]);
+        let mut is_newest = false;
+        self.write(now, key.job, |record, dot| is_newest = record.save_checkpoint(dot, checkpoint));
+        self.blobs.drop_unreferenced_content();
+        if !is_newest {
+            return self.storage_queue.send(Effect::AnswerPod { answer, result: Err(Rejected::Overtaken) });
+        }
+        if let Some(pod) = self.pods.get_mut(key.claim) {
+            pod.saved_at = now.moment;
+        }
+        self.answer_when_copied(now, key.job, answer);
+    }
+
+    /// Removes the order of the outputs while a node of version 0.1.0 is a member. That version would drop the field
+    /// from its copy, and the copies would never become equal.
+    fn without_new_fields(&self, tails: LogTails) -> LogTails {
+        let is_known = lowest_level(self.membership.view()) >= OUTPUT_ORDER_LEVEL;
+        LogTails { order: tails.order.filter(|_| is_known), ..tails }
+    }
+
+    /// Writes the outcome of a pod that has ended, with its result, log tails and usage.
+    pub(super) fn handle_end(&mut self, now: Now, key: AttemptKey, mut ending: EndedPod, left: PodArtifacts) {
+        let PodArtifacts { progress, mut result, tails: mut contents, usage, files, mut remark } = left;
+        let (has_output, has_space) = (!contents.references(None).is_empty(), self.may_store_blob(key.job, 0));
+        if !has_space {
+            contents = OutputTails::default();
+            if result.take().is_some() {
+                ending.lose_result();
+                remark = format!("its result is lost: {}", Rejected::NoSpace);
+            }
+        }
+        let tails = self.without_new_fields(contents.references(None));
+        let named = result.as_ref().map(|blob| ResultRef::left(blob.reference()));
+        self.keep_own_blobs(now, result.into_iter().chain(contents.into_blobs()));
+        let cause = ending.cause.filter(|cause| *cause != EndCause::NodeLost && self.may_write_later_fields());
+        let moves_on = matches!(ending.end, PodEnd::CouldNotStart { .. })
+            && self
+                .records
+                .get(key.job)
+                .is_some_and(|held| tries_another_node(&held.record(), self.me.node, self.membership.view()));
+        // `write` changes nothing if the record is sealed or was dropped.
+        let (mut has_tails, is_cut_off) = (false, self.would_fail_cut_off(key));
+        let more_follow = self.records.get(key.job).is_some_and(|held| self.early_claims.is_busy_with(&held.record()));
+        self.write_outcome(now, key.job, more_follow, |record, dot| {
+            has_tails = has_space;
+            if let Some(progress) = progress {
+                record.report_progress(dot, key.claim, progress);
+            }
+            record.save_result_and_tails(dot, key.claim, named, tails);
+            if let Some(usage) = usage {
+                record.record_usage(dot, key.claim, usage);
+            }
+            if let Some(files) = files {
+                record.save_files(dot, key.claim, files);
+            }
+            let mut outcome = attempt_outcome(record, key.claim, dot, ending, remark);
+            if moves_on {
+                outcome.phase = Phase::Returned;
+            }
+            if cause.is_some() {
+                record.update_attempt(dot, key.claim, |later| later.cause = cause);
+            }
+            let outcome = conclude_attempt(record, key.claim, outcome, cause);
+            record.advance(key.claim, outcome);
+            if is_cut_off {
+                record.note_failure_while_cut_off(dot, key.claim);
+            }
+        });
+        self.blobs.drop_unreferenced_content();
+        if has_output {
+            self.storage_queue.send_when_stored(Effect::ReleaseLog { key, has_tails });
+        }
+    }
+
+    /// Returns whether checkpoints and progress of the attempt are ignored: it does not run here, or its job
+    /// has ended or continues in another attempt.
+    fn is_stale(&self, key: AttemptKey) -> bool {
+        let is_ours = self.pods.get(key.claim).is_some_and(|pod| pod.cause != Some(EndCause::Superseded));
+        let Some(held) = self.records.get(key.job) else {
+            return true;
+        };
+        let record = held.record();
+        !is_ours || record.is_superseded(key.claim) || held.state().is_terminal()
+    }
+
+    /// Returns whether the result and the log tails of the attempt are ignored. Unlike checkpoints, they are accepted
+    /// after the end of the job, because the pod may have sent them before it could know.
+    fn is_over(&self, key: AttemptKey) -> bool {
+        let record = self.records.get(key.job).map(|held| held.record());
+        self.pods.get(key.claim).is_none()
+            || record.is_none_or(|record| record.is_final() || record.is_superseded(key.claim))
+    }
+}

@@ -1,0 +1,182 @@
+//! `Peer` prepares a restart under running pods, and takes those pods over afterwards.
+//!
+//! 1. The node takes no jobs, and waits for the pods that cannot be carried.
+//! 2. It announces the restart, so that owners wait for it, and gives gossip the time to spread that.
+//! 3. With all records on its disk, it describes its pods for the next start.
+//! 4. That start has a new generation. Its first gossip names the oldest one whose pods it has.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use flockwork_model::end_cause::EndCause;
+use flockwork_model::features::{RESTART_LEVEL, lowest_level_of_all};
+use flockwork_model::id::{AttemptKey, Dot, Generation, ObjectId};
+use flockwork_model::job::JobState;
+use flockwork_model::member::{MemberState, NodeInfo, Status};
+use flockwork_model::part_time::full_time_members;
+use flockwork_model::resources::Resources;
+use flockwork_model::restart::{AwaitedJob, RestartStage};
+use flockwork_model::service::ServiceInstance;
+use flockwork_model::spec::OnPartition;
+use flockwork_model::time::Now;
+
+use crate::attempts::intake::reason_to_await;
+use crate::lifecycle::PodState;
+use crate::peer::Peer;
+
+/// The gossip intervals between the announcement and the restart, in a small cluster.
+const ANNOUNCEMENT_GOSSIP_INTERVALS: u32 = 3;
+
+/// Whether a node may hand over.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Settling {
+    /// Without jobs, the node waits for its announcement to spread, or for its disk.
+    Waits(Vec<AwaitedJob>),
+    Ready,
+}
+
+/// The state of a `Peer` that is neither on its disk nor known to others.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct CarriedPeer {
+    pub pods_since: Generation,
+    is_open: bool,
+    is_draining: bool,
+    pods: Vec<CarriedPod>,
+}
+
+impl CarriedPeer {
+    pub fn pods(&self) -> usize {
+        self.pods.len()
+    }
+
+    /// Completes the first info of the next start.
+    pub fn announce_in(&self, info: &mut NodeInfo) {
+        Arc::make_mut(info.load.sharing.get_or_insert_default()).pods_since = Some(self.pods_since);
+    }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct CarriedPod {
+    key: AttemptKey,
+    /// With the GPUs that the pod has got.
+    capacity: Resources,
+    age: Duration,
+    unsaved_for: Duration,
+    resumed: Option<u32>,
+    continues: Option<Dot>,
+    services: Vec<ServiceInstance>,
+    /// The time limit that the executor knows.
+    timeout: Option<Duration>,
+}
+
+impl Peer {
+    /// Begins or continues a restart. With `returns_jobs`, the pods that cannot be carried are stopped.
+    pub fn settle(&mut self, now: Now, returns_jobs: bool) -> Settling {
+        let mut awaited = Vec::new();
+        for (key, reason) in self.pods_to_await().collect::<Vec<_>>() {
+            if returns_jobs && self.pods.state(key.claim) == PodState::Running {
+                self.end_pod(now, key, EndCause::NodeStop);
+            }
+            awaited.push(AwaitedJob { job: self.shown_id(key.job), reason: reason.to_owned() });
+        }
+        if awaited.is_empty() && !returns_jobs {
+            let reason = "it has --on-partition pause, and needs this node for a majority";
+            awaited.extend(
+                self.job_that_needs_this_vote()
+                    .map(|job| AwaitedJob { job: self.shown_id(job), reason: reason.to_owned() }),
+            );
+        }
+        let is_settled = awaited.is_empty() && self.may_restart();
+        let lasted =
+            self.intake.enter(now.moment, if is_settled { RestartStage::Announced } else { RestartStage::Settling });
+        self.publish_intake();
+        let spreading =
+            self.membership.scale().for_news(self.config.timing.gossip_interval * ANNOUNCEMENT_GOSSIP_INTERVALS);
+        let is_known = lasted >= spreading || self.membership.view().len() == 1;
+        if is_settled && is_known { Settling::Ready } else { Settling::Waits(awaited) }
+    }
+
+    fn shown_id(&self, job: ObjectId) -> String {
+        self.records.get(job).map_or_else(|| job.to_string(), |held| held.record().shown_id())
+    }
+
+    fn may_restart(&self) -> bool {
+        !self.is_leaving && self.status() != Status::ReadOnly
+    }
+
+    fn pods_to_await(&self) -> impl Iterator<Item = (AttemptKey, &'static str)> {
+        let has_older_member = lowest_level_of_all(self.membership.view()) < RESTART_LEVEL;
+        self.pods.iter().filter_map(move |key| {
+            let reason = match self.records.get(key.job).filter(|_| self.pods.state(key.claim) == PodState::Running) {
+                None => "it is ending",
+                Some(_) if has_older_member => "a member with an older version would take it for lost",
+                Some(held) => reason_to_await(held.record().spec())?,
+            };
+            Some((key, reason))
+        })
+    }
+
+    /// Returns an exclusive job that another node would end while this one is silent.
+    fn job_that_needs_this_vote(&self) -> Option<ObjectId> {
+        let voters = full_time_members(self.membership.view());
+        let others = voters.clone().filter(|it| it.state == MemberState::Alive && it.info.node != self.me.node).count();
+        if others * 2 > voters.count() || self.membership.view().len() == 1 {
+            return None;
+        }
+        self.records.open().iter().copied().find(|job| {
+            let running =
+                self.records.get(*job).filter(|it| it.state() == JobState::Running && it.summary.has_attempts());
+            running.is_some_and(|held| held.record().spec().on_partition == OnPartition::Pause)
+        })
+    }
+
+    /// Describes the pods of a node that is [ready](Settling::Ready). Returns `None` if something has come in between, or
+    /// is not on the disk yet.
+    pub fn hand_over(&self, now: Now) -> Option<CarriedPeer> {
+        if !self.may_restart() || !self.storage_queue.is_settled() || self.pods_to_await().next().is_some() {
+            return None;
+        }
+        let describe = |key: AttemptKey| {
+            let pod = self.pods.get(key.claim)?;
+            Some(CarriedPod {
+                key,
+                capacity: self.dispatcher.reservations().capacity_of(key.claim).cloned().unwrap_or_default(),
+                age: now.moment.since(pod.decided),
+                unsaved_for: now.moment.since(pod.saved_at),
+                resumed: pod.resumed,
+                continues: pod.continues,
+                services: pod.services.clone(),
+                timeout: pod.changed_timeout.unwrap_or(self.records.get(key.job)?.record().spec().timeout),
+            })
+        };
+        Some(CarriedPeer {
+            pods_since: self.membership.me().pods_since(),
+            is_open: self.intake.is_open(),
+            is_draining: self.status() == Status::Draining || self.status().is_starting() && self.intake.was_draining(),
+            pods: self.pods.iter().map(describe).collect::<Option<_>>()?,
+        })
+    }
+
+    /// Takes over the pods of the previous start. Call this before the first effect is polled.
+    pub fn adopt(&mut self, now: Now, carried: CarriedPeer) {
+        self.intake.handle_restart(carried.is_open, carried.is_draining);
+        self.publish_intake();
+        for CarriedPod { key, capacity, age, unsaved_for, resumed, continues, services, timeout } in carried.pods {
+            self.pods.start(now.moment - age, key, None, false);
+            self.dispatcher.restore_capacity(key, capacity);
+            let Some((record, pod)) =
+                self.records.get(key.job).map(|held| held.record()).zip(self.pods.get_mut(key.claim))
+            else {
+                continue;
+            };
+            (pod.resumed, pod.continues, pod.services) = (resumed, continues, services);
+            (pod.saved_at, pod.changed_timeout) = (now.moment - unsaved_for, Some(timeout));
+            pod.is_preemptible = record.spec().preemptible;
+            self.dispatch(now, |dispatcher, cx| dispatcher.handle_start(cx, &record));
+            self.dispatcher.handle_program_start(now.moment - age, key.job);
+            self.jobs_to_reconcile.insert(key.job);
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! `Peer` lets its parts work in turn, and passes the outputs of each to the others.
+//!
+//! A write only stores and pushes a record. All other parts learn of it in `hand_out`, before the next decision.
+
+use flockwork_model::end_cause::EndCause;
+use flockwork_model::id::ObjectId;
+use flockwork_model::request::{EventKind, Response};
+use flockwork_model::service::MAX_SERVICES_OF_NODE;
+use flockwork_model::time::Now;
+use flockwork_model::wire::Message;
+
+use super::Peer;
+use super::agenda::{Action, MAX_WORK_PER_STEP};
+use super::clients::Caller;
+use super::cluster::ClusterEvent;
+use super::cluster::own_info::Workload;
+use super::replica::ReplicaEvent;
+use crate::absences::Concerned;
+use crate::client_requests::Requester;
+use crate::effect::Effect;
+use crate::placement::dispatcher::{Action as Placed, Dispatcher};
+use crate::storage_queue::Outgoing;
+
+impl Peer {
+    /// Returns the next effect to carry out, or `None` when nothing is left to do.
+    pub fn poll_effect(&mut self, now: Now) -> Option<Effect> {
+        loop {
+            match self.storage_queue.poll() {
+                Some(Outgoing::Effect(Effect::StartPod(start))) => {
+                    if self.check_start(now, &start) {
+                        return Some(Effect::StartPod(start));
+                    }
+                }
+                Some(Outgoing::Effect(effect)) => return Some(effect),
+                Some(Outgoing::Answer { call, response }) => self.handle_response(now, self.me.node, call, response),
+                Some(Outgoing::Stored { to, seq, copies }) => return Some(self.acknowledge(to, seq, copies)),
+                None if self.run_internal_steps(now) => {}
+                None => break,
+            }
+        }
+        // The remaining work follows in the next step, after the inputs that have arrived in the meantime.
+        let has_work = self.heavy_requests.end_step() | self.dispatcher.end_step()
+            || self.repair_has_work()
+            || self.retention_has_work();
+        self.review_batch.update(|job| {
+            !self.jobs_to_reconcile.contains(&job)
+                && self.storage_queue.is_stored(job)
+                && self.replication.is_complete(job)
+        });
+        self.end_agenda_step(now.moment, has_work);
+        self.next_commit(now).map(Effect::Commit)
+    }
+
+    pub fn handle_timeout(&mut self, now: Now) {
+        let moment = now.moment;
+        self.membership.handle_timeout(now);
+        self.handle_replica_timeout(now);
+        self.hand_out(now);
+        self.comparison.handle_timeout(moment);
+        self.dispatch(now, Dispatcher::handle_timeout);
+        self.handle_runner_timeout(now);
+        self.hand_out(now);
+        self.client_requests.handle_timeout(moment, self.ring.routing(self.membership.view()));
+        for partition in self.ownership.handle_timeout(moment) {
+            self.begin_takeover(moment, partition, None);
+        }
+        self.end_overdue_delays(now);
+        self.begin_reviews(moment);
+        self.wake_overdue(moment);
+        self.ask_about_candidates(now);
+        self.retry_full_disk(now);
+        if self.next_routine <= moment {
+            self.next_routine = moment + self.jittered(self.config.timing.compare_interval);
+            if self.update_clock(now) {
+                self.save_clock();
+            }
+            self.compare_with_random_member(now);
+            self.resend_overdue_objects(moment);
+            self.review_unlisted_holders(moment);
+            self.review_retention(now);
+            self.records.evict_idle();
+        }
+    }
+
+    /// Gives each part a turn. Returns whether any had something to do.
+    fn run_internal_steps(&mut self, now: Now) -> bool {
+        let mut progress = self.read_membership() | self.hand_out(now);
+        if self.update_hold_back() {
+            self.reconcile_open_jobs(Concerned::AllJobs);
+            self.save_changed_members();
+        }
+        progress |= self.search_old_disk(now) | self.hand_out(now);
+        progress |= self.refresh_ring(now);
+        if let Some(concerned) = self.update_absences(now) {
+            progress = true;
+            self.reconcile_open_jobs(concerned);
+        }
+        progress |= self.carry_out_comparisons(now);
+        progress |= self.exchange_requests(now);
+        while self.work < MAX_WORK_PER_STEP / 2 && (self.continue_fetch(now.moment) || self.keep_next(now)) {
+            progress = true;
+        }
+        progress |= self.hand_out(now);
+        while !self.is_exhausted()
+            && let Some(job) = self.take_job_to_reconcile()
+        {
+            progress = true;
+            self.reconcile(now, job);
+        }
+        progress |= self.run_changed_arrays(now) | self.hand_out(now);
+        progress |= self.look_up_equal_jobs(now);
+        progress |= self.place(now);
+        progress |= self.send_pushes(now.moment);
+        progress |= self.fetch_blobs(now);
+        progress |= self.send_questions(now);
+        progress | self.hand_out(now) | self.gossip(now)
+    }
+
+    /// Sends and serves the requests that are ready, and passes each answer to the part that has asked.
+    fn exchange_requests(&mut self, now: Now) -> bool {
+        let mut progress = false;
+        while let Some((node, call, request)) = self.client_requests.poll_call() {
+            progress = true;
+            if node == self.me.node {
+                self.serve(now, Caller::LocalClient { call }, request);
+                self.hand_out(now);
+            } else {
+                self.send(node, Message::Request { call, request });
+            }
+        }
+        progress |= self.serve_heavy(now);
+        while let Some((requester, response)) = self.client_requests.poll_reply() {
+            progress = true;
+            match requester {
+                Requester::Client(request) => self.storage_queue.send(Effect::Reply { request, response }),
+                Requester::EventFollower(node) => self.handle_followed_events(now.moment, node, response),
+                Requester::Dependency(job) => self.handle_dependency(now, job, &response),
+                Requester::Cache(input) => self.handle_cache_answer(now, input, &response),
+                Requester::Hook(job) => self.handle_hook_answer(now, job, response),
+                Requester::Flow(flow, question) => self.handle_flow_answer(now, flow, question, &response),
+            }
+        }
+        progress
+    }
+
+    /// Computes and starts the next action for a job.
+    fn reconcile(&mut self, now: Now, job: ObjectId) {
+        self.count_work(job);
+        if self.may_decide(job) {
+            self.reconcile_own_attempts(now, job);
+            self.hand_out(now);
+            self.reconcile_as_owner(now, job);
+            self.hand_out(now);
+            self.drop_if_confirmed(now, job);
+        }
+        self.hand_out(now);
+    }
+
+    /// Lets the dispatcher work. Returns whether anything followed.
+    fn place(&mut self, now: Now) -> bool {
+        self.dispatch(now, Dispatcher::review);
+        let mut progress = self.carry_out_placement(now);
+        if self.dispatcher.wants_pass() {
+            progress |= self.start_early_claims(now) | self.hand_out(now);
+            self.dispatch(now, Dispatcher::pass);
+            progress |= self.carry_out_placement(now);
+            progress |= self.claim_early(now);
+        }
+        progress
+    }
+
+    pub(super) fn carry_out_placement(&mut self, now: Now) -> bool {
+        let mut progress = false;
+        while let Some(action) = self.dispatcher.poll_action() {
+            progress = true;
+            match action {
+                Placed::Send(to, message) => self.send(to, *message),
+                Placed::Claim(job, nodes) => self.claim_job(now, job, &nodes),
+                Placed::Reconsider(job) => _ = self.jobs_to_reconcile.insert(job),
+                Placed::Preempt(key) => {
+                    self.counters.preempted += 1;
+                    self.end_pod(now, key, EndCause::Preemption);
+                }
+            }
+            self.hand_out(now);
+        }
+        progress
+    }
+
+    /// Passes on all events and actions of the parts, also those that follow from them. Returns whether there were any.
+    pub(super) fn hand_out(&mut self, now: Now) -> bool {
+        let mut progress = false;
+        loop {
+            if let Some(event) = self.cluster_events.pop_front() {
+                self.handle_cluster_event(now, event);
+            } else if let Some(event) = self.replica_events.pop_front() {
+                self.handle_replica_event(now, event);
+            } else if let Some(action) = self.actions.pop_front() {
+                self.carry_out_action(now, action);
+            } else if !self.serve_woken(now) {
+                return progress;
+            }
+            progress = true;
+        }
+    }
+
+    fn handle_cluster_event(&mut self, now: Now, event: ClusterEvent) {
+        match event {
+            ClusterEvent::Effect(effect) => self.storage_queue.send(effect),
+            ClusterEvent::Send { to, message } => self.send(to, message),
+            ClusterEvent::MemberGone(node) => {
+                self.replication.handle_node_down(node);
+                self.comparison.handle_node_down(node);
+                self.jobs_to_reconcile.extend(self.dispatcher.handle_node_down(node));
+            }
+            ClusterEvent::MemberBack(node) => {
+                self.blobs.handle_node_returned(node);
+                self.dispatch(now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
+            }
+            ClusterEvent::MembersChanged(kind) => {
+                self.publish_event(now, kind);
+                if self.note_changed_members(now.moment) {
+                    self.save_changed_members();
+                }
+            }
+            ClusterEvent::PartitionsLost => self.comparison.start_over(),
+            ClusterEvent::OldDiskSearched(old_disk) => {
+                for job in old_disk.unknown() {
+                    self.pause_if_expired(now, &old_disk, *job);
+                }
+            }
+        }
+    }
+
+    fn handle_replica_event(&mut self, now: Now, event: ReplicaEvent) {
+        match event {
+            ReplicaEvent::Changed { before, after } => {
+                self.jobs_to_reconcile.insert(after.id);
+                self.handle_task_change(&after);
+                self.note_new_files(now, before.as_deref(), &after);
+                if !after.attempts.values().any(|attempt| attempt.is_live()) {
+                    self.jobs_to_reconcile.extend(self.dispatcher.handle_rest(now.moment, &after));
+                }
+                self.handle_change(now, before.as_deref(), &after);
+            }
+            ReplicaEvent::Merged { from, before, after } => {
+                self.publish_attempts_missing_in_seal(now, &after, &before);
+                self.handle_ends_on(now, from, &before, &after);
+            }
+            ReplicaEvent::Rejected { job, from, reason } => {
+                self.quarantine.note_refused(job, format!("rejected an invalid record from node {from}: {reason}"));
+                self.publish_event(now, EventKind::Rejected { job, from, reason });
+            }
+            ReplicaEvent::Dropped(job) => {
+                self.stop_deciding(job);
+                self.quarantine.forget(job);
+            }
+            ReplicaEvent::Reconsider(job) => _ = self.jobs_to_reconcile.insert(job),
+            ReplicaEvent::BlobSettled(job) => self.start_waiting_pods(now, job),
+            ReplicaEvent::SubmitCopied { submit, at, outcome } => self.add_submit_outcome(submit, at, outcome),
+            ReplicaEvent::ClaimCopied { key, has_enough } => self.handle_copied_claim(now, key, has_enough),
+        }
+    }
+
+    fn carry_out_action(&mut self, now: Now, action: Action) {
+        match action {
+            Action::Deliver(message) => self.deliver(now, self.me.node, *message),
+            Action::StartPod(key) => self.start_pod(now, key.job, key.claim),
+            Action::CountEnd { record, claim } => self.handle_own_end(now.moment, &record, claim),
+            Action::StopDeciding(job) => self.stop_deciding(job),
+            Action::KeepDependenciesOf(job) => self.needed_jobs.handle_waiting(job),
+            Action::FreeFilesOf(job) => self.sweep.add(now.moment, job),
+            Action::Drain { caller, order } => {
+                let progress = self.serve_drain(now, order);
+                self.answer_at_once(caller, Response::Drain(progress));
+            }
+        }
+    }
+
+    /// Publishes this node's info if it has changed and the gossip interval is over, or at once if the change is
+    /// urgent. Returns whether there may be more to do.
+    fn gossip(&mut self, now: Now) -> bool {
+        if !self.must_gossip(now.moment) {
+            return false;
+        }
+        let is_due = self.is_gossip_due(now.moment);
+        let mut load = self.dispatcher.load(&self.placement_context(now));
+        let idle_since = self.dispatch(now, |dispatcher, cx| dispatcher.idle_since(cx));
+        let waiting = if self.wants_backlog(now.moment, &load) {
+            self.waiting_demands(now)
+        } else {
+            load.backlog = self.membership.me().load.backlog;
+            self.membership.me().waiting.clone()
+        };
+        load.sharing = self.dispatch(now, |dispatcher, cx| dispatcher.sharing_to_gossip(cx, &load));
+        let services = self.pods.services().take(MAX_SERVICES_OF_NODE).cloned().collect();
+        let held_partitions = self.held_or_on_disk();
+        self.set_workload(Workload { load, idle_since, waiting, services, held_partitions });
+
+        // The report travels with the ring, so a member that sees the new ring also sees the copies that must move.
+        let observation = self.observe(now);
+        let has_new_report = self.verdict.handle_observation(now, observation, self.membership.view());
+        if let Some(effect) = self.take_changed_info(now.moment, &self.verdict.own_report().clone(), has_new_report) {
+            self.storage_queue.send(effect);
+        }
+        if is_due {
+            self.try_to_join(now);
+            self.save_members_when_due(now.moment);
+            self.compare_with_handoff_targets(now.moment);
+            self.follow_events(now.moment);
+        }
+        true
+    }
+}

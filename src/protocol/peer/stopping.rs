@@ -1,0 +1,74 @@
+//! `Peer` drains this node, lets it leave, and prepares its restart.
+//!
+//! - **Drain:** the node accepts no new jobs or copies and hands off its records. Its pods run on. `drain` can be undone.
+//! - **Leave:** the node also stops its pods, which continue on other nodes. It keeps its copies, because the other
+//!   nodes may be stopped next. It may stop when `has_handed_off` is true.
+
+use flockwork_model::end_cause::EndCause;
+use flockwork_model::member::{DrainOrder, DrainProgress, Status};
+use flockwork_model::time::Now;
+
+use super::Peer;
+use crate::sabotage::Bug;
+
+impl Peer {
+    /// Starts a drain (`true`) or ends it (`false`). Has no effect once the node leaves.
+    pub fn drain(&mut self, now: Now, on: bool) {
+        if self.status() == Status::ReadOnly {
+            self.full_disk.handle_drain(on);
+        } else {
+            self.set_draining(now, on);
+        }
+    }
+
+    /// Starts a drain, and returns the attempts of this node instead of waiting for their end.
+    pub fn drain_now(&mut self, now: Now) {
+        self.drain(now, true);
+        self.return_pods(now, EndCause::Drain);
+    }
+
+    /// Carries out an order that another node has passed on, for a client that cannot dial this node.
+    pub(super) fn serve_drain(&mut self, now: Now, order: Option<DrainOrder>) -> DrainProgress {
+        match order {
+            Some(DrainOrder::Begin) => self.drain(now, true),
+            Some(DrainOrder::BeginNow) => self.drain_now(now),
+            Some(DrainOrder::End) => self.drain(now, false),
+            None => {}
+        }
+        self.snapshot(now).drain_progress()
+    }
+
+    /// Begins to leave the cluster: stops the pods, which continue on other nodes, and hands off the records.
+    /// [`has_handed_off`](Self::has_handed_off) says when this is done.
+    pub fn leave(&mut self, now: Now) {
+        self.begin_handoff();
+        self.begin_to_leave(now);
+        self.save_changed_members();
+        self.return_pods(now, EndCause::NodeStop);
+    }
+
+    /// Returns whether this leaving node may stop: it has no pod and no unsaved or unconfirmed record, and another
+    /// node has each of its partitions.
+    pub fn has_handed_off(&self) -> bool {
+        if self.sabotage.has(Bug::LeaveWithoutHandoff) {
+            return self.pods.iter().next().is_none();
+        }
+        // A node acknowledges a record only if it would keep it by its own view of the ring. So all nodes that
+        // acknowledged know that this node leaves.
+        self.pods.iter().next().is_none() && self.is_fully_replicated() && self.is_every_partition_handed_off()
+    }
+
+    /// Sets whether this node takes jobs. If not, it returns its attempts. It keeps its records, unlike in a drain.
+    pub fn set_open(&mut self, now: Now, is_open: bool) {
+        if self.intake.set_open(is_open) {
+            self.return_pods(now, EndCause::NodeClosed);
+        }
+        self.publish_intake();
+    }
+
+    /// Takes jobs again.
+    pub fn cancel_restart(&mut self) {
+        self.intake.end_restart();
+        self.publish_intake();
+    }
+}
