@@ -11,6 +11,7 @@ mod copies;
 pub mod effect;
 mod jobs;
 mod metrics;
+mod parts;
 pub mod peer;
 pub mod placement;
 pub mod sabotage;

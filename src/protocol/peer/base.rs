@@ -12,9 +12,9 @@ use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::Message;
 
 use super::Peer;
-use super::agenda::{Action, MAX_WORK_PER_STEP};
 use crate::absences::Concerned;
 use crate::client_requests::Requester;
+use crate::parts::agenda::{Action, MAX_WORK_PER_STEP};
 use crate::placement::dispatcher::{Context, Dispatcher};
 use crate::sabotage::Bug;
 
@@ -40,7 +40,7 @@ impl Peer {
     /// Sends a message to a member, which may be this node.
     pub(super) fn tell(&mut self, to: NodeId, message: Message) {
         if to == self.me.node {
-            self.actions.push_back(Action::Deliver(Box::new(message)));
+            self.agenda.defer(Action::Deliver(Box::new(message)));
         } else {
             self.send(to, message);
         }
@@ -66,7 +66,7 @@ impl Peer {
             gossip_interval: self.config.timing.gossip_interval,
             exclusive_start_delay: self.exclusive_start_delay(),
             records: &self.records,
-            changed: &self.jobs_to_reconcile,
+            changed: self.agenda.jobs_to_reconcile(),
             pods: &self.pods,
         };
         input(&mut self.dispatcher, &context)
@@ -83,7 +83,7 @@ impl Peer {
             gossip_interval: self.config.timing.gossip_interval,
             exclusive_start_delay: self.exclusive_start_delay(),
             records: &self.records,
-            changed: &self.jobs_to_reconcile,
+            changed: self.agenda.jobs_to_reconcile(),
             pods: &self.pods,
         }
     }
@@ -97,17 +97,17 @@ impl Peer {
     }
 
     pub(super) fn count_work(&mut self, job: ObjectId) {
-        self.add_work(self.records.get(job).map_or(1, |held| held.weight()));
+        self.agenda.add_work(self.records.get(job).map_or(1, |held| held.weight()));
     }
 
     /// Counts a decision about the job. Returns `false` if the record is quarantined: this node must not act on it
     /// then.
     pub(super) fn may_decide(&mut self, job: ObjectId) -> bool {
-        if self.quarantine.count_decision(job) {
+        if self.agenda.count_decision(job) {
             self.counters.quarantined_records += 1;
-            self.actions.push_back(Action::StopDeciding(job));
+            self.agenda.defer(Action::StopDeciding(job));
         }
-        !self.quarantine.holds(job)
+        !self.agenda.quarantine().holds(job)
     }
 
     /// Reconciles the jobs of a partition that are open or owe hooks, because this node has begun or stopped deciding.
@@ -115,27 +115,27 @@ impl Peer {
         let with_hooks = !self.sabotage.has(Bug::ForgetHooksAtTakeover);
         let jobs = self.records.in_partition(partition);
         let open = jobs.filter(|(_, held)| !held.state().is_terminal() || with_hooks && held.summary.owes_hooks());
-        self.jobs_to_reconcile.extend(open.map(|(job, _)| job));
+        self.agenda.reconsider_all(open.map(|(job, _)| job));
     }
 
     pub(super) fn reconcile_open_jobs(&mut self, concerned: Concerned) {
         let has_run = |job: &ObjectId| self.records.get(*job).is_some_and(|held| held.summary.has_attempts());
         let is_concerned = |job: &ObjectId| concerned == Concerned::AllJobs || has_run(job);
-        self.jobs_to_reconcile.extend(self.records.open().iter().copied().filter(is_concerned));
+        self.agenda.reconsider_all(self.records.open().iter().copied().filter(is_concerned));
     }
 
     /// Begins one batch of the reviews that are due. The others stay due, so a new job never waits behind thousands of them.
     pub(super) fn begin_reviews(&mut self, now: Moment) {
-        if self.review_batch.next_begins_at(now) > now {
+        if self.agenda.review_batch().next_begins_at(now) > now {
             return;
         }
         let (mut jobs, mut weight) = (Vec::new(), 0);
         while let Some(job) = self.records.take_due_review(now) {
             weight += self.records.get(job).map_or(1, |held| held.weight());
-            self.jobs_to_reconcile.insert(job);
+            self.agenda.reconsider(job);
             jobs.push(job);
             if weight >= MAX_REVIEW_WEIGHT_PER_STEP {
-                return self.review_batch.handle_full(now, jobs);
+                return self.agenda.begin_review_batch(now, jobs);
             }
         }
     }

@@ -37,13 +37,11 @@
 //! [`lifecycle`](crate::lifecycle) decides the next action for a job, as a pure function. The files of this folder
 //! carry out the decisions.
 
-mod agenda;
 mod base;
-mod clients;
+pub(crate) mod clients;
 mod cluster;
 mod messages;
 mod owner;
-mod quarantine;
 mod reading;
 mod repair;
 mod replica;
@@ -74,12 +72,10 @@ use flockwork_model::sync_report::SyncReport;
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::Probe;
 
-use self::agenda::Action;
 use self::clients::Caller;
 use self::cluster::ClusterEvent;
 use self::cluster::clocks::at_start;
 use self::owner::claims::PendingClaim;
-use self::quarantine::Quarantine;
 use self::repair::comparing::OpenFetch;
 use self::replica::ReplicaEvent;
 use self::replica::equal_copies::InSyncReplicas;
@@ -116,13 +112,13 @@ use crate::long_polls::LongPolls;
 use crate::membership::Membership;
 use crate::old_copies::{HoldBack, OldCopies};
 use crate::ownership::Ownership;
+use crate::parts::agenda::Agenda;
 use crate::pending_submits::PendingSubmits;
 use crate::placement::dispatcher::Dispatcher;
 use crate::pods::Pods;
 use crate::records::Records;
 use crate::replication::Replication;
 use crate::reported_outcomes::ReportedOutcomes;
-use crate::review_batch::ReviewBatch;
 use crate::ring::Ring;
 use crate::sabotage::Sabotage;
 use crate::storage_queue::StorageQueue;
@@ -153,18 +149,7 @@ pub struct PeerStart {
 /// All protocol state machines of one node. The module documentation explains how to use it.
 #[derive(Debug)]
 pub struct Peer {
-    /// Jobs whose next action must be computed again.
-    jobs_to_reconcile: BTreeSet<ObjectId>,
-    /// The ID at which the next step continues with `jobs_to_reconcile`. So busy jobs with low IDs starve no others.
-    reconcile_from: ObjectId,
-    actions: VecDeque<Action>,
-    review_batch: ReviewBatch,
-    /// The work since the last step ended. See [`MAX_WORK_PER_STEP`].
-    work: usize,
-    /// When to continue, if a step ended with work left.
-    continue_at: Option<Moment>,
-    quarantine: Quarantine,
-
+    agenda: Agenda,
     config: Config,
     me: Actor,
     started: Moment,
@@ -299,10 +284,7 @@ impl Peer {
             records.set_lacks_blobs(job, true);
         }
         let replication = Replication::new(me.generation, config.timing.resend_after);
-        // An ended job is reconciled now only if an executor has not reported its outcome. Open jobs are reconciled
-        // when the ring is known.
-        let unreported = records.iter().filter(|(_, held)| held.summary.has_unreported_attempts());
-        let jobs_to_reconcile = unreported.map(|(job, _)| job).collect();
+        let agenda = Agenda::new(&records);
         let mut sweep = Sweep::new(me.generation);
         for job in records.files().removed_jobs() {
             sweep.add(now.moment, *job);
@@ -319,13 +301,7 @@ impl Peer {
         let ring = Ring::new(me.node, &config, membership.view());
         let hold_back = old_copies.hold_back();
         Self {
-            jobs_to_reconcile,
-            reconcile_from: ObjectId(0),
-            actions: VecDeque::new(),
-            review_batch: ReviewBatch::default(),
-            work: 0,
-            continue_at: None,
-            quarantine: Quarantine::default(),
+            agenda,
             config,
             me,
             started: now.moment,
@@ -438,11 +414,11 @@ impl Peer {
     /// Returns the latest time for the next call of [`handle_timeout`](Self::handle_timeout).
     pub fn poll_timeout(&self) -> Option<Moment> {
         let timeouts = [
-            self.continue_at,
+            self.agenda.continue_at(),
             self.cluster_timeout(),
             self.next_gossip_at(self.records.open().is_empty()),
             self.replica_timeout(),
-            self.records.next_review_at().map(|due| self.review_batch.next_begins_at(due)),
+            self.records.next_review_at().map(|due| self.agenda.review_batch().next_begins_at(due)),
             self.dispatcher.poll_timeout(),
             self.client_requests.poll_timeout(),
             self.comparison.poll_timeout(),
@@ -521,7 +497,7 @@ impl Peer {
             for job in self.records.open_with_token().collect::<Vec<_>>() {
                 // Running jobs come first. There are few of them.
                 if self.records.get(job).is_some_and(|held| held.state() == JobState::Running) {
-                    self.jobs_to_reconcile.insert(job);
+                    self.agenda.reconsider(job);
                 } else {
                     self.records.schedule_review(job, Some(now.moment));
                 }

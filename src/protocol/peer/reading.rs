@@ -48,7 +48,7 @@ impl Peer {
             hold_back: self.hold_back.clone(),
             placement: Arc::clone(self.ring.placement()),
             convergence: self.convergence(now),
-            quarantined: self.quarantine.named(),
+            quarantined: self.agenda.quarantine().named(),
             jobs,
             statistics: self.statistics.clone(),
             round_trips: self.membership.round_trips(),

@@ -10,7 +10,6 @@ use flockwork_model::time::Now;
 use flockwork_model::wire::Message;
 
 use super::Peer;
-use super::agenda::{Action, MAX_WORK_PER_STEP};
 use super::clients::Caller;
 use super::cluster::ClusterEvent;
 use super::cluster::own_info::Workload;
@@ -18,6 +17,7 @@ use super::replica::ReplicaEvent;
 use crate::absences::Concerned;
 use crate::client_requests::Requester;
 use crate::effect::Effect;
+use crate::parts::agenda::{Action, MAX_WORK_PER_STEP};
 use crate::placement::dispatcher::{Action as Placed, Dispatcher};
 use crate::storage_queue::Outgoing;
 
@@ -42,12 +42,8 @@ impl Peer {
         let has_work = self.heavy_requests.end_step() | self.dispatcher.end_step()
             || self.repair_has_work()
             || self.retention_has_work();
-        self.review_batch.update(|job| {
-            !self.jobs_to_reconcile.contains(&job)
-                && self.storage_queue.is_stored(job)
-                && self.replication.is_complete(job)
-        });
-        self.end_agenda_step(now.moment, has_work);
+        self.agenda.update_review_batch(|job| self.storage_queue.is_stored(job) && self.replication.is_complete(job));
+        self.agenda.end_step(now.moment, has_work);
         self.next_commit(now).map(Effect::Commit)
     }
 
@@ -97,12 +93,12 @@ impl Peer {
         }
         progress |= self.carry_out_comparisons(now);
         progress |= self.exchange_requests(now);
-        while self.work < MAX_WORK_PER_STEP / 2 && (self.continue_fetch(now.moment) || self.keep_next(now)) {
+        while self.agenda.work() < MAX_WORK_PER_STEP / 2 && (self.continue_fetch(now.moment) || self.keep_next(now)) {
             progress = true;
         }
         progress |= self.hand_out(now);
-        while !self.is_exhausted()
-            && let Some(job) = self.take_job_to_reconcile()
+        while !self.agenda.is_exhausted()
+            && let Some(job) = self.agenda.take_job_to_reconcile()
         {
             progress = true;
             self.reconcile(now, job);
@@ -176,7 +172,7 @@ impl Peer {
             match action {
                 Placed::Send(to, message) => self.send(to, *message),
                 Placed::Claim(job, nodes) => self.claim_job(now, job, &nodes),
-                Placed::Reconsider(job) => _ = self.jobs_to_reconcile.insert(job),
+                Placed::Reconsider(job) => self.agenda.reconsider(job),
                 Placed::Preempt(key) => {
                     self.counters.preempted += 1;
                     self.end_pod(now, key, EndCause::Preemption);
@@ -195,7 +191,7 @@ impl Peer {
                 self.handle_cluster_event(now, event);
             } else if let Some(event) = self.replica_events.pop_front() {
                 self.handle_replica_event(now, event);
-            } else if let Some(action) = self.actions.pop_front() {
+            } else if let Some(action) = self.agenda.poll_action() {
                 self.carry_out_action(now, action);
             } else if !self.serve_woken(now) {
                 return progress;
@@ -211,7 +207,7 @@ impl Peer {
             ClusterEvent::MemberGone(node) => {
                 self.replication.handle_node_down(node);
                 self.comparison.handle_node_down(node);
-                self.jobs_to_reconcile.extend(self.dispatcher.handle_node_down(node));
+                self.agenda.reconsider_all(self.dispatcher.handle_node_down(node));
             }
             ClusterEvent::MemberBack(node) => {
                 self.blobs.handle_node_returned(node);
@@ -235,11 +231,11 @@ impl Peer {
     fn handle_replica_event(&mut self, now: Now, event: ReplicaEvent) {
         match event {
             ReplicaEvent::Changed { before, after } => {
-                self.jobs_to_reconcile.insert(after.id);
+                self.agenda.reconsider(after.id);
                 self.handle_task_change(&after);
                 self.note_new_files(now, before.as_deref(), &after);
                 if !after.attempts.values().any(|attempt| attempt.is_live()) {
-                    self.jobs_to_reconcile.extend(self.dispatcher.handle_rest(now.moment, &after));
+                    self.agenda.reconsider_all(self.dispatcher.handle_rest(now.moment, &after));
                 }
                 self.handle_change(now, before.as_deref(), &after);
             }
@@ -248,14 +244,14 @@ impl Peer {
                 self.handle_ends_on(now, from, &before, &after);
             }
             ReplicaEvent::Rejected { job, from, reason } => {
-                self.quarantine.note_refused(job, format!("rejected an invalid record from node {from}: {reason}"));
+                self.agenda.note_refused(job, format!("rejected an invalid record from node {from}: {reason}"));
                 self.publish_event(now, EventKind::Rejected { job, from, reason });
             }
             ReplicaEvent::Dropped(job) => {
                 self.stop_deciding(job);
-                self.quarantine.forget(job);
+                self.agenda.end_quarantine(job);
             }
-            ReplicaEvent::Reconsider(job) => _ = self.jobs_to_reconcile.insert(job),
+            ReplicaEvent::Reconsider(job) => self.agenda.reconsider(job),
             ReplicaEvent::BlobSettled(job) => self.start_waiting_pods(now, job),
             ReplicaEvent::SubmitCopied { submit, at, outcome } => self.add_submit_outcome(submit, at, outcome),
             ReplicaEvent::ClaimCopied { key, has_enough } => self.handle_copied_claim(now, key, has_enough),

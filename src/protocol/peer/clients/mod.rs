@@ -22,10 +22,10 @@ use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::{MAX_LIST_RECORDS, Message};
 
 use super::Peer;
-use super::agenda::Action;
 use crate::effect::Effect;
 use crate::heavy_requests::MAX_WEIGHT_PER_STEP;
 use crate::long_polls::Topic;
+use crate::parts::agenda::Action;
 use crate::records::Held;
 use crate::storage_queue::Outgoing;
 
@@ -158,7 +158,7 @@ impl Peer {
             }
             // The asking owner stores its own copy, so this answer need not wait for the disk.
             Request::EqualJobs { keys } => return self.answer_at_once(caller, self.equal_jobs(&keys)),
-            Request::Drain(order) => return self.actions.push_back(Action::Drain { caller, order }),
+            Request::Drain(order) => return self.agenda.defer(Action::Drain { caller, order }),
             Request::NodeImpact(node) => {
                 return self.answer_at_once(caller, Response::NodeImpact(self.node_impact(node)));
             }

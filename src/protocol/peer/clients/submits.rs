@@ -15,8 +15,8 @@ use flockwork_model::time::Now;
 use flockwork_model::wire::Message;
 
 use super::Caller;
+use crate::parts::agenda::Action;
 use crate::peer::Peer;
-use crate::peer::agenda::Action;
 use crate::peer::replica::receipts::{CopyWaiter, CreatedJob};
 use crate::quotas::{Exceeded, MAX_UNFINISHED, QuotaHolder};
 use crate::records::Held;
@@ -238,7 +238,7 @@ impl Peer {
         }
         record.update_later(|later| later.removed = true);
         self.save_and_push(now, record);
-        self.actions.push_back(Action::FreeFilesOf(job));
+        self.agenda.defer(Action::FreeFilesOf(job));
         Ok(self.existing_job(now, job, self.copies_wanted(Durability::Majority, self.records.partition_of(job)), true))
     }
 }

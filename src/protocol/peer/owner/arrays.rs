@@ -12,8 +12,8 @@ use flockwork_model::member::{Member, majority_in_reach};
 use flockwork_model::time::Now;
 
 use crate::arrays::{ArrayContext, ArraySteps, MEMORY_CHECK_INTERVAL, TasksToStop};
+use crate::parts::agenda::MAX_WORK_PER_STEP;
 use crate::peer::Peer;
-use crate::peer::agenda::MAX_WORK_PER_STEP;
 
 /// While more changed records wait for the disk, the replicas or a decision, no new tasks are created. For heavy tasks, this
 /// number is divided by their weight.
@@ -72,7 +72,7 @@ impl Peer {
         // The fastest replica counts, so that one which does not answer stops no array.
         let replicas = self.ring.other_replicas(self.records.partition_of(array));
         let unsent = replicas.map(|node| self.replication.unsent_to(node)).min().unwrap_or_default();
-        let backlog = unsent.max(self.storage_queue.uncommitted()).max(self.jobs_to_reconcile.len());
+        let backlog = unsent.max(self.storage_queue.uncommitted()).max(self.agenda.jobs_to_reconcile().len());
         let weight = self.newest_task(array).map_or(1, |task| task.weight());
         if backlog > (MAX_BACKLOG / weight).max(MIN_BACKLOG) {
             return Some(BACKLOG_DELAY);
@@ -86,9 +86,9 @@ impl Peer {
         let is_waiting =
             |task: &ObjectId| self.records.get(*task).is_some_and(|held| held.state() == JobState::Pending);
         let (waiting, running): (Vec<_>, Vec<_>) = self.records.open_tasks(array).partition(is_waiting);
-        let most_work = self.work + MAX_WORK_PER_STEP;
+        let most_work = self.agenda.work() + MAX_WORK_PER_STEP;
         for task in waiting {
-            if self.work >= most_work {
+            if self.agenda.work() >= most_work {
                 return;
             }
             self.count_work(task);
@@ -104,10 +104,10 @@ impl Peer {
         let mut has_run = false;
         while let Some(array) = self.arrays.poll_changed() {
             has_run = true;
-            if !self.is_exhausted() {
+            if !self.agenda.is_exhausted() {
                 self.run_array(now, array);
             } else {
-                self.jobs_to_reconcile.insert(array);
+                self.agenda.reconsider(array);
             }
         }
         has_run
@@ -119,7 +119,7 @@ impl Peer {
             && !self.arrays.handle_task_change(task_of.array)
             && self.decides_for(self.records.partition_of(task.id))
         {
-            self.jobs_to_reconcile.insert(task_of.array);
+            self.agenda.reconsider(task_of.array);
         }
     }
 
@@ -128,7 +128,7 @@ impl Peer {
         let before = self.arrays.changes_for_tasks(record.id);
         self.arrays.update(now.moment, record);
         if self.arrays.changes_for_tasks(record.id) != before {
-            self.jobs_to_reconcile.extend(self.records.open_tasks(record.id));
+            self.agenda.reconsider_all(self.records.open_tasks(record.id));
         }
     }
 
@@ -144,6 +144,6 @@ impl Peer {
         let waits = |task: &ObjectId| records.get(*task).is_some_and(|held| held.state() == JobState::Pending);
         let changed =
             self.arrays.update_surplus(array, records.task_counts(array), records.open_tasks(array).filter(waits));
-        self.jobs_to_reconcile.extend(changed);
+        self.agenda.reconsider_all(changed);
     }
 }

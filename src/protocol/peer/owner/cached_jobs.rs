@@ -49,7 +49,7 @@ impl Peer {
             return;
         }
         for (job, equal) in self.cache_lookups.handle_response(response) {
-            self.jobs_to_reconcile.insert(job);
+            self.agenda.reconsider(job);
             if let Some(array) = self.records.array_of_task(job) {
                 self.arrays.handle_lookup(array, equal.is_some());
             }

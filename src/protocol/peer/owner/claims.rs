@@ -14,8 +14,8 @@ use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::Message;
 
 use crate::lifecycle::{OwnerAction, owner_decides};
+use crate::parts::agenda::Action;
 use crate::peer::Peer;
-use crate::peer::agenda::Action;
 use crate::peer::replica::receipts::CopyWaiter;
 use crate::sabotage::Bug;
 
@@ -37,7 +37,7 @@ impl Peer {
             (self.record_if_due(now, job), nodes.iter().map(info_of).collect::<Option<Vec<_>>>())
         else {
             self.unqueue(now, job);
-            self.jobs_to_reconcile.insert(job);
+            self.agenda.reconsider(job);
             return;
         };
         let actor_of = |info: &NodeInfo| Actor { node: info.node, generation: info.generation };
@@ -127,7 +127,7 @@ impl Peer {
             self.tell_executor(now, job, claim);
         } else {
             self.pending_claims.remove(&job);
-            self.jobs_to_reconcile.insert(job);
+            self.agenda.reconsider(job);
         }
     }
 
@@ -143,7 +143,7 @@ impl Peer {
         self.pending_claims.insert(job, PendingClaim { claim, tell_again_at: Some(tell_again_at) });
         self.records.schedule_review(job, Some(tell_again_at));
         if executor.node == self.me.node {
-            self.actions.push_back(Action::StartPod(AttemptKey { job, claim }));
+            self.agenda.defer(Action::StartPod(AttemptKey { job, claim }));
         } else {
             self.send(executor.node, Message::Start { record, claim });
         }

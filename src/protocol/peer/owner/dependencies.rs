@@ -9,8 +9,8 @@ use flockwork_model::time::Now;
 
 use crate::client_requests::Requester;
 use crate::dependencies::{DependencyStep, QuestionOutcome};
+use crate::parts::agenda::Action;
 use crate::peer::Peer;
-use crate::peer::agenda::Action;
 
 /// How long the owner waits before it reads a dependency again that it could not read.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -18,7 +18,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 impl Peer {
     /// Asks whether the next dependency of the job has ended. Starts or skips the job when its dependencies are decided.
     pub(super) fn ask_about_dependency(&mut self, now: Now, record: &Job) {
-        self.actions.push_back(Action::KeepDependenciesOf(record.id));
+        self.agenda.defer(Action::KeepDependenciesOf(record.id));
         match self.dependencies.next_step(record) {
             DependencyStep::Start => {
                 let at = self.clock.corrected(now).wall;

@@ -45,7 +45,7 @@ impl Peer {
         let job = self
             .dispatcher
             .own_next_in_order(&self.placement_context(now))
-            .filter(|job| !self.jobs_to_reconcile.contains(job))?;
+            .filter(|job| !self.agenda.jobs_to_reconcile().contains(job))?;
         let held = self.records.get(job).filter(|held| !held.summary.has_attempts())?;
         Some((job, group_of_eligible(&held.record())?))
     }

@@ -74,12 +74,12 @@ impl Peer {
         let live = record.attempts.iter().filter(|(_, attempt)| attempt.is_live());
         let lost = live.map(|(claim, _)| (*claim, "only an old disk knows of it".to_owned())).collect();
         self.mark_lost(now, job, lost, LostMark::Firm);
-        self.quarantine.note_paused(job);
+        self.agenda.note_paused(job);
     }
 
     /// Names the jobs from an old disk that still wait for a decision.
     pub(crate) fn old_disk_warning(&self) -> Option<String> {
-        let records = self.quarantine.paused().filter_map(|job| Some(self.records.get(job)?.record()));
+        let records = self.agenda.quarantine().paused().filter_map(|job| Some(self.records.get(job)?.record()));
         let paused = records.filter(|it| it.is_held() || it.is_paused() && it.stop.is_none());
         let ids: Vec<String> = paused.map(|record| record.shown_id()).take(10).collect();
         (!ids.is_empty()).then(|| {

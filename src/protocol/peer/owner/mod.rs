@@ -52,7 +52,7 @@ impl Peer {
         };
         let record = held.record();
         // The ended job waits for the copies of its hook.
-        self.jobs_to_reconcile.extend(record.submission.hook_of.as_ref().map(|hook| hook.job));
+        self.agenda.reconsider_all(record.submission.hook_of.as_ref().map(|hook| hook.job));
         if let Some(changes) = self.changes_to_inherit(&record) {
             self.write(now, job, |record, dot| record.add_changes(dot, &changes));
             return;

@@ -145,7 +145,7 @@ impl Peer {
                 self.save_and_push(now, run);
             }
             self.count_work(id.of_task(number));
-            if self.is_exhausted() {
+            if self.agenda.is_exhausted() {
                 // The new run causes another call, which begins the others.
                 break;
             }

@@ -161,7 +161,7 @@ impl Peer {
         }
         let (to, round, last) = (fetch.from, fetch.round, fetch.jobs.is_empty());
         self.fetches.pop_front_if(|_| last);
-        self.add_work(weight);
+        self.agenda.add_work(weight);
         let known_for = self.records.known_for(now, &records);
         self.send(to, Message::Fetched { round, records, known_for, last });
         true

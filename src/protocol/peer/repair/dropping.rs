@@ -59,7 +59,7 @@ impl Peer {
     /// Returns whether any replica was asked.
     pub(super) fn ask_for_verification(&mut self, now: Moment) -> bool {
         let is_draining = self.is_draining();
-        self.jobs_to_reconcile.extend(self.verification.forget(|node| !is_draining || !self.membership.is_live(node)));
+        self.agenda.reconsider_all(self.verification.forget(|node| !is_draining || !self.membership.is_live(node)));
         let mut has_asked = false;
         while let Some((to, question)) = self.verification.poll_question(now) {
             has_asked = true;
@@ -70,7 +70,7 @@ impl Peer {
 
     pub(crate) fn handle_verified_copies(&mut self, now: Moment, from: NodeId, jobs: Vec<ObjectId>) {
         self.verification.handle_answer(now, from, &jobs);
-        self.jobs_to_reconcile.extend(jobs);
+        self.agenda.reconsider_all(jobs);
     }
 
     /// Has the blobs of these records read from the disk, for a draining node.

@@ -181,7 +181,7 @@ impl Peer {
                 held.known_since.min(now.moment - agreed.since(held.record().submission.submitted_at))
             };
             self.records.set_known_since(job, since);
-            self.jobs_to_reconcile.insert(job);
+            self.agenda.reconsider(job);
         }
     }
 

@@ -59,7 +59,7 @@ impl Peer {
         for (job, revision) in copies {
             let targets = self.permanent_targets(job);
             self.replication.track(now, job, revision, targets);
-            self.jobs_to_reconcile.insert(job);
+            self.agenda.reconsider(job);
         }
     }
 
@@ -88,7 +88,7 @@ impl Peer {
         let spreading = self.replication.spreading().map(|(job, _)| job);
         for job in spreading.filter(is_concerned).collect::<Vec<_>>() {
             self.retarget(job);
-            self.jobs_to_reconcile.insert(job);
+            self.agenda.reconsider(job);
         }
     }
 
@@ -104,7 +104,7 @@ impl Peer {
         let overdue = self.replication.take_overdue(now, self.config.timing.compare_interval);
         for job in &overdue {
             self.retarget(*job);
-            self.jobs_to_reconcile.insert(*job);
+            self.agenda.reconsider(*job);
         }
         self.replication.push_again(&overdue);
     }

@@ -18,8 +18,8 @@ use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::{MAX_KEPT_FILES, Message};
 
 use crate::lifecycle::waits_for_jobs;
+use crate::parts::agenda::MAX_WORK_PER_STEP;
 use crate::peer::Peer;
-use crate::peer::agenda::MAX_WORK_PER_STEP;
 
 /// The time between two rounds. One message may be lost within the shortest retention.
 const ROUND_INTERVAL: Duration = Duration::from_secs(MIN_RETENTION.as_secs() * 2 / 5);

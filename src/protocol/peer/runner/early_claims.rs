@@ -10,8 +10,8 @@ use flockwork_model::time::Now;
 
 use crate::early_claims::{MAX_SEQUENCE_PODS, fits_into_sequence, group_of, group_of_eligible, run_time};
 use crate::effect::{Effect, PodStart};
+use crate::parts::agenda::Action;
 use crate::peer::Peer;
-use crate::peer::agenda::Action;
 use crate::sabotage::Bug;
 
 impl Peer {
@@ -97,7 +97,7 @@ impl Peer {
         self.pods.remove(key.claim);
         self.dispatcher.release_capacity(key.claim);
         self.dispatcher.wake();
-        self.jobs_to_reconcile.insert(key.job);
+        self.agenda.reconsider(key.job);
         if let Some(record) = self.record_if_claimed(key) {
             self.early_claims.put_back(now.moment, key, group_of(&record));
         }
@@ -108,7 +108,7 @@ impl Peer {
         let Some(record) = self.records.get(key.job).map(|held| held.record()) else { return };
         if let Some(attempt) = record.attempts.get(&key.claim) {
             let group = group_of(&record);
-            self.actions.push_back(Action::CountEnd { record: Arc::clone(&record), claim: key.claim });
+            self.agenda.defer(Action::CountEnd { record: Arc::clone(&record), claim: key.claim });
             self.dispatcher.handle_outcome(now.moment, &record, attempt);
             self.early_claims.handle_run_time(group, run_time(attempt).unwrap_or(Duration::MAX));
         }

@@ -129,7 +129,7 @@ impl Peer {
             None => self.handle_end(now, key, ending, left),
         }
         self.note_end_of_task(now, key);
-        self.jobs_to_reconcile.insert(key.job);
+        self.agenda.reconsider(key.job);
     }
 
     /// Whether a failure of this attempt would be [one while cut off](flockwork_model::attempt::Attempt::failed_cut_off).

@@ -63,7 +63,7 @@ impl Peer {
         for (claim, job) in self.own_ranks.ranks.iter().map(|(claim, own)| (*claim, own.job)).collect::<Vec<_>>() {
             let is_known = self.records.get(job).is_some_and(|held| held.record().round(claim).is_some());
             if is_known {
-                self.jobs_to_reconcile.insert(job);
+                self.agenda.reconsider(job);
             } else if self.own_ranks.ranks.remove(&claim).is_some_and(|own| own.held.is_some()) {
                 // A seal without this round has replaced the record.
                 self.release_start_checkpoint(AttemptKey { job, claim });
@@ -143,7 +143,7 @@ impl Peer {
             RankAction::Start => {
                 if let Some(start) = self.own_ranks.entry(now.moment, key).held.take() {
                     self.send_start(start);
-                    self.jobs_to_reconcile.extend(round.is_broken().then_some(job));
+                    self.agenda.reconsider_all(round.is_broken().then_some(job));
                 }
             }
             // A stop would cancel the start, and only this pod collects the output of the rank that has failed.
@@ -227,7 +227,7 @@ impl Peer {
             let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
             record.change_rank(dot, key.claim, 0, |rank| rank.note_end(end_of_rank(&outcome, cause)));
         });
-        self.jobs_to_reconcile.insert(key.job);
+        self.agenda.reconsider(key.job);
     }
 
     /// Writes the end of a rank above 0.

@@ -176,7 +176,7 @@ impl Peer {
             pod.is_preemptible = record.spec().preemptible;
             self.dispatch(now, |dispatcher, cx| dispatcher.handle_start(cx, &record));
             self.dispatcher.handle_program_start(now.moment - age, key.job);
-            self.jobs_to_reconcile.insert(key.job);
+            self.agenda.reconsider(key.job);
         }
     }
 }

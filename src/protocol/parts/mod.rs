@@ -1,0 +1,4 @@
+//! The parts of a [`Peer`](crate::peer::Peer). Each has one subject, and private state.
+
+pub(crate) mod agenda;
+mod quarantine;
