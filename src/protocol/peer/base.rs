@@ -23,23 +23,23 @@ const MAX_REVIEW_WEIGHT_PER_STEP: usize = MAX_WORK_PER_STEP / 4;
 
 impl Peer {
     pub(super) fn request(&mut self, now: Moment, requester: Requester, request: Request, to: Option<NodeId>) {
-        let routing = self.ring.routing(self.membership.view());
+        let routing = self.cluster.routing();
         self.client_requests.handle_request(now, requester, request, to, routing);
     }
 
     pub(super) fn submit(&mut self, now: Now, requester: Requester, drafts: Vec<JobDraft>) {
-        let routing = self.ring.routing(self.membership.view());
+        let routing = self.cluster.routing();
         self.client_requests.handle_submit(now, requester, drafts, routing, &mut self.rng);
     }
 
     pub(super) fn handle_response(&mut self, now: Now, from: NodeId, call: u64, response: Response) {
-        let routing = self.ring.routing(self.membership.view());
+        let routing = self.cluster.routing();
         self.client_requests.handle_response(now.moment, from, call, response, routing);
     }
 
     /// Sends a message to a member, which may be this node.
     pub(super) fn tell(&mut self, to: NodeId, message: Message) {
-        if to == self.me.node {
+        if to == self.cluster.id() {
             self.agenda.defer(Action::Deliver(Box::new(message)));
         } else {
             self.send(to, message);
@@ -47,8 +47,7 @@ impl Peer {
     }
 
     pub(super) fn tell_all(&mut self, message: &Message) {
-        let members =
-            self.membership.view().values().filter(|it| it.is_live() && it.info.feature_level >= STORAGE_LEVEL);
+        let members = self.cluster.view().values().filter(|it| it.is_live() && it.info.feature_level >= STORAGE_LEVEL);
         for node in members.map(|member| member.info.node).collect::<Vec<_>>() {
             self.tell(node, message.clone());
         }
@@ -58,13 +57,13 @@ impl Peer {
     pub(super) fn dispatch<T>(&mut self, now: Now, input: impl FnOnce(&mut Dispatcher, &Context<'_>) -> T) -> T {
         let context = Context {
             now,
-            me: self.membership.me(),
-            takes_jobs: self.takes_jobs(),
-            view: self.membership.view(),
-            ring: &self.ring,
-            scale: self.membership.scale(),
-            gossip_interval: self.config.timing.gossip_interval,
-            exclusive_start_delay: self.exclusive_start_delay(),
+            me: self.cluster.info(),
+            takes_jobs: self.cluster.takes_jobs(),
+            view: self.cluster.view(),
+            ring: self.cluster.ring(),
+            scale: self.cluster.scale(),
+            gossip_interval: self.cluster.config().timing.gossip_interval,
+            exclusive_start_delay: self.cluster.exclusive_start_delay(),
             records: &self.records,
             changed: self.agenda.jobs_to_reconcile(),
             pods: &self.pods,
@@ -75,13 +74,13 @@ impl Peer {
     pub(super) fn placement_context(&self, now: Now) -> Context<'_> {
         Context {
             now,
-            me: self.membership.me(),
-            takes_jobs: self.takes_jobs(),
-            view: self.membership.view(),
-            ring: &self.ring,
-            scale: self.membership.scale(),
-            gossip_interval: self.config.timing.gossip_interval,
-            exclusive_start_delay: self.exclusive_start_delay(),
+            me: self.cluster.info(),
+            takes_jobs: self.cluster.takes_jobs(),
+            view: self.cluster.view(),
+            ring: self.cluster.ring(),
+            scale: self.cluster.scale(),
+            gossip_interval: self.cluster.config().timing.gossip_interval,
+            exclusive_start_delay: self.cluster.exclusive_start_delay(),
             records: &self.records,
             changed: self.agenda.jobs_to_reconcile(),
             pods: &self.pods,
@@ -90,7 +89,7 @@ impl Peer {
 
     /// Tells the members at once if this node's drivers or the stage of its restart have changed.
     pub(super) fn publish_intake(&mut self) {
-        if self.update_intake_info() {
+        if self.cluster.update_intake_info() {
             self.dispatcher.handle_view_change();
             self.dispatcher.wake();
         }
@@ -112,7 +111,7 @@ impl Peer {
 
     /// Reconciles the jobs of a partition that are open or owe hooks, because this node has begun or stopped deciding.
     pub(super) fn reconcile_partition(&mut self, partition: Partition) {
-        let with_hooks = !self.sabotage.has(Bug::ForgetHooksAtTakeover);
+        let with_hooks = !self.cluster.has_bug(Bug::ForgetHooksAtTakeover);
         let jobs = self.records.in_partition(partition);
         let open = jobs.filter(|(_, held)| !held.state().is_terminal() || with_hooks && held.summary.owes_hooks());
         self.agenda.reconsider_all(open.map(|(job, _)| job));
@@ -147,8 +146,8 @@ impl Peer {
 
     /// Returns one of the other live members that are `wanted`, or `None` if there are none.
     pub(super) fn random_member(&mut self, wanted: impl Fn(&Member) -> bool) -> Option<NodeId> {
-        let is_wanted = |member: &&Member| member.is_live() && member.info.node != self.me.node && wanted(member);
-        let members = self.membership.view().values().filter(is_wanted);
+        let is_wanted = |member: &&Member| member.is_live() && member.info.node != self.cluster.id() && wanted(member);
+        let members = self.cluster.view().values().filter(is_wanted);
         let nodes: Vec<NodeId> = members.map(|member| member.info.node).collect();
         (!nodes.is_empty()).then(|| nodes[self.rng.next_u32() as usize % nodes.len()])
     }

@@ -12,14 +12,14 @@ use crate::effect::Effect;
 
 impl Peer {
     pub fn handle_message(&mut self, now: Now, from: NodeId, message: Message) {
-        self.membership.handle_message_from(now, from);
+        self.cluster.handle_message_from(now, from);
         self.hand_out(now);
         self.deliver(now, from, message);
     }
 
     /// Passes on a message of a member, which may be this node.
     pub(super) fn deliver(&mut self, now: Now, from: NodeId, message: Message) {
-        if self.status() == Status::Left {
+        if self.cluster.status() == Status::Left {
             // This node is about to stop. If it accepted data now, the sender would count a copy that disappears.
             return;
         }
@@ -29,13 +29,13 @@ impl Peer {
             Message::RequestPush { jobs } => self.handle_request_push(from, &jobs),
             Message::Stored { seq, versions } => self.handle_stored(now, from, seq, &versions),
             Message::AbsentMembers { members } => {
-                if self.membership.is_live(from) {
-                    self.membership.handle_absent_members(now, members);
+                if self.cluster.is_live(from) {
+                    self.cluster.handle_absent_members(now, members);
                 }
             }
             question @ Message::Compare { .. } => self.handle_compare(now, from, question),
             Message::Differences { round, horizon, partitions, unsaved } => {
-                self.handle_horizon(now, from, horizon);
+                self.cluster.handle_horizon(now, from, horizon);
                 self.handle_differences(now, from, ComparisonAnswer { round, horizon, partitions, unsaved });
             }
             Message::Fetch { round, jobs } => self.handle_fetch(from, round, jobs),
@@ -55,7 +55,7 @@ impl Peer {
             Message::AskNeeded { round, ids } => self.answer_sweep(from, round, ids),
             Message::Needed { round, ids } => self.handle_needed(now, from, round, &ids),
             Message::AskKnown { round, jobs } => self.answer_old_disk(now, from, round, jobs),
-            Message::Known { round, horizon, jobs } => self.handle_known(from, round, horizon, &jobs),
+            Message::Known { round, horizon, jobs } => self.cluster.handle_known(from, round, horizon, &jobs),
             Message::Verify { jobs } => self.begin_to_verify(from, jobs),
             Message::Verified { jobs } => self.handle_verified_copies(now.moment, from, jobs),
             Message::Offer { .. }
@@ -68,8 +68,8 @@ impl Peer {
             | Message::Preempt { .. }
             | Message::CannotPreempt { .. } => {
                 if let Message::OfferAnswer { load, .. } = &message {
-                    let sharing = self.membership.view().get(&from).and_then(|member| member.info.load.sharing.clone());
-                    self.membership.update_load(from, Load { sharing, ..load.clone() });
+                    let sharing = self.cluster.view().get(&from).and_then(|member| member.info.load.sharing.clone());
+                    self.cluster.update_load(from, Load { sharing, ..load.clone() });
                 }
                 self.dispatch(now, |dispatcher, cx| dispatcher.handle_message(cx, from, message));
                 self.carry_out_placement(now);

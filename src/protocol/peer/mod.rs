@@ -39,7 +39,6 @@
 
 mod base;
 pub(crate) mod clients;
-mod cluster;
 mod messages;
 mod owner;
 mod reading;
@@ -65,7 +64,7 @@ use flockwork_model::job::{Job, JobState};
 use flockwork_model::member::{NodeInfo, Status};
 use flockwork_model::packed::PackedRecord;
 use flockwork_model::previous_run::PreviousRunOutcomes;
-use flockwork_model::request::{JobDraft, Request};
+use flockwork_model::request::{JobDraft, Request, RequestError};
 use flockwork_model::spec::Driver;
 use flockwork_model::stored::Disk;
 use flockwork_model::sync_report::SyncReport;
@@ -73,8 +72,6 @@ use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::Probe;
 
 use self::clients::Caller;
-use self::cluster::ClusterEvent;
-use self::cluster::clocks::at_start;
 use self::owner::claims::PendingClaim;
 use self::repair::comparing::OpenFetch;
 use self::replica::ReplicaEvent;
@@ -85,17 +82,13 @@ use self::replica::receipts::CopyWaiter;
 use self::retention::files::KeptFiles;
 use self::retention::needed_jobs::NeededJobs;
 use self::runner::ranks::OwnRanks;
-use crate::absences::Absences;
 use crate::agreement::Agreement;
 use crate::arrays::Arrays;
-use crate::attempts::intake::Intake;
 use crate::blobs::Blobs;
 use crate::cache_lookups::CacheLookups;
 use crate::client_requests::{ClientRequests, RequestId, Requester};
-use crate::cluster::clock::ClusterClock;
 use crate::comparison::Comparison;
 use crate::convergence::{ConvergenceTimer, Rebalance};
-use crate::copies::old_disk::OldDisk;
 use crate::copies::sweep::Sweep;
 use crate::copies::verification::Verification;
 use crate::counters::{PeerCounters, RecordCounters};
@@ -109,17 +102,15 @@ use crate::heavy_requests::HeavyRequests;
 use crate::hooks::FailureSearches;
 use crate::job_statistics::JobStatistics;
 use crate::long_polls::LongPolls;
-use crate::membership::Membership;
-use crate::old_copies::{HoldBack, OldCopies};
-use crate::ownership::Ownership;
 use crate::parts::agenda::Agenda;
+use crate::parts::cluster::Cluster;
 use crate::pending_submits::PendingSubmits;
 use crate::placement::dispatcher::Dispatcher;
 use crate::pods::Pods;
 use crate::records::Records;
 use crate::replication::Replication;
 use crate::reported_outcomes::ReportedOutcomes;
-use crate::ring::Ring;
+#[cfg(feature = "sabotage")]
 use crate::sabotage::Sabotage;
 use crate::storage_queue::StorageQueue;
 use crate::unlisted_holders::UnlistedHolders;
@@ -150,34 +141,7 @@ pub struct PeerStart {
 #[derive(Debug)]
 pub struct Peer {
     agenda: Agenda,
-    config: Config,
-    me: Actor,
-    started: Moment,
-    has_seeds: bool,
-    membership: Membership,
-    ring: Ring,
-    ownership: Ownership,
-    absences: Absences,
-    old_copies: OldCopies,
-    /// The jobs that `old_copies` holds back.
-    hold_back: Option<HoldBack>,
-    clock: ClusterClock,
-    /// Present until this node knows which jobs only its old disk has.
-    old_disk: Option<OldDisk>,
-    /// The revoked tokens whose jobs are cancelled.
-    revoked_tokens: BTreeSet<KeyId>,
-    intake: Intake,
-    /// Whether this node shuts down.
-    is_leaving: bool,
-    /// The node info that was gossiped last, and when.
-    published: Option<(Moment, NodeInfo)>,
-    gossip_urgently: bool,
-    next_backlog_update: Moment,
-    /// When the members are saved, if they have changed in a large cluster.
-    save_members_at: Option<Moment>,
-    cluster_events: VecDeque<ClusterEvent>,
-    sabotage: Sabotage,
-
+    cluster: Cluster,
     records: Records,
     blobs: Blobs,
     /// Newer checkpoints of jobs, whose contents are being fetched.
@@ -291,38 +255,10 @@ impl Peer {
         }
         let kept_files = KeptFiles::new(now.moment, config.file_retention);
         let comparison = Comparison::new(me.generation, config.timing.resend_after * 4);
-        let seed = rng.next_u64();
-        let outlasting = members.iter().find(|member| member.node == me.node).and_then(|own| own.awaited.clone());
-        let old_copies = OldCopies::new(outlasting.unwrap_or_default(), now.moment + config.timing.repair_after);
-        node_info.awaited = old_copies.to_gossip();
-        let (clock, old_disk) = at_start(now, me, &config, has_seeds, &members, &records);
-        let intake = Intake::new(node_info.drivers.clone());
-        let membership = Membership::new(now, &config, node_info, members, seed);
-        let ring = Ring::new(me.node, &config, membership.view());
-        let hold_back = old_copies.hold_back();
+        let cluster = Cluster::new(now, config, node_info, members, has_seeds, &records, rng.next_u64());
         Self {
             agenda,
-            config,
-            me,
-            started: now.moment,
-            has_seeds,
-            membership,
-            ring,
-            ownership: Ownership::default(),
-            absences: Absences::default(),
-            old_copies,
-            hold_back,
-            clock,
-            old_disk,
-            revoked_tokens: BTreeSet::new(),
-            intake,
-            is_leaving: false,
-            published: None,
-            gossip_urgently: true,
-            next_backlog_update: now.moment,
-            save_members_at: None,
-            cluster_events: VecDeque::new(),
-            sabotage: Sabotage::default(),
+            cluster,
             records,
             blobs,
             newer_checkpoints: BTreeMap::new(),
@@ -378,7 +314,7 @@ impl Peer {
     /// Activates planted bugs, to test that the simulator's checkers find them.
     #[cfg(feature = "sabotage")]
     pub fn plant(&mut self, sabotage: Sabotage) {
-        self.sabotage.clone_from(&sabotage);
+        self.cluster.plant(sabotage);
         self.client_requests.plant(sabotage);
         self.dispatcher.plant(sabotage);
         self.arrays.plant(sabotage);
@@ -387,14 +323,14 @@ impl Peer {
     /// Handles a submit of a client of this node. It gets exactly one [`Effect::Reply`], with one outcome for each
     /// draft in the same order.
     pub fn handle_submit(&mut self, now: Now, request: RequestId, drafts: Vec<JobDraft>) {
-        let now = self.clock.corrected(now);
+        let now = self.cluster.clock().corrected(now);
         self.submit(now, Requester::Client(request), drafts);
     }
 
     /// Stores a part of a file for a client of this node. `blob` has the bytes of a piece. The answer is that of a
     /// submit with one job.
     pub fn handle_file(&mut self, now: Now, request: RequestId, content: FileContent, blob: Option<Blob>) {
-        let routing = self.ring.routing(self.membership.view());
+        let routing = self.cluster.routing();
         self.client_requests.handle_file(now, Requester::Client(request), content, blob, routing);
     }
 
@@ -415,8 +351,8 @@ impl Peer {
     pub fn poll_timeout(&self) -> Option<Moment> {
         let timeouts = [
             self.agenda.continue_at(),
-            self.cluster_timeout(),
-            self.next_gossip_at(self.records.open().is_empty()),
+            self.cluster.poll_timeout(),
+            self.cluster.next_gossip_at(self.records.open().is_empty()),
             self.replica_timeout(),
             self.records.next_review_at().map(|due| self.agenda.review_batch().next_begins_at(due)),
             self.dispatcher.poll_timeout(),
@@ -432,40 +368,40 @@ impl Peer {
 
     pub fn handle_node_infos(&mut self, now: Now, node_infos: Vec<NodeInfo>) {
         let nodes: Vec<NodeId> = node_infos.iter().map(|info| info.node).collect();
-        self.membership.handle_node_infos(now, node_infos);
+        self.cluster.handle_node_infos(now, node_infos);
         for node in nodes {
             self.dispatch(now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
         }
     }
 
     pub fn handle_probe(&mut self, now: Now, from: SocketAddr, probe: Probe, by_link: bool) {
-        self.membership.handle_probe(now, from, probe, by_link);
+        self.cluster.handle_probe(now, from, probe, by_link);
     }
 
     /// Handles a refused connection: no process listens at the address of `node`.
     pub fn handle_refused(&mut self, now: Now, node: NodeId) {
-        self.membership.handle_refused(now, node);
+        self.cluster.handle_refused(now, node);
         self.verdict.handle_refused(now.moment, node);
     }
 
     /// Handles a connection attempt to `node` that got no answer.
     pub fn handle_no_connection(&mut self, now: Now, node: NodeId) {
-        self.membership.handle_no_connection(now, node);
+        self.cluster.handle_no_connection(now, node);
     }
 
     pub fn handle_link_up(&mut self, now: Now, node: NodeId) {
-        self.membership.handle_link_up(now, node);
+        self.cluster.handle_link_up(now, node);
         self.verdict.handle_link_up(node);
     }
 
     /// Handles the loss of the last connection to `node`, or a failed attempt to open one.
     pub fn handle_link_down(&mut self, now: Now, node: NodeId) {
-        self.membership.handle_link_down(now, node);
+        self.cluster.handle_link_down(now, node);
     }
 
     /// Handles the sync reports of all nodes that gossip knows. Pass their node infos first.
     pub fn handle_sync_reports(&mut self, reports: Vec<(NodeId, SyncReport)>) {
-        self.verdict.handle_reports(reports, self.membership.view());
+        self.verdict.handle_reports(reports, self.cluster.view());
     }
 
     pub fn handle_seed_search(&mut self, seeds: SeedSearch) {
@@ -474,7 +410,7 @@ impl Peer {
 
     /// Sets whether this node can run jobs that need `driver`.
     pub fn handle_driver(&mut self, driver: Driver, is_available: bool) {
-        self.intake.set_driver(driver, is_available);
+        self.cluster.set_driver(driver, is_available);
         self.publish_intake();
     }
 
@@ -493,7 +429,7 @@ impl Peer {
 
     /// Handles the present set of revoked tokens whose jobs are cancelled.
     pub fn handle_revoked_tokens(&mut self, now: Now, tokens: BTreeSet<KeyId>) {
-        if self.set_revoked_tokens(tokens) {
+        if self.cluster.set_revoked_tokens(tokens) {
             for job in self.records.open_with_token().collect::<Vec<_>>() {
                 // Running jobs come first. There are few of them.
                 if self.records.get(job).is_some_and(|held| held.state() == JobState::Running) {
@@ -503,5 +439,29 @@ impl Peer {
                 }
             }
         }
+    }
+
+    /// Forgets a member that is down or has left, before `forget_after` has passed. An operator does this if the member
+    /// will not return.
+    ///
+    /// # Errors
+    /// If the member is alive or suspect, or if no such member is known.
+    pub fn forget(&mut self, now: Now, node: NodeId) -> Result<(), RequestError> {
+        self.cluster.forget(now, node)
+    }
+
+    /// Updates the load of the machine: CPU load in thousandths, and free memory in bytes.
+    pub fn handle_machine_load(&mut self, cpu_permille: u16, memory_available_bytes: u64) {
+        self.cluster.handle_machine_load(cpu_permille, memory_available_bytes);
+    }
+
+    /// Changes the name of this node, and tells the other members at once.
+    pub fn rename(&mut self, name: String) {
+        self.cluster.rename(name);
+    }
+
+    /// Sets by how many milliseconds the clock of this node is ahead of the median clock of the members.
+    pub fn set_clock_lead(&mut self, ms: i64) {
+        self.cluster.set_clock_lead(ms);
     }
 }

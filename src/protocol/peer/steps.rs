@@ -11,13 +11,13 @@ use flockwork_model::wire::Message;
 
 use super::Peer;
 use super::clients::Caller;
-use super::cluster::ClusterEvent;
-use super::cluster::own_info::Workload;
 use super::replica::ReplicaEvent;
 use crate::absences::Concerned;
 use crate::client_requests::Requester;
 use crate::effect::Effect;
 use crate::parts::agenda::{Action, MAX_WORK_PER_STEP};
+use crate::parts::cluster::ClusterEvent;
+use crate::parts::cluster::own_info::Workload;
 use crate::placement::dispatcher::{Action as Placed, Dispatcher};
 use crate::storage_queue::Outgoing;
 
@@ -32,7 +32,9 @@ impl Peer {
                     }
                 }
                 Some(Outgoing::Effect(effect)) => return Some(effect),
-                Some(Outgoing::Answer { call, response }) => self.handle_response(now, self.me.node, call, response),
+                Some(Outgoing::Answer { call, response }) => {
+                    self.handle_response(now, self.cluster.id(), call, response)
+                }
                 Some(Outgoing::Stored { to, seq, copies }) => return Some(self.acknowledge(to, seq, copies)),
                 None if self.run_internal_steps(now) => {}
                 None => break,
@@ -49,15 +51,15 @@ impl Peer {
 
     pub fn handle_timeout(&mut self, now: Now) {
         let moment = now.moment;
-        self.membership.handle_timeout(now);
+        self.cluster.handle_timeout(now);
         self.handle_replica_timeout(now);
         self.hand_out(now);
         self.comparison.handle_timeout(moment);
         self.dispatch(now, Dispatcher::handle_timeout);
         self.handle_runner_timeout(now);
         self.hand_out(now);
-        self.client_requests.handle_timeout(moment, self.ring.routing(self.membership.view()));
-        for partition in self.ownership.handle_timeout(moment) {
+        self.client_requests.handle_timeout(moment, self.cluster.routing());
+        for partition in self.cluster.take_due_takeovers(moment) {
             self.begin_takeover(moment, partition, None);
         }
         self.end_overdue_delays(now);
@@ -66,8 +68,8 @@ impl Peer {
         self.ask_about_candidates(now);
         self.retry_full_disk(now);
         if self.next_routine <= moment {
-            self.next_routine = moment + self.jittered(self.config.timing.compare_interval);
-            if self.update_clock(now) {
+            self.next_routine = moment + self.jittered(self.cluster.config().timing.compare_interval);
+            if self.cluster.update_clock(now) {
                 self.save_clock();
             }
             self.compare_with_random_member(now);
@@ -80,14 +82,14 @@ impl Peer {
 
     /// Gives each part a turn. Returns whether any had something to do.
     fn run_internal_steps(&mut self, now: Now) -> bool {
-        let mut progress = self.read_membership() | self.hand_out(now);
-        if self.update_hold_back() {
+        let mut progress = self.cluster.read_membership() | self.hand_out(now);
+        if self.cluster.update_hold_back() {
             self.reconcile_open_jobs(Concerned::AllJobs);
             self.save_changed_members();
         }
-        progress |= self.search_old_disk(now) | self.hand_out(now);
+        progress |= self.cluster.search_old_disk(now) | self.hand_out(now);
         progress |= self.refresh_ring(now);
-        if let Some(concerned) = self.update_absences(now) {
+        if let Some(concerned) = self.cluster.update_absences(now) {
             progress = true;
             self.reconcile_open_jobs(concerned);
         }
@@ -117,7 +119,7 @@ impl Peer {
         let mut progress = false;
         while let Some((node, call, request)) = self.client_requests.poll_call() {
             progress = true;
-            if node == self.me.node {
+            if node == self.cluster.id() {
                 self.serve(now, Caller::LocalClient { call }, request);
                 self.hand_out(now);
             } else {
@@ -187,7 +189,7 @@ impl Peer {
     pub(super) fn hand_out(&mut self, now: Now) -> bool {
         let mut progress = false;
         loop {
-            if let Some(event) = self.cluster_events.pop_front() {
+            if let Some(event) = self.cluster.poll_event() {
                 self.handle_cluster_event(now, event);
             } else if let Some(event) = self.replica_events.pop_front() {
                 self.handle_replica_event(now, event);
@@ -215,7 +217,7 @@ impl Peer {
             }
             ClusterEvent::MembersChanged(kind) => {
                 self.publish_event(now, kind);
-                if self.note_changed_members(now.moment) {
+                if self.cluster.note_changed_members(now.moment) {
                     self.save_changed_members();
                 }
             }
@@ -260,7 +262,7 @@ impl Peer {
 
     fn carry_out_action(&mut self, now: Now, action: Action) {
         match action {
-            Action::Deliver(message) => self.deliver(now, self.me.node, *message),
+            Action::Deliver(message) => self.deliver(now, self.cluster.id(), *message),
             Action::StartPod(key) => self.start_pod(now, key.job, key.claim),
             Action::CountEnd { record, claim } => self.handle_own_end(now.moment, &record, claim),
             Action::StopDeciding(job) => self.stop_deciding(job),
@@ -276,31 +278,31 @@ impl Peer {
     /// Publishes this node's info if it has changed and the gossip interval is over, or at once if the change is
     /// urgent. Returns whether there may be more to do.
     fn gossip(&mut self, now: Now) -> bool {
-        if !self.must_gossip(now.moment) {
+        if !self.cluster.must_gossip(now.moment) {
             return false;
         }
-        let is_due = self.is_gossip_due(now.moment);
+        let is_due = self.cluster.is_gossip_due(now.moment);
         let mut load = self.dispatcher.load(&self.placement_context(now));
         let idle_since = self.dispatch(now, |dispatcher, cx| dispatcher.idle_since(cx));
-        let waiting = if self.wants_backlog(now.moment, &load) {
+        let waiting = if self.cluster.wants_backlog(now.moment, &load) {
             self.waiting_demands(now)
         } else {
-            load.backlog = self.membership.me().load.backlog;
-            self.membership.me().waiting.clone()
+            load.backlog = self.cluster.info().load.backlog;
+            self.cluster.info().waiting.clone()
         };
         load.sharing = self.dispatch(now, |dispatcher, cx| dispatcher.sharing_to_gossip(cx, &load));
         let services = self.pods.services().take(MAX_SERVICES_OF_NODE).cloned().collect();
         let held_partitions = self.held_or_on_disk();
-        self.set_workload(Workload { load, idle_since, waiting, services, held_partitions });
+        self.cluster.set_workload(Workload { load, idle_since, waiting, services, held_partitions });
 
         // The report travels with the ring, so a member that sees the new ring also sees the copies that must move.
         let observation = self.observe(now);
-        let has_new_report = self.verdict.handle_observation(now, observation, self.membership.view());
-        if let Some(effect) = self.take_changed_info(now.moment, &self.verdict.own_report().clone(), has_new_report) {
+        let has_new_report = self.verdict.handle_observation(now, observation, self.cluster.view());
+        if let Some(effect) = self.cluster.take_changed_info(now.moment, self.verdict.own_report(), has_new_report) {
             self.storage_queue.send(effect);
         }
         if is_due {
-            self.try_to_join(now);
+            self.cluster.try_to_join(now);
             self.save_members_when_due(now.moment);
             self.compare_with_handoff_targets(now.moment);
             self.follow_events(now.moment);

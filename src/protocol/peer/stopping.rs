@@ -14,10 +14,10 @@ use crate::sabotage::Bug;
 impl Peer {
     /// Starts a drain (`true`) or ends it (`false`). Has no effect once the node leaves.
     pub fn drain(&mut self, now: Now, on: bool) {
-        if self.status() == Status::ReadOnly {
+        if self.cluster.status() == Status::ReadOnly {
             self.full_disk.handle_drain(on);
         } else {
-            self.set_draining(now, on);
+            self.cluster.set_draining(now, on);
         }
     }
 
@@ -42,7 +42,7 @@ impl Peer {
     /// [`has_handed_off`](Self::has_handed_off) says when this is done.
     pub fn leave(&mut self, now: Now) {
         self.begin_handoff();
-        self.begin_to_leave(now);
+        self.cluster.begin_to_leave(now);
         self.save_changed_members();
         self.return_pods(now, EndCause::NodeStop);
     }
@@ -50,7 +50,7 @@ impl Peer {
     /// Returns whether this leaving node may stop: it has no pod and no unsaved or unconfirmed record, and another
     /// node has each of its partitions.
     pub fn has_handed_off(&self) -> bool {
-        if self.sabotage.has(Bug::LeaveWithoutHandoff) {
+        if self.cluster.has_bug(Bug::LeaveWithoutHandoff) {
             return self.pods.iter().next().is_none();
         }
         // A node acknowledges a record only if it would keep it by its own view of the ring. So all nodes that
@@ -60,7 +60,7 @@ impl Peer {
 
     /// Sets whether this node takes jobs. If not, it returns its attempts. It keeps its records, unlike in a drain.
     pub fn set_open(&mut self, now: Now, is_open: bool) {
-        if self.intake.set_open(is_open) {
+        if self.cluster.set_open(is_open) {
             self.return_pods(now, EndCause::NodeClosed);
         }
         self.publish_intake();
@@ -68,7 +68,12 @@ impl Peer {
 
     /// Takes jobs again.
     pub fn cancel_restart(&mut self) {
-        self.intake.end_restart();
+        self.cluster.end_restart();
         self.publish_intake();
+    }
+
+    /// Announces that this node has left. This is the last gossip of a leaving node.
+    pub fn say_goodbye(&mut self, now: Now) {
+        self.cluster.say_goodbye(now);
     }
 }

@@ -49,7 +49,7 @@ impl Peer {
 
     /// Asks the live members for their next events, if a client of this node follows events.
     pub(crate) fn follow_events(&mut self, now: Moment) {
-        for (node, request) in self.event_follower.poll_requests(self.membership.view()) {
+        for (node, request) in self.event_follower.poll_requests(self.cluster.view()) {
             self.request(now, Requester::EventFollower(node), request, Some(node));
         }
     }
@@ -59,7 +59,7 @@ impl Peer {
         // A member that did not answer is asked again at the next gossip interval.
         let Some(events) = self.event_follower.handle_response(node, response) else { return };
         // Each node publishes its own events about members. So this node ignores those of other nodes.
-        let is_news = |event: &Event| node == self.me.node || !matches!(event.kind, EventKind::Member { .. });
+        let is_news = |event: &Event| node == self.cluster.id() || !matches!(event.kind, EventKind::Member { .. });
         for event in events.into_iter().filter(is_news) {
             self.storage_queue.send(Effect::PublishEvent { node, event });
         }
@@ -70,7 +70,7 @@ impl Peer {
     /// changed.
     fn publish_state_change(&mut self, now: Now, before: Option<&Job>, record: &Job) {
         let job = record.id;
-        if record.is_file() || !self.decides_for(self.records.partition_of(job)) {
+        if record.is_file() || !self.cluster.decides_for(self.records.partition_of(job)) {
             return;
         }
         let (before, after) = (before.map(event_state), event_state(record));

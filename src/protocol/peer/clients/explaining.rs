@@ -16,11 +16,11 @@ use crate::records::Held;
 impl Peer {
     pub(super) fn explain(&self, now: Now, job: ObjectId) -> Response {
         let partition = self.records.partition_of(job);
-        let Some(held) = self.records.get(job).filter(|_| self.decides_for(partition)) else {
+        let Some(held) = self.records.get(job).filter(|_| self.cluster.decides_for(partition)) else {
             return Response::NotOwner;
         };
         let record = held.record();
-        let view = self.membership.view();
+        let view = self.cluster.view();
         let shape = Shape::of_job(&record);
         let obstacle = |member: &Member| {
             let obstacle = shape
@@ -40,7 +40,7 @@ impl Peer {
                 .chain(self.dispatcher.explain(&self.placement_context(now), &record))
                 .collect::<Vec<_>>()
                 .join("; "),
-            owner: self.me.node,
+            owner: self.cluster.id(),
             due_at,
             ahead: self.dispatcher.queue().ahead_of(job),
             nodes,
@@ -49,20 +49,22 @@ impl Peer {
 
     /// Returns why this node cannot send a job to a live member, or `None` if it can.
     fn reason_unreachable(&self, node: NodeId) -> Option<String> {
-        self.membership.blocked(node).filter(|protocol| *protocol == Protocol::Tcp)?;
-        Some(format!("TCP from {} is blocked, perhaps by a firewall", self.membership.me().name))
+        self.cluster.membership().blocked(node).filter(|protocol| *protocol == Protocol::Tcp)?;
+        Some(format!("TCP from {} is blocked, perhaps by a firewall", self.cluster.info().name))
     }
 
     fn reason_for_state(&self, now: Now, held: &Held<'_>, due_at: Option<Timestamp>) -> String {
         let record = &held.record();
-        let view = self.membership.view();
+        let view = self.cluster.view();
         if record.has_tasks()
             && !held.state().is_terminal()
             && let Some(reason) = self.reason_to_hold_tasks(record.id)
         {
             return reason.into();
         }
-        if let Some(reason) = wait_for_nodes(record, view, now, self.absences.down(), self.hold_back.as_ref()) {
+        if let Some(reason) =
+            wait_for_nodes(record, view, now, self.cluster.absences().down(), self.cluster.hold_back())
+        {
             return reason;
         }
         if let Some(reason) = record.flow_text() {

@@ -39,16 +39,17 @@ impl Peer {
                 Err(Response::Refused(refusal))
             }
             (None, _) => {
-                let partition = self.ring.partition_of(prefix.low);
-                let decides = self.decides_for(partition);
-                let is_stored_here = self.ring.preference_list(partition).iter().any(|it| self.membership.is_live(*it));
-                if decides && !is_stored_here && self.absences.may_have_other_side() {
+                let partition = self.cluster.ring().partition_of(prefix.low);
+                let decides = self.cluster.decides_for(partition);
+                let is_stored_here =
+                    self.cluster.ring().preference_list(partition).iter().any(|it| self.cluster.is_live(*it));
+                if decides && !is_stored_here && self.cluster.absences().may_have_other_side() {
                     let message = format!("no node that would store the job {prefix} is in reach");
                     let error = RequestError::new(ErrorCode::Unavailable, message);
-                    return Err(Response::Refused(with_absent_holders(error, self.membership.view())));
+                    return Err(Response::Refused(with_absent_holders(error, self.cluster.view())));
                 }
                 Err(if decides {
-                    Response::Refused(unknown_job(prefix, self.membership.view()))
+                    Response::Refused(unknown_job(prefix, self.cluster.view()))
                 } else {
                     Response::NotOwner
                 })
@@ -61,13 +62,13 @@ impl Peer {
         if self.records.get(task).is_some() {
             return Ok(task);
         }
-        if !self.decides_for(self.records.partition_of(array)) {
+        if !self.cluster.decides_for(self.records.partition_of(array)) {
             return Err(Response::NotOwner);
         }
         let error = RequestError::new(ErrorCode::NotFound, format!("job {array} has no task {number}"));
         let creates_more =
             self.records.get(array).is_some_and(|held| held.summary.is_array() && !held.state().is_terminal());
-        let has_older_node = lowest_level(self.membership.view()) < UNCREATED_TASKS_LEVEL;
+        let has_older_node = lowest_level(self.cluster.view()) < UNCREATED_TASKS_LEVEL;
         Err(Response::Refused(if creates_more && has_older_node {
             error.with_hint("until all nodes are upgraded, a task can be named only after its array has created it")
         } else {
@@ -85,16 +86,16 @@ impl Peer {
             Some(copies) => copies.contains(&node),
             None => {
                 self.in_sync_replicas.agrees(partition, node)
-                    || !self.replication.is_spreading(job) && !self.ring.is_temporary_replica(node, partition)
+                    || !self.replication.is_spreading(job) && !self.cluster.ring().is_temporary_replica(node, partition)
             }
         };
-        let me = self.me.node;
-        let active = self.ring.active_replicas(partition);
+        let me = self.cluster.id();
+        let active = self.cluster.ring().active_replicas(partition);
         Response::Job(JobSnapshot {
             record: held.record(),
             version: held.version,
             by: me,
-            by_owner: self.decides_for(partition),
+            by_owner: self.cluster.decides_for(partition),
             as_of: now.wall,
             replicas: active.iter().map(|node| (*node, *node == me || agrees(*node))).collect(),
         })
@@ -103,7 +104,7 @@ impl Peer {
     /// Changes a job, and returns the answer for the client.
     pub(super) fn update_job(&mut self, now: Now, job: ObjectId, update: &Update) -> Response {
         let Some(record) = self.records.get(job).map(|held| held.record()) else { return Response::NotOwner };
-        if let Err(refusal) = record.check_update(update).and_then(|()| require_changes(self.membership.view())) {
+        if let Err(refusal) = record.check_update(update).and_then(|()| require_changes(self.cluster.view())) {
             return Response::Refused(refusal);
         }
         self.write(now, job, |record, dot| record.update(dot, now.wall, update));
@@ -115,7 +116,7 @@ impl Peer {
         if let Err(refusal) = self.schedule_record(job) {
             return Response::Refused(refusal);
         }
-        let at = self.clock.agreed(now);
+        let at = self.cluster.clock().agreed(now);
         self.write(now, job, |record, dot| record.set_paused(dot, is_paused, at));
         self.job_answer(now, job)
     }

@@ -50,7 +50,7 @@ impl Peer {
     pub(crate) fn serve(&mut self, now: Now, caller: Caller, request: Request) {
         match self.weight_if_heavy(&request) {
             Some(weight) => {
-                let deadline = now.moment + self.config.timing.resend_after * 2;
+                let deadline = now.moment + self.cluster.config().timing.resend_after * 2;
                 self.heavy_requests.insert(deadline, weight, (caller, request));
             }
             None => self.serve_now(now, caller, request),

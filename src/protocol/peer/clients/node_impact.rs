@@ -16,7 +16,7 @@ impl Peer {
     /// Returns the jobs and copies that would be affected if `node` failed, in the partitions that this node decides
     /// for.
     pub(super) fn node_impact(&self, node: NodeId) -> NodeImpact {
-        let decided = || self.ring.owned().filter(|partition| self.decides_for(*partition));
+        let decided = || self.cluster.ring().owned().filter(|partition| self.cluster.decides_for(*partition));
         let mut found = NodeImpact { partitions: decided().collect(), ..NodeImpact::default() };
         for job in self.records.open() {
             self.count_if_running(&mut found, node, *job);
@@ -33,8 +33,8 @@ impl Peer {
     }
 
     fn has_copies_at(&self, node: NodeId, partition: Partition) -> bool {
-        self.ring.active_replicas(partition).contains(&node)
-            || self.membership.holders(partition).any(|holder| holder == node)
+        self.cluster.ring().active_replicas(partition).contains(&node)
+            || self.cluster.membership().holders(partition).any(|holder| holder == node)
     }
 
     fn count_if_running(&self, found: &mut NodeImpact, node: NodeId, job: ObjectId) {
@@ -48,7 +48,7 @@ impl Peer {
         };
         found.running += 1;
         let shape = Shape::of_job(&held.record());
-        if !self.membership.view().values().any(|other| other.info.node != node && shape.fits(other)) {
+        if !self.cluster.view().values().any(|other| other.info.node != node && shape.fits(other)) {
             found.stuck += 1;
             if found.stuck_jobs.len() < NodeImpact::MAX_LISTED {
                 found.stuck_jobs.push(job);
@@ -59,11 +59,11 @@ impl Peer {
     /// Counts the records with too few copies on other nodes. Most records have the same copies as their whole
     /// partition.
     fn count_copies(&self, found: &mut NodeImpact, node: NodeId, partition: Partition, spreading: &[ObjectId]) {
-        let me = self.me.node;
-        let is_live = |other: &NodeId| *other != node && self.membership.is_live(*other);
-        let others: Vec<NodeId> = self.ring.other_replicas(partition).filter(is_live).collect();
+        let me = self.cluster.id();
+        let is_live = |other: &NodeId| *other != node && self.cluster.is_live(*other);
+        let others: Vec<NodeId> = self.cluster.ring().other_replicas(partition).filter(is_live).collect();
         let here = usize::from(me != node);
-        let wanted = self.ring.majority_of(partition) as usize;
+        let wanted = self.cluster.ring().majority_of(partition) as usize;
         let held = u64::from(self.records.count_in(partition));
         let at_rest = held.saturating_sub(spreading.len() as u64);
         let mut add = |records: u64, copies: usize| {
@@ -72,7 +72,10 @@ impl Peer {
         };
         // A record that is not being pushed was acknowledged by all its targets, or a comparison found it equal.
         // Temporary replicas do not count, because they received only recent writes.
-        add(at_rest, here + others.iter().filter(|other| !self.ring.is_temporary_replica(**other, partition)).count());
+        add(
+            at_rest,
+            here + others.iter().filter(|other| !self.cluster.ring().is_temporary_replica(**other, partition)).count(),
+        );
         for job in spreading {
             let version = self.records.get(*job).map(|held| held.version);
             let known = version.and_then(|version| self.replication.known_copies(*job, version)).unwrap_or_default();

@@ -38,7 +38,7 @@ impl Peer {
                 Err(outcome) => self.add_submit_outcome(submit, at, outcome),
             }
         }
-        let deadline = now.moment + self.config.timing.acknowledge_within;
+        let deadline = now.moment + self.cluster.config().timing.acknowledge_within;
         // One job can occur many times, with the same key. Each check goes through all its waiters.
         let distinct: BTreeSet<ObjectId> = awaited.iter().map(|(_, created)| created.id).collect();
         for (at, written) in awaited {
@@ -68,17 +68,20 @@ impl Peer {
         let JobToCreate { id, submission, blob, imported } = job;
         let partition = self.records.partition_of(id);
         let refused = |refusal| Err(SubmitOutcome::Refused(refusal));
-        let is_last_replica = || self.ring.active_replicas(partition).iter().all(|node| *node == self.me.node);
-        let takes = match self.status() {
-            _ if self.is_part_time() => false,
-            Status::Serving => self.decides_for(partition) || accept_without_ownership,
+        let is_last_replica =
+            || self.cluster.ring().active_replicas(partition).iter().all(|node| *node == self.cluster.id());
+        let takes = match self.cluster.status() {
+            _ if self.cluster.is_part_time() => false,
+            Status::Serving => self.cluster.decides_for(partition) || accept_without_ownership,
             // The jobs that still run must be able to store their work. If all nodes drain, they stay replicas.
-            Status::Draining if submission.file.is_some() && (is_last_replica() || self.ring.is_replica(partition)) => {
+            Status::Draining
+                if submission.file.is_some() && (is_last_replica() || self.cluster.ring().is_replica(partition)) =>
+            {
                 true
             }
             // A draining node still acknowledges jobs that it already has. It creates no new ones: it would be their
             // only replica and then stop.
-            Status::Draining if self.records.get(id).is_some() => self.decides_for(partition),
+            Status::Draining if self.records.get(id).is_some() => self.cluster.decides_for(partition),
             Status::Draining if is_last_replica() => {
                 let refusal = RequestError::new(
                     ErrorCode::Unavailable,
@@ -104,16 +107,16 @@ impl Peer {
         }
         // The last free space is for the records of jobs.
         if submission.file.is_some() && self.full_disk.is_nearly_full(now.moment) && !self.has_file(id) {
-            let name = &self.membership.me().name;
+            let name = &self.cluster.info().name;
             return refused(RequestError::new(ErrorCode::Full, format!("the disk of node {name} is nearly full")));
         }
         let is_new = self.records.get(id).is_none();
         if is_new && blob.is_some() && self.blobs.is_disk_behind() {
-            let message = format!("the disk of node {} is too slow for more files", self.membership.me().name);
+            let message = format!("the disk of node {} is too slow for more files", self.cluster.info().name);
             return refused(RequestError::new(ErrorCode::Full, message).with_hint("try again later"));
         }
         if is_new && self.has_no_memory_for(&submission) {
-            let name = &self.membership.me().name;
+            let name = &self.cluster.info().name;
             let message = format!("node {name} has no memory for more large inputs and directories");
             let hint = "give the input as a file, with `--in FILE`, and many files as one archive";
             return refused(RequestError::new(ErrorCode::Full, message).with_hint(hint));
@@ -127,7 +130,7 @@ impl Peer {
         if let Err(invalid) = submission.spec.validate() {
             return refused(invalid.into());
         }
-        let wanted = self.copies_wanted(submission.spec.durability, partition);
+        let wanted = self.cluster.copies_wanted(submission.spec.durability, partition);
         // Only 48 bits of an id depend on the spec, so another person could search for a spec with the same id.
         let is_of_submitter = |held: &Held<'_>| held.record().spec().submitted_by == submission.spec.submitted_by;
         if let Some(held) = self.records.get(id).filter(is_of_submitter) {
@@ -166,7 +169,7 @@ impl Peer {
             return Some(refusal);
         }
         let exceeded = self.exceeded_quota(holder, false)?;
-        let (node, person) = (&self.membership.me().name, submission.spec.submitted_by.as_deref().unwrap_or_default());
+        let (node, person) = (&self.cluster.info().name, submission.spec.submitted_by.as_deref().unwrap_or_default());
         let (message, hint) = match (holder, exceeded) {
             (QuotaHolder::Files, _) => {
                 (format!("node {node} has no memory for more files"), "store many small files as one archive")
@@ -201,8 +204,8 @@ impl Peer {
         let partition = self.records.partition_of(job);
         let record = self.owned_job(job)?;
         self.check_ttl(Some(ttl), token).map_err(SubmitOutcome::Refused)?;
-        self.keep_job(now, &record, self.clock.latest(now) + ttl);
-        Ok(self.existing_job(now, job, self.copies_wanted(Durability::Majority, partition), true))
+        self.keep_job(now, &record, self.cluster.clock().latest(now) + ttl);
+        Ok(self.existing_job(now, job, self.cluster.copies_wanted(Durability::Majority, partition), true))
     }
 
     /// Lets people with the role `submit` ask for this `ttl`, also if the retention is shorter.
@@ -212,7 +215,7 @@ impl Peer {
 
     /// Limits the `ttl` of the role `submit`. The space of a kept job is lost to all others.
     fn check_ttl(&self, ttl: Option<Duration>, token: Option<KeyId>) -> Result<(), RequestError> {
-        let most = self.config.retention.max(ALWAYS_ALLOWED_TTL).max(self.allowed_ttl);
+        let most = self.cluster.config().retention.max(ALWAYS_ALLOWED_TTL).max(self.allowed_ttl);
         if token.is_none() || ttl <= Some(most) {
             return Ok(());
         }
@@ -239,6 +242,11 @@ impl Peer {
         record.update_later(|later| later.removed = true);
         self.save_and_push(now, record);
         self.agenda.defer(Action::FreeFilesOf(job));
-        Ok(self.existing_job(now, job, self.copies_wanted(Durability::Majority, self.records.partition_of(job)), true))
+        Ok(self.existing_job(
+            now,
+            job,
+            self.cluster.copies_wanted(Durability::Majority, self.records.partition_of(job)),
+            true,
+        ))
     }
 }

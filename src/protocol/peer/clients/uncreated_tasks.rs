@@ -51,8 +51,8 @@ impl Peer {
         let array = self.records.array_of_task(id).filter(|_| self.records.get(id).is_none())?;
         // An older owner would tell the jobs which wait for the task that it has expired. So no new wait may begin.
         let is_supported =
-            matches!(request, Request::Watch { .. }) || lowest_level(self.membership.view()) >= UNCREATED_TASKS_LEVEL;
-        (is_supported && self.decides_for(self.records.partition_of(array))).then_some(TaskOf { array, number })
+            matches!(request, Request::Watch { .. }) || lowest_level(self.cluster.view()) >= UNCREATED_TASKS_LEVEL;
+        (is_supported && self.cluster.decides_for(self.records.partition_of(array))).then_some(TaskOf { array, number })
     }
 
     /// Returns the answer to a request about such a task, or `None` if the request waits for news.
@@ -68,7 +68,7 @@ impl Peer {
         };
         if let Request::Watch { job, known, patience } = request {
             if job != record.id {
-                return Some(Response::Refused(unknown_job(job.into(), self.membership.view())));
+                return Some(Response::Refused(unknown_job(job.into(), self.cluster.view())));
             }
             if known == Some(record.version()) && !self.long_polls.refuses(patience) {
                 self.long_polls.insert(now.moment, Topic::Job(job), caller, request);
@@ -141,7 +141,7 @@ impl Peer {
             return self.explain(now, record.id);
         }
         let Response::Explanation(of_array) = self.explain(now, array) else { return Response::NotOwner };
-        let reason = match (&record.stop, pending_reason(record, self.membership.view(), now.wall, None)) {
+        let reason = match (&record.stop, pending_reason(record, self.cluster.view(), now.wall, None)) {
             (Some(stop), _) => format!("the job was cancelled: {}", stop.reason),
             (None, Some(own)) if of_array.state != JobState::Pending => own.sentence,
             (None, _) => format!("waits for its array: {}", of_array.reason),

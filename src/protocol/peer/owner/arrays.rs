@@ -28,9 +28,9 @@ const BACKLOG_DELAY: Duration = Duration::from_millis(100);
 impl Peer {
     /// Runs an array whose first task is due.
     pub(super) fn run_array(&mut self, now: Now, array: ObjectId) {
-        let view = self.membership.view();
+        let view = self.cluster.view();
         let slots = view.values().filter(|member| Member::takes_work(member)).map(|member| member.info.capacity.slots);
-        let early_claims = self.task_rates.allowed_claims(now.moment, array, |node| self.slots_of(node));
+        let early_claims = self.task_rates.allowed_claims(now.moment, array, |node| self.cluster.slots_of(node));
         let context = ArrayContext {
             slots: slots.sum::<u32>().saturating_add(early_claims as u32),
             has_majority: majority_in_reach(view),
@@ -70,7 +70,7 @@ impl Peer {
     /// disks store them, and the records of other jobs would wait behind them.
     pub(super) fn delay_of_new_tasks(&self, array: ObjectId) -> Option<Duration> {
         // The fastest replica counts, so that one which does not answer stops no array.
-        let replicas = self.ring.other_replicas(self.records.partition_of(array));
+        let replicas = self.cluster.ring().other_replicas(self.records.partition_of(array));
         let unsent = replicas.map(|node| self.replication.unsent_to(node)).min().unwrap_or_default();
         let backlog = unsent.max(self.storage_queue.uncommitted()).max(self.agenda.jobs_to_reconcile().len());
         let weight = self.newest_task(array).map_or(1, |task| task.weight());
@@ -117,7 +117,7 @@ impl Peer {
     pub(crate) fn handle_task_change(&mut self, task: &Job) {
         if let Some(task_of) = &task.submission.task_of
             && !self.arrays.handle_task_change(task_of.array)
-            && self.decides_for(self.records.partition_of(task.id))
+            && self.cluster.decides_for(self.records.partition_of(task.id))
         {
             self.agenda.reconsider(task_of.array);
         }

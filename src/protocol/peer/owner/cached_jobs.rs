@@ -68,7 +68,7 @@ impl Peer {
 
     /// Answers with an attempt for each key that one of this node's records has. Any complete copy will do.
     pub(crate) fn equal_jobs(&self, keys: &[CacheKey]) -> Response {
-        let offer = |key: &CacheKey| self.records.reusable(*key)?.record().offer_for_reuse(*key, self.me.node);
+        let offer = |key: &CacheKey| self.records.reusable(*key)?.record().offer_for_reuse(*key, self.cluster.id());
         Response::EqualJobs(keys.iter().filter_map(offer).collect())
     }
 }

@@ -32,7 +32,7 @@ impl Peer {
     /// Claims a job for the nodes that have reserved capacity, if it is still due and they still take jobs.
     pub(crate) fn claim_job(&mut self, now: Now, job: ObjectId, nodes: &[NodeId]) {
         let info_of =
-            |node: &NodeId| self.membership.view().get(node).filter(|member| member.takes_work()).map(|it| &it.info);
+            |node: &NodeId| self.cluster.view().get(node).filter(|member| member.takes_work()).map(|it| &it.info);
         let (Some(record), Some(infos)) =
             (self.record_if_due(now, job), nodes.iter().map(info_of).collect::<Option<Vec<_>>>())
         else {
@@ -58,10 +58,10 @@ impl Peer {
             .spec()
             .queue
             .as_ref()
-            .map(|queue| self.records.queues().next_fence(&queue.name, self.clock.corrected(now).wall));
+            .map(|queue| self.records.queues().next_fence(&queue.name, self.cluster.clock().corrected(now).wall));
         self.dispatch(now, |dispatcher, cx| dispatcher.handle_claim(cx, record, executor.node));
         self.counters.claimed += 1;
-        let is_cut_off = self.is_from_before_cut(record.id) && !self.sabotage.has(Bug::TrustMinority);
+        let is_cut_off = self.is_from_before_cut(record.id) && !self.cluster.has_bug(Bug::TrustMinority);
         self.write(now, record.id, |record, dot| {
             record.claim_with_majority(dot, executor, now.wall, queue_fence, majority);
             if !ranks.is_empty() {
@@ -78,9 +78,9 @@ impl Peer {
         let spec = record.spec();
         let is_protected = spec.on_partition == OnPartition::Run
             && spec.lost_after.is_none_or(|wait| !wait.is_zero())
-            && lowest_level_of_all(self.membership.view()) >= PROTECTED_ATTEMPTS_LEVEL;
-        let has_majority = self.absences.has_majority() && !record.has_provisional_loss();
-        is_protected.then_some(has_majority || self.sabotage.has(Bug::TrustMinority))
+            && lowest_level_of_all(self.cluster.view()) >= PROTECTED_ATTEMPTS_LEVEL;
+        let has_majority = self.cluster.absences().has_majority() && !record.has_provisional_loss();
+        is_protected.then_some(has_majority || self.cluster.has_bug(Bug::TrustMinority))
     }
 
     pub(super) fn unqueue(&mut self, now: Now, job: ObjectId) {
@@ -89,7 +89,7 @@ impl Peer {
 
     /// Returns the record of a job for which this node would still look for an executor.
     fn record_if_due(&self, now: Now, job: ObjectId) -> Option<Arc<Job>> {
-        let held = self.records.get(job).filter(|_| self.decides_for(self.records.partition_of(job)))?;
+        let held = self.records.get(job).filter(|_| self.cluster.decides_for(self.records.partition_of(job)))?;
         Some(held.record()).filter(|record| {
             self.sabotaged(now, record, owner_decides(now.moment, record, &self.owner_context(now.moment, &held)))
                 == OwnerAction::Place
@@ -107,13 +107,13 @@ impl Peer {
             },
             Some(_) | None => {}
         }
-        let wanted = self.ring.copies_for_safety(self.records.partition_of(job));
+        let wanted = self.cluster.ring().copies_for_safety(self.records.partition_of(job));
         let written = self.existing_job(now, job, wanted, true);
         self.pending_claims.insert(job, PendingClaim { claim, tell_again_at: None });
-        if self.sabotage.has(Bug::StartBeforeReplicated) {
+        if self.cluster.has_bug(Bug::StartBeforeReplicated) {
             return self.tell_executor(now, job, claim);
         }
-        let deadline = now.moment + self.config.timing.resend_after * 2;
+        let deadline = now.moment + self.cluster.config().timing.resend_after * 2;
         self.wait_for_copies(&written, deadline, CopyWaiter::Claim(claim));
         self.check_copies(now, job);
     }
@@ -139,10 +139,10 @@ impl Peer {
         let Some(executor) = record.attempts.get(&claim).map(|attempt| attempt.claim.executor) else {
             return;
         };
-        let tell_again_at = now.moment + self.config.timing.resend_after * 2;
+        let tell_again_at = now.moment + self.cluster.config().timing.resend_after * 2;
         self.pending_claims.insert(job, PendingClaim { claim, tell_again_at: Some(tell_again_at) });
         self.records.schedule_review(job, Some(tell_again_at));
-        if executor.node == self.me.node {
+        if executor.node == self.cluster.id() {
             self.agenda.defer(Action::StartPod(AttemptKey { job, claim }));
         } else {
             self.send(executor.node, Message::Start { record, claim });

@@ -21,7 +21,7 @@ impl Peer {
         self.agenda.defer(Action::KeepDependenciesOf(record.id));
         match self.dependencies.next_step(record) {
             DependencyStep::Start => {
-                let at = self.clock.corrected(now).wall;
+                let at = self.cluster.clock().corrected(now).wall;
                 self.write(now, record.id, |record, dot| record.release(dot, at));
             }
             DependencyStep::Ask(job, request) => self.request(now.moment, Requester::Dependency(job), request, None),
@@ -37,7 +37,7 @@ impl Peer {
     /// lack a copy.
     pub(super) fn doubting_absence<'a>(&self, response: &'a Response) -> &'a Response {
         let is_unknown = matches!(response, Response::Refused(error) if error.code == ErrorCode::NotFound);
-        let may_exist = self.absences.may_have_other_side() || self.hold_back.is_some();
+        let may_exist = self.cluster.absences().may_have_other_side() || self.cluster.hold_back().is_some();
         if is_unknown && may_exist { &Response::NotOwner } else { response }
     }
 

@@ -17,10 +17,10 @@ impl Peer {
         }
         // Early claims would take every slot that becomes free, and leave none for the jobs of other owners.
         let has_backlog = |member: &Member| member.is_live() && member.info.load.backlog > 0;
-        let me = self.me.node;
-        let others_wait = self.membership.view().iter().any(|(node, member)| *node != me && has_backlog(member));
+        let me = self.cluster.id();
+        let others_wait = self.cluster.view().iter().any(|(node, member)| *node != me && has_backlog(member));
         let mut progress = false;
-        for (node, size) in self.task_rates.due_batches(now.moment, array, |node| self.slots_of(node)) {
+        for (node, size) in self.task_rates.due_batches(now.moment, array, |node| self.cluster.slots_of(node)) {
             if node == me || !others_wait {
                 progress |= (0..size).map_while(|_| self.claim_next_task(now, array, node)).count() > 0;
             }
@@ -30,7 +30,7 @@ impl Peer {
 
     /// Claims the first waiting job early, if it is a task of `array` that `node` can run.
     fn claim_next_task(&mut self, now: Now, array: ObjectId, node: NodeId) -> Option<Dot> {
-        let view = self.membership.view();
+        let view = self.cluster.view();
         let member = view.get(&node).filter(|member| member.state == MemberState::Alive)?;
         let (job, _) = self.next_early_task(now).filter(|(job, of)| {
             *of == array && self.dispatcher.may_claim_early(&self.placement_context(now), *job, node)
@@ -72,11 +72,11 @@ impl Peer {
             self.dispatcher.wake();
         }
         if freed > 0
-            && let Some(member) = self.membership.view().get(&from)
+            && let Some(member) = self.cluster.view().get(&from)
         {
             let (mut load, need) = (member.info.load.clone(), after.need());
             load.used = (0..freed).fold(load.used, |used, _| used.minus(&used.choose(&need)));
-            self.membership.update_load(from, load);
+            self.cluster.update_load(from, load);
         }
     }
 }

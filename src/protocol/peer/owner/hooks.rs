@@ -33,7 +33,7 @@ impl Peer {
         let schedule = record.submission.task_of.and_then(|run| Some(self.records.get(run.array)?.record()));
         let mut hooks = Vec::new();
         for trigger in Trigger::ALL {
-            let hook = record.hook_id(trigger, self.config.cluster.partitions);
+            let hook = record.hook_id(trigger, self.cluster.config().cluster.partitions);
             if is_due(trigger, &record, schedule.as_deref()) {
                 if self.records.get(hook).is_none() {
                     let Some(source) = self.source_of_output(now, &record) else { return };
@@ -66,10 +66,10 @@ impl Peer {
     }
 
     fn create_hook(&mut self, now: Now, hook: ObjectId, trigger: Trigger, job: &Job, source: &Job) {
-        let (spec, hook_of) = describe(trigger, job, source, self.membership.view(), now.wall);
-        let preference_list = self.ring.preference_list(self.records.partition_of(hook)).to_vec();
+        let (spec, hook_of) = describe(trigger, job, source, self.cluster.view(), now.wall);
+        let preference_list = self.cluster.ring().preference_list(self.records.partition_of(hook)).to_vec();
         // This node may have run the hook, and handed it off to a replica that is down now.
-        let (at, creator) = self.reported_outcomes.of(hook).map_or((now.wall, self.me.node), |it| it.submission);
+        let (at, creator) = self.reported_outcomes.of(hook).map_or((now.wall, self.cluster.id()), |it| it.submission);
         let submission =
             Submission { hook_of: Some(Box::new(hook_of)), ..Submission::new(spec, at, creator, preference_list) };
         let dot = self.next_dot();

@@ -25,7 +25,7 @@ impl Peer {
             let record = self.records.get(job).map(|held| held.record());
             let is_live = record.is_some_and(|record| record.attempts.get(&claim).is_some_and(|it| it.is_live()));
             self.counters.lost += u64::from(is_live);
-            let mark = if self.sabotage.has(Bug::TrustMinority) { LostMark::Firm } else { mark };
+            let mark = if self.cluster.has_bug(Bug::TrustMinority) { LostMark::Firm } else { mark };
             self.write(now, job, |record, dot| record.mark_lost(dot, claim, mark, now.wall, reason));
         }
     }
@@ -36,24 +36,26 @@ impl Peer {
     /// - An executor that is down is probed more often than other down members, so that its return is noticed in time.
     /// - Members are asked whether they are in reach, if too few are known to miss an executor.
     pub(super) fn inquire_about_executors(&mut self, now: Now, record: &Job) {
-        let returned: Vec<NodeId> = returned_executors(record, self.membership.view()).collect();
-        for node in returned.iter().filter(|node| **node != self.me.node) {
+        let returned: Vec<NodeId> = returned_executors(record, self.cluster.view()).collect();
+        for node in returned.iter().filter(|node| **node != self.cluster.id()) {
             self.replication.push_once(record.id, *node);
         }
         let mut is_waiting = !returned.is_empty();
         for attempt in record.unreported_attempts() {
             let node = attempt.claim.executor.node;
-            let Some(evidence) = self.absences.down().get(&node).map(|absence| absence.evidence) else { continue };
+            let Some(evidence) = self.cluster.absences().down().get(&node).map(|absence| absence.evidence) else {
+                continue;
+            };
             if attempt.is_live() {
-                self.membership.probe_soon(now, node);
+                self.cluster.probe_soon(now, node);
                 is_waiting = true;
             }
-            if evidence == Evidence::OwnSide && self.ring.majority_since().is_some() {
-                self.membership.call_witnesses(now, node);
+            if evidence == Evidence::OwnSide && self.cluster.ring().majority_since().is_some() {
+                self.cluster.call_witnesses(now, node);
             }
         }
         if is_waiting {
-            let again_at = now.moment + self.config.timing.probe_interval;
+            let again_at = now.moment + self.cluster.config().timing.probe_interval;
             let review_at = self.records.review_at(record.id).map_or(again_at, |at| at.min(again_at));
             self.records.schedule_review(record.id, Some(review_at));
         }
@@ -61,11 +63,11 @@ impl Peer {
 
     pub(crate) fn pause_if_expired(&mut self, now: Now, old_disk: &OldDisk, job: ObjectId) {
         let Some(record) = self.records.get(job).map(|held| held.record()) else { return };
-        let retention = record.spec().ttl.unwrap_or(self.config.retention);
+        let retention = record.spec().ttl.unwrap_or(self.cluster.config().retention);
         if record.state().is_terminal() || record.stop.is_some() || !old_disk.may_have_expired(retention) {
             return;
         }
-        let (at, hold) = (self.clock.agreed(now), Update { hold: Some(true), ..Update::default() });
+        let (at, hold) = (self.cluster.clock().agreed(now), Update { hold: Some(true), ..Update::default() });
         match record.kind() {
             Kind::Schedule => self.write(now, job, |record, dot| record.set_paused(dot, true, at)),
             Kind::Job | Kind::Array => self.write(now, job, |record, dot| record.update(dot, at, &hold)),
@@ -83,7 +85,7 @@ impl Peer {
         let paused = records.filter(|it| it.is_held() || it.is_paused() && it.stop.is_none());
         let ids: Vec<String> = paused.map(|record| record.shown_id()).take(10).collect();
         (!ids.is_empty()).then(|| {
-            let (name, ids) = (&self.membership.me().name, ids.join(" "));
+            let (name, ids) = (&self.cluster.info().name, ids.join(" "));
             format!(
                 "the old disk of {name} has jobs that no other node knows, and that may have ended long ago. \
                      They are paused: resume or cancel {ids}"

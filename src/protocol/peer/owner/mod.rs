@@ -20,16 +20,16 @@ use flockwork_model::member::WaitingDemand;
 use flockwork_model::time::{Moment, Now, Timestamp};
 
 use super::Peer;
-use super::cluster::roles::POD_STOP_TIMEOUT;
 use crate::autoscale::summarize_waiting_jobs;
 use crate::lifecycle::{OwnerAction, OwnerContext, TOKEN_REVOKED, due_at, owner_decides};
+use crate::parts::cluster::roles::POD_STOP_TIMEOUT;
 use crate::records::Held;
 use crate::sabotage::Bug;
 
 impl Peer {
     /// Carries out the next action for a job, or forgets the job if this node does not own it.
     pub(crate) fn reconcile_as_owner(&mut self, now: Now, job: ObjectId) {
-        if !self.decides_for(self.records.partition_of(job)) {
+        if !self.cluster.decides_for(self.records.partition_of(job)) {
             return self.stop_deciding(job);
         }
         self.decide_as_owner(now, job);
@@ -137,38 +137,38 @@ impl Peer {
         let ended = record.state().is_terminal() && record.state() != JobState::Succeeded && !record.is_final();
         // A few wrong attempts are enough for the checkers. Without this limit the simulated run would not end.
         let ended = ended && record.attempts.len() < 12;
-        if self.sabotage.has(Bug::IgnoreStop) {
+        if self.cluster.has_bug(Bug::IgnoreStop) {
             return tries_again(ended && record.stop.is_some());
         }
-        if self.sabotage.has(Bug::MiscountFailures) {
+        if self.cluster.has_bug(Bug::MiscountFailures) {
             return tries_again(ended && record.stop.is_none() && record.failures() == record.spec().retries + 1);
         }
-        if self.sabotage.has(Bug::MiscountLosses) {
+        if self.cluster.has_bug(Bug::MiscountLosses) {
             return tries_again(ended && record.stop.is_none() && record.losses() > record.spec().lost_limit);
         }
-        if self.sabotage.has(Bug::StopWatchingAtEnd) && record.has_tasks() && record.state().is_terminal() {
+        if self.cluster.has_bug(Bug::StopWatchingAtEnd) && record.has_tasks() && record.state().is_terminal() {
             return OwnerAction::Nothing;
         }
-        if self.sabotage.has(Bug::IgnoreDownExecutors) && matches!(does, OwnerAction::MarkLost(_)) {
+        if self.cluster.has_bug(Bug::IgnoreDownExecutors) && matches!(does, OwnerAction::MarkLost(_)) {
             return OwnerAction::Wait(Some(now.moment + POD_STOP_TIMEOUT));
         }
         does
     }
 
     pub(crate) fn owner_context(&self, now: Moment, held: &Held<'_>) -> OwnerContext<'_> {
-        let owned_since = self.ownership.owned_since(self.records.partition_of(held.job()));
+        let owned_since = self.cluster.ownership().owned_since(self.records.partition_of(held.job()));
         OwnerContext {
-            view: self.membership.view(),
-            revoked_tokens: &self.revoked_tokens,
+            view: self.cluster.view(),
+            revoked_tokens: self.cluster.revoked_tokens(),
             known_since: held.known_since,
             idle_since: held.idle_since,
-            unknown_nodes_until: self.started + self.membership.timing().suspicion_max * 2,
-            undisputed_since: owned_since.unwrap_or(now).max(self.ring.majority_since().unwrap_or(now)),
-            exclusive_start_delay: self.exclusive_start_delay(),
-            absences: &self.absences,
+            unknown_nodes_until: self.cluster.started() + self.cluster.membership().timing().suspicion_max * 2,
+            undisputed_since: owned_since.unwrap_or(now).max(self.cluster.ring().majority_since().unwrap_or(now)),
+            exclusive_start_delay: self.cluster.exclusive_start_delay(),
+            absences: self.cluster.absences(),
             is_from_before_cut: self.is_from_before_cut(held.job()),
-            hold_back: self.hold_back.as_ref(),
-            refutation_timeout: self.membership.timing().suspicion_max * 2,
+            hold_back: self.cluster.hold_back(),
+            refutation_timeout: self.cluster.membership().timing().suspicion_max * 2,
         }
     }
 
@@ -183,7 +183,7 @@ impl Peer {
 
     pub(crate) fn stop_deciding(&mut self, job: ObjectId) {
         self.failure_searches.remove(job);
-        self.dispatcher.forget(self.me.node, job);
+        self.dispatcher.forget(self.cluster.id(), job);
         self.arrays.remove(job);
         self.flows.remove(job);
         self.task_rates.remove_array(job);
@@ -198,7 +198,7 @@ impl Peer {
     pub(crate) fn waiting_demands(&self, now: Now) -> Vec<WaitingDemand> {
         let tasks = |array| self.records.task_counts(array);
         let waiting = self.dispatcher.queue().waiting_jobs(now).chain(self.arrays.uncreated_tasks(tasks));
-        summarize_waiting_jobs(waiting, self.membership.view(), |queue| {
+        summarize_waiting_jobs(waiting, self.cluster.view(), |queue| {
             self.dispatcher.free_places(&self.placement_context(now), queue)
         })
     }

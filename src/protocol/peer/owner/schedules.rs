@@ -37,7 +37,7 @@ const MAX_WAIT: Duration = Duration::from_mins(1);
 impl Peer {
     /// Begins a run for the second `at`, and returns its id.
     pub(crate) fn trigger(&mut self, now: Now, record: &Job, at: Timestamp) -> Result<ObjectId, RequestError> {
-        let (id, wall) = (record.id, self.clock.agreed(now));
+        let (id, wall) = (record.id, self.cluster.clock().agreed(now));
         let refuse = |why: &str| Err(RequestError::new(ErrorCode::Conflict, format!("schedule {id} {why}")));
         if record.stop.is_some() {
             return refuse("was cancelled or replaced");
@@ -66,7 +66,10 @@ impl Peer {
             return refuse("has a run that has not ended, and its rule for overlaps is `skip`");
         }
         let has_due_run = schedule.times(start)?.last_until(wall) > Some(self.handled_until(record));
-        if has_due_run || !self.decides_for(self.records.partition_of(id)) || self.delay_of_new_tasks(id).is_some() {
+        if has_due_run
+            || !self.cluster.decides_for(self.records.partition_of(id))
+            || self.delay_of_new_tasks(id).is_some()
+        {
             return Err(RequestError::new(
                 ErrorCode::Unavailable,
                 format!("schedule {id} can begin no further run yet"),
@@ -121,7 +124,7 @@ impl Peer {
             self.records.schedule_review(id, Some(now.moment + delay));
             return self.save_schedule(now, record, None);
         }
-        let wall = self.clock.agreed(now);
+        let wall = self.cluster.clock().agreed(now);
         let newest = self.records.newest_task(id).map(|(number, state)| (Timestamp::from_secs(number.into()), state));
         let handled = self.handled_until(record);
         let counted_at =
@@ -139,7 +142,7 @@ impl Peer {
         for time in &begin {
             let number = time.to_secs();
             let run = self.new_run(record, *time, run_spec(spec, *time));
-            if self.sabotage.has(Bug::MarkHandledTooEarly) {
+            if self.cluster.has_bug(Bug::MarkHandledTooEarly) {
                 self.save_record(now, Arc::new(run));
             } else {
                 self.save_and_push(now, run);
@@ -150,7 +153,7 @@ impl Peer {
                 break;
             }
         }
-        let without_run = last.filter(|_| begin.is_empty() || self.sabotage.has(Bug::MarkHandledTooEarly));
+        let without_run = last.filter(|_| begin.is_empty() || self.cluster.has_bug(Bug::MarkHandledTooEarly));
         let ended = newest.filter(|(_, state)| state.is_terminal()).map(|(time, _)| time);
         self.save_schedule(now, record, without_run.max(ended));
         if let Some(next) = times.next_after(last.unwrap_or(handled).max(wall)) {

@@ -41,29 +41,32 @@ impl Peer {
     /// Starts a comparison with one random live member: all partitions that both should hold, and misplaced copies that
     /// the member should have.
     pub(crate) fn compare_with_random_member(&mut self, now: Now) {
-        if self.sabotage.has(Bug::SkipAntiEntropy) {
+        if self.cluster.has_bug(Bug::SkipAntiEntropy) {
             return;
         }
         let is_held = |partition: &Partition| {
-            self.ring.should_keep(self.me.node, *partition)
-                || !self.is_replica_after_restart(*partition) && self.records.count_in(*partition) > 0
+            self.cluster.ring().should_keep(self.cluster.id(), *partition)
+                || !self.cluster.is_replica_after_restart(*partition) && self.records.count_in(*partition) > 0
         };
-        let held: Vec<Partition> = self.ring.all().filter(is_held).collect();
+        let held: Vec<Partition> = self.cluster.ring().all().filter(is_held).collect();
         let keepers = |partition: &Partition| {
-            let (ring, partition) = (&self.ring, *partition);
+            let (ring, partition) = (self.cluster.ring(), *partition);
             ring.other_replicas(partition).filter(move |node| ring.should_keep(*node, partition))
         };
         let partners: BTreeSet<NodeId> = held.iter().flat_map(keepers).collect();
         self.compare_differing_again(&partners);
         let Some(peer) = self.random_member(|member| partners.contains(&member.info.node)) else { return };
-        let is_small = self.membership.scale().is_small();
+        let is_small = self.cluster.scale().is_small();
         let is_complete = is_small || self.rng.random_ratio(1, COMPLETE_COMPARISON_ODDS);
-        for partition in held.into_iter().filter(|partition| self.ring.should_keep(peer, *partition)) {
+        for partition in held.into_iter().filter(|partition| self.cluster.ring().should_keep(peer, *partition)) {
             let is_tracked = |(job, _)| self.replication.is_spreading(job);
-            if !is_small && !self.ring.is_replica(partition) && self.records.in_partition(partition).all(is_tracked) {
+            if !is_small
+                && !self.cluster.ring().is_replica(partition)
+                && self.records.in_partition(partition).all(is_tracked)
+            {
                 // An executor has few records of a partition, and the answer would list all. A push brings back what is newer.
                 let running =
-                    self.records.in_partition(partition).filter(|(_, held)| held.runs_on(self.membership.me()));
+                    self.records.in_partition(partition).filter(|(_, held)| held.runs_on(self.cluster.info()));
                 for job in running.map(|(job, _)| job).collect::<Vec<_>>() {
                     self.replication.push_once(job, peer);
                 }
@@ -75,9 +78,11 @@ impl Peer {
 
     fn may_differ(&self, now: Now, partition: Partition, peer: NodeId) -> bool {
         let agrees =
-            self.in_sync_replicas.agrees_on(partition, peer, self.records.digest(partition, self.horizon(now)));
-        let has_records =
-            || self.records.count_in(partition) > 0 || self.membership.holders(partition).any(|node| node == peer);
+            self.in_sync_replicas.agrees_on(partition, peer, self.records.digest(partition, self.cluster.horizon(now)));
+        let has_records = || {
+            self.records.count_in(partition) > 0
+                || self.cluster.membership().holders(partition).any(|node| node == peer)
+        };
         agrees.map_or_else(has_records, |agrees| !agrees)
     }
 
@@ -85,7 +90,8 @@ impl Peer {
     /// minutes until chance selects each of them.
     fn compare_differing_again(&mut self, partners: &BTreeSet<NodeId>) {
         for (partition, peer) in self.in_sync_replicas.differing().filter(|(_, peer)| partners.contains(peer)) {
-            let are_keepers = [self.me.node, peer].into_iter().all(|node| self.ring.should_keep(node, partition));
+            let are_keepers =
+                [self.cluster.id(), peer].into_iter().all(|node| self.cluster.ring().should_keep(node, partition));
             if are_keepers && self.records.open_in(partition) == 0 {
                 self.comparison.request(peer, partition, Purpose::Routine);
             }
@@ -96,15 +102,16 @@ impl Peer {
     /// `horizon`. If `takeover` is true, this node stops deciding for the partitions.
     pub(crate) fn handle_compare(&mut self, now: Now, from: NodeId, question: Message) {
         let Message::Compare { round, takeover, horizon, digests } = question else { return };
-        self.handle_horizon(now, from, horizon);
-        let is_in_range = |(partition, _): &(Partition, Version)| u32::from(partition.0) < self.ring.partitions();
-        if !self.membership.is_live(from) || !digests.iter().all(is_in_range) {
+        self.cluster.handle_horizon(now, from, horizon);
+        let is_in_range =
+            |(partition, _): &(Partition, Version)| u32::from(partition.0) < self.cluster.ring().partitions();
+        if !self.cluster.is_live(from) || !digests.iter().all(is_in_range) {
             // If the sender is down in this node's view, another node has taken over its partitions. The sender must
             // first refute that it is down, and then asks again.
             return;
         }
-        if self.horizon(now) > horizon {
-            let (horizon, partitions, unsaved) = (self.horizon(now), Vec::new(), Vec::new());
+        if self.cluster.horizon(now) > horizon {
+            let (horizon, partitions, unsaved) = (self.cluster.horizon(now), Vec::new(), Vec::new());
             return self.send(from, Message::Differences { round, horizon, partitions, unsaved });
         }
         let mut differing = Vec::new();
@@ -117,7 +124,7 @@ impl Peer {
                 differing.push((*partition, self.records.versions_in(*partition, horizon).collect()));
             }
             if differs != self.in_sync_replicas.differs(*partition, from)
-                && self.ring.should_keep(self.me.node, *partition)
+                && self.cluster.ring().should_keep(self.cluster.id(), *partition)
             {
                 self.comparison.request(from, *partition, Purpose::Routine);
             }
@@ -130,7 +137,7 @@ impl Peer {
 
     pub(crate) fn handle_differences(&mut self, now: Now, from: NodeId, answer: ComparisonAnswer) {
         // A node that has only misplaced copies hands them off. If it also fetched newer versions, it would never finish.
-        let (me, ring, records) = (self.membership.me(), &self.ring, &self.records);
+        let (me, ring, records) = (self.cluster.info(), self.cluster.ring(), &self.records);
         let wants = |job: ObjectId| match records.get(job) {
             Some(held) => ring.is_replica(records.partition_of(job)) || held.runs_on(me),
             None => ring.should_keep(me.node, records.partition_of(job)),
@@ -190,26 +197,26 @@ impl Peer {
         let shown = same.iter().map(|(p, digest)| (*p, Some(*digest))).chain(differed.iter().map(|p| (*p, None)));
         for (partition, agreed) in shown {
             // Ignore nodes that are no active replicas, because they will drop their copies.
-            let acts = self.ring.active_replicas(partition).contains(&peer);
+            let acts = self.cluster.ring().active_replicas(partition).contains(&peer);
             let is_news = acts && self.in_sync_replicas.note(partition, peer, agreed);
             if let Some(leaving) = &mut self.leaving {
                 leaving.handle_compared(partition, peer, agreed.is_some(), asked_at);
             }
-            if is_news && self.ring.should_keep(peer, partition) {
+            if is_news && self.cluster.ring().should_keep(peer, partition) {
                 // This node has fetched what it was missing. A second comparison shows whether the copies are equal now.
                 self.comparison.request(peer, partition, Purpose::Routine);
             }
-            if purpose == Purpose::Takeover && self.ownership.handle_answer(partition, peer) {
+            if purpose == Purpose::Takeover && self.cluster.handle_takeover_answer(partition, peer) {
                 self.reconcile_partition(partition);
             }
         }
     }
 
     pub(crate) fn answer_old_disk(&mut self, now: Now, from: NodeId, round: u64, mut jobs: Vec<ObjectId>) {
-        let is_old = |job| self.old_disk.as_ref().is_some_and(|own| own.unknown().contains(&job));
+        let is_old = |job| self.cluster.old_disk().is_some_and(|own| own.unknown().contains(&job));
         jobs.retain(|job| self.records.get(*job).is_some() && !is_old(*job));
         // A new node has deleted nothing, whatever its clock says.
-        let horizon = if self.clock.is_stranger() { 0 } else { self.horizon(now) };
+        let horizon = if self.cluster.clock().is_stranger() { 0 } else { self.cluster.horizon(now) };
         self.tell(from, Message::Known { round, horizon, jobs });
     }
 }

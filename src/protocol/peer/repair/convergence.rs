@@ -25,8 +25,8 @@ const MAX_PUSH_DELAY: Duration = Duration::from_secs(5);
 impl Peer {
     /// Returns how far the cluster has converged, as this node sees it.
     pub(crate) fn convergence(&self, now: Now) -> Convergence {
-        let live = self.membership.view().values().filter(|member| member.is_live());
-        let replicated_partitions = self.ring.replicated().count() as u32;
+        let live = self.cluster.view().values().filter(|member| member.is_live());
+        let replicated_partitions = self.cluster.ring().replicated().count() as u32;
         let behind = self.partitions_behind(now.moment);
         let (converged, since) = self.convergence.state(now, self.is_converged_now(&behind));
         Convergence {
@@ -49,8 +49,8 @@ impl Peer {
         self.convergence.update(now, self.is_converged_now(&behind));
         self.rebalance.update(self.count_misplaced_copies(), behind.len() as u32);
         Observation {
-            ring: self.ring.fingerprint(),
-            live_members: self.membership.view().values().filter(|member| member.is_live()).count(),
+            ring: self.cluster.ring().fingerprint(),
+            live_members: self.cluster.view().values().filter(|member| member.is_live()).count(),
             records: self.records.len(),
             commits: self.storage_queue.commits(),
             waits: self.waits(),
@@ -63,17 +63,17 @@ impl Peer {
         if self.storage_queue.is_committing() {
             waits.push((Wait::Commit, self.storage_queue.commits()));
         }
-        if self.status().is_starting() {
+        if self.cluster.status().is_starting() {
             waits.push((Wait::Start, self.storage_queue.commits()));
         }
-        for (node, answers) in self.replication.awaited().filter(|(node, _)| self.membership.is_live(*node)) {
+        for (node, answers) in self.replication.awaited().filter(|(node, _)| self.cluster.is_live(*node)) {
             waits.push((Wait::PushAnswer(node), answers));
         }
-        for (node, answers) in self.comparison.awaited().filter(|(node, _)| self.membership.is_live(*node)) {
+        for (node, answers) in self.comparison.awaited().filter(|(node, _)| self.cluster.is_live(*node)) {
             waits.push((Wait::ComparisonAnswer(node), answers));
         }
-        let ring = self.ring.fingerprint();
-        for member in self.membership.view().values().filter(|member| member.is_live() && member.info.ring != ring) {
+        let ring = self.cluster.ring().fingerprint();
+        for member in self.cluster.view().values().filter(|member| member.is_live() && member.info.ring != ring) {
             waits.push((Wait::SameRing(member.info.node), ring.0 ^ member.info.ring.0));
         }
         waits
@@ -83,9 +83,9 @@ impl Peer {
         let unequal = behind.into_iter().chain(self.comparison.differing());
         let mut differing: BTreeMap<_, _> = unequal.map(|partition| (partition, None)).collect();
         // A node that stops keeps its copies on purpose, and so does one whose partition has too few.
-        for partition in self.records.partitions_held().iter().filter(|_| !self.is_leaving) {
+        for partition in self.records.partitions_held().iter().filter(|_| !self.cluster.is_leaving()) {
             if let Some(job) = self.misplaced_copies_in(partition).next()
-                && !self.has_too_few_copies(partition)
+                && !self.cluster.has_too_few_copies(partition)
             {
                 differing.insert(partition, Some(job));
             }
@@ -95,13 +95,16 @@ impl Peer {
 
     /// Returns whether all conditions hold at this moment.
     fn is_converged_now(&self, behind: &BTreeSet<Partition>) -> bool {
-        let mine = self.ring.fingerprint();
-        let agreed = self.membership.view().values().all(|member| match member.state {
+        let mine = self.cluster.ring().fingerprint();
+        let agreed = self.cluster.view().values().all(|member| match member.state {
             MemberState::Alive => member.info.ring == mine,
             MemberState::Suspect => false,
             MemberState::Down | MemberState::Left => true,
         });
-        agreed && self.status() == Status::Serving && behind.is_empty() && self.misplaced_copies().next().is_none()
+        agreed
+            && self.cluster.status() == Status::Serving
+            && behind.is_empty()
+            && self.misplaced_copies().next().is_none()
     }
 
     /// Returns the partitions of this node whose copies, as far as it knows, are not equal everywhere.
@@ -109,17 +112,18 @@ impl Peer {
         let spreading = self.replication.spreading();
         let lagging = spreading.filter(|(_, since)| now.since(*since) > MAX_PUSH_DELAY);
         let lagging: PartitionSet = lagging.map(|(job, _)| self.records.partition_of(job)).collect();
-        let lagging = lagging.iter().filter(|partition| self.ring.is_replica(*partition));
-        let not_caught_up = self.ring.owned().filter(|partition| !self.decides_for(*partition));
+        let lagging = lagging.iter().filter(|partition| self.cluster.ring().is_replica(*partition));
+        let not_caught_up = self.cluster.ring().owned().filter(|partition| !self.cluster.decides_for(*partition));
         let differing = self.in_sync_replicas.differing();
         // A temporary replica receives only new writes at first. The older records count as missing copies, not as
         // differences.
         let is_permanent_replica = |node: NodeId, partition| {
-            self.ring.should_keep(node, partition) && self.ring.preference_list(partition).contains(&node)
+            self.cluster.ring().should_keep(node, partition)
+                && self.cluster.ring().preference_list(partition).contains(&node)
         };
         let differing = differing.filter(|(partition, peer)| {
             is_permanent_replica(*peer, *partition)
-                && is_permanent_replica(self.me.node, *partition)
+                && is_permanent_replica(self.cluster.id(), *partition)
                 && !self.is_busy(*partition)
         });
         let differing = differing.map(|(partition, _)| partition);
@@ -132,13 +136,13 @@ impl Peer {
     }
 
     fn count_misplaced_copies(&self) -> u64 {
-        let left = |partition: &Partition| !self.is_replica_after_restart(*partition);
+        let left = |partition: &Partition| !self.cluster.is_replica_after_restart(*partition);
         let held: u64 =
             self.records.partitions_held().iter().filter(left).map(|p| u64::from(self.records.count_in(p))).sum();
         let with_pods: BTreeSet<ObjectId> = self.pods.iter().map(|key| key.job).collect();
         let stays = |job: &ObjectId| {
             left(&self.records.partition_of(*job))
-                && self.records.get(*job).is_some_and(|held| held.runs_on(self.membership.me()))
+                && self.records.get(*job).is_some_and(|held| held.runs_on(self.cluster.info()))
         };
         held - with_pods.iter().filter(|job| stays(job)).count() as u64
     }
@@ -147,17 +151,21 @@ impl Peer {
     fn missing_copies(&self, now: Now) -> MissingCopies {
         let mut missing = MissingCopies::default();
         let mut copied_from = None;
-        for partition in self.ring.replicated() {
-            let (preferred, active) = (self.ring.preference_list(partition), self.ring.active_replicas(partition));
+        for partition in self.cluster.ring().replicated() {
+            let (preferred, active) =
+                (self.cluster.ring().preference_list(partition), self.cluster.ring().active_replicas(partition));
             let objects = u64::from(self.records.count_in(partition));
             if objects == 0 || active.iter().filter(|node| self.has_all(**node, partition)).count() >= preferred.len() {
                 continue;
             }
             missing.objects += objects;
             if active.iter().any(|node| !preferred.contains(node)) {
-                let from = self.ring.repaired_from(partition).unwrap_or(now.moment);
-                copied_from =
-                    copied_from.max(Some(if self.ring.is_delayed(partition) { from } else { from.min(now.moment) }));
+                let from = self.cluster.ring().repaired_from(partition).unwrap_or(now.moment);
+                copied_from = copied_from.max(Some(if self.cluster.ring().is_delayed(partition) {
+                    from
+                } else {
+                    from.min(now.moment)
+                }));
             }
         }
         missing.copied_from = copied_from.map(|at| wall_time(now, at));
@@ -167,11 +175,11 @@ impl Peer {
     /// Returns whether an active replica has a copy of every record in the partition. A temporary replica has one as
     /// soon as a comparison found it equal to a node of the preference list.
     fn has_all(&self, node: NodeId, partition: Partition) -> bool {
-        let preferred = self.ring.preference_list(partition);
-        let has_copied = || match node == self.me.node {
+        let preferred = self.cluster.ring().preference_list(partition);
+        let has_copied = || match node == self.cluster.id() {
             true => preferred.iter().any(|other| self.in_sync_replicas.agrees(partition, *other)),
             false => self.in_sync_replicas.agrees(partition, node),
         };
-        self.ring.should_keep(node, partition) && (preferred.contains(&node) || has_copied())
+        self.cluster.ring().should_keep(node, partition) && (preferred.contains(&node) || has_copied())
     }
 }

@@ -23,21 +23,21 @@ impl Peer {
             return;
         };
         let partition = self.records.partition_of(job);
-        let active = self.ring.active_replicas(partition);
+        let active = self.cluster.ring().active_replicas(partition);
         let keep = active.is_empty()
-            || self.sabotage.has(Bug::KeepMisplacedCopies)
-            || self.is_replica_after_restart(partition)
-            || self.has_too_few_copies(partition)
+            || self.cluster.has_bug(Bug::KeepMisplacedCopies)
+            || self.cluster.is_replica_after_restart(partition)
+            || self.cluster.has_too_few_copies(partition)
             || self.pods.runs(job)
-            || held.runs_on(self.membership.me());
-        if keep && !active.contains(&self.me.node) {
+            || held.runs_on(self.cluster.info());
+        if keep && !active.contains(&self.cluster.id()) {
             return;
         }
         if !keep && self.awaits_verification(job) {
             return;
         }
         self.replication.forget(job);
-        if !keep && (!self.is_leaving || self.sabotage.has(Bug::DropCopiesAtStop)) {
+        if !keep && (!self.cluster.is_leaving() || self.cluster.has_bug(Bug::DropCopiesAtStop)) {
             self.rebalance.handle_handoff();
             self.drop_handed_off_copy(now, job);
         }
@@ -45,21 +45,23 @@ impl Peer {
 
     /// Whether this draining node must keep a copy that the other replicas have confirmed, but not read.
     fn awaits_verification(&mut self, job: ObjectId) -> bool {
-        let held =
-            self.records.get(job).filter(|held| self.is_draining() && held.summary.names_blobs() && !held.lacks_blobs);
+        let held = self
+            .records
+            .get(job)
+            .filter(|held| self.cluster.is_draining() && held.summary.names_blobs() && !held.lacks_blobs);
         let Some(bytes) = held.map(|held| held.record().blobs().iter().map(|blob| blob.size).sum()) else {
             return false;
         };
         let can_verify =
-            |node: &NodeId| self.membership.view().get(node).is_some_and(|it| it.info.feature_level >= STORAGE_LEVEL);
+            |node: &NodeId| self.cluster.view().get(node).is_some_and(|it| it.info.feature_level >= STORAGE_LEVEL);
         let replicas: Vec<NodeId> = self.permanent_targets(job).into_iter().filter(can_verify).collect();
         replicas.into_iter().filter(|node| !self.verification.require(*node, job, bytes)).count() > 0
     }
 
     /// Returns whether any replica was asked.
     pub(super) fn ask_for_verification(&mut self, now: Moment) -> bool {
-        let is_draining = self.is_draining();
-        self.agenda.reconsider_all(self.verification.forget(|node| !is_draining || !self.membership.is_live(node)));
+        let is_draining = self.cluster.is_draining();
+        self.agenda.reconsider_all(self.verification.forget(|node| !is_draining || !self.cluster.is_live(node)));
         let mut has_asked = false;
         while let Some((to, question)) = self.verification.poll_question(now) {
             has_asked = true;

@@ -53,27 +53,31 @@ impl Peer {
     }
 
     fn count_other_copies(&self, partition: Partition) -> usize {
-        self.ring.other_replicas(partition).filter(|node| self.ring.should_keep(*node, partition)).count()
+        self.cluster
+            .ring()
+            .other_replicas(partition)
+            .filter(|node| self.cluster.ring().should_keep(*node, partition))
+            .count()
     }
 
     /// Returns how many copies other nodes must have: a majority of the replicas, or as many as there are other
     /// full-time nodes, and at least one.
     fn copies_wanted_elsewhere(&self, partition: Partition) -> usize {
-        let others = full_time_members(self.membership.view())
-            .filter(|member| member.takes_work() && member.info.node != self.me.node);
-        (self.ring.majority_of(partition) as usize).min(others.count()).max(1)
+        let others = full_time_members(self.cluster.view())
+            .filter(|member| member.takes_work() && member.info.node != self.cluster.id());
+        (self.cluster.ring().majority_of(partition) as usize).min(others.count()).max(1)
     }
 
     /// Returns whether another active replica has the same copy of each partition. A partition without one is ready if
     /// no member can take it later.
     pub(crate) fn is_every_partition_handed_off(&self) -> bool {
-        let ring = self.ring.fingerprint();
+        let ring = self.cluster.ring().fingerprint();
         self.records.partitions_held().iter().all(|partition| {
-            let mut others = self.ring.other_replicas(partition).peekable();
+            let mut others = self.cluster.ring().other_replicas(partition).peekable();
             let holds = |node| self.leaving.as_ref().is_some_and(|leaving| leaving.is_copied_to(ring, partition, node));
             match others.peek() {
                 // This node tracks each misplaced copy until the replicas have confirmed it.
-                Some(_) if !self.ring.is_replica(partition) => true,
+                Some(_) if !self.cluster.ring().is_replica(partition) => true,
                 Some(_) => others.any(holds),
                 None => !self.handoff_may_become_possible(),
             }
@@ -83,19 +87,21 @@ impl Peer {
     /// Returns whether another full-time member has not left. Such a member may be able to take records soon, even if it
     /// is out of reach, still joining or read-only now.
     fn handoff_may_become_possible(&self) -> bool {
-        full_time_members(self.membership.view()).any(|member| member.info.node != self.me.node)
+        full_time_members(self.cluster.view()).any(|member| member.info.node != self.cluster.id())
     }
 
     /// While this node leaves: compares its partitions with the other active replicas, as soon as they see the same
     /// ring.
     pub(crate) fn compare_with_handoff_targets(&mut self, now: Moment) {
         let Some(leaving) = &mut self.leaving else { return };
-        let ring = self.ring.fingerprint();
+        let ring = self.cluster.ring().fingerprint();
         let agrees = |member: &&Member| member.state == MemberState::Alive && member.info.ring == ring;
-        let agreeing = self.membership.view().values().filter(agrees).map(|member| member.info.node).collect();
+        let agreeing = self.cluster.view().values().filter(agrees).map(|member| member.info.node).collect();
         leaving.handle_ring(now, ring, &agreeing);
-        for partition in self.records.partitions_held().iter().filter(|partition| self.ring.is_replica(*partition)) {
-            for node in self.ring.other_replicas(partition) {
+        for partition in
+            self.records.partitions_held().iter().filter(|partition| self.cluster.ring().is_replica(*partition))
+        {
+            for node in self.cluster.ring().other_replicas(partition) {
                 if leaving.needs_comparison(partition, node) && !self.comparison.is_pending(node, partition) {
                     self.comparison.request(node, partition, Purpose::Routine);
                 }

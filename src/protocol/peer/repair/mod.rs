@@ -28,7 +28,9 @@ impl Peer {
     /// Begins the verifications and comparisons that are due. Returns whether there were any.
     pub(crate) fn send_questions(&mut self, now: Now) -> bool {
         let mut progress = self.ask_for_verification(now.moment);
-        while let Some((to, message)) = self.comparison.poll_message(now.moment, self.horizon(now), &self.records) {
+        while let Some((to, message)) =
+            self.comparison.poll_message(now.moment, self.cluster.horizon(now), &self.records)
+        {
             progress = true;
             self.send(to, message);
         }

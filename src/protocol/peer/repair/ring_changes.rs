@@ -24,36 +24,36 @@ use crate::sabotage::Bug;
 impl Peer {
     /// Updates the ring if the view has changed, and starts what follows from it. Returns whether the view had changed.
     pub(crate) fn refresh_ring(&mut self, now: Now) -> bool {
-        let Some(change) = self.update_ring(now.moment) else { return false };
+        let Some(change) = self.cluster.update_ring(now.moment) else { return false };
         self.reconcile_open_jobs(if change.has_majority_changed {
             Concerned::AllJobs
         } else {
             Concerned::JobsWithAttempts
         });
         self.dispatcher.handle_view_change();
-        self.comparison.set_scale(self.membership.scale());
+        self.comparison.set_scale(self.cluster.scale());
         if let Some(former) = change.former {
             self.handle_ring_change(now, &former);
         }
-        self.client_requests.handle_view_change(now.moment, self.ring.routing(self.membership.view()));
+        self.client_requests.handle_view_change(now.moment, self.cluster.routing());
         true
     }
 
     fn handle_ring_change(&mut self, now: Now, former: &FormerRing) {
-        if former.placement.fingerprint() != self.ring.fingerprint() {
-            if self.status() == Status::Serving && self.membership.scale().is_small() {
-                self.gossip_at_once();
+        if former.placement.fingerprint() != self.cluster.ring().fingerprint() {
+            if self.cluster.status() == Status::Serving && self.cluster.scale().is_small() {
+                self.cluster.gossip_at_once();
             }
             self.rebalance.begin(now);
         }
-        for partition in self.ring.all() {
+        for partition in self.cluster.ring().all() {
             self.update_owner(now.moment, partition, &former.placement);
-            self.in_sync_replicas.retain(partition, self.ring.active_replicas(partition));
+            self.in_sync_replicas.retain(partition, self.cluster.ring().active_replicas(partition));
             if self.records.count_in(partition) > 0 {
                 self.compare_with_new_replicas(now.moment, partition, former);
             }
         }
-        let moved = self.ring.changed_since(former);
+        let moved = self.cluster.ring().changed_since(former);
         self.recheck_executor_copies(&moved, former);
         self.retarget_all(&moved);
         self.request_unacknowledged_pushes();
@@ -61,28 +61,29 @@ impl Peer {
 
     /// Compares a partition with the nodes that should hold all its records now and did not before.
     fn compare_with_new_replicas(&mut self, now: Moment, partition: Partition, former: &FormerRing) {
-        let me = self.me.node;
-        let is_misplaced = !self.is_replica_after_restart(partition);
+        let me = self.cluster.id();
+        let is_misplaced = !self.cluster.is_replica_after_restart(partition);
         if is_misplaced {
             self.track_misplaced_copies(now, partition);
         }
-        if !is_misplaced && !self.ring.should_keep(me, partition) {
+        if !is_misplaced && !self.cluster.ring().should_keep(me, partition) {
             return;
         }
         let is_new = |node: NodeId| !former.should_keep(node, partition);
-        let is_wanted =
-            |node: &NodeId| self.ring.should_keep(*node, partition) && (is_misplaced || is_new(*node) || is_new(me));
-        for node in self.ring.other_replicas(partition).filter(is_wanted) {
+        let is_wanted = |node: &NodeId| {
+            self.cluster.ring().should_keep(*node, partition) && (is_misplaced || is_new(*node) || is_new(me))
+        };
+        for node in self.cluster.ring().other_replicas(partition).filter(is_wanted) {
             self.comparison.request(node, partition, Purpose::Routine);
         }
     }
 
     /// Ends the delay of repairs for members that have been down for `repair_after`.
     pub(crate) fn end_overdue_delays(&mut self, now: Now) {
-        let overdue = self.ring.handle_timeout(now.moment);
+        let overdue = self.cluster.take_due_repairs(now.moment);
         for partition in overdue.iter() {
-            if self.ring.is_replica(partition) || self.records.count_in(partition) > 0 {
-                for node in self.ring.other_replicas(partition) {
+            if self.cluster.ring().is_replica(partition) || self.records.count_in(partition) > 0 {
+                for node in self.cluster.ring().other_replicas(partition) {
                     self.comparison.request(node, partition, Purpose::Routine);
                 }
             }
@@ -95,18 +96,18 @@ impl Peer {
     }
 
     fn update_owner(&mut self, now: Moment, partition: Partition, before: &Placement) {
-        if !self.may_own(partition) {
-            if self.ownership.release(partition) {
+        if !self.cluster.may_own(partition) {
+            if self.cluster.release_partition(partition) {
                 self.end_takeover(partition);
             }
             return;
         }
         let is_back = |node: &NodeId| !before.active_replicas(partition).contains(node);
-        let returned: Vec<NodeId> = self.ring.other_replicas(partition).filter(is_back).collect();
-        if self.handle_returned_replicas(partition, &returned) {
+        let returned: Vec<NodeId> = self.cluster.ring().other_replicas(partition).filter(is_back).collect();
+        if self.cluster.handle_returned_replicas(partition, &returned) {
             self.reconcile_partition(partition);
         }
-        if self.ownership.owned_since(partition).is_some() {
+        if self.cluster.ownership().owned_since(partition).is_some() {
             for node in returned {
                 self.comparison.request(node, partition, Purpose::Takeover);
             }
@@ -118,33 +119,35 @@ impl Peer {
     /// lists, the nodes that gossip that they hold records of it, and `decided`, which owned the partition before and
     /// may not have gossiped yet what it holds.
     pub(crate) fn begin_takeover(&mut self, now: Moment, partition: Partition, decided: Option<NodeId>) {
-        if !self.ownership.may_take_over(now, partition) || !self.may_own(partition) {
+        if !self.cluster.ownership().may_take_over(now, partition) || !self.cluster.may_own(partition) {
             return;
         }
-        let single = [self.ring.next_candidate(partition), self.ownership.taken_by(partition), decided];
+        let single =
+            [self.cluster.ring().next_candidate(partition), self.cluster.ownership().taken_by(partition), decided];
         let mut waiting_for: BTreeSet<NodeId> = self
-            .ring
+            .cluster
+            .ring()
             .all_replicas(partition)
             .chain(single.into_iter().flatten())
-            .chain(self.membership.holders(partition))
-            .filter(|node| *node != self.me.node && self.membership.is_live(*node))
+            .chain(self.cluster.membership().holders(partition))
+            .filter(|node| *node != self.cluster.id() && self.cluster.is_live(*node))
             .collect();
         self.counters.takeovers += 1;
         for node in &waiting_for {
             self.comparison.request(*node, partition, Purpose::Takeover);
         }
-        if self.sabotage.has(Bug::ActBeforeComparing) {
+        if self.cluster.has_bug(Bug::ActBeforeComparing) {
             waiting_for.clear();
         }
-        self.ownership.take_over(now, partition, waiting_for);
-        if self.decides_for(partition) {
+        self.cluster.take_over(now, partition, waiting_for);
+        if self.cluster.decides_for(partition) {
             self.reconcile_partition(partition);
         }
     }
 
     pub(super) fn step_down(&mut self, now: Moment, partition: Partition, to: NodeId) {
-        let until = now + self.membership.scale().for_news(self.config.timing.gossip_interval * 4);
-        if self.ownership.step_down(partition, to, until) {
+        let until = now + self.cluster.scale().for_news(self.cluster.config().timing.gossip_interval * 4);
+        if self.cluster.step_down(partition, to, until) {
             self.end_takeover(partition);
         }
     }

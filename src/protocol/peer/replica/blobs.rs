@@ -99,7 +99,8 @@ impl Peer {
         let mut progress = false;
         let mut nowhere = Vec::new();
         loop {
-            let (records, ring, membership, me) = (&self.records, &self.ring, &self.membership, self.me.node);
+            let (records, ring, membership, me) =
+                (&self.records, self.cluster.ring(), self.cluster.membership(), self.cluster.id());
             let candidates = |job: ObjectId| -> BTreeSet<NodeId> {
                 let record = records.get(job).map(|held| held.record());
                 let attempts = record.iter().flat_map(|record| record.attempts.values());

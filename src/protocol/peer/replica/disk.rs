@@ -12,10 +12,10 @@ use crate::peer::Peer;
 impl Peer {
     /// Call this only when no other work is left, so that the commit has as many changes as possible.
     pub(crate) fn next_commit(&mut self, now: Now) -> Option<Commit> {
-        if self.is_leaving || self.intake.stage() == Some(RestartStage::Announced) {
+        if self.cluster.is_leaving() || self.cluster.intake().stage() == Some(RestartStage::Announced) {
             self.storage_queue.end_delay();
         }
-        self.storage_queue.poll_commit(self.clock.corrected(now), &self.records, &self.blobs)
+        self.storage_queue.poll_commit(self.cluster.clock().corrected(now), &self.records, &self.blobs)
     }
 
     /// Handles the success of commit `number`: its contents are on disk.
@@ -28,7 +28,7 @@ impl Peer {
             self.replication.handle_stored_here(job, revision);
             self.check_copies(now, job);
         }
-        if self.status() == Status::ReadOnly {
+        if self.cluster.status() == Status::ReadOnly {
             self.full_disk.handle_success(now.moment);
         }
     }
@@ -36,9 +36,9 @@ impl Peer {
     /// Handles the failure of commit `number` because the disk is full. The disk is unchanged.
     pub fn handle_commit_failed(&mut self, now: Now, number: u64) {
         self.storage_queue.handle_commit_failed(number);
-        self.full_disk.handle_failure(now.moment, self.status());
-        if self.status() != Status::ReadOnly {
-            self.membership.set_status(now, Status::ReadOnly);
+        self.full_disk.handle_failure(now.moment, self.cluster.status());
+        if self.cluster.status() != Status::ReadOnly {
+            self.cluster.set_status(now, Status::ReadOnly);
         }
     }
 
@@ -47,8 +47,8 @@ impl Peer {
         match self.full_disk.handle_timeout(now.moment) {
             Some(FullDiskStep::Retry) => self.storage_queue.resume(),
             Some(FullDiskStep::Recovery) => {
-                let status = self.full_disk.status_before.filter(|_| !self.is_leaving);
-                self.membership.set_status(now, status.unwrap_or(Status::Draining));
+                let status = self.full_disk.status_before.filter(|_| !self.cluster.is_leaving());
+                self.cluster.set_status(now, status.unwrap_or(Status::Draining));
             }
             None => {}
         }
@@ -61,7 +61,7 @@ impl Peer {
         self.storage_queue.resume();
         self.full_disk.handle_nearly_full(now.moment);
         // The requests that wait for copies of these pieces get their answers at once.
-        let deadline = Now { moment: now.moment + self.config.timing.acknowledge_within, ..now };
+        let deadline = Now { moment: now.moment + self.cluster.config().timing.acknowledge_within, ..now };
         let pieces: Vec<ObjectId> = self.storage_queue.unsaved().filter(|file| self.is_unstored_piece(*file)).collect();
         for file in pieces {
             self.check_copies(deadline, file);

@@ -56,7 +56,7 @@ impl Peer {
     /// node has.
     pub(crate) fn apply_difference(&mut self, now: Now, peer: NodeId, difference: &Difference) {
         for (job, version) in &difference.same {
-            let is_misplaced = !self.ring.is_replica(self.records.partition_of(*job));
+            let is_misplaced = !self.cluster.ring().is_replica(self.records.partition_of(*job));
             if let Some(held) = self.records.get(*job).filter(|held| !is_misplaced && held.compared() == *version) {
                 self.replication.note_copy(*job, peer, held.revision, *version);
                 self.check_copies(now, *job);
@@ -75,7 +75,7 @@ impl Peer {
         for (partition, digest) in &compared.same {
             // If this node will hand off its copy, it needs acknowledgements: an equal copy alone is no promise to keep
             // the record. Also, the answer does not cover records that changed here after the question was sent.
-            if !self.ring.is_replica(*partition) || self.records.digest(*partition, horizon) != *digest {
+            if !self.cluster.ring().is_replica(*partition) || self.records.digest(*partition, horizon) != *digest {
                 continue;
             }
             let is_pushed = |job: &ObjectId| self.replication.is_spreading(*job) && !compared.unsaved.contains(job);

@@ -28,17 +28,17 @@ impl Peer {
         let came = blob.map(|blob| self.blobs.add_own_content(blob)).unwrap_or_default();
         self.save_received_blobs(now, &came);
         let (known, dot) = (self.records.get(id).map(|held| Arc::unwrap_or_clone(held.record())), self.next_dot());
-        let (existed, retention) = (known.is_some(), self.config.file_retention);
+        let (existed, retention) = (known.is_some(), self.cluster.config().file_retention);
         let mut record = known.unwrap_or_else(|| Job { clock: Clock::new(), ..Job::new(id, submission, dot) });
-        if record.later().uses.is_some() || lowest_level_of_all(self.membership.view()) >= STORAGE_LEVEL {
-            record.add_use(dot, self.clock.latest(now), retention, usage);
+        if record.later().uses.is_some() || lowest_level_of_all(self.cluster.view()) >= STORAGE_LEVEL {
+            record.add_use(dot, self.cluster.clock().latest(now), retention, usage);
         } else {
-            record.keep_until(dot, self.clock.latest(now) + retention);
+            record.keep_until(dot, self.cluster.clock().latest(now) + retention);
         }
         self.save_and_push(now, record);
         self.blobs.drop_unreferenced_content();
         // Each piece of a large file would wait for a replica that is off.
-        let wanted = self.copies_wanted(Durability::Majority, self.records.partition_of(id));
+        let wanted = self.cluster.copies_wanted(Durability::Majority, self.records.partition_of(id));
         self.existing_job(now, id, wanted.min(self.targets(id).len() as u32 + 1), existed)
     }
 
@@ -50,7 +50,7 @@ impl Peer {
         usage: &FileRequest,
     ) -> Result<CreatedJob, SubmitOutcome> {
         let Some(record) = self.records.get(id).filter(|_| self.has_file(id)).map(|held| held.record()) else {
-            return Err(SubmitOutcome::Refused(unknown_job(id.into(), self.membership.view())));
+            return Err(SubmitOutcome::Refused(unknown_job(id.into(), self.cluster.view())));
         };
         Ok(self.store_file(now, id, Arc::clone(&record.submission), None, usage))
     }

@@ -26,7 +26,7 @@ impl Peer {
             (None, Some(task)) if awaits_tasks(task.array) == Some(false) => (task.array, true),
             (None, _) => return None,
         };
-        let wanted = self.copies_wanted(imported.spec().durability, self.records.partition_of(id));
+        let wanted = self.cluster.copies_wanted(imported.spec().durability, self.records.partition_of(id));
         Some(self.existing_job(now, id, wanted, existed))
     }
 

@@ -18,7 +18,7 @@ impl Peer {
     /// Whether a new job or directory has much input, and such records already use their share of this node's memory.
     pub(crate) fn has_no_memory_for(&self, submission: &Submission) -> bool {
         // Zero means that the memory of the machine is not known.
-        let limit = self.config.capacity.memory.bytes / INPUT_MEMORY_DIVISOR;
+        let limit = self.cluster.config().capacity.memory.bytes / INPUT_MEMORY_DIVISOR;
         let used_by = |holder| self.records.quotas().usage(holder).large_bytes;
         let of_jobs = self.records.large_bytes() - used_by(QuotaHolder::Files);
         let is_used_up = match Submitter::name_hash_of(&submission.spec) {
@@ -32,7 +32,7 @@ impl Peer {
 
     /// Returns the limit that forbids a further record of the holder.
     pub(crate) fn exceeded_quota(&self, holder: QuotaHolder, is_task: bool) -> Option<Exceeded> {
-        let exceeded = self.records.quotas().exceeded(holder, is_task, self.config.capacity.memory.bytes);
+        let exceeded = self.records.quotas().exceeded(holder, is_task, self.cluster.config().capacity.memory.bytes);
         exceeded.or_else(|| (!self.has_disk_for(holder, 0, 1)).then_some(Exceeded::Disk))
     }
 

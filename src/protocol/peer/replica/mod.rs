@@ -72,7 +72,7 @@ pub(crate) enum ReplicaEvent {
 impl Peer {
     pub(crate) fn send(&mut self, to: NodeId, message: Message) {
         // These messages are repeated.
-        if self.old_disk.is_some() && matches!(message, Message::Push { .. } | Message::Fetched { .. }) {
+        if self.cluster.old_disk().is_some() && matches!(message, Message::Push { .. } | Message::Fetched { .. }) {
             return;
         }
         self.note_sent_copies(to, &message);
@@ -97,37 +97,35 @@ impl Peer {
     }
 
     fn note_holder(&mut self, node: NodeId, job: ObjectId) {
-        self.unlisted_holders.note_holder(self.membership.view(), node, self.records.partition_of(job));
+        self.unlisted_holders.note_holder(self.cluster.view(), node, self.records.partition_of(job));
     }
 
     /// Saves the members for the next start of this node, if they have changed.
     pub(crate) fn save_changed_members(&mut self) {
-        if let Some(members) = self.unlisted_holders.save_members(self.members_to_save()) {
+        if let Some(members) = self.unlisted_holders.save_members(self.cluster.members_to_save()) {
             self.storage_queue.save_members(members);
         }
     }
 
     /// Saves the members in any case, because the node's own entry has its clock.
     pub(crate) fn save_clock(&mut self) {
-        let members = self.unlisted_holders.save(self.members_to_save());
+        let members = self.unlisted_holders.save(self.cluster.members_to_save());
         self.storage_queue.save_members(members);
     }
 
     /// Saves the members, if a change of them or of the partitions that they hold has waited long enough.
     pub(crate) fn save_members_when_due(&mut self, now: Moment) {
-        if self.take_due_members(now) {
+        if self.cluster.take_due_members(now) {
             self.save_changed_members();
         }
-        let mut holders = std::mem::take(&mut self.unlisted_holders);
-        if let Some(members) = holders.save_partitions(now, || self.members_to_save()) {
+        if let Some(members) = self.unlisted_holders.save_partitions(now, || self.cluster.members_to_save()) {
             self.storage_queue.save_members(members);
         }
-        self.unlisted_holders = holders;
     }
 
     pub(crate) fn review_unlisted_holders(&mut self, now: Moment) {
-        let gossip_interval = self.membership.scale().for_comparisons(self.config.timing.gossip_interval);
-        self.unlisted_holders.review(now, self.membership.view(), gossip_interval);
+        let gossip_interval = self.cluster.scale().for_comparisons(self.cluster.config().timing.gossip_interval);
+        self.unlisted_holders.review(now, self.cluster.view(), gossip_interval);
     }
 
     pub(crate) fn replica_timeout(&self) -> Option<Moment> {
@@ -157,16 +155,17 @@ impl Peer {
     pub(crate) fn is_from_before_cut(&self, job: ObjectId) -> bool {
         let is_known = |job| {
             let held = self.records.get(job);
-            held.is_some_and(|held| self.absences.other_side_may_know(&held.record(), held.known_since))
+            held.is_some_and(|held| self.cluster.absences().other_side_may_know(&held.record(), held.known_since))
         };
         let array = || Some(self.records.get(job)?.record().submission.task_of?.array);
-        self.absences.may_have_other_side() && (is_known(job) || array().is_some_and(is_known))
+        self.cluster.absences().may_have_other_side() && (is_known(job) || array().is_some_and(is_known))
     }
 
     /// Handles by how many milliseconds the clocks of other members are ahead of this node's.
     pub fn handle_clock_skews(&mut self, now: Now, skews: impl IntoIterator<Item = i64>) {
-        let is_first = self.clock.handle_skews(now, skews) && now.moment.since(self.started) < Duration::from_mins(1);
-        let agreed = self.clock.corrected(now).wall;
+        let is_first =
+            self.cluster.handle_skews(now, skews) && now.moment.since(self.cluster.started()) < Duration::from_mins(1);
+        let agreed = self.cluster.clock().corrected(now).wall;
         if !is_first || agreed == now.wall {
             return;
         }
@@ -174,7 +173,7 @@ impl Peer {
         for job in self.records.open().iter().copied().collect::<Vec<_>>() {
             let Some(held) = self.records.get(job) else { continue };
             let since = if agreed < now.wall {
-                (held.known_since + now.wall.since(agreed)).min(self.started.max(held.known_since))
+                (held.known_since + now.wall.since(agreed)).min(self.cluster.started().max(held.known_since))
             } else if held.summary.is_task() {
                 continue;
             } else {
@@ -187,11 +186,11 @@ impl Peer {
 
     /// Returns the record of a job that this node owns. The write of any other node could be lost to a seal.
     pub(crate) fn owned_job(&self, job: ObjectId) -> Result<Arc<Job>, SubmitOutcome> {
-        if !self.decides_for(self.records.partition_of(job)) {
+        if !self.cluster.decides_for(self.records.partition_of(job)) {
             return Err(SubmitOutcome::NotOwner);
         }
         let record = self.records.get(job).filter(|held| !held.summary.is_file()).map(|held| held.record());
-        record.ok_or_else(|| SubmitOutcome::Refused(unknown_job(job.into(), self.membership.view())))
+        record.ok_or_else(|| SubmitOutcome::Refused(unknown_job(job.into(), self.cluster.view())))
     }
 
     /// Returns the task of an array or a schedule that has the highest number.

@@ -62,7 +62,7 @@ impl Peer {
         }
         self.blobs.drop_unreferenced_content();
         let stored = Outgoing::Stored { to: from, seq, copies };
-        if self.sabotage.has(Bug::AcknowledgeBeforeSync) {
+        if self.cluster.has_bug(Bug::AcknowledgeBeforeSync) {
             return self.storage_queue.send(stored);
         }
         self.storage_queue.send_when_stored(stored);
@@ -115,12 +115,12 @@ impl Peer {
     /// Returns whether this node declines a record that is new to it. A draining node would only hand it off again. The
     /// sender keeps its copy and soon sees in the ring which node should have it.
     fn refuses_new_copies(&self, record: &Job) -> bool {
-        let active = self.ring.active_replicas(self.records.partition_of(record.id));
-        self.status() == Status::Draining
+        let active = self.cluster.ring().active_replicas(self.records.partition_of(record.id));
+        self.cluster.status() == Status::Draining
             && self.records.get(record.id).is_none()
             && !active.is_empty()
-            && !active.contains(&self.me.node)
-            && !record.live_executors().any(|executor| executor.node == self.me.node)
+            && !active.contains(&self.cluster.id())
+            && !record.live_executors().any(|executor| executor.node == self.cluster.id())
     }
 
     /// Returns whether any push was due.

@@ -53,15 +53,15 @@ impl Peer {
     pub(crate) fn wait_for_copies(&mut self, written: &CreatedJob, deadline: Moment, waiter: CopyWaiter) {
         let is_submit = matches!(waiter, CopyWaiter::Submit { .. });
         self.replication.wait(written.id, written.revision, written.wanted, deadline, waiter);
-        if self.storage_queue.is_stored(written.id) || is_submit && self.sabotage.has(Bug::AcknowledgeBeforeSync) {
+        if self.storage_queue.is_stored(written.id) || is_submit && self.cluster.has_bug(Bug::AcknowledgeBeforeSync) {
             self.replication.handle_stored_here(written.id, written.revision);
         }
     }
 
     /// Answers the requests that wait for copies of the record, if there are enough copies or their time is over.
     pub(crate) fn check_copies(&mut self, now: Now, job: ObjectId) {
-        let is_full_time = |node| !self.ring.is_part_time(node);
-        for waited in self.replication.satisfied_among(now.moment, job, self.me.node, is_full_time) {
+        let is_full_time = |node| !self.cluster.ring().is_part_time(node);
+        for waited in self.replication.satisfied_among(now.moment, job, self.cluster.id(), is_full_time) {
             match waited.token {
                 CopyWaiter::Submit { submit, at, existed } => {
                     let outcome = self.submit_outcome(job, waited.replicas, waited.wanted, existed);
@@ -82,8 +82,8 @@ impl Peer {
 
     /// Returns the receipt of a submitted job that has enough copies, or whose time is over.
     fn submit_outcome(&self, job: ObjectId, replicas: Vec<NodeId>, wanted: u32, existed: bool) -> SubmitOutcome {
-        let replicas = if self.sabotage.has(Bug::AcknowledgeWithTooFew) {
-            self.targets(job).into_iter().chain([self.me.node]).collect()
+        let replicas = if self.cluster.has_bug(Bug::AcknowledgeWithTooFew) {
+            self.targets(job).into_iter().chain([self.cluster.id()]).collect()
         } else {
             replicas
         };
@@ -109,9 +109,10 @@ impl Peer {
             return;
         };
         let partition = self.records.partition_of(job);
-        let has_replicas = !self.ring.active_replicas(partition).is_empty();
-        let wanted = self.ring.copies_for_safety(partition) + u32::from(self.is_part_time() && has_replicas);
-        let deadline = now.moment + self.config.timing.acknowledge_within * ACKNOWLEDGE_TIMEOUT_FACTOR;
+        let has_replicas = !self.cluster.ring().active_replicas(partition).is_empty();
+        let wanted =
+            self.cluster.ring().copies_for_safety(partition) + u32::from(self.cluster.is_part_time() && has_replicas);
+        let deadline = now.moment + self.cluster.config().timing.acknowledge_within * ACKNOWLEDGE_TIMEOUT_FACTOR;
         self.replication.wait(job, revision, wanted, deadline, CopyWaiter::Pod(answer));
         self.check_copies(now, job);
     }
@@ -121,10 +122,10 @@ impl Peer {
     /// Replicas that have fallen silent during the wait are no longer wanted. Otherwise a job that checks the answer would
     /// end at the beginning of each loss of network.
     fn answer_pod(&mut self, job: ObjectId, answer: u64, replicas: Vec<NodeId>, wanted: u32) {
-        let is_alive =
-            |node: &&NodeId| self.membership.view().get(node).is_some_and(|it| it.state == MemberState::Alive);
-        let in_reach = self.ring.active_replicas(self.records.partition_of(job)).iter().filter(is_alive).count();
-        let in_reach = in_reach + usize::from(self.is_part_time());
+        let is_alive = |node: &&NodeId| self.cluster.view().get(node).is_some_and(|it| it.state == MemberState::Alive);
+        let in_reach =
+            self.cluster.ring().active_replicas(self.records.partition_of(job)).iter().filter(is_alive).count();
+        let in_reach = in_reach + usize::from(self.cluster.is_part_time());
         let (stored, wanted) = (replicas.len() as u32, wanted.min(in_reach.max(1) as u32));
         let result = if stored == 0 { Err(Rejected::NotStored) } else { Ok(Receipt { stored, wanted, replicas }) };
         self.storage_queue.send(Effect::AnswerPod { answer, result });

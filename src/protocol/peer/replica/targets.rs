@@ -17,17 +17,17 @@ use crate::ring::FormerRing;
 impl Peer {
     /// Returns the other live nodes that receive new writes to the record: the active replicas and the executors.
     pub(crate) fn targets(&self, job: ObjectId) -> BTreeSet<NodeId> {
-        let active = self.ring.other_replicas(self.records.partition_of(job));
+        let active = self.cluster.ring().other_replicas(self.records.partition_of(job));
         let executors = self.records.get(job).map(|held| held.live_executors()).unwrap_or_default();
         let executors = executors.into_iter().map(|executor| executor.node);
-        active.chain(executors).filter(|node| *node != self.me.node && self.membership.is_live(*node)).collect()
+        active.chain(executors).filter(|node| *node != self.cluster.id() && self.cluster.is_live(*node)).collect()
     }
 
     /// Returns the [`targets`](Self::targets) that should hold the record even if it has not changed lately.
     pub(crate) fn permanent_targets(&self, job: ObjectId) -> BTreeSet<NodeId> {
         let partition = self.records.partition_of(job);
         let mut targets = self.targets(job);
-        targets.retain(|node| !self.ring.is_temporary_replica(*node, partition));
+        targets.retain(|node| !self.cluster.ring().is_temporary_replica(*node, partition));
         targets
     }
 
@@ -37,8 +37,8 @@ impl Peer {
         let Some(held) = self.records.get(job) else {
             return true;
         };
-        self.ring.is_replica(self.records.partition_of(job))
-            || held.live_executors().iter().any(|executor| executor.node == self.me.node)
+        self.cluster.ring().is_replica(self.records.partition_of(job))
+            || held.live_executors().iter().any(|executor| executor.node == self.cluster.id())
     }
 
     /// Returns the misplaced copies on this node. Records of jobs that run here are not counted.
@@ -47,9 +47,12 @@ impl Peer {
     }
 
     pub(crate) fn misplaced_copies_in(&self, partition: Partition) -> impl Iterator<Item = ObjectId> + '_ {
-        let copies =
-            if self.is_replica_after_restart(partition) { None } else { Some(self.records.in_partition(partition)) };
-        copies.into_iter().flatten().filter(|(_, held)| !held.runs_on(self.membership.me())).map(|(job, _)| job)
+        let copies = if self.cluster.is_replica_after_restart(partition) {
+            None
+        } else {
+            Some(self.records.in_partition(partition))
+        };
+        copies.into_iter().flatten().filter(|(_, held)| !held.runs_on(self.cluster.info())).map(|(job, _)| job)
     }
 
     /// Tracks which nodes have the misplaced copies of `partition`, so that this node can drop them.
@@ -71,7 +74,8 @@ impl Peer {
             let partition = self.records.partition_of(job);
             if moved.contains(partition) {
                 let before = former.placement.active_replicas(partition);
-                for node in self.ring.active_replicas(partition).iter().filter(|node| !before.contains(node)) {
+                for node in self.cluster.ring().active_replicas(partition).iter().filter(|node| !before.contains(node))
+                {
                     self.replication.recheck(job, *node);
                 }
             }
@@ -101,7 +105,7 @@ impl Peer {
     /// Pushes records again that have waited for confirmation for longer than `compare_interval`. A comparison does not
     /// confirm a record that changed meanwhile, so such records remain.
     pub(crate) fn resend_overdue_objects(&mut self, now: Moment) {
-        let overdue = self.replication.take_overdue(now, self.config.timing.compare_interval);
+        let overdue = self.replication.take_overdue(now, self.cluster.config().timing.compare_interval);
         for job in &overdue {
             self.retarget(*job);
             self.agenda.reconsider(*job);

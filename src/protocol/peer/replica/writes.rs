@@ -81,23 +81,24 @@ impl Peer {
 
     /// Returns how long a change may wait for other pushes, on its way to all replicas but one.
     fn push_delay(&self, record: &Job, more_follow: bool) -> Option<Duration> {
-        let (partition, short) = (self.records.partition_of(record.id), self.config.timing.resend_after);
+        let (partition, short) = (self.records.partition_of(record.id), self.cluster.config().timing.resend_after);
         let before = self.records.get(record.id)?.record();
         if record.state() == JobState::Succeeded && before.state() != JobState::Succeeded {
-            let owner = self.ring.owner(partition).and_then(|owner| self.membership.view().get(&owner));
+            let owner = self.cluster.ring().owner(partition).and_then(|owner| self.cluster.view().get(&owner));
             let has_backlog = young_tasks::has_succeeded(record) && owner.is_some_and(|it| it.info.load.backlog > 0);
             return (more_follow || has_backlog).then_some(short);
         }
         let is_start = young_tasks::is_start(&before, record);
         // Replicas compare with each other, and would find the difference.
-        is_start.then(|| if self.ring.is_replica(partition) { short } else { young_tasks::YOUTH })
+        is_start.then(|| if self.cluster.ring().is_replica(partition) { short } else { young_tasks::YOUTH })
     }
 
     fn save_and_push_after(&mut self, now: Now, record: Job, delay: Option<Duration>) -> u64 {
         let job = record.id;
         let (revision, _) = self.save_record(now, Arc::new(record));
         let targets = self.targets(job);
-        let first = self.ring.other_replicas(self.records.partition_of(job)).find(|node| targets.contains(node));
+        let first =
+            self.cluster.ring().other_replicas(self.records.partition_of(job)).find(|node| targets.contains(node));
         self.replication.spread_delayed(first.zip(delay), now.moment, job, revision, targets);
         revision
     }
@@ -126,9 +127,9 @@ impl Peer {
     /// Returns how long the commit of a task may wait for other changes. If all replicas die at once, the tasks that ended
     /// within this time run again.
     fn commit_delay(&self, task: ObjectId, may_be_awaited: bool) -> Duration {
-        let is_alone = self.ring.other_replicas(self.records.partition_of(task)).next().is_none();
+        let is_alone = self.cluster.ring().other_replicas(self.records.partition_of(task)).next().is_none();
         // A pod may wait for the copies of its report. Other pushes must only be acknowledged before they are repeated.
-        if may_be_awaited || is_alone { SHORT_COMMIT_DELAY } else { self.config.timing.resend_after / 2 }
+        if may_be_awaited || is_alone { SHORT_COMMIT_DELAY } else { self.cluster.config().timing.resend_after / 2 }
     }
 
     /// Merges a record that node `from` sent. Returns the version of the merged record, or `None` if the received
@@ -150,12 +151,12 @@ impl Peer {
             self.replica_events.push_back(ReplicaEvent::Rejected { job, from, reason: invalid.to_string() });
             return None;
         }
-        if record.expires_hour().is_some_and(|hour| hour < self.horizon(now))
-            && (!record.is_file() || self.may_drop_files(now.moment))
+        if record.expires_hour().is_some_and(|hour| hour < self.cluster.horizon(now))
+            && (!record.is_file() || self.cluster.may_drop_files(now.moment))
         {
             // The record has expired by this node's clock. The returned version lets the sender count this node as a
             // replica that stored it. A copy whose expiry was postponed stays.
-            let is_postponed = |held: &Held<'_>| held.is_final() && held.counts_at(self.horizon(now));
+            let is_postponed = |held: &Held<'_>| held.is_final() && held.counts_at(self.cluster.horizon(now));
             if self.records.get(job).is_some_and(|held| !is_postponed(&held)) {
                 self.expire_record(job);
             }
@@ -173,12 +174,12 @@ impl Peer {
             Some(held) => {
                 let before = held.record();
                 let mut merged = Job::clone(&before);
-                if self.sabotage.has(Bug::LastWriterWins) {
+                if self.cluster.has_bug(Bug::LastWriterWins) {
                     merged = Job::clone(&record);
                 } else {
                     merged.merge(&record);
                 }
-                if self.sabotage.has(Bug::AcceptOlderCheckpoint) {
+                if self.cluster.has_bug(Bug::AcceptOlderCheckpoint) {
                     merged.checkpoint.clone_from(&record.checkpoint);
                 }
                 if merged == *before {
@@ -199,9 +200,9 @@ impl Peer {
             // The sender is missing something that this node had.
             self.replication.push_once(job, from);
         }
-        if !self.ring.is_replica(self.records.partition_of(job)) {
+        if !self.cluster.ring().is_replica(self.records.partition_of(job)) {
             let targets = self.permanent_targets(job);
-            if self.is_leaving {
+            if self.cluster.is_leaving() {
                 // The handoff may be past this partition, and waits until the replicas have the new revision.
                 self.replication.spread(now.moment, job, revision, targets);
             } else {
@@ -254,7 +255,7 @@ impl Peer {
     pub(crate) fn drop_handed_off_copy(&mut self, now: Now, job: ObjectId) {
         let Some(held) = self.records.get(job) else { return };
         if held.summary.has_attempts() && !held.is_final() {
-            self.reported_outcomes.remember(&held.record(), self.me.node);
+            self.reported_outcomes.remember(&held.record(), self.cluster.id());
         }
         if held.summary.is_task() {
             self.storage_queue.save_by(now.moment + self.commit_delay(job, false), job);

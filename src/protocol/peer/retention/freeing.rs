@@ -35,7 +35,7 @@ impl Peer {
                 continue;
             };
             record.end_saves(is_earlier);
-            if self.sabotage.has(Bug::FreeSharedWithSave) {
+            if self.cluster.has_bug(Bug::FreeSharedWithSave) {
                 record.end_shared_uses();
             }
             if !record.is_freed() {
@@ -66,7 +66,7 @@ impl Peer {
             return;
         }
         let (members, horizon, wall) =
-            (self.members_that_must_agree(), self.horizon(now), self.clock.corrected(now).wall);
+            (self.members_that_must_agree(), self.cluster.horizon(now), self.cluster.clock().corrected(now).wall);
         let standing = |id| {
             let Some(held) = self.records.get(id) else { return Standing::Gone };
             let record = held.record();
@@ -88,19 +88,19 @@ impl Peer {
 
     /// Returns the members that must agree, or `None` if one that may hold a record cannot answer.
     fn members_that_must_agree(&self) -> Option<BTreeSet<NodeId>> {
-        let (view, ring) = (self.membership.view(), self.ring.fingerprint());
+        let (view, ring) = (self.cluster.view(), self.cluster.ring().fingerprint());
         let is_ready = full_time_members(view).all(|it| it.info.ring == ring)
             && flockwork_model::stored::absent_holders(view).next().is_none()
             && lowest_level_of_all(view) >= STORAGE_LEVEL
-            && !self.status().is_starting()
-            && self.hold_back.is_none();
+            && !self.cluster.status().is_starting()
+            && self.cluster.hold_back().is_none();
         let live = view.values().filter(|member| member.is_live()).map(|member| member.info.node);
-        (is_ready || self.sabotage.has(Bug::IgnoreAbsentMembers)).then(|| live.collect())
+        (is_ready || self.cluster.has_bug(Bug::IgnoreAbsentMembers)).then(|| live.collect())
     }
 
     /// Answers to which of `ids` the records and the open submits of this node refer.
     pub(crate) fn answer_sweep(&mut self, from: NodeId, round: u64, mut ids: Vec<ObjectId>) {
-        let dot = Dot { actor: self.me, counter: 0 };
+        let dot = Dot { actor: self.cluster.me(), counter: 0 };
         let submits = self.client_requests.open_submits().map(|job| Job::new(job.id, Arc::clone(&job.submission), dot));
         let named: BTreeSet<ObjectId> = submits.flat_map(|job| needs_of(&job).collect::<Vec<_>>()).collect();
         ids.retain(|id| {
@@ -126,7 +126,7 @@ impl Peer {
             files.extend(record.files_before_removal().map(|file| file.id));
             if !record.is_file() {
                 claims.extend(record.attempts.keys());
-            } else if held.counts_at(self.horizon(now)) {
+            } else if held.counts_at(self.cluster.horizon(now)) {
                 record.end_saves(|save| self.sweep.is_removed(save.series.0));
                 record.end_shared_uses();
                 self.save_and_push(now, record);

@@ -64,7 +64,7 @@ impl Peer {
         while weight < MAX_WORK_PER_STEP * 4
             && let Some(job) = self.needed_jobs.needing.pop_first()
         {
-            let is_owned = self.decides_for(self.records.partition_of(job));
+            let is_owned = self.cluster.decides_for(self.records.partition_of(job));
             if let Some(held) = self.records.get(job).filter(|held| is_owned && !held.state().is_terminal()) {
                 weight += held.weight();
                 needed.extend(needs_of(&held.record()).chain(self.flows.steps_of(job).map(|step| (step, false))));
@@ -76,15 +76,15 @@ impl Peer {
     fn ask_to_keep(&mut self, needed: BTreeSet<(ObjectId, bool)>) {
         let mut by_owner: BTreeMap<(NodeId, bool), Vec<ObjectId>> = BTreeMap::new();
         let understands =
-            |node: &NodeId| self.membership.view().get(node).is_some_and(|it| it.info.feature_level >= FLOWS_LEVEL);
+            |node: &NodeId| self.cluster.view().get(node).is_some_and(|it| it.info.feature_level >= FLOWS_LEVEL);
         for (job, with_files) in needed {
-            if let Some(owner) = self.ring.owner(self.records.partition_of(job)).filter(understands) {
+            if let Some(owner) = self.cluster.ring().owner(self.records.partition_of(job)).filter(understands) {
                 by_owner.entry((owner, with_files)).or_default().push(job);
             }
         }
         for ((owner, with_files), jobs) in by_owner {
             for jobs in jobs.chunks(MAX_KEPT_FILES) {
-                if owner == self.me.node {
+                if owner == self.cluster.id() {
                     self.handle_keep_jobs(jobs, with_files);
                 } else {
                     self.send(owner, Message::KeepJobs { jobs: jobs.to_vec(), with_files });
@@ -104,16 +104,16 @@ impl Peer {
         let Some((job, with_files)) = self.needed_jobs.to_keep.pop_first() else { return false };
         let Some(record) = self.records.get(job).map(|held| held.record()) else { return true };
         self.count_work(job);
-        let retention = record.spec().ttl.unwrap_or(self.config.retention);
+        let retention = record.spec().ttl.unwrap_or(self.cluster.config().retention);
         let keep = retention.max(MIN_KEEP);
-        let (half, until) = (self.clock.latest(now) + keep / 2, self.clock.latest(now) + keep);
+        let (half, until) = (self.cluster.clock().latest(now) + keep / 2, self.cluster.clock().latest(now) + keep);
         let expires_soon = |hour: u32| hour < half.hour();
         if record.is_removed() && (with_files || record.submission.task_of.is_some()) {
             // The other job was submitted on the other side of a network partition.
             self.keep_files(
                 now,
                 record.file_layers().iter().map(|file| file.id).collect(),
-                self.clock.latest(now) + self.config.file_retention,
+                self.cluster.clock().latest(now) + self.cluster.config().file_retention,
                 false,
             );
         }

@@ -77,11 +77,11 @@ impl Peer {
         let submitting = self.client_requests.submitting();
         let weight_of = |job| self.records.get(job).map_or(0, |held| held.weight());
         for job in self.agreement.begin_round(now.moment, self.records.to_seal(), weight_of) {
-            let is_due = !submitting.contains(&job) && self.decides_for(self.records.partition_of(job));
+            let is_due = !submitting.contains(&job) && self.cluster.decides_for(self.records.partition_of(job));
             let Some(held) = self.records.get(job).filter(|_| is_due) else {
                 continue;
             };
-            let others = match self.sabotage.has(Bug::SealWithoutAsking) {
+            let others = match self.cluster.has_bug(Bug::SealWithoutAsking) {
                 true => Some(BTreeSet::new()),
                 false if lookups.ended_arrays.get(&job.without_task_number()) == Some(&false) => None,
                 false => self.nodes_that_must_agree(&held.record(), &mut lookups),
@@ -92,7 +92,9 @@ impl Peer {
             }
             unreported.iter().for_each(|record| self.remind_ranks(record));
         }
-        for (node, question) in self.agreement.take_questions(now.moment + self.config.timing.resend_after * 4) {
+        for (node, question) in
+            self.agreement.take_questions(now.moment + self.cluster.config().timing.resend_after * 4)
+        {
             self.send(node, question);
         }
         for job in ready {
@@ -104,9 +106,9 @@ impl Peer {
     /// one of these nodes is down, an outcome was not reported, the submission has a field that this version does not
     /// know, a hook is missing, or the array of the task, or a task of the array, can still change.
     fn nodes_that_must_agree(&self, record: &Job, lookups: &mut Lookups) -> Option<BTreeSet<NodeId>> {
-        let view = self.membership.view();
+        let view = self.cluster.view();
         let waived = |node: NodeId| view.get(&node).is_none_or(|member| member.state == MemberState::Left);
-        let may_report = |node: NodeId| !waived(node) && !self.is_away(node);
+        let may_report = |node: NodeId| !waived(node) && !self.cluster.is_away(node);
         let is_unknown = record.submission.first_unknown().is_some();
         if is_unknown || record.owes_hooks() || record.unreported_nodes().any(may_report) {
             return None;
@@ -124,26 +126,28 @@ impl Peer {
             return None;
         }
         let partition = self.records.partition_of(record.id);
-        let holders = lookups.holders.entry(partition).or_insert_with(|| self.membership.holders(partition).collect());
+        let holders =
+            lookups.holders.entry(partition).or_insert_with(|| self.cluster.membership().holders(partition).collect());
         let executors = record.attempts.values().flat_map(|attempt| attempt.nodes());
         let listed = record.submission.preference_list.iter().chain(holders.iter()).copied();
         let mut others: BTreeSet<NodeId> = self
-            .ring
+            .cluster
+            .ring()
             .all_replicas(partition)
             .chain(listed)
             .chain([record.submission.coordinator])
             .chain(self.unlisted_holders.holders(partition))
             .chain(executors)
-            .filter(|node| *node != self.me.node && !waived(*node))
+            .filter(|node| *node != self.cluster.id() && !waived(*node))
             .collect();
-        if others.iter().any(|node| self.is_away(*node)) {
+        if others.iter().any(|node| self.cluster.is_away(*node)) {
             // A large cluster relies on the gossip of the members that are alive. Asking all would cost too much.
-            let is_small = self.membership.scale().is_small();
+            let is_small = self.cluster.scale().is_small();
             let asked = full_time_members(view).filter(|member| is_small || member.state != MemberState::Alive);
             others.extend(asked.map(|member| member.info.node));
-            others.retain(|node| *node != self.me.node && !self.is_away(*node));
+            others.retain(|node| *node != self.cluster.id() && !self.cluster.is_away(*node));
         }
-        others.iter().all(|node| self.membership.is_live(*node)).then_some(others)
+        others.iter().all(|node| self.cluster.is_live(*node)).then_some(others)
     }
 
     /// Whether an array or a schedule can be sealed: all its tasks are sealed, and its record has their present states.
@@ -166,7 +170,7 @@ impl Peer {
     /// Sends the record of an ended job to the ranks that have not reported. They may never have heard of their round.
     fn remind_ranks(&mut self, record: &Job) {
         for executor in record.live_executors() {
-            if executor.node != self.me.node && self.membership.is_live(executor.node) {
+            if executor.node != self.cluster.id() && self.cluster.is_live(executor.node) {
                 self.replication.push_once(record.id, executor.node);
             }
         }
@@ -185,7 +189,7 @@ impl Peer {
                 let partition = self.records.partition_of(*job);
                 let agrees = match self.records.get(*job) {
                     Some(held) => held.version == *version && !self.expects_blobs(*job),
-                    None => !self.ring.should_keep(self.me.node, partition),
+                    None => !self.cluster.ring().should_keep(self.cluster.id(), partition),
                 };
                 let has_unlisted_holder =
                     has_unlisted_holder.entry(partition).or_insert_with(|| self.knows_unlisted_holder(partition, from));
@@ -203,11 +207,11 @@ impl Peer {
     ///   contains the exchanges from before the restart.
     fn knows_unlisted_holder(&self, partition: Partition, asker: NodeId) -> bool {
         let is_silent = |member: &Member| match member.state {
-            MemberState::Suspect | MemberState::Down => !self.is_away(member.info.node),
+            MemberState::Suspect | MemberState::Down => !self.cluster.is_away(member.info.node),
             MemberState::Alive | MemberState::Left => false,
         };
-        let view = self.membership.view();
-        self.unlisted_holders.holders(partition).any(|node| node != asker && !self.is_away(node))
+        let view = self.cluster.view();
+        self.unlisted_holders.holders(partition).any(|node| node != asker && !self.cluster.is_away(node))
             || view.values().any(|member| is_silent(member) && member.info.held_partitions.contains(partition))
     }
 
@@ -228,7 +232,7 @@ impl Peer {
                 continue;
             }
             self.agreement.confirm(job, version, from);
-            let is_due = !submitting.contains(&job) && self.decides_for(partition);
+            let is_due = !submitting.contains(&job) && self.cluster.decides_for(partition);
             let others = self.nodes_that_must_agree(&held.record(), &mut lookups).filter(|_| is_due);
             if others.is_some_and(|others| self.agreement.is_complete(job, version, &others)) {
                 self.seal(now, job);
@@ -239,13 +243,13 @@ impl Peer {
     fn seal(&mut self, now: Now, job: ObjectId) {
         self.agreement.forget(job);
         let Some(record) = self.records.get(job).map(|held| held.record()) else { return };
-        let keep = record.spec().ttl.unwrap_or(self.config.retention);
+        let keep = record.spec().ttl.unwrap_or(self.cluster.config().retention);
         let keep_also = if self.absent_node_may_hold(now, job) {
-            self.config.cluster.forget_after.saturating_mul(EXTRA_RETENTION_FACTOR)
+            self.cluster.config().cluster.forget_after.saturating_mul(EXTRA_RETENTION_FACTOR)
         } else {
             Duration::ZERO
         };
-        let expires_hour = (self.clock.latest(now) + keep.saturating_add(keep_also))
+        let expires_hour = (self.cluster.clock().latest(now) + keep.saturating_add(keep_also))
             .max(record.kept_until.unwrap_or(Timestamp(0)))
             .hour();
         self.counters.sealed += 1;
@@ -258,25 +262,25 @@ impl Peer {
         let Some(held) = self.records.get(job) else {
             return false;
         };
-        let (record, view) = (held.record(), self.membership.view());
+        let (record, view) = (held.record(), self.cluster.view());
         let partition = self.records.partition_of(job);
         let is_absent = |node: NodeId| match view.get(&node) {
-            Some(member) if self.is_away(node) => self.may_have_unfinished_copy(member, &held),
+            Some(member) if self.cluster.is_away(node) => self.may_have_unfinished_copy(member, &held),
             member => member.is_none_or(|member| member.state == MemberState::Left),
         };
         let executors = record.attempts.values().flat_map(|attempt| attempt.nodes());
         let submission = &record.submission;
         let was_stopped_with_it = |member: &Member| {
             member.state == MemberState::Left
-                && !self.is_away(member.info.node)
+                && !self.cluster.is_away(member.info.node)
                 && member.info.held_partitions.contains(partition)
                 && (held.known_since <= member.since || submission.submitted_at <= wall_time(now, member.since))
         };
         // A part-time node creates no record, not even as the coordinator.
-        let coordinator = Some(submission.coordinator).filter(|node| !self.is_away(*node));
+        let coordinator = Some(submission.coordinator).filter(|node| !self.cluster.is_away(*node));
         submission.preference_list.iter().copied().chain(coordinator).chain(executors).any(is_absent)
             || view.values().any(was_stopped_with_it)
-            || self.membership.has_forgotten_a_holder(partition, held.known_since)
+            || self.cluster.membership().has_forgotten_a_holder(partition, held.known_since)
     }
 
     /// Returns whether an absent part-time member may have a copy in which the job has yet to end.
@@ -286,7 +290,8 @@ impl Peer {
             return true;
         }
         // All tasks of an array share a partition, so a busy node holds it long after it has finished most of them.
-        let silent_since = self.absences.down().get(&node).map_or(member.since, |absence| absence.since.moment);
+        let silent_since =
+            self.cluster.absences().down().get(&node).map_or(member.since, |absence| absence.since.moment);
         let has_stored_success = held.idle_since + OUTCOME_COMMIT_TIMEOUT < silent_since
             && record.attempts.values().any(|it| it.claim.executor.node == node && it.phase() == Phase::Succeeded);
         let partition = self.records.partition_of(record.id);
@@ -297,13 +302,13 @@ impl Peer {
 
     /// Deletes the sealed records that have expired by this node's clock.
     pub(super) fn expire_objects(&mut self, now: Now) {
-        if self.sabotage.has(Bug::DropBeforeSealed) {
+        if self.cluster.has_bug(Bug::DropBeforeSealed) {
             for job in self.records.to_seal().clone() {
                 self.drop_record(job);
             }
         }
-        let hour = if self.sabotage.has(Bug::ExpireTooEarly) { u32::MAX } else { self.horizon(now) };
-        let with_files = self.may_drop_files(now.moment);
+        let hour = if self.cluster.has_bug(Bug::ExpireTooEarly) { u32::MAX } else { self.cluster.horizon(now) };
+        let with_files = self.cluster.may_drop_files(now.moment);
         if !with_files {
             self.sweep_expired_files(now);
         }

@@ -21,7 +21,7 @@ impl Peer {
         let job = record.id;
         if self.early_claims.contains(claim)
             || self.dispatch(now, |dispatcher, cx| dispatcher.take_capacity(cx, record, claim))
-            || self.sabotage.has(Bug::ExceedCapacity)
+            || self.cluster.has_bug(Bug::ExceedCapacity)
         {
             return true;
         }

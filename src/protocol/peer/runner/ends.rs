@@ -113,10 +113,10 @@ impl Peer {
             self.dispatcher.end_use(now.moment, key.job);
         }
         if pod.is_some_and(|pod| !pod.services.is_empty()) {
-            self.gossip_at_once();
+            self.cluster.gossip_at_once();
         }
         self.dispatcher.release_capacity(key.claim);
-        if self.sabotage.has(Bug::IgnoreLateReports)
+        if self.cluster.has_bug(Bug::IgnoreLateReports)
             && self.records.get(key.job).is_some_and(|held| held.record().is_superseded(key.claim))
         {
             return;
@@ -135,13 +135,14 @@ impl Peer {
     /// Whether a failure of this attempt would be [one while cut off](flockwork_model::attempt::Attempt::failed_cut_off).
     /// A job without any lost attempt to spare must not run again.
     pub(super) fn would_fail_cut_off(&self, key: AttemptKey) -> bool {
-        let held = self.records.get(key.job).filter(|_| self.absences.may_have_other_side());
+        let held = self.records.get(key.job).filter(|_| self.cluster.absences().may_have_other_side());
         let Some(record) = held.map(|held| held.record()).filter(|record| record.spec().lost_limit > 0) else {
             return false;
         };
         let attempt = record.attempts.get(&key.claim);
         // After a restart, all members are suspected until they have answered.
-        if attempt.is_some_and(|it| it.claim.executor != self.me) && self.absences.down().is_empty() {
+        if attempt.is_some_and(|it| it.claim.executor != self.cluster.me()) && self.cluster.absences().down().is_empty()
+        {
             return false;
         }
         attempt.is_some_and(|attempt| attempt.cut_off || attempt.claim.majority == Some(true))

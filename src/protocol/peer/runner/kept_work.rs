@@ -21,7 +21,7 @@ impl Peer {
     }
 
     pub(super) fn note_unstored_files(&mut self, now: Now, key: AttemptKey) {
-        if self.may_write_later_fields() {
+        if self.cluster.may_write_later_fields() {
             self.write(now, key.job, |record, dot| {
                 record.update_attempt(dot, key.claim, |later| later.has_unstored_files = true);
             });
@@ -29,7 +29,7 @@ impl Peer {
     }
 
     pub(super) fn note_transfer(&mut self, now: Now, key: AttemptKey, transfer: Option<Transfer>) {
-        if self.may_write_later_fields() && self.follower_number(key).is_none() {
+        if self.cluster.may_write_later_fields() && self.follower_number(key).is_none() {
             self.write(now, key.job, |record, dot| {
                 record.update_attempt(dot, key.claim, |later| {
                     later.transfer = Some((later.transfer.map_or(1, |(count, _)| count + 1), transfer));
@@ -61,7 +61,7 @@ impl Peer {
         if self.follower_number(key).is_some() {
             return;
         }
-        let has_field = self.may_write_later_fields();
+        let has_field = self.cluster.may_write_later_fields();
         self.write(now, key.job, |record, dot| {
             let running = record.attempts.get(&key.claim).filter(|attempt| attempt.outcome.phase == Phase::Running);
             if let Some(outcome) = running.map(|attempt| AttemptOutcome::clone(&attempt.outcome)) {
@@ -79,7 +79,7 @@ impl Peer {
     /// Announces a durable save. It also replaces the checkpoints of the attempts that can save no more.
     pub(super) fn announce_save(&mut self, key: AttemptKey, save: Save) {
         let Some(record) = self.records.get(key.job).map(|held| held.record()) else { return };
-        if lowest_level_of_all(self.membership.view()) < STORAGE_LEVEL {
+        if lowest_level_of_all(self.cluster.view()) < STORAGE_LEVEL {
             return;
         }
         let is_newest =

@@ -27,7 +27,7 @@ impl Peer {
                 if self.follower_number(key).is_none() {
                     let remark = self.pods.start_note(key.claim);
                     let continues = self.pods.get(key.claim).and_then(|pod| pod.continues);
-                    let continues = continues.filter(|_| self.may_write_later_fields());
+                    let continues = continues.filter(|_| self.cluster.may_write_later_fields());
                     self.write(now, key.job, |record, dot| {
                         record.start_with_note(dot, key.claim, at, remark);
                         if continues.is_some() && !record.spec().files_out.is_empty() {

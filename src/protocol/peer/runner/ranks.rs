@@ -82,7 +82,8 @@ impl Peer {
     /// Carries out the next action for the rank of this node in the attempt `claim`, if it has one.
     pub(super) fn reconcile_rank(&mut self, now: Now, job: ObjectId, claim: Dot) {
         let Some(record) = self.records.get(job).map(|held| held.record()) else { return };
-        let Some((round, number)) = record.round(claim).and_then(|it| Some((it, it.rank_on(self.me.node)?))) else {
+        let Some((round, number)) = record.round(claim).and_then(|it| Some((it, it.rank_on(self.cluster.id())?)))
+        else {
             return;
         };
         if self.pods.is_recovering(claim) {
@@ -96,7 +97,7 @@ impl Peer {
             }
             return;
         }
-        if rank.executor != self.me {
+        if rank.executor != self.cluster.me() {
             self.write(now, job, |record, dot| {
                 record.change_rank(dot, claim, number, |rank| {
                     rank.note_end(lost(now.wall, "the node was restarted".to_owned()));
@@ -109,18 +110,18 @@ impl Peer {
         let own = self.own_ranks.entry(now.moment, key);
         let (known_since, is_held, has_exited) = (own.known_since, own.held.is_some(), own.has_exited);
         let context = RankContext {
-            view: self.membership.view(),
-            absences: &self.absences,
+            view: self.cluster.view(),
+            absences: self.cluster.absences(),
             known_since,
             pod,
             is_held,
             has_exited,
         };
         let mut action = rank_decides(now.moment, &record, claim, number, &context);
-        if self.sabotage.has(Bug::StartRankAlone) && is_held && matches!(action, RankAction::Wait) {
+        if self.cluster.has_bug(Bug::StartRankAlone) && is_held && matches!(action, RankAction::Wait) {
             action = RankAction::Start;
         }
-        if self.sabotage.has(Bug::OutliveRound) && pod == PodState::Running && action == RankAction::Stop {
+        if self.cluster.has_bug(Bug::OutliveRound) && pod == PodState::Running && action == RankAction::Stop {
             action = RankAction::Wait;
         }
         self.carry_out(now, key, round, number, action);
@@ -132,7 +133,7 @@ impl Peer {
             RankAction::Wait => {}
             RankAction::Reserve | RankAction::Prepare => {
                 let Some(record) = self.records.get(job).map(|held| held.record()) else { return };
-                if !self.takes_jobs() {
+                if !self.cluster.takes_jobs() {
                     self.cancel_start(now, key, NO_NEW_WORK);
                 } else if !self.take_or_await_capacity(now, &record, claim) {
                     self.cancel_start(now, key, NO_FREE_CAPACITY);
@@ -198,10 +199,10 @@ impl Peer {
 
     /// Keeps the start of a rank's pod until all ranks are ready, and writes that this one is.
     pub(super) fn hold_rank(&mut self, now: Now, round: &Round, start: PodStart, checkpoint: Option<&Checkpoint>) {
-        let (key, Some(number)) = (start.key, round.rank_on(self.me.node)) else { return };
+        let (key, Some(number)) = (start.key, round.rank_on(self.cluster.id())) else { return };
         let hosts = round.ranks.iter().map(|rank| {
             let node = rank.executor.node;
-            let name = self.membership.view().get(&node).map_or_else(|| node.to_string(), |it| it.info.name.clone());
+            let name = self.cluster.view().get(&node).map_or_else(|| node.to_string(), |it| it.info.name.clone());
             Host { node, name, address: rank.address.clone() }
         });
         let rank = RankStart { number, port: port_of(key.job, start.number), hosts: hosts.collect() };
@@ -215,7 +216,7 @@ impl Peer {
         self.pods
             .get(key.claim)
             .map(|pod| pod.rank)
-            .or_else(|| self.records.get(key.job)?.record().round(key.claim)?.rank_on(self.me.node))
+            .or_else(|| self.records.get(key.job)?.record().round(key.claim)?.rank_on(self.cluster.id()))
             .filter(|number| *number > 0)
     }
 
@@ -242,8 +243,8 @@ impl Peer {
         let PodArtifacts { usage, files, remark, result, .. } = left;
         let remark = if result.is_some() { "its result is dropped: only rank 0 has one".to_owned() } else { remark };
         let cause = ending.cause;
-        let concerns_attempt =
-            matches!(cause, Some(EndCause::OutOfMemory | EndCause::Preemption)) && self.may_write_later_fields();
+        let concerns_attempt = matches!(cause, Some(EndCause::OutOfMemory | EndCause::Preemption))
+            && self.cluster.may_write_later_fields();
         self.write(now, key.job, |record, dot| {
             if concerns_attempt {
                 record.update_attempt(dot, key.claim, |later| later.rank_cause = later.rank_cause.or(cause));

@@ -71,7 +71,7 @@ impl Peer {
             PodReport::Services(services) => {
                 if let Some(pod) = self.pods.get_mut(key.claim) {
                     pod.services = services;
-                    self.gossip_at_once();
+                    self.cluster.gossip_at_once();
                 }
             }
             PodReport::Output { at, tails: contents } => {
@@ -116,7 +116,7 @@ impl Peer {
         let checkpoint = Checkpoint {
             chain,
             number: claim.number,
-            node: self.me.node,
+            node: self.cluster.id(),
             serial,
             claim: key.claim,
             blob: blob.reference(),
@@ -139,7 +139,7 @@ impl Peer {
     /// Removes the order of the outputs while a node of version 0.1.0 is a member. That version would drop the field
     /// from its copy, and the copies would never become equal.
     fn without_new_fields(&self, tails: LogTails) -> LogTails {
-        let is_known = lowest_level(self.membership.view()) >= OUTPUT_ORDER_LEVEL;
+        let is_known = lowest_level(self.cluster.view()) >= OUTPUT_ORDER_LEVEL;
         LogTails { order: tails.order.filter(|_| is_known), ..tails }
     }
 
@@ -157,12 +157,12 @@ impl Peer {
         let tails = self.without_new_fields(contents.references(None));
         let named = result.as_ref().map(|blob| ResultRef::left(blob.reference()));
         self.keep_own_blobs(now, result.into_iter().chain(contents.into_blobs()));
-        let cause = ending.cause.filter(|cause| *cause != EndCause::NodeLost && self.may_write_later_fields());
+        let cause = ending.cause.filter(|cause| *cause != EndCause::NodeLost && self.cluster.may_write_later_fields());
         let moves_on = matches!(ending.end, PodEnd::CouldNotStart { .. })
             && self
                 .records
                 .get(key.job)
-                .is_some_and(|held| tries_another_node(&held.record(), self.me.node, self.membership.view()));
+                .is_some_and(|held| tries_another_node(&held.record(), self.cluster.id(), self.cluster.view()));
         // `write` changes nothing if the record is sealed or was dropped.
         let (mut has_tails, is_cut_off) = (false, self.would_fail_cut_off(key));
         let more_follow = self.records.get(key.job).is_some_and(|held| self.early_claims.is_busy_with(&held.record()));

@@ -89,12 +89,13 @@ impl Peer {
             );
         }
         let is_settled = awaited.is_empty() && self.may_restart();
-        let lasted =
-            self.intake.enter(now.moment, if is_settled { RestartStage::Announced } else { RestartStage::Settling });
+        let lasted = self
+            .cluster
+            .enter_restart_stage(now.moment, if is_settled { RestartStage::Announced } else { RestartStage::Settling });
         self.publish_intake();
         let spreading =
-            self.membership.scale().for_news(self.config.timing.gossip_interval * ANNOUNCEMENT_GOSSIP_INTERVALS);
-        let is_known = lasted >= spreading || self.membership.view().len() == 1;
+            self.cluster.scale().for_news(self.cluster.config().timing.gossip_interval * ANNOUNCEMENT_GOSSIP_INTERVALS);
+        let is_known = lasted >= spreading || self.cluster.view().len() == 1;
         if is_settled && is_known { Settling::Ready } else { Settling::Waits(awaited) }
     }
 
@@ -103,11 +104,11 @@ impl Peer {
     }
 
     fn may_restart(&self) -> bool {
-        !self.is_leaving && self.status() != Status::ReadOnly
+        !self.cluster.is_leaving() && self.cluster.status() != Status::ReadOnly
     }
 
     fn pods_to_await(&self) -> impl Iterator<Item = (AttemptKey, &'static str)> {
-        let has_older_member = lowest_level_of_all(self.membership.view()) < RESTART_LEVEL;
+        let has_older_member = lowest_level_of_all(self.cluster.view()) < RESTART_LEVEL;
         self.pods.iter().filter_map(move |key| {
             let reason = match self.records.get(key.job).filter(|_| self.pods.state(key.claim) == PodState::Running) {
                 None => "it is ending",
@@ -120,9 +121,10 @@ impl Peer {
 
     /// Returns an exclusive job that another node would end while this one is silent.
     fn job_that_needs_this_vote(&self) -> Option<ObjectId> {
-        let voters = full_time_members(self.membership.view());
-        let others = voters.clone().filter(|it| it.state == MemberState::Alive && it.info.node != self.me.node).count();
-        if others * 2 > voters.count() || self.membership.view().len() == 1 {
+        let voters = full_time_members(self.cluster.view());
+        let others =
+            voters.clone().filter(|it| it.state == MemberState::Alive && it.info.node != self.cluster.id()).count();
+        if others * 2 > voters.count() || self.cluster.view().len() == 1 {
             return None;
         }
         self.records.open().iter().copied().find(|job| {
@@ -152,16 +154,17 @@ impl Peer {
             })
         };
         Some(CarriedPeer {
-            pods_since: self.membership.me().pods_since(),
-            is_open: self.intake.is_open(),
-            is_draining: self.status() == Status::Draining || self.status().is_starting() && self.intake.was_draining(),
+            pods_since: self.cluster.info().pods_since(),
+            is_open: self.cluster.intake().is_open(),
+            is_draining: self.cluster.status() == Status::Draining
+                || self.cluster.status().is_starting() && self.cluster.intake().was_draining(),
             pods: self.pods.iter().map(describe).collect::<Option<_>>()?,
         })
     }
 
     /// Takes over the pods of the previous start. Call this before the first effect is polled.
     pub fn adopt(&mut self, now: Now, carried: CarriedPeer) {
-        self.intake.handle_restart(carried.is_open, carried.is_draining);
+        self.cluster.handle_restart(carried.is_open, carried.is_draining);
         self.publish_intake();
         for CarriedPod { key, capacity, age, unsaved_for, resumed, continues, services, timeout } in carried.pods {
             self.pods.start(now.moment - age, key, None, false);

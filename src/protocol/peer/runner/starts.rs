@@ -55,32 +55,32 @@ impl Peer {
     fn reconcile_as_executor(&mut self, now: Now, record: &Job) {
         let job = record.id;
         for (claim, attempt) in &record.attempts {
-            if attempt.claim.executor.node != self.me.node || self.pods.is_recovering(*claim) {
+            if attempt.claim.executor.node != self.cluster.id() || self.pods.is_recovering(*claim) {
                 continue;
             }
             if !attempt.is_live() && self.pods.get(*claim).is_none() {
                 self.dispatcher.release_capacity(*claim);
-                if self.membership.me().continues(attempt.claim.executor.generation) && attempt.lost_mark().is_none() {
+                if self.cluster.info().continues(attempt.claim.executor.generation) && attempt.lost_mark().is_none() {
                     continue;
                 }
             }
             let state = self.pods.state(*claim);
             self.update_pod_timeout(record, *claim);
-            let is_cut_off = self.absences.is_cut_off() && !self.sabotage.has(Bug::TrustMinority);
+            let is_cut_off = self.cluster.absences().is_cut_off() && !self.cluster.has_bug(Bug::TrustMinority);
             if state == PodState::Running && is_cut_off && !attempt.was_cut_off() {
                 self.write(now, job, |record, dot| record.note_cut_off(dot, *claim));
             }
-            match executor_decides(record, *claim, attempt, self.me, state, self.membership.view()) {
+            match executor_decides(record, *claim, attempt, self.cluster.me(), state, self.cluster.view()) {
                 ExecutorAction::Wait => {
                     if attempt.is_live()
-                        && attempt.claim.executor == self.me
+                        && attempt.claim.executor == self.cluster.me()
                         && !self.take_or_await_capacity(now, record, *claim)
                         && self.may_decide(job)
                     {
                         self.return_attempt(now, job, *claim, NO_FREE_CAPACITY);
                     }
                 }
-                ExecutorAction::EndPod(NO_MAJORITY) if !self.absences.is_cut_off() => {}
+                ExecutorAction::EndPod(NO_MAJORITY) if !self.cluster.absences().is_cut_off() => {}
                 ExecutorAction::EndPod(reason) => {
                     let cause = match record.stop.as_ref().map(|stop| stop.kind) {
                         Some(StopKind::Cancelled) => EndCause::Cancel,
@@ -91,7 +91,7 @@ impl Peer {
                 }
                 _ if !self.may_decide(job) => return,
                 ExecutorAction::Revive => _ = self.write(now, job, |record, dot| record.revive(dot, *claim)),
-                ExecutorAction::ReportNotStarted if self.sabotage.has(Bug::IgnoreLateReports) => {}
+                ExecutorAction::ReportNotStarted if self.cluster.has_bug(Bug::IgnoreLateReports) => {}
                 ExecutorAction::ReportNotStarted => self.report_not_started(now, AttemptKey { job, claim: *claim }),
                 ExecutorAction::ReturnAttempt(reason) => self.return_attempt(now, job, *claim, reason),
                 ExecutorAction::ReportLostInRestart => {
@@ -145,15 +145,15 @@ impl Peer {
     pub(super) fn prepare_pod(&mut self, now: Now, job: ObjectId, claim: Dot) -> Option<PodStart> {
         let record = self.records.get(job)?.record();
         let attempt = record.attempts.get(&claim)?;
-        let startable = attempt.claim.executor == self.me
-            && (attempt.outcome.phase == Phase::Claimed || self.sabotage.has(Bug::StartTwice))
-            && (self.pods.get(claim).is_none() || self.sabotage.has(Bug::StartTwice))
-            && executor_decides(&record, claim, attempt, self.me, PodState::None, self.membership.view())
+        let startable = attempt.claim.executor == self.cluster.me()
+            && (attempt.outcome.phase == Phase::Claimed || self.cluster.has_bug(Bug::StartTwice))
+            && (self.pods.get(claim).is_none() || self.cluster.has_bug(Bug::StartTwice))
+            && executor_decides(&record, claim, attempt, self.cluster.me(), PodState::None, self.cluster.view())
                 == ExecutorAction::Wait;
         if !startable || !self.view_is_fresh_enough_to_start(now, &record) {
             return None;
         }
-        if !self.takes_jobs() {
+        if !self.cluster.takes_jobs() {
             self.dispatcher.release_capacity(claim);
             self.return_attempt(now, job, claim, NO_NEW_WORK);
             return None;
@@ -177,14 +177,14 @@ impl Peer {
         }
         let saved = record.checkpoint();
         let has_content = saved.is_some_and(|saved| saved.stored.is_some() || !self.blobs.is_missing(saved.blob.id))
-            && !self.sabotage.has(Bug::IgnoreCheckpoint);
+            && !self.cluster.has_bug(Bug::IgnoreCheckpoint);
         self.pods.start(now.moment, key, saved, has_content);
         if has_content {
             self.keep_for_pods(job, self.pods.unread_checkpoints(job).collect());
         }
         if let Some(pod) = self.pods.get_mut(claim) {
             pod.is_preemptible = record.spec().preemptible;
-            pod.rank = record.round(claim).and_then(|round| round.rank_on(self.me.node)).unwrap_or(0);
+            pod.rank = record.round(claim).and_then(|round| round.rank_on(self.cluster.id())).unwrap_or(0);
         }
         self.update_pod_timeout(record, claim);
         self.dispatch(now, |dispatcher, cx| dispatcher.handle_start(cx, record));
@@ -208,7 +208,7 @@ impl Peer {
 
     /// Returns the GPUs that an attempt may use, or `None` if this node does not assign GPUs.
     fn gpus_of(&self, claim: Dot) -> Option<Vec<String>> {
-        let gpus = self.config.gpus.as_ref()?;
+        let gpus = self.cluster.config().gpus.as_ref()?;
         let used = self.dispatcher.reservations().gpus_of(claim).filter_map(|position| gpus.get(position));
         Some(used.map(|gpu| gpu.index.clone()).collect())
     }
@@ -232,12 +232,12 @@ impl Peer {
         if record.spec().on_partition == OnPartition::Run {
             return true;
         }
-        self.membership.notice_pause(now);
-        self.read_membership();
+        self.cluster.notice_pause(now);
+        self.cluster.read_membership();
         let caught_up_after =
-            self.membership.scale().for_news(self.config.timing.gossip_interval * VIEW_UPDATE_GOSSIP_INTERVALS);
-        let is_alone = self.membership.view().len() == 1;
-        is_alone || self.ring.majority_since().is_some_and(|since| now.moment.since(since) >= caught_up_after)
+            self.cluster.scale().for_news(self.cluster.config().timing.gossip_interval * VIEW_UPDATE_GOSSIP_INTERVALS);
+        let is_alone = self.cluster.view().len() == 1;
+        is_alone || self.cluster.ring().majority_since().is_some_and(|since| now.moment.since(since) >= caught_up_after)
     }
 
     /// Returns whether the attempt must wait because its checkpoint, or the output for a hook, is still being fetched.

@@ -1,4 +1,4 @@
-//! `Peer` decides when this node joins, drains or leaves, and what it may own and must keep.
+//! `Cluster` decides when this node joins, drains or leaves, and what it may own and must keep.
 //!
 //! A paused process does not trust its old view. It gives up its partitions, and compares again.
 
@@ -10,15 +10,14 @@ use flockwork_model::part_time::{PART_TIME_WEIGHT, full_time_members};
 use flockwork_model::spec::Durability;
 use flockwork_model::time::Now;
 
-use super::ClusterEvent;
-use crate::peer::Peer;
+use super::{Cluster, ClusterEvent};
 use crate::ring::majority;
 use crate::sabotage::Bug;
 
 /// Longest time in which a pod ends after it was told to, including the time to kill it.
 pub(crate) const POD_STOP_TIMEOUT: Duration = Duration::from_secs(6);
 
-impl Peer {
+impl Cluster {
     /// Begins to serve when a joining node sees the same ring as the serving members, or after `join_grace`.
     pub(crate) fn try_to_join(&mut self, now: Now) {
         if !self.status().is_starting() || !self.membership.may_join() || self.old_disk.is_some() {
@@ -65,8 +64,8 @@ impl Peer {
         self.membership.set_status(now, Status::Draining);
     }
 
-    /// Announces that this node has left. This is the last gossip of a leaving node.
-    pub fn say_goodbye(&mut self, now: Now) {
+    /// Announces that this node has left.
+    pub(crate) fn say_goodbye(&mut self, now: Now) {
         self.membership.set_status(now, Status::Left);
         self.gossip_urgently = true;
     }
@@ -81,7 +80,7 @@ impl Peer {
     }
 
     /// Returns whether this node decides for `partition` now: it is the owner and caught up.
-    pub fn decides_for(&self, partition: Partition) -> bool {
+    pub(crate) fn decides_for(&self, partition: Partition) -> bool {
         self.ownership.is_caught_up(partition)
     }
 
@@ -96,7 +95,7 @@ impl Peer {
     /// Gives up all partitions, and compares with the other nodes before this node decides again.
     pub(super) fn take_over_again(&mut self) {
         self.ownership.handle_pause();
-        self.cluster_events.push_back(ClusterEvent::PartitionsLost);
+        self.events.push_back(ClusterEvent::PartitionsLost);
         self.ring.handle_pause();
     }
 

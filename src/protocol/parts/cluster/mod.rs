@@ -1,27 +1,36 @@
-//! `Peer` knows the members, the ring, the time, and the role of this node among the members.
+//! `Cluster` knows the members, the ring, the time, and the role of this node among the members.
 //!
 //! It holds no record and sends nothing. What follows from a change leaves as a [`ClusterEvent`].
 
-pub(crate) mod clocks;
+mod access;
+mod clocks;
 pub(crate) mod own_info;
 pub(crate) mod roles;
+#[cfg(test)]
+mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
+use flockwork_model::config::Config;
 use flockwork_model::features::{UNKNOWN_FIELDS_LEVEL, lowest_level};
-use flockwork_model::id::{KeyId, NodeId};
-use flockwork_model::member::{MemberState, Status};
+use flockwork_model::id::{Actor, KeyId, NodeId};
+use flockwork_model::member::{MemberState, NodeInfo, Status};
 use flockwork_model::request::{ErrorCode, EventKind, RequestError};
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::Message;
 
-use super::Peer;
-use crate::absences::Concerned;
+use self::clocks::at_start;
+use crate::absences::{Absences, Concerned};
+use crate::attempts::intake::Intake;
+use crate::cluster::clock::ClusterClock;
 use crate::copies::old_disk::OldDisk;
 use crate::effect::Effect;
-use crate::membership::{CannotForget, MembershipOutput};
-use crate::ring::ViewChange;
-use crate::sabotage::Bug;
+use crate::membership::{CannotForget, Membership, MembershipOutput};
+use crate::old_copies::{HoldBack, OldCopies};
+use crate::ownership::Ownership;
+use crate::records::Records;
+use crate::ring::{Ring, ViewChange};
+use crate::sabotage::{Bug, Sabotage};
 
 /// A change in the cluster that concerns other parts.
 #[derive(Debug)]
@@ -44,7 +53,82 @@ pub(crate) enum ClusterEvent {
     OldDiskSearched(Box<OldDisk>),
 }
 
-impl Peer {
+/// The cluster as this node sees it.
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    config: Config,
+    me: Actor,
+    started: Moment,
+    has_seeds: bool,
+    membership: Membership,
+    ring: Ring,
+    ownership: Ownership,
+    absences: Absences,
+    old_copies: OldCopies,
+    /// The jobs that `old_copies` holds back.
+    hold_back: Option<HoldBack>,
+    clock: ClusterClock,
+    /// Present until this node knows which jobs only its old disk has.
+    old_disk: Option<OldDisk>,
+    /// The revoked tokens whose jobs are cancelled.
+    revoked_tokens: BTreeSet<KeyId>,
+    intake: Intake,
+    /// Whether this node shuts down.
+    is_leaving: bool,
+    /// The node info that was gossiped last, and when.
+    published: Option<(Moment, NodeInfo)>,
+    gossip_urgently: bool,
+    next_backlog_update: Moment,
+    /// When the members are saved, if they have changed in a large cluster.
+    save_members_at: Option<Moment>,
+    events: VecDeque<ClusterEvent>,
+    sabotage: Sabotage,
+}
+
+impl Cluster {
+    pub(crate) fn new(
+        now: Now,
+        config: Config,
+        mut node_info: NodeInfo,
+        members: Vec<NodeInfo>,
+        has_seeds: bool,
+        records: &Records,
+        seed: u64,
+    ) -> Self {
+        let me = Actor { node: node_info.node, generation: node_info.generation };
+        let outlasting = members.iter().find(|member| member.node == me.node).and_then(|own| own.awaited.clone());
+        let old_copies = OldCopies::new(outlasting.unwrap_or_default(), now.moment + config.timing.repair_after);
+        node_info.awaited = old_copies.to_gossip();
+        let (clock, old_disk) = at_start(now, me, &config, has_seeds, &members, records);
+        let intake = Intake::new(node_info.drivers.clone());
+        let membership = Membership::new(now, &config, node_info, members, seed);
+        let ring = Ring::new(me.node, &config, membership.view());
+        let hold_back = old_copies.hold_back();
+        Self {
+            config,
+            me,
+            started: now.moment,
+            has_seeds,
+            membership,
+            ring,
+            ownership: Ownership::default(),
+            absences: Absences::default(),
+            old_copies,
+            hold_back,
+            clock,
+            old_disk,
+            revoked_tokens: BTreeSet::new(),
+            intake,
+            is_leaving: false,
+            published: None,
+            gossip_urgently: true,
+            next_backlog_update: now.moment,
+            save_members_at: None,
+            events: VecDeque::new(),
+            sabotage: Sabotage::default(),
+        }
+    }
+
     pub(crate) fn status(&self) -> Status {
         self.membership.me().status
     }
@@ -74,31 +158,30 @@ impl Peer {
             progress = true;
             match output {
                 MembershipOutput::Probe { to, addr, probe, by_link } => {
-                    self.cluster_events.push_back(ClusterEvent::Effect(Effect::Probe { to, addr, probe, by_link }));
+                    self.events.push_back(ClusterEvent::Effect(Effect::Probe { to, addr, probe, by_link }));
                 }
                 MembershipOutput::Call { addr } => {
-                    self.cluster_events.push_back(ClusterEvent::Effect(Effect::ExchangeGossip { addr }));
+                    self.events.push_back(ClusterEvent::Effect(Effect::ExchangeGossip { addr }));
                 }
                 MembershipOutput::SendAbsentMembers { to, members } => {
-                    self.cluster_events
-                        .push_back(ClusterEvent::Send { to, message: Message::AbsentMembers { members } });
+                    self.events.push_back(ClusterEvent::Send { to, message: Message::AbsentMembers { members } });
                 }
                 MembershipOutput::OwnInfoChanged { urgent } => self.gossip_urgently |= urgent,
                 MembershipOutput::MemberChanged { node, was, reason } => {
                     // If the member was forgotten since, that output follows.
                     let Some(member) = self.membership.view().get(&node) else { continue };
                     if !member.is_live() {
-                        self.cluster_events.push_back(ClusterEvent::MemberGone(node));
+                        self.events.push_back(ClusterEvent::MemberGone(node));
                     } else if was.is_none_or(|was| matches!(was, MemberState::Down | MemberState::Left)) {
-                        self.cluster_events.push_back(ClusterEvent::MemberBack(node));
+                        self.events.push_back(ClusterEvent::MemberBack(node));
                     }
                     let (name, state, status) = (member.info.name.clone(), member.state, member.info.status);
                     let kind = EventKind::Member { node, name, state, status, was, reason };
-                    self.cluster_events.push_back(ClusterEvent::MembersChanged(kind));
+                    self.events.push_back(ClusterEvent::MembersChanged(kind));
                 }
                 MembershipOutput::Forgotten { node, name } => {
-                    self.cluster_events.push_back(ClusterEvent::MemberGone(node));
-                    self.cluster_events.push_back(ClusterEvent::MembersChanged(EventKind::Forgotten { node, name }));
+                    self.events.push_back(ClusterEvent::MemberGone(node));
+                    self.events.push_back(ClusterEvent::MembersChanged(EventKind::Forgotten { node, name }));
                 }
                 MembershipOutput::LateTick { by } => {
                     // A member must be silent for a whole grace period before others take over its decisions. A short
@@ -113,12 +196,8 @@ impl Peer {
         progress
     }
 
-    /// Forgets a member that is down or has left, before `forget_after` has passed. An operator does this if the member
-    /// will not return.
-    ///
-    /// # Errors
-    /// If the member is alive or suspect, or if no such member is known.
-    pub fn forget(&mut self, now: Now, node: NodeId) -> Result<(), RequestError> {
+    /// Forgets a member that is down or has left, before `forget_after` has passed.
+    pub(crate) fn forget(&mut self, now: Now, node: NodeId) -> Result<(), RequestError> {
         self.membership.dismiss(now, node).map_err(|cannot| {
             let (code, hint) = match &cannot {
                 CannotForget::Unknown(_) => (ErrorCode::NotFound, "`flockwork nodes` lists the members".to_owned()),
@@ -170,7 +249,7 @@ impl Peer {
         has_new
     }
 
-    pub(crate) fn cluster_timeout(&self) -> Option<Moment> {
+    pub(crate) fn poll_timeout(&self) -> Option<Moment> {
         let timeouts = [
             self.membership.poll_timeout(),
             self.ownership.poll_timeout(),

@@ -1,4 +1,4 @@
-//! `Peer` knows by which time this node deletes, and whether its disk is older than the cluster.
+//! `Cluster` knows by which time this node deletes, and whether its disk is older than the cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,24 +11,23 @@ use flockwork_model::sequence_numbers::SequenceNumbers;
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::Message;
 
-use super::ClusterEvent;
+use super::{Cluster, ClusterEvent};
 use crate::cluster::clock::{ClusterClock, TOLERANCE, distance};
 use crate::copies::old_disk::{OldDisk, Step};
-use crate::peer::Peer;
 use crate::records::Records;
 use crate::sabotage::Bug;
 
 /// How long a doubt about the time lasts at least, also with a shorter retention.
 const MIN_PATIENCE: Duration = Duration::from_hours(24);
 
-impl Peer {
+impl Cluster {
     /// Sets by how many milliseconds the clock of this node is ahead of the median clock of the members.
-    pub fn set_clock_lead(&mut self, ms: i64) {
+    pub(crate) fn set_clock_lead(&mut self, ms: i64) {
         self.clock.set_lead(ms);
     }
 
     /// By how much ages that come from the wall clock may be too high.
-    pub fn doubted_time(&self, now: Now) -> Duration {
+    pub(crate) fn doubted_time(&self, now: Now) -> Duration {
         now.wall.since(self.clock.earliest(now))
     }
 
@@ -74,11 +73,11 @@ impl Peer {
             Step::Ask { nodes, round, jobs } => {
                 for to in nodes {
                     let message = Message::AskKnown { round, jobs: jobs.clone() };
-                    self.cluster_events.push_back(ClusterEvent::Send { to, message });
+                    self.events.push_back(ClusterEvent::Send { to, message });
                 }
             }
             Step::Done => {
-                self.cluster_events.push_back(ClusterEvent::OldDiskSearched(Box::new(old_disk)));
+                self.events.push_back(ClusterEvent::OldDiskSearched(Box::new(old_disk)));
                 return true;
             }
         }
@@ -88,7 +87,7 @@ impl Peer {
 }
 
 /// Returns both state machines for a node that starts with these stored `members`.
-pub(crate) fn at_start(
+pub(super) fn at_start(
     now: Now,
     me: Actor,
     config: &Config,

@@ -1,4 +1,4 @@
-//! `Peer` keeps the node info of this node, and decides when it is gossiped and when the members are saved.
+//! `Cluster` keeps the node info of this node, and decides when it is gossiped and when the members are saved.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use flockwork_model::sharing::Sharing;
 use flockwork_model::sync_report::SyncReport;
 use flockwork_model::time::{Moment, Timestamp};
 
+use super::Cluster;
 use crate::effect::Effect;
-use crate::peer::Peer;
 
 /// Smallest change of the CPU load that is gossiped, in thousandths.
 const MIN_CPU_CHANGE_PERMILLE: u16 = 100;
@@ -36,9 +36,9 @@ pub(crate) struct Workload {
     pub(crate) held_partitions: PartitionSet,
 }
 
-impl Peer {
+impl Cluster {
     /// Updates the load of the machine: CPU load in thousandths, and free memory in bytes.
-    pub fn handle_machine_load(&mut self, cpu_permille: u16, memory_available_bytes: u64) {
+    pub(crate) fn handle_machine_load(&mut self, cpu_permille: u16, memory_available_bytes: u64) {
         self.membership.update_own(|info| {
             // Each change is gossiped to all members, so small changes are left out.
             if info.load.cpu_permille.abs_diff(cpu_permille) >= MIN_CPU_CHANGE_PERMILLE {
@@ -52,7 +52,7 @@ impl Peer {
     }
 
     /// Changes the name of this node, and tells the other members at once.
-    pub fn rename(&mut self, name: String) {
+    pub(crate) fn rename(&mut self, name: String) {
         self.membership.update_own(|info| info.name = name);
         self.gossip_urgently = true;
     }

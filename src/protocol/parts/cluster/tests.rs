@@ -1,0 +1,48 @@
+use flockwork_model::id::Partition;
+use flockwork_model::member::Status;
+
+use super::ClusterEvent;
+use crate::parts::testing::{NOW, OTHER, after, cluster_with, config, info, joining_cluster};
+
+#[test]
+fn a_node_with_silent_seeds_serves_only_after_the_grace_period() {
+    let (mut founder, mut joiner) = (joining_cluster(false), joining_cluster(true));
+    founder.try_to_join(NOW);
+    joiner.try_to_join(NOW);
+    assert_eq!((founder.status(), joiner.status()), (Status::Serving, Status::Joining));
+    joiner.try_to_join(after(config().timing.join_grace));
+    assert_eq!(joiner.status(), Status::Serving);
+}
+
+#[test]
+fn a_drain_can_end_unless_the_node_leaves() {
+    let mut cluster = cluster_with(&[]);
+    cluster.set_draining(NOW, true);
+    assert!(!cluster.takes_jobs());
+    cluster.set_draining(NOW, false);
+    assert!(cluster.takes_jobs());
+    cluster.begin_to_leave(NOW);
+    cluster.set_draining(NOW, false);
+    assert!(!cluster.takes_jobs());
+}
+
+#[test]
+fn a_new_member_is_reported_and_changes_the_ring_once() {
+    let mut cluster = cluster_with(&[]);
+    cluster.handle_node_infos(NOW, vec![info(OTHER)]);
+    cluster.read_membership();
+    assert!(std::iter::from_fn(|| cluster.poll_event()).any(|event| matches!(event, ClusterEvent::MemberBack(OTHER))));
+    assert!(cluster.update_ring(NOW.moment).is_some_and(|change| change.former.is_some()));
+    assert!(cluster.update_ring(NOW.moment).is_none());
+}
+
+#[test]
+fn a_long_pause_ends_all_ownership() {
+    let mut cluster = cluster_with(&[OTHER]);
+    cluster.handle_timeout(NOW);
+    assert!(cluster.decides_for(Partition(0)));
+    cluster.notice_pause(after(config().timing.suspicion_max * 10));
+    cluster.read_membership();
+    assert!(!cluster.decides_for(Partition(0)));
+    assert!(std::iter::from_fn(|| cluster.poll_event()).any(|event| matches!(event, ClusterEvent::PartitionsLost)));
+}

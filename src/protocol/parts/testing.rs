@@ -1,0 +1,52 @@
+//! Builds the lower parts of one node for unit tests. Other members exist only as node infos.
+
+use std::time::Duration;
+
+use super::cluster::Cluster;
+use crate::records::Records;
+use flockwork_model::config::{Config, Profile};
+use flockwork_model::id::{Actor, Generation, NodeId};
+use flockwork_model::member::{NodeInfo, Status};
+use flockwork_model::resources::{Cpus, Resources};
+use flockwork_model::time::{Moment, Now, Timestamp};
+
+pub(super) const ME: Actor = Actor { node: NodeId(1), generation: Generation(1) };
+pub(super) const OTHER: NodeId = NodeId(2);
+pub(super) const NOW: Now = Now { moment: Moment::START, wall: Timestamp(1_800_000_000_000) };
+
+pub(super) fn after(time: Duration) -> Now {
+    Now { moment: NOW.moment + time, wall: NOW.wall + time }
+}
+
+pub(super) fn config() -> Config {
+    let mut config = Config::new(Profile::Lan, Resources { cpus: Cpus::whole(1), slots: 1, ..Resources::default() });
+    config.cluster.partitions = 16;
+    config
+}
+
+pub(super) fn info(node: NodeId) -> NodeInfo {
+    let Config { cluster, capacity, drivers, weight, .. } = config();
+    let cluster_addr = ([10, 0, 0, node.0 as u8], 7071).into();
+    NodeInfo { cluster, capacity, drivers, weight, cluster_addr, ..NodeInfo::sample(node.0) }
+}
+
+pub(super) fn joining_cluster(has_seeds: bool) -> Cluster {
+    let records = Records::load(config().cluster.partitions, Vec::new(), NOW.moment, |_, _| NOW.moment);
+    let own = NodeInfo { status: Status::Joining, ..info(ME.node) };
+    Cluster::new(NOW, config(), own, Vec::new(), has_seeds, &records, 1)
+}
+
+/// Returns a serving node that decides for all partitions.
+pub(super) fn cluster_with(others: &[NodeId]) -> Cluster {
+    let mut cluster = joining_cluster(false);
+    cluster.set_status(NOW, Status::Serving);
+    cluster.handle_node_infos(NOW, others.iter().copied().map(info).collect());
+    cluster.read_membership();
+    while cluster.poll_event().is_some() {}
+    cluster.update_ring(NOW.moment);
+    cluster.update_absences(NOW);
+    for partition in cluster.ring().all() {
+        cluster.take_over(NOW.moment, partition, [].into());
+    }
+    cluster
+}
