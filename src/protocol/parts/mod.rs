@@ -3,5 +3,6 @@
 pub(crate) mod agenda;
 pub(crate) mod cluster;
 mod quarantine;
+pub(crate) mod replica;
 #[cfg(test)]
 mod testing;

@@ -1,13 +1,19 @@
 //! Builds the lower parts of one node for unit tests. Other members exist only as node infos.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::cluster::Cluster;
+use super::replica::Replica;
 use crate::records::Records;
+use crate::storage_queue::Outgoing;
 use flockwork_model::config::{Config, Profile};
 use flockwork_model::id::{Actor, Generation, NodeId};
+use flockwork_model::id::{Dot, ObjectId};
+use flockwork_model::job::{Job, Submission};
 use flockwork_model::member::{NodeInfo, Status};
 use flockwork_model::resources::{Cpus, Resources};
+use flockwork_model::spec::Spec;
 use flockwork_model::time::{Moment, Now, Timestamp};
 
 pub(super) const ME: Actor = Actor { node: NodeId(1), generation: Generation(1) };
@@ -49,4 +55,30 @@ pub(super) fn cluster_with(others: &[NodeId]) -> Cluster {
         cluster.take_over(NOW.moment, partition, [].into());
     }
     cluster
+}
+
+pub(super) const JOB: ObjectId = ObjectId(7);
+
+pub(super) fn replica() -> Replica {
+    Replica::new(NOW, ME, &config(), Vec::new(), &[].into(), &[])
+}
+
+pub(super) fn job(dot: Dot) -> Job {
+    let spec = Spec { command: vec!["true".to_owned()], ..Spec::default() };
+    Job::new(JOB, Arc::new(Submission::new(spec, NOW.wall, ME.node, vec![ME.node])), dot)
+}
+
+/// Writes a new job, and returns its revision.
+pub(super) fn submit(replica: &mut Replica, cluster: &Cluster) -> u64 {
+    let record = job(replica.next_dot());
+    replica.save_and_push(cluster, NOW, record)
+}
+
+pub(super) fn commit(replica: &mut Replica, cluster: &Cluster) {
+    let commit = replica.poll_commit(cluster, NOW).expect("something has changed");
+    replica.handle_committed(cluster, NOW, commit.number);
+}
+
+pub(super) fn outgoing(replica: &mut Replica) -> Vec<Outgoing> {
+    std::iter::from_fn(|| replica.poll_outgoing()).collect()
 }

@@ -42,7 +42,7 @@ impl Peer {
         if to == self.cluster.id() {
             self.agenda.defer(Action::Deliver(Box::new(message)));
         } else {
-            self.send(to, message);
+            self.replica.send(&self.cluster, to, message);
         }
     }
 
@@ -64,7 +64,7 @@ impl Peer {
             scale: self.cluster.scale(),
             gossip_interval: self.cluster.config().timing.gossip_interval,
             exclusive_start_delay: self.cluster.exclusive_start_delay(),
-            records: &self.records,
+            records: self.replica.records(),
             changed: self.agenda.jobs_to_reconcile(),
             pods: &self.pods,
         };
@@ -81,7 +81,7 @@ impl Peer {
             scale: self.cluster.scale(),
             gossip_interval: self.cluster.config().timing.gossip_interval,
             exclusive_start_delay: self.cluster.exclusive_start_delay(),
-            records: &self.records,
+            records: self.replica.records(),
             changed: self.agenda.jobs_to_reconcile(),
             pods: &self.pods,
         }
@@ -96,7 +96,7 @@ impl Peer {
     }
 
     pub(super) fn count_work(&mut self, job: ObjectId) {
-        self.agenda.add_work(self.records.get(job).map_or(1, |held| held.weight()));
+        self.agenda.add_work(self.replica.records().get(job).map_or(1, |held| held.weight()));
     }
 
     /// Counts a decision about the job. Returns `false` if the record is quarantined: this node must not act on it
@@ -112,15 +112,15 @@ impl Peer {
     /// Reconciles the jobs of a partition that are open or owe hooks, because this node has begun or stopped deciding.
     pub(super) fn reconcile_partition(&mut self, partition: Partition) {
         let with_hooks = !self.cluster.has_bug(Bug::ForgetHooksAtTakeover);
-        let jobs = self.records.in_partition(partition);
+        let jobs = self.replica.records().in_partition(partition);
         let open = jobs.filter(|(_, held)| !held.state().is_terminal() || with_hooks && held.summary.owes_hooks());
         self.agenda.reconsider_all(open.map(|(job, _)| job));
     }
 
     pub(super) fn reconcile_open_jobs(&mut self, concerned: Concerned) {
-        let has_run = |job: &ObjectId| self.records.get(*job).is_some_and(|held| held.summary.has_attempts());
+        let has_run = |job: &ObjectId| self.replica.records().get(*job).is_some_and(|held| held.summary.has_attempts());
         let is_concerned = |job: &ObjectId| concerned == Concerned::AllJobs || has_run(job);
-        self.agenda.reconsider_all(self.records.open().iter().copied().filter(is_concerned));
+        self.agenda.reconsider_all(self.replica.records().open().iter().copied().filter(is_concerned));
     }
 
     /// Begins one batch of the reviews that are due. The others stay due, so a new job never waits behind thousands of them.
@@ -129,8 +129,8 @@ impl Peer {
             return;
         }
         let (mut jobs, mut weight) = (Vec::new(), 0);
-        while let Some(job) = self.records.take_due_review(now) {
-            weight += self.records.get(job).map_or(1, |held| held.weight());
+        while let Some(job) = self.replica.take_due_review(now) {
+            weight += self.replica.records().get(job).map_or(1, |held| held.weight());
             self.agenda.reconsider(job);
             jobs.push(job);
             if weight >= MAX_REVIEW_WEIGHT_PER_STEP {

@@ -23,11 +23,11 @@ impl Peer {
             // This node is about to stop. If it accepted data now, the sender would count a copy that disappears.
             return;
         }
-        self.note_copies(from, &message);
+        self.replica.note_copies(&self.cluster, from, &message);
         match message {
-            push @ Message::Push { .. } => self.handle_push(now, from, push),
-            Message::RequestPush { jobs } => self.handle_request_push(from, &jobs),
-            Message::Stored { seq, versions } => self.handle_stored(now, from, seq, &versions),
+            push @ Message::Push { .. } => self.replica.handle_push(&self.cluster, now, from, push),
+            Message::RequestPush { jobs } => self.replica.handle_request_push(&self.cluster, from, &jobs),
+            Message::Stored { seq, versions } => self.replica.handle_stored(&self.cluster, now, from, seq, &versions),
             Message::AbsentMembers { members } => {
                 if self.cluster.is_live(from) {
                     self.cluster.handle_absent_members(now, members);
@@ -47,7 +47,7 @@ impl Peer {
             Message::DurableSave { save } => self.end_earlier_saves(now, save),
             Message::RemovedJobs { jobs } => {
                 for job in jobs {
-                    self.storage_queue.send(Effect::DeleteJobFiles(job));
+                    self.replica.emit(Effect::DeleteJobFiles(job));
                 }
             }
             Message::RemovedAttempts { claims } => self.handle_removed_attempts(now, &claims),
@@ -76,7 +76,7 @@ impl Peer {
             }
             Message::Start { record, claim } => {
                 let job = record.id;
-                if self.absorb(now, from, record).is_some() {
+                if self.replica.absorb(&self.cluster, now, from, record).is_some() {
                     self.hand_out(now);
                     self.start_pod(now, job, claim);
                 }

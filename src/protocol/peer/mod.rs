@@ -43,7 +43,6 @@ mod messages;
 mod owner;
 mod reading;
 mod repair;
-mod replica;
 mod retention;
 mod runner;
 mod steps;
@@ -56,11 +55,11 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use flockwork_model::blob::{Blob, BlobRef};
+use flockwork_model::blob::{Blob, BlobId, BlobRef};
 use flockwork_model::config::Config;
 use flockwork_model::file::{FileContent, PIECE_BYTES};
-use flockwork_model::id::{Actor, Dot, KeyId, NodeId, ObjectId};
-use flockwork_model::job::{Job, JobState};
+use flockwork_model::id::{Actor, KeyId, NodeId, ObjectId};
+use flockwork_model::job::JobState;
 use flockwork_model::member::{NodeInfo, Status};
 use flockwork_model::packed::PackedRecord;
 use flockwork_model::previous_run::PreviousRunOutcomes;
@@ -74,46 +73,36 @@ use flockwork_model::wire::Probe;
 use self::clients::Caller;
 use self::owner::claims::PendingClaim;
 use self::repair::comparing::OpenFetch;
-use self::replica::ReplicaEvent;
-use self::replica::equal_copies::InSyncReplicas;
-use self::replica::full_disk::FullDisk;
-use self::replica::newer_checkpoints::NewerCheckpoint;
-use self::replica::receipts::CopyWaiter;
 use self::retention::files::KeptFiles;
 use self::retention::needed_jobs::NeededJobs;
 use self::runner::ranks::OwnRanks;
 use crate::agreement::Agreement;
 use crate::arrays::Arrays;
-use crate::blobs::Blobs;
 use crate::cache_lookups::CacheLookups;
 use crate::client_requests::{ClientRequests, RequestId, Requester};
 use crate::comparison::Comparison;
 use crate::convergence::{ConvergenceTimer, Rebalance};
 use crate::copies::sweep::Sweep;
 use crate::copies::verification::Verification;
-use crate::counters::{PeerCounters, RecordCounters};
+use crate::counters::PeerCounters;
 use crate::dependencies::Dependencies;
 use crate::early_claims::{EarlyClaims, TaskRates};
+use crate::effect::BlobFetchResult;
 use crate::event_follower::EventFollower;
 use crate::event_log::EventLog;
 use crate::flows::Flows;
 use crate::handoff::Handoff;
 use crate::heavy_requests::HeavyRequests;
 use crate::hooks::FailureSearches;
-use crate::job_statistics::JobStatistics;
 use crate::long_polls::LongPolls;
 use crate::parts::agenda::Agenda;
 use crate::parts::cluster::Cluster;
+use crate::parts::replica::Replica;
 use crate::pending_submits::PendingSubmits;
 use crate::placement::dispatcher::Dispatcher;
 use crate::pods::Pods;
-use crate::records::Records;
-use crate::replication::Replication;
-use crate::reported_outcomes::ReportedOutcomes;
 #[cfg(feature = "sabotage")]
 use crate::sabotage::Sabotage;
-use crate::storage_queue::StorageQueue;
-use crate::unlisted_holders::UnlistedHolders;
 use crate::verdict::{SeedSearch, VerdictMonitor};
 
 pub use crate::peer::runner::restarting::{CarriedPeer, Settling};
@@ -142,26 +131,7 @@ pub struct PeerStart {
 pub struct Peer {
     agenda: Agenda,
     cluster: Cluster,
-    records: Records,
-    blobs: Blobs,
-    /// Newer checkpoints of jobs, whose contents are being fetched.
-    newer_checkpoints: BTreeMap<ObjectId, NewerCheckpoint>,
-    /// The checkpoints that starting pods have yet to read.
-    unread_checkpoints: BTreeMap<ObjectId, Vec<BlobRef>>,
-    next_write: Dot,
-    reported_outcomes: ReportedOutcomes,
-    storage_queue: StorageQueue,
-    full_disk: FullDisk,
-    replication: Replication<CopyWaiter>,
-    /// The nodes whose push of a record was not acknowledged yet, because blobs are missing or this node would not keep
-    /// it.
-    unacknowledged_pushes: BTreeMap<ObjectId, BTreeSet<NodeId>>,
-    in_sync_replicas: InSyncReplicas,
-    unlisted_holders: UnlistedHolders,
-    replica_events: VecDeque<ReplicaEvent>,
-    record_counters: RecordCounters,
-    statistics: JobStatistics,
-
+    replica: Replica,
     dispatcher: Dispatcher,
     client_requests: ClientRequests,
     rng: StdRng,
@@ -225,55 +195,19 @@ impl Peer {
         let verdict = VerdictMonitor::new(now, me, timing);
         let client_requests = ClientRequests::new(me.generation, timing.resend_after, timing.acknowledge_within);
         let dispatcher = Dispatcher::new(now, config.capacity.clone(), node_info.load.sharing.as_deref(), !seed);
-        // Only the wall clock continued while this process was stopped. `known_at` was read from the same clock, so
-        // clock differences between machines do not matter. `submitted_at` comes from the coordinator's clock and is
-        // used only without it.
-        let known_at = |job: ObjectId, submitted_at| known_at.get(&job).copied().unwrap_or(submitted_at);
-        let known_since = |job, submitted_at| now.moment - now.wall.since(known_at(job, submitted_at));
-        let mut records = Records::load(config.cluster.partitions, stored, now.moment, known_since);
-        let mut blobs = Blobs::new();
-        let mut storage_queue = StorageQueue::default();
-        let naming = || records.iter().filter(|(_, held)| held.summary.names_blobs());
-        let named = naming().flat_map(|(job, held)| held.record().blobs().into_iter().map(move |blob| (job, blob)));
-        for unnamed in blobs.load(&stored_blobs, named) {
-            storage_queue.save_blob(unnamed);
-        }
-        let lacking: Vec<ObjectId> = if blobs.missing_count() == 0 {
-            Vec::new()
-        } else {
-            let lacks_any = |record: &Job| record.blobs().iter().any(|blob| blobs.is_missing(blob.id));
-            naming().filter(|(_, held)| lacks_any(&held.record())).map(|(job, _)| job).collect()
-        };
-        for job in lacking {
-            records.set_lacks_blobs(job, true);
-        }
-        let replication = Replication::new(me.generation, config.timing.resend_after);
-        let agenda = Agenda::new(&records);
+        let replica = Replica::new(now, me, &config, stored, &known_at, &stored_blobs);
+        let agenda = Agenda::new(replica.records());
         let mut sweep = Sweep::new(me.generation);
-        for job in records.files().removed_jobs() {
+        for job in replica.records().files().removed_jobs() {
             sweep.add(now.moment, *job);
         }
         let kept_files = KeptFiles::new(now.moment, config.file_retention);
         let comparison = Comparison::new(me.generation, config.timing.resend_after * 4);
-        let cluster = Cluster::new(now, config, node_info, members, has_seeds, &records, rng.next_u64());
+        let cluster = Cluster::new(now, config, node_info, members, has_seeds, replica.records(), rng.next_u64());
         Self {
             agenda,
             cluster,
-            records,
-            blobs,
-            newer_checkpoints: BTreeMap::new(),
-            unread_checkpoints: BTreeMap::new(),
-            next_write: Dot { actor: me, counter: 1 },
-            reported_outcomes: ReportedOutcomes::default(),
-            storage_queue,
-            full_disk: FullDisk::default(),
-            replication,
-            unacknowledged_pushes: BTreeMap::new(),
-            in_sync_replicas: InSyncReplicas::default(),
-            unlisted_holders: UnlistedHolders::default(),
-            replica_events: VecDeque::new(),
-            record_counters: RecordCounters::default(),
-            statistics: JobStatistics::default(),
+            replica,
             dispatcher,
             client_requests,
             rng,
@@ -352,9 +286,9 @@ impl Peer {
         let timeouts = [
             self.agenda.continue_at(),
             self.cluster.poll_timeout(),
-            self.cluster.next_gossip_at(self.records.open().is_empty()),
-            self.replica_timeout(),
-            self.records.next_review_at().map(|due| self.agenda.review_batch().next_begins_at(due)),
+            self.cluster.next_gossip_at(self.replica.records().open().is_empty()),
+            self.replica.poll_timeout(),
+            self.replica.records().next_review_at().map(|due| self.agenda.review_batch().next_begins_at(due)),
             self.dispatcher.poll_timeout(),
             self.client_requests.poll_timeout(),
             self.comparison.poll_timeout(),
@@ -417,7 +351,7 @@ impl Peer {
     /// Gossips a measurement of the disk, if it has changed much.
     pub fn handle_disk(&mut self, disk: Disk) {
         if disk.free > 2 * disk.reserved + PIECE_BYTES as u64 {
-            self.full_disk.handle_space();
+            self.replica.handle_disk_space();
         }
         self.dispatcher.report_disk(disk);
     }
@@ -430,12 +364,12 @@ impl Peer {
     /// Handles the present set of revoked tokens whose jobs are cancelled.
     pub fn handle_revoked_tokens(&mut self, now: Now, tokens: BTreeSet<KeyId>) {
         if self.cluster.set_revoked_tokens(tokens) {
-            for job in self.records.open_with_token().collect::<Vec<_>>() {
+            for job in self.replica.records().open_with_token().collect::<Vec<_>>() {
                 // Running jobs come first. There are few of them.
-                if self.records.get(job).is_some_and(|held| held.state() == JobState::Running) {
+                if self.replica.records().get(job).is_some_and(|held| held.state() == JobState::Running) {
                     self.agenda.reconsider(job);
                 } else {
-                    self.records.schedule_review(job, Some(now.moment));
+                    self.replica.schedule_review(job, Some(now.moment));
                 }
             }
         }
@@ -463,5 +397,51 @@ impl Peer {
     /// Sets by how many milliseconds the clock of this node is ahead of the median clock of the members.
     pub fn set_clock_lead(&mut self, ms: i64) {
         self.cluster.set_clock_lead(ms);
+    }
+
+    /// Handles by how many milliseconds the clocks of other members are ahead of this node's.
+    pub fn handle_clock_skews(&mut self, now: Now, skews: impl IntoIterator<Item = i64>) {
+        self.replica.handle_clock_skews(&mut self.cluster, &mut self.agenda, now, skews);
+    }
+
+    /// Handles the result of an [`Effect::FetchBlob`].
+    pub fn handle_blob(&mut self, now: Now, from: NodeId, id: BlobId, fetched: BlobFetchResult) {
+        self.replica.handle_blob(&self.cluster, now, from, id, fetched);
+    }
+
+    /// Takes a blob that this node has fetched for a client, so that it need not be fetched again.
+    pub fn handle_read_blob(&mut self, now: Now, blob: Blob) {
+        self.replica.handle_read_blob(&self.cluster, now, blob);
+    }
+
+    /// Handles a blob that was damaged on disk and deleted. It is fetched again from another node.
+    pub fn handle_blob_damaged(&mut self, id: BlobId) {
+        self.replica.handle_blob_damaged(&self.cluster, id);
+    }
+
+    /// Handles the success of commit `number`: its contents are on disk.
+    pub fn handle_committed(&mut self, now: Now, number: u64) {
+        self.replica.handle_committed(&self.cluster, now, number);
+    }
+
+    /// Handles the failure of commit `number` because the disk is full. The disk is unchanged.
+    pub fn handle_commit_failed(&mut self, now: Now, number: u64) {
+        self.replica.handle_commit_failed(&mut self.cluster, now, number);
+    }
+
+    /// Gives up the pieces in commit `number`, because they would fill the disk. The other writes of the commit are
+    /// repeated.
+    pub fn refuse_pieces(&mut self, now: Now, number: u64) {
+        self.replica.refuse_pieces(&self.cluster, now, number);
+    }
+
+    /// For a while, this node takes no new files.
+    pub fn note_nearly_full_disk(&mut self, now: Now) {
+        self.replica.note_nearly_full_disk(now);
+    }
+
+    /// Handles a measurement of the disk: people with the role `submit` share `bytes` free bytes.
+    pub fn handle_free_disk(&mut self, bytes: u64) {
+        self.replica.handle_free_disk(bytes);
     }
 }

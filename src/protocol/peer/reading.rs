@@ -21,9 +21,9 @@ impl Peer {
     pub fn snapshot(&self, now: Now) -> Snapshot {
         let owned = self.cluster.ring().owned().filter(|partition| self.cluster.decides_for(*partition));
         let jobs = JobCounts {
-            held: self.records.len() as u64,
-            open: self.records.open().len() as u64,
-            owned: owned.map(|partition| u64::from(self.records.open_in(partition))).sum(),
+            held: self.replica.records().len() as u64,
+            open: self.replica.records().open().len() as u64,
+            owned: owned.map(|partition| u64::from(self.replica.records().open_in(partition))).sum(),
             waiting: self.dispatcher.queue().backlog() as u64,
             impossible: self.dispatcher.queue().unplaceable() as u64,
             pods: self.pods.iter().count() as u64,
@@ -37,7 +37,7 @@ impl Peer {
         let counters = self
             .counters
             .values()
-            .chain(self.record_counters.values())
+            .chain(self.replica.counters().values())
             .chain(self.cluster.membership().counters())
             .collect();
         Snapshot {
@@ -56,7 +56,7 @@ impl Peer {
             convergence: self.convergence(now),
             quarantined: self.agenda.quarantine().named(),
             jobs,
-            statistics: self.statistics.clone(),
+            statistics: self.replica.statistics().clone(),
             round_trips: self.cluster.membership().round_trips(),
             commit_times: Histogram::default(),
             counters,
@@ -73,7 +73,7 @@ impl Peer {
 
     /// Returns the job records of this node, for the simulator's checkers.
     pub fn records(&self) -> &Records {
-        &self.records
+        self.replica.records()
     }
 
     /// Returns the membership, for the debug pages and the simulator's checkers.
@@ -87,12 +87,12 @@ impl Peer {
     }
 
     pub fn blobs(&self) -> &crate::blobs::Blobs {
-        &self.blobs
+        self.replica.blobs()
     }
 
     /// Returns a blob that this node has in memory and not yet on disk, for nodes that ask for it.
     pub fn unstored_blob(&self, id: BlobId) -> Option<&Blob> {
-        self.blobs.unstored(id)
+        self.replica.blobs().unstored(id)
     }
 
     /// Returns whether this node decides for `partition` now: it is the owner and caught up.
@@ -103,5 +103,15 @@ impl Peer {
     /// By how much ages that come from the wall clock may be too high.
     pub fn doubted_time(&self, now: Now) -> Duration {
         self.cluster.doubted_time(now)
+    }
+
+    /// Returns whether all records of this node are on disk and confirmed by the nodes that should have them.
+    pub fn is_fully_replicated(&self) -> bool {
+        self.replica.is_fully_replicated()
+    }
+
+    /// Whether a record of this node lacks the blob, and may get it.
+    pub fn misses_blob(&self, id: BlobId) -> bool {
+        self.replica.misses_blob(id)
     }
 }

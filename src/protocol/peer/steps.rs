@@ -11,13 +11,13 @@ use flockwork_model::wire::Message;
 
 use super::Peer;
 use super::clients::Caller;
-use super::replica::ReplicaEvent;
 use crate::absences::Concerned;
 use crate::client_requests::Requester;
 use crate::effect::Effect;
 use crate::parts::agenda::{Action, MAX_WORK_PER_STEP};
 use crate::parts::cluster::ClusterEvent;
 use crate::parts::cluster::own_info::Workload;
+use crate::parts::replica::ReplicaEvent;
 use crate::placement::dispatcher::{Action as Placed, Dispatcher};
 use crate::storage_queue::Outgoing;
 
@@ -25,7 +25,7 @@ impl Peer {
     /// Returns the next effect to carry out, or `None` when nothing is left to do.
     pub fn poll_effect(&mut self, now: Now) -> Option<Effect> {
         loop {
-            match self.storage_queue.poll() {
+            match self.replica.poll_outgoing() {
                 Some(Outgoing::Effect(Effect::StartPod(start))) => {
                     if self.check_start(now, &start) {
                         return Some(Effect::StartPod(start));
@@ -35,7 +35,9 @@ impl Peer {
                 Some(Outgoing::Answer { call, response }) => {
                     self.handle_response(now, self.cluster.id(), call, response)
                 }
-                Some(Outgoing::Stored { to, seq, copies }) => return Some(self.acknowledge(to, seq, copies)),
+                Some(Outgoing::Stored { to, seq, copies }) => {
+                    return Some(self.replica.acknowledge(&self.cluster, to, seq, copies));
+                }
                 None if self.run_internal_steps(now) => {}
                 None => break,
             }
@@ -44,15 +46,17 @@ impl Peer {
         let has_work = self.heavy_requests.end_step() | self.dispatcher.end_step()
             || self.repair_has_work()
             || self.retention_has_work();
-        self.agenda.update_review_batch(|job| self.storage_queue.is_stored(job) && self.replication.is_complete(job));
+        self.agenda.update_review_batch(|job| {
+            self.replica.storage_queue().is_stored(job) && self.replica.replication().is_complete(job)
+        });
         self.agenda.end_step(now.moment, has_work);
-        self.next_commit(now).map(Effect::Commit)
+        self.replica.poll_commit(&self.cluster, now).map(Effect::Commit)
     }
 
     pub fn handle_timeout(&mut self, now: Now) {
         let moment = now.moment;
         self.cluster.handle_timeout(now);
-        self.handle_replica_timeout(now);
+        self.replica.handle_timeout(&self.cluster, now);
         self.hand_out(now);
         self.comparison.handle_timeout(moment);
         self.dispatch(now, Dispatcher::handle_timeout);
@@ -66,17 +70,17 @@ impl Peer {
         self.begin_reviews(moment);
         self.wake_overdue(moment);
         self.ask_about_candidates(now);
-        self.retry_full_disk(now);
+        self.replica.retry_full_disk(&mut self.cluster, now);
         if self.next_routine <= moment {
             self.next_routine = moment + self.jittered(self.cluster.config().timing.compare_interval);
             if self.cluster.update_clock(now) {
-                self.save_clock();
+                self.replica.save_clock(&self.cluster);
             }
             self.compare_with_random_member(now);
-            self.resend_overdue_objects(moment);
-            self.review_unlisted_holders(moment);
+            self.replica.resend_overdue_objects(&self.cluster, &mut self.agenda, moment);
+            self.replica.review_unlisted_holders(&self.cluster, moment);
             self.review_retention(now);
-            self.records.evict_idle();
+            self.replica.evict_idle();
         }
     }
 
@@ -85,7 +89,7 @@ impl Peer {
         let mut progress = self.cluster.read_membership() | self.hand_out(now);
         if self.cluster.update_hold_back() {
             self.reconcile_open_jobs(Concerned::AllJobs);
-            self.save_changed_members();
+            self.replica.save_changed_members(&self.cluster);
         }
         progress |= self.cluster.search_old_disk(now) | self.hand_out(now);
         progress |= self.refresh_ring(now);
@@ -108,8 +112,8 @@ impl Peer {
         progress |= self.run_changed_arrays(now) | self.hand_out(now);
         progress |= self.look_up_equal_jobs(now);
         progress |= self.place(now);
-        progress |= self.send_pushes(now.moment);
-        progress |= self.fetch_blobs(now);
+        progress |= self.replica.send_pushes(&self.cluster, now.moment);
+        progress |= self.replica.fetch_blobs(&self.cluster, now);
         progress |= self.send_questions(now);
         progress | self.hand_out(now) | self.gossip(now)
     }
@@ -123,14 +127,14 @@ impl Peer {
                 self.serve(now, Caller::LocalClient { call }, request);
                 self.hand_out(now);
             } else {
-                self.send(node, Message::Request { call, request });
+                self.replica.send(&self.cluster, node, Message::Request { call, request });
             }
         }
         progress |= self.serve_heavy(now);
         while let Some((requester, response)) = self.client_requests.poll_reply() {
             progress = true;
             match requester {
-                Requester::Client(request) => self.storage_queue.send(Effect::Reply { request, response }),
+                Requester::Client(request) => self.replica.emit(Effect::Reply { request, response }),
                 Requester::EventFollower(node) => self.handle_followed_events(now.moment, node, response),
                 Requester::Dependency(job) => self.handle_dependency(now, job, &response),
                 Requester::Cache(input) => self.handle_cache_answer(now, input, &response),
@@ -172,7 +176,7 @@ impl Peer {
         while let Some(action) = self.dispatcher.poll_action() {
             progress = true;
             match action {
-                Placed::Send(to, message) => self.send(to, *message),
+                Placed::Send(to, message) => self.replica.send(&self.cluster, to, *message),
                 Placed::Claim(job, nodes) => self.claim_job(now, job, &nodes),
                 Placed::Reconsider(job) => self.agenda.reconsider(job),
                 Placed::Preempt(key) => {
@@ -191,7 +195,7 @@ impl Peer {
         loop {
             if let Some(event) = self.cluster.poll_event() {
                 self.handle_cluster_event(now, event);
-            } else if let Some(event) = self.replica_events.pop_front() {
+            } else if let Some(event) = self.replica.poll_event() {
                 self.handle_replica_event(now, event);
             } else if let Some(action) = self.agenda.poll_action() {
                 self.carry_out_action(now, action);
@@ -204,21 +208,21 @@ impl Peer {
 
     fn handle_cluster_event(&mut self, now: Now, event: ClusterEvent) {
         match event {
-            ClusterEvent::Effect(effect) => self.storage_queue.send(effect),
-            ClusterEvent::Send { to, message } => self.send(to, message),
+            ClusterEvent::Effect(effect) => self.replica.emit(effect),
+            ClusterEvent::Send { to, message } => self.replica.send(&self.cluster, to, message),
             ClusterEvent::MemberGone(node) => {
-                self.replication.handle_node_down(node);
+                self.replica.handle_node_down(node);
                 self.comparison.handle_node_down(node);
                 self.agenda.reconsider_all(self.dispatcher.handle_node_down(node));
             }
             ClusterEvent::MemberBack(node) => {
-                self.blobs.handle_node_returned(node);
+                self.replica.handle_node_returned(node);
                 self.dispatch(now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
             }
             ClusterEvent::MembersChanged(kind) => {
                 self.publish_event(now, kind);
                 if self.cluster.note_changed_members(now.moment) {
-                    self.save_changed_members();
+                    self.replica.save_changed_members(&self.cluster);
                 }
             }
             ClusterEvent::PartitionsLost => self.comparison.start_over(),
@@ -292,18 +296,18 @@ impl Peer {
         };
         load.sharing = self.dispatch(now, |dispatcher, cx| dispatcher.sharing_to_gossip(cx, &load));
         let services = self.pods.services().take(MAX_SERVICES_OF_NODE).cloned().collect();
-        let held_partitions = self.held_or_on_disk();
+        let held_partitions = self.replica.held_or_on_disk();
         self.cluster.set_workload(Workload { load, idle_since, waiting, services, held_partitions });
 
         // The report travels with the ring, so a member that sees the new ring also sees the copies that must move.
         let observation = self.observe(now);
         let has_new_report = self.verdict.handle_observation(now, observation, self.cluster.view());
         if let Some(effect) = self.cluster.take_changed_info(now.moment, self.verdict.own_report(), has_new_report) {
-            self.storage_queue.send(effect);
+            self.replica.emit(effect);
         }
         if is_due {
             self.cluster.try_to_join(now);
-            self.save_members_when_due(now.moment);
+            self.replica.save_members_when_due(&mut self.cluster, now.moment);
             self.compare_with_handoff_targets(now.moment);
             self.follow_events(now.moment);
         }

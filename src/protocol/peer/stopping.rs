@@ -15,7 +15,7 @@ impl Peer {
     /// Starts a drain (`true`) or ends it (`false`). Has no effect once the node leaves.
     pub fn drain(&mut self, now: Now, on: bool) {
         if self.cluster.status() == Status::ReadOnly {
-            self.full_disk.handle_drain(on);
+            self.replica.drain_after_recovery(on);
         } else {
             self.cluster.set_draining(now, on);
         }
@@ -43,7 +43,7 @@ impl Peer {
     pub fn leave(&mut self, now: Now) {
         self.begin_handoff();
         self.cluster.begin_to_leave(now);
-        self.save_changed_members();
+        self.replica.save_changed_members(&self.cluster);
         self.return_pods(now, EndCause::NodeStop);
     }
 
@@ -55,7 +55,7 @@ impl Peer {
         }
         // A node acknowledges a record only if it would keep it by its own view of the ring. So all nodes that
         // acknowledged know that this node leaves.
-        self.pods.iter().next().is_none() && self.is_fully_replicated() && self.is_every_partition_handed_off()
+        self.pods.iter().next().is_none() && self.replica.is_fully_replicated() && self.is_every_partition_handed_off()
     }
 
     /// Sets whether this node takes jobs. If not, it returns its attempts. It keeps its records, unlike in a drain.

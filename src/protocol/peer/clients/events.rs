@@ -40,9 +40,9 @@ impl Peer {
         let is_stored = matches!(kind, EventKind::Job { .. } | EventKind::Overlap { .. });
         let note = Effect::LogEvent(self.event_log.add(now.wall, kind));
         if is_stored {
-            self.storage_queue.send_when_stored(note);
+            self.replica.emit_when_stored(note);
         } else {
-            self.storage_queue.send(note);
+            self.replica.emit(note);
         }
         self.wake(now.moment, Topic::Events);
     }
@@ -61,7 +61,7 @@ impl Peer {
         // Each node publishes its own events about members. So this node ignores those of other nodes.
         let is_news = |event: &Event| node == self.cluster.id() || !matches!(event.kind, EventKind::Member { .. });
         for event in events.into_iter().filter(is_news) {
-            self.storage_queue.send(Effect::PublishEvent { node, event });
+            self.replica.emit(Effect::PublishEvent { node, event });
         }
         self.follow_events(now);
     }
@@ -70,7 +70,7 @@ impl Peer {
     /// changed.
     fn publish_state_change(&mut self, now: Now, before: Option<&Job>, record: &Job) {
         let job = record.id;
-        if record.is_file() || !self.cluster.decides_for(self.records.partition_of(job)) {
+        if record.is_file() || !self.cluster.decides_for(self.replica.records().partition_of(job)) {
             return;
         }
         let (before, after) = (before.map(event_state), event_state(record));

@@ -15,8 +15,8 @@ use crate::records::Held;
 
 impl Peer {
     pub(super) fn explain(&self, now: Now, job: ObjectId) -> Response {
-        let partition = self.records.partition_of(job);
-        let Some(held) = self.records.get(job).filter(|_| self.cluster.decides_for(partition)) else {
+        let partition = self.replica.records().partition_of(job);
+        let Some(held) = self.replica.records().get(job).filter(|_| self.cluster.decides_for(partition)) else {
             return Response::NotOwner;
         };
         let record = held.record();
@@ -58,7 +58,7 @@ impl Peer {
         let view = self.cluster.view();
         if record.has_tasks()
             && !held.state().is_terminal()
-            && let Some(reason) = self.reason_to_hold_tasks(record.id)
+            && let Some(reason) = self.replica.reason_to_hold_tasks(&self.cluster, record.id)
         {
             return reason.into();
         }
@@ -71,7 +71,7 @@ impl Peer {
             return reason;
         }
         if let Some(reason) = pending_reason(record, view, now.wall, due_at) {
-            return reason.with_queue_setting(record, self.records.queues(), now.wall);
+            return reason.with_queue_setting(record, self.replica.records().queues(), now.wall);
         }
         let name = |node: NodeId| view.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone());
         match owner_decides(now.moment, record, &self.owner_context(now.moment, held)) {

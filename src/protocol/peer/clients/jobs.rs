@@ -23,7 +23,7 @@ impl Peer {
         // The ids of tasks begin with the first digits of their arrays, so only their full ids count.
         let is_full = prefix.low == prefix.high;
         let is_job = |held: &Held<'_>| !held.summary.is_task() && !held.summary.is_file();
-        let found = self.records.with_prefix(prefix).filter(|(_, held)| is_full || is_job(held));
+        let found = self.replica.records().with_prefix(prefix).filter(|(_, held)| is_full || is_job(held));
         let mut found = found.map(|(job, _)| job);
         match (found.next(), found.next()) {
             (Some(job), None) => match prefix.task {
@@ -59,15 +59,18 @@ impl Peer {
 
     fn find_task(&self, array: ObjectId, number: u32) -> Result<ObjectId, Response> {
         let task = array.of_task(number);
-        if self.records.get(task).is_some() {
+        if self.replica.records().get(task).is_some() {
             return Ok(task);
         }
-        if !self.cluster.decides_for(self.records.partition_of(array)) {
+        if !self.cluster.decides_for(self.replica.records().partition_of(array)) {
             return Err(Response::NotOwner);
         }
         let error = RequestError::new(ErrorCode::NotFound, format!("job {array} has no task {number}"));
-        let creates_more =
-            self.records.get(array).is_some_and(|held| held.summary.is_array() && !held.state().is_terminal());
+        let creates_more = self
+            .replica
+            .records()
+            .get(array)
+            .is_some_and(|held| held.summary.is_array() && !held.state().is_terminal());
         let has_older_node = lowest_level(self.cluster.view()) < UNCREATED_TASKS_LEVEL;
         Err(Response::Refused(if creates_more && has_older_node {
             error.with_hint("until all nodes are upgraded, a task can be named only after its array has created it")
@@ -77,16 +80,17 @@ impl Peer {
     }
 
     pub(super) fn job_answer(&self, now: Now, job: ObjectId) -> Response {
-        let Some(held) = self.records.get(job) else {
+        let Some(held) = self.replica.records().get(job) else {
             return Response::NotOwner;
         };
-        let partition = self.records.partition_of(job);
-        let known_copies = self.replication.known_copies(job, held.version);
+        let partition = self.replica.records().partition_of(job);
+        let known_copies = self.replica.replication().known_copies(job, held.version);
         let agrees = |node: NodeId| match &known_copies {
             Some(copies) => copies.contains(&node),
             None => {
-                self.in_sync_replicas.agrees(partition, node)
-                    || !self.replication.is_spreading(job) && !self.cluster.ring().is_temporary_replica(node, partition)
+                self.replica.in_sync_replicas().agrees(partition, node)
+                    || !self.replica.replication().is_spreading(job)
+                        && !self.cluster.ring().is_temporary_replica(node, partition)
             }
         };
         let me = self.cluster.id();
@@ -103,11 +107,11 @@ impl Peer {
 
     /// Changes a job, and returns the answer for the client.
     pub(super) fn update_job(&mut self, now: Now, job: ObjectId, update: &Update) -> Response {
-        let Some(record) = self.records.get(job).map(|held| held.record()) else { return Response::NotOwner };
+        let Some(record) = self.replica.records().get(job).map(|held| held.record()) else { return Response::NotOwner };
         if let Err(refusal) = record.check_update(update).and_then(|()| require_changes(self.cluster.view())) {
             return Response::Refused(refusal);
         }
-        self.write(now, job, |record, dot| record.update(dot, now.wall, update));
+        self.replica.write(&self.cluster, now, job, |record, dot| record.update(dot, now.wall, update));
         self.job_answer(now, job)
     }
 
@@ -117,7 +121,7 @@ impl Peer {
             return Response::Refused(refusal);
         }
         let at = self.cluster.clock().agreed(now);
-        self.write(now, job, |record, dot| record.set_paused(dot, is_paused, at));
+        self.replica.write(&self.cluster, now, job, |record, dot| record.set_paused(dot, is_paused, at));
         self.job_answer(now, job)
     }
 
@@ -126,7 +130,7 @@ impl Peer {
         let answered = self.schedule_record(job).and_then(|record| match action {
             ScheduleAction::Trigger { at } => self.trigger(now, &record, at),
             ScheduleAction::Retire { reason } => {
-                self.stop_job(now, job, StopKind::TimedOut, reason, false);
+                self.replica.stop_job(&self.cluster, now, job, StopKind::TimedOut, reason, false);
                 Ok(job)
             }
         });
@@ -134,11 +138,14 @@ impl Peer {
     }
 
     fn schedule_record(&self, job: ObjectId) -> Result<Arc<Job>, RequestError> {
-        self.records.get(job).map(|held| held.record()).filter(|record| record.kind() == Kind::Schedule).ok_or_else(
-            || {
+        self.replica
+            .records()
+            .get(job)
+            .map(|held| held.record())
+            .filter(|record| record.kind() == Kind::Schedule)
+            .ok_or_else(|| {
                 RequestError::new(ErrorCode::Conflict, format!("job {job} is no schedule"))
                     .with_hint("a schedule is a job with `--cron` or `--every`")
-            },
-        )
+            })
     }
 }

@@ -18,12 +18,12 @@ impl Peer {
     pub(super) fn node_impact(&self, node: NodeId) -> NodeImpact {
         let decided = || self.cluster.ring().owned().filter(|partition| self.cluster.decides_for(*partition));
         let mut found = NodeImpact { partitions: decided().collect(), ..NodeImpact::default() };
-        for job in self.records.open() {
+        for job in self.replica.records().open() {
             self.count_if_running(&mut found, node, *job);
         }
         let mut spreading: BTreeMap<Partition, Vec<ObjectId>> = BTreeMap::new();
-        for (job, _) in self.replication.spreading() {
-            spreading.entry(self.records.partition_of(job)).or_default().push(job);
+        for (job, _) in self.replica.replication().spreading() {
+            spreading.entry(self.replica.records().partition_of(job)).or_default().push(job);
         }
         for partition in decided().filter(|partition| self.has_copies_at(node, *partition)) {
             let spreading = spreading.get(&partition).map(Vec::as_slice).unwrap_or_default();
@@ -38,12 +38,13 @@ impl Peer {
     }
 
     fn count_if_running(&self, found: &mut NodeImpact, node: NodeId, job: ObjectId) {
-        let runs_it = found.partitions.contains(self.records.partition_of(job))
+        let runs_it = found.partitions.contains(self.replica.records().partition_of(job))
             && self
-                .records
+                .replica
+                .records()
                 .get(job)
                 .is_some_and(|held| held.live_executors().iter().any(|executor| executor.node == node));
-        let Some(held) = self.records.get(job).filter(|_| runs_it) else {
+        let Some(held) = self.replica.records().get(job).filter(|_| runs_it) else {
             return;
         };
         found.running += 1;
@@ -64,7 +65,7 @@ impl Peer {
         let others: Vec<NodeId> = self.cluster.ring().other_replicas(partition).filter(is_live).collect();
         let here = usize::from(me != node);
         let wanted = self.cluster.ring().majority_of(partition) as usize;
-        let held = u64::from(self.records.count_in(partition));
+        let held = u64::from(self.replica.records().count_in(partition));
         let at_rest = held.saturating_sub(spreading.len() as u64);
         let mut add = |records: u64, copies: usize| {
             found.thin += if copies < wanted { records } else { 0 };
@@ -77,8 +78,9 @@ impl Peer {
             here + others.iter().filter(|other| !self.cluster.ring().is_temporary_replica(**other, partition)).count(),
         );
         for job in spreading {
-            let version = self.records.get(*job).map(|held| held.version);
-            let known = version.and_then(|version| self.replication.known_copies(*job, version)).unwrap_or_default();
+            let version = self.replica.records().get(*job).map(|held| held.version);
+            let known =
+                version.and_then(|version| self.replica.replication().known_copies(*job, version)).unwrap_or_default();
             add(1, here + others.iter().filter(|other| known.contains(other)).count());
         }
         found.held += held;

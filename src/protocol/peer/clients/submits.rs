@@ -16,8 +16,8 @@ use flockwork_model::wire::Message;
 
 use super::Caller;
 use crate::parts::agenda::Action;
+use crate::parts::replica::receipts::{CopyWaiter, CreatedJob};
 use crate::peer::Peer;
-use crate::peer::replica::receipts::{CopyWaiter, CreatedJob};
 use crate::quotas::{Exceeded, MAX_UNFINISHED, QuotaHolder};
 use crate::records::Held;
 
@@ -42,10 +42,15 @@ impl Peer {
         // One job can occur many times, with the same key. Each check goes through all its waiters.
         let distinct: BTreeSet<ObjectId> = awaited.iter().map(|(_, created)| created.id).collect();
         for (at, written) in awaited {
-            self.wait_for_copies(&written, deadline, CopyWaiter::Submit { submit, at, existed: written.existed });
+            self.replica.wait_for_copies(
+                &self.cluster,
+                &written,
+                deadline,
+                CopyWaiter::Submit { submit, at, existed: written.existed },
+            );
         }
         for id in distinct {
-            self.check_copies(now, id);
+            self.replica.check_copies(&self.cluster, now, id);
         }
     }
 
@@ -66,7 +71,7 @@ impl Peer {
         accept_without_ownership: bool,
     ) -> Result<CreatedJob, SubmitOutcome> {
         let JobToCreate { id, submission, blob, imported } = job;
-        let partition = self.records.partition_of(id);
+        let partition = self.replica.records().partition_of(id);
         let refused = |refusal| Err(SubmitOutcome::Refused(refusal));
         let is_last_replica =
             || self.cluster.ring().active_replicas(partition).iter().all(|node| *node == self.cluster.id());
@@ -81,7 +86,7 @@ impl Peer {
             }
             // A draining node still acknowledges jobs that it already has. It creates no new ones: it would be their
             // only replica and then stop.
-            Status::Draining if self.records.get(id).is_some() => self.cluster.decides_for(partition),
+            Status::Draining if self.replica.records().get(id).is_some() => self.cluster.decides_for(partition),
             Status::Draining if is_last_replica() => {
                 let refusal = RequestError::new(
                     ErrorCode::Unavailable,
@@ -101,21 +106,24 @@ impl Peer {
             if imported.record.id != id || imported.record.submission != submission {
                 return refused(InvalidField::new("imported", "must be the record of the submitted job").into());
             }
-            if let Some(known) = self.known_import(now, &imported.record) {
+            if let Some(known) = self.replica.known_import(&self.cluster, now, &imported.record) {
                 return Ok(known);
             }
         }
         // The last free space is for the records of jobs.
-        if submission.file.is_some() && self.full_disk.is_nearly_full(now.moment) && !self.has_file(id) {
+        if submission.file.is_some()
+            && self.replica.full_disk().is_nearly_full(now.moment)
+            && !self.replica.has_file(id)
+        {
             let name = &self.cluster.info().name;
             return refused(RequestError::new(ErrorCode::Full, format!("the disk of node {name} is nearly full")));
         }
-        let is_new = self.records.get(id).is_none();
-        if is_new && blob.is_some() && self.blobs.is_disk_behind() {
+        let is_new = self.replica.records().get(id).is_none();
+        if is_new && blob.is_some() && self.replica.blobs().is_disk_behind() {
             let message = format!("the disk of node {} is too slow for more files", self.cluster.info().name);
             return refused(RequestError::new(ErrorCode::Full, message).with_hint("try again later"));
         }
-        if is_new && self.has_no_memory_for(&submission) {
+        if is_new && self.replica.has_no_memory_for(&self.cluster, &submission) {
             let name = &self.cluster.info().name;
             let message = format!("node {name} has no memory for more large inputs and directories");
             let hint = "give the input as a file, with `--in FILE`, and many files as one archive";
@@ -125,7 +133,7 @@ impl Peer {
             return refused(refusal);
         }
         if submission.file.is_some() {
-            return Ok(self.store_file(now, id, submission, blob, usage));
+            return Ok(self.replica.store_file(&self.cluster, now, id, submission, blob, usage));
         }
         if let Err(invalid) = submission.spec.validate() {
             return refused(invalid.into());
@@ -133,13 +141,13 @@ impl Peer {
         let wanted = self.cluster.copies_wanted(submission.spec.durability, partition);
         // Only 48 bits of an id depend on the spec, so another person could search for a spec with the same id.
         let is_of_submitter = |held: &Held<'_>| held.record().spec().submitted_by == submission.spec.submitted_by;
-        if let Some(held) = self.records.get(id).filter(is_of_submitter) {
+        if let Some(held) = self.replica.records().get(id).filter(is_of_submitter) {
             let existed = held.record().submission != submission;
-            return Ok(self.existing_job(now, id, wanted, existed));
+            return Ok(self.replica.existing_job(&self.cluster, now, id, wanted, existed));
         }
         if submission.spec.key.is_some() {
             let (low, high) = id.key_range();
-            if let Some((other, _)) = self.records.with_prefix(JobIdPrefix { low, high, task: None }).next() {
+            if let Some((other, _)) = self.replica.records().with_prefix(JobIdPrefix { low, high, task: None }).next() {
                 let refusal = RequestError {
                     field: Some("key".into()),
                     hint: Some(format!("`flockwork job {other}` shows the job; use another key for another spec")),
@@ -152,12 +160,12 @@ impl Peer {
             }
         }
         if let Some(imported) = imported {
-            let revision = self.store_import(now, Arc::unwrap_or_clone(imported));
+            let revision = self.replica.store_import(&self.cluster, now, Arc::unwrap_or_clone(imported));
             return Ok(CreatedJob { id, revision, wanted, existed: false });
         }
         self.counters.submitted += 1;
-        let dot = self.next_dot();
-        let revision = self.save_and_push(now, Job::new(id, submission, dot));
+        let dot = self.replica.next_dot();
+        let revision = self.replica.save_and_push(&self.cluster, now, Job::new(id, submission, dot));
         Ok(CreatedJob { id, revision, wanted, existed: false })
     }
 
@@ -168,7 +176,7 @@ impl Peer {
         if let Err(refusal) = self.check_ttl(submission.spec.ttl, submission.spec.token_id) {
             return Some(refusal);
         }
-        let exceeded = self.exceeded_quota(holder, false)?;
+        let exceeded = self.replica.exceeded_quota(&self.cluster, holder, false)?;
         let (node, person) = (&self.cluster.info().name, submission.spec.submitted_by.as_deref().unwrap_or_default());
         let (message, hint) = match (holder, exceeded) {
             (QuotaHolder::Files, _) => {
@@ -201,11 +209,17 @@ impl Peer {
         ttl: Duration,
         token: Option<KeyId>,
     ) -> Result<CreatedJob, SubmitOutcome> {
-        let partition = self.records.partition_of(job);
-        let record = self.owned_job(job)?;
+        let partition = self.replica.records().partition_of(job);
+        let record = self.replica.owned_job(&self.cluster, job)?;
         self.check_ttl(Some(ttl), token).map_err(SubmitOutcome::Refused)?;
-        self.keep_job(now, &record, self.cluster.clock().latest(now) + ttl);
-        Ok(self.existing_job(now, job, self.cluster.copies_wanted(Durability::Majority, partition), true))
+        self.replica.keep_job(&self.cluster, now, &record, self.cluster.clock().latest(now) + ttl);
+        Ok(self.replica.existing_job(
+            &self.cluster,
+            now,
+            job,
+            self.cluster.copies_wanted(Durability::Majority, partition),
+            true,
+        ))
     }
 
     /// Lets people with the role `submit` ask for this `ttl`, also if the retention is shorter.
@@ -234,18 +248,19 @@ impl Peer {
 
     /// Marks an ended job as removed.
     fn remove_on_request(&mut self, now: Now, job: ObjectId) -> Result<CreatedJob, SubmitOutcome> {
-        let mut record = Arc::unwrap_or_clone(self.owned_job(job)?);
+        let mut record = Arc::unwrap_or_clone(self.replica.owned_job(&self.cluster, job)?);
         if !record.state().is_terminal() {
             let message = format!("job {} has not ended", record.shown_id());
             return Err(SubmitOutcome::Refused(RequestError::new(ErrorCode::Conflict, message)));
         }
         record.update_later(|later| later.removed = true);
-        self.save_and_push(now, record);
+        self.replica.save_and_push(&self.cluster, now, record);
         self.agenda.defer(Action::FreeFilesOf(job));
-        Ok(self.existing_job(
+        Ok(self.replica.existing_job(
+            &self.cluster,
             now,
             job,
-            self.cluster.copies_wanted(Durability::Majority, self.records.partition_of(job)),
+            self.cluster.copies_wanted(Durability::Majority, self.replica.records().partition_of(job)),
             true,
         ))
     }

@@ -36,17 +36,19 @@ impl Peer {
             has_majority: majority_in_reach(view),
             hold_for: self.delay_of_new_tasks(array),
         };
-        let (tasks, exists) = (self.records.task_counts(array), |task| self.records.get(task).is_some());
+        let (tasks, exists) =
+            (self.replica.records().task_counts(array), |task| self.replica.records().get(task).is_some());
         let ArraySteps { create, stop, count, again_at } = self.arrays.next_steps(now, array, tasks, context, exists);
         for (id, submission) in create {
-            let dot = self.next_dot();
+            let dot = self.replica.next_dot();
             let changes = self.arrays.changes_for_tasks(array).map(Box::new);
-            self.save_and_push(
+            self.replica.save_and_push(
+                &self.cluster,
                 now,
                 Job { changes, kept_until: self.arrays.kept_until(array), ..Job::new(id, Arc::new(submission), dot) },
             );
             // This node may have run the task for an earlier owner, whose records are out of reach.
-            self.repeat_reported_outcomes(now, id);
+            self.replica.repeat_reported_outcomes(&self.cluster, now, id);
             self.count_work(id);
         }
         self.hold_surplus_tasks(array);
@@ -54,11 +56,11 @@ impl Peer {
             self.stop_tasks(now, array, &stop);
         }
         if let Some(progress) = count {
-            self.write(now, array, |record, dot| record.count_tasks(dot, progress));
+            self.replica.write(&self.cluster, now, array, |record, dot| record.count_tasks(dot, progress));
         }
         if let Some(at) = again_at {
-            let review = self.records.review_at(array);
-            self.records.schedule_review(array, Some(review.map_or(at, |review| review.min(at))));
+            let review = self.replica.records().review_at(array);
+            self.replica.schedule_review(array, Some(review.map_or(at, |review| review.min(at))));
         } else {
             self.arrays.remove_if_ended(array);
         }
@@ -70,32 +72,32 @@ impl Peer {
     /// disks store them, and the records of other jobs would wait behind them.
     pub(super) fn delay_of_new_tasks(&self, array: ObjectId) -> Option<Duration> {
         // The fastest replica counts, so that one which does not answer stops no array.
-        let replicas = self.cluster.ring().other_replicas(self.records.partition_of(array));
-        let unsent = replicas.map(|node| self.replication.unsent_to(node)).min().unwrap_or_default();
-        let backlog = unsent.max(self.storage_queue.uncommitted()).max(self.agenda.jobs_to_reconcile().len());
-        let weight = self.newest_task(array).map_or(1, |task| task.weight());
+        let replicas = self.cluster.ring().other_replicas(self.replica.records().partition_of(array));
+        let unsent = replicas.map(|node| self.replica.replication().unsent_to(node)).min().unwrap_or_default();
+        let backlog = unsent.max(self.replica.storage_queue().uncommitted()).max(self.agenda.jobs_to_reconcile().len());
+        let weight = self.replica.newest_task(array).map_or(1, |task| task.weight());
         if backlog > (MAX_BACKLOG / weight).max(MIN_BACKLOG) {
             return Some(BACKLOG_DELAY);
         }
-        self.reason_to_hold_tasks(array).map(|_| MEMORY_CHECK_INTERVAL)
+        self.replica.reason_to_hold_tasks(&self.cluster, array).map(|_| MEMORY_CHECK_INTERVAL)
     }
 
     /// Stops as many waiting tasks as one step allows. Their changes cause another call. The running tasks are stopped
     /// last, so that no waiting task gets their slots.
     pub(super) fn stop_tasks(&mut self, now: Now, array: ObjectId, stop: &TasksToStop) {
         let is_waiting =
-            |task: &ObjectId| self.records.get(*task).is_some_and(|held| held.state() == JobState::Pending);
-        let (waiting, running): (Vec<_>, Vec<_>) = self.records.open_tasks(array).partition(is_waiting);
+            |task: &ObjectId| self.replica.records().get(*task).is_some_and(|held| held.state() == JobState::Pending);
+        let (waiting, running): (Vec<_>, Vec<_>) = self.replica.records().open_tasks(array).partition(is_waiting);
         let most_work = self.agenda.work() + MAX_WORK_PER_STEP;
         for task in waiting {
             if self.agenda.work() >= most_work {
                 return;
             }
             self.count_work(task);
-            self.stop_job(now, task, stop.kind, stop.reason.to_owned(), false);
+            self.replica.stop_job(&self.cluster, now, task, stop.kind, stop.reason.to_owned(), false);
         }
         for task in running.into_iter().filter(|_| stop.running) {
-            self.stop_job(now, task, stop.kind, stop.reason.to_owned(), false);
+            self.replica.stop_job(&self.cluster, now, task, stop.kind, stop.reason.to_owned(), false);
         }
     }
 
@@ -117,7 +119,7 @@ impl Peer {
     pub(crate) fn handle_task_change(&mut self, task: &Job) {
         if let Some(task_of) = &task.submission.task_of
             && !self.arrays.handle_task_change(task_of.array)
-            && self.cluster.decides_for(self.records.partition_of(task.id))
+            && self.cluster.decides_for(self.replica.records().partition_of(task.id))
         {
             self.agenda.reconsider(task_of.array);
         }
@@ -128,7 +130,7 @@ impl Peer {
         let before = self.arrays.changes_for_tasks(record.id);
         self.arrays.update(now.moment, record);
         if self.arrays.changes_for_tasks(record.id) != before {
-            self.agenda.reconsider_all(self.records.open_tasks(record.id));
+            self.agenda.reconsider_all(self.replica.records().open_tasks(record.id));
         }
     }
 
@@ -140,7 +142,7 @@ impl Peer {
 
     /// Lets only as many waiting tasks start as a lowered `parallel` allows.
     fn hold_surplus_tasks(&mut self, array: ObjectId) {
-        let records = &self.records;
+        let records = self.replica.records();
         let waits = |task: &ObjectId| records.get(*task).is_some_and(|held| held.state() == JobState::Pending);
         let changed =
             self.arrays.update_surplus(array, records.task_counts(array), records.open_tasks(array).filter(waits));

@@ -15,8 +15,8 @@ use flockwork_model::wire::Message;
 
 use crate::lifecycle::{OwnerAction, owner_decides};
 use crate::parts::agenda::Action;
+use crate::parts::replica::receipts::CopyWaiter;
 use crate::peer::Peer;
-use crate::peer::replica::receipts::CopyWaiter;
 use crate::sabotage::Bug;
 
 /// A claim that must be stored on enough nodes before its executor starts the pod.
@@ -54,15 +54,14 @@ impl Peer {
     /// Writes the claim of the job's next attempt, and returns its ID. The attempt is a round unless `ranks` is empty.
     pub(super) fn write_claim(&mut self, now: Now, record: &Job, executor: Actor, ranks: Vec<Rank>) -> Dot {
         let majority = self.majority_for_claim(record);
-        let queue_fence = record
-            .spec()
-            .queue
-            .as_ref()
-            .map(|queue| self.records.queues().next_fence(&queue.name, self.cluster.clock().corrected(now).wall));
+        let queue_fence = record.spec().queue.as_ref().map(|queue| {
+            self.replica.records().queues().next_fence(&queue.name, self.cluster.clock().corrected(now).wall)
+        });
         self.dispatch(now, |dispatcher, cx| dispatcher.handle_claim(cx, record, executor.node));
         self.counters.claimed += 1;
-        let is_cut_off = self.is_from_before_cut(record.id) && !self.cluster.has_bug(Bug::TrustMinority);
-        self.write(now, record.id, |record, dot| {
+        let is_cut_off =
+            self.replica.is_from_before_cut(&self.cluster, record.id) && !self.cluster.has_bug(Bug::TrustMinority);
+        self.replica.write(&self.cluster, now, record.id, |record, dot| {
             record.claim_with_majority(dot, executor, now.wall, queue_fence, majority);
             if !ranks.is_empty() {
                 record.set_ranks(dot, ranks);
@@ -89,7 +88,11 @@ impl Peer {
 
     /// Returns the record of a job for which this node would still look for an executor.
     fn record_if_due(&self, now: Now, job: ObjectId) -> Option<Arc<Job>> {
-        let held = self.records.get(job).filter(|_| self.cluster.decides_for(self.records.partition_of(job)))?;
+        let held = self
+            .replica
+            .records()
+            .get(job)
+            .filter(|_| self.cluster.decides_for(self.replica.records().partition_of(job)))?;
         Some(held.record()).filter(|record| {
             self.sabotaged(now, record, owner_decides(now.moment, record, &self.owner_context(now.moment, &held)))
                 == OwnerAction::Place
@@ -102,20 +105,20 @@ impl Peer {
             Some(PendingClaim { claim: under_way, tell_again_at }) if *under_way == claim => match *tell_again_at {
                 // The claim does not have enough copies yet.
                 None => return,
-                Some(at) if at > now.moment => return self.records.schedule_review(job, Some(at)),
+                Some(at) if at > now.moment => return self.replica.schedule_review(job, Some(at)),
                 Some(_) => return self.tell_executor(now, job, claim),
             },
             Some(_) | None => {}
         }
-        let wanted = self.cluster.ring().copies_for_safety(self.records.partition_of(job));
-        let written = self.existing_job(now, job, wanted, true);
+        let wanted = self.cluster.ring().copies_for_safety(self.replica.records().partition_of(job));
+        let written = self.replica.existing_job(&self.cluster, now, job, wanted, true);
         self.pending_claims.insert(job, PendingClaim { claim, tell_again_at: None });
         if self.cluster.has_bug(Bug::StartBeforeReplicated) {
             return self.tell_executor(now, job, claim);
         }
         let deadline = now.moment + self.cluster.config().timing.resend_after * 2;
-        self.wait_for_copies(&written, deadline, CopyWaiter::Claim(claim));
-        self.check_copies(now, job);
+        self.replica.wait_for_copies(&self.cluster, &written, deadline, CopyWaiter::Claim(claim));
+        self.replica.check_copies(&self.cluster, now, job);
     }
 
     /// Tells the executor to start, or begins to wait again if the claim has too few copies.
@@ -132,7 +135,7 @@ impl Peer {
     }
 
     fn tell_executor(&mut self, now: Now, job: ObjectId, claim: Dot) {
-        let Some(held) = self.records.get(job) else {
+        let Some(held) = self.replica.records().get(job) else {
             return;
         };
         let record = held.record();
@@ -141,11 +144,11 @@ impl Peer {
         };
         let tell_again_at = now.moment + self.cluster.config().timing.resend_after * 2;
         self.pending_claims.insert(job, PendingClaim { claim, tell_again_at: Some(tell_again_at) });
-        self.records.schedule_review(job, Some(tell_again_at));
+        self.replica.schedule_review(job, Some(tell_again_at));
         if executor.node == self.cluster.id() {
             self.agenda.defer(Action::StartPod(AttemptKey { job, claim }));
         } else {
-            self.send(executor.node, Message::Start { record, claim });
+            self.replica.send(&self.cluster, executor.node, Message::Start { record, claim });
         }
     }
 }

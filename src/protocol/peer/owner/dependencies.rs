@@ -22,12 +22,21 @@ impl Peer {
         match self.dependencies.next_step(record) {
             DependencyStep::Start => {
                 let at = self.cluster.clock().corrected(now).wall;
-                self.write(now, record.id, |record, dot| record.release(dot, at));
+                self.replica.write(&self.cluster, now, record.id, |record, dot| record.release(dot, at));
             }
             DependencyStep::Ask(job, request) => self.request(now.moment, Requester::Dependency(job), request, None),
-            DependencyStep::Skip(reason) => self.stop_job(now, record.id, StopKind::Cancelled, reason, true),
+            DependencyStep::Skip(reason) => {
+                self.replica.stop_job(&self.cluster, now, record.id, StopKind::Cancelled, reason, true)
+            }
             DependencyStep::CancelWithFlow(flow) => {
-                self.stop_job(now, record.id, StopKind::Cancelled, format!("its flow {flow} was stopped"), false);
+                self.replica.stop_job(
+                    &self.cluster,
+                    now,
+                    record.id,
+                    StopKind::Cancelled,
+                    format!("its flow {flow} was stopped"),
+                    false,
+                );
             }
             DependencyStep::Wait => {}
         }
@@ -52,6 +61,6 @@ impl Peer {
             QuestionOutcome::Ended(jobs) => (jobs, now.moment),
             QuestionOutcome::Unknown(jobs) => (jobs, now.moment + RETRY_DELAY),
         };
-        jobs.into_iter().for_each(|job| self.records.schedule_review(job, Some(review_at)));
+        jobs.into_iter().for_each(|job| self.replica.schedule_review(job, Some(review_at)));
     }
 }

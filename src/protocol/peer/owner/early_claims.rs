@@ -12,7 +12,7 @@ impl Peer {
     /// Claims batches of tasks that no node has a slot for. Returns whether any task was claimed.
     pub(crate) fn claim_early(&mut self, now: Now) -> bool {
         let Some((job, array)) = self.next_early_task(now) else { return false };
-        if self.records.get(job).is_some_and(|held| !held.summary.is_task()) {
+        if self.replica.records().get(job).is_some_and(|held| !held.summary.is_task()) {
             self.task_rates.add_single_jobs(array);
         }
         // Early claims would take every slot that becomes free, and leave none for the jobs of other owners.
@@ -37,7 +37,7 @@ impl Peer {
         })?;
         let executor = Actor { node, generation: member.info.generation };
         self.task_rates.handle_claim(array, node);
-        Some(self.write_claim(now, &self.records.get(job)?.record(), executor, Vec::new()))
+        Some(self.write_claim(now, &self.replica.records().get(job)?.record(), executor, Vec::new()))
     }
 
     /// Returns the first waiting job and its array, if the job may be claimed early. So no task overtakes another job.
@@ -46,7 +46,7 @@ impl Peer {
             .dispatcher
             .own_next_in_order(&self.placement_context(now))
             .filter(|job| !self.agenda.jobs_to_reconcile().contains(job))?;
-        let held = self.records.get(job).filter(|held| !held.summary.has_attempts())?;
+        let held = self.replica.records().get(job).filter(|held| !held.summary.has_attempts())?;
         Some((job, group_of_eligible(&held.record())?))
     }
 

@@ -24,34 +24,37 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 impl Peer {
     /// Carries out the next action for a job that [owes hooks](Job::owes_hooks).
     pub(super) fn create_hooks(&mut self, now: Now, job: ObjectId) {
-        let Some(record) = self.records.get(job).map(|held| held.record()) else { return };
+        let Some(record) = self.replica.records().get(job).map(|held| held.record()) else { return };
         if record.submission.first_unknown().is_some() {
             return;
         }
         let again_at = now.moment + RETRY_DELAY;
-        self.records.schedule_review(job, Some(self.records.review_at(job).map_or(again_at, |at| at.min(again_at))));
-        let schedule = record.submission.task_of.and_then(|run| Some(self.records.get(run.array)?.record()));
+        self.replica
+            .schedule_review(job, Some(self.replica.records().review_at(job).map_or(again_at, |at| at.min(again_at))));
+        let schedule = record.submission.task_of.and_then(|run| Some(self.replica.records().get(run.array)?.record()));
         let mut hooks = Vec::new();
         for trigger in Trigger::ALL {
             let hook = record.hook_id(trigger, self.cluster.config().cluster.partitions);
             if is_due(trigger, &record, schedule.as_deref()) {
-                if self.records.get(hook).is_none() {
+                if self.replica.records().get(hook).is_none() {
                     let Some(source) = self.source_of_output(now, &record) else { return };
                     self.create_hook(now, hook, trigger, &record, &source);
                 }
                 if let Some(schedule) = schedule.as_ref().filter(|_| trigger == Trigger::Failure) {
                     let (run, state) = (job.task_number(), record.state());
-                    self.write(now, schedule.id, |schedule, dot| schedule.note_reported_run(dot, run, state, hook));
+                    self.replica.write(&self.cluster, now, schedule.id, |schedule, dot| {
+                        schedule.note_reported_run(dot, run, state, hook)
+                    });
                 }
             }
-            hooks.extend(self.records.get(hook).map(|_| hook));
+            hooks.extend(self.replica.records().get(hook).map(|_| hook));
         }
         let is_replicated = |hook: &ObjectId| {
-            self.storage_queue.is_stored(*hook)
-                && (!self.replication.is_spreading(*hook) || self.replication.is_complete(*hook))
+            self.replica.storage_queue().is_stored(*hook)
+                && (!self.replica.replication().is_spreading(*hook) || self.replica.replication().is_complete(*hook))
         };
         if hooks.iter().all(is_replicated) {
-            self.write(now, job, |record, dot| record.note_hooks(dot, &hooks));
+            self.replica.write(&self.cluster, now, job, |record, dot| record.note_hooks(dot, &hooks));
         }
     }
 
@@ -67,24 +70,25 @@ impl Peer {
 
     fn create_hook(&mut self, now: Now, hook: ObjectId, trigger: Trigger, job: &Job, source: &Job) {
         let (spec, hook_of) = describe(trigger, job, source, self.cluster.view(), now.wall);
-        let preference_list = self.cluster.ring().preference_list(self.records.partition_of(hook)).to_vec();
+        let preference_list = self.cluster.ring().preference_list(self.replica.records().partition_of(hook)).to_vec();
         // This node may have run the hook, and handed it off to a replica that is down now.
-        let (at, creator) = self.reported_outcomes.of(hook).map_or((now.wall, self.cluster.id()), |it| it.submission);
+        let (at, creator) =
+            self.replica.reported_outcomes().of(hook).map_or((now.wall, self.cluster.id()), |it| it.submission);
         let submission =
             Submission { hook_of: Some(Box::new(hook_of)), ..Submission::new(spec, at, creator, preference_list) };
-        let dot = self.next_dot();
-        self.save_and_push(now, Job::new(hook, Arc::new(submission), dot));
-        self.repeat_reported_outcomes(now, hook);
+        let dot = self.replica.next_dot();
+        self.replica.save_and_push(&self.cluster, now, Job::new(hook, Arc::new(submission), dot));
+        self.replica.repeat_reported_outcomes(&self.cluster, now, hook);
         self.count_work(hook);
     }
 
     /// Handles the answer about a task or a step of a failed job.
     pub(crate) fn handle_hook_answer(&mut self, now: Now, job: ObjectId, response: Response) {
         let has_news = self.failure_searches.handle_response(job, response);
-        if self.records.get(job).is_none() {
+        if self.replica.records().get(job).is_none() {
             self.failure_searches.remove(job);
         }
         // The search continues in the next step. Hundreds of decisions about a job in one step count as a fault.
-        self.records.schedule_review(job, Some(if has_news { now.moment } else { now.moment + RETRY_DELAY }));
+        self.replica.schedule_review(job, Some(if has_news { now.moment } else { now.moment + RETRY_DELAY }));
     }
 }

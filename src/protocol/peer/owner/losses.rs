@@ -22,11 +22,12 @@ impl Peer {
             if !self.may_decide(job) {
                 return;
             }
-            let record = self.records.get(job).map(|held| held.record());
+            let record = self.replica.records().get(job).map(|held| held.record());
             let is_live = record.is_some_and(|record| record.attempts.get(&claim).is_some_and(|it| it.is_live()));
             self.counters.lost += u64::from(is_live);
             let mark = if self.cluster.has_bug(Bug::TrustMinority) { LostMark::Firm } else { mark };
-            self.write(now, job, |record, dot| record.mark_lost(dot, claim, mark, now.wall, reason));
+            self.replica
+                .write(&self.cluster, now, job, |record, dot| record.mark_lost(dot, claim, mark, now.wall, reason));
         }
     }
 
@@ -38,7 +39,7 @@ impl Peer {
     pub(super) fn inquire_about_executors(&mut self, now: Now, record: &Job) {
         let returned: Vec<NodeId> = returned_executors(record, self.cluster.view()).collect();
         for node in returned.iter().filter(|node| **node != self.cluster.id()) {
-            self.replication.push_once(record.id, *node);
+            self.replica.push_once(record.id, *node);
         }
         let mut is_waiting = !returned.is_empty();
         for attempt in record.unreported_attempts() {
@@ -56,21 +57,25 @@ impl Peer {
         }
         if is_waiting {
             let again_at = now.moment + self.cluster.config().timing.probe_interval;
-            let review_at = self.records.review_at(record.id).map_or(again_at, |at| at.min(again_at));
-            self.records.schedule_review(record.id, Some(review_at));
+            let review_at = self.replica.records().review_at(record.id).map_or(again_at, |at| at.min(again_at));
+            self.replica.schedule_review(record.id, Some(review_at));
         }
     }
 
     pub(crate) fn pause_if_expired(&mut self, now: Now, old_disk: &OldDisk, job: ObjectId) {
-        let Some(record) = self.records.get(job).map(|held| held.record()) else { return };
+        let Some(record) = self.replica.records().get(job).map(|held| held.record()) else { return };
         let retention = record.spec().ttl.unwrap_or(self.cluster.config().retention);
         if record.state().is_terminal() || record.stop.is_some() || !old_disk.may_have_expired(retention) {
             return;
         }
         let (at, hold) = (self.cluster.clock().agreed(now), Update { hold: Some(true), ..Update::default() });
         match record.kind() {
-            Kind::Schedule => self.write(now, job, |record, dot| record.set_paused(dot, true, at)),
-            Kind::Job | Kind::Array => self.write(now, job, |record, dot| record.update(dot, at, &hold)),
+            Kind::Schedule => {
+                self.replica.write(&self.cluster, now, job, |record, dot| record.set_paused(dot, true, at))
+            }
+            Kind::Job | Kind::Array => {
+                self.replica.write(&self.cluster, now, job, |record, dot| record.update(dot, at, &hold))
+            }
             Kind::Flow | Kind::QueueSetting | Kind::File => return,
         };
         let live = record.attempts.iter().filter(|(_, attempt)| attempt.is_live());
@@ -81,7 +86,8 @@ impl Peer {
 
     /// Names the jobs from an old disk that still wait for a decision.
     pub(crate) fn old_disk_warning(&self) -> Option<String> {
-        let records = self.agenda.quarantine().paused().filter_map(|job| Some(self.records.get(job)?.record()));
+        let records =
+            self.agenda.quarantine().paused().filter_map(|job| Some(self.replica.records().get(job)?.record()));
         let paused = records.filter(|it| it.is_held() || it.is_paused() && it.stop.is_none());
         let ids: Vec<String> = paused.map(|record| record.shown_id()).take(10).collect();
         (!ids.is_empty()).then(|| {

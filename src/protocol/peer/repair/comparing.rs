@@ -46,7 +46,7 @@ impl Peer {
         }
         let is_held = |partition: &Partition| {
             self.cluster.ring().should_keep(self.cluster.id(), *partition)
-                || !self.cluster.is_replica_after_restart(*partition) && self.records.count_in(*partition) > 0
+                || !self.cluster.is_replica_after_restart(*partition) && self.replica.records().count_in(*partition) > 0
         };
         let held: Vec<Partition> = self.cluster.ring().all().filter(is_held).collect();
         let keepers = |partition: &Partition| {
@@ -59,16 +59,19 @@ impl Peer {
         let is_small = self.cluster.scale().is_small();
         let is_complete = is_small || self.rng.random_ratio(1, COMPLETE_COMPARISON_ODDS);
         for partition in held.into_iter().filter(|partition| self.cluster.ring().should_keep(peer, *partition)) {
-            let is_tracked = |(job, _)| self.replication.is_spreading(job);
+            let is_tracked = |(job, _)| self.replica.replication().is_spreading(job);
             if !is_small
                 && !self.cluster.ring().is_replica(partition)
-                && self.records.in_partition(partition).all(is_tracked)
+                && self.replica.records().in_partition(partition).all(is_tracked)
             {
                 // An executor has few records of a partition, and the answer would list all. A push brings back what is newer.
-                let running =
-                    self.records.in_partition(partition).filter(|(_, held)| held.runs_on(self.cluster.info()));
+                let running = self
+                    .replica
+                    .records()
+                    .in_partition(partition)
+                    .filter(|(_, held)| held.runs_on(self.cluster.info()));
                 for job in running.map(|(job, _)| job).collect::<Vec<_>>() {
-                    self.replication.push_once(job, peer);
+                    self.replica.push_once(job, peer);
                 }
             } else if is_complete || self.may_differ(now, partition, peer) {
                 self.comparison.request(peer, partition, Purpose::Routine);
@@ -77,10 +80,13 @@ impl Peer {
     }
 
     fn may_differ(&self, now: Now, partition: Partition, peer: NodeId) -> bool {
-        let agrees =
-            self.in_sync_replicas.agrees_on(partition, peer, self.records.digest(partition, self.cluster.horizon(now)));
+        let agrees = self.replica.in_sync_replicas().agrees_on(
+            partition,
+            peer,
+            self.replica.records().digest(partition, self.cluster.horizon(now)),
+        );
         let has_records = || {
-            self.records.count_in(partition) > 0
+            self.replica.records().count_in(partition) > 0
                 || self.cluster.membership().holders(partition).any(|node| node == peer)
         };
         agrees.map_or_else(has_records, |agrees| !agrees)
@@ -89,10 +95,11 @@ impl Peer {
     /// Repeats the comparisons that found a difference in a partition without open jobs. With many partners, it would take
     /// minutes until chance selects each of them.
     fn compare_differing_again(&mut self, partners: &BTreeSet<NodeId>) {
-        for (partition, peer) in self.in_sync_replicas.differing().filter(|(_, peer)| partners.contains(peer)) {
+        for (partition, peer) in self.replica.in_sync_replicas().differing().filter(|(_, peer)| partners.contains(peer))
+        {
             let are_keepers =
                 [self.cluster.id(), peer].into_iter().all(|node| self.cluster.ring().should_keep(node, partition));
-            if are_keepers && self.records.open_in(partition) == 0 {
+            if are_keepers && self.replica.records().open_in(partition) == 0 {
                 self.comparison.request(peer, partition, Purpose::Routine);
             }
         }
@@ -112,38 +119,42 @@ impl Peer {
         }
         if self.cluster.horizon(now) > horizon {
             let (horizon, partitions, unsaved) = (self.cluster.horizon(now), Vec::new(), Vec::new());
-            return self.send(from, Message::Differences { round, horizon, partitions, unsaved });
+            return self.replica.send(
+                &self.cluster,
+                from,
+                Message::Differences { round, horizon, partitions, unsaved },
+            );
         }
         let mut differing = Vec::new();
         for (partition, theirs) in &digests {
             if takeover {
                 self.step_down(now.moment, *partition, from);
             }
-            let differs = self.records.digest(*partition, horizon) != *theirs;
+            let differs = self.replica.records().digest(*partition, horizon) != *theirs;
             if differs {
-                differing.push((*partition, self.records.versions_in(*partition, horizon).collect()));
+                differing.push((*partition, self.replica.records().versions_in(*partition, horizon).collect()));
             }
-            if differs != self.in_sync_replicas.differs(*partition, from)
+            if differs != self.replica.in_sync_replicas().differs(*partition, from)
                 && self.cluster.ring().should_keep(self.cluster.id(), *partition)
             {
                 self.comparison.request(from, *partition, Purpose::Routine);
             }
         }
         let asked: BTreeSet<Partition> = digests.iter().map(|(partition, _)| *partition).collect();
-        let is_asked = |job: &ObjectId| asked.contains(&self.records.partition_of(*job));
-        let unsaved = self.storage_queue.unsaved().filter(is_asked).collect();
-        self.send(from, Message::Differences { round, horizon, partitions: differing, unsaved });
+        let is_asked = |job: &ObjectId| asked.contains(&self.replica.records().partition_of(*job));
+        let unsaved = self.replica.storage_queue().unsaved().filter(is_asked).collect();
+        self.replica.send(&self.cluster, from, Message::Differences { round, horizon, partitions: differing, unsaved });
     }
 
     pub(crate) fn handle_differences(&mut self, now: Now, from: NodeId, answer: ComparisonAnswer) {
         // A node that has only misplaced copies hands them off. If it also fetched newer versions, it would never finish.
-        let (me, ring, records) = (self.cluster.info(), self.cluster.ring(), &self.records);
+        let (me, ring, records) = (self.cluster.info(), self.cluster.ring(), self.replica.records());
         let wants = |job: ObjectId| match records.get(job) {
             Some(held) => ring.is_replica(records.partition_of(job)) || held.runs_on(me),
             None => ring.should_keep(me.node, records.partition_of(job)),
         };
         let difference = self.comparison.handle_differences(now.moment, from, answer, records, wants);
-        self.apply_difference(now, from, &difference);
+        self.replica.apply_difference(&self.cluster, now, from, &difference);
     }
 
     /// Notes the records that a comparison found missing on another node. They are sent in parts, over several steps.
@@ -161,7 +172,7 @@ impl Peer {
             && bytes < MAX_PUSH_BYTES
             && let Some(job) = fetch.jobs.pop_front()
         {
-            let Some(held) = self.records.get(job) else { continue };
+            let Some(held) = self.replica.records().get(job) else { continue };
             records.push(held.record());
             bytes += held.load_bytes();
             weight += held.weight();
@@ -169,8 +180,8 @@ impl Peer {
         let (to, round, last) = (fetch.from, fetch.round, fetch.jobs.is_empty());
         self.fetches.pop_front_if(|_| last);
         self.agenda.add_work(weight);
-        let known_for = self.records.known_for(now, &records);
-        self.send(to, Message::Fetched { round, records, known_for, last });
+        let known_for = self.replica.records().known_for(now, &records);
+        self.replica.send(&self.cluster, to, Message::Fetched { round, records, known_for, last });
         true
     }
 
@@ -180,7 +191,7 @@ impl Peer {
         let mut came = Vec::with_capacity(records.len());
         for record in records {
             let job = record.id;
-            if let Some(version) = self.absorb_known(now, from, record, known_for.get(&job)) {
+            if let Some(version) = self.replica.absorb_known(&self.cluster, now, from, record, known_for.get(&job)) {
                 came.push((job, version));
             }
         }
@@ -190,7 +201,7 @@ impl Peer {
     /// Applies the result of a comparison: confirms equal copies, repeats the comparison if copies differed, and
     /// continues takeovers.
     pub(super) fn finish_comparison(&mut self, now: Now, compared: ComparisonResult) {
-        self.confirm_equal_partitions(now, &compared);
+        self.replica.confirm_equal_partitions(&self.cluster, now, &compared);
         let ComparisonResult { peer, purpose, asked_at, same, differed, .. } = compared;
         self.counters.comparisons += 1;
         self.counters.differing_partitions += differed.len() as u64;
@@ -198,7 +209,7 @@ impl Peer {
         for (partition, agreed) in shown {
             // Ignore nodes that are no active replicas, because they will drop their copies.
             let acts = self.cluster.ring().active_replicas(partition).contains(&peer);
-            let is_news = acts && self.in_sync_replicas.note(partition, peer, agreed);
+            let is_news = acts && self.replica.note_comparison(partition, peer, agreed);
             if let Some(leaving) = &mut self.leaving {
                 leaving.handle_compared(partition, peer, agreed.is_some(), asked_at);
             }
@@ -214,7 +225,7 @@ impl Peer {
 
     pub(crate) fn answer_old_disk(&mut self, now: Now, from: NodeId, round: u64, mut jobs: Vec<ObjectId>) {
         let is_old = |job| self.cluster.old_disk().is_some_and(|own| own.unknown().contains(&job));
-        jobs.retain(|job| self.records.get(*job).is_some() && !is_old(*job));
+        jobs.retain(|job| self.replica.records().get(*job).is_some() && !is_old(*job));
         // A new node has deleted nothing, whatever its clock says.
         let horizon = if self.cluster.clock().is_stranger() { 0 } else { self.cluster.horizon(now) };
         self.tell(from, Message::Known { round, horizon, jobs });

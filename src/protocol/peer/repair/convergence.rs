@@ -39,7 +39,7 @@ impl Peer {
             behind: behind.into_iter().collect(),
             misplaced_copies: self.count_misplaced_copies() as u32,
             missing_copies: self.missing_copies(now),
-            moving: self.rebalance.progress(self.replication.handoffs_waiting()),
+            moving: self.rebalance.progress(self.replica.replication().handoffs_waiting()),
         }
     }
 
@@ -51,8 +51,8 @@ impl Peer {
         Observation {
             ring: self.cluster.ring().fingerprint(),
             live_members: self.cluster.view().values().filter(|member| member.is_live()).count(),
-            records: self.records.len(),
-            commits: self.storage_queue.commits(),
+            records: self.replica.records().len(),
+            commits: self.replica.storage_queue().commits(),
             waits: self.waits(),
             differing: self.differing_partitions(behind),
         }
@@ -60,13 +60,13 @@ impl Peer {
 
     fn waits(&self) -> Vec<(Wait, u64)> {
         let mut waits = Vec::new();
-        if self.storage_queue.is_committing() {
-            waits.push((Wait::Commit, self.storage_queue.commits()));
+        if self.replica.storage_queue().is_committing() {
+            waits.push((Wait::Commit, self.replica.storage_queue().commits()));
         }
         if self.cluster.status().is_starting() {
-            waits.push((Wait::Start, self.storage_queue.commits()));
+            waits.push((Wait::Start, self.replica.storage_queue().commits()));
         }
-        for (node, answers) in self.replication.awaited().filter(|(node, _)| self.cluster.is_live(*node)) {
+        for (node, answers) in self.replica.replication().awaited().filter(|(node, _)| self.cluster.is_live(*node)) {
             waits.push((Wait::PushAnswer(node), answers));
         }
         for (node, answers) in self.comparison.awaited().filter(|(node, _)| self.cluster.is_live(*node)) {
@@ -83,8 +83,8 @@ impl Peer {
         let unequal = behind.into_iter().chain(self.comparison.differing());
         let mut differing: BTreeMap<_, _> = unequal.map(|partition| (partition, None)).collect();
         // A node that stops keeps its copies on purpose, and so does one whose partition has too few.
-        for partition in self.records.partitions_held().iter().filter(|_| !self.cluster.is_leaving()) {
-            if let Some(job) = self.misplaced_copies_in(partition).next()
+        for partition in self.replica.records().partitions_held().iter().filter(|_| !self.cluster.is_leaving()) {
+            if let Some(job) = self.replica.misplaced_copies_in(&self.cluster, partition).next()
                 && !self.cluster.has_too_few_copies(partition)
             {
                 differing.insert(partition, Some(job));
@@ -104,17 +104,17 @@ impl Peer {
         agreed
             && self.cluster.status() == Status::Serving
             && behind.is_empty()
-            && self.misplaced_copies().next().is_none()
+            && self.replica.misplaced_copies(&self.cluster).next().is_none()
     }
 
     /// Returns the partitions of this node whose copies, as far as it knows, are not equal everywhere.
     fn partitions_behind(&self, now: Moment) -> BTreeSet<Partition> {
-        let spreading = self.replication.spreading();
+        let spreading = self.replica.replication().spreading();
         let lagging = spreading.filter(|(_, since)| now.since(*since) > MAX_PUSH_DELAY);
-        let lagging: PartitionSet = lagging.map(|(job, _)| self.records.partition_of(job)).collect();
+        let lagging: PartitionSet = lagging.map(|(job, _)| self.replica.records().partition_of(job)).collect();
         let lagging = lagging.iter().filter(|partition| self.cluster.ring().is_replica(*partition));
         let not_caught_up = self.cluster.ring().owned().filter(|partition| !self.cluster.decides_for(*partition));
-        let differing = self.in_sync_replicas.differing();
+        let differing = self.replica.in_sync_replicas().differing();
         // A temporary replica receives only new writes at first. The older records count as missing copies, not as
         // differences.
         let is_permanent_replica = |node: NodeId, partition| {
@@ -132,17 +132,23 @@ impl Peer {
 
     /// Returns whether the partition has open jobs. Their records change often, so copies differ for a moment.
     fn is_busy(&self, partition: Partition) -> bool {
-        self.records.in_partition(partition).any(|(_, held)| !held.state().is_terminal())
+        self.replica.records().in_partition(partition).any(|(_, held)| !held.state().is_terminal())
     }
 
     fn count_misplaced_copies(&self) -> u64 {
         let left = |partition: &Partition| !self.cluster.is_replica_after_restart(*partition);
-        let held: u64 =
-            self.records.partitions_held().iter().filter(left).map(|p| u64::from(self.records.count_in(p))).sum();
+        let held: u64 = self
+            .replica
+            .records()
+            .partitions_held()
+            .iter()
+            .filter(left)
+            .map(|p| u64::from(self.replica.records().count_in(p)))
+            .sum();
         let with_pods: BTreeSet<ObjectId> = self.pods.iter().map(|key| key.job).collect();
         let stays = |job: &ObjectId| {
-            left(&self.records.partition_of(*job))
-                && self.records.get(*job).is_some_and(|held| held.runs_on(self.cluster.info()))
+            left(&self.replica.records().partition_of(*job))
+                && self.replica.records().get(*job).is_some_and(|held| held.runs_on(self.cluster.info()))
         };
         held - with_pods.iter().filter(|job| stays(job)).count() as u64
     }
@@ -154,7 +160,7 @@ impl Peer {
         for partition in self.cluster.ring().replicated() {
             let (preferred, active) =
                 (self.cluster.ring().preference_list(partition), self.cluster.ring().active_replicas(partition));
-            let objects = u64::from(self.records.count_in(partition));
+            let objects = u64::from(self.replica.records().count_in(partition));
             if objects == 0 || active.iter().filter(|node| self.has_all(**node, partition)).count() >= preferred.len() {
                 continue;
             }
@@ -177,8 +183,8 @@ impl Peer {
     fn has_all(&self, node: NodeId, partition: Partition) -> bool {
         let preferred = self.cluster.ring().preference_list(partition);
         let has_copied = || match node == self.cluster.id() {
-            true => preferred.iter().any(|other| self.in_sync_replicas.agrees(partition, *other)),
-            false => self.in_sync_replicas.agrees(partition, node),
+            true => preferred.iter().any(|other| self.replica.in_sync_replicas().agrees(partition, *other)),
+            false => self.replica.in_sync_replicas().agrees(partition, node),
         };
         self.cluster.ring().should_keep(node, partition) && (preferred.contains(&node) || has_copied())
     }

@@ -16,13 +16,13 @@ impl Peer {
     /// Ends the replication of a record when all its targets have confirmed it. Also drops this node's copy if the ring
     /// gives the record to other nodes, they have enough copies, no attempt runs here, and this node is not stopping.
     pub(crate) fn drop_if_confirmed(&mut self, now: Now, job: ObjectId) {
-        if !self.replication.is_spreading(job) || !self.replication.is_complete(job) {
+        if !self.replica.replication().is_spreading(job) || !self.replica.replication().is_complete(job) {
             return;
         }
-        let Some(held) = self.records.get(job) else {
+        let Some(held) = self.replica.records().get(job) else {
             return;
         };
-        let partition = self.records.partition_of(job);
+        let partition = self.replica.records().partition_of(job);
         let active = self.cluster.ring().active_replicas(partition);
         let keep = active.is_empty()
             || self.cluster.has_bug(Bug::KeepMisplacedCopies)
@@ -36,17 +36,18 @@ impl Peer {
         if !keep && self.awaits_verification(job) {
             return;
         }
-        self.replication.forget(job);
+        self.replica.stop_pushing(job);
         if !keep && (!self.cluster.is_leaving() || self.cluster.has_bug(Bug::DropCopiesAtStop)) {
             self.rebalance.handle_handoff();
-            self.drop_handed_off_copy(now, job);
+            self.replica.drop_handed_off_copy(&self.cluster, now, job);
         }
     }
 
     /// Whether this draining node must keep a copy that the other replicas have confirmed, but not read.
     fn awaits_verification(&mut self, job: ObjectId) -> bool {
         let held = self
-            .records
+            .replica
+            .records()
             .get(job)
             .filter(|held| self.cluster.is_draining() && held.summary.names_blobs() && !held.lacks_blobs);
         let Some(bytes) = held.map(|held| held.record().blobs().iter().map(|blob| blob.size).sum()) else {
@@ -54,7 +55,8 @@ impl Peer {
         };
         let can_verify =
             |node: &NodeId| self.cluster.view().get(node).is_some_and(|it| it.info.feature_level >= STORAGE_LEVEL);
-        let replicas: Vec<NodeId> = self.permanent_targets(job).into_iter().filter(can_verify).collect();
+        let replicas: Vec<NodeId> =
+            self.replica.permanent_targets(&self.cluster, job).into_iter().filter(can_verify).collect();
         replicas.into_iter().filter(|node| !self.verification.require(*node, job, bytes)).count() > 0
     }
 
@@ -65,7 +67,7 @@ impl Peer {
         let mut has_asked = false;
         while let Some((to, question)) = self.verification.poll_question(now) {
             has_asked = true;
-            self.send(to, question);
+            self.replica.send(&self.cluster, to, question);
         }
         has_asked
     }
@@ -79,18 +81,18 @@ impl Peer {
     pub(crate) fn begin_to_verify(&mut self, from: NodeId, jobs: Vec<ObjectId>) {
         self.verification.handle_question(from, jobs);
         while let Some((asker, jobs)) = self.verification.poll_read() {
-            let records = jobs.iter().filter_map(|job| self.records.get(*job));
+            let records = jobs.iter().filter_map(|job| self.replica.records().get(*job));
             let blobs = records.flat_map(|held| held.record().blobs()).collect();
-            self.storage_queue.send(Effect::VerifyBlobs { asker, blobs });
+            self.replica.emit(Effect::VerifyBlobs { asker, blobs });
         }
     }
 
     /// Answers the draining node, and fetches the damaged blobs from it.
     pub fn handle_verified(&mut self, node: NodeId, damaged: &[BlobId]) {
-        damaged.iter().for_each(|blob| self.handle_blob_damaged(*blob));
+        damaged.iter().for_each(|blob| self.replica.handle_blob_damaged(&self.cluster, *blob));
         let mut jobs = self.verification.take_question(node);
-        self.expect_blobs_from(node, &jobs);
-        jobs.retain(|job| !self.expects_blobs(*job) && self.storage_queue.is_stored(*job));
-        self.send(node, Message::Verified { jobs });
+        self.replica.expect_blobs_from(node, &jobs);
+        jobs.retain(|job| !self.replica.expects_blobs(*job) && self.replica.storage_queue().is_stored(*job));
+        self.replica.send(&self.cluster, node, Message::Verified { jobs });
     }
 }

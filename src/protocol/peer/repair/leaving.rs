@@ -23,10 +23,13 @@ impl Peer {
         let before = self.leaving.as_ref().map(|leaving| &leaving.too_few_copies);
         let may_have_too_few = |job: ObjectId, held: &Held<'_>| {
             before.is_none_or(|TooFewCopies { partitions, jobs, revision }| {
-                held.revision > *revision || jobs.contains(&job) || partitions.contains(self.records.partition_of(job))
+                held.revision > *revision
+                    || jobs.contains(&job)
+                    || partitions.contains(self.replica.records().partition_of(job))
             })
         };
-        self.records
+        self.replica
+            .records()
             .iter()
             .filter(|(job, held)| may_have_too_few(*job, held) && self.job_has_too_few_copies(*job))
             .count()
@@ -35,18 +38,18 @@ impl Peer {
     fn find_too_few_copies(&self) -> TooFewCopies {
         let at_rest =
             |partition: &Partition| self.count_other_copies(*partition) < self.copies_wanted_elsewhere(*partition);
-        let spreading = self.replication.spreading().map(|(job, _)| job);
+        let spreading = self.replica.replication().spreading().map(|(job, _)| job);
         TooFewCopies {
-            partitions: self.records.partitions_held().iter().filter(at_rest).collect(),
+            partitions: self.replica.records().partitions_held().iter().filter(at_rest).collect(),
             jobs: spreading.filter(|job| self.job_has_too_few_copies(*job)).collect(),
-            revision: self.records.latest_revision(),
+            revision: self.replica.records().latest_revision(),
         }
     }
 
     fn job_has_too_few_copies(&self, job: ObjectId) -> bool {
-        let partition = self.records.partition_of(job);
-        let version = self.records.get(job).map(|held| held.version);
-        let known = version.and_then(|version| self.replication.known_copies(job, version));
+        let partition = self.replica.records().partition_of(job);
+        let version = self.replica.records().get(job).map(|held| held.version);
+        let known = version.and_then(|version| self.replica.replication().known_copies(job, version));
         // A record that is not being pushed has reached all nodes that should keep it.
         let copies = known.map_or_else(|| self.count_other_copies(partition), |nodes| nodes.len());
         copies < self.copies_wanted_elsewhere(partition)
@@ -72,7 +75,7 @@ impl Peer {
     /// no member can take it later.
     pub(crate) fn is_every_partition_handed_off(&self) -> bool {
         let ring = self.cluster.ring().fingerprint();
-        self.records.partitions_held().iter().all(|partition| {
+        self.replica.records().partitions_held().iter().all(|partition| {
             let mut others = self.cluster.ring().other_replicas(partition).peekable();
             let holds = |node| self.leaving.as_ref().is_some_and(|leaving| leaving.is_copied_to(ring, partition, node));
             match others.peek() {
@@ -98,8 +101,12 @@ impl Peer {
         let agrees = |member: &&Member| member.state == MemberState::Alive && member.info.ring == ring;
         let agreeing = self.cluster.view().values().filter(agrees).map(|member| member.info.node).collect();
         leaving.handle_ring(now, ring, &agreeing);
-        for partition in
-            self.records.partitions_held().iter().filter(|partition| self.cluster.ring().is_replica(*partition))
+        for partition in self
+            .replica
+            .records()
+            .partitions_held()
+            .iter()
+            .filter(|partition| self.cluster.ring().is_replica(*partition))
         {
             for node in self.cluster.ring().other_replicas(partition) {
                 if leaving.needs_comparison(partition, node) && !self.comparison.is_pending(node, partition) {

@@ -48,15 +48,15 @@ impl Peer {
         }
         for partition in self.cluster.ring().all() {
             self.update_owner(now.moment, partition, &former.placement);
-            self.in_sync_replicas.retain(partition, self.cluster.ring().active_replicas(partition));
-            if self.records.count_in(partition) > 0 {
+            self.replica.retain_comparisons(partition, self.cluster.ring().active_replicas(partition));
+            if self.replica.records().count_in(partition) > 0 {
                 self.compare_with_new_replicas(now.moment, partition, former);
             }
         }
         let moved = self.cluster.ring().changed_since(former);
-        self.recheck_executor_copies(&moved, former);
-        self.retarget_all(&moved);
-        self.request_unacknowledged_pushes();
+        self.replica.recheck_executor_copies(&self.cluster, &moved, former);
+        self.replica.retarget_all(&self.cluster, &mut self.agenda, &moved);
+        self.replica.request_unacknowledged_pushes(&self.cluster);
     }
 
     /// Compares a partition with the nodes that should hold all its records now and did not before.
@@ -64,7 +64,7 @@ impl Peer {
         let me = self.cluster.id();
         let is_misplaced = !self.cluster.is_replica_after_restart(partition);
         if is_misplaced {
-            self.track_misplaced_copies(now, partition);
+            self.replica.track_misplaced_copies(&self.cluster, &mut self.agenda, now, partition);
         }
         if !is_misplaced && !self.cluster.ring().should_keep(me, partition) {
             return;
@@ -82,7 +82,7 @@ impl Peer {
     pub(crate) fn end_overdue_delays(&mut self, now: Now) {
         let overdue = self.cluster.take_due_repairs(now.moment);
         for partition in overdue.iter() {
-            if self.cluster.ring().is_replica(partition) || self.records.count_in(partition) > 0 {
+            if self.cluster.ring().is_replica(partition) || self.replica.records().count_in(partition) > 0 {
                 for node in self.cluster.ring().other_replicas(partition) {
                     self.comparison.request(node, partition, Purpose::Routine);
                 }
@@ -90,8 +90,8 @@ impl Peer {
         }
         if !overdue.is_empty() {
             self.rebalance.begin(now);
-            self.retarget_all(&overdue);
-            self.request_unacknowledged_pushes();
+            self.replica.retarget_all(&self.cluster, &mut self.agenda, &overdue);
+            self.replica.request_unacknowledged_pushes(&self.cluster);
         }
     }
 
@@ -153,7 +153,7 @@ impl Peer {
     }
 
     fn end_takeover(&mut self, partition: Partition) {
-        self.comparison.withdraw_takeover(partition, self.records.count_in(partition) > 0);
+        self.comparison.withdraw_takeover(partition, self.replica.records().count_in(partition) > 0);
         self.reconcile_partition(partition);
     }
 }

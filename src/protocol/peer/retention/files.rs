@@ -78,7 +78,7 @@ impl Peer {
     pub(super) fn sweep_expired_files(&mut self, now: Now) {
         let hour = self.cluster.horizon(now);
         if std::mem::replace(&mut self.kept_files.swept_hour, hour) != hour {
-            for file in self.records.expired(hour, usize::MAX, true) {
+            for file in self.replica.records().expired(hour, usize::MAX, true) {
                 self.sweep.add(now.moment, file);
             }
         }
@@ -131,11 +131,12 @@ impl Peer {
         let mut jobs = std::mem::take(&mut self.kept_files.new);
         if self.kept_files.next_round <= now.moment {
             self.kept_files.next_round = now.moment + retention / ROUNDS_PER_RETENTION;
-            let needs = self.records.iter().filter(|(_, held)| held.summary.names_files() && !held.summary.is_file());
+            let needs =
+                self.replica.records().iter().filter(|(_, held)| held.summary.names_files() && !held.summary.is_file());
             jobs.extend(needs.map(|(job, _)| job));
         }
-        let owned = jobs.into_iter().filter(|job| self.cluster.decides_for(self.records.partition_of(*job)));
-        let records = owned.filter_map(|job| self.records.get(job)).map(|held| held.record());
+        let owned = jobs.into_iter().filter(|job| self.cluster.decides_for(self.replica.records().partition_of(*job)));
+        let records = owned.filter_map(|job| self.replica.records().get(job)).map(|held| held.record());
         let files = records.flat_map(|record| self.files_to_keep(now, &record)).collect();
         self.keep_files(now, files, self.cluster.clock().latest(now) + retention, false);
     }
@@ -144,7 +145,7 @@ impl Peer {
     pub(super) fn keep_files(&mut self, now: Now, files: BTreeSet<ObjectId>, until: Timestamp, are_parts: bool) {
         let mut by_owner: BTreeMap<NodeId, Vec<ObjectId>> = BTreeMap::new();
         for file in files {
-            if let Some(owner) = self.cluster.ring().owner(self.records.partition_of(file)) {
+            if let Some(owner) = self.cluster.ring().owner(self.replica.records().partition_of(file)) {
                 by_owner.entry(owner).or_default().push(file);
             }
         }
@@ -153,7 +154,11 @@ impl Peer {
                 if owner == self.cluster.id() {
                     self.handle_keep_files(now, files, until, are_parts);
                 } else {
-                    self.send(owner, Message::KeepFiles { files: files.to_vec(), until, are_parts });
+                    self.replica.send(
+                        &self.cluster,
+                        owner,
+                        Message::KeepFiles { files: files.to_vec(), until, are_parts },
+                    );
                 }
             }
         }
@@ -168,7 +173,7 @@ impl Peer {
             self.kept_files.clear_recent_at =
                 now.moment + self.cluster.config().file_retention / (4 * ROUNDS_PER_RETENTION);
         }
-        let is_file = |file: &&ObjectId| self.records.get(**file).is_some_and(|held| held.summary.is_file());
+        let is_file = |file: &&ObjectId| self.replica.records().get(**file).is_some_and(|held| held.summary.is_file());
         for file in files.iter().filter(is_file).filter(|file| !self.kept_files.recent.contains(&(**file, are_parts))) {
             let latest = self.kept_files.to_keep.entry((*file, are_parts)).or_insert(until);
             *latest = until.max(*latest);
@@ -187,16 +192,17 @@ impl Peer {
         let Some(((file, is_part), until)) = self.kept_files.to_keep.pop_first() else { return false };
         self.kept_files.recent.insert((file, is_part));
         self.count_work(file);
-        let heavy_bytes = self.records.get(file).filter(Held::is_heavy).map(|held| held.load_bytes() as f64);
+        let heavy_bytes = self.replica.records().get(file).filter(Held::is_heavy).map(|held| held.load_bytes() as f64);
         self.kept_files.paused_until =
             heavy_bytes.map(|bytes| now.moment + Duration::from_secs_f64(bytes / HEAVY_BYTES_PER_SECOND));
-        let record = self.records.get(file).filter(|held| held.summary.names_files()).map(|held| held.record());
+        let record =
+            self.replica.records().get(file).filter(|held| held.summary.names_files()).map(|held| held.record());
         let content = record.as_ref().and_then(|record| record.submission.file.as_deref());
         if let Some(content) = content.filter(|content| !(is_part && matches!(content, FileContent::Directory(_)))) {
             self.keep_files(now, content.parts().map(|part| part.id).collect(), until, true);
         }
-        if self.has_file(file) {
-            self.write(now, file, |record, dot| record.keep_until(dot, until));
+        if self.replica.has_file(file) {
+            self.replica.write(&self.cluster, now, file, |record, dot| record.keep_until(dot, until));
         }
         true
     }

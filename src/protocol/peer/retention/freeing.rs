@@ -27,8 +27,8 @@ const OFFER_TIME: Duration = Duration::from_secs(10);
 impl Peer {
     pub(crate) fn end_earlier_saves(&mut self, now: Now, newest: Save) {
         let is_earlier = |save: &Save| save.series == newest.series && save.serial < newest.serial;
-        for file in self.records.files().saved_by(newest.series.0) {
-            let record = self.records.get(file).map(|held| held.record());
+        for file in self.replica.records().files().saved_by(newest.series.0) {
+            let record = self.replica.records().get(file).map(|held| held.record());
             let Some(mut record) =
                 record.filter(|it| it.saves().any(|save| is_earlier(&save))).map(Arc::unwrap_or_clone)
             else {
@@ -41,21 +41,21 @@ impl Peer {
             if !record.is_freed() {
                 self.sweep.add(now.moment, file);
             }
-            self.save_and_push(now, record);
+            self.replica.save_and_push(&self.cluster, now, record);
         }
     }
 
     /// Makes candidates of the files that removed attempts have saved.
     pub(crate) fn handle_removed_attempts(&mut self, now: Now, claims: &[Dot]) {
         for claim in claims {
-            for file in self.records.files().saved_by(*claim) {
+            for file in self.replica.records().files().saved_by(*claim) {
                 self.sweep.add_of_removed(now.moment, file, *claim);
             }
         }
     }
 
     pub(crate) fn handle_released_files(&mut self, now: Now, files: &[ObjectId]) {
-        for file in files.iter().filter(|file| self.records.get(**file).is_some()) {
+        for file in files.iter().filter(|file| self.replica.records().get(**file).is_some()) {
             self.sweep.add(now.moment, *file);
         }
     }
@@ -68,7 +68,7 @@ impl Peer {
         let (members, horizon, wall) =
             (self.members_that_must_agree(), self.cluster.horizon(now), self.cluster.clock().corrected(now).wall);
         let standing = |id| {
-            let Some(held) = self.records.get(id) else { return Standing::Gone };
+            let Some(held) = self.replica.records().get(id) else { return Standing::Gone };
             let record = held.record();
             match (record.submission.file.as_deref(), record.promised_until().filter(|until| *until > wall)) {
                 (None, _) if !record.is_removed() => Standing::Gone,
@@ -104,7 +104,7 @@ impl Peer {
         let submits = self.client_requests.open_submits().map(|job| Job::new(job.id, Arc::clone(&job.submission), dot));
         let named: BTreeSet<ObjectId> = submits.flat_map(|job| needs_of(&job).collect::<Vec<_>>()).collect();
         ids.retain(|id| {
-            [*id, first_task(*id)].iter().any(|id| named.contains(id) || self.records.files().refers_to(*id))
+            [*id, first_task(*id)].iter().any(|id| named.contains(id) || self.replica.records().files().refers_to(*id))
         });
         self.tell(from, Message::Needed { round, ids });
     }
@@ -118,7 +118,7 @@ impl Peer {
     fn free(&mut self, now: Now, unused: Vec<(ObjectId, Version)>) {
         let (mut files, mut claims) = (BTreeSet::new(), Vec::new());
         for (id, version) in unused {
-            let Some(held) = self.records.get(id).filter(|held| held.version == version) else {
+            let Some(held) = self.replica.records().get(id).filter(|held| held.version == version) else {
                 self.sweep.add(now.moment, id);
                 continue;
             };
@@ -129,9 +129,9 @@ impl Peer {
             } else if held.counts_at(self.cluster.horizon(now)) {
                 record.end_saves(|save| self.sweep.is_removed(save.series.0));
                 record.end_shared_uses();
-                self.save_and_push(now, record);
+                self.replica.save_and_push(&self.cluster, now, record);
             } else {
-                self.expire_record(id);
+                self.replica.expire_record(id);
             }
         }
         for claims in claims.chunks(MAX_KEPT_FILES) {

@@ -75,10 +75,11 @@ impl Peer {
         let mut ready = Vec::new();
         let mut lookups = Lookups::default();
         let submitting = self.client_requests.submitting();
-        let weight_of = |job| self.records.get(job).map_or(0, |held| held.weight());
-        for job in self.agreement.begin_round(now.moment, self.records.to_seal(), weight_of) {
-            let is_due = !submitting.contains(&job) && self.cluster.decides_for(self.records.partition_of(job));
-            let Some(held) = self.records.get(job).filter(|_| is_due) else {
+        let weight_of = |job| self.replica.records().get(job).map_or(0, |held| held.weight());
+        for job in self.agreement.begin_round(now.moment, self.replica.records().to_seal(), weight_of) {
+            let is_due =
+                !submitting.contains(&job) && self.cluster.decides_for(self.replica.records().partition_of(job));
+            let Some(held) = self.replica.records().get(job).filter(|_| is_due) else {
                 continue;
             };
             let others = match self.cluster.has_bug(Bug::SealWithoutAsking) {
@@ -95,7 +96,7 @@ impl Peer {
         for (node, question) in
             self.agreement.take_questions(now.moment + self.cluster.config().timing.resend_after * 4)
         {
-            self.send(node, question);
+            self.replica.send(&self.cluster, node, question);
         }
         for job in ready {
             self.seal(now, job);
@@ -116,7 +117,7 @@ impl Peer {
         // The tasks of an array expire after it has ended, because its owner would create them again.
         let mut array_has_ended = |array: ObjectId| {
             *lookups.ended_arrays.entry(record.id.without_task_number()).or_insert_with(|| {
-                let held = self.records.get(array);
+                let held = self.replica.records().get(array);
                 held.is_none_or(|held| held.state().is_terminal() || held.record().spec().schedule.is_some())
             })
         };
@@ -125,7 +126,7 @@ impl Peer {
         {
             return None;
         }
-        let partition = self.records.partition_of(record.id);
+        let partition = self.replica.records().partition_of(record.id);
         let holders =
             lookups.holders.entry(partition).or_insert_with(|| self.cluster.membership().holders(partition).collect());
         let executors = record.attempts.values().flat_map(|attempt| attempt.nodes());
@@ -136,7 +137,7 @@ impl Peer {
             .all_replicas(partition)
             .chain(listed)
             .chain([record.submission.coordinator])
-            .chain(self.unlisted_holders.holders(partition))
+            .chain(self.replica.unlisted_holders().holders(partition))
             .chain(executors)
             .filter(|node| *node != self.cluster.id() && !waived(*node))
             .collect();
@@ -153,9 +154,9 @@ impl Peer {
     /// Whether an array or a schedule can be sealed: all its tasks are sealed, and its record has their present states.
     fn is_array_complete(&self, array: &Job) -> bool {
         if array.spec().schedule.is_some() {
-            return !self.records.has_unsealed_tasks(array.id);
+            return !self.replica.records().has_unsealed_tasks(array.id);
         }
-        let tasks = self.records.task_counts(array.id);
+        let tasks = self.replica.records().task_counts(array.id);
         let has_counted = array.tasks.as_ref().is_some_and(|stored| {
             if have_expired(&stored.tasks, &tasks) {
                 return true;
@@ -164,14 +165,14 @@ impl Peer {
             (stored.tasks.succeeded, stored.tasks.failed, stored.tasks.cancelled)
                 == (tasks.succeeded, tasks.failed, tasks.cancelled.saturating_add(uncreated))
         });
-        has_counted && !self.records.has_unsealed_tasks(array.id)
+        has_counted && !self.replica.records().has_unsealed_tasks(array.id)
     }
 
     /// Sends the record of an ended job to the ranks that have not reported. They may never have heard of their round.
     fn remind_ranks(&mut self, record: &Job) {
         for executor in record.live_executors() {
             if executor.node != self.cluster.id() && self.cluster.is_live(executor.node) {
-                self.replication.push_once(record.id, executor.node);
+                self.replica.push_once(record.id, executor.node);
             }
         }
     }
@@ -186,18 +187,21 @@ impl Peer {
         let same = versions
             .iter()
             .map(|(job, version)| {
-                let partition = self.records.partition_of(*job);
-                let agrees = match self.records.get(*job) {
-                    Some(held) => held.version == *version && !self.expects_blobs(*job),
+                let partition = self.replica.records().partition_of(*job);
+                let agrees = match self.replica.records().get(*job) {
+                    Some(held) => held.version == *version && !self.replica.expects_blobs(*job),
                     None => !self.cluster.ring().should_keep(self.cluster.id(), partition),
                 };
                 let has_unlisted_holder =
                     has_unlisted_holder.entry(partition).or_insert_with(|| self.knows_unlisted_holder(partition, from));
                 // An older copy must not return from the disk either.
-                agrees && self.storage_queue.is_stored(*job) && !submitting.contains(job) && !*has_unlisted_holder
+                agrees
+                    && self.replica.storage_queue().is_stored(*job)
+                    && !submitting.contains(job)
+                    && !*has_unlisted_holder
             })
             .collect();
-        self.send(from, Message::Checked { round, same });
+        self.replica.send(&self.cluster, from, Message::Checked { round, same });
     }
 
     /// Returns whether a node may hold records of the partition without the asker knowing it:
@@ -211,23 +215,26 @@ impl Peer {
             MemberState::Alive | MemberState::Left => false,
         };
         let view = self.cluster.view();
-        self.unlisted_holders.holders(partition).any(|node| node != asker && !self.cluster.is_away(node))
+        self.replica.unlisted_holders().holders(partition).any(|node| node != asker && !self.cluster.is_away(node))
             || view.values().any(|member| is_silent(member) && member.info.held_partitions.contains(partition))
     }
 
     pub(crate) fn handle_checked(&mut self, now: Now, from: NodeId, round: u64, same: &[bool]) {
         let (mut lookups, submitting) = (Lookups::default(), self.client_requests.submitting());
         for ((job, version), same) in self.agreement.handle_answer(from, round).into_iter().zip(same) {
-            let partition = self.records.partition_of(job);
-            let Some(held) = self.records.get(job).filter(|held| held.version == version && !held.is_final()) else {
+            let partition = self.replica.records().partition_of(job);
+            let Some(held) = self.replica.records().get(job).filter(|held| held.version == version && !held.is_final())
+            else {
                 self.agreement.forget(job);
                 continue;
             };
             if !same {
                 // The two copies differ, and a push makes them equal. If they were found equal, the other node waits
                 // for its disk or for a third node, and a push would not help.
-                if self.targets(job).contains(&from) && !self.in_sync_replicas.agrees(partition, from) {
-                    self.replication.push_once(job, from);
+                if self.replica.targets(&self.cluster, job).contains(&from)
+                    && !self.replica.in_sync_replicas().agrees(partition, from)
+                {
+                    self.replica.push_once(job, from);
                 }
                 continue;
             }
@@ -242,7 +249,7 @@ impl Peer {
 
     fn seal(&mut self, now: Now, job: ObjectId) {
         self.agreement.forget(job);
-        let Some(record) = self.records.get(job).map(|held| held.record()) else { return };
+        let Some(record) = self.replica.records().get(job).map(|held| held.record()) else { return };
         let keep = record.spec().ttl.unwrap_or(self.cluster.config().retention);
         let keep_also = if self.absent_node_may_hold(now, job) {
             self.cluster.config().cluster.forget_after.saturating_mul(EXTRA_RETENTION_FACTOR)
@@ -253,17 +260,18 @@ impl Peer {
             .max(record.kept_until.unwrap_or(Timestamp(0)))
             .hour();
         self.counters.sealed += 1;
-        self.write(now, job, |record, dot| record.seal(Seal { expires_hour, dot, at: now.wall }));
+        self.replica
+            .write(&self.cluster, now, job, |record, dot| record.seal(Seal { expires_hour, dot, at: now.wall }));
     }
 
     /// Returns whether a node that is no member now may hold a copy of the record. Such a node was on the preference
     /// list of the submit, was the coordinator or an executor, or held records of the partition when it was stopped or forgotten.
     fn absent_node_may_hold(&self, now: Now, job: ObjectId) -> bool {
-        let Some(held) = self.records.get(job) else {
+        let Some(held) = self.replica.records().get(job) else {
             return false;
         };
         let (record, view) = (held.record(), self.cluster.view());
-        let partition = self.records.partition_of(job);
+        let partition = self.replica.records().partition_of(job);
         let is_absent = |node: NodeId| match view.get(&node) {
             Some(member) if self.cluster.is_away(node) => self.may_have_unfinished_copy(member, &held),
             member => member.is_none_or(|member| member.state == MemberState::Left),
@@ -294,17 +302,17 @@ impl Peer {
             self.cluster.absences().down().get(&node).map_or(member.since, |absence| absence.since.moment);
         let has_stored_success = held.idle_since + OUTCOME_COMMIT_TIMEOUT < silent_since
             && record.attempts.values().any(|it| it.claim.executor.node == node && it.phase() == Phase::Succeeded);
-        let partition = self.records.partition_of(record.id);
+        let partition = self.replica.records().partition_of(record.id);
         !has_stored_success
             && (member.info.held_partitions.contains(partition)
-                || self.unlisted_holders.holders(partition).any(|holder| holder == node))
+                || self.replica.unlisted_holders().holders(partition).any(|holder| holder == node))
     }
 
     /// Deletes the sealed records that have expired by this node's clock.
     pub(super) fn expire_objects(&mut self, now: Now) {
         if self.cluster.has_bug(Bug::DropBeforeSealed) {
-            for job in self.records.to_seal().clone() {
-                self.drop_record(job);
+            for job in self.replica.records().to_seal().clone() {
+                self.replica.drop_record(job);
             }
         }
         let hour = if self.cluster.has_bug(Bug::ExpireTooEarly) { u32::MAX } else { self.cluster.horizon(now) };
@@ -312,8 +320,8 @@ impl Peer {
         if !with_files {
             self.sweep_expired_files(now);
         }
-        for job in self.records.expired(hour, MAX_EXPIRED_PER_ROUND, with_files) {
-            self.expire_record(job);
+        for job in self.replica.records().expired(hour, MAX_EXPIRED_PER_ROUND, with_files) {
+            self.replica.expire_record(job);
         }
     }
 }

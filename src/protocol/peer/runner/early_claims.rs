@@ -50,7 +50,7 @@ impl Peer {
                     self.send_start(first);
                 } else {
                     sequence.insert(0, first);
-                    self.storage_queue.send(Effect::StartSequence(sequence));
+                    self.replica.emit(Effect::StartSequence(sequence));
                 }
             }
         }
@@ -83,7 +83,7 @@ impl Peer {
 
     /// Whether the claim is on this node's disk, and its pod needs neither a checkpoint nor a changed time limit.
     fn is_ready_for_sequence(&self, key: AttemptKey) -> bool {
-        self.storage_queue.is_stored(key.job)
+        self.replica.storage_queue().is_stored(key.job)
             && self
                 .record_if_claimed(key)
                 .is_some_and(|record| record.checkpoint.is_none() && record.timeout() == record.spec().timeout)
@@ -105,7 +105,7 @@ impl Peer {
 
     /// Notes the run time of an attempt that has ended on this node.
     pub(super) fn note_end_of_task(&mut self, now: Now, key: AttemptKey) {
-        let Some(record) = self.records.get(key.job).map(|held| held.record()) else { return };
+        let Some(record) = self.replica.records().get(key.job).map(|held| held.record()) else { return };
         if let Some(attempt) = record.attempts.get(&key.claim) {
             let group = group_of(&record);
             self.agenda.defer(Action::CountEnd { record: Arc::clone(&record), claim: key.claim });
@@ -124,7 +124,7 @@ impl Peer {
 
     /// Returns the record of an attempt that has neither started nor ended.
     fn record_if_claimed(&self, key: AttemptKey) -> Option<Arc<Job>> {
-        let record = self.records.get(key.job)?.record();
+        let record = self.replica.records().get(key.job)?.record();
         (record.attempts.get(&key.claim)?.outcome.phase == Phase::Claimed).then_some(record)
     }
 }

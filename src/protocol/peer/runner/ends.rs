@@ -46,10 +46,10 @@ impl Peer {
             return;
         }
         if cause == EndCause::Superseded {
-            self.storage_queue.send(Effect::RevokePodAccess(key));
+            self.replica.emit(Effect::RevokePodAccess(key));
         }
-        self.storage_queue.send(Effect::StopPod(key));
-        let record = self.records.get(key.job).map(|held| held.record());
+        self.replica.emit(Effect::StopPod(key));
+        let record = self.replica.records().get(key.job).map(|held| held.record());
         if record.is_some_and(|record| record.spec().stop_grace.is_some() && record.stop.is_none()) {
             self.announce_stop(now, key, reason);
         }
@@ -63,7 +63,7 @@ impl Peer {
 
     /// Reports an attempt that did not run here and counts against no limit.
     pub(super) fn return_attempt(&mut self, now: Now, job: ObjectId, claim: Dot, reason: &str) {
-        self.write(now, job, |record, dot| {
+        self.replica.write(&self.cluster, now, job, |record, dot| {
             let (phase, at, reason) = (Phase::Returned, now.wall, reason.to_owned());
             record.advance(claim, AttemptOutcome { phase, reported_by_executor: true, dot, at, exit: None, reason });
         });
@@ -74,7 +74,7 @@ impl Peer {
     pub(super) fn report_not_started(&mut self, now: Now, key: AttemptKey) {
         let end = PodEnd::NodeCannotStart { reason: "its node was away when it should start".to_owned() };
         let ending = EndedPod { at: now.wall, end, because: "", cause: None };
-        self.write(now, key.job, |record, dot| {
+        self.replica.write(&self.cluster, now, key.job, |record, dot| {
             let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
             record.advance(key.claim, outcome);
         });
@@ -83,7 +83,7 @@ impl Peer {
     /// Reports an attempt of an earlier run of this node as lost, with the time of its end if that is known.
     pub(super) fn report_lost_in_restart(&mut self, now: Now, key: AttemptKey, left: PodArtifacts) {
         let executor = |held: Held<'_>| Some(held.record().attempts.get(&key.claim)?.claim.executor);
-        let Some(executor) = self.records.get(key.job).and_then(executor) else { return };
+        let Some(executor) = self.replica.records().get(key.job).and_then(executor) else { return };
         let (at, exit, reason) = match self.previous_run.end_of(executor.generation, key) {
             Some(PreviousRunEnd::KilledAt(at)) => {
                 (at, Some(Exit::KILLED), "the node stopped unexpectedly, and its pods were killed")
@@ -91,7 +91,7 @@ impl Peer {
             Some(PreviousRunEnd::EndedBefore(at)) => (at, None, "the machine was restarted"),
             None => (now.wall, None, "the node was restarted"),
         };
-        self.write(now, key.job, |record, dot| {
+        self.replica.write(&self.cluster, now, key.job, |record, dot| {
             left.files.into_iter().for_each(|files| record.save_files(dot, key.claim, files));
             let (phase, reason) = (Phase::Lost, with_remark(reason, &left.remark));
             record.advance(key.claim, AttemptOutcome { phase, reported_by_executor: true, dot, at, exit, reason });
@@ -117,7 +117,7 @@ impl Peer {
         }
         self.dispatcher.release_capacity(key.claim);
         if self.cluster.has_bug(Bug::IgnoreLateReports)
-            && self.records.get(key.job).is_some_and(|held| held.record().is_superseded(key.claim))
+            && self.replica.records().get(key.job).is_some_and(|held| held.record().is_superseded(key.claim))
         {
             return;
         }
@@ -135,7 +135,7 @@ impl Peer {
     /// Whether a failure of this attempt would be [one while cut off](flockwork_model::attempt::Attempt::failed_cut_off).
     /// A job without any lost attempt to spare must not run again.
     pub(super) fn would_fail_cut_off(&self, key: AttemptKey) -> bool {
-        let held = self.records.get(key.job).filter(|_| self.cluster.absences().may_have_other_side());
+        let held = self.replica.records().get(key.job).filter(|_| self.cluster.absences().may_have_other_side());
         let Some(record) = held.map(|held| held.record()).filter(|record| record.spec().lost_limit > 0) else {
             return false;
         };
@@ -146,7 +146,7 @@ impl Peer {
             return false;
         }
         attempt.is_some_and(|attempt| attempt.cut_off || attempt.claim.majority == Some(true))
-            || self.is_from_before_cut(key.job)
+            || self.replica.is_from_before_cut(&self.cluster, key.job)
     }
 }
 

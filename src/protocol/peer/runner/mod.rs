@@ -28,7 +28,7 @@ impl Peer {
                     let remark = self.pods.start_note(key.claim);
                     let continues = self.pods.get(key.claim).and_then(|pod| pod.continues);
                     let continues = continues.filter(|_| self.cluster.may_write_later_fields());
-                    self.write(now, key.job, |record, dot| {
+                    self.replica.write(&self.cluster, now, key.job, |record, dot| {
                         record.start_with_note(dot, key.claim, at, remark);
                         if continues.is_some() && !record.spec().files_out.is_empty() {
                             record.update_attempt(dot, key.claim, |later| later.continues = continues);
@@ -75,7 +75,7 @@ impl Peer {
 
     /// The longest time that a pod of this node asks for between SIGTERM and SIGKILL.
     pub fn longest_stop_grace(&self) -> Duration {
-        let records = self.pods.iter().filter_map(|key| self.records.get(key.job));
+        let records = self.pods.iter().filter_map(|key| self.replica.records().get(key.job));
         records.filter_map(|held| held.record().spec().stop_grace).max().unwrap_or_default()
     }
 }

@@ -61,7 +61,7 @@ impl Peer {
             return;
         }
         for (claim, job) in self.own_ranks.ranks.iter().map(|(claim, own)| (*claim, own.job)).collect::<Vec<_>>() {
-            let is_known = self.records.get(job).is_some_and(|held| held.record().round(claim).is_some());
+            let is_known = self.replica.records().get(job).is_some_and(|held| held.record().round(claim).is_some());
             if is_known {
                 self.agenda.reconsider(job);
             } else if self.own_ranks.ranks.remove(&claim).is_some_and(|own| own.held.is_some()) {
@@ -70,7 +70,7 @@ impl Peer {
                 self.pods.remove(claim);
             } else if self.pods.get(claim).is_some() {
                 self.end_pod(now, AttemptKey { job, claim }, EndCause::Superseded);
-                self.storage_queue.send(Effect::ReleaseRank { key: AttemptKey { job, claim }, files: Vec::new() });
+                self.replica.emit(Effect::ReleaseRank { key: AttemptKey { job, claim }, files: Vec::new() });
             }
             if !is_known && self.pods.get(claim).is_none() {
                 self.dispatcher.release_capacity(claim);
@@ -81,7 +81,7 @@ impl Peer {
 
     /// Carries out the next action for the rank of this node in the attempt `claim`, if it has one.
     pub(super) fn reconcile_rank(&mut self, now: Now, job: ObjectId, claim: Dot) {
-        let Some(record) = self.records.get(job).map(|held| held.record()) else { return };
+        let Some(record) = self.replica.records().get(job).map(|held| held.record()) else { return };
         let Some((round, number)) = record.round(claim).and_then(|it| Some((it, it.rank_on(self.cluster.id())?)))
         else {
             return;
@@ -98,7 +98,7 @@ impl Peer {
             return;
         }
         if rank.executor != self.cluster.me() {
-            self.write(now, job, |record, dot| {
+            self.replica.write(&self.cluster, now, job, |record, dot| {
                 record.change_rank(dot, claim, number, |rank| {
                     rank.note_end(lost(now.wall, "the node was restarted".to_owned()));
                     rank.reported = Some(dot);
@@ -132,7 +132,7 @@ impl Peer {
         match action {
             RankAction::Wait => {}
             RankAction::Reserve | RankAction::Prepare => {
-                let Some(record) = self.records.get(job).map(|held| held.record()) else { return };
+                let Some(record) = self.replica.records().get(job).map(|held| held.record()) else { return };
                 if !self.cluster.takes_jobs() {
                     self.cancel_start(now, key, NO_NEW_WORK);
                 } else if !self.take_or_await_capacity(now, &record, claim) {
@@ -148,7 +148,8 @@ impl Peer {
                 }
             }
             // A stop would cancel the start, and only this pod collects the output of the rank that has failed.
-            RankAction::Stop if number == 0 && round.has_failure() && self.storage_queue.is_about_to_start(key) => {}
+            RankAction::Stop
+                if number == 0 && round.has_failure() && self.replica.storage_queue().is_about_to_start(key) => {}
             RankAction::Stop => {
                 let is_held = self.own_ranks.entry(now.moment, key).held.take().is_some();
                 match self.pods.state(claim) {
@@ -173,10 +174,12 @@ impl Peer {
                 self.cancel_start(now, key, reason);
             }
             RankAction::AnnounceStop => {
-                self.write(now, job, |record, dot| record.change_rank(dot, claim, number, |it| it.is_stopping = true));
+                self.replica.write(&self.cluster, now, job, |record, dot| {
+                    record.change_rank(dot, claim, number, |it| it.is_stopping = true)
+                });
             }
             RankAction::MarkLost(ranks) => {
-                self.write(now, job, |record, dot| {
+                self.replica.write(&self.cluster, now, job, |record, dot| {
                     for (other, reason) in ranks {
                         record.change_rank(dot, claim, other, |rank| rank.note_end(lost(now.wall, reason)));
                     }
@@ -187,10 +190,10 @@ impl Peer {
                     let left = round.ranks.iter().enumerate().filter(|_| number == 0);
                     let files = left.filter_map(|(other, rank)| Some((other, rank.files?))).collect();
                     if number == 0 {
-                        self.storage_queue.send(Effect::ReleaseRank { key, files });
+                        self.replica.emit(Effect::ReleaseRank { key, files });
                     } else {
                         // The start of an idle pod may still wait for the disk.
-                        self.storage_queue.send_when_stored(Effect::ReleaseRank { key, files });
+                        self.replica.emit_when_stored(Effect::ReleaseRank { key, files });
                     }
                 }
             }
@@ -208,7 +211,9 @@ impl Peer {
         let rank = RankStart { number, port: port_of(key.job, start.number), hosts: hosts.collect() };
         self.own_ranks.entry(now.moment, key).held = Some(PodStart { rank: Some(Arc::new(rank)), ..start });
         let ready = Some(Ready::with(checkpoint));
-        self.write(now, key.job, |record, dot| record.change_rank(dot, key.claim, number, |rank| rank.ready = ready));
+        self.replica.write(&self.cluster, now, key.job, |record, dot| {
+            record.change_rank(dot, key.claim, number, |rank| rank.ready = ready)
+        });
     }
 
     /// Returns the number of this node's rank in an attempt, if that is above 0.
@@ -216,7 +221,7 @@ impl Peer {
         self.pods
             .get(key.claim)
             .map(|pod| pod.rank)
-            .or_else(|| self.records.get(key.job)?.record().round(key.claim)?.rank_on(self.cluster.id()))
+            .or_else(|| self.replica.records().get(key.job)?.record().round(key.claim)?.rank_on(self.cluster.id()))
             .filter(|number| *number > 0)
     }
 
@@ -224,7 +229,7 @@ impl Peer {
     pub(super) fn handle_exit_of_first_rank(&mut self, now: Now, key: AttemptKey, end: PodEnd) {
         self.own_ranks.entry(now.moment, key).has_exited = true;
         let ending @ EndedPod { cause, .. } = self.ended_pod(key, now.wall, end);
-        self.write(now, key.job, |record, dot| {
+        self.replica.write(&self.cluster, now, key.job, |record, dot| {
             let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
             record.change_rank(dot, key.claim, 0, |rank| rank.note_end(end_of_rank(&outcome, cause)));
         });
@@ -245,7 +250,7 @@ impl Peer {
         let cause = ending.cause;
         let concerns_attempt = matches!(cause, Some(EndCause::OutOfMemory | EndCause::Preemption))
             && self.cluster.may_write_later_fields();
-        self.write(now, key.job, |record, dot| {
+        self.replica.write(&self.cluster, now, key.job, |record, dot| {
             if concerns_attempt {
                 record.update_attempt(dot, key.claim, |later| later.rank_cause = later.rank_cause.or(cause));
             }
@@ -256,7 +261,7 @@ impl Peer {
             });
         });
         // Rank 0 may not have read all of the output yet.
-        self.storage_queue.send(Effect::ReleaseLog { key, has_tails: false });
+        self.replica.emit(Effect::ReleaseLog { key, has_tails: false });
     }
 }
 

@@ -100,7 +100,7 @@ impl Peer {
     }
 
     fn shown_id(&self, job: ObjectId) -> String {
-        self.records.get(job).map_or_else(|| job.to_string(), |held| held.record().shown_id())
+        self.replica.records().get(job).map_or_else(|| job.to_string(), |held| held.record().shown_id())
     }
 
     fn may_restart(&self) -> bool {
@@ -110,11 +110,12 @@ impl Peer {
     fn pods_to_await(&self) -> impl Iterator<Item = (AttemptKey, &'static str)> {
         let has_older_member = lowest_level_of_all(self.cluster.view()) < RESTART_LEVEL;
         self.pods.iter().filter_map(move |key| {
-            let reason = match self.records.get(key.job).filter(|_| self.pods.state(key.claim) == PodState::Running) {
-                None => "it is ending",
-                Some(_) if has_older_member => "a member with an older version would take it for lost",
-                Some(held) => reason_to_await(held.record().spec())?,
-            };
+            let reason =
+                match self.replica.records().get(key.job).filter(|_| self.pods.state(key.claim) == PodState::Running) {
+                    None => "it is ending",
+                    Some(_) if has_older_member => "a member with an older version would take it for lost",
+                    Some(held) => reason_to_await(held.record().spec())?,
+                };
             Some((key, reason))
         })
     }
@@ -127,9 +128,12 @@ impl Peer {
         if others * 2 > voters.count() || self.cluster.view().len() == 1 {
             return None;
         }
-        self.records.open().iter().copied().find(|job| {
-            let running =
-                self.records.get(*job).filter(|it| it.state() == JobState::Running && it.summary.has_attempts());
+        self.replica.records().open().iter().copied().find(|job| {
+            let running = self
+                .replica
+                .records()
+                .get(*job)
+                .filter(|it| it.state() == JobState::Running && it.summary.has_attempts());
             running.is_some_and(|held| held.record().spec().on_partition == OnPartition::Pause)
         })
     }
@@ -137,7 +141,7 @@ impl Peer {
     /// Describes the pods of a node that is [ready](Settling::Ready). Returns `None` if something has come in between, or
     /// is not on the disk yet.
     pub fn hand_over(&self, now: Now) -> Option<CarriedPeer> {
-        if !self.may_restart() || !self.storage_queue.is_settled() || self.pods_to_await().next().is_some() {
+        if !self.may_restart() || !self.replica.storage_queue().is_settled() || self.pods_to_await().next().is_some() {
             return None;
         }
         let describe = |key: AttemptKey| {
@@ -150,7 +154,7 @@ impl Peer {
                 resumed: pod.resumed,
                 continues: pod.continues,
                 services: pod.services.clone(),
-                timeout: pod.changed_timeout.unwrap_or(self.records.get(key.job)?.record().spec().timeout),
+                timeout: pod.changed_timeout.unwrap_or(self.replica.records().get(key.job)?.record().spec().timeout),
             })
         };
         Some(CarriedPeer {
@@ -170,7 +174,7 @@ impl Peer {
             self.pods.start(now.moment - age, key, None, false);
             self.dispatcher.restore_capacity(key, capacity);
             let Some((record, pod)) =
-                self.records.get(key.job).map(|held| held.record()).zip(self.pods.get_mut(key.claim))
+                self.replica.records().get(key.job).map(|held| held.record()).zip(self.pods.get_mut(key.claim))
             else {
                 continue;
             };

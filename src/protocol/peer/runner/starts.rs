@@ -43,7 +43,7 @@ impl Peer {
         let is_at_work = || self.dispatcher.reservations().holds_any_of(job) || self.pods.runs(job);
         let concerns =
             |held: &Held<'_>| held.summary.has_attempts() && (held.summary.has_unreported_attempts() || is_at_work());
-        let Some(record) = self.records.get(job).filter(concerns).map(|held| held.record()) else {
+        let Some(record) = self.replica.records().get(job).filter(concerns).map(|held| held.record()) else {
             return;
         };
         self.reconcile_as_executor(now, &record);
@@ -68,7 +68,7 @@ impl Peer {
             self.update_pod_timeout(record, *claim);
             let is_cut_off = self.cluster.absences().is_cut_off() && !self.cluster.has_bug(Bug::TrustMinority);
             if state == PodState::Running && is_cut_off && !attempt.was_cut_off() {
-                self.write(now, job, |record, dot| record.note_cut_off(dot, *claim));
+                self.replica.write(&self.cluster, now, job, |record, dot| record.note_cut_off(dot, *claim));
             }
             match executor_decides(record, *claim, attempt, self.cluster.me(), state, self.cluster.view()) {
                 ExecutorAction::Wait => {
@@ -90,7 +90,9 @@ impl Peer {
                     self.end_pod_with_reason(now, AttemptKey { job, claim: *claim }, cause, reason);
                 }
                 _ if !self.may_decide(job) => return,
-                ExecutorAction::Revive => _ = self.write(now, job, |record, dot| record.revive(dot, *claim)),
+                ExecutorAction::Revive => {
+                    _ = self.replica.write(&self.cluster, now, job, |record, dot| record.revive(dot, *claim))
+                }
                 ExecutorAction::ReportNotStarted if self.cluster.has_bug(Bug::IgnoreLateReports) => {}
                 ExecutorAction::ReportNotStarted => self.report_not_started(now, AttemptKey { job, claim: *claim }),
                 ExecutorAction::ReturnAttempt(reason) => self.return_attempt(now, job, *claim, reason),
@@ -120,10 +122,10 @@ impl Peer {
 
     pub(super) fn send_start(&mut self, start: PodStart) {
         // The pod needs only its own claim and checkpoint on disk.
-        if self.storage_queue.is_stored(start.key.job) && start.checkpoint.is_none() {
-            self.storage_queue.send(Effect::StartPod(start));
+        if self.replica.storage_queue().is_stored(start.key.job) && start.checkpoint.is_none() {
+            self.replica.emit(Effect::StartPod(start));
         } else {
-            self.storage_queue.send_when_stored(Effect::StartPod(start));
+            self.replica.emit_when_stored(Effect::StartPod(start));
         }
     }
 
@@ -136,14 +138,14 @@ impl Peer {
         }
         // The executor has ignored a time limit that came before the pod.
         if let Some(timeout) = self.pods.get(start.key.claim).and_then(|pod| pod.changed_timeout) {
-            self.storage_queue.send(Effect::SetPodTimeout { key: start.key, timeout });
+            self.replica.emit(Effect::SetPodTimeout { key: start.key, timeout });
         }
         true
     }
 
     /// Takes the capacity for the pod of a claim, and counts the pod as running. Returns `None` if it may not start now.
     pub(super) fn prepare_pod(&mut self, now: Now, job: ObjectId, claim: Dot) -> Option<PodStart> {
-        let record = self.records.get(job)?.record();
+        let record = self.replica.records().get(job)?.record();
         let attempt = record.attempts.get(&claim)?;
         let startable = attempt.claim.executor == self.cluster.me()
             && (attempt.outcome.phase == Phase::Claimed || self.cluster.has_bug(Bug::StartTwice))
@@ -176,11 +178,12 @@ impl Peer {
             return None;
         }
         let saved = record.checkpoint();
-        let has_content = saved.is_some_and(|saved| saved.stored.is_some() || !self.blobs.is_missing(saved.blob.id))
+        let has_content = saved
+            .is_some_and(|saved| saved.stored.is_some() || !self.replica.blobs().is_missing(saved.blob.id))
             && !self.cluster.has_bug(Bug::IgnoreCheckpoint);
         self.pods.start(now.moment, key, saved, has_content);
         if has_content {
-            self.keep_for_pods(job, self.pods.unread_checkpoints(job).collect());
+            self.replica.keep_for_pods(job, self.pods.unread_checkpoints(job).collect());
         }
         if let Some(pod) = self.pods.get_mut(claim) {
             pod.is_preemptible = record.spec().preemptible;
@@ -222,7 +225,7 @@ impl Peer {
         {
             pod.changed_timeout = Some(timeout);
             self.dispatcher.handle_time_limit(record);
-            self.storage_queue.send(Effect::SetPodTimeout { key: AttemptKey { job: record.id, claim }, timeout });
+            self.replica.emit(Effect::SetPodTimeout { key: AttemptKey { job: record.id, claim }, timeout });
         }
     }
 
@@ -243,11 +246,14 @@ impl Peer {
     /// Returns whether the attempt must wait because its checkpoint, or the output for a hook, is still being fetched.
     fn waits_for_checkpoint(&mut self, now: Now, record: &Job, key: AttemptKey) -> bool {
         let blob = self
+            .replica
             .awaited_checkpoint(record.id)
             .or(record.checkpoint.as_deref().map(|known| &**known))
             .map(|checkpoint| checkpoint.blob.id);
-        let may_arrive =
-            blob.into_iter().chain(record.hook_tails().map(|tail| tail.id)).any(|id| self.blobs.may_arrive(id));
+        let may_arrive = blob
+            .into_iter()
+            .chain(record.hook_tails().map(|tail| tail.id))
+            .any(|id| self.replica.blobs().may_arrive(id));
         self.pods.waits_for_checkpoint(now.moment, key, may_arrive)
     }
 
@@ -263,7 +269,7 @@ impl Peer {
     pub(super) fn release_start_checkpoint(&mut self, key: AttemptKey) {
         if self.pods.unread_checkpoints(key.job).next().is_some() {
             self.pods.release_checkpoint(key.claim);
-            self.keep_for_pods(key.job, self.pods.unread_checkpoints(key.job).collect());
+            self.replica.keep_for_pods(key.job, self.pods.unread_checkpoints(key.job).collect());
         }
     }
 }

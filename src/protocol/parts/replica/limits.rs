@@ -1,10 +1,11 @@
-//! `Peer` says whether the memory and the disk of this node have room for more records and blobs of a person.
+//! `Replica` says whether the memory and the disk of this node have room for more records and blobs of a person.
 
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::Submission;
 use flockwork_model::packed::Submitter;
 
-use crate::peer::Peer;
+use super::Replica;
+use crate::parts::cluster::Cluster;
 use crate::quotas::{Exceeded, QuotaHolder};
 use crate::records::{Held, Records};
 
@@ -14,11 +15,11 @@ const INPUT_MEMORY_DIVISOR: u64 = 4;
 /// A node takes copies of a person's blobs up to this multiple of the quota. Several nodes can accept blobs at the same time.
 const COPY_QUOTA_FACTOR: u64 = 4;
 
-impl Peer {
+impl Replica {
     /// Whether a new job or directory has much input, and such records already use their share of this node's memory.
-    pub(crate) fn has_no_memory_for(&self, submission: &Submission) -> bool {
+    pub(crate) fn has_no_memory_for(&self, cluster: &Cluster, submission: &Submission) -> bool {
         // Zero means that the memory of the machine is not known.
-        let limit = self.cluster.config().capacity.memory.bytes / INPUT_MEMORY_DIVISOR;
+        let limit = cluster.config().capacity.memory.bytes / INPUT_MEMORY_DIVISOR;
         let used_by = |holder| self.records.quotas().usage(holder).large_bytes;
         let of_jobs = self.records.large_bytes() - used_by(QuotaHolder::Files);
         let is_used_up = match Submitter::name_hash_of(&submission.spec) {
@@ -31,8 +32,8 @@ impl Peer {
     }
 
     /// Returns the limit that forbids a further record of the holder.
-    pub(crate) fn exceeded_quota(&self, holder: QuotaHolder, is_task: bool) -> Option<Exceeded> {
-        let exceeded = self.records.quotas().exceeded(holder, is_task, self.cluster.config().capacity.memory.bytes);
+    pub(crate) fn exceeded_quota(&self, cluster: &Cluster, holder: QuotaHolder, is_task: bool) -> Option<Exceeded> {
+        let exceeded = self.records.quotas().exceeded(holder, is_task, cluster.config().capacity.memory.bytes);
         exceeded.or_else(|| (!self.has_disk_for(holder, 0, 1)).then_some(Exceeded::Disk))
     }
 
@@ -58,12 +59,12 @@ impl Peer {
     }
 
     /// Returns why an array or a schedule of a person with a token must wait with further tasks, as a text for users.
-    pub(crate) fn reason_to_hold_tasks(&self, array: ObjectId) -> Option<&'static str> {
-        if self.has_no_memory_for_tasks(array) {
+    pub(crate) fn reason_to_hold_tasks(&self, cluster: &Cluster, array: ObjectId) -> Option<&'static str> {
+        if self.has_no_memory_for_tasks(cluster, array) {
             return Some("its owner has no memory for more large tasks: give their input as a file, with `--in FILE`");
         }
         let holder = self.records.get(array)?.quota_holder()?;
-        Some(match self.exceeded_quota(holder, true)? {
+        Some(match self.exceeded_quota(cluster, holder, true)? {
             Exceeded::Memory => "the jobs of its submitter use all their memory: it continues when some are deleted",
             Exceeded::Disk => "the disk of its owner is too full for its submitter: it continues when there is space",
             Exceeded::Unfinished => "its submitter has too many unfinished jobs: it continues when some have ended",
@@ -71,8 +72,9 @@ impl Peer {
     }
 
     /// Whether the tasks of a person with a token are large, and this node has no memory for them.
-    fn has_no_memory_for_tasks(&self, array: ObjectId) -> bool {
+    fn has_no_memory_for_tasks(&self, cluster: &Cluster, array: ObjectId) -> bool {
         let newest = self.newest_task(array).filter(Held::is_heavy).map(|held| held.record());
-        newest.is_some_and(|task| task.spec().submitted_by.is_some() && self.has_no_memory_for(&task.submission))
+        newest
+            .is_some_and(|task| task.spec().submitted_by.is_some() && self.has_no_memory_for(cluster, &task.submission))
     }
 }

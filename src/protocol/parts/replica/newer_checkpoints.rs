@@ -1,4 +1,4 @@
-//! `Peer` replaces a checkpoint only when it has the content of the newer one.
+//! `Replica` replaces a checkpoint only when it has the content of the newer one.
 //!
 //! A pushed record can refer to a checkpoint whose content is still on the executor only. If this node merged the
 //! record as it is, it would delete the earlier checkpoint. If the executor then failed, both checkpoints would be
@@ -16,19 +16,19 @@ use flockwork_model::report::Checkpoint;
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::unknown::Extended;
 
-use super::ReplicaEvent;
-use crate::peer::Peer;
+use super::{Replica, ReplicaEvent};
+use crate::parts::cluster::Cluster;
 use crate::pods::CHECKPOINT_FETCH_TIMEOUT;
 
 /// The newest checkpoint of a job, whose content this node is fetching.
 #[derive(Debug)]
-pub(crate) struct NewerCheckpoint {
-    pub(crate) checkpoint: Box<Extended<Checkpoint>>,
+pub(super) struct NewerCheckpoint {
+    pub(super) checkpoint: Box<Extended<Checkpoint>>,
     /// Until when the owner waits for it before it places the job.
-    pub(crate) until: Moment,
+    pub(super) until: Moment,
 }
 
-impl Peer {
+impl Replica {
     /// Returns the pushed record, with this node's checkpoint instead of a newer one whose content is missing.
     ///
     /// The caller does this only if the sender has the content. If no node has it, the record is merged as it is, or
@@ -60,7 +60,7 @@ impl Peer {
     }
 
     /// Takes over an awaited checkpoint whose content has arrived, or forgets it if no live node has the content.
-    pub(super) fn resolve_newer_checkpoint(&mut self, now: Now, job: ObjectId, id: BlobId) {
+    pub(super) fn resolve_newer_checkpoint(&mut self, cluster: &Cluster, now: Now, job: ObjectId, id: BlobId) {
         let Some(awaited) = self.newer_checkpoints.get(&job).filter(|awaited| awaited.checkpoint.blob.id == id) else {
             return;
         };
@@ -71,10 +71,10 @@ impl Peer {
         {
             let mut record = Job::clone(&held.record());
             record.checkpoint = Some(newer);
-            self.save_record(now, Arc::new(record));
+            self.save_record(cluster, now, Arc::new(record));
         }
         self.change_blob_references(job, |replica| _ = replica.newer_checkpoints.remove(&job));
-        self.replica_events.push_back(ReplicaEvent::Reconsider(job));
+        self.events.push_back(ReplicaEvent::Reconsider(job));
     }
 
     /// Until when this node, as owner, must not place the job, because a newer checkpoint is on its way.

@@ -1,4 +1,4 @@
-//! `Peer` writes, merges and drops records.
+//! `Replica` writes, merges and drops records.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,11 +8,11 @@ use flockwork_model::id::{Dot, NodeId, ObjectId};
 use flockwork_model::job::{Job, JobState, StopKind, StopRequest, Version};
 use flockwork_model::time::{Now, Timestamp};
 
-use super::ReplicaEvent;
+use super::{Replica, ReplicaEvent};
 use crate::blobs::Blobs;
 use crate::copies::young_tasks;
 use crate::effect::Effect;
-use crate::peer::Peer;
+use crate::parts::cluster::Cluster;
 use crate::records::Held;
 use crate::reported_outcomes::JobOutcomes;
 use crate::sabotage::Bug;
@@ -20,7 +20,7 @@ use crate::sabotage::Bug;
 /// How long a commit waits if no other node has the change, or if a pod waits for it.
 const SHORT_COMMIT_DELAY: Duration = Duration::from_millis(20);
 
-impl Peer {
+impl Replica {
     /// Returns the ID of this node's next write. Each ID is used once, for all records together.
     pub(crate) fn next_dot(&mut self) -> Dot {
         let dot = self.next_write;
@@ -29,32 +29,39 @@ impl Peer {
     }
 
     /// Changes a record like [`change`](Self::change), with a new write ID. Returns this ID.
-    pub(crate) fn write(&mut self, now: Now, job: ObjectId, write: impl FnOnce(&mut Job, Dot)) -> Dot {
+    pub(crate) fn write(
+        &mut self,
+        cluster: &Cluster,
+        now: Now,
+        job: ObjectId,
+        write: impl FnOnce(&mut Job, Dot),
+    ) -> Dot {
         let dot = self.next_dot();
-        self.change(now, job, false, |record| write(record, dot));
+        self.change(cluster, now, job, false, |record| write(record, dot));
         dot
     }
 
     /// Writes the outcome of an attempt. If `more_follow`, its push may wait for the outcomes of the next tasks.
     pub(crate) fn write_outcome(
         &mut self,
+        cluster: &Cluster,
         now: Now,
         job: ObjectId,
         more_follow: bool,
         write: impl FnOnce(&mut Job, Dot),
     ) {
         let dot = self.next_dot();
-        self.change(now, job, more_follow, |record| write(record, dot));
+        self.change(cluster, now, job, more_follow, |record| write(record, dot));
     }
 
     /// Changes a record. If the change has an effect, saves the record and pushes it to the other replicas.
-    fn change(&mut self, now: Now, job: ObjectId, more_follow: bool, write: impl FnOnce(&mut Job)) {
+    fn change(&mut self, cluster: &Cluster, now: Now, job: ObjectId, more_follow: bool, write: impl FnOnce(&mut Job)) {
         let Some(held) = self.records.unpack_cached(job) else {
             return;
         };
         if held.is_final() {
             // A sealed record does not change any more. Late reports are only counted.
-            self.record_counters.late_reports += 1;
+            self.counters.late_reports += 1;
             return;
         }
         let before = held.record();
@@ -62,48 +69,57 @@ impl Peer {
         write(&mut record);
         if record != *before {
             self.statistics.observe_write(&before, &record);
-            let delay = self.push_delay(&record, more_follow);
-            self.save_and_push_after(now, record, delay);
+            let delay = self.push_delay(cluster, &record, more_follow);
+            self.save_and_push_after(cluster, now, record, delay);
         }
     }
 
     /// Requests that a job stops. `skipped` means that it never ran, because a job that it needs has failed.
-    pub(crate) fn stop_job(&mut self, now: Now, job: ObjectId, kind: StopKind, reason: String, skipped: bool) {
+    pub(crate) fn stop_job(
+        &mut self,
+        cluster: &Cluster,
+        now: Now,
+        job: ObjectId,
+        kind: StopKind,
+        reason: String,
+        skipped: bool,
+    ) {
         let at = now.wall;
-        self.write(now, job, |record, dot| record.request_stop(StopRequest { kind, dot, at, reason, skipped }));
+        self.write(cluster, now, job, |record, dot| {
+            record.request_stop(StopRequest { kind, dot, at, reason, skipped })
+        });
     }
 
     /// Saves a record and pushes it to the other replicas. Returns its new revision on this node.
-    pub(crate) fn save_and_push(&mut self, now: Now, record: Job) -> u64 {
-        let delay = self.push_delay(&record, false);
-        self.save_and_push_after(now, record, delay)
+    pub(crate) fn save_and_push(&mut self, cluster: &Cluster, now: Now, record: Job) -> u64 {
+        let delay = self.push_delay(cluster, &record, false);
+        self.save_and_push_after(cluster, now, record, delay)
     }
 
     /// Returns how long a change may wait for other pushes, on its way to all replicas but one.
-    fn push_delay(&self, record: &Job, more_follow: bool) -> Option<Duration> {
-        let (partition, short) = (self.records.partition_of(record.id), self.cluster.config().timing.resend_after);
+    fn push_delay(&self, cluster: &Cluster, record: &Job, more_follow: bool) -> Option<Duration> {
+        let (partition, short) = (self.records.partition_of(record.id), cluster.config().timing.resend_after);
         let before = self.records.get(record.id)?.record();
         if record.state() == JobState::Succeeded && before.state() != JobState::Succeeded {
-            let owner = self.cluster.ring().owner(partition).and_then(|owner| self.cluster.view().get(&owner));
+            let owner = cluster.ring().owner(partition).and_then(|owner| cluster.view().get(&owner));
             let has_backlog = young_tasks::has_succeeded(record) && owner.is_some_and(|it| it.info.load.backlog > 0);
             return (more_follow || has_backlog).then_some(short);
         }
         let is_start = young_tasks::is_start(&before, record);
         // Replicas compare with each other, and would find the difference.
-        is_start.then(|| if self.cluster.ring().is_replica(partition) { short } else { young_tasks::YOUTH })
+        is_start.then(|| if cluster.ring().is_replica(partition) { short } else { young_tasks::YOUTH })
     }
 
-    fn save_and_push_after(&mut self, now: Now, record: Job, delay: Option<Duration>) -> u64 {
+    fn save_and_push_after(&mut self, cluster: &Cluster, now: Now, record: Job, delay: Option<Duration>) -> u64 {
         let job = record.id;
-        let (revision, _) = self.save_record(now, Arc::new(record));
-        let targets = self.targets(job);
-        let first =
-            self.cluster.ring().other_replicas(self.records.partition_of(job)).find(|node| targets.contains(node));
+        let (revision, _) = self.save_record(cluster, now, Arc::new(record));
+        let targets = self.targets(cluster, job);
+        let first = cluster.ring().other_replicas(self.records.partition_of(job)).find(|node| targets.contains(node));
         self.replication.spread_delayed(first.zip(delay), now.moment, job, revision, targets);
         revision
     }
 
-    pub(crate) fn save_record(&mut self, now: Now, record: Arc<Job>) -> (u64, Version) {
+    pub(crate) fn save_record(&mut self, cluster: &Cluster, now: Now, record: Arc<Job>) -> (u64, Version) {
         let job = record.id;
         let before = self.records.get(job).map(|held| held.record());
         let is_start = before.as_ref().is_some_and(|before| young_tasks::is_start(before, &record));
@@ -113,28 +129,28 @@ impl Peer {
         let is_urgent = record.submission.task_of.is_none()
             || record.checkpoint.is_some()
             || record.attempts.values().any(|attempt| attempt.outcome.phase == Phase::Claimed);
-        self.replica_events.push_back(ReplicaEvent::Changed { before, after: Arc::clone(&record) });
+        self.events.push_back(ReplicaEvent::Changed { before, after: Arc::clone(&record) });
         let put = self.records.put(now.moment, record);
-        self.update_missing_blobs(job);
+        self.update_missing_blobs(cluster, job);
         if is_urgent {
             self.storage_queue.save(job);
         } else {
-            self.storage_queue.save_by(now.moment + self.commit_delay(job, is_running && !is_start), job);
+            self.storage_queue.save_by(now.moment + self.commit_delay(cluster, job, is_running && !is_start), job);
         }
         put
     }
 
     /// Returns how long the commit of a task may wait for other changes. If all replicas die at once, the tasks that ended
     /// within this time run again.
-    fn commit_delay(&self, task: ObjectId, may_be_awaited: bool) -> Duration {
-        let is_alone = self.cluster.ring().other_replicas(self.records.partition_of(task)).next().is_none();
+    fn commit_delay(&self, cluster: &Cluster, task: ObjectId, may_be_awaited: bool) -> Duration {
+        let is_alone = cluster.ring().other_replicas(self.records.partition_of(task)).next().is_none();
         // A pod may wait for the copies of its report. Other pushes must only be acknowledged before they are repeated.
-        if may_be_awaited || is_alone { SHORT_COMMIT_DELAY } else { self.cluster.config().timing.resend_after / 2 }
+        if may_be_awaited || is_alone { SHORT_COMMIT_DELAY } else { cluster.config().timing.resend_after / 2 }
     }
 
     /// Merges a record that node `from` sent. Returns the version of the merged record, or `None` if the received
     /// record is invalid and was rejected.
-    pub(crate) fn absorb(&mut self, now: Now, from: NodeId, record: Arc<Job>) -> Option<Version> {
+    pub(crate) fn absorb(&mut self, cluster: &Cluster, now: Now, from: NodeId, record: Arc<Job>) -> Option<Version> {
         let job = record.id;
         let hint = |blobs: &mut Blobs| {
             if blobs.missing_count() > 0 {
@@ -147,16 +163,16 @@ impl Peer {
             return Some(held.version);
         }
         if let Err(invalid) = record.validate() {
-            self.record_counters.rejected_records += 1;
-            self.replica_events.push_back(ReplicaEvent::Rejected { job, from, reason: invalid.to_string() });
+            self.counters.rejected_records += 1;
+            self.events.push_back(ReplicaEvent::Rejected { job, from, reason: invalid.to_string() });
             return None;
         }
-        if record.expires_hour().is_some_and(|hour| hour < self.cluster.horizon(now))
-            && (!record.is_file() || self.cluster.may_drop_files(now.moment))
+        if record.expires_hour().is_some_and(|hour| hour < cluster.horizon(now))
+            && (!record.is_file() || cluster.may_drop_files(now.moment))
         {
             // The record has expired by this node's clock. The returned version lets the sender count this node as a
             // replica that stored it. A copy whose expiry was postponed stays.
-            let is_postponed = |held: &Held<'_>| held.is_final() && held.counts_at(self.cluster.horizon(now));
+            let is_postponed = |held: &Held<'_>| held.is_final() && held.counts_at(cluster.horizon(now));
             if self.records.get(job).is_some_and(|held| !is_postponed(&held)) {
                 self.expire_record(job);
             }
@@ -174,12 +190,12 @@ impl Peer {
             Some(held) => {
                 let before = held.record();
                 let mut merged = Job::clone(&before);
-                if self.cluster.has_bug(Bug::LastWriterWins) {
+                if cluster.has_bug(Bug::LastWriterWins) {
                     merged = Job::clone(&record);
                 } else {
                     merged.merge(&record);
                 }
-                if self.cluster.has_bug(Bug::AcceptOlderCheckpoint) {
+                if cluster.has_bug(Bug::AcceptOlderCheckpoint) {
                     merged.checkpoint.clone_from(&record.checkpoint);
                 }
                 if merged == *before {
@@ -188,28 +204,28 @@ impl Peer {
                     return Some(version);
                 }
                 let after = Arc::new(merged);
-                self.replica_events.push_back(ReplicaEvent::Merged { from, before, after: Arc::clone(&after) });
+                self.events.push_back(ReplicaEvent::Merged { from, before, after: Arc::clone(&after) });
                 after
             }
         };
-        self.record_counters.merged += 1;
+        self.counters.merged += 1;
         let lacking_there = *merged != *record;
-        let (revision, _) = self.save_record(now, merged);
+        let (revision, _) = self.save_record(cluster, now, merged);
         hint(&mut self.blobs);
         if lacking_there {
             // The sender is missing something that this node had.
             self.replication.push_once(job, from);
         }
-        if !self.cluster.ring().is_replica(self.records.partition_of(job)) {
-            let targets = self.permanent_targets(job);
-            if self.cluster.is_leaving() {
+        if !cluster.ring().is_replica(self.records.partition_of(job)) {
+            let targets = self.permanent_targets(cluster, job);
+            if cluster.is_leaving() {
                 // The handoff may be past this partition, and waits until the replicas have the new revision.
                 self.replication.spread(now.moment, job, revision, targets);
             } else {
                 self.replication.track(now.moment, job, revision, targets);
             }
         }
-        self.repeat_reported_outcomes(now, job);
+        self.repeat_reported_outcomes(cluster, now, job);
         self.records.get(job).map(|held| held.version)
     }
 
@@ -217,6 +233,7 @@ impl Peer {
     /// the delays and time limits of a job would begin again each time its record moves to another node.
     pub(crate) fn absorb_known(
         &mut self,
+        cluster: &Cluster,
         now: Now,
         from: NodeId,
         record: Arc<Job>,
@@ -224,7 +241,7 @@ impl Peer {
     ) -> Option<Version> {
         let job = record.id;
         let is_new = self.records.get(job).is_none();
-        let version = self.absorb(now, from, record);
+        let version = self.absorb(cluster, now, from, record);
         if let Some(known_for) = known_for.filter(|_| is_new) {
             self.records.set_known_since(job, now.moment - *known_for);
         }
@@ -232,43 +249,43 @@ impl Peer {
     }
 
     /// Writes the outcomes into a record that this node has reported before it dropped its earlier copy.
-    pub(crate) fn repeat_reported_outcomes(&mut self, now: Now, job: ObjectId) {
+    pub(crate) fn repeat_reported_outcomes(&mut self, cluster: &Cluster, now: Now, job: ObjectId) {
         let is_meant = |known: &&JobOutcomes| self.records.get(job).is_some_and(|held| known.concern(&held.record()));
         if let Some(outcomes) = self.reported_outcomes.of(job).filter(is_meant).cloned() {
-            self.change(now, job, false, |record| outcomes.repeat_in(record));
+            self.change(cluster, now, job, false, |record| outcomes.repeat_in(record));
         }
     }
 
-    pub(crate) fn keep_job(&mut self, now: Now, record: &Job, until: Timestamp) {
+    pub(crate) fn keep_job(&mut self, cluster: &Cluster, now: Now, record: &Job, until: Timestamp) {
         match record.expires_hour() {
-            None => _ = self.write(now, record.id, |record, dot| record.keep_until(dot, until)),
+            None => _ = self.write(cluster, now, record.id, |record, dot| record.keep_until(dot, until)),
             Some(hour) if hour < until.hour() => {
                 let mut record = record.clone();
                 record.postpone_expiry(self.next_dot(), until.hour());
-                self.save_and_push(now, record);
+                self.save_and_push(cluster, now, record);
             }
             Some(_) => {}
         }
     }
 
     /// Drops a misplaced copy that the replicas have confirmed. The outcomes that this node has reported are remembered.
-    pub(crate) fn drop_handed_off_copy(&mut self, now: Now, job: ObjectId) {
+    pub(crate) fn drop_handed_off_copy(&mut self, cluster: &Cluster, now: Now, job: ObjectId) {
         let Some(held) = self.records.get(job) else { return };
         if held.summary.has_attempts() && !held.is_final() {
-            self.reported_outcomes.remember(&held.record(), self.cluster.id());
+            self.reported_outcomes.remember(&held.record(), cluster.id());
         }
         if held.summary.is_task() {
-            self.storage_queue.save_by(now.moment + self.commit_delay(job, false), job);
+            self.storage_queue.save_by(now.moment + self.commit_delay(cluster, job, false), job);
         } else {
             self.storage_queue.save(job);
         }
-        self.record_counters.misplaced_copies_handed_off += 1;
+        self.counters.misplaced_copies_handed_off += 1;
         self.remove_blob_references(job);
         self.records.remove(job);
     }
 
     pub(crate) fn expire_record(&mut self, job: ObjectId) {
-        self.record_counters.expired += 1;
+        self.counters.expired += 1;
         self.drop_record(job);
     }
 
@@ -277,7 +294,7 @@ impl Peer {
         self.replication.forget(job);
         self.records.schedule_review(job, None);
         self.remove_blob_references(job);
-        self.replica_events.push_back(ReplicaEvent::Dropped(job));
+        self.events.push_back(ReplicaEvent::Dropped(job));
         self.records.remove(job);
         self.storage_queue.save(job);
         self.storage_queue.send_when_stored(Effect::DeleteJobFiles(job));

@@ -1,70 +1,70 @@
-//! `Peer` commits its changes, and makes the node read-only while the disk is full.
+//! `Replica` commits its changes, and makes the node read-only while the disk is full.
 
 use flockwork_model::id::ObjectId;
 use flockwork_model::member::{PartitionSet, Status};
 use flockwork_model::restart::RestartStage;
 use flockwork_model::time::Now;
 
+use super::Replica;
 use super::full_disk::FullDiskStep;
 use crate::effect::Commit;
-use crate::peer::Peer;
+use crate::parts::cluster::Cluster;
 
-impl Peer {
+impl Replica {
     /// Call this only when no other work is left, so that the commit has as many changes as possible.
-    pub(crate) fn next_commit(&mut self, now: Now) -> Option<Commit> {
-        if self.cluster.is_leaving() || self.cluster.intake().stage() == Some(RestartStage::Announced) {
+    pub(crate) fn poll_commit(&mut self, cluster: &Cluster, now: Now) -> Option<Commit> {
+        if cluster.is_leaving() || cluster.intake().stage() == Some(RestartStage::Announced) {
             self.storage_queue.end_delay();
         }
-        self.storage_queue.poll_commit(self.cluster.clock().corrected(now), &self.records, &self.blobs)
+        self.storage_queue.poll_commit(cluster.clock().corrected(now), &self.records, &self.blobs)
     }
 
     /// Handles the success of commit `number`: its contents are on disk.
-    pub fn handle_committed(&mut self, now: Now, number: u64) {
+    pub(crate) fn handle_committed(&mut self, cluster: &Cluster, now: Now, number: u64) {
         let durable = self.storage_queue.handle_committed(number);
         for found in self.blobs.handle_stored(&durable.blobs) {
-            self.continue_after_blob(now, found);
+            self.continue_after_blob(cluster, now, found);
         }
         for (job, revision) in durable.records {
             self.replication.handle_stored_here(job, revision);
-            self.check_copies(now, job);
+            self.check_copies(cluster, now, job);
         }
-        if self.cluster.status() == Status::ReadOnly {
+        if cluster.status() == Status::ReadOnly {
             self.full_disk.handle_success(now.moment);
         }
     }
 
-    /// Handles the failure of commit `number` because the disk is full. The disk is unchanged.
-    pub fn handle_commit_failed(&mut self, now: Now, number: u64) {
+    /// Handles the failure of commit `number` because the disk is full.
+    pub(crate) fn handle_commit_failed(&mut self, cluster: &mut Cluster, now: Now, number: u64) {
         self.storage_queue.handle_commit_failed(number);
-        self.full_disk.handle_failure(now.moment, self.cluster.status());
-        if self.cluster.status() != Status::ReadOnly {
-            self.cluster.set_status(now, Status::ReadOnly);
+        self.full_disk.handle_failure(now.moment, cluster.status());
+        if cluster.status() != Status::ReadOnly {
+            cluster.set_status(now, Status::ReadOnly);
         }
     }
 
     /// Writes or serves again, when the pause after a full disk is over.
-    pub(crate) fn retry_full_disk(&mut self, now: Now) {
+    pub(crate) fn retry_full_disk(&mut self, cluster: &mut Cluster, now: Now) {
         match self.full_disk.handle_timeout(now.moment) {
             Some(FullDiskStep::Retry) => self.storage_queue.resume(),
             Some(FullDiskStep::Recovery) => {
-                let status = self.full_disk.status_before.filter(|_| !self.cluster.is_leaving());
-                self.cluster.set_status(now, status.unwrap_or(Status::Draining));
+                let status = self.full_disk.status_before.filter(|_| !cluster.is_leaving());
+                cluster.set_status(now, status.unwrap_or(Status::Draining));
             }
             None => {}
         }
     }
 
-    /// Gives up the pieces in commit `number`, because they would fill the disk. The other writes of the commit are
-    /// repeated.
-    pub fn refuse_pieces(&mut self, now: Now, number: u64) {
+    /// Gives up the pieces in commit `number`, because they would fill the disk.
+    pub(crate) fn refuse_pieces(&mut self, cluster: &Cluster, now: Now, number: u64) {
         self.storage_queue.handle_commit_failed(number);
         self.storage_queue.resume();
         self.full_disk.handle_nearly_full(now.moment);
         // The requests that wait for copies of these pieces get their answers at once.
-        let deadline = Now { moment: now.moment + self.cluster.config().timing.acknowledge_within, ..now };
+        let deadline = Now { moment: now.moment + cluster.config().timing.acknowledge_within, ..now };
         let pieces: Vec<ObjectId> = self.storage_queue.unsaved().filter(|file| self.is_unstored_piece(*file)).collect();
         for file in pieces {
-            self.check_copies(deadline, file);
+            self.check_copies(cluster, deadline, file);
             self.drop_record(file);
         }
     }
@@ -76,12 +76,12 @@ impl Peer {
     }
 
     /// For a while, this node takes no new files.
-    pub fn note_nearly_full_disk(&mut self, now: Now) {
+    pub(crate) fn note_nearly_full_disk(&mut self, now: Now) {
         self.full_disk.handle_nearly_full(now.moment);
     }
 
     /// Handles a measurement of the disk: people with the role `submit` share `bytes` free bytes.
-    pub fn handle_free_disk(&mut self, bytes: u64) {
+    pub(crate) fn handle_free_disk(&mut self, bytes: u64) {
         self.full_disk.free_bytes_for_people = Some(bytes);
     }
 

@@ -1,4 +1,4 @@
-//! `Peer` keeps the blobs that its job records refer to, and fetches those that are missing.
+//! `Replica` keeps the blobs that its job records refer to, and fetches those that are missing.
 //!
 //! - A blob (checkpoint, result or log tail) is kept while a record or a starting pod refers to it. It is deleted with
 //!   the last reference.
@@ -15,11 +15,11 @@ use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::time::Now;
 
-use super::ReplicaEvent;
+use super::{Replica, ReplicaEvent};
 use crate::effect::{BlobFetchResult, Effect};
-use crate::peer::Peer;
+use crate::parts::cluster::Cluster;
 
-impl Peer {
+impl Replica {
     /// Updates the references to blobs before `record` replaces the record that is held.
     pub(super) fn update_blob_references(&mut self, job: ObjectId, record: &Job) {
         let before = self.blobs_of(job);
@@ -61,7 +61,7 @@ impl Peer {
     }
 
     /// The checkpoints of the job that are needed although its record may not refer to them.
-    fn other_checkpoints(&self, job: ObjectId) -> impl Iterator<Item = BlobRef> + '_ {
+    fn other_checkpoints(&self, job: ObjectId) -> impl Iterator<Item = BlobRef> {
         let newer = self.newer_checkpoints.get(&job).map(|newer| newer.checkpoint.blob);
         newer.into_iter().chain(self.unread_checkpoints.get(&job).into_iter().flatten().copied())
     }
@@ -72,12 +72,12 @@ impl Peer {
         named.into_iter().chain(self.other_checkpoints(job)).collect()
     }
 
-    pub(super) fn update_missing_blobs(&mut self, job: ObjectId) {
+    pub(super) fn update_missing_blobs(&mut self, cluster: &Cluster, job: ObjectId) {
         let lacking = self.blobs_of(job).iter().any(|name| self.blobs.is_missing(name.id));
         self.records.set_lacks_blobs(job, lacking);
-        if !lacking && self.unacknowledged_pushes.contains_key(&job) && self.keeps_record(job) {
+        if !lacking && self.unacknowledged_pushes.contains_key(&job) && self.keeps_record(cluster, job) {
             // The record with missing blobs was replaced by one without.
-            self.request_push(job);
+            self.request_push(cluster, job);
         }
     }
 
@@ -95,12 +95,11 @@ impl Peer {
     }
 
     /// Fetches missing blobs from other nodes. Returns whether there was anything to do.
-    pub(crate) fn fetch_blobs(&mut self, now: Now) -> bool {
+    pub(crate) fn fetch_blobs(&mut self, cluster: &Cluster, now: Now) -> bool {
         let mut progress = false;
         let mut nowhere = Vec::new();
         loop {
-            let (records, ring, membership, me) =
-                (&self.records, self.cluster.ring(), self.cluster.membership(), self.cluster.id());
+            let (records, ring, membership, me) = (&self.records, cluster.ring(), cluster.membership(), cluster.id());
             let candidates = |job: ObjectId| -> BTreeSet<NodeId> {
                 let record = records.get(job).map(|held| held.record());
                 let attempts = record.iter().flat_map(|record| record.attempts.values());
@@ -125,67 +124,74 @@ impl Peer {
         }
         for id in nowhere {
             progress = true;
-            self.continue_after_blob(now, id);
+            self.continue_after_blob(cluster, now, id);
         }
         progress
     }
 
     /// Handles the result of an [`Effect::FetchBlob`].
-    pub fn handle_blob(&mut self, now: Now, from: NodeId, id: BlobId, fetched: BlobFetchResult) {
+    pub(crate) fn handle_blob(
+        &mut self,
+        cluster: &Cluster,
+        now: Now,
+        from: NodeId,
+        id: BlobId,
+        fetched: BlobFetchResult,
+    ) {
         if self.blobs.handle_fetched(from, id, fetched) {
-            self.save_received_blobs(now, &[id]);
+            self.save_received_blobs(cluster, now, &[id]);
         }
     }
 
     /// Whether a record of this node lacks the blob, and may get it.
-    pub fn misses_blob(&self, id: BlobId) -> bool {
+    pub(crate) fn misses_blob(&self, id: BlobId) -> bool {
         self.blobs.is_missing(id) && self.blobs.jobs_of(id).into_iter().any(|job| self.may_copy_blob(job))
     }
 
     /// Takes a blob that this node has fetched for a client, so that it need not be fetched again.
-    pub fn handle_read_blob(&mut self, now: Now, blob: Blob) {
+    pub(crate) fn handle_read_blob(&mut self, cluster: &Cluster, now: Now, blob: Blob) {
         let came = self.blobs.add_content([blob]);
         self.blobs.drop_unreferenced_content();
-        self.save_received_blobs(now, &came);
+        self.save_received_blobs(cluster, now, &came);
     }
 
-    /// Handles a blob that was damaged on disk and deleted. It is fetched again from another node.
-    pub fn handle_blob_damaged(&mut self, id: BlobId) {
+    /// Handles a blob that was damaged on disk and deleted.
+    pub(crate) fn handle_blob_damaged(&mut self, cluster: &Cluster, id: BlobId) {
         self.blobs.handle_damaged(id);
         for job in self.blobs.jobs_of(id) {
-            self.update_missing_blobs(job);
+            self.update_missing_blobs(cluster, job);
         }
     }
 
     /// Keeps blobs of a pod of this node. The next change of its record must refer to them.
-    pub(crate) fn keep_own_blobs(&mut self, now: Now, blobs: impl IntoIterator<Item = Blob>) {
+    pub(crate) fn keep_own_blobs(&mut self, cluster: &Cluster, now: Now, blobs: impl IntoIterator<Item = Blob>) {
         for blob in blobs {
             let came = self.blobs.add_own_content(blob);
-            self.save_received_blobs(now, &came);
+            self.save_received_blobs(cluster, now, &came);
         }
     }
 
     /// Saves blobs that were missing, and continues what waited for them.
-    pub(super) fn save_received_blobs(&mut self, now: Now, came: &[BlobId]) {
+    pub(super) fn save_received_blobs(&mut self, cluster: &Cluster, now: Now, came: &[BlobId]) {
         for id in came {
             self.storage_queue.save_blob(*id);
             // A record counts as stored only when its blobs are, so it is saved again in the same commit.
             for job in self.blobs.jobs_of(*id) {
                 self.storage_queue.save(job);
             }
-            self.continue_after_blob(now, *id);
+            self.continue_after_blob(cluster, now, *id);
         }
     }
 
     /// Continues what waited for a blob. The blob has arrived, or no live node has it.
-    pub(super) fn continue_after_blob(&mut self, now: Now, id: BlobId) {
+    pub(super) fn continue_after_blob(&mut self, cluster: &Cluster, now: Now, id: BlobId) {
         for job in self.blobs.jobs_of(id) {
-            self.resolve_newer_checkpoint(now, job, id);
-            self.update_missing_blobs(job);
+            self.resolve_newer_checkpoint(cluster, now, job, id);
+            self.update_missing_blobs(cluster, job);
             if !self.expects_blobs(job) {
-                self.request_push(job);
+                self.request_push(cluster, job);
             }
-            self.replica_events.push_back(ReplicaEvent::BlobSettled(job));
+            self.events.push_back(ReplicaEvent::BlobSettled(job));
         }
     }
 }

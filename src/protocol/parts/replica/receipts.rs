@@ -1,4 +1,4 @@
-//! `Peer` waits until enough nodes have stored a record, for a submit, a claim or a pod's report.
+//! `Replica` waits until enough nodes have stored a record, for a submit, a claim or a pod's report.
 
 use flockwork_model::id::{AttemptKey, Dot, NodeId, ObjectId};
 use flockwork_model::job::JobState;
@@ -6,9 +6,9 @@ use flockwork_model::member::MemberState;
 use flockwork_model::request::{ErrorCode, Receipt, RequestError, SubmitOutcome, Submitted};
 use flockwork_model::time::{Moment, Now};
 
-use super::ReplicaEvent;
+use super::{Replica, ReplicaEvent};
 use crate::effect::{Effect, Rejected};
-use crate::peer::Peer;
+use crate::parts::cluster::Cluster;
 use crate::sabotage::Bug;
 
 /// Factor by which the wait for copies of a report exceeds `acknowledge_within`, because a checkpoint can be large.
@@ -38,52 +38,71 @@ pub(crate) struct CreatedJob {
     pub(crate) existed: bool,
 }
 
-impl Peer {
+impl Replica {
     /// Makes sure that the replicas confirm a stored record, so that a submit can wait for them.
-    pub(crate) fn existing_job(&mut self, now: Now, id: ObjectId, wanted: u32, existed: bool) -> CreatedJob {
+    pub(crate) fn existing_job(
+        &mut self,
+        cluster: &Cluster,
+        now: Now,
+        id: ObjectId,
+        wanted: u32,
+        existed: bool,
+    ) -> CreatedJob {
         let revision = self.records.get(id).map_or(0, |held| held.revision);
         if !self.replication.is_spreading(id) {
-            let targets = self.targets(id);
+            let targets = self.targets(cluster, id);
             self.replication.spread(now.moment, id, revision, targets);
         }
         CreatedJob { id, revision, wanted, existed }
     }
 
     /// Lets `waiter` wait until `wanted` nodes have stored this revision. The caller then calls [`check_copies`](Self::check_copies).
-    pub(crate) fn wait_for_copies(&mut self, written: &CreatedJob, deadline: Moment, waiter: CopyWaiter) {
+    pub(crate) fn wait_for_copies(
+        &mut self,
+        cluster: &Cluster,
+        written: &CreatedJob,
+        deadline: Moment,
+        waiter: CopyWaiter,
+    ) {
         let is_submit = matches!(waiter, CopyWaiter::Submit { .. });
         self.replication.wait(written.id, written.revision, written.wanted, deadline, waiter);
-        if self.storage_queue.is_stored(written.id) || is_submit && self.cluster.has_bug(Bug::AcknowledgeBeforeSync) {
+        if self.storage_queue.is_stored(written.id) || is_submit && cluster.has_bug(Bug::AcknowledgeBeforeSync) {
             self.replication.handle_stored_here(written.id, written.revision);
         }
     }
 
     /// Answers the requests that wait for copies of the record, if there are enough copies or their time is over.
-    pub(crate) fn check_copies(&mut self, now: Now, job: ObjectId) {
-        let is_full_time = |node| !self.cluster.ring().is_part_time(node);
-        for waited in self.replication.satisfied_among(now.moment, job, self.cluster.id(), is_full_time) {
+    pub(crate) fn check_copies(&mut self, cluster: &Cluster, now: Now, job: ObjectId) {
+        let is_full_time = |node| !cluster.ring().is_part_time(node);
+        for waited in self.replication.satisfied_among(now.moment, job, cluster.id(), is_full_time) {
             match waited.token {
                 CopyWaiter::Submit { submit, at, existed } => {
-                    let outcome = self.submit_outcome(job, waited.replicas, waited.wanted, existed);
-                    self.replica_events.push_back(ReplicaEvent::SubmitCopied { submit, at, outcome });
+                    let outcome = self.submit_outcome(cluster, job, waited.replicas, waited.wanted, existed);
+                    self.events.push_back(ReplicaEvent::SubmitCopied { submit, at, outcome });
                 }
-                CopyWaiter::Pod(answer) => self.answer_pod(job, answer, waited.replicas, waited.wanted),
+                CopyWaiter::Pod(answer) => self.answer_pod(cluster, job, answer, waited.replicas, waited.wanted),
                 CopyWaiter::Claim(claim) => {
                     let has_enough = waited.replicas.len() >= waited.wanted as usize;
-                    self.replica_events
-                        .push_back(ReplicaEvent::ClaimCopied { key: AttemptKey { job, claim }, has_enough });
+                    self.events.push_back(ReplicaEvent::ClaimCopied { key: AttemptKey { job, claim }, has_enough });
                 }
             }
         }
         if self.replication.is_complete(job) {
-            self.replica_events.push_back(ReplicaEvent::Reconsider(job));
+            self.events.push_back(ReplicaEvent::Reconsider(job));
         }
     }
 
     /// Returns the receipt of a submitted job that has enough copies, or whose time is over.
-    fn submit_outcome(&self, job: ObjectId, replicas: Vec<NodeId>, wanted: u32, existed: bool) -> SubmitOutcome {
-        let replicas = if self.cluster.has_bug(Bug::AcknowledgeWithTooFew) {
-            self.targets(job).into_iter().chain([self.cluster.id()]).collect()
+    fn submit_outcome(
+        &self,
+        cluster: &Cluster,
+        job: ObjectId,
+        replicas: Vec<NodeId>,
+        wanted: u32,
+        existed: bool,
+    ) -> SubmitOutcome {
+        let replicas = if cluster.has_bug(Bug::AcknowledgeWithTooFew) {
+            self.targets(cluster, job).into_iter().chain([cluster.id()]).collect()
         } else {
             replicas
         };
@@ -104,28 +123,26 @@ impl Peer {
 
     /// Answers a pod when enough nodes have stored its report, or when the time is over. The copy on a part-time node is
     /// an additional one, because that node may vanish at any time.
-    pub(crate) fn answer_when_copied(&mut self, now: Now, job: ObjectId, answer: u64) {
+    pub(crate) fn answer_when_copied(&mut self, cluster: &Cluster, now: Now, job: ObjectId, answer: u64) {
         let Some(revision) = self.records.get(job).map(|held| held.revision) else {
             return;
         };
         let partition = self.records.partition_of(job);
-        let has_replicas = !self.cluster.ring().active_replicas(partition).is_empty();
-        let wanted =
-            self.cluster.ring().copies_for_safety(partition) + u32::from(self.cluster.is_part_time() && has_replicas);
-        let deadline = now.moment + self.cluster.config().timing.acknowledge_within * ACKNOWLEDGE_TIMEOUT_FACTOR;
+        let has_replicas = !cluster.ring().active_replicas(partition).is_empty();
+        let wanted = cluster.ring().copies_for_safety(partition) + u32::from(cluster.is_part_time() && has_replicas);
+        let deadline = now.moment + cluster.config().timing.acknowledge_within * ACKNOWLEDGE_TIMEOUT_FACTOR;
         self.replication.wait(job, revision, wanted, deadline, CopyWaiter::Pod(answer));
-        self.check_copies(now, job);
+        self.check_copies(cluster, now, job);
     }
 
     /// Answers a pod with the nodes that have stored its report. It is an error if there are none.
     ///
     /// Replicas that have fallen silent during the wait are no longer wanted. Otherwise a job that checks the answer would
     /// end at the beginning of each loss of network.
-    fn answer_pod(&mut self, job: ObjectId, answer: u64, replicas: Vec<NodeId>, wanted: u32) {
-        let is_alive = |node: &&NodeId| self.cluster.view().get(node).is_some_and(|it| it.state == MemberState::Alive);
-        let in_reach =
-            self.cluster.ring().active_replicas(self.records.partition_of(job)).iter().filter(is_alive).count();
-        let in_reach = in_reach + usize::from(self.cluster.is_part_time());
+    fn answer_pod(&mut self, cluster: &Cluster, job: ObjectId, answer: u64, replicas: Vec<NodeId>, wanted: u32) {
+        let is_alive = |node: &&NodeId| cluster.view().get(node).is_some_and(|it| it.state == MemberState::Alive);
+        let in_reach = cluster.ring().active_replicas(self.records.partition_of(job)).iter().filter(is_alive).count();
+        let in_reach = in_reach + usize::from(cluster.is_part_time());
         let (stored, wanted) = (replicas.len() as u32, wanted.min(in_reach.max(1) as u32));
         let result = if stored == 0 { Err(Rejected::NotStored) } else { Ok(Receipt { stored, wanted, replicas }) };
         self.storage_queue.send(Effect::AnswerPod { answer, result });

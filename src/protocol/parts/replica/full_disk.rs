@@ -9,7 +9,7 @@
 //!   time.
 //! - While a disk is nearly full, the node takes no new files.
 //!
-//! `Peer` changes the status of the node: see `handle_commit_failed`.
+//! `Replica` changes the status of the node: see `handle_commit_failed`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `Peer` stores the records of files, and adds uses to them.
+//! `Replica` stores the records of files, and adds uses to them.
 
 use std::sync::Arc;
 
@@ -11,14 +11,16 @@ use flockwork_model::spec::Durability;
 use flockwork_model::stored::FileRequest;
 use flockwork_model::time::Now;
 
+use super::Replica;
 use super::receipts::CreatedJob;
-use crate::peer::Peer;
+use crate::parts::cluster::Cluster;
 use crate::unknown_job::unknown_job;
 
-impl Peer {
+impl Replica {
     /// Stores the record of a file, with the bytes of a piece. If the file exists, keeps it for longer.
     pub(crate) fn store_file(
         &mut self,
+        cluster: &Cluster,
         now: Now,
         id: ObjectId,
         submission: Arc<Submission>,
@@ -26,33 +28,34 @@ impl Peer {
         usage: &FileRequest,
     ) -> CreatedJob {
         let came = blob.map(|blob| self.blobs.add_own_content(blob)).unwrap_or_default();
-        self.save_received_blobs(now, &came);
+        self.save_received_blobs(cluster, now, &came);
         let (known, dot) = (self.records.get(id).map(|held| Arc::unwrap_or_clone(held.record())), self.next_dot());
-        let (existed, retention) = (known.is_some(), self.cluster.config().file_retention);
+        let (existed, retention) = (known.is_some(), cluster.config().file_retention);
         let mut record = known.unwrap_or_else(|| Job { clock: Clock::new(), ..Job::new(id, submission, dot) });
-        if record.later().uses.is_some() || lowest_level_of_all(self.cluster.view()) >= STORAGE_LEVEL {
-            record.add_use(dot, self.cluster.clock().latest(now), retention, usage);
+        if record.later().uses.is_some() || lowest_level_of_all(cluster.view()) >= STORAGE_LEVEL {
+            record.add_use(dot, cluster.clock().latest(now), retention, usage);
         } else {
-            record.keep_until(dot, self.cluster.clock().latest(now) + retention);
+            record.keep_until(dot, cluster.clock().latest(now) + retention);
         }
-        self.save_and_push(now, record);
+        self.save_and_push(cluster, now, record);
         self.blobs.drop_unreferenced_content();
         // Each piece of a large file would wait for a replica that is off.
-        let wanted = self.cluster.copies_wanted(Durability::Majority, self.records.partition_of(id));
-        self.existing_job(now, id, wanted.min(self.targets(id).len() as u32 + 1), existed)
+        let wanted = cluster.copies_wanted(Durability::Majority, self.records.partition_of(id));
+        self.existing_job(cluster, now, id, wanted.min(self.targets(cluster, id).len() as u32 + 1), existed)
     }
 
     /// Adds a use to a file that this node has.
     pub(crate) fn use_file(
         &mut self,
+        cluster: &Cluster,
         now: Now,
         id: ObjectId,
         usage: &FileRequest,
     ) -> Result<CreatedJob, SubmitOutcome> {
         let Some(record) = self.records.get(id).filter(|_| self.has_file(id)).map(|held| held.record()) else {
-            return Err(SubmitOutcome::Refused(unknown_job(id.into(), self.cluster.view())));
+            return Err(SubmitOutcome::Refused(unknown_job(id.into(), cluster.view())));
         };
-        Ok(self.store_file(now, id, Arc::clone(&record.submission), None, usage))
+        Ok(self.store_file(cluster, now, id, Arc::clone(&record.submission), None, usage))
     }
 
     /// Whether this node has the record of a file that is not freed.

@@ -1,4 +1,4 @@
-//! `Peer` remembers which copies a comparison has found equal. Their pushes need no further confirmation.
+//! `Replica` remembers which copies a comparison has found equal. Their pushes need no further confirmation.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +6,9 @@ use flockwork_model::id::{NodeId, ObjectId, Partition};
 use flockwork_model::job::Version;
 use flockwork_model::time::Now;
 
+use super::Replica;
 use crate::comparison::{ComparisonResult, Difference};
-use crate::peer::Peer;
+use crate::parts::cluster::Cluster;
 
 /// For each partition and node: the digest of both copies in the latest comparison, or `None` if they differed.
 #[derive(Debug, Default)]
@@ -51,15 +52,15 @@ impl InSyncReplicas {
     }
 }
 
-impl Peer {
+impl Replica {
     /// Applies what a comparison found in the partitions that differ: notes the equal copies, and which blobs the other
     /// node has.
-    pub(crate) fn apply_difference(&mut self, now: Now, peer: NodeId, difference: &Difference) {
+    pub(crate) fn apply_difference(&mut self, cluster: &Cluster, now: Now, peer: NodeId, difference: &Difference) {
         for (job, version) in &difference.same {
-            let is_misplaced = !self.cluster.ring().is_replica(self.records.partition_of(*job));
+            let is_misplaced = !cluster.ring().is_replica(self.records.partition_of(*job));
             if let Some(held) = self.records.get(*job).filter(|held| !is_misplaced && held.compared() == *version) {
                 self.replication.note_copy(*job, peer, held.revision, *version);
-                self.check_copies(now, *job);
+                self.check_copies(cluster, now, *job);
             }
         }
         for job in &difference.has_blobs_of {
@@ -70,12 +71,12 @@ impl Peer {
     }
 
     /// Counts the pending pushes of the partitions that were equal as confirmed.
-    pub(crate) fn confirm_equal_partitions(&mut self, now: Now, compared: &ComparisonResult) {
+    pub(crate) fn confirm_equal_partitions(&mut self, cluster: &Cluster, now: Now, compared: &ComparisonResult) {
         let &ComparisonResult { peer, horizon, .. } = compared;
         for (partition, digest) in &compared.same {
             // If this node will hand off its copy, it needs acknowledgements: an equal copy alone is no promise to keep
             // the record. Also, the answer does not cover records that changed here after the question was sent.
-            if !self.cluster.ring().is_replica(*partition) || self.records.digest(*partition, horizon) != *digest {
+            if !cluster.ring().is_replica(*partition) || self.records.digest(*partition, horizon) != *digest {
                 continue;
             }
             let is_pushed = |job: &ObjectId| self.replication.is_spreading(*job) && !compared.unsaved.contains(job);
@@ -84,7 +85,7 @@ impl Peer {
             let confirmed: Vec<_> = confirmed.map(|(job, held)| (job, held.revision, held.version)).collect();
             for (job, revision, version) in confirmed {
                 self.replication.note_copy(job, peer, revision, version);
-                self.check_copies(now, job);
+                self.check_copies(cluster, now, job);
             }
         }
     }
