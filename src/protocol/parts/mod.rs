@@ -1,6 +1,7 @@
 //! The parts of a [`Peer`](crate::peer::Peer). Each has one subject, and private state.
 
 pub(crate) mod agenda;
+pub(crate) mod base;
 pub(crate) mod cluster;
 mod quarantine;
 pub(crate) mod replica;

@@ -12,30 +12,32 @@ use crate::effect::Effect;
 
 impl Peer {
     pub fn handle_message(&mut self, now: Now, from: NodeId, message: Message) {
-        self.cluster.handle_message_from(now, from);
+        self.base.cluster.handle_message_from(now, from);
         self.hand_out(now);
         self.deliver(now, from, message);
     }
 
     /// Passes on a message of a member, which may be this node.
     pub(super) fn deliver(&mut self, now: Now, from: NodeId, message: Message) {
-        if self.cluster.status() == Status::Left {
+        if self.base.cluster.status() == Status::Left {
             // This node is about to stop. If it accepted data now, the sender would count a copy that disappears.
             return;
         }
-        self.replica.note_copies(&self.cluster, from, &message);
+        self.base.replica.note_copies(&self.base.cluster, from, &message);
         match message {
-            push @ Message::Push { .. } => self.replica.handle_push(&self.cluster, now, from, push),
-            Message::RequestPush { jobs } => self.replica.handle_request_push(&self.cluster, from, &jobs),
-            Message::Stored { seq, versions } => self.replica.handle_stored(&self.cluster, now, from, seq, &versions),
+            push @ Message::Push { .. } => self.base.replica.handle_push(&self.base.cluster, now, from, push),
+            Message::RequestPush { jobs } => self.base.replica.handle_request_push(&self.base.cluster, from, &jobs),
+            Message::Stored { seq, versions } => {
+                self.base.replica.handle_stored(&self.base.cluster, now, from, seq, &versions)
+            }
             Message::AbsentMembers { members } => {
-                if self.cluster.is_live(from) {
-                    self.cluster.handle_absent_members(now, members);
+                if self.base.cluster.is_live(from) {
+                    self.base.cluster.handle_absent_members(now, members);
                 }
             }
             question @ Message::Compare { .. } => self.handle_compare(now, from, question),
             Message::Differences { round, horizon, partitions, unsaved } => {
-                self.cluster.handle_horizon(now, from, horizon);
+                self.base.cluster.handle_horizon(now, from, horizon);
                 self.handle_differences(now, from, ComparisonAnswer { round, horizon, partitions, unsaved });
             }
             Message::Fetch { round, jobs } => self.handle_fetch(from, round, jobs),
@@ -47,7 +49,7 @@ impl Peer {
             Message::DurableSave { save } => self.end_earlier_saves(now, save),
             Message::RemovedJobs { jobs } => {
                 for job in jobs {
-                    self.replica.emit(Effect::DeleteJobFiles(job));
+                    self.base.replica.emit(Effect::DeleteJobFiles(job));
                 }
             }
             Message::RemovedAttempts { claims } => self.handle_removed_attempts(now, &claims),
@@ -55,7 +57,7 @@ impl Peer {
             Message::AskNeeded { round, ids } => self.answer_sweep(from, round, ids),
             Message::Needed { round, ids } => self.handle_needed(now, from, round, &ids),
             Message::AskKnown { round, jobs } => self.answer_old_disk(now, from, round, jobs),
-            Message::Known { round, horizon, jobs } => self.cluster.handle_known(from, round, horizon, &jobs),
+            Message::Known { round, horizon, jobs } => self.base.cluster.handle_known(from, round, horizon, &jobs),
             Message::Verify { jobs } => self.begin_to_verify(from, jobs),
             Message::Verified { jobs } => self.handle_verified_copies(now.moment, from, jobs),
             Message::Offer { .. }
@@ -68,21 +70,22 @@ impl Peer {
             | Message::Preempt { .. }
             | Message::CannotPreempt { .. } => {
                 if let Message::OfferAnswer { load, .. } = &message {
-                    let sharing = self.cluster.view().get(&from).and_then(|member| member.info.load.sharing.clone());
-                    self.cluster.update_load(from, Load { sharing, ..load.clone() });
+                    let sharing =
+                        self.base.cluster.view().get(&from).and_then(|member| member.info.load.sharing.clone());
+                    self.base.cluster.update_load(from, Load { sharing, ..load.clone() });
                 }
-                self.dispatch(now, |dispatcher, cx| dispatcher.handle_message(cx, from, message));
+                self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.handle_message(cx, from, message));
                 self.carry_out_placement(now);
             }
             Message::Start { record, claim } => {
                 let job = record.id;
-                if self.replica.absorb(&self.cluster, now, from, record).is_some() {
+                if self.base.replica.absorb(&self.base.cluster, now, from, record).is_some() {
                     self.hand_out(now);
                     self.start_pod(now, job, claim);
                 }
             }
             Message::Request { call, request } => self.serve(now, Caller::Peer { node: from, call }, request),
-            Message::Response { call, response } => self.handle_response(now, from, call, response),
+            Message::Response { call, response } => self.base.handle_response(now, from, call, response),
         }
     }
 }

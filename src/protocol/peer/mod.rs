@@ -37,7 +37,6 @@
 //! [`lifecycle`](crate::lifecycle) decides the next action for a job, as a pure function. The files of this folder
 //! carry out the decisions.
 
-mod base;
 pub(crate) mod clients;
 mod messages;
 mod owner;
@@ -96,6 +95,7 @@ use crate::heavy_requests::HeavyRequests;
 use crate::hooks::FailureSearches;
 use crate::long_polls::LongPolls;
 use crate::parts::agenda::Agenda;
+use crate::parts::base::Base;
 use crate::parts::cluster::Cluster;
 use crate::parts::replica::Replica;
 use crate::pending_submits::PendingSubmits;
@@ -129,14 +129,7 @@ pub struct PeerStart {
 /// All protocol state machines of one node. The module documentation explains how to use it.
 #[derive(Debug)]
 pub struct Peer {
-    agenda: Agenda,
-    cluster: Cluster,
-    replica: Replica,
-    dispatcher: Dispatcher,
-    client_requests: ClientRequests,
-    rng: StdRng,
-    counters: PeerCounters,
-
+    base: Base,
     agreement: Agreement,
     kept_files: KeptFiles,
     needed_jobs: NeededJobs,
@@ -204,14 +197,10 @@ impl Peer {
         let kept_files = KeptFiles::new(now.moment, config.file_retention);
         let comparison = Comparison::new(me.generation, config.timing.resend_after * 4);
         let cluster = Cluster::new(now, config, node_info, members, has_seeds, replica.records(), rng.next_u64());
+        let base =
+            Base { agenda, cluster, replica, dispatcher, client_requests, rng, counters: PeerCounters::default() };
         Self {
-            agenda,
-            cluster,
-            replica,
-            dispatcher,
-            client_requests,
-            rng,
-            counters: PeerCounters::default(),
+            base,
             agreement: Agreement::new(me.generation),
             kept_files,
             needed_jobs: NeededJobs::default(),
@@ -248,30 +237,30 @@ impl Peer {
     /// Activates planted bugs, to test that the simulator's checkers find them.
     #[cfg(feature = "sabotage")]
     pub fn plant(&mut self, sabotage: Sabotage) {
-        self.cluster.plant(sabotage);
-        self.client_requests.plant(sabotage);
-        self.dispatcher.plant(sabotage);
+        self.base.cluster.plant(sabotage);
+        self.base.client_requests.plant(sabotage);
+        self.base.dispatcher.plant(sabotage);
         self.arrays.plant(sabotage);
     }
 
     /// Handles a submit of a client of this node. It gets exactly one [`Effect::Reply`], with one outcome for each
     /// draft in the same order.
     pub fn handle_submit(&mut self, now: Now, request: RequestId, drafts: Vec<JobDraft>) {
-        let now = self.cluster.clock().corrected(now);
-        self.submit(now, Requester::Client(request), drafts);
+        let now = self.base.cluster.clock().corrected(now);
+        self.base.submit(now, Requester::Client(request), drafts);
     }
 
     /// Stores a part of a file for a client of this node. `blob` has the bytes of a piece. The answer is that of a
     /// submit with one job.
     pub fn handle_file(&mut self, now: Now, request: RequestId, content: FileContent, blob: Option<Blob>) {
-        let routing = self.cluster.routing();
-        self.client_requests.handle_file(now, Requester::Client(request), content, blob, routing);
+        let routing = self.base.cluster.routing();
+        self.base.client_requests.handle_file(now, Requester::Client(request), content, blob, routing);
     }
 
     /// Handles any other request of a client of this node. It gets exactly one [`Effect::Reply`]. With `to`, only that
     /// node is asked.
     pub fn handle_request(&mut self, now: Now, id: RequestId, request: Request, to: Option<NodeId>) {
-        self.request(now.moment, Requester::Client(id), request, to);
+        self.base.request(now.moment, Requester::Client(id), request, to);
     }
 
     /// Sets whether a client of this node follows the events of the cluster.
@@ -284,13 +273,13 @@ impl Peer {
     /// Returns the latest time for the next call of [`handle_timeout`](Self::handle_timeout).
     pub fn poll_timeout(&self) -> Option<Moment> {
         let timeouts = [
-            self.agenda.continue_at(),
-            self.cluster.poll_timeout(),
-            self.cluster.next_gossip_at(self.replica.records().open().is_empty()),
-            self.replica.poll_timeout(),
-            self.replica.records().next_review_at().map(|due| self.agenda.review_batch().next_begins_at(due)),
-            self.dispatcher.poll_timeout(),
-            self.client_requests.poll_timeout(),
+            self.base.agenda.continue_at(),
+            self.base.cluster.poll_timeout(),
+            self.base.cluster.next_gossip_at(self.base.replica.records().open().is_empty()),
+            self.base.replica.poll_timeout(),
+            self.base.replica.records().next_review_at().map(|due| self.base.agenda.review_batch().next_begins_at(due)),
+            self.base.dispatcher.poll_timeout(),
+            self.base.client_requests.poll_timeout(),
             self.comparison.poll_timeout(),
             self.retention_timeout(),
             self.runner_timeout(),
@@ -302,40 +291,40 @@ impl Peer {
 
     pub fn handle_node_infos(&mut self, now: Now, node_infos: Vec<NodeInfo>) {
         let nodes: Vec<NodeId> = node_infos.iter().map(|info| info.node).collect();
-        self.cluster.handle_node_infos(now, node_infos);
+        self.base.cluster.handle_node_infos(now, node_infos);
         for node in nodes {
-            self.dispatch(now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
+            self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
         }
     }
 
     pub fn handle_probe(&mut self, now: Now, from: SocketAddr, probe: Probe, by_link: bool) {
-        self.cluster.handle_probe(now, from, probe, by_link);
+        self.base.cluster.handle_probe(now, from, probe, by_link);
     }
 
     /// Handles a refused connection: no process listens at the address of `node`.
     pub fn handle_refused(&mut self, now: Now, node: NodeId) {
-        self.cluster.handle_refused(now, node);
+        self.base.cluster.handle_refused(now, node);
         self.verdict.handle_refused(now.moment, node);
     }
 
     /// Handles a connection attempt to `node` that got no answer.
     pub fn handle_no_connection(&mut self, now: Now, node: NodeId) {
-        self.cluster.handle_no_connection(now, node);
+        self.base.cluster.handle_no_connection(now, node);
     }
 
     pub fn handle_link_up(&mut self, now: Now, node: NodeId) {
-        self.cluster.handle_link_up(now, node);
+        self.base.cluster.handle_link_up(now, node);
         self.verdict.handle_link_up(node);
     }
 
     /// Handles the loss of the last connection to `node`, or a failed attempt to open one.
     pub fn handle_link_down(&mut self, now: Now, node: NodeId) {
-        self.cluster.handle_link_down(now, node);
+        self.base.cluster.handle_link_down(now, node);
     }
 
     /// Handles the sync reports of all nodes that gossip knows. Pass their node infos first.
     pub fn handle_sync_reports(&mut self, reports: Vec<(NodeId, SyncReport)>) {
-        self.verdict.handle_reports(reports, self.cluster.view());
+        self.verdict.handle_reports(reports, self.base.cluster.view());
     }
 
     pub fn handle_seed_search(&mut self, seeds: SeedSearch) {
@@ -344,32 +333,32 @@ impl Peer {
 
     /// Sets whether this node can run jobs that need `driver`.
     pub fn handle_driver(&mut self, driver: Driver, is_available: bool) {
-        self.cluster.set_driver(driver, is_available);
-        self.publish_intake();
+        self.base.cluster.set_driver(driver, is_available);
+        self.base.publish_intake();
     }
 
     /// Gossips a measurement of the disk, if it has changed much.
     pub fn handle_disk(&mut self, disk: Disk) {
         if disk.free > 2 * disk.reserved + PIECE_BYTES as u64 {
-            self.replica.handle_disk_space();
+            self.base.replica.handle_disk_space();
         }
-        self.dispatcher.report_disk(disk);
+        self.base.dispatcher.report_disk(disk);
     }
 
     /// Sets the GPUs that this node does not give out.
     pub fn withhold_gpus(&mut self, gpus: flockwork_model::gpu::WithheldGpus) {
-        self.dispatcher.withhold_gpus(gpus);
+        self.base.dispatcher.withhold_gpus(gpus);
     }
 
     /// Handles the present set of revoked tokens whose jobs are cancelled.
     pub fn handle_revoked_tokens(&mut self, now: Now, tokens: BTreeSet<KeyId>) {
-        if self.cluster.set_revoked_tokens(tokens) {
-            for job in self.replica.records().open_with_token().collect::<Vec<_>>() {
+        if self.base.cluster.set_revoked_tokens(tokens) {
+            for job in self.base.replica.records().open_with_token().collect::<Vec<_>>() {
                 // Running jobs come first. There are few of them.
-                if self.replica.records().get(job).is_some_and(|held| held.state() == JobState::Running) {
-                    self.agenda.reconsider(job);
+                if self.base.replica.records().get(job).is_some_and(|held| held.state() == JobState::Running) {
+                    self.base.agenda.reconsider(job);
                 } else {
-                    self.replica.schedule_review(job, Some(now.moment));
+                    self.base.replica.schedule_review(job, Some(now.moment));
                 }
             }
         }
@@ -381,67 +370,67 @@ impl Peer {
     /// # Errors
     /// If the member is alive or suspect, or if no such member is known.
     pub fn forget(&mut self, now: Now, node: NodeId) -> Result<(), RequestError> {
-        self.cluster.forget(now, node)
+        self.base.cluster.forget(now, node)
     }
 
     /// Updates the load of the machine: CPU load in thousandths, and free memory in bytes.
     pub fn handle_machine_load(&mut self, cpu_permille: u16, memory_available_bytes: u64) {
-        self.cluster.handle_machine_load(cpu_permille, memory_available_bytes);
+        self.base.cluster.handle_machine_load(cpu_permille, memory_available_bytes);
     }
 
     /// Changes the name of this node, and tells the other members at once.
     pub fn rename(&mut self, name: String) {
-        self.cluster.rename(name);
+        self.base.cluster.rename(name);
     }
 
     /// Sets by how many milliseconds the clock of this node is ahead of the median clock of the members.
     pub fn set_clock_lead(&mut self, ms: i64) {
-        self.cluster.set_clock_lead(ms);
+        self.base.cluster.set_clock_lead(ms);
     }
 
     /// Handles by how many milliseconds the clocks of other members are ahead of this node's.
     pub fn handle_clock_skews(&mut self, now: Now, skews: impl IntoIterator<Item = i64>) {
-        self.replica.handle_clock_skews(&mut self.cluster, &mut self.agenda, now, skews);
+        self.base.replica.handle_clock_skews(&mut self.base.cluster, &mut self.base.agenda, now, skews);
     }
 
     /// Handles the result of an [`Effect::FetchBlob`].
     pub fn handle_blob(&mut self, now: Now, from: NodeId, id: BlobId, fetched: BlobFetchResult) {
-        self.replica.handle_blob(&self.cluster, now, from, id, fetched);
+        self.base.replica.handle_blob(&self.base.cluster, now, from, id, fetched);
     }
 
     /// Takes a blob that this node has fetched for a client, so that it need not be fetched again.
     pub fn handle_read_blob(&mut self, now: Now, blob: Blob) {
-        self.replica.handle_read_blob(&self.cluster, now, blob);
+        self.base.replica.handle_read_blob(&self.base.cluster, now, blob);
     }
 
     /// Handles a blob that was damaged on disk and deleted. It is fetched again from another node.
     pub fn handle_blob_damaged(&mut self, id: BlobId) {
-        self.replica.handle_blob_damaged(&self.cluster, id);
+        self.base.replica.handle_blob_damaged(&self.base.cluster, id);
     }
 
     /// Handles the success of commit `number`: its contents are on disk.
     pub fn handle_committed(&mut self, now: Now, number: u64) {
-        self.replica.handle_committed(&self.cluster, now, number);
+        self.base.replica.handle_committed(&self.base.cluster, now, number);
     }
 
     /// Handles the failure of commit `number` because the disk is full. The disk is unchanged.
     pub fn handle_commit_failed(&mut self, now: Now, number: u64) {
-        self.replica.handle_commit_failed(&mut self.cluster, now, number);
+        self.base.replica.handle_commit_failed(&mut self.base.cluster, now, number);
     }
 
     /// Gives up the pieces in commit `number`, because they would fill the disk. The other writes of the commit are
     /// repeated.
     pub fn refuse_pieces(&mut self, now: Now, number: u64) {
-        self.replica.refuse_pieces(&self.cluster, now, number);
+        self.base.replica.refuse_pieces(&self.base.cluster, now, number);
     }
 
     /// For a while, this node takes no new files.
     pub fn note_nearly_full_disk(&mut self, now: Now) {
-        self.replica.note_nearly_full_disk(now);
+        self.base.replica.note_nearly_full_disk(now);
     }
 
     /// Handles a measurement of the disk: people with the role `submit` share `bytes` free bytes.
     pub fn handle_free_disk(&mut self, bytes: u64) {
-        self.replica.handle_free_disk(bytes);
+        self.base.replica.handle_free_disk(bytes);
     }
 }

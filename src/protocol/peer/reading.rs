@@ -19,45 +19,53 @@ use crate::verdict::Assessment;
 impl Peer {
     /// Returns the state of this node, for the API, the metrics and the debug pages.
     pub fn snapshot(&self, now: Now) -> Snapshot {
-        let owned = self.cluster.ring().owned().filter(|partition| self.cluster.decides_for(*partition));
+        let owned = self.base.cluster.ring().owned().filter(|partition| self.base.cluster.decides_for(*partition));
         let jobs = JobCounts {
-            held: self.replica.records().len() as u64,
-            open: self.replica.records().open().len() as u64,
-            owned: owned.map(|partition| u64::from(self.replica.records().open_in(partition))).sum(),
-            waiting: self.dispatcher.queue().backlog() as u64,
-            impossible: self.dispatcher.queue().unplaceable() as u64,
+            held: self.base.replica.records().len() as u64,
+            open: self.base.replica.records().open().len() as u64,
+            owned: owned.map(|partition| u64::from(self.base.replica.records().open_in(partition))).sum(),
+            waiting: self.base.dispatcher.queue().backlog() as u64,
+            impossible: self.base.dispatcher.queue().unplaceable() as u64,
             pods: self.pods.iter().count() as u64,
         };
-        let not_ready = self.cluster.membership().conflict().or_else(|| match self.cluster.status() {
+        let not_ready = self.base.cluster.membership().conflict().or_else(|| match self.base.cluster.status() {
             Status::Joining | Status::Restarting => Some("looking for the other nodes of the cluster".to_owned()),
             Status::ReadOnly => Some("the disk is full: nothing can be written".to_owned()),
             Status::Left => Some("leaving the cluster".to_owned()),
             Status::Serving | Status::Draining => None,
         });
         let counters = self
+            .base
             .counters
             .values()
-            .chain(self.replica.counters().values())
-            .chain(self.cluster.membership().counters())
+            .chain(self.base.replica.counters().values())
+            .chain(self.base.cluster.membership().counters())
             .collect();
         Snapshot {
             now,
-            node: self.cluster.id(),
-            generation: self.cluster.me().generation,
-            node_info: self.cluster.info().clone(),
+            node: self.base.cluster.id(),
+            generation: self.base.cluster.me().generation,
+            node_info: self.base.cluster.info().clone(),
             not_ready,
-            complaints: self.cluster.membership().complaints().into_iter().chain(self.old_disk_warning()).collect(),
+            complaints: self
+                .base
+                .cluster
+                .membership()
+                .complaints()
+                .into_iter()
+                .chain(self.old_disk_warning())
+                .collect(),
             seeds_unanswered: 0,
-            local_health: self.cluster.membership().local_health(),
-            view: self.cluster.view().clone(),
-            absences: self.cluster.absences().down().clone(),
-            hold_back: self.cluster.hold_back().cloned(),
-            placement: Arc::clone(self.cluster.ring().placement()),
+            local_health: self.base.cluster.membership().local_health(),
+            view: self.base.cluster.view().clone(),
+            absences: self.base.cluster.absences().down().clone(),
+            hold_back: self.base.cluster.hold_back().cloned(),
+            placement: Arc::clone(self.base.cluster.ring().placement()),
             convergence: self.convergence(now),
-            quarantined: self.agenda.quarantine().named(),
+            quarantined: self.base.agenda.quarantine().named(),
             jobs,
-            statistics: self.replica.statistics().clone(),
-            round_trips: self.cluster.membership().round_trips(),
+            statistics: self.base.replica.statistics().clone(),
+            round_trips: self.base.cluster.membership().round_trips(),
             commit_times: Histogram::default(),
             counters,
             paths: Default::default(),
@@ -68,50 +76,50 @@ impl Peer {
 
     /// Returns the verdict of this node on the whole cluster.
     pub fn assess(&self, now: Now) -> Assessment {
-        self.verdict.assess(now, self.cluster.view(), self.cluster.ring().fingerprint())
+        self.verdict.assess(now, self.base.cluster.view(), self.base.cluster.ring().fingerprint())
     }
 
     /// Returns the job records of this node, for the simulator's checkers.
     pub fn records(&self) -> &Records {
-        self.replica.records()
+        self.base.replica.records()
     }
 
     /// Returns the membership, for the debug pages and the simulator's checkers.
     pub fn membership(&self) -> &Membership {
-        self.cluster.membership()
+        self.base.cluster.membership()
     }
 
     /// Returns the ring as this node computes it.
     pub fn placement(&self) -> &Placement {
-        self.cluster.ring()
+        self.base.cluster.ring()
     }
 
     pub fn blobs(&self) -> &crate::blobs::Blobs {
-        self.replica.blobs()
+        self.base.replica.blobs()
     }
 
     /// Returns a blob that this node has in memory and not yet on disk, for nodes that ask for it.
     pub fn unstored_blob(&self, id: BlobId) -> Option<&Blob> {
-        self.replica.blobs().unstored(id)
+        self.base.replica.blobs().unstored(id)
     }
 
     /// Returns whether this node decides for `partition` now: it is the owner and caught up.
     pub fn decides_for(&self, partition: Partition) -> bool {
-        self.cluster.decides_for(partition)
+        self.base.cluster.decides_for(partition)
     }
 
     /// By how much ages that come from the wall clock may be too high.
     pub fn doubted_time(&self, now: Now) -> Duration {
-        self.cluster.doubted_time(now)
+        self.base.cluster.doubted_time(now)
     }
 
     /// Returns whether all records of this node are on disk and confirmed by the nodes that should have them.
     pub fn is_fully_replicated(&self) -> bool {
-        self.replica.is_fully_replicated()
+        self.base.replica.is_fully_replicated()
     }
 
     /// Whether a record of this node lacks the blob, and may get it.
     pub fn misses_blob(&self, id: BlobId) -> bool {
-        self.replica.misses_blob(id)
+        self.base.replica.misses_blob(id)
     }
 }

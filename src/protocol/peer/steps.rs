@@ -25,7 +25,7 @@ impl Peer {
     /// Returns the next effect to carry out, or `None` when nothing is left to do.
     pub fn poll_effect(&mut self, now: Now) -> Option<Effect> {
         loop {
-            match self.replica.poll_outgoing() {
+            match self.base.replica.poll_outgoing() {
                 Some(Outgoing::Effect(Effect::StartPod(start))) => {
                     if self.check_start(now, &start) {
                         return Some(Effect::StartPod(start));
@@ -33,78 +33,80 @@ impl Peer {
                 }
                 Some(Outgoing::Effect(effect)) => return Some(effect),
                 Some(Outgoing::Answer { call, response }) => {
-                    self.handle_response(now, self.cluster.id(), call, response)
+                    self.base.handle_response(now, self.base.cluster.id(), call, response)
                 }
                 Some(Outgoing::Stored { to, seq, copies }) => {
-                    return Some(self.replica.acknowledge(&self.cluster, to, seq, copies));
+                    return Some(self.base.replica.acknowledge(&self.base.cluster, to, seq, copies));
                 }
                 None if self.run_internal_steps(now) => {}
                 None => break,
             }
         }
         // The remaining work follows in the next step, after the inputs that have arrived in the meantime.
-        let has_work = self.heavy_requests.end_step() | self.dispatcher.end_step()
+        let has_work = self.heavy_requests.end_step() | self.base.dispatcher.end_step()
             || self.repair_has_work()
             || self.retention_has_work();
-        self.agenda.update_review_batch(|job| {
-            self.replica.storage_queue().is_stored(job) && self.replica.replication().is_complete(job)
+        self.base.agenda.update_review_batch(|job| {
+            self.base.replica.storage_queue().is_stored(job) && self.base.replica.replication().is_complete(job)
         });
-        self.agenda.end_step(now.moment, has_work);
-        self.replica.poll_commit(&self.cluster, now).map(Effect::Commit)
+        self.base.agenda.end_step(now.moment, has_work);
+        self.base.replica.poll_commit(&self.base.cluster, now).map(Effect::Commit)
     }
 
     pub fn handle_timeout(&mut self, now: Now) {
         let moment = now.moment;
-        self.cluster.handle_timeout(now);
-        self.replica.handle_timeout(&self.cluster, now);
+        self.base.cluster.handle_timeout(now);
+        self.base.replica.handle_timeout(&self.base.cluster, now);
         self.hand_out(now);
         self.comparison.handle_timeout(moment);
-        self.dispatch(now, Dispatcher::handle_timeout);
+        self.base.dispatch(&self.pods, now, Dispatcher::handle_timeout);
         self.handle_runner_timeout(now);
         self.hand_out(now);
-        self.client_requests.handle_timeout(moment, self.cluster.routing());
-        for partition in self.cluster.take_due_takeovers(moment) {
+        self.base.client_requests.handle_timeout(moment, self.base.cluster.routing());
+        for partition in self.base.cluster.take_due_takeovers(moment) {
             self.begin_takeover(moment, partition, None);
         }
         self.end_overdue_delays(now);
-        self.begin_reviews(moment);
+        self.base.begin_reviews(moment);
         self.wake_overdue(moment);
         self.ask_about_candidates(now);
-        self.replica.retry_full_disk(&mut self.cluster, now);
+        self.base.replica.retry_full_disk(&mut self.base.cluster, now);
         if self.next_routine <= moment {
-            self.next_routine = moment + self.jittered(self.cluster.config().timing.compare_interval);
-            if self.cluster.update_clock(now) {
-                self.replica.save_clock(&self.cluster);
+            self.next_routine = moment + self.base.jittered(self.base.cluster.config().timing.compare_interval);
+            if self.base.cluster.update_clock(now) {
+                self.base.replica.save_clock(&self.base.cluster);
             }
             self.compare_with_random_member(now);
-            self.replica.resend_overdue_objects(&self.cluster, &mut self.agenda, moment);
-            self.replica.review_unlisted_holders(&self.cluster, moment);
+            self.base.replica.resend_overdue_objects(&self.base.cluster, &mut self.base.agenda, moment);
+            self.base.replica.review_unlisted_holders(&self.base.cluster, moment);
             self.review_retention(now);
-            self.replica.evict_idle();
+            self.base.replica.evict_idle();
         }
     }
 
     /// Gives each part a turn. Returns whether any had something to do.
     fn run_internal_steps(&mut self, now: Now) -> bool {
-        let mut progress = self.cluster.read_membership() | self.hand_out(now);
-        if self.cluster.update_hold_back() {
-            self.reconcile_open_jobs(Concerned::AllJobs);
-            self.replica.save_changed_members(&self.cluster);
+        let mut progress = self.base.cluster.read_membership() | self.hand_out(now);
+        if self.base.cluster.update_hold_back() {
+            self.base.reconcile_open_jobs(Concerned::AllJobs);
+            self.base.replica.save_changed_members(&self.base.cluster);
         }
-        progress |= self.cluster.search_old_disk(now) | self.hand_out(now);
+        progress |= self.base.cluster.search_old_disk(now) | self.hand_out(now);
         progress |= self.refresh_ring(now);
-        if let Some(concerned) = self.cluster.update_absences(now) {
+        if let Some(concerned) = self.base.cluster.update_absences(now) {
             progress = true;
-            self.reconcile_open_jobs(concerned);
+            self.base.reconcile_open_jobs(concerned);
         }
         progress |= self.carry_out_comparisons(now);
         progress |= self.exchange_requests(now);
-        while self.agenda.work() < MAX_WORK_PER_STEP / 2 && (self.continue_fetch(now.moment) || self.keep_next(now)) {
+        while self.base.agenda.work() < MAX_WORK_PER_STEP / 2
+            && (self.continue_fetch(now.moment) || self.keep_next(now))
+        {
             progress = true;
         }
         progress |= self.hand_out(now);
-        while !self.agenda.is_exhausted()
-            && let Some(job) = self.agenda.take_job_to_reconcile()
+        while !self.base.agenda.is_exhausted()
+            && let Some(job) = self.base.agenda.take_job_to_reconcile()
         {
             progress = true;
             self.reconcile(now, job);
@@ -112,8 +114,8 @@ impl Peer {
         progress |= self.run_changed_arrays(now) | self.hand_out(now);
         progress |= self.look_up_equal_jobs(now);
         progress |= self.place(now);
-        progress |= self.replica.send_pushes(&self.cluster, now.moment);
-        progress |= self.replica.fetch_blobs(&self.cluster, now);
+        progress |= self.base.replica.send_pushes(&self.base.cluster, now.moment);
+        progress |= self.base.replica.fetch_blobs(&self.base.cluster, now);
         progress |= self.send_questions(now);
         progress | self.hand_out(now) | self.gossip(now)
     }
@@ -121,20 +123,20 @@ impl Peer {
     /// Sends and serves the requests that are ready, and passes each answer to the part that has asked.
     fn exchange_requests(&mut self, now: Now) -> bool {
         let mut progress = false;
-        while let Some((node, call, request)) = self.client_requests.poll_call() {
+        while let Some((node, call, request)) = self.base.client_requests.poll_call() {
             progress = true;
-            if node == self.cluster.id() {
+            if node == self.base.cluster.id() {
                 self.serve(now, Caller::LocalClient { call }, request);
                 self.hand_out(now);
             } else {
-                self.replica.send(&self.cluster, node, Message::Request { call, request });
+                self.base.replica.send(&self.base.cluster, node, Message::Request { call, request });
             }
         }
         progress |= self.serve_heavy(now);
-        while let Some((requester, response)) = self.client_requests.poll_reply() {
+        while let Some((requester, response)) = self.base.client_requests.poll_reply() {
             progress = true;
             match requester {
-                Requester::Client(request) => self.replica.emit(Effect::Reply { request, response }),
+                Requester::Client(request) => self.base.replica.emit(Effect::Reply { request, response }),
                 Requester::EventFollower(node) => self.handle_followed_events(now.moment, node, response),
                 Requester::Dependency(job) => self.handle_dependency(now, job, &response),
                 Requester::Cache(input) => self.handle_cache_answer(now, input, &response),
@@ -147,8 +149,8 @@ impl Peer {
 
     /// Computes and starts the next action for a job.
     fn reconcile(&mut self, now: Now, job: ObjectId) {
-        self.count_work(job);
-        if self.may_decide(job) {
+        self.base.count_work(job);
+        if self.base.may_decide(job) {
             self.reconcile_own_attempts(now, job);
             self.hand_out(now);
             self.reconcile_as_owner(now, job);
@@ -160,11 +162,11 @@ impl Peer {
 
     /// Lets the dispatcher work. Returns whether anything followed.
     fn place(&mut self, now: Now) -> bool {
-        self.dispatch(now, Dispatcher::review);
+        self.base.dispatch(&self.pods, now, Dispatcher::review);
         let mut progress = self.carry_out_placement(now);
-        if self.dispatcher.wants_pass() {
+        if self.base.dispatcher.wants_pass() {
             progress |= self.start_early_claims(now) | self.hand_out(now);
-            self.dispatch(now, Dispatcher::pass);
+            self.base.dispatch(&self.pods, now, Dispatcher::pass);
             progress |= self.carry_out_placement(now);
             progress |= self.claim_early(now);
         }
@@ -173,14 +175,14 @@ impl Peer {
 
     pub(super) fn carry_out_placement(&mut self, now: Now) -> bool {
         let mut progress = false;
-        while let Some(action) = self.dispatcher.poll_action() {
+        while let Some(action) = self.base.dispatcher.poll_action() {
             progress = true;
             match action {
-                Placed::Send(to, message) => self.replica.send(&self.cluster, to, *message),
+                Placed::Send(to, message) => self.base.replica.send(&self.base.cluster, to, *message),
                 Placed::Claim(job, nodes) => self.claim_job(now, job, &nodes),
-                Placed::Reconsider(job) => self.agenda.reconsider(job),
+                Placed::Reconsider(job) => self.base.agenda.reconsider(job),
                 Placed::Preempt(key) => {
-                    self.counters.preempted += 1;
+                    self.base.counters.preempted += 1;
                     self.end_pod(now, key, EndCause::Preemption);
                 }
             }
@@ -193,11 +195,11 @@ impl Peer {
     pub(super) fn hand_out(&mut self, now: Now) -> bool {
         let mut progress = false;
         loop {
-            if let Some(event) = self.cluster.poll_event() {
+            if let Some(event) = self.base.cluster.poll_event() {
                 self.handle_cluster_event(now, event);
-            } else if let Some(event) = self.replica.poll_event() {
+            } else if let Some(event) = self.base.replica.poll_event() {
                 self.handle_replica_event(now, event);
-            } else if let Some(action) = self.agenda.poll_action() {
+            } else if let Some(action) = self.base.agenda.poll_action() {
                 self.carry_out_action(now, action);
             } else if !self.serve_woken(now) {
                 return progress;
@@ -208,21 +210,21 @@ impl Peer {
 
     fn handle_cluster_event(&mut self, now: Now, event: ClusterEvent) {
         match event {
-            ClusterEvent::Effect(effect) => self.replica.emit(effect),
-            ClusterEvent::Send { to, message } => self.replica.send(&self.cluster, to, message),
+            ClusterEvent::Effect(effect) => self.base.replica.emit(effect),
+            ClusterEvent::Send { to, message } => self.base.replica.send(&self.base.cluster, to, message),
             ClusterEvent::MemberGone(node) => {
-                self.replica.handle_node_down(node);
+                self.base.replica.handle_node_down(node);
                 self.comparison.handle_node_down(node);
-                self.agenda.reconsider_all(self.dispatcher.handle_node_down(node));
+                self.base.agenda.reconsider_all(self.base.dispatcher.handle_node_down(node));
             }
             ClusterEvent::MemberBack(node) => {
-                self.replica.handle_node_returned(node);
-                self.dispatch(now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
+                self.base.replica.handle_node_returned(node);
+                self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
             }
             ClusterEvent::MembersChanged(kind) => {
                 self.publish_event(now, kind);
-                if self.cluster.note_changed_members(now.moment) {
-                    self.replica.save_changed_members(&self.cluster);
+                if self.base.cluster.note_changed_members(now.moment) {
+                    self.base.replica.save_changed_members(&self.base.cluster);
                 }
             }
             ClusterEvent::PartitionsLost => self.comparison.start_over(),
@@ -237,11 +239,11 @@ impl Peer {
     fn handle_replica_event(&mut self, now: Now, event: ReplicaEvent) {
         match event {
             ReplicaEvent::Changed { before, after } => {
-                self.agenda.reconsider(after.id);
+                self.base.agenda.reconsider(after.id);
                 self.handle_task_change(&after);
                 self.note_new_files(now, before.as_deref(), &after);
                 if !after.attempts.values().any(|attempt| attempt.is_live()) {
-                    self.agenda.reconsider_all(self.dispatcher.handle_rest(now.moment, &after));
+                    self.base.agenda.reconsider_all(self.base.dispatcher.handle_rest(now.moment, &after));
                 }
                 self.handle_change(now, before.as_deref(), &after);
             }
@@ -250,14 +252,14 @@ impl Peer {
                 self.handle_ends_on(now, from, &before, &after);
             }
             ReplicaEvent::Rejected { job, from, reason } => {
-                self.agenda.note_refused(job, format!("rejected an invalid record from node {from}: {reason}"));
+                self.base.agenda.note_refused(job, format!("rejected an invalid record from node {from}: {reason}"));
                 self.publish_event(now, EventKind::Rejected { job, from, reason });
             }
             ReplicaEvent::Dropped(job) => {
                 self.stop_deciding(job);
-                self.agenda.end_quarantine(job);
+                self.base.agenda.end_quarantine(job);
             }
-            ReplicaEvent::Reconsider(job) => self.agenda.reconsider(job),
+            ReplicaEvent::Reconsider(job) => self.base.agenda.reconsider(job),
             ReplicaEvent::BlobSettled(job) => self.start_waiting_pods(now, job),
             ReplicaEvent::SubmitCopied { submit, at, outcome } => self.add_submit_outcome(submit, at, outcome),
             ReplicaEvent::ClaimCopied { key, has_enough } => self.handle_copied_claim(now, key, has_enough),
@@ -266,7 +268,7 @@ impl Peer {
 
     fn carry_out_action(&mut self, now: Now, action: Action) {
         match action {
-            Action::Deliver(message) => self.deliver(now, self.cluster.id(), *message),
+            Action::Deliver(message) => self.deliver(now, self.base.cluster.id(), *message),
             Action::StartPod(key) => self.start_pod(now, key.job, key.claim),
             Action::CountEnd { record, claim } => self.handle_own_end(now.moment, &record, claim),
             Action::StopDeciding(job) => self.stop_deciding(job),
@@ -282,32 +284,33 @@ impl Peer {
     /// Publishes this node's info if it has changed and the gossip interval is over, or at once if the change is
     /// urgent. Returns whether there may be more to do.
     fn gossip(&mut self, now: Now) -> bool {
-        if !self.cluster.must_gossip(now.moment) {
+        if !self.base.cluster.must_gossip(now.moment) {
             return false;
         }
-        let is_due = self.cluster.is_gossip_due(now.moment);
-        let mut load = self.dispatcher.load(&self.placement_context(now));
-        let idle_since = self.dispatch(now, |dispatcher, cx| dispatcher.idle_since(cx));
-        let waiting = if self.cluster.wants_backlog(now.moment, &load) {
+        let is_due = self.base.cluster.is_gossip_due(now.moment);
+        let mut load = self.base.dispatcher.load(&self.base.placement_context(&self.pods, now));
+        let idle_since = self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.idle_since(cx));
+        let waiting = if self.base.cluster.wants_backlog(now.moment, &load) {
             self.waiting_demands(now)
         } else {
-            load.backlog = self.cluster.info().load.backlog;
-            self.cluster.info().waiting.clone()
+            load.backlog = self.base.cluster.info().load.backlog;
+            self.base.cluster.info().waiting.clone()
         };
-        load.sharing = self.dispatch(now, |dispatcher, cx| dispatcher.sharing_to_gossip(cx, &load));
+        load.sharing = self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.sharing_to_gossip(cx, &load));
         let services = self.pods.services().take(MAX_SERVICES_OF_NODE).cloned().collect();
-        let held_partitions = self.replica.held_or_on_disk();
-        self.cluster.set_workload(Workload { load, idle_since, waiting, services, held_partitions });
+        let held_partitions = self.base.replica.held_or_on_disk();
+        self.base.cluster.set_workload(Workload { load, idle_since, waiting, services, held_partitions });
 
         // The report travels with the ring, so a member that sees the new ring also sees the copies that must move.
         let observation = self.observe(now);
-        let has_new_report = self.verdict.handle_observation(now, observation, self.cluster.view());
-        if let Some(effect) = self.cluster.take_changed_info(now.moment, self.verdict.own_report(), has_new_report) {
-            self.replica.emit(effect);
+        let has_new_report = self.verdict.handle_observation(now, observation, self.base.cluster.view());
+        if let Some(effect) = self.base.cluster.take_changed_info(now.moment, self.verdict.own_report(), has_new_report)
+        {
+            self.base.replica.emit(effect);
         }
         if is_due {
-            self.cluster.try_to_join(now);
-            self.replica.save_members_when_due(&mut self.cluster, now.moment);
+            self.base.cluster.try_to_join(now);
+            self.base.replica.save_members_when_due(&mut self.base.cluster, now.moment);
             self.compare_with_handoff_targets(now.moment);
             self.follow_events(now.moment);
         }

@@ -14,10 +14,10 @@ use crate::sabotage::Bug;
 impl Peer {
     /// Starts a drain (`true`) or ends it (`false`). Has no effect once the node leaves.
     pub fn drain(&mut self, now: Now, on: bool) {
-        if self.cluster.status() == Status::ReadOnly {
-            self.replica.drain_after_recovery(on);
+        if self.base.cluster.status() == Status::ReadOnly {
+            self.base.replica.drain_after_recovery(on);
         } else {
-            self.cluster.set_draining(now, on);
+            self.base.cluster.set_draining(now, on);
         }
     }
 
@@ -42,38 +42,40 @@ impl Peer {
     /// [`has_handed_off`](Self::has_handed_off) says when this is done.
     pub fn leave(&mut self, now: Now) {
         self.begin_handoff();
-        self.cluster.begin_to_leave(now);
-        self.replica.save_changed_members(&self.cluster);
+        self.base.cluster.begin_to_leave(now);
+        self.base.replica.save_changed_members(&self.base.cluster);
         self.return_pods(now, EndCause::NodeStop);
     }
 
     /// Returns whether this leaving node may stop: it has no pod and no unsaved or unconfirmed record, and another
     /// node has each of its partitions.
     pub fn has_handed_off(&self) -> bool {
-        if self.cluster.has_bug(Bug::LeaveWithoutHandoff) {
+        if self.base.cluster.has_bug(Bug::LeaveWithoutHandoff) {
             return self.pods.iter().next().is_none();
         }
         // A node acknowledges a record only if it would keep it by its own view of the ring. So all nodes that
         // acknowledged know that this node leaves.
-        self.pods.iter().next().is_none() && self.replica.is_fully_replicated() && self.is_every_partition_handed_off()
+        self.pods.iter().next().is_none()
+            && self.base.replica.is_fully_replicated()
+            && self.is_every_partition_handed_off()
     }
 
     /// Sets whether this node takes jobs. If not, it returns its attempts. It keeps its records, unlike in a drain.
     pub fn set_open(&mut self, now: Now, is_open: bool) {
-        if self.cluster.set_open(is_open) {
+        if self.base.cluster.set_open(is_open) {
             self.return_pods(now, EndCause::NodeClosed);
         }
-        self.publish_intake();
+        self.base.publish_intake();
     }
 
     /// Takes jobs again.
     pub fn cancel_restart(&mut self) {
-        self.cluster.end_restart();
-        self.publish_intake();
+        self.base.cluster.end_restart();
+        self.base.publish_intake();
     }
 
     /// Announces that this node has left. This is the last gossip of a leaving node.
     pub fn say_goodbye(&mut self, now: Now) {
-        self.cluster.say_goodbye(now);
+        self.base.cluster.say_goodbye(now);
     }
 }

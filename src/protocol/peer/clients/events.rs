@@ -40,17 +40,17 @@ impl Peer {
         let is_stored = matches!(kind, EventKind::Job { .. } | EventKind::Overlap { .. });
         let note = Effect::LogEvent(self.event_log.add(now.wall, kind));
         if is_stored {
-            self.replica.emit_when_stored(note);
+            self.base.replica.emit_when_stored(note);
         } else {
-            self.replica.emit(note);
+            self.base.replica.emit(note);
         }
         self.wake(now.moment, Topic::Events);
     }
 
     /// Asks the live members for their next events, if a client of this node follows events.
     pub(crate) fn follow_events(&mut self, now: Moment) {
-        for (node, request) in self.event_follower.poll_requests(self.cluster.view()) {
-            self.request(now, Requester::EventFollower(node), request, Some(node));
+        for (node, request) in self.event_follower.poll_requests(self.base.cluster.view()) {
+            self.base.request(now, Requester::EventFollower(node), request, Some(node));
         }
     }
 
@@ -59,9 +59,9 @@ impl Peer {
         // A member that did not answer is asked again at the next gossip interval.
         let Some(events) = self.event_follower.handle_response(node, response) else { return };
         // Each node publishes its own events about members. So this node ignores those of other nodes.
-        let is_news = |event: &Event| node == self.cluster.id() || !matches!(event.kind, EventKind::Member { .. });
+        let is_news = |event: &Event| node == self.base.cluster.id() || !matches!(event.kind, EventKind::Member { .. });
         for event in events.into_iter().filter(is_news) {
-            self.replica.emit(Effect::PublishEvent { node, event });
+            self.base.replica.emit(Effect::PublishEvent { node, event });
         }
         self.follow_events(now);
     }
@@ -70,7 +70,7 @@ impl Peer {
     /// changed.
     fn publish_state_change(&mut self, now: Now, before: Option<&Job>, record: &Job) {
         let job = record.id;
-        if record.is_file() || !self.cluster.decides_for(self.replica.records().partition_of(job)) {
+        if record.is_file() || !self.base.cluster.decides_for(self.base.replica.records().partition_of(job)) {
             return;
         }
         let (before, after) = (before.map(event_state), event_state(record));
@@ -105,7 +105,7 @@ impl Peer {
     }
 
     fn publish_overlap(&mut self, now: Now, record: &Job, attempts: [&Attempt; 2], certain: bool) {
-        self.counters.overlaps_published += 1;
+        self.base.counters.overlaps_published += 1;
         let attempts = attempts.map(|attempt| (attempt.claim.number, attempt.claim.executor.node));
         let (job, task_of, title) = (record.id, record.submission.task_of, record.spec().title());
         self.publish_event(now, EventKind::Overlap { job, task_of, title, attempts, certain });

@@ -15,12 +15,13 @@ use crate::records::Held;
 
 impl Peer {
     pub(super) fn explain(&self, now: Now, job: ObjectId) -> Response {
-        let partition = self.replica.records().partition_of(job);
-        let Some(held) = self.replica.records().get(job).filter(|_| self.cluster.decides_for(partition)) else {
+        let partition = self.base.replica.records().partition_of(job);
+        let Some(held) = self.base.replica.records().get(job).filter(|_| self.base.cluster.decides_for(partition))
+        else {
             return Response::NotOwner;
         };
         let record = held.record();
-        let view = self.cluster.view();
+        let view = self.base.cluster.view();
         let shape = Shape::of_job(&record);
         let obstacle = |member: &Member| {
             let obstacle = shape
@@ -37,33 +38,33 @@ impl Peer {
             state: held.state(),
             reason: [self.reason_for_state(now, &held, due_at)]
                 .into_iter()
-                .chain(self.dispatcher.explain(&self.placement_context(now), &record))
+                .chain(self.base.dispatcher.explain(&self.base.placement_context(&self.pods, now), &record))
                 .collect::<Vec<_>>()
                 .join("; "),
-            owner: self.cluster.id(),
+            owner: self.base.cluster.id(),
             due_at,
-            ahead: self.dispatcher.queue().ahead_of(job),
+            ahead: self.base.dispatcher.queue().ahead_of(job),
             nodes,
         })
     }
 
     /// Returns why this node cannot send a job to a live member, or `None` if it can.
     fn reason_unreachable(&self, node: NodeId) -> Option<String> {
-        self.cluster.membership().blocked(node).filter(|protocol| *protocol == Protocol::Tcp)?;
-        Some(format!("TCP from {} is blocked, perhaps by a firewall", self.cluster.info().name))
+        self.base.cluster.membership().blocked(node).filter(|protocol| *protocol == Protocol::Tcp)?;
+        Some(format!("TCP from {} is blocked, perhaps by a firewall", self.base.cluster.info().name))
     }
 
     fn reason_for_state(&self, now: Now, held: &Held<'_>, due_at: Option<Timestamp>) -> String {
         let record = &held.record();
-        let view = self.cluster.view();
+        let view = self.base.cluster.view();
         if record.has_tasks()
             && !held.state().is_terminal()
-            && let Some(reason) = self.replica.reason_to_hold_tasks(&self.cluster, record.id)
+            && let Some(reason) = self.base.replica.reason_to_hold_tasks(&self.base.cluster, record.id)
         {
             return reason.into();
         }
         if let Some(reason) =
-            wait_for_nodes(record, view, now, self.cluster.absences().down(), self.cluster.hold_back())
+            wait_for_nodes(record, view, now, self.base.cluster.absences().down(), self.base.cluster.hold_back())
         {
             return reason;
         }
@@ -71,7 +72,7 @@ impl Peer {
             return reason;
         }
         if let Some(reason) = pending_reason(record, view, now.wall, due_at) {
-            return reason.with_queue_setting(record, self.replica.records().queues(), now.wall);
+            return reason.with_queue_setting(record, self.base.replica.records().queues(), now.wall);
         }
         let name = |node: NodeId| view.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone());
         match owner_decides(now.moment, record, &self.owner_context(now.moment, held)) {

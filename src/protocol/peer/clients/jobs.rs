@@ -23,7 +23,7 @@ impl Peer {
         // The ids of tasks begin with the first digits of their arrays, so only their full ids count.
         let is_full = prefix.low == prefix.high;
         let is_job = |held: &Held<'_>| !held.summary.is_task() && !held.summary.is_file();
-        let found = self.replica.records().with_prefix(prefix).filter(|(_, held)| is_full || is_job(held));
+        let found = self.base.replica.records().with_prefix(prefix).filter(|(_, held)| is_full || is_job(held));
         let mut found = found.map(|(job, _)| job);
         match (found.next(), found.next()) {
             (Some(job), None) => match prefix.task {
@@ -39,17 +39,17 @@ impl Peer {
                 Err(Response::Refused(refusal))
             }
             (None, _) => {
-                let partition = self.cluster.ring().partition_of(prefix.low);
-                let decides = self.cluster.decides_for(partition);
+                let partition = self.base.cluster.ring().partition_of(prefix.low);
+                let decides = self.base.cluster.decides_for(partition);
                 let is_stored_here =
-                    self.cluster.ring().preference_list(partition).iter().any(|it| self.cluster.is_live(*it));
-                if decides && !is_stored_here && self.cluster.absences().may_have_other_side() {
+                    self.base.cluster.ring().preference_list(partition).iter().any(|it| self.base.cluster.is_live(*it));
+                if decides && !is_stored_here && self.base.cluster.absences().may_have_other_side() {
                     let message = format!("no node that would store the job {prefix} is in reach");
                     let error = RequestError::new(ErrorCode::Unavailable, message);
-                    return Err(Response::Refused(with_absent_holders(error, self.cluster.view())));
+                    return Err(Response::Refused(with_absent_holders(error, self.base.cluster.view())));
                 }
                 Err(if decides {
-                    Response::Refused(unknown_job(prefix, self.cluster.view()))
+                    Response::Refused(unknown_job(prefix, self.base.cluster.view()))
                 } else {
                     Response::NotOwner
                 })
@@ -59,19 +59,20 @@ impl Peer {
 
     fn find_task(&self, array: ObjectId, number: u32) -> Result<ObjectId, Response> {
         let task = array.of_task(number);
-        if self.replica.records().get(task).is_some() {
+        if self.base.replica.records().get(task).is_some() {
             return Ok(task);
         }
-        if !self.cluster.decides_for(self.replica.records().partition_of(array)) {
+        if !self.base.cluster.decides_for(self.base.replica.records().partition_of(array)) {
             return Err(Response::NotOwner);
         }
         let error = RequestError::new(ErrorCode::NotFound, format!("job {array} has no task {number}"));
         let creates_more = self
+            .base
             .replica
             .records()
             .get(array)
             .is_some_and(|held| held.summary.is_array() && !held.state().is_terminal());
-        let has_older_node = lowest_level(self.cluster.view()) < UNCREATED_TASKS_LEVEL;
+        let has_older_node = lowest_level(self.base.cluster.view()) < UNCREATED_TASKS_LEVEL;
         Err(Response::Refused(if creates_more && has_older_node {
             error.with_hint("until all nodes are upgraded, a task can be named only after its array has created it")
         } else {
@@ -80,26 +81,26 @@ impl Peer {
     }
 
     pub(super) fn job_answer(&self, now: Now, job: ObjectId) -> Response {
-        let Some(held) = self.replica.records().get(job) else {
+        let Some(held) = self.base.replica.records().get(job) else {
             return Response::NotOwner;
         };
-        let partition = self.replica.records().partition_of(job);
-        let known_copies = self.replica.replication().known_copies(job, held.version);
+        let partition = self.base.replica.records().partition_of(job);
+        let known_copies = self.base.replica.replication().known_copies(job, held.version);
         let agrees = |node: NodeId| match &known_copies {
             Some(copies) => copies.contains(&node),
             None => {
-                self.replica.in_sync_replicas().agrees(partition, node)
-                    || !self.replica.replication().is_spreading(job)
-                        && !self.cluster.ring().is_temporary_replica(node, partition)
+                self.base.replica.in_sync_replicas().agrees(partition, node)
+                    || !self.base.replica.replication().is_spreading(job)
+                        && !self.base.cluster.ring().is_temporary_replica(node, partition)
             }
         };
-        let me = self.cluster.id();
-        let active = self.cluster.ring().active_replicas(partition);
+        let me = self.base.cluster.id();
+        let active = self.base.cluster.ring().active_replicas(partition);
         Response::Job(JobSnapshot {
             record: held.record(),
             version: held.version,
             by: me,
-            by_owner: self.cluster.decides_for(partition),
+            by_owner: self.base.cluster.decides_for(partition),
             as_of: now.wall,
             replicas: active.iter().map(|node| (*node, *node == me || agrees(*node))).collect(),
         })
@@ -107,11 +108,13 @@ impl Peer {
 
     /// Changes a job, and returns the answer for the client.
     pub(super) fn update_job(&mut self, now: Now, job: ObjectId, update: &Update) -> Response {
-        let Some(record) = self.replica.records().get(job).map(|held| held.record()) else { return Response::NotOwner };
-        if let Err(refusal) = record.check_update(update).and_then(|()| require_changes(self.cluster.view())) {
+        let Some(record) = self.base.replica.records().get(job).map(|held| held.record()) else {
+            return Response::NotOwner;
+        };
+        if let Err(refusal) = record.check_update(update).and_then(|()| require_changes(self.base.cluster.view())) {
             return Response::Refused(refusal);
         }
-        self.replica.write(&self.cluster, now, job, |record, dot| record.update(dot, now.wall, update));
+        self.base.replica.write(&self.base.cluster, now, job, |record, dot| record.update(dot, now.wall, update));
         self.job_answer(now, job)
     }
 
@@ -120,8 +123,8 @@ impl Peer {
         if let Err(refusal) = self.schedule_record(job) {
             return Response::Refused(refusal);
         }
-        let at = self.cluster.clock().agreed(now);
-        self.replica.write(&self.cluster, now, job, |record, dot| record.set_paused(dot, is_paused, at));
+        let at = self.base.cluster.clock().agreed(now);
+        self.base.replica.write(&self.base.cluster, now, job, |record, dot| record.set_paused(dot, is_paused, at));
         self.job_answer(now, job)
     }
 
@@ -130,7 +133,7 @@ impl Peer {
         let answered = self.schedule_record(job).and_then(|record| match action {
             ScheduleAction::Trigger { at } => self.trigger(now, &record, at),
             ScheduleAction::Retire { reason } => {
-                self.replica.stop_job(&self.cluster, now, job, StopKind::TimedOut, reason, false);
+                self.base.replica.stop_job(&self.base.cluster, now, job, StopKind::TimedOut, reason, false);
                 Ok(job)
             }
         });
@@ -138,7 +141,8 @@ impl Peer {
     }
 
     fn schedule_record(&self, job: ObjectId) -> Result<Arc<Job>, RequestError> {
-        self.replica
+        self.base
+            .replica
             .records()
             .get(job)
             .map(|held| held.record())

@@ -50,7 +50,7 @@ impl Peer {
     pub(crate) fn serve(&mut self, now: Now, caller: Caller, request: Request) {
         match self.weight_if_heavy(&request) {
             Some(weight) => {
-                let deadline = now.moment + self.cluster.config().timing.resend_after * 2;
+                let deadline = now.moment + self.base.cluster.config().timing.resend_after * 2;
                 self.heavy_requests.insert(deadline, weight, (caller, request));
             }
             None => self.serve_now(now, caller, request),
@@ -58,7 +58,7 @@ impl Peer {
     }
 
     fn weight_if_heavy(&self, request: &Request) -> Option<usize> {
-        let weight_of = |job| self.replica.records().get(job).filter(Held::is_heavy).map(|held| held.weight());
+        let weight_of = |job| self.base.replica.records().get(job).filter(Held::is_heavy).map(|held| held.weight());
         if let Some(task) = self.task_without_record(request) {
             return weight_of(task.array);
         }
@@ -70,7 +70,7 @@ impl Peer {
             | Request::Schedule { job, .. }
             | Request::Update { job, .. }
             | Request::Explain(job) => self.find(*job).ok()?,
-            Request::Copy(prefix) => self.replica.records().with_prefix(*prefix).next()?.0,
+            Request::Copy(prefix) => self.base.replica.records().with_prefix(*prefix).next()?.0,
             Request::Watch { job, .. } => *job,
             Request::EqualJobs { keys } => return Some(keys.len().clamp(1, MAX_WEIGHT_PER_STEP)),
             Request::Submit { .. }
@@ -90,7 +90,7 @@ impl Peer {
     fn serve_now(&mut self, now: Now, caller: Caller, request: Request) {
         if let Some(task) = self.task_without_record(&request) {
             if let Some(response) = self.serve_task_without_record(now, (caller, request), task) {
-                self.replica.emit_when_stored(outgoing(caller, response));
+                self.base.replica.emit_when_stored(outgoing(caller, response));
             }
             return;
         }
@@ -108,7 +108,7 @@ impl Peer {
                 return self.await_copies(now, caller, vec![written]);
             }
             Request::UseFile { file, usage } => {
-                let written = self.replica.use_file(&self.cluster, now, file, &usage);
+                let written = self.base.replica.use_file(&self.base.cluster, now, file, &usage);
                 return self.await_copies(now, caller, vec![written]);
             }
             Request::Keep { jobs, ttl, token } => {
@@ -122,15 +122,15 @@ impl Peer {
             Request::Job(prefix) => self.find(prefix).map(|job| self.job_answer(now, job)),
             request @ Request::Watch { job, known, patience } => {
                 let found = self.find(JobIdPrefix::from(job));
-                let is_known = found.is_ok() && self.replica.records().get(job).map(|held| held.version) == known;
+                let is_known = found.is_ok() && self.base.replica.records().get(job).map(|held| held.version) == known;
                 if is_known && !self.long_polls.refuses(patience) {
                     return self.long_polls.insert(now.moment, Topic::Job(job), caller, request);
                 }
                 found.map(|job| self.job_answer(now, job))
             }
             Request::Cancel { job, reason } => self.find(job).map(|job| {
-                if self.replica.records().get(job).is_some_and(|held| !held.state().is_terminal()) {
-                    self.replica.stop_job(&self.cluster, now, job, StopKind::Cancelled, reason, false);
+                if self.base.replica.records().get(job).is_some_and(|held| !held.state().is_terminal()) {
+                    self.base.replica.stop_job(&self.base.cluster, now, job, StopKind::Cancelled, reason, false);
                 }
                 self.job_answer(now, job)
             }),
@@ -140,7 +140,7 @@ impl Peer {
             Request::Explain(prefix) => self.find(prefix).map(|job| self.explain(now, job)),
             Request::List { filter, after, limit, partitions, accepts_encoded } => {
                 let limit = (limit as usize).min(MAX_LIST_RECORDS);
-                let page = self.replica.records().list(&filter, after, limit, &partitions);
+                let page = self.base.replica.records().list(&filter, after, limit, &partitions);
                 match accepts_encoded {
                     true => Ok(Response::EncodedJobs(page)),
                     false => page.decode().map(Response::Jobs).map_err(Response::Refused),
@@ -149,16 +149,16 @@ impl Peer {
             Request::Queues { partitions } => {
                 let is_wanted = |name: &str| {
                     let any_job = ObjectId(0).in_queue(name);
-                    partitions.contains(self.replica.records().partition_of(any_job))
+                    partitions.contains(self.base.replica.records().partition_of(any_job))
                 };
-                Ok(Response::Queues(self.replica.records().queues().statuses(is_wanted)))
+                Ok(Response::Queues(self.base.replica.records().queues().statuses(is_wanted)))
             }
-            Request::Copy(prefix) => {
-                Ok(Response::Copy(self.replica.records().with_prefix(prefix).next().map(|(_, held)| held.record())))
-            }
+            Request::Copy(prefix) => Ok(Response::Copy(
+                self.base.replica.records().with_prefix(prefix).next().map(|(_, held)| held.record()),
+            )),
             // The asking owner stores its own copy, so this answer need not wait for the disk.
             Request::EqualJobs { keys } => return self.answer_at_once(caller, self.equal_jobs(&keys)),
-            Request::Drain(order) => return self.agenda.defer(Action::Drain { caller, order }),
+            Request::Drain(order) => return self.base.agenda.defer(Action::Drain { caller, order }),
             Request::NodeImpact(node) => {
                 return self.answer_at_once(caller, Response::NodeImpact(self.node_impact(node)));
             }
@@ -170,7 +170,7 @@ impl Peer {
             Request::Events { after, .. } => Ok(self.event_log.read(after)),
         };
         // The answer leaves as soon as everything that this node has written so far is on its disk.
-        self.replica.emit_when_stored(outgoing(caller, response));
+        self.base.replica.emit_when_stored(outgoing(caller, response));
     }
 
     /// Ends the wait of the requests for news about `topic`.
@@ -202,7 +202,7 @@ impl Peer {
     }
 
     pub(crate) fn answer_at_once(&mut self, caller: Caller, response: Response) {
-        self.replica.emit(outgoing(caller, response));
+        self.base.replica.emit(outgoing(caller, response));
     }
 }
 

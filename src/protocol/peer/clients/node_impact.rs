@@ -16,14 +16,14 @@ impl Peer {
     /// Returns the jobs and copies that would be affected if `node` failed, in the partitions that this node decides
     /// for.
     pub(super) fn node_impact(&self, node: NodeId) -> NodeImpact {
-        let decided = || self.cluster.ring().owned().filter(|partition| self.cluster.decides_for(*partition));
+        let decided = || self.base.cluster.ring().owned().filter(|partition| self.base.cluster.decides_for(*partition));
         let mut found = NodeImpact { partitions: decided().collect(), ..NodeImpact::default() };
-        for job in self.replica.records().open() {
+        for job in self.base.replica.records().open() {
             self.count_if_running(&mut found, node, *job);
         }
         let mut spreading: BTreeMap<Partition, Vec<ObjectId>> = BTreeMap::new();
-        for (job, _) in self.replica.replication().spreading() {
-            spreading.entry(self.replica.records().partition_of(job)).or_default().push(job);
+        for (job, _) in self.base.replica.replication().spreading() {
+            spreading.entry(self.base.replica.records().partition_of(job)).or_default().push(job);
         }
         for partition in decided().filter(|partition| self.has_copies_at(node, *partition)) {
             let spreading = spreading.get(&partition).map(Vec::as_slice).unwrap_or_default();
@@ -33,23 +33,24 @@ impl Peer {
     }
 
     fn has_copies_at(&self, node: NodeId, partition: Partition) -> bool {
-        self.cluster.ring().active_replicas(partition).contains(&node)
-            || self.cluster.membership().holders(partition).any(|holder| holder == node)
+        self.base.cluster.ring().active_replicas(partition).contains(&node)
+            || self.base.cluster.membership().holders(partition).any(|holder| holder == node)
     }
 
     fn count_if_running(&self, found: &mut NodeImpact, node: NodeId, job: ObjectId) {
-        let runs_it = found.partitions.contains(self.replica.records().partition_of(job))
+        let runs_it = found.partitions.contains(self.base.replica.records().partition_of(job))
             && self
+                .base
                 .replica
                 .records()
                 .get(job)
                 .is_some_and(|held| held.live_executors().iter().any(|executor| executor.node == node));
-        let Some(held) = self.replica.records().get(job).filter(|_| runs_it) else {
+        let Some(held) = self.base.replica.records().get(job).filter(|_| runs_it) else {
             return;
         };
         found.running += 1;
         let shape = Shape::of_job(&held.record());
-        if !self.cluster.view().values().any(|other| other.info.node != node && shape.fits(other)) {
+        if !self.base.cluster.view().values().any(|other| other.info.node != node && shape.fits(other)) {
             found.stuck += 1;
             if found.stuck_jobs.len() < NodeImpact::MAX_LISTED {
                 found.stuck_jobs.push(job);
@@ -60,12 +61,12 @@ impl Peer {
     /// Counts the records with too few copies on other nodes. Most records have the same copies as their whole
     /// partition.
     fn count_copies(&self, found: &mut NodeImpact, node: NodeId, partition: Partition, spreading: &[ObjectId]) {
-        let me = self.cluster.id();
-        let is_live = |other: &NodeId| *other != node && self.cluster.is_live(*other);
-        let others: Vec<NodeId> = self.cluster.ring().other_replicas(partition).filter(is_live).collect();
+        let me = self.base.cluster.id();
+        let is_live = |other: &NodeId| *other != node && self.base.cluster.is_live(*other);
+        let others: Vec<NodeId> = self.base.cluster.ring().other_replicas(partition).filter(is_live).collect();
         let here = usize::from(me != node);
-        let wanted = self.cluster.ring().majority_of(partition) as usize;
-        let held = u64::from(self.replica.records().count_in(partition));
+        let wanted = self.base.cluster.ring().majority_of(partition) as usize;
+        let held = u64::from(self.base.replica.records().count_in(partition));
         let at_rest = held.saturating_sub(spreading.len() as u64);
         let mut add = |records: u64, copies: usize| {
             found.thin += if copies < wanted { records } else { 0 };
@@ -75,12 +76,16 @@ impl Peer {
         // Temporary replicas do not count, because they received only recent writes.
         add(
             at_rest,
-            here + others.iter().filter(|other| !self.cluster.ring().is_temporary_replica(**other, partition)).count(),
+            here + others
+                .iter()
+                .filter(|other| !self.base.cluster.ring().is_temporary_replica(**other, partition))
+                .count(),
         );
         for job in spreading {
-            let version = self.replica.records().get(*job).map(|held| held.version);
-            let known =
-                version.and_then(|version| self.replica.replication().known_copies(*job, version)).unwrap_or_default();
+            let version = self.base.replica.records().get(*job).map(|held| held.version);
+            let known = version
+                .and_then(|version| self.base.replica.replication().known_copies(*job, version))
+                .unwrap_or_default();
             add(1, here + others.iter().filter(|other| known.contains(other)).count());
         }
         found.held += held;

@@ -38,19 +38,19 @@ impl Peer {
                 Err(outcome) => self.add_submit_outcome(submit, at, outcome),
             }
         }
-        let deadline = now.moment + self.cluster.config().timing.acknowledge_within;
+        let deadline = now.moment + self.base.cluster.config().timing.acknowledge_within;
         // One job can occur many times, with the same key. Each check goes through all its waiters.
         let distinct: BTreeSet<ObjectId> = awaited.iter().map(|(_, created)| created.id).collect();
         for (at, written) in awaited {
-            self.replica.wait_for_copies(
-                &self.cluster,
+            self.base.replica.wait_for_copies(
+                &self.base.cluster,
                 &written,
                 deadline,
                 CopyWaiter::Submit { submit, at, existed: written.existed },
             );
         }
         for id in distinct {
-            self.replica.check_copies(&self.cluster, now, id);
+            self.base.replica.check_copies(&self.base.cluster, now, id);
         }
     }
 
@@ -71,22 +71,25 @@ impl Peer {
         accept_without_ownership: bool,
     ) -> Result<CreatedJob, SubmitOutcome> {
         let JobToCreate { id, submission, blob, imported } = job;
-        let partition = self.replica.records().partition_of(id);
+        let partition = self.base.replica.records().partition_of(id);
         let refused = |refusal| Err(SubmitOutcome::Refused(refusal));
         let is_last_replica =
-            || self.cluster.ring().active_replicas(partition).iter().all(|node| *node == self.cluster.id());
-        let takes = match self.cluster.status() {
-            _ if self.cluster.is_part_time() => false,
-            Status::Serving => self.cluster.decides_for(partition) || accept_without_ownership,
+            || self.base.cluster.ring().active_replicas(partition).iter().all(|node| *node == self.base.cluster.id());
+        let takes = match self.base.cluster.status() {
+            _ if self.base.cluster.is_part_time() => false,
+            Status::Serving => self.base.cluster.decides_for(partition) || accept_without_ownership,
             // The jobs that still run must be able to store their work. If all nodes drain, they stay replicas.
             Status::Draining
-                if submission.file.is_some() && (is_last_replica() || self.cluster.ring().is_replica(partition)) =>
+                if submission.file.is_some()
+                    && (is_last_replica() || self.base.cluster.ring().is_replica(partition)) =>
             {
                 true
             }
             // A draining node still acknowledges jobs that it already has. It creates no new ones: it would be their
             // only replica and then stop.
-            Status::Draining if self.replica.records().get(id).is_some() => self.cluster.decides_for(partition),
+            Status::Draining if self.base.replica.records().get(id).is_some() => {
+                self.base.cluster.decides_for(partition)
+            }
             Status::Draining if is_last_replica() => {
                 let refusal = RequestError::new(
                     ErrorCode::Unavailable,
@@ -106,25 +109,25 @@ impl Peer {
             if imported.record.id != id || imported.record.submission != submission {
                 return refused(InvalidField::new("imported", "must be the record of the submitted job").into());
             }
-            if let Some(known) = self.replica.known_import(&self.cluster, now, &imported.record) {
+            if let Some(known) = self.base.replica.known_import(&self.base.cluster, now, &imported.record) {
                 return Ok(known);
             }
         }
         // The last free space is for the records of jobs.
         if submission.file.is_some()
-            && self.replica.full_disk().is_nearly_full(now.moment)
-            && !self.replica.has_file(id)
+            && self.base.replica.full_disk().is_nearly_full(now.moment)
+            && !self.base.replica.has_file(id)
         {
-            let name = &self.cluster.info().name;
+            let name = &self.base.cluster.info().name;
             return refused(RequestError::new(ErrorCode::Full, format!("the disk of node {name} is nearly full")));
         }
-        let is_new = self.replica.records().get(id).is_none();
-        if is_new && blob.is_some() && self.replica.blobs().is_disk_behind() {
-            let message = format!("the disk of node {} is too slow for more files", self.cluster.info().name);
+        let is_new = self.base.replica.records().get(id).is_none();
+        if is_new && blob.is_some() && self.base.replica.blobs().is_disk_behind() {
+            let message = format!("the disk of node {} is too slow for more files", self.base.cluster.info().name);
             return refused(RequestError::new(ErrorCode::Full, message).with_hint("try again later"));
         }
-        if is_new && self.replica.has_no_memory_for(&self.cluster, &submission) {
-            let name = &self.cluster.info().name;
+        if is_new && self.base.replica.has_no_memory_for(&self.base.cluster, &submission) {
+            let name = &self.base.cluster.info().name;
             let message = format!("node {name} has no memory for more large inputs and directories");
             let hint = "give the input as a file, with `--in FILE`, and many files as one archive";
             return refused(RequestError::new(ErrorCode::Full, message).with_hint(hint));
@@ -133,21 +136,23 @@ impl Peer {
             return refused(refusal);
         }
         if submission.file.is_some() {
-            return Ok(self.replica.store_file(&self.cluster, now, id, submission, blob, usage));
+            return Ok(self.base.replica.store_file(&self.base.cluster, now, id, submission, blob, usage));
         }
         if let Err(invalid) = submission.spec.validate() {
             return refused(invalid.into());
         }
-        let wanted = self.cluster.copies_wanted(submission.spec.durability, partition);
+        let wanted = self.base.cluster.copies_wanted(submission.spec.durability, partition);
         // Only 48 bits of an id depend on the spec, so another person could search for a spec with the same id.
         let is_of_submitter = |held: &Held<'_>| held.record().spec().submitted_by == submission.spec.submitted_by;
-        if let Some(held) = self.replica.records().get(id).filter(is_of_submitter) {
+        if let Some(held) = self.base.replica.records().get(id).filter(is_of_submitter) {
             let existed = held.record().submission != submission;
-            return Ok(self.replica.existing_job(&self.cluster, now, id, wanted, existed));
+            return Ok(self.base.replica.existing_job(&self.base.cluster, now, id, wanted, existed));
         }
         if submission.spec.key.is_some() {
             let (low, high) = id.key_range();
-            if let Some((other, _)) = self.replica.records().with_prefix(JobIdPrefix { low, high, task: None }).next() {
+            if let Some((other, _)) =
+                self.base.replica.records().with_prefix(JobIdPrefix { low, high, task: None }).next()
+            {
                 let refusal = RequestError {
                     field: Some("key".into()),
                     hint: Some(format!("`flockwork job {other}` shows the job; use another key for another spec")),
@@ -160,12 +165,12 @@ impl Peer {
             }
         }
         if let Some(imported) = imported {
-            let revision = self.replica.store_import(&self.cluster, now, Arc::unwrap_or_clone(imported));
+            let revision = self.base.replica.store_import(&self.base.cluster, now, Arc::unwrap_or_clone(imported));
             return Ok(CreatedJob { id, revision, wanted, existed: false });
         }
-        self.counters.submitted += 1;
-        let dot = self.replica.next_dot();
-        let revision = self.replica.save_and_push(&self.cluster, now, Job::new(id, submission, dot));
+        self.base.counters.submitted += 1;
+        let dot = self.base.replica.next_dot();
+        let revision = self.base.replica.save_and_push(&self.base.cluster, now, Job::new(id, submission, dot));
         Ok(CreatedJob { id, revision, wanted, existed: false })
     }
 
@@ -176,8 +181,9 @@ impl Peer {
         if let Err(refusal) = self.check_ttl(submission.spec.ttl, submission.spec.token_id) {
             return Some(refusal);
         }
-        let exceeded = self.replica.exceeded_quota(&self.cluster, holder, false)?;
-        let (node, person) = (&self.cluster.info().name, submission.spec.submitted_by.as_deref().unwrap_or_default());
+        let exceeded = self.base.replica.exceeded_quota(&self.base.cluster, holder, false)?;
+        let (node, person) =
+            (&self.base.cluster.info().name, submission.spec.submitted_by.as_deref().unwrap_or_default());
         let (message, hint) = match (holder, exceeded) {
             (QuotaHolder::Files, _) => {
                 (format!("node {node} has no memory for more files"), "store many small files as one archive")
@@ -209,15 +215,15 @@ impl Peer {
         ttl: Duration,
         token: Option<KeyId>,
     ) -> Result<CreatedJob, SubmitOutcome> {
-        let partition = self.replica.records().partition_of(job);
-        let record = self.replica.owned_job(&self.cluster, job)?;
+        let partition = self.base.replica.records().partition_of(job);
+        let record = self.base.replica.owned_job(&self.base.cluster, job)?;
         self.check_ttl(Some(ttl), token).map_err(SubmitOutcome::Refused)?;
-        self.replica.keep_job(&self.cluster, now, &record, self.cluster.clock().latest(now) + ttl);
-        Ok(self.replica.existing_job(
-            &self.cluster,
+        self.base.replica.keep_job(&self.base.cluster, now, &record, self.base.cluster.clock().latest(now) + ttl);
+        Ok(self.base.replica.existing_job(
+            &self.base.cluster,
             now,
             job,
-            self.cluster.copies_wanted(Durability::Majority, partition),
+            self.base.cluster.copies_wanted(Durability::Majority, partition),
             true,
         ))
     }
@@ -229,7 +235,7 @@ impl Peer {
 
     /// Limits the `ttl` of the role `submit`. The space of a kept job is lost to all others.
     fn check_ttl(&self, ttl: Option<Duration>, token: Option<KeyId>) -> Result<(), RequestError> {
-        let most = self.cluster.config().retention.max(ALWAYS_ALLOWED_TTL).max(self.allowed_ttl);
+        let most = self.base.cluster.config().retention.max(ALWAYS_ALLOWED_TTL).max(self.allowed_ttl);
         if token.is_none() || ttl <= Some(most) {
             return Ok(());
         }
@@ -242,25 +248,25 @@ impl Peer {
     pub(super) fn remove_jobs(&mut self, now: Now, jobs: &[ObjectId]) -> Vec<Result<CreatedJob, SubmitOutcome>> {
         let written: Vec<_> = jobs.iter().map(|job| self.remove_on_request(now, *job)).collect();
         let jobs = written.iter().flatten().map(|removed| removed.id).collect();
-        self.tell_all(&Message::RemovedJobs { jobs });
+        self.base.tell_all(&Message::RemovedJobs { jobs });
         written
     }
 
     /// Marks an ended job as removed.
     fn remove_on_request(&mut self, now: Now, job: ObjectId) -> Result<CreatedJob, SubmitOutcome> {
-        let mut record = Arc::unwrap_or_clone(self.replica.owned_job(&self.cluster, job)?);
+        let mut record = Arc::unwrap_or_clone(self.base.replica.owned_job(&self.base.cluster, job)?);
         if !record.state().is_terminal() {
             let message = format!("job {} has not ended", record.shown_id());
             return Err(SubmitOutcome::Refused(RequestError::new(ErrorCode::Conflict, message)));
         }
         record.update_later(|later| later.removed = true);
-        self.replica.save_and_push(&self.cluster, now, record);
-        self.agenda.defer(Action::FreeFilesOf(job));
-        Ok(self.replica.existing_job(
-            &self.cluster,
+        self.base.replica.save_and_push(&self.base.cluster, now, record);
+        self.base.agenda.defer(Action::FreeFilesOf(job));
+        Ok(self.base.replica.existing_job(
+            &self.base.cluster,
             now,
             job,
-            self.cluster.copies_wanted(Durability::Majority, self.replica.records().partition_of(job)),
+            self.base.cluster.copies_wanted(Durability::Majority, self.base.replica.records().partition_of(job)),
             true,
         ))
     }

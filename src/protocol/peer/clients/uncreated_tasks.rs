@@ -48,11 +48,12 @@ impl Peer {
             None if prefix.low == prefix.high => (prefix.low, prefix.low.task_number()),
             None => return None,
         };
-        let array = self.replica.records().array_of_task(id).filter(|_| self.replica.records().get(id).is_none())?;
+        let array =
+            self.base.replica.records().array_of_task(id).filter(|_| self.base.replica.records().get(id).is_none())?;
         // An older owner would tell the jobs which wait for the task that it has expired. So no new wait may begin.
         let is_supported =
-            matches!(request, Request::Watch { .. }) || lowest_level(self.cluster.view()) >= UNCREATED_TASKS_LEVEL;
-        (is_supported && self.cluster.decides_for(self.replica.records().partition_of(array)))
+            matches!(request, Request::Watch { .. }) || lowest_level(self.base.cluster.view()) >= UNCREATED_TASKS_LEVEL;
+        (is_supported && self.base.cluster.decides_for(self.base.replica.records().partition_of(array)))
             .then_some(TaskOf { array, number })
     }
 
@@ -69,7 +70,7 @@ impl Peer {
         };
         if let Request::Watch { job, known, patience } = request {
             if job != record.id {
-                return Some(Response::Refused(unknown_job(job.into(), self.cluster.view())));
+                return Some(Response::Refused(unknown_job(job.into(), self.base.cluster.view())));
             }
             if known == Some(record.version()) && !self.long_polls.refuses(patience) {
                 self.long_polls.insert(now.moment, Topic::Job(job), caller, request);
@@ -92,15 +93,15 @@ impl Peer {
     fn job_of_task(&mut self, task: TaskOf) -> Result<Arc<Job>, RequestError> {
         let TaskOf { array: id, number } = task;
         let missing = || RequestError::new(ErrorCode::NotFound, format!("job {id} has no task {number}"));
-        let array = self.replica.records().get(id).ok_or_else(missing)?.record();
+        let array = self.base.replica.records().get(id).ok_or_else(missing)?.record();
         let plan = self.arrays.plan_of(&array);
         let at = plan.jobs.position_of(number).ok_or_else(missing)?;
-        if let Some(held) = self.replica.records().get(plan.id_at(at)) {
+        if let Some(held) = self.base.replica.records().get(plan.id_at(at)) {
             return Ok(held.record());
         }
         let record = plan.uncreated_job(&array, at);
         let is_expired = array.tasks.as_ref().is_some_and(|stored| {
-            have_expired(&stored.tasks, &self.replica.records().task_counts(id))
+            have_expired(&stored.tasks, &self.base.replica.records().task_counts(id))
                 || stored.tasks.unfinished() == 0 && (record.stop.is_none() || stored.tasks.cancelled == 0)
         });
         if is_expired {
@@ -126,14 +127,14 @@ impl Peer {
         reason: String,
     ) -> Result<Response, RequestError> {
         record.check_own_number(task.number, "cancel")?;
-        if let Some(reason) = self.replica.reason_to_hold_tasks(&self.cluster, task.array) {
+        if let Some(reason) = self.base.replica.reason_to_hold_tasks(&self.base.cluster, task.array) {
             let error = RequestError::new(ErrorCode::Full, format!("task {task} cannot be stored, because {reason}"));
             return Err(error.with_hint("the whole array can be cancelled"));
         }
-        let mut cancelled = Job::new(record.id, Arc::clone(&record.submission), self.replica.next_dot());
-        let dot = self.replica.next_dot();
+        let mut cancelled = Job::new(record.id, Arc::clone(&record.submission), self.base.replica.next_dot());
+        let dot = self.base.replica.next_dot();
         cancelled.request_stop(StopRequest { kind: StopKind::Cancelled, dot, at: now.wall, reason, skipped: false });
-        self.replica.save_and_push(&self.cluster, now, cancelled);
+        self.base.replica.save_and_push(&self.base.cluster, now, cancelled);
         Ok(self.job_answer(now, record.id))
     }
 
@@ -142,7 +143,7 @@ impl Peer {
             return self.explain(now, record.id);
         }
         let Response::Explanation(of_array) = self.explain(now, array) else { return Response::NotOwner };
-        let reason = match (&record.stop, pending_reason(record, self.cluster.view(), now.wall, None)) {
+        let reason = match (&record.stop, pending_reason(record, self.base.cluster.view(), now.wall, None)) {
             (Some(stop), _) => format!("the job was cancelled: {}", stop.reason),
             (None, Some(own)) if of_array.state != JobState::Pending => own.sentence,
             (None, _) => format!("waits for its array: {}", of_array.reason),
@@ -152,11 +153,11 @@ impl Peer {
 
     /// Serves the requests again that wait for uncreated tasks, if the array has stopped creating tasks.
     pub(super) fn wake_watchers_of_uncreated_tasks(&mut self, now: Now, array: ObjectId) {
-        let Some(held) = self.replica.records().get(array).filter(|held| held.summary.is_array()) else { return };
+        let Some(held) = self.base.replica.records().get(array).filter(|held| held.summary.is_array()) else { return };
         let record = held.record();
         if record.stop.is_some() || record.tasks.as_ref().is_some_and(|tasks| tasks.is_halted) {
             for task in self.long_polls.watched_jobs(array.of_task(0), array.of_task(u32::MAX)) {
-                if self.replica.records().get(task).is_none() {
+                if self.base.replica.records().get(task).is_none() {
                     self.wake(now.moment, Topic::Job(task));
                 }
             }

@@ -28,39 +28,39 @@ const BACKLOG_DELAY: Duration = Duration::from_millis(100);
 impl Peer {
     /// Runs an array whose first task is due.
     pub(super) fn run_array(&mut self, now: Now, array: ObjectId) {
-        let view = self.cluster.view();
+        let view = self.base.cluster.view();
         let slots = view.values().filter(|member| Member::takes_work(member)).map(|member| member.info.capacity.slots);
-        let early_claims = self.task_rates.allowed_claims(now.moment, array, |node| self.cluster.slots_of(node));
+        let early_claims = self.task_rates.allowed_claims(now.moment, array, |node| self.base.cluster.slots_of(node));
         let context = ArrayContext {
             slots: slots.sum::<u32>().saturating_add(early_claims as u32),
             has_majority: majority_in_reach(view),
             hold_for: self.delay_of_new_tasks(array),
         };
         let (tasks, exists) =
-            (self.replica.records().task_counts(array), |task| self.replica.records().get(task).is_some());
+            (self.base.replica.records().task_counts(array), |task| self.base.replica.records().get(task).is_some());
         let ArraySteps { create, stop, count, again_at } = self.arrays.next_steps(now, array, tasks, context, exists);
         for (id, submission) in create {
-            let dot = self.replica.next_dot();
+            let dot = self.base.replica.next_dot();
             let changes = self.arrays.changes_for_tasks(array).map(Box::new);
-            self.replica.save_and_push(
-                &self.cluster,
+            self.base.replica.save_and_push(
+                &self.base.cluster,
                 now,
                 Job { changes, kept_until: self.arrays.kept_until(array), ..Job::new(id, Arc::new(submission), dot) },
             );
             // This node may have run the task for an earlier owner, whose records are out of reach.
-            self.replica.repeat_reported_outcomes(&self.cluster, now, id);
-            self.count_work(id);
+            self.base.replica.repeat_reported_outcomes(&self.base.cluster, now, id);
+            self.base.count_work(id);
         }
         self.hold_surplus_tasks(array);
         if let Some(stop) = stop {
             self.stop_tasks(now, array, &stop);
         }
         if let Some(progress) = count {
-            self.replica.write(&self.cluster, now, array, |record, dot| record.count_tasks(dot, progress));
+            self.base.replica.write(&self.base.cluster, now, array, |record, dot| record.count_tasks(dot, progress));
         }
         if let Some(at) = again_at {
-            let review = self.replica.records().review_at(array);
-            self.replica.schedule_review(array, Some(review.map_or(at, |review| review.min(at))));
+            let review = self.base.replica.records().review_at(array);
+            self.base.replica.schedule_review(array, Some(review.map_or(at, |review| review.min(at))));
         } else {
             self.arrays.remove_if_ended(array);
         }
@@ -72,32 +72,34 @@ impl Peer {
     /// disks store them, and the records of other jobs would wait behind them.
     pub(super) fn delay_of_new_tasks(&self, array: ObjectId) -> Option<Duration> {
         // The fastest replica counts, so that one which does not answer stops no array.
-        let replicas = self.cluster.ring().other_replicas(self.replica.records().partition_of(array));
-        let unsent = replicas.map(|node| self.replica.replication().unsent_to(node)).min().unwrap_or_default();
-        let backlog = unsent.max(self.replica.storage_queue().uncommitted()).max(self.agenda.jobs_to_reconcile().len());
-        let weight = self.replica.newest_task(array).map_or(1, |task| task.weight());
+        let replicas = self.base.cluster.ring().other_replicas(self.base.replica.records().partition_of(array));
+        let unsent = replicas.map(|node| self.base.replica.replication().unsent_to(node)).min().unwrap_or_default();
+        let backlog =
+            unsent.max(self.base.replica.storage_queue().uncommitted()).max(self.base.agenda.jobs_to_reconcile().len());
+        let weight = self.base.replica.newest_task(array).map_or(1, |task| task.weight());
         if backlog > (MAX_BACKLOG / weight).max(MIN_BACKLOG) {
             return Some(BACKLOG_DELAY);
         }
-        self.replica.reason_to_hold_tasks(&self.cluster, array).map(|_| MEMORY_CHECK_INTERVAL)
+        self.base.replica.reason_to_hold_tasks(&self.base.cluster, array).map(|_| MEMORY_CHECK_INTERVAL)
     }
 
     /// Stops as many waiting tasks as one step allows. Their changes cause another call. The running tasks are stopped
     /// last, so that no waiting task gets their slots.
     pub(super) fn stop_tasks(&mut self, now: Now, array: ObjectId, stop: &TasksToStop) {
-        let is_waiting =
-            |task: &ObjectId| self.replica.records().get(*task).is_some_and(|held| held.state() == JobState::Pending);
-        let (waiting, running): (Vec<_>, Vec<_>) = self.replica.records().open_tasks(array).partition(is_waiting);
-        let most_work = self.agenda.work() + MAX_WORK_PER_STEP;
+        let is_waiting = |task: &ObjectId| {
+            self.base.replica.records().get(*task).is_some_and(|held| held.state() == JobState::Pending)
+        };
+        let (waiting, running): (Vec<_>, Vec<_>) = self.base.replica.records().open_tasks(array).partition(is_waiting);
+        let most_work = self.base.agenda.work() + MAX_WORK_PER_STEP;
         for task in waiting {
-            if self.agenda.work() >= most_work {
+            if self.base.agenda.work() >= most_work {
                 return;
             }
-            self.count_work(task);
-            self.replica.stop_job(&self.cluster, now, task, stop.kind, stop.reason.to_owned(), false);
+            self.base.count_work(task);
+            self.base.replica.stop_job(&self.base.cluster, now, task, stop.kind, stop.reason.to_owned(), false);
         }
         for task in running.into_iter().filter(|_| stop.running) {
-            self.replica.stop_job(&self.cluster, now, task, stop.kind, stop.reason.to_owned(), false);
+            self.base.replica.stop_job(&self.base.cluster, now, task, stop.kind, stop.reason.to_owned(), false);
         }
     }
 
@@ -106,10 +108,10 @@ impl Peer {
         let mut has_run = false;
         while let Some(array) = self.arrays.poll_changed() {
             has_run = true;
-            if !self.agenda.is_exhausted() {
+            if !self.base.agenda.is_exhausted() {
                 self.run_array(now, array);
             } else {
-                self.agenda.reconsider(array);
+                self.base.agenda.reconsider(array);
             }
         }
         has_run
@@ -119,9 +121,9 @@ impl Peer {
     pub(crate) fn handle_task_change(&mut self, task: &Job) {
         if let Some(task_of) = &task.submission.task_of
             && !self.arrays.handle_task_change(task_of.array)
-            && self.cluster.decides_for(self.replica.records().partition_of(task.id))
+            && self.base.cluster.decides_for(self.base.replica.records().partition_of(task.id))
         {
-            self.agenda.reconsider(task_of.array);
+            self.base.agenda.reconsider(task_of.array);
         }
     }
 
@@ -130,7 +132,7 @@ impl Peer {
         let before = self.arrays.changes_for_tasks(record.id);
         self.arrays.update(now.moment, record);
         if self.arrays.changes_for_tasks(record.id) != before {
-            self.agenda.reconsider_all(self.replica.records().open_tasks(record.id));
+            self.base.agenda.reconsider_all(self.base.replica.records().open_tasks(record.id));
         }
     }
 
@@ -142,10 +144,10 @@ impl Peer {
 
     /// Lets only as many waiting tasks start as a lowered `parallel` allows.
     fn hold_surplus_tasks(&mut self, array: ObjectId) {
-        let records = self.replica.records();
+        let records = self.base.replica.records();
         let waits = |task: &ObjectId| records.get(*task).is_some_and(|held| held.state() == JobState::Pending);
         let changed =
             self.arrays.update_surplus(array, records.task_counts(array), records.open_tasks(array).filter(waits));
-        self.agenda.reconsider_all(changed);
+        self.base.agenda.reconsider_all(changed);
     }
 }

@@ -17,16 +17,19 @@ impl Peer {
         if !record.may_reuse() {
             return false;
         }
-        let array = record.submission.task_of.and_then(|task| Some(self.replica.records().get(task.array)?.record()));
+        let array =
+            record.submission.task_of.and_then(|task| Some(self.base.replica.records().get(task.array)?.record()));
         match self.cache_lookups.next_step(record, array.as_deref()) {
             CacheStep::Run => return false,
             CacheStep::Wait(inputs) => {
                 for input in inputs {
-                    self.request(now.moment, Requester::Cache(Some(input)), Request::Job(input.into()), None);
+                    self.base.request(now.moment, Requester::Cache(Some(input)), Request::Job(input.into()), None);
                 }
             }
             CacheStep::StoreInputsHash(hash) => {
-                self.replica.write(&self.cluster, now, record.id, |record, dot| record.set_inputs_hash(dot, hash));
+                self.base
+                    .replica
+                    .write(&self.base.cluster, now, record.id, |record, dot| record.set_inputs_hash(dot, hash));
             }
         }
         true
@@ -35,7 +38,7 @@ impl Peer {
     /// Asks all owners for jobs that equal the due ones. Returns whether there were any to ask for.
     pub(crate) fn look_up_equal_jobs(&mut self, now: Now) -> bool {
         let Some(request) = self.cache_lookups.poll_request() else { return false };
-        self.request(now.moment, Requester::Cache(None), request, None);
+        self.base.request(now.moment, Requester::Cache(None), request, None);
         true
     }
 
@@ -44,32 +47,33 @@ impl Peer {
         if let Some(input) = input {
             // The jobs continue in the next step. Hundreds of decisions about a job in one step count as a fault.
             for job in self.cache_lookups.handle_input(input, response) {
-                self.replica.schedule_review(job, Some(now.moment));
+                self.base.replica.schedule_review(job, Some(now.moment));
             }
             return;
         }
         for (job, equal) in self.cache_lookups.handle_response(response) {
-            self.agenda.reconsider(job);
-            if let Some(array) = self.replica.records().array_of_task(job) {
+            self.base.agenda.reconsider(job);
+            if let Some(array) = self.base.replica.records().array_of_task(job) {
                 self.arrays.handle_lookup(array, equal.is_some());
             }
             let Some(equal) = equal else { continue };
-            self.count_work(job);
-            self.replica.write(&self.cluster, now, job, |record, dot| {
+            self.base.count_work(job);
+            self.base.replica.write(&self.base.cluster, now, job, |record, dot| {
                 let mut reusing = record.clone();
                 reusing.reuse(dot, equal);
                 if reusing.is_reusable() && reusing.validate().is_ok() {
                     *record = reusing;
                 }
             });
-            equal.attempt.blobs().for_each(|blob| self.replica.note_likely_holder(blob.id, equal.reuse.holder));
+            equal.attempt.blobs().for_each(|blob| self.base.replica.note_likely_holder(blob.id, equal.reuse.holder));
         }
     }
 
     /// Answers with an attempt for each key that one of this node's records has. Any complete copy will do.
     pub(crate) fn equal_jobs(&self, keys: &[CacheKey]) -> Response {
-        let offer =
-            |key: &CacheKey| self.replica.records().reusable(*key)?.record().offer_for_reuse(*key, self.cluster.id());
+        let offer = |key: &CacheKey| {
+            self.base.replica.records().reusable(*key)?.record().offer_for_reuse(*key, self.base.cluster.id())
+        };
         Response::EqualJobs(keys.iter().filter_map(offer).collect())
     }
 }

@@ -32,12 +32,12 @@ impl Peer {
     /// Claims a job for the nodes that have reserved capacity, if it is still due and they still take jobs.
     pub(crate) fn claim_job(&mut self, now: Now, job: ObjectId, nodes: &[NodeId]) {
         let info_of =
-            |node: &NodeId| self.cluster.view().get(node).filter(|member| member.takes_work()).map(|it| &it.info);
+            |node: &NodeId| self.base.cluster.view().get(node).filter(|member| member.takes_work()).map(|it| &it.info);
         let (Some(record), Some(infos)) =
             (self.record_if_due(now, job), nodes.iter().map(info_of).collect::<Option<Vec<_>>>())
         else {
             self.unqueue(now, job);
-            self.agenda.reconsider(job);
+            self.base.agenda.reconsider(job);
             return;
         };
         let actor_of = |info: &NodeInfo| Actor { node: info.node, generation: info.generation };
@@ -55,13 +55,13 @@ impl Peer {
     pub(super) fn write_claim(&mut self, now: Now, record: &Job, executor: Actor, ranks: Vec<Rank>) -> Dot {
         let majority = self.majority_for_claim(record);
         let queue_fence = record.spec().queue.as_ref().map(|queue| {
-            self.replica.records().queues().next_fence(&queue.name, self.cluster.clock().corrected(now).wall)
+            self.base.replica.records().queues().next_fence(&queue.name, self.base.cluster.clock().corrected(now).wall)
         });
-        self.dispatch(now, |dispatcher, cx| dispatcher.handle_claim(cx, record, executor.node));
-        self.counters.claimed += 1;
-        let is_cut_off =
-            self.replica.is_from_before_cut(&self.cluster, record.id) && !self.cluster.has_bug(Bug::TrustMinority);
-        self.replica.write(&self.cluster, now, record.id, |record, dot| {
+        self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.handle_claim(cx, record, executor.node));
+        self.base.counters.claimed += 1;
+        let is_cut_off = self.base.replica.is_from_before_cut(&self.base.cluster, record.id)
+            && !self.base.cluster.has_bug(Bug::TrustMinority);
+        self.base.replica.write(&self.base.cluster, now, record.id, |record, dot| {
             record.claim_with_majority(dot, executor, now.wall, queue_fence, majority);
             if !ranks.is_empty() {
                 record.set_ranks(dot, ranks);
@@ -77,22 +77,23 @@ impl Peer {
         let spec = record.spec();
         let is_protected = spec.on_partition == OnPartition::Run
             && spec.lost_after.is_none_or(|wait| !wait.is_zero())
-            && lowest_level_of_all(self.cluster.view()) >= PROTECTED_ATTEMPTS_LEVEL;
-        let has_majority = self.cluster.absences().has_majority() && !record.has_provisional_loss();
-        is_protected.then_some(has_majority || self.cluster.has_bug(Bug::TrustMinority))
+            && lowest_level_of_all(self.base.cluster.view()) >= PROTECTED_ATTEMPTS_LEVEL;
+        let has_majority = self.base.cluster.absences().has_majority() && !record.has_provisional_loss();
+        is_protected.then_some(has_majority || self.base.cluster.has_bug(Bug::TrustMinority))
     }
 
     pub(super) fn unqueue(&mut self, now: Now, job: ObjectId) {
-        self.dispatch(now, |dispatcher, cx| dispatcher.remove(cx, job));
+        self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.remove(cx, job));
     }
 
     /// Returns the record of a job for which this node would still look for an executor.
     fn record_if_due(&self, now: Now, job: ObjectId) -> Option<Arc<Job>> {
         let held = self
+            .base
             .replica
             .records()
             .get(job)
-            .filter(|_| self.cluster.decides_for(self.replica.records().partition_of(job)))?;
+            .filter(|_| self.base.cluster.decides_for(self.base.replica.records().partition_of(job)))?;
         Some(held.record()).filter(|record| {
             self.sabotaged(now, record, owner_decides(now.moment, record, &self.owner_context(now.moment, &held)))
                 == OwnerAction::Place
@@ -105,20 +106,20 @@ impl Peer {
             Some(PendingClaim { claim: under_way, tell_again_at }) if *under_way == claim => match *tell_again_at {
                 // The claim does not have enough copies yet.
                 None => return,
-                Some(at) if at > now.moment => return self.replica.schedule_review(job, Some(at)),
+                Some(at) if at > now.moment => return self.base.replica.schedule_review(job, Some(at)),
                 Some(_) => return self.tell_executor(now, job, claim),
             },
             Some(_) | None => {}
         }
-        let wanted = self.cluster.ring().copies_for_safety(self.replica.records().partition_of(job));
-        let written = self.replica.existing_job(&self.cluster, now, job, wanted, true);
+        let wanted = self.base.cluster.ring().copies_for_safety(self.base.replica.records().partition_of(job));
+        let written = self.base.replica.existing_job(&self.base.cluster, now, job, wanted, true);
         self.pending_claims.insert(job, PendingClaim { claim, tell_again_at: None });
-        if self.cluster.has_bug(Bug::StartBeforeReplicated) {
+        if self.base.cluster.has_bug(Bug::StartBeforeReplicated) {
             return self.tell_executor(now, job, claim);
         }
-        let deadline = now.moment + self.cluster.config().timing.resend_after * 2;
-        self.replica.wait_for_copies(&self.cluster, &written, deadline, CopyWaiter::Claim(claim));
-        self.replica.check_copies(&self.cluster, now, job);
+        let deadline = now.moment + self.base.cluster.config().timing.resend_after * 2;
+        self.base.replica.wait_for_copies(&self.base.cluster, &written, deadline, CopyWaiter::Claim(claim));
+        self.base.replica.check_copies(&self.base.cluster, now, job);
     }
 
     /// Tells the executor to start, or begins to wait again if the claim has too few copies.
@@ -130,25 +131,25 @@ impl Peer {
             self.tell_executor(now, job, claim);
         } else {
             self.pending_claims.remove(&job);
-            self.agenda.reconsider(job);
+            self.base.agenda.reconsider(job);
         }
     }
 
     fn tell_executor(&mut self, now: Now, job: ObjectId, claim: Dot) {
-        let Some(held) = self.replica.records().get(job) else {
+        let Some(held) = self.base.replica.records().get(job) else {
             return;
         };
         let record = held.record();
         let Some(executor) = record.attempts.get(&claim).map(|attempt| attempt.claim.executor) else {
             return;
         };
-        let tell_again_at = now.moment + self.cluster.config().timing.resend_after * 2;
+        let tell_again_at = now.moment + self.base.cluster.config().timing.resend_after * 2;
         self.pending_claims.insert(job, PendingClaim { claim, tell_again_at: Some(tell_again_at) });
-        self.replica.schedule_review(job, Some(tell_again_at));
-        if executor.node == self.cluster.id() {
-            self.agenda.defer(Action::StartPod(AttemptKey { job, claim }));
+        self.base.replica.schedule_review(job, Some(tell_again_at));
+        if executor.node == self.base.cluster.id() {
+            self.base.agenda.defer(Action::StartPod(AttemptKey { job, claim }));
         } else {
-            self.replica.send(&self.cluster, executor.node, Message::Start { record, claim });
+            self.base.replica.send(&self.base.cluster, executor.node, Message::Start { record, claim });
         }
     }
 }

@@ -18,19 +18,21 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 impl Peer {
     /// Asks whether the next dependency of the job has ended. Starts or skips the job when its dependencies are decided.
     pub(super) fn ask_about_dependency(&mut self, now: Now, record: &Job) {
-        self.agenda.defer(Action::KeepDependenciesOf(record.id));
+        self.base.agenda.defer(Action::KeepDependenciesOf(record.id));
         match self.dependencies.next_step(record) {
             DependencyStep::Start => {
-                let at = self.cluster.clock().corrected(now).wall;
-                self.replica.write(&self.cluster, now, record.id, |record, dot| record.release(dot, at));
+                let at = self.base.cluster.clock().corrected(now).wall;
+                self.base.replica.write(&self.base.cluster, now, record.id, |record, dot| record.release(dot, at));
             }
-            DependencyStep::Ask(job, request) => self.request(now.moment, Requester::Dependency(job), request, None),
+            DependencyStep::Ask(job, request) => {
+                self.base.request(now.moment, Requester::Dependency(job), request, None)
+            }
             DependencyStep::Skip(reason) => {
-                self.replica.stop_job(&self.cluster, now, record.id, StopKind::Cancelled, reason, true)
+                self.base.replica.stop_job(&self.base.cluster, now, record.id, StopKind::Cancelled, reason, true)
             }
             DependencyStep::CancelWithFlow(flow) => {
-                self.replica.stop_job(
-                    &self.cluster,
+                self.base.replica.stop_job(
+                    &self.base.cluster,
                     now,
                     record.id,
                     StopKind::Cancelled,
@@ -46,7 +48,7 @@ impl Peer {
     /// lack a copy.
     pub(super) fn doubting_absence<'a>(&self, response: &'a Response) -> &'a Response {
         let is_unknown = matches!(response, Response::Refused(error) if error.code == ErrorCode::NotFound);
-        let may_exist = self.cluster.absences().may_have_other_side() || self.cluster.hold_back().is_some();
+        let may_exist = self.base.cluster.absences().may_have_other_side() || self.base.cluster.hold_back().is_some();
         if is_unknown && may_exist { &Response::NotOwner } else { response }
     }
 
@@ -55,12 +57,12 @@ impl Peer {
         let response = self.doubting_absence(response);
         let (jobs, review_at) = match self.dependencies.handle_response(awaited, response) {
             QuestionOutcome::AskAgain(request) => {
-                return self.request(now.moment, Requester::Dependency(awaited), request, None);
+                return self.base.request(now.moment, Requester::Dependency(awaited), request, None);
             }
             // The jobs continue in the next step. Hundreds of decisions about a job in one step count as a fault.
             QuestionOutcome::Ended(jobs) => (jobs, now.moment),
             QuestionOutcome::Unknown(jobs) => (jobs, now.moment + RETRY_DELAY),
         };
-        jobs.into_iter().for_each(|job| self.replica.schedule_review(job, Some(review_at)));
+        jobs.into_iter().for_each(|job| self.base.replica.schedule_review(job, Some(review_at)));
     }
 }

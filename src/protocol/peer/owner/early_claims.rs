@@ -12,15 +12,15 @@ impl Peer {
     /// Claims batches of tasks that no node has a slot for. Returns whether any task was claimed.
     pub(crate) fn claim_early(&mut self, now: Now) -> bool {
         let Some((job, array)) = self.next_early_task(now) else { return false };
-        if self.replica.records().get(job).is_some_and(|held| !held.summary.is_task()) {
+        if self.base.replica.records().get(job).is_some_and(|held| !held.summary.is_task()) {
             self.task_rates.add_single_jobs(array);
         }
         // Early claims would take every slot that becomes free, and leave none for the jobs of other owners.
         let has_backlog = |member: &Member| member.is_live() && member.info.load.backlog > 0;
-        let me = self.cluster.id();
-        let others_wait = self.cluster.view().iter().any(|(node, member)| *node != me && has_backlog(member));
+        let me = self.base.cluster.id();
+        let others_wait = self.base.cluster.view().iter().any(|(node, member)| *node != me && has_backlog(member));
         let mut progress = false;
-        for (node, size) in self.task_rates.due_batches(now.moment, array, |node| self.cluster.slots_of(node)) {
+        for (node, size) in self.task_rates.due_batches(now.moment, array, |node| self.base.cluster.slots_of(node)) {
             if node == me || !others_wait {
                 progress |= (0..size).map_while(|_| self.claim_next_task(now, array, node)).count() > 0;
             }
@@ -30,23 +30,25 @@ impl Peer {
 
     /// Claims the first waiting job early, if it is a task of `array` that `node` can run.
     fn claim_next_task(&mut self, now: Now, array: ObjectId, node: NodeId) -> Option<Dot> {
-        let view = self.cluster.view();
+        let view = self.base.cluster.view();
         let member = view.get(&node).filter(|member| member.state == MemberState::Alive)?;
         let (job, _) = self.next_early_task(now).filter(|(job, of)| {
-            *of == array && self.dispatcher.may_claim_early(&self.placement_context(now), *job, node)
+            *of == array
+                && self.base.dispatcher.may_claim_early(&self.base.placement_context(&self.pods, now), *job, node)
         })?;
         let executor = Actor { node, generation: member.info.generation };
         self.task_rates.handle_claim(array, node);
-        Some(self.write_claim(now, &self.replica.records().get(job)?.record(), executor, Vec::new()))
+        Some(self.write_claim(now, &self.base.replica.records().get(job)?.record(), executor, Vec::new()))
     }
 
     /// Returns the first waiting job and its array, if the job may be claimed early. So no task overtakes another job.
     fn next_early_task(&self, now: Now) -> Option<(ObjectId, ObjectId)> {
         let job = self
+            .base
             .dispatcher
-            .own_next_in_order(&self.placement_context(now))
-            .filter(|job| !self.agenda.jobs_to_reconcile().contains(job))?;
-        let held = self.replica.records().get(job).filter(|held| !held.summary.has_attempts())?;
+            .own_next_in_order(&self.base.placement_context(&self.pods, now))
+            .filter(|job| !self.base.agenda.jobs_to_reconcile().contains(job))?;
+        let held = self.base.replica.records().get(job).filter(|held| !held.summary.has_attempts())?;
         Some((job, group_of_eligible(&held.record())?))
     }
 
@@ -69,14 +71,14 @@ impl Peer {
         for (_, attempt) in ended {
             let has_successor = self.task_rates.handle_end(now.moment, group_of(after), attempt);
             freed += usize::from(!has_successor);
-            self.dispatcher.wake();
+            self.base.dispatcher.wake();
         }
         if freed > 0
-            && let Some(member) = self.cluster.view().get(&from)
+            && let Some(member) = self.base.cluster.view().get(&from)
         {
             let (mut load, need) = (member.info.load.clone(), after.need());
             load.used = (0..freed).fold(load.used, |used, _| used.minus(&used.choose(&need)));
-            self.cluster.update_load(from, load);
+            self.base.cluster.update_load(from, load);
         }
     }
 }

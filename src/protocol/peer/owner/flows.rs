@@ -18,22 +18,22 @@ impl Peer {
         let flow = record.id;
         match self.flows.next_action(now.moment, record) {
             FlowAction::Submit(steps) => {
-                self.submit(now, Requester::Flow(flow, FlowQuestion::Submit), steps);
+                self.base.submit(now, Requester::Flow(flow, FlowQuestion::Submit), steps);
             }
             FlowAction::Ask(requests, review_at) => {
                 for (question, request) in requests {
-                    self.request(now.moment, Requester::Flow(flow, question), request, None);
+                    self.base.request(now.moment, Requester::Flow(flow, question), request, None);
                 }
-                self.replica.schedule_review(flow, review_at);
+                self.base.replica.schedule_review(flow, review_at);
             }
             FlowAction::Count(tasks) => {
                 let stored = record.tasks.as_ref().map(|stored| ***stored);
                 let progress = ArrayProgress::following(stored, now.wall, tasks);
-                self.replica.write(&self.cluster, now, flow, |record, dot| record.count_tasks(dot, progress));
+                self.base.replica.write(&self.base.cluster, now, flow, |record, dot| record.count_tasks(dot, progress));
             }
             // This kind of request makes the flow fail. The steps that were stored see the request, and end.
             FlowAction::Fail(reason) => {
-                self.replica.stop_job(&self.cluster, now, flow, StopKind::TimedOut, reason, false)
+                self.base.replica.stop_job(&self.base.cluster, now, flow, StopKind::TimedOut, reason, false)
             }
         }
     }
@@ -42,6 +42,6 @@ impl Peer {
     pub(crate) fn handle_flow_answer(&mut self, now: Now, flow: ObjectId, question: FlowQuestion, response: &Response) {
         self.flows.handle_response(now.moment, flow, question, self.doubting_absence(response));
         // The flow continues in the next step. Hundreds of decisions about a job in one step count as a fault.
-        self.replica.schedule_review(flow, Some(now.moment));
+        self.base.replica.schedule_review(flow, Some(now.moment));
     }
 }

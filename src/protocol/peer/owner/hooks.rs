@@ -24,37 +24,41 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 impl Peer {
     /// Carries out the next action for a job that [owes hooks](Job::owes_hooks).
     pub(super) fn create_hooks(&mut self, now: Now, job: ObjectId) {
-        let Some(record) = self.replica.records().get(job).map(|held| held.record()) else { return };
+        let Some(record) = self.base.replica.records().get(job).map(|held| held.record()) else { return };
         if record.submission.first_unknown().is_some() {
             return;
         }
         let again_at = now.moment + RETRY_DELAY;
-        self.replica
-            .schedule_review(job, Some(self.replica.records().review_at(job).map_or(again_at, |at| at.min(again_at))));
-        let schedule = record.submission.task_of.and_then(|run| Some(self.replica.records().get(run.array)?.record()));
+        self.base.replica.schedule_review(
+            job,
+            Some(self.base.replica.records().review_at(job).map_or(again_at, |at| at.min(again_at))),
+        );
+        let schedule =
+            record.submission.task_of.and_then(|run| Some(self.base.replica.records().get(run.array)?.record()));
         let mut hooks = Vec::new();
         for trigger in Trigger::ALL {
-            let hook = record.hook_id(trigger, self.cluster.config().cluster.partitions);
+            let hook = record.hook_id(trigger, self.base.cluster.config().cluster.partitions);
             if is_due(trigger, &record, schedule.as_deref()) {
-                if self.replica.records().get(hook).is_none() {
+                if self.base.replica.records().get(hook).is_none() {
                     let Some(source) = self.source_of_output(now, &record) else { return };
                     self.create_hook(now, hook, trigger, &record, &source);
                 }
                 if let Some(schedule) = schedule.as_ref().filter(|_| trigger == Trigger::Failure) {
                     let (run, state) = (job.task_number(), record.state());
-                    self.replica.write(&self.cluster, now, schedule.id, |schedule, dot| {
+                    self.base.replica.write(&self.base.cluster, now, schedule.id, |schedule, dot| {
                         schedule.note_reported_run(dot, run, state, hook)
                     });
                 }
             }
-            hooks.extend(self.replica.records().get(hook).map(|_| hook));
+            hooks.extend(self.base.replica.records().get(hook).map(|_| hook));
         }
         let is_replicated = |hook: &ObjectId| {
-            self.replica.storage_queue().is_stored(*hook)
-                && (!self.replica.replication().is_spreading(*hook) || self.replica.replication().is_complete(*hook))
+            self.base.replica.storage_queue().is_stored(*hook)
+                && (!self.base.replica.replication().is_spreading(*hook)
+                    || self.base.replica.replication().is_complete(*hook))
         };
         if hooks.iter().all(is_replicated) {
-            self.replica.write(&self.cluster, now, job, |record, dot| record.note_hooks(dot, &hooks));
+            self.base.replica.write(&self.base.cluster, now, job, |record, dot| record.note_hooks(dot, &hooks));
         }
     }
 
@@ -62,33 +66,38 @@ impl Peer {
     fn source_of_output(&mut self, now: Now, record: &Arc<Job>) -> Option<Arc<Job>> {
         match self.failure_searches.next_step(now.moment, record) {
             SearchStep::Found(source) => return Some(source),
-            SearchStep::Ask(request) => self.request(now.moment, Requester::Hook(record.id), *request, None),
+            SearchStep::Ask(request) => self.base.request(now.moment, Requester::Hook(record.id), *request, None),
             SearchStep::Wait => {}
         }
         None
     }
 
     fn create_hook(&mut self, now: Now, hook: ObjectId, trigger: Trigger, job: &Job, source: &Job) {
-        let (spec, hook_of) = describe(trigger, job, source, self.cluster.view(), now.wall);
-        let preference_list = self.cluster.ring().preference_list(self.replica.records().partition_of(hook)).to_vec();
+        let (spec, hook_of) = describe(trigger, job, source, self.base.cluster.view(), now.wall);
+        let preference_list =
+            self.base.cluster.ring().preference_list(self.base.replica.records().partition_of(hook)).to_vec();
         // This node may have run the hook, and handed it off to a replica that is down now.
-        let (at, creator) =
-            self.replica.reported_outcomes().of(hook).map_or((now.wall, self.cluster.id()), |it| it.submission);
+        let (at, creator) = self
+            .base
+            .replica
+            .reported_outcomes()
+            .of(hook)
+            .map_or((now.wall, self.base.cluster.id()), |it| it.submission);
         let submission =
             Submission { hook_of: Some(Box::new(hook_of)), ..Submission::new(spec, at, creator, preference_list) };
-        let dot = self.replica.next_dot();
-        self.replica.save_and_push(&self.cluster, now, Job::new(hook, Arc::new(submission), dot));
-        self.replica.repeat_reported_outcomes(&self.cluster, now, hook);
-        self.count_work(hook);
+        let dot = self.base.replica.next_dot();
+        self.base.replica.save_and_push(&self.base.cluster, now, Job::new(hook, Arc::new(submission), dot));
+        self.base.replica.repeat_reported_outcomes(&self.base.cluster, now, hook);
+        self.base.count_work(hook);
     }
 
     /// Handles the answer about a task or a step of a failed job.
     pub(crate) fn handle_hook_answer(&mut self, now: Now, job: ObjectId, response: Response) {
         let has_news = self.failure_searches.handle_response(job, response);
-        if self.replica.records().get(job).is_none() {
+        if self.base.replica.records().get(job).is_none() {
             self.failure_searches.remove(job);
         }
         // The search continues in the next step. Hundreds of decisions about a job in one step count as a fault.
-        self.replica.schedule_review(job, Some(if has_news { now.moment } else { now.moment + RETRY_DELAY }));
+        self.base.replica.schedule_review(job, Some(if has_news { now.moment } else { now.moment + RETRY_DELAY }));
     }
 }

@@ -19,15 +19,16 @@ impl Peer {
             if self.pods.is_recovering(claim) {
                 continue;
             }
-            if !self.may_decide(job) {
+            if !self.base.may_decide(job) {
                 return;
             }
-            let record = self.replica.records().get(job).map(|held| held.record());
+            let record = self.base.replica.records().get(job).map(|held| held.record());
             let is_live = record.is_some_and(|record| record.attempts.get(&claim).is_some_and(|it| it.is_live()));
-            self.counters.lost += u64::from(is_live);
-            let mark = if self.cluster.has_bug(Bug::TrustMinority) { LostMark::Firm } else { mark };
-            self.replica
-                .write(&self.cluster, now, job, |record, dot| record.mark_lost(dot, claim, mark, now.wall, reason));
+            self.base.counters.lost += u64::from(is_live);
+            let mark = if self.base.cluster.has_bug(Bug::TrustMinority) { LostMark::Firm } else { mark };
+            self.base.replica.write(&self.base.cluster, now, job, |record, dot| {
+                record.mark_lost(dot, claim, mark, now.wall, reason)
+            });
         }
     }
 
@@ -37,61 +38,65 @@ impl Peer {
     /// - An executor that is down is probed more often than other down members, so that its return is noticed in time.
     /// - Members are asked whether they are in reach, if too few are known to miss an executor.
     pub(super) fn inquire_about_executors(&mut self, now: Now, record: &Job) {
-        let returned: Vec<NodeId> = returned_executors(record, self.cluster.view()).collect();
-        for node in returned.iter().filter(|node| **node != self.cluster.id()) {
-            self.replica.push_once(record.id, *node);
+        let returned: Vec<NodeId> = returned_executors(record, self.base.cluster.view()).collect();
+        for node in returned.iter().filter(|node| **node != self.base.cluster.id()) {
+            self.base.replica.push_once(record.id, *node);
         }
         let mut is_waiting = !returned.is_empty();
         for attempt in record.unreported_attempts() {
             let node = attempt.claim.executor.node;
-            let Some(evidence) = self.cluster.absences().down().get(&node).map(|absence| absence.evidence) else {
+            let Some(evidence) = self.base.cluster.absences().down().get(&node).map(|absence| absence.evidence) else {
                 continue;
             };
             if attempt.is_live() {
-                self.cluster.probe_soon(now, node);
+                self.base.cluster.probe_soon(now, node);
                 is_waiting = true;
             }
-            if evidence == Evidence::OwnSide && self.cluster.ring().majority_since().is_some() {
-                self.cluster.call_witnesses(now, node);
+            if evidence == Evidence::OwnSide && self.base.cluster.ring().majority_since().is_some() {
+                self.base.cluster.call_witnesses(now, node);
             }
         }
         if is_waiting {
-            let again_at = now.moment + self.cluster.config().timing.probe_interval;
-            let review_at = self.replica.records().review_at(record.id).map_or(again_at, |at| at.min(again_at));
-            self.replica.schedule_review(record.id, Some(review_at));
+            let again_at = now.moment + self.base.cluster.config().timing.probe_interval;
+            let review_at = self.base.replica.records().review_at(record.id).map_or(again_at, |at| at.min(again_at));
+            self.base.replica.schedule_review(record.id, Some(review_at));
         }
     }
 
     pub(crate) fn pause_if_expired(&mut self, now: Now, old_disk: &OldDisk, job: ObjectId) {
-        let Some(record) = self.replica.records().get(job).map(|held| held.record()) else { return };
-        let retention = record.spec().ttl.unwrap_or(self.cluster.config().retention);
+        let Some(record) = self.base.replica.records().get(job).map(|held| held.record()) else { return };
+        let retention = record.spec().ttl.unwrap_or(self.base.cluster.config().retention);
         if record.state().is_terminal() || record.stop.is_some() || !old_disk.may_have_expired(retention) {
             return;
         }
-        let (at, hold) = (self.cluster.clock().agreed(now), Update { hold: Some(true), ..Update::default() });
+        let (at, hold) = (self.base.cluster.clock().agreed(now), Update { hold: Some(true), ..Update::default() });
         match record.kind() {
             Kind::Schedule => {
-                self.replica.write(&self.cluster, now, job, |record, dot| record.set_paused(dot, true, at))
+                self.base.replica.write(&self.base.cluster, now, job, |record, dot| record.set_paused(dot, true, at))
             }
             Kind::Job | Kind::Array => {
-                self.replica.write(&self.cluster, now, job, |record, dot| record.update(dot, at, &hold))
+                self.base.replica.write(&self.base.cluster, now, job, |record, dot| record.update(dot, at, &hold))
             }
             Kind::Flow | Kind::QueueSetting | Kind::File => return,
         };
         let live = record.attempts.iter().filter(|(_, attempt)| attempt.is_live());
         let lost = live.map(|(claim, _)| (*claim, "only an old disk knows of it".to_owned())).collect();
         self.mark_lost(now, job, lost, LostMark::Firm);
-        self.agenda.note_paused(job);
+        self.base.agenda.note_paused(job);
     }
 
     /// Names the jobs from an old disk that still wait for a decision.
     pub(crate) fn old_disk_warning(&self) -> Option<String> {
-        let records =
-            self.agenda.quarantine().paused().filter_map(|job| Some(self.replica.records().get(job)?.record()));
+        let records = self
+            .base
+            .agenda
+            .quarantine()
+            .paused()
+            .filter_map(|job| Some(self.base.replica.records().get(job)?.record()));
         let paused = records.filter(|it| it.is_held() || it.is_paused() && it.stop.is_none());
         let ids: Vec<String> = paused.map(|record| record.shown_id()).take(10).collect();
         (!ids.is_empty()).then(|| {
-            let (name, ids) = (&self.cluster.info().name, ids.join(" "));
+            let (name, ids) = (&self.base.cluster.info().name, ids.join(" "));
             format!(
                 "the old disk of {name} has jobs that no other node knows, and that may have ended long ago. \
                      They are paused: resume or cancel {ids}"

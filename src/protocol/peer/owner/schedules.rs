@@ -37,7 +37,7 @@ const MAX_WAIT: Duration = Duration::from_mins(1);
 impl Peer {
     /// Begins a run for the second `at`, and returns its id.
     pub(crate) fn trigger(&mut self, now: Now, record: &Job, at: Timestamp) -> Result<ObjectId, RequestError> {
-        let (id, wall) = (record.id, self.cluster.clock().agreed(now));
+        let (id, wall) = (record.id, self.base.cluster.clock().agreed(now));
         let refuse = |why: &str| Err(RequestError::new(ErrorCode::Conflict, format!("schedule {id} {why}")));
         if record.stop.is_some() {
             return refuse("was cancelled or replaced");
@@ -50,7 +50,7 @@ impl Peer {
         }
         // A run in the future would mark the planned times before it as handled.
         let time = Timestamp::from_secs(at.min(wall).to_secs().into());
-        if self.replica.records().get(id.of_task(time.to_secs())).is_some() {
+        if self.base.replica.records().get(id.of_task(time.to_secs())).is_some() {
             return Ok(id.of_task(time.to_secs()));
         }
         let start = record.submission.submitted_at;
@@ -60,14 +60,14 @@ impl Peer {
         };
         let earlier: Vec<ObjectId> = match schedule.overlap {
             Overlap::Allow => Vec::new(),
-            Overlap::Skip | Overlap::Replace => self.replica.records().open_tasks(id).collect(),
+            Overlap::Skip | Overlap::Replace => self.base.replica.records().open_tasks(id).collect(),
         };
         if schedule.overlap == Overlap::Skip && !earlier.is_empty() {
             return refuse("has a run that has not ended, and its rule for overlaps is `skip`");
         }
         let has_due_run = schedule.times(start)?.last_until(wall) > Some(self.handled_until(record));
         if has_due_run
-            || !self.cluster.decides_for(self.replica.records().partition_of(id))
+            || !self.base.cluster.decides_for(self.base.replica.records().partition_of(id))
             || self.delay_of_new_tasks(id).is_some()
         {
             return Err(RequestError::new(
@@ -80,7 +80,7 @@ impl Peer {
         }
         let after = earlier.into_iter().map(|job| Dependency { job, condition: Condition::Ended }).collect();
         let run = self.new_run(record, time, Spec { after, ..run_spec(record.spec(), time) });
-        self.replica.save_and_push(&self.cluster, now, run);
+        self.base.replica.save_and_push(&self.base.cluster, now, run);
         Ok(id.of_task(time.to_secs()))
     }
 
@@ -91,13 +91,13 @@ impl Peer {
             task_of: Some(TaskOf { array: schedule.id, number }),
             ..Submission::new(spec, time, *coordinator, preference_list.clone())
         };
-        Job::new(schedule.id.of_task(number), Arc::new(submission), self.replica.next_dot())
+        Job::new(schedule.id.of_task(number), Arc::new(submission), self.base.replica.next_dot())
     }
 
     /// The time up to which no further run begins. Planned times are left out while the schedule waits for other jobs.
     fn handled_until(&self, schedule: &Job) -> Timestamp {
         let newest =
-            self.replica.records().newest_task(schedule.id).map(|(number, _)| Timestamp::from_secs(number.into()));
+            self.base.replica.records().newest_task(schedule.id).map(|(number, _)| Timestamp::from_secs(number.into()));
         let handled = [schedule.handled_until, schedule.released_at, newest];
         handled.into_iter().flatten().fold(schedule.submission.submitted_at, Timestamp::max)
     }
@@ -111,7 +111,7 @@ impl Peer {
         else {
             return;
         };
-        let runs = self.replica.records().task_counts(id);
+        let runs = self.base.replica.records().task_counts(id);
         if let Some(stop) = &record.stop {
             if runs.unfinished() > 0 && stop.kind == StopKind::Cancelled {
                 self.stop_tasks(now, id, &stop_runs("its schedule was cancelled"));
@@ -122,12 +122,16 @@ impl Peer {
             return self.save_schedule(now, record, None);
         }
         if let Some(delay) = self.delay_of_new_tasks(id) {
-            self.replica.schedule_review(id, Some(now.moment + delay));
+            self.base.replica.schedule_review(id, Some(now.moment + delay));
             return self.save_schedule(now, record, None);
         }
-        let wall = self.cluster.clock().agreed(now);
-        let newest =
-            self.replica.records().newest_task(id).map(|(number, state)| (Timestamp::from_secs(number.into()), state));
+        let wall = self.base.cluster.clock().agreed(now);
+        let newest = self
+            .base
+            .replica
+            .records()
+            .newest_task(id)
+            .map(|(number, state)| (Timestamp::from_secs(number.into()), state));
         let handled = self.handled_until(record);
         let counted_at =
             record.tasks.as_ref().map_or(start, |counts| counts.at + wall.since(now.wall) - now.wall.since(wall));
@@ -144,34 +148,34 @@ impl Peer {
         for time in &begin {
             let number = time.to_secs();
             let run = self.new_run(record, *time, run_spec(spec, *time));
-            if self.cluster.has_bug(Bug::MarkHandledTooEarly) {
-                self.replica.save_record(&self.cluster, now, Arc::new(run));
+            if self.base.cluster.has_bug(Bug::MarkHandledTooEarly) {
+                self.base.replica.save_record(&self.base.cluster, now, Arc::new(run));
             } else {
-                self.replica.save_and_push(&self.cluster, now, run);
+                self.base.replica.save_and_push(&self.base.cluster, now, run);
             }
-            self.count_work(id.of_task(number));
-            if self.agenda.is_exhausted() {
+            self.base.count_work(id.of_task(number));
+            if self.base.agenda.is_exhausted() {
                 // The new run causes another call, which begins the others.
                 break;
             }
         }
-        let without_run = last.filter(|_| begin.is_empty() || self.cluster.has_bug(Bug::MarkHandledTooEarly));
+        let without_run = last.filter(|_| begin.is_empty() || self.base.cluster.has_bug(Bug::MarkHandledTooEarly));
         let ended = newest.filter(|(_, state)| state.is_terminal()).map(|(time, _)| time);
         self.save_schedule(now, record, without_run.max(ended));
         if let Some(next) = times.next_after(last.unwrap_or(handled).max(wall)) {
-            self.replica.schedule_review(id, Some(now.moment + next.since(wall).min(MAX_WAIT)));
+            self.base.replica.schedule_review(id, Some(now.moment + next.since(wall).min(MAX_WAIT)));
         }
     }
 
     /// Stores the states of the runs and the last handled time, if they have changed.
     fn save_schedule(&mut self, now: Now, record: &Job, handled_until: Option<Timestamp>) {
-        let tasks = self.replica.records().task_counts(record.id);
+        let tasks = self.base.replica.records().task_counts(record.id);
         let stored = record.tasks.as_ref().map(|stored| ***stored);
         if stored.is_some_and(|stored| stored.tasks == tasks) && handled_until <= record.handled_until {
             return;
         }
         let progress = ArrayProgress::following(stored, now.wall, tasks);
-        self.replica.write(&self.cluster, now, record.id, |record, dot| {
+        self.base.replica.write(&self.base.cluster, now, record.id, |record, dot| {
             record.count_tasks(dot, progress);
             record.handle_until(dot, handled_until);
         });

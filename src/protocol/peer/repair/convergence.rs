@@ -25,8 +25,8 @@ const MAX_PUSH_DELAY: Duration = Duration::from_secs(5);
 impl Peer {
     /// Returns how far the cluster has converged, as this node sees it.
     pub(crate) fn convergence(&self, now: Now) -> Convergence {
-        let live = self.cluster.view().values().filter(|member| member.is_live());
-        let replicated_partitions = self.cluster.ring().replicated().count() as u32;
+        let live = self.base.cluster.view().values().filter(|member| member.is_live());
+        let replicated_partitions = self.base.cluster.ring().replicated().count() as u32;
         let behind = self.partitions_behind(now.moment);
         let (converged, since) = self.convergence.state(now, self.is_converged_now(&behind));
         Convergence {
@@ -39,7 +39,7 @@ impl Peer {
             behind: behind.into_iter().collect(),
             misplaced_copies: self.count_misplaced_copies() as u32,
             missing_copies: self.missing_copies(now),
-            moving: self.rebalance.progress(self.replica.replication().handoffs_waiting()),
+            moving: self.rebalance.progress(self.base.replica.replication().handoffs_waiting()),
         }
     }
 
@@ -49,10 +49,10 @@ impl Peer {
         self.convergence.update(now, self.is_converged_now(&behind));
         self.rebalance.update(self.count_misplaced_copies(), behind.len() as u32);
         Observation {
-            ring: self.cluster.ring().fingerprint(),
-            live_members: self.cluster.view().values().filter(|member| member.is_live()).count(),
-            records: self.replica.records().len(),
-            commits: self.replica.storage_queue().commits(),
+            ring: self.base.cluster.ring().fingerprint(),
+            live_members: self.base.cluster.view().values().filter(|member| member.is_live()).count(),
+            records: self.base.replica.records().len(),
+            commits: self.base.replica.storage_queue().commits(),
             waits: self.waits(),
             differing: self.differing_partitions(behind),
         }
@@ -60,20 +60,22 @@ impl Peer {
 
     fn waits(&self) -> Vec<(Wait, u64)> {
         let mut waits = Vec::new();
-        if self.replica.storage_queue().is_committing() {
-            waits.push((Wait::Commit, self.replica.storage_queue().commits()));
+        if self.base.replica.storage_queue().is_committing() {
+            waits.push((Wait::Commit, self.base.replica.storage_queue().commits()));
         }
-        if self.cluster.status().is_starting() {
-            waits.push((Wait::Start, self.replica.storage_queue().commits()));
+        if self.base.cluster.status().is_starting() {
+            waits.push((Wait::Start, self.base.replica.storage_queue().commits()));
         }
-        for (node, answers) in self.replica.replication().awaited().filter(|(node, _)| self.cluster.is_live(*node)) {
+        for (node, answers) in
+            self.base.replica.replication().awaited().filter(|(node, _)| self.base.cluster.is_live(*node))
+        {
             waits.push((Wait::PushAnswer(node), answers));
         }
-        for (node, answers) in self.comparison.awaited().filter(|(node, _)| self.cluster.is_live(*node)) {
+        for (node, answers) in self.comparison.awaited().filter(|(node, _)| self.base.cluster.is_live(*node)) {
             waits.push((Wait::ComparisonAnswer(node), answers));
         }
-        let ring = self.cluster.ring().fingerprint();
-        for member in self.cluster.view().values().filter(|member| member.is_live() && member.info.ring != ring) {
+        let ring = self.base.cluster.ring().fingerprint();
+        for member in self.base.cluster.view().values().filter(|member| member.is_live() && member.info.ring != ring) {
             waits.push((Wait::SameRing(member.info.node), ring.0 ^ member.info.ring.0));
         }
         waits
@@ -83,9 +85,11 @@ impl Peer {
         let unequal = behind.into_iter().chain(self.comparison.differing());
         let mut differing: BTreeMap<_, _> = unequal.map(|partition| (partition, None)).collect();
         // A node that stops keeps its copies on purpose, and so does one whose partition has too few.
-        for partition in self.replica.records().partitions_held().iter().filter(|_| !self.cluster.is_leaving()) {
-            if let Some(job) = self.replica.misplaced_copies_in(&self.cluster, partition).next()
-                && !self.cluster.has_too_few_copies(partition)
+        for partition in
+            self.base.replica.records().partitions_held().iter().filter(|_| !self.base.cluster.is_leaving())
+        {
+            if let Some(job) = self.base.replica.misplaced_copies_in(&self.base.cluster, partition).next()
+                && !self.base.cluster.has_too_few_copies(partition)
             {
                 differing.insert(partition, Some(job));
             }
@@ -95,35 +99,36 @@ impl Peer {
 
     /// Returns whether all conditions hold at this moment.
     fn is_converged_now(&self, behind: &BTreeSet<Partition>) -> bool {
-        let mine = self.cluster.ring().fingerprint();
-        let agreed = self.cluster.view().values().all(|member| match member.state {
+        let mine = self.base.cluster.ring().fingerprint();
+        let agreed = self.base.cluster.view().values().all(|member| match member.state {
             MemberState::Alive => member.info.ring == mine,
             MemberState::Suspect => false,
             MemberState::Down | MemberState::Left => true,
         });
         agreed
-            && self.cluster.status() == Status::Serving
+            && self.base.cluster.status() == Status::Serving
             && behind.is_empty()
-            && self.replica.misplaced_copies(&self.cluster).next().is_none()
+            && self.base.replica.misplaced_copies(&self.base.cluster).next().is_none()
     }
 
     /// Returns the partitions of this node whose copies, as far as it knows, are not equal everywhere.
     fn partitions_behind(&self, now: Moment) -> BTreeSet<Partition> {
-        let spreading = self.replica.replication().spreading();
+        let spreading = self.base.replica.replication().spreading();
         let lagging = spreading.filter(|(_, since)| now.since(*since) > MAX_PUSH_DELAY);
-        let lagging: PartitionSet = lagging.map(|(job, _)| self.replica.records().partition_of(job)).collect();
-        let lagging = lagging.iter().filter(|partition| self.cluster.ring().is_replica(*partition));
-        let not_caught_up = self.cluster.ring().owned().filter(|partition| !self.cluster.decides_for(*partition));
-        let differing = self.replica.in_sync_replicas().differing();
+        let lagging: PartitionSet = lagging.map(|(job, _)| self.base.replica.records().partition_of(job)).collect();
+        let lagging = lagging.iter().filter(|partition| self.base.cluster.ring().is_replica(*partition));
+        let not_caught_up =
+            self.base.cluster.ring().owned().filter(|partition| !self.base.cluster.decides_for(*partition));
+        let differing = self.base.replica.in_sync_replicas().differing();
         // A temporary replica receives only new writes at first. The older records count as missing copies, not as
         // differences.
         let is_permanent_replica = |node: NodeId, partition| {
-            self.cluster.ring().should_keep(node, partition)
-                && self.cluster.ring().preference_list(partition).contains(&node)
+            self.base.cluster.ring().should_keep(node, partition)
+                && self.base.cluster.ring().preference_list(partition).contains(&node)
         };
         let differing = differing.filter(|(partition, peer)| {
             is_permanent_replica(*peer, *partition)
-                && is_permanent_replica(self.cluster.id(), *partition)
+                && is_permanent_replica(self.base.cluster.id(), *partition)
                 && !self.is_busy(*partition)
         });
         let differing = differing.map(|(partition, _)| partition);
@@ -132,23 +137,24 @@ impl Peer {
 
     /// Returns whether the partition has open jobs. Their records change often, so copies differ for a moment.
     fn is_busy(&self, partition: Partition) -> bool {
-        self.replica.records().in_partition(partition).any(|(_, held)| !held.state().is_terminal())
+        self.base.replica.records().in_partition(partition).any(|(_, held)| !held.state().is_terminal())
     }
 
     fn count_misplaced_copies(&self) -> u64 {
-        let left = |partition: &Partition| !self.cluster.is_replica_after_restart(*partition);
+        let left = |partition: &Partition| !self.base.cluster.is_replica_after_restart(*partition);
         let held: u64 = self
+            .base
             .replica
             .records()
             .partitions_held()
             .iter()
             .filter(left)
-            .map(|p| u64::from(self.replica.records().count_in(p)))
+            .map(|p| u64::from(self.base.replica.records().count_in(p)))
             .sum();
         let with_pods: BTreeSet<ObjectId> = self.pods.iter().map(|key| key.job).collect();
         let stays = |job: &ObjectId| {
-            left(&self.replica.records().partition_of(*job))
-                && self.replica.records().get(*job).is_some_and(|held| held.runs_on(self.cluster.info()))
+            left(&self.base.replica.records().partition_of(*job))
+                && self.base.replica.records().get(*job).is_some_and(|held| held.runs_on(self.base.cluster.info()))
         };
         held - with_pods.iter().filter(|job| stays(job)).count() as u64
     }
@@ -157,17 +163,19 @@ impl Peer {
     fn missing_copies(&self, now: Now) -> MissingCopies {
         let mut missing = MissingCopies::default();
         let mut copied_from = None;
-        for partition in self.cluster.ring().replicated() {
-            let (preferred, active) =
-                (self.cluster.ring().preference_list(partition), self.cluster.ring().active_replicas(partition));
-            let objects = u64::from(self.replica.records().count_in(partition));
+        for partition in self.base.cluster.ring().replicated() {
+            let (preferred, active) = (
+                self.base.cluster.ring().preference_list(partition),
+                self.base.cluster.ring().active_replicas(partition),
+            );
+            let objects = u64::from(self.base.replica.records().count_in(partition));
             if objects == 0 || active.iter().filter(|node| self.has_all(**node, partition)).count() >= preferred.len() {
                 continue;
             }
             missing.objects += objects;
             if active.iter().any(|node| !preferred.contains(node)) {
-                let from = self.cluster.ring().repaired_from(partition).unwrap_or(now.moment);
-                copied_from = copied_from.max(Some(if self.cluster.ring().is_delayed(partition) {
+                let from = self.base.cluster.ring().repaired_from(partition).unwrap_or(now.moment);
+                copied_from = copied_from.max(Some(if self.base.cluster.ring().is_delayed(partition) {
                     from
                 } else {
                     from.min(now.moment)
@@ -181,11 +189,11 @@ impl Peer {
     /// Returns whether an active replica has a copy of every record in the partition. A temporary replica has one as
     /// soon as a comparison found it equal to a node of the preference list.
     fn has_all(&self, node: NodeId, partition: Partition) -> bool {
-        let preferred = self.cluster.ring().preference_list(partition);
-        let has_copied = || match node == self.cluster.id() {
-            true => preferred.iter().any(|other| self.replica.in_sync_replicas().agrees(partition, *other)),
-            false => self.replica.in_sync_replicas().agrees(partition, node),
+        let preferred = self.base.cluster.ring().preference_list(partition);
+        let has_copied = || match node == self.base.cluster.id() {
+            true => preferred.iter().any(|other| self.base.replica.in_sync_replicas().agrees(partition, *other)),
+            false => self.base.replica.in_sync_replicas().agrees(partition, node),
         };
-        self.cluster.ring().should_keep(node, partition) && (preferred.contains(&node) || has_copied())
+        self.base.cluster.ring().should_keep(node, partition) && (preferred.contains(&node) || has_copied())
     }
 }

@@ -16,83 +16,86 @@ impl Peer {
     /// Ends the replication of a record when all its targets have confirmed it. Also drops this node's copy if the ring
     /// gives the record to other nodes, they have enough copies, no attempt runs here, and this node is not stopping.
     pub(crate) fn drop_if_confirmed(&mut self, now: Now, job: ObjectId) {
-        if !self.replica.replication().is_spreading(job) || !self.replica.replication().is_complete(job) {
+        if !self.base.replica.replication().is_spreading(job) || !self.base.replica.replication().is_complete(job) {
             return;
         }
-        let Some(held) = self.replica.records().get(job) else {
+        let Some(held) = self.base.replica.records().get(job) else {
             return;
         };
-        let partition = self.replica.records().partition_of(job);
-        let active = self.cluster.ring().active_replicas(partition);
+        let partition = self.base.replica.records().partition_of(job);
+        let active = self.base.cluster.ring().active_replicas(partition);
         let keep = active.is_empty()
-            || self.cluster.has_bug(Bug::KeepMisplacedCopies)
-            || self.cluster.is_replica_after_restart(partition)
-            || self.cluster.has_too_few_copies(partition)
+            || self.base.cluster.has_bug(Bug::KeepMisplacedCopies)
+            || self.base.cluster.is_replica_after_restart(partition)
+            || self.base.cluster.has_too_few_copies(partition)
             || self.pods.runs(job)
-            || held.runs_on(self.cluster.info());
-        if keep && !active.contains(&self.cluster.id()) {
+            || held.runs_on(self.base.cluster.info());
+        if keep && !active.contains(&self.base.cluster.id()) {
             return;
         }
         if !keep && self.awaits_verification(job) {
             return;
         }
-        self.replica.stop_pushing(job);
-        if !keep && (!self.cluster.is_leaving() || self.cluster.has_bug(Bug::DropCopiesAtStop)) {
+        self.base.replica.stop_pushing(job);
+        if !keep && (!self.base.cluster.is_leaving() || self.base.cluster.has_bug(Bug::DropCopiesAtStop)) {
             self.rebalance.handle_handoff();
-            self.replica.drop_handed_off_copy(&self.cluster, now, job);
+            self.base.replica.drop_handed_off_copy(&self.base.cluster, now, job);
         }
     }
 
     /// Whether this draining node must keep a copy that the other replicas have confirmed, but not read.
     fn awaits_verification(&mut self, job: ObjectId) -> bool {
         let held = self
+            .base
             .replica
             .records()
             .get(job)
-            .filter(|held| self.cluster.is_draining() && held.summary.names_blobs() && !held.lacks_blobs);
+            .filter(|held| self.base.cluster.is_draining() && held.summary.names_blobs() && !held.lacks_blobs);
         let Some(bytes) = held.map(|held| held.record().blobs().iter().map(|blob| blob.size).sum()) else {
             return false;
         };
         let can_verify =
-            |node: &NodeId| self.cluster.view().get(node).is_some_and(|it| it.info.feature_level >= STORAGE_LEVEL);
+            |node: &NodeId| self.base.cluster.view().get(node).is_some_and(|it| it.info.feature_level >= STORAGE_LEVEL);
         let replicas: Vec<NodeId> =
-            self.replica.permanent_targets(&self.cluster, job).into_iter().filter(can_verify).collect();
+            self.base.replica.permanent_targets(&self.base.cluster, job).into_iter().filter(can_verify).collect();
         replicas.into_iter().filter(|node| !self.verification.require(*node, job, bytes)).count() > 0
     }
 
     /// Returns whether any replica was asked.
     pub(super) fn ask_for_verification(&mut self, now: Moment) -> bool {
-        let is_draining = self.cluster.is_draining();
-        self.agenda.reconsider_all(self.verification.forget(|node| !is_draining || !self.cluster.is_live(node)));
+        let is_draining = self.base.cluster.is_draining();
+        self.base
+            .agenda
+            .reconsider_all(self.verification.forget(|node| !is_draining || !self.base.cluster.is_live(node)));
         let mut has_asked = false;
         while let Some((to, question)) = self.verification.poll_question(now) {
             has_asked = true;
-            self.replica.send(&self.cluster, to, question);
+            self.base.replica.send(&self.base.cluster, to, question);
         }
         has_asked
     }
 
     pub(crate) fn handle_verified_copies(&mut self, now: Moment, from: NodeId, jobs: Vec<ObjectId>) {
         self.verification.handle_answer(now, from, &jobs);
-        self.agenda.reconsider_all(jobs);
+        self.base.agenda.reconsider_all(jobs);
     }
 
     /// Has the blobs of these records read from the disk, for a draining node.
     pub(crate) fn begin_to_verify(&mut self, from: NodeId, jobs: Vec<ObjectId>) {
         self.verification.handle_question(from, jobs);
         while let Some((asker, jobs)) = self.verification.poll_read() {
-            let records = jobs.iter().filter_map(|job| self.replica.records().get(*job));
+            let records = jobs.iter().filter_map(|job| self.base.replica.records().get(*job));
             let blobs = records.flat_map(|held| held.record().blobs()).collect();
-            self.replica.emit(Effect::VerifyBlobs { asker, blobs });
+            self.base.replica.emit(Effect::VerifyBlobs { asker, blobs });
         }
     }
 
     /// Answers the draining node, and fetches the damaged blobs from it.
     pub fn handle_verified(&mut self, node: NodeId, damaged: &[BlobId]) {
-        damaged.iter().for_each(|blob| self.replica.handle_blob_damaged(&self.cluster, *blob));
+        damaged.iter().for_each(|blob| self.base.replica.handle_blob_damaged(&self.base.cluster, *blob));
         let mut jobs = self.verification.take_question(node);
-        self.replica.expect_blobs_from(node, &jobs);
-        jobs.retain(|job| !self.replica.expects_blobs(*job) && self.replica.storage_queue().is_stored(*job));
-        self.replica.send(&self.cluster, node, Message::Verified { jobs });
+        self.base.replica.expect_blobs_from(node, &jobs);
+        jobs.retain(|job| !self.base.replica.expects_blobs(*job) && self.base.replica.storage_queue().is_stored(*job));
+        self.base.replica.send(&self.base.cluster, node, Message::Verified { jobs });
     }
 }

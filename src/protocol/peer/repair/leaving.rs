@@ -25,10 +25,11 @@ impl Peer {
             before.is_none_or(|TooFewCopies { partitions, jobs, revision }| {
                 held.revision > *revision
                     || jobs.contains(&job)
-                    || partitions.contains(self.replica.records().partition_of(job))
+                    || partitions.contains(self.base.replica.records().partition_of(job))
             })
         };
-        self.replica
+        self.base
+            .replica
             .records()
             .iter()
             .filter(|(job, held)| may_have_too_few(*job, held) && self.job_has_too_few_copies(*job))
@@ -38,49 +39,50 @@ impl Peer {
     fn find_too_few_copies(&self) -> TooFewCopies {
         let at_rest =
             |partition: &Partition| self.count_other_copies(*partition) < self.copies_wanted_elsewhere(*partition);
-        let spreading = self.replica.replication().spreading().map(|(job, _)| job);
+        let spreading = self.base.replica.replication().spreading().map(|(job, _)| job);
         TooFewCopies {
-            partitions: self.replica.records().partitions_held().iter().filter(at_rest).collect(),
+            partitions: self.base.replica.records().partitions_held().iter().filter(at_rest).collect(),
             jobs: spreading.filter(|job| self.job_has_too_few_copies(*job)).collect(),
-            revision: self.replica.records().latest_revision(),
+            revision: self.base.replica.records().latest_revision(),
         }
     }
 
     fn job_has_too_few_copies(&self, job: ObjectId) -> bool {
-        let partition = self.replica.records().partition_of(job);
-        let version = self.replica.records().get(job).map(|held| held.version);
-        let known = version.and_then(|version| self.replica.replication().known_copies(job, version));
+        let partition = self.base.replica.records().partition_of(job);
+        let version = self.base.replica.records().get(job).map(|held| held.version);
+        let known = version.and_then(|version| self.base.replica.replication().known_copies(job, version));
         // A record that is not being pushed has reached all nodes that should keep it.
         let copies = known.map_or_else(|| self.count_other_copies(partition), |nodes| nodes.len());
         copies < self.copies_wanted_elsewhere(partition)
     }
 
     fn count_other_copies(&self, partition: Partition) -> usize {
-        self.cluster
+        self.base
+            .cluster
             .ring()
             .other_replicas(partition)
-            .filter(|node| self.cluster.ring().should_keep(*node, partition))
+            .filter(|node| self.base.cluster.ring().should_keep(*node, partition))
             .count()
     }
 
     /// Returns how many copies other nodes must have: a majority of the replicas, or as many as there are other
     /// full-time nodes, and at least one.
     fn copies_wanted_elsewhere(&self, partition: Partition) -> usize {
-        let others = full_time_members(self.cluster.view())
-            .filter(|member| member.takes_work() && member.info.node != self.cluster.id());
-        (self.cluster.ring().majority_of(partition) as usize).min(others.count()).max(1)
+        let others = full_time_members(self.base.cluster.view())
+            .filter(|member| member.takes_work() && member.info.node != self.base.cluster.id());
+        (self.base.cluster.ring().majority_of(partition) as usize).min(others.count()).max(1)
     }
 
     /// Returns whether another active replica has the same copy of each partition. A partition without one is ready if
     /// no member can take it later.
     pub(crate) fn is_every_partition_handed_off(&self) -> bool {
-        let ring = self.cluster.ring().fingerprint();
-        self.replica.records().partitions_held().iter().all(|partition| {
-            let mut others = self.cluster.ring().other_replicas(partition).peekable();
+        let ring = self.base.cluster.ring().fingerprint();
+        self.base.replica.records().partitions_held().iter().all(|partition| {
+            let mut others = self.base.cluster.ring().other_replicas(partition).peekable();
             let holds = |node| self.leaving.as_ref().is_some_and(|leaving| leaving.is_copied_to(ring, partition, node));
             match others.peek() {
                 // This node tracks each misplaced copy until the replicas have confirmed it.
-                Some(_) if !self.cluster.ring().is_replica(partition) => true,
+                Some(_) if !self.base.cluster.ring().is_replica(partition) => true,
                 Some(_) => others.any(holds),
                 None => !self.handoff_may_become_possible(),
             }
@@ -90,25 +92,26 @@ impl Peer {
     /// Returns whether another full-time member has not left. Such a member may be able to take records soon, even if it
     /// is out of reach, still joining or read-only now.
     fn handoff_may_become_possible(&self) -> bool {
-        full_time_members(self.cluster.view()).any(|member| member.info.node != self.cluster.id())
+        full_time_members(self.base.cluster.view()).any(|member| member.info.node != self.base.cluster.id())
     }
 
     /// While this node leaves: compares its partitions with the other active replicas, as soon as they see the same
     /// ring.
     pub(crate) fn compare_with_handoff_targets(&mut self, now: Moment) {
         let Some(leaving) = &mut self.leaving else { return };
-        let ring = self.cluster.ring().fingerprint();
+        let ring = self.base.cluster.ring().fingerprint();
         let agrees = |member: &&Member| member.state == MemberState::Alive && member.info.ring == ring;
-        let agreeing = self.cluster.view().values().filter(agrees).map(|member| member.info.node).collect();
+        let agreeing = self.base.cluster.view().values().filter(agrees).map(|member| member.info.node).collect();
         leaving.handle_ring(now, ring, &agreeing);
         for partition in self
+            .base
             .replica
             .records()
             .partitions_held()
             .iter()
-            .filter(|partition| self.cluster.ring().is_replica(*partition))
+            .filter(|partition| self.base.cluster.ring().is_replica(*partition))
         {
-            for node in self.cluster.ring().other_replicas(partition) {
+            for node in self.base.cluster.ring().other_replicas(partition) {
                 if leaving.needs_comparison(partition, node) && !self.comparison.is_pending(node, partition) {
                     self.comparison.request(node, partition, Purpose::Routine);
                 }

@@ -18,7 +18,7 @@ impl Peer {
         while let Some(action) = self.comparison.poll_action() {
             progress = true;
             match action {
-                ComparisonAction::Ask(peer, message) => self.replica.send(&self.cluster, peer, message),
+                ComparisonAction::Ask(peer, message) => self.base.replica.send(&self.base.cluster, peer, message),
                 ComparisonAction::Done(compared) => self.finish_comparison(now, compared),
             }
         }
@@ -29,10 +29,10 @@ impl Peer {
     pub(crate) fn send_questions(&mut self, now: Now) -> bool {
         let mut progress = self.ask_for_verification(now.moment);
         while let Some((to, message)) =
-            self.comparison.poll_message(now.moment, self.cluster.horizon(now), self.replica.records())
+            self.comparison.poll_message(now.moment, self.base.cluster.horizon(now), self.base.replica.records())
         {
             progress = true;
-            self.replica.send(&self.cluster, to, message);
+            self.base.replica.send(&self.base.cluster, to, message);
         }
         progress
     }

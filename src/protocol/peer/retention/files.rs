@@ -76,9 +76,9 @@ impl KeptFiles {
 impl Peer {
     /// Asks the members about expired files, while this node may not delete them by itself.
     pub(super) fn sweep_expired_files(&mut self, now: Now) {
-        let hour = self.cluster.horizon(now);
+        let hour = self.base.cluster.horizon(now);
         if std::mem::replace(&mut self.kept_files.swept_hour, hour) != hour {
-            for file in self.replica.records().expired(hour, usize::MAX, true) {
+            for file in self.base.replica.records().expired(hour, usize::MAX, true) {
                 self.sweep.add(now.moment, file);
             }
         }
@@ -99,11 +99,12 @@ impl Peer {
     fn files_to_keep(&self, now: Now, record: &Job) -> Vec<ObjectId> {
         let mut files: Vec<ObjectId> = record.files().map(|file| file.id).collect();
         let is_recent = |at: Timestamp| {
-            now.wall.since(at).max(at.since(now.wall)) < self.cluster.config().file_retention / ROUNDS_PER_RETENTION
+            now.wall.since(at).max(at.since(now.wall))
+                < self.base.cluster.config().file_retention / ROUNDS_PER_RETENTION
         };
         if let Some(checkpoint) =
             record.checkpoint().filter(|it| is_recent(it.saved_at) && !record.state().is_terminal())
-            && lowest_level_of_all(self.cluster.view()) >= STORAGE_LEVEL
+            && lowest_level_of_all(self.base.cluster.view()) >= STORAGE_LEVEL
         {
             let beside = record
                 .attempts
@@ -124,38 +125,44 @@ impl Peer {
 
     /// Postpones the end of the files to which this node's jobs refer: for new jobs at once, for all from time to time.
     pub(super) fn keep_needed_files(&mut self, now: Now) {
-        if self.cluster.has_bug(Bug::ForgetNeededFiles) {
+        if self.base.cluster.has_bug(Bug::ForgetNeededFiles) {
             return;
         }
-        let retention = self.cluster.config().file_retention;
+        let retention = self.base.cluster.config().file_retention;
         let mut jobs = std::mem::take(&mut self.kept_files.new);
         if self.kept_files.next_round <= now.moment {
             self.kept_files.next_round = now.moment + retention / ROUNDS_PER_RETENTION;
-            let needs =
-                self.replica.records().iter().filter(|(_, held)| held.summary.names_files() && !held.summary.is_file());
+            let needs = self
+                .base
+                .replica
+                .records()
+                .iter()
+                .filter(|(_, held)| held.summary.names_files() && !held.summary.is_file());
             jobs.extend(needs.map(|(job, _)| job));
         }
-        let owned = jobs.into_iter().filter(|job| self.cluster.decides_for(self.replica.records().partition_of(*job)));
-        let records = owned.filter_map(|job| self.replica.records().get(job)).map(|held| held.record());
+        let owned = jobs
+            .into_iter()
+            .filter(|job| self.base.cluster.decides_for(self.base.replica.records().partition_of(*job)));
+        let records = owned.filter_map(|job| self.base.replica.records().get(job)).map(|held| held.record());
         let files = records.flat_map(|record| self.files_to_keep(now, &record)).collect();
-        self.keep_files(now, files, self.cluster.clock().latest(now) + retention, false);
+        self.keep_files(now, files, self.base.cluster.clock().latest(now) + retention, false);
     }
 
     /// Tells the owners of these files to keep them. `are_parts` is true if the files are parts of other files.
     pub(super) fn keep_files(&mut self, now: Now, files: BTreeSet<ObjectId>, until: Timestamp, are_parts: bool) {
         let mut by_owner: BTreeMap<NodeId, Vec<ObjectId>> = BTreeMap::new();
         for file in files {
-            if let Some(owner) = self.cluster.ring().owner(self.replica.records().partition_of(file)) {
+            if let Some(owner) = self.base.cluster.ring().owner(self.base.replica.records().partition_of(file)) {
                 by_owner.entry(owner).or_default().push(file);
             }
         }
         for (owner, files) in by_owner {
             for files in files.chunks(MAX_KEPT_FILES) {
-                if owner == self.cluster.id() {
+                if owner == self.base.cluster.id() {
                     self.handle_keep_files(now, files, until, are_parts);
                 } else {
-                    self.replica.send(
-                        &self.cluster,
+                    self.base.replica.send(
+                        &self.base.cluster,
                         owner,
                         Message::KeepFiles { files: files.to_vec(), until, are_parts },
                     );
@@ -167,13 +174,14 @@ impl Peer {
     /// Notes files that must be kept until a later time. Directories can be large, so this takes several steps.
     pub(crate) fn handle_keep_files(&mut self, now: Now, files: &[ObjectId], until: Timestamp, are_parts: bool) {
         // A sender with a wrong clock must not keep files for ever.
-        let until = until.min(self.cluster.clock().latest(now) + self.cluster.config().file_retention);
+        let until = until.min(self.base.cluster.clock().latest(now) + self.base.cluster.config().file_retention);
         if self.kept_files.clear_recent_at <= now.moment {
             self.kept_files.recent.clear();
             self.kept_files.clear_recent_at =
-                now.moment + self.cluster.config().file_retention / (4 * ROUNDS_PER_RETENTION);
+                now.moment + self.base.cluster.config().file_retention / (4 * ROUNDS_PER_RETENTION);
         }
-        let is_file = |file: &&ObjectId| self.replica.records().get(**file).is_some_and(|held| held.summary.is_file());
+        let is_file =
+            |file: &&ObjectId| self.base.replica.records().get(**file).is_some_and(|held| held.summary.is_file());
         for file in files.iter().filter(is_file).filter(|file| !self.kept_files.recent.contains(&(**file, are_parts))) {
             let latest = self.kept_files.to_keep.entry((*file, are_parts)).or_insert(until);
             *latest = until.max(*latest);
@@ -191,18 +199,19 @@ impl Peer {
         }
         let Some(((file, is_part), until)) = self.kept_files.to_keep.pop_first() else { return false };
         self.kept_files.recent.insert((file, is_part));
-        self.count_work(file);
-        let heavy_bytes = self.replica.records().get(file).filter(Held::is_heavy).map(|held| held.load_bytes() as f64);
+        self.base.count_work(file);
+        let heavy_bytes =
+            self.base.replica.records().get(file).filter(Held::is_heavy).map(|held| held.load_bytes() as f64);
         self.kept_files.paused_until =
             heavy_bytes.map(|bytes| now.moment + Duration::from_secs_f64(bytes / HEAVY_BYTES_PER_SECOND));
         let record =
-            self.replica.records().get(file).filter(|held| held.summary.names_files()).map(|held| held.record());
+            self.base.replica.records().get(file).filter(|held| held.summary.names_files()).map(|held| held.record());
         let content = record.as_ref().and_then(|record| record.submission.file.as_deref());
         if let Some(content) = content.filter(|content| !(is_part && matches!(content, FileContent::Directory(_)))) {
             self.keep_files(now, content.parts().map(|part| part.id).collect(), until, true);
         }
-        if self.replica.has_file(file) {
-            self.replica.write(&self.cluster, now, file, |record, dot| record.keep_until(dot, until));
+        if self.base.replica.has_file(file) {
+            self.base.replica.write(&self.base.cluster, now, file, |record, dot| record.keep_until(dot, until));
         }
         true
     }

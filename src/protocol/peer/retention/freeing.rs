@@ -27,35 +27,35 @@ const OFFER_TIME: Duration = Duration::from_secs(10);
 impl Peer {
     pub(crate) fn end_earlier_saves(&mut self, now: Now, newest: Save) {
         let is_earlier = |save: &Save| save.series == newest.series && save.serial < newest.serial;
-        for file in self.replica.records().files().saved_by(newest.series.0) {
-            let record = self.replica.records().get(file).map(|held| held.record());
+        for file in self.base.replica.records().files().saved_by(newest.series.0) {
+            let record = self.base.replica.records().get(file).map(|held| held.record());
             let Some(mut record) =
                 record.filter(|it| it.saves().any(|save| is_earlier(&save))).map(Arc::unwrap_or_clone)
             else {
                 continue;
             };
             record.end_saves(is_earlier);
-            if self.cluster.has_bug(Bug::FreeSharedWithSave) {
+            if self.base.cluster.has_bug(Bug::FreeSharedWithSave) {
                 record.end_shared_uses();
             }
             if !record.is_freed() {
                 self.sweep.add(now.moment, file);
             }
-            self.replica.save_and_push(&self.cluster, now, record);
+            self.base.replica.save_and_push(&self.base.cluster, now, record);
         }
     }
 
     /// Makes candidates of the files that removed attempts have saved.
     pub(crate) fn handle_removed_attempts(&mut self, now: Now, claims: &[Dot]) {
         for claim in claims {
-            for file in self.replica.records().files().saved_by(*claim) {
+            for file in self.base.replica.records().files().saved_by(*claim) {
                 self.sweep.add_of_removed(now.moment, file, *claim);
             }
         }
     }
 
     pub(crate) fn handle_released_files(&mut self, now: Now, files: &[ObjectId]) {
-        for file in files.iter().filter(|file| self.replica.records().get(**file).is_some()) {
+        for file in files.iter().filter(|file| self.base.replica.records().get(**file).is_some()) {
             self.sweep.add(now.moment, *file);
         }
     }
@@ -65,10 +65,13 @@ impl Peer {
         if self.sweep.poll_timeout().is_none_or(|at| at > now.moment) {
             return;
         }
-        let (members, horizon, wall) =
-            (self.members_that_must_agree(), self.cluster.horizon(now), self.cluster.clock().corrected(now).wall);
+        let (members, horizon, wall) = (
+            self.members_that_must_agree(),
+            self.base.cluster.horizon(now),
+            self.base.cluster.clock().corrected(now).wall,
+        );
         let standing = |id| {
-            let Some(held) = self.replica.records().get(id) else { return Standing::Gone };
+            let Some(held) = self.base.replica.records().get(id) else { return Standing::Gone };
             let record = held.record();
             match (record.submission.file.as_deref(), record.promised_until().filter(|until| *until > wall)) {
                 (None, _) if !record.is_removed() => Standing::Gone,
@@ -82,31 +85,34 @@ impl Peer {
             }
         };
         if let Some(question) = self.sweep.handle_timeout(now.moment, members, standing) {
-            self.tell_all(&question);
+            self.base.tell_all(&question);
         }
     }
 
     /// Returns the members that must agree, or `None` if one that may hold a record cannot answer.
     fn members_that_must_agree(&self) -> Option<BTreeSet<NodeId>> {
-        let (view, ring) = (self.cluster.view(), self.cluster.ring().fingerprint());
+        let (view, ring) = (self.base.cluster.view(), self.base.cluster.ring().fingerprint());
         let is_ready = full_time_members(view).all(|it| it.info.ring == ring)
             && flockwork_model::stored::absent_holders(view).next().is_none()
             && lowest_level_of_all(view) >= STORAGE_LEVEL
-            && !self.cluster.status().is_starting()
-            && self.cluster.hold_back().is_none();
+            && !self.base.cluster.status().is_starting()
+            && self.base.cluster.hold_back().is_none();
         let live = view.values().filter(|member| member.is_live()).map(|member| member.info.node);
-        (is_ready || self.cluster.has_bug(Bug::IgnoreAbsentMembers)).then(|| live.collect())
+        (is_ready || self.base.cluster.has_bug(Bug::IgnoreAbsentMembers)).then(|| live.collect())
     }
 
     /// Answers to which of `ids` the records and the open submits of this node refer.
     pub(crate) fn answer_sweep(&mut self, from: NodeId, round: u64, mut ids: Vec<ObjectId>) {
-        let dot = Dot { actor: self.cluster.me(), counter: 0 };
-        let submits = self.client_requests.open_submits().map(|job| Job::new(job.id, Arc::clone(&job.submission), dot));
+        let dot = Dot { actor: self.base.cluster.me(), counter: 0 };
+        let submits =
+            self.base.client_requests.open_submits().map(|job| Job::new(job.id, Arc::clone(&job.submission), dot));
         let named: BTreeSet<ObjectId> = submits.flat_map(|job| needs_of(&job).collect::<Vec<_>>()).collect();
         ids.retain(|id| {
-            [*id, first_task(*id)].iter().any(|id| named.contains(id) || self.replica.records().files().refers_to(*id))
+            [*id, first_task(*id)]
+                .iter()
+                .any(|id| named.contains(id) || self.base.replica.records().files().refers_to(*id))
         });
-        self.tell(from, Message::Needed { round, ids });
+        self.base.tell(from, Message::Needed { round, ids });
     }
 
     pub(crate) fn handle_needed(&mut self, now: Now, from: NodeId, round: u64, ids: &[ObjectId]) {
@@ -118,7 +124,7 @@ impl Peer {
     fn free(&mut self, now: Now, unused: Vec<(ObjectId, Version)>) {
         let (mut files, mut claims) = (BTreeSet::new(), Vec::new());
         for (id, version) in unused {
-            let Some(held) = self.replica.records().get(id).filter(|held| held.version == version) else {
+            let Some(held) = self.base.replica.records().get(id).filter(|held| held.version == version) else {
                 self.sweep.add(now.moment, id);
                 continue;
             };
@@ -126,19 +132,19 @@ impl Peer {
             files.extend(record.files_before_removal().map(|file| file.id));
             if !record.is_file() {
                 claims.extend(record.attempts.keys());
-            } else if held.counts_at(self.cluster.horizon(now)) {
+            } else if held.counts_at(self.base.cluster.horizon(now)) {
                 record.end_saves(|save| self.sweep.is_removed(save.series.0));
                 record.end_shared_uses();
-                self.replica.save_and_push(&self.cluster, now, record);
+                self.base.replica.save_and_push(&self.base.cluster, now, record);
             } else {
-                self.replica.expire_record(id);
+                self.base.replica.expire_record(id);
             }
         }
         for claims in claims.chunks(MAX_KEPT_FILES) {
-            self.tell_all(&Message::RemovedAttempts { claims: claims.to_vec() });
+            self.base.tell_all(&Message::RemovedAttempts { claims: claims.to_vec() });
         }
         for files in Vec::from_iter(files).chunks(MAX_KEPT_FILES) {
-            self.tell_all(&Message::ReleasedFiles { files: files.to_vec() });
+            self.base.tell_all(&Message::ReleasedFiles { files: files.to_vec() });
         }
     }
 }

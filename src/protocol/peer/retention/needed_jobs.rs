@@ -55,20 +55,23 @@ impl Peer {
             self.needed_jobs.next_round = Some(now.moment + ROUND_INTERVAL);
             // An array names the needs of its tasks.
             let is_dependent = |job: &ObjectId| {
-                self.replica
+                self.base
+                    .replica
                     .records()
                     .get(*job)
                     .is_some_and(|held| held.summary.is_dependent() && !held.summary.is_task())
             };
-            let dependent = self.replica.records().open().iter().copied().filter(is_dependent);
+            let dependent = self.base.replica.records().open().iter().copied().filter(is_dependent);
             self.needed_jobs.needing.extend(dependent.chain(self.flows.ids()));
         }
         let (mut needed, mut weight) = (BTreeSet::new(), 0);
         while weight < MAX_WORK_PER_STEP * 4
             && let Some(job) = self.needed_jobs.needing.pop_first()
         {
-            let is_owned = self.cluster.decides_for(self.replica.records().partition_of(job));
-            if let Some(held) = self.replica.records().get(job).filter(|held| is_owned && !held.state().is_terminal()) {
+            let is_owned = self.base.cluster.decides_for(self.base.replica.records().partition_of(job));
+            if let Some(held) =
+                self.base.replica.records().get(job).filter(|held| is_owned && !held.state().is_terminal())
+            {
                 weight += held.weight();
                 needed.extend(needs_of(&held.record()).chain(self.flows.steps_of(job).map(|step| (step, false))));
             }
@@ -79,19 +82,24 @@ impl Peer {
     fn ask_to_keep(&mut self, needed: BTreeSet<(ObjectId, bool)>) {
         let mut by_owner: BTreeMap<(NodeId, bool), Vec<ObjectId>> = BTreeMap::new();
         let understands =
-            |node: &NodeId| self.cluster.view().get(node).is_some_and(|it| it.info.feature_level >= FLOWS_LEVEL);
+            |node: &NodeId| self.base.cluster.view().get(node).is_some_and(|it| it.info.feature_level >= FLOWS_LEVEL);
         for (job, with_files) in needed {
-            if let Some(owner) = self.cluster.ring().owner(self.replica.records().partition_of(job)).filter(understands)
+            if let Some(owner) =
+                self.base.cluster.ring().owner(self.base.replica.records().partition_of(job)).filter(understands)
             {
                 by_owner.entry((owner, with_files)).or_default().push(job);
             }
         }
         for ((owner, with_files), jobs) in by_owner {
             for jobs in jobs.chunks(MAX_KEPT_FILES) {
-                if owner == self.cluster.id() {
+                if owner == self.base.cluster.id() {
                     self.handle_keep_jobs(jobs, with_files);
                 } else {
-                    self.replica.send(&self.cluster, owner, Message::KeepJobs { jobs: jobs.to_vec(), with_files });
+                    self.base.replica.send(
+                        &self.base.cluster,
+                        owner,
+                        Message::KeepJobs { jobs: jobs.to_vec(), with_files },
+                    );
                 }
             }
         }
@@ -99,32 +107,34 @@ impl Peer {
 
     /// Notes jobs that must be kept.
     pub(crate) fn handle_keep_jobs(&mut self, jobs: &[ObjectId], with_files: bool) {
-        let is_job = |job: &&ObjectId| self.replica.records().get(**job).is_some_and(|held| !held.summary.is_file());
+        let is_job =
+            |job: &&ObjectId| self.base.replica.records().get(**job).is_some_and(|held| !held.summary.is_file());
         self.needed_jobs.to_keep.extend(jobs.iter().filter(is_job).map(|job| (*job, with_files)));
     }
 
     /// Keeps one of the noted jobs for longer, if half of its time has passed. Returns `false` if none is left.
     pub(super) fn keep_next_job(&mut self, now: Now) -> bool {
         let Some((job, with_files)) = self.needed_jobs.to_keep.pop_first() else { return false };
-        let Some(record) = self.replica.records().get(job).map(|held| held.record()) else { return true };
-        self.count_work(job);
-        let retention = record.spec().ttl.unwrap_or(self.cluster.config().retention);
+        let Some(record) = self.base.replica.records().get(job).map(|held| held.record()) else { return true };
+        self.base.count_work(job);
+        let retention = record.spec().ttl.unwrap_or(self.base.cluster.config().retention);
         let keep = retention.max(MIN_KEEP);
-        let (half, until) = (self.cluster.clock().latest(now) + keep / 2, self.cluster.clock().latest(now) + keep);
+        let (half, until) =
+            (self.base.cluster.clock().latest(now) + keep / 2, self.base.cluster.clock().latest(now) + keep);
         let expires_soon = |hour: u32| hour < half.hour();
         if record.is_removed() && (with_files || record.submission.task_of.is_some()) {
             // The other job was submitted on the other side of a network partition.
             self.keep_files(
                 now,
                 record.file_layers().iter().map(|file| file.id).collect(),
-                self.cluster.clock().latest(now) + self.cluster.config().file_retention,
+                self.base.cluster.clock().latest(now) + self.base.cluster.config().file_retention,
                 false,
             );
         }
         if with_files && record.has_tasks() {
             // The files of an array are those of its tasks, and of the array that it retries.
             let tasks = JobIdPrefix { low: job.of_task(0), high: job.of_task(u32::MAX), task: None };
-            let tasks = self.replica.records().with_prefix(tasks);
+            let tasks = self.base.replica.records().with_prefix(tasks);
             let expiring =
                 tasks.filter(|(_, held)| record.is_removed() || held.summary.expires_hour().is_some_and(expires_soon));
             self.needed_jobs.to_keep.extend(expiring.map(|(task, _)| (task, false)));
@@ -132,7 +142,7 @@ impl Peer {
         }
         let lacks_time = !record.is_final() && retention < keep && record.kept_until < Some(half);
         if record.expires_hour().is_some_and(expires_soon) || lacks_time {
-            self.replica.keep_job(&self.cluster, now, &record, until);
+            self.base.replica.keep_job(&self.base.cluster, now, &record, until);
         }
         true
     }

@@ -74,15 +74,15 @@ impl Peer {
     pub(super) fn ask_for_agreement(&mut self, now: Now) {
         let mut ready = Vec::new();
         let mut lookups = Lookups::default();
-        let submitting = self.client_requests.submitting();
-        let weight_of = |job| self.replica.records().get(job).map_or(0, |held| held.weight());
-        for job in self.agreement.begin_round(now.moment, self.replica.records().to_seal(), weight_of) {
-            let is_due =
-                !submitting.contains(&job) && self.cluster.decides_for(self.replica.records().partition_of(job));
-            let Some(held) = self.replica.records().get(job).filter(|_| is_due) else {
+        let submitting = self.base.client_requests.submitting();
+        let weight_of = |job| self.base.replica.records().get(job).map_or(0, |held| held.weight());
+        for job in self.agreement.begin_round(now.moment, self.base.replica.records().to_seal(), weight_of) {
+            let is_due = !submitting.contains(&job)
+                && self.base.cluster.decides_for(self.base.replica.records().partition_of(job));
+            let Some(held) = self.base.replica.records().get(job).filter(|_| is_due) else {
                 continue;
             };
-            let others = match self.cluster.has_bug(Bug::SealWithoutAsking) {
+            let others = match self.base.cluster.has_bug(Bug::SealWithoutAsking) {
                 true => Some(BTreeSet::new()),
                 false if lookups.ended_arrays.get(&job.without_task_number()) == Some(&false) => None,
                 false => self.nodes_that_must_agree(&held.record(), &mut lookups),
@@ -94,9 +94,9 @@ impl Peer {
             unreported.iter().for_each(|record| self.remind_ranks(record));
         }
         for (node, question) in
-            self.agreement.take_questions(now.moment + self.cluster.config().timing.resend_after * 4)
+            self.agreement.take_questions(now.moment + self.base.cluster.config().timing.resend_after * 4)
         {
-            self.replica.send(&self.cluster, node, question);
+            self.base.replica.send(&self.base.cluster, node, question);
         }
         for job in ready {
             self.seal(now, job);
@@ -107,9 +107,9 @@ impl Peer {
     /// one of these nodes is down, an outcome was not reported, the submission has a field that this version does not
     /// know, a hook is missing, or the array of the task, or a task of the array, can still change.
     fn nodes_that_must_agree(&self, record: &Job, lookups: &mut Lookups) -> Option<BTreeSet<NodeId>> {
-        let view = self.cluster.view();
+        let view = self.base.cluster.view();
         let waived = |node: NodeId| view.get(&node).is_none_or(|member| member.state == MemberState::Left);
-        let may_report = |node: NodeId| !waived(node) && !self.cluster.is_away(node);
+        let may_report = |node: NodeId| !waived(node) && !self.base.cluster.is_away(node);
         let is_unknown = record.submission.first_unknown().is_some();
         if is_unknown || record.owes_hooks() || record.unreported_nodes().any(may_report) {
             return None;
@@ -117,7 +117,7 @@ impl Peer {
         // The tasks of an array expire after it has ended, because its owner would create them again.
         let mut array_has_ended = |array: ObjectId| {
             *lookups.ended_arrays.entry(record.id.without_task_number()).or_insert_with(|| {
-                let held = self.replica.records().get(array);
+                let held = self.base.replica.records().get(array);
                 held.is_none_or(|held| held.state().is_terminal() || held.record().spec().schedule.is_some())
             })
         };
@@ -126,37 +126,40 @@ impl Peer {
         {
             return None;
         }
-        let partition = self.replica.records().partition_of(record.id);
-        let holders =
-            lookups.holders.entry(partition).or_insert_with(|| self.cluster.membership().holders(partition).collect());
+        let partition = self.base.replica.records().partition_of(record.id);
+        let holders = lookups
+            .holders
+            .entry(partition)
+            .or_insert_with(|| self.base.cluster.membership().holders(partition).collect());
         let executors = record.attempts.values().flat_map(|attempt| attempt.nodes());
         let listed = record.submission.preference_list.iter().chain(holders.iter()).copied();
         let mut others: BTreeSet<NodeId> = self
+            .base
             .cluster
             .ring()
             .all_replicas(partition)
             .chain(listed)
             .chain([record.submission.coordinator])
-            .chain(self.replica.unlisted_holders().holders(partition))
+            .chain(self.base.replica.unlisted_holders().holders(partition))
             .chain(executors)
-            .filter(|node| *node != self.cluster.id() && !waived(*node))
+            .filter(|node| *node != self.base.cluster.id() && !waived(*node))
             .collect();
-        if others.iter().any(|node| self.cluster.is_away(*node)) {
+        if others.iter().any(|node| self.base.cluster.is_away(*node)) {
             // A large cluster relies on the gossip of the members that are alive. Asking all would cost too much.
-            let is_small = self.cluster.scale().is_small();
+            let is_small = self.base.cluster.scale().is_small();
             let asked = full_time_members(view).filter(|member| is_small || member.state != MemberState::Alive);
             others.extend(asked.map(|member| member.info.node));
-            others.retain(|node| *node != self.cluster.id() && !self.cluster.is_away(*node));
+            others.retain(|node| *node != self.base.cluster.id() && !self.base.cluster.is_away(*node));
         }
-        others.iter().all(|node| self.cluster.is_live(*node)).then_some(others)
+        others.iter().all(|node| self.base.cluster.is_live(*node)).then_some(others)
     }
 
     /// Whether an array or a schedule can be sealed: all its tasks are sealed, and its record has their present states.
     fn is_array_complete(&self, array: &Job) -> bool {
         if array.spec().schedule.is_some() {
-            return !self.replica.records().has_unsealed_tasks(array.id);
+            return !self.base.replica.records().has_unsealed_tasks(array.id);
         }
-        let tasks = self.replica.records().task_counts(array.id);
+        let tasks = self.base.replica.records().task_counts(array.id);
         let has_counted = array.tasks.as_ref().is_some_and(|stored| {
             if have_expired(&stored.tasks, &tasks) {
                 return true;
@@ -165,14 +168,14 @@ impl Peer {
             (stored.tasks.succeeded, stored.tasks.failed, stored.tasks.cancelled)
                 == (tasks.succeeded, tasks.failed, tasks.cancelled.saturating_add(uncreated))
         });
-        has_counted && !self.replica.records().has_unsealed_tasks(array.id)
+        has_counted && !self.base.replica.records().has_unsealed_tasks(array.id)
     }
 
     /// Sends the record of an ended job to the ranks that have not reported. They may never have heard of their round.
     fn remind_ranks(&mut self, record: &Job) {
         for executor in record.live_executors() {
-            if executor.node != self.cluster.id() && self.cluster.is_live(executor.node) {
-                self.replica.push_once(record.id, executor.node);
+            if executor.node != self.base.cluster.id() && self.base.cluster.is_live(executor.node) {
+                self.base.replica.push_once(record.id, executor.node);
             }
         }
     }
@@ -182,26 +185,26 @@ impl Peer {
     /// - It knows of no other node that may hold a copy and has not gossiped this yet.
     /// - It is not the coordinator of an unanswered submit of the job.
     pub(crate) fn handle_check(&mut self, from: NodeId, round: u64, versions: &[(ObjectId, Version)]) {
-        let submitting = self.client_requests.submitting();
+        let submitting = self.base.client_requests.submitting();
         let mut has_unlisted_holder: BTreeMap<Partition, bool> = BTreeMap::new();
         let same = versions
             .iter()
             .map(|(job, version)| {
-                let partition = self.replica.records().partition_of(*job);
-                let agrees = match self.replica.records().get(*job) {
-                    Some(held) => held.version == *version && !self.replica.expects_blobs(*job),
-                    None => !self.cluster.ring().should_keep(self.cluster.id(), partition),
+                let partition = self.base.replica.records().partition_of(*job);
+                let agrees = match self.base.replica.records().get(*job) {
+                    Some(held) => held.version == *version && !self.base.replica.expects_blobs(*job),
+                    None => !self.base.cluster.ring().should_keep(self.base.cluster.id(), partition),
                 };
                 let has_unlisted_holder =
                     has_unlisted_holder.entry(partition).or_insert_with(|| self.knows_unlisted_holder(partition, from));
                 // An older copy must not return from the disk either.
                 agrees
-                    && self.replica.storage_queue().is_stored(*job)
+                    && self.base.replica.storage_queue().is_stored(*job)
                     && !submitting.contains(job)
                     && !*has_unlisted_holder
             })
             .collect();
-        self.replica.send(&self.cluster, from, Message::Checked { round, same });
+        self.base.replica.send(&self.base.cluster, from, Message::Checked { round, same });
     }
 
     /// Returns whether a node may hold records of the partition without the asker knowing it:
@@ -211,19 +214,24 @@ impl Peer {
     ///   contains the exchanges from before the restart.
     fn knows_unlisted_holder(&self, partition: Partition, asker: NodeId) -> bool {
         let is_silent = |member: &Member| match member.state {
-            MemberState::Suspect | MemberState::Down => !self.cluster.is_away(member.info.node),
+            MemberState::Suspect | MemberState::Down => !self.base.cluster.is_away(member.info.node),
             MemberState::Alive | MemberState::Left => false,
         };
-        let view = self.cluster.view();
-        self.replica.unlisted_holders().holders(partition).any(|node| node != asker && !self.cluster.is_away(node))
+        let view = self.base.cluster.view();
+        self.base
+            .replica
+            .unlisted_holders()
+            .holders(partition)
+            .any(|node| node != asker && !self.base.cluster.is_away(node))
             || view.values().any(|member| is_silent(member) && member.info.held_partitions.contains(partition))
     }
 
     pub(crate) fn handle_checked(&mut self, now: Now, from: NodeId, round: u64, same: &[bool]) {
-        let (mut lookups, submitting) = (Lookups::default(), self.client_requests.submitting());
+        let (mut lookups, submitting) = (Lookups::default(), self.base.client_requests.submitting());
         for ((job, version), same) in self.agreement.handle_answer(from, round).into_iter().zip(same) {
-            let partition = self.replica.records().partition_of(job);
-            let Some(held) = self.replica.records().get(job).filter(|held| held.version == version && !held.is_final())
+            let partition = self.base.replica.records().partition_of(job);
+            let Some(held) =
+                self.base.replica.records().get(job).filter(|held| held.version == version && !held.is_final())
             else {
                 self.agreement.forget(job);
                 continue;
@@ -231,15 +239,15 @@ impl Peer {
             if !same {
                 // The two copies differ, and a push makes them equal. If they were found equal, the other node waits
                 // for its disk or for a third node, and a push would not help.
-                if self.replica.targets(&self.cluster, job).contains(&from)
-                    && !self.replica.in_sync_replicas().agrees(partition, from)
+                if self.base.replica.targets(&self.base.cluster, job).contains(&from)
+                    && !self.base.replica.in_sync_replicas().agrees(partition, from)
                 {
-                    self.replica.push_once(job, from);
+                    self.base.replica.push_once(job, from);
                 }
                 continue;
             }
             self.agreement.confirm(job, version, from);
-            let is_due = !submitting.contains(&job) && self.cluster.decides_for(partition);
+            let is_due = !submitting.contains(&job) && self.base.cluster.decides_for(partition);
             let others = self.nodes_that_must_agree(&held.record(), &mut lookups).filter(|_| is_due);
             if others.is_some_and(|others| self.agreement.is_complete(job, version, &others)) {
                 self.seal(now, job);
@@ -249,46 +257,47 @@ impl Peer {
 
     fn seal(&mut self, now: Now, job: ObjectId) {
         self.agreement.forget(job);
-        let Some(record) = self.replica.records().get(job).map(|held| held.record()) else { return };
-        let keep = record.spec().ttl.unwrap_or(self.cluster.config().retention);
+        let Some(record) = self.base.replica.records().get(job).map(|held| held.record()) else { return };
+        let keep = record.spec().ttl.unwrap_or(self.base.cluster.config().retention);
         let keep_also = if self.absent_node_may_hold(now, job) {
-            self.cluster.config().cluster.forget_after.saturating_mul(EXTRA_RETENTION_FACTOR)
+            self.base.cluster.config().cluster.forget_after.saturating_mul(EXTRA_RETENTION_FACTOR)
         } else {
             Duration::ZERO
         };
-        let expires_hour = (self.cluster.clock().latest(now) + keep.saturating_add(keep_also))
+        let expires_hour = (self.base.cluster.clock().latest(now) + keep.saturating_add(keep_also))
             .max(record.kept_until.unwrap_or(Timestamp(0)))
             .hour();
-        self.counters.sealed += 1;
-        self.replica
-            .write(&self.cluster, now, job, |record, dot| record.seal(Seal { expires_hour, dot, at: now.wall }));
+        self.base.counters.sealed += 1;
+        self.base
+            .replica
+            .write(&self.base.cluster, now, job, |record, dot| record.seal(Seal { expires_hour, dot, at: now.wall }));
     }
 
     /// Returns whether a node that is no member now may hold a copy of the record. Such a node was on the preference
     /// list of the submit, was the coordinator or an executor, or held records of the partition when it was stopped or forgotten.
     fn absent_node_may_hold(&self, now: Now, job: ObjectId) -> bool {
-        let Some(held) = self.replica.records().get(job) else {
+        let Some(held) = self.base.replica.records().get(job) else {
             return false;
         };
-        let (record, view) = (held.record(), self.cluster.view());
-        let partition = self.replica.records().partition_of(job);
+        let (record, view) = (held.record(), self.base.cluster.view());
+        let partition = self.base.replica.records().partition_of(job);
         let is_absent = |node: NodeId| match view.get(&node) {
-            Some(member) if self.cluster.is_away(node) => self.may_have_unfinished_copy(member, &held),
+            Some(member) if self.base.cluster.is_away(node) => self.may_have_unfinished_copy(member, &held),
             member => member.is_none_or(|member| member.state == MemberState::Left),
         };
         let executors = record.attempts.values().flat_map(|attempt| attempt.nodes());
         let submission = &record.submission;
         let was_stopped_with_it = |member: &Member| {
             member.state == MemberState::Left
-                && !self.cluster.is_away(member.info.node)
+                && !self.base.cluster.is_away(member.info.node)
                 && member.info.held_partitions.contains(partition)
                 && (held.known_since <= member.since || submission.submitted_at <= wall_time(now, member.since))
         };
         // A part-time node creates no record, not even as the coordinator.
-        let coordinator = Some(submission.coordinator).filter(|node| !self.cluster.is_away(*node));
+        let coordinator = Some(submission.coordinator).filter(|node| !self.base.cluster.is_away(*node));
         submission.preference_list.iter().copied().chain(coordinator).chain(executors).any(is_absent)
             || view.values().any(was_stopped_with_it)
-            || self.cluster.membership().has_forgotten_a_holder(partition, held.known_since)
+            || self.base.cluster.membership().has_forgotten_a_holder(partition, held.known_since)
     }
 
     /// Returns whether an absent part-time member may have a copy in which the job has yet to end.
@@ -299,29 +308,30 @@ impl Peer {
         }
         // All tasks of an array share a partition, so a busy node holds it long after it has finished most of them.
         let silent_since =
-            self.cluster.absences().down().get(&node).map_or(member.since, |absence| absence.since.moment);
+            self.base.cluster.absences().down().get(&node).map_or(member.since, |absence| absence.since.moment);
         let has_stored_success = held.idle_since + OUTCOME_COMMIT_TIMEOUT < silent_since
             && record.attempts.values().any(|it| it.claim.executor.node == node && it.phase() == Phase::Succeeded);
-        let partition = self.replica.records().partition_of(record.id);
+        let partition = self.base.replica.records().partition_of(record.id);
         !has_stored_success
             && (member.info.held_partitions.contains(partition)
-                || self.replica.unlisted_holders().holders(partition).any(|holder| holder == node))
+                || self.base.replica.unlisted_holders().holders(partition).any(|holder| holder == node))
     }
 
     /// Deletes the sealed records that have expired by this node's clock.
     pub(super) fn expire_objects(&mut self, now: Now) {
-        if self.cluster.has_bug(Bug::DropBeforeSealed) {
-            for job in self.replica.records().to_seal().clone() {
-                self.replica.drop_record(job);
+        if self.base.cluster.has_bug(Bug::DropBeforeSealed) {
+            for job in self.base.replica.records().to_seal().clone() {
+                self.base.replica.drop_record(job);
             }
         }
-        let hour = if self.cluster.has_bug(Bug::ExpireTooEarly) { u32::MAX } else { self.cluster.horizon(now) };
-        let with_files = self.cluster.may_drop_files(now.moment);
+        let hour =
+            if self.base.cluster.has_bug(Bug::ExpireTooEarly) { u32::MAX } else { self.base.cluster.horizon(now) };
+        let with_files = self.base.cluster.may_drop_files(now.moment);
         if !with_files {
             self.sweep_expired_files(now);
         }
-        for job in self.replica.records().expired(hour, MAX_EXPIRED_PER_ROUND, with_files) {
-            self.replica.expire_record(job);
+        for job in self.base.replica.records().expired(hour, MAX_EXPIRED_PER_ROUND, with_files) {
+            self.base.replica.expire_record(job);
         }
     }
 }

@@ -20,8 +20,8 @@ impl Peer {
     pub(super) fn take_or_await_capacity(&mut self, now: Now, record: &Job, claim: Dot) -> bool {
         let job = record.id;
         if self.early_claims.contains(claim)
-            || self.dispatch(now, |dispatcher, cx| dispatcher.take_capacity(cx, record, claim))
-            || self.cluster.has_bug(Bug::ExceedCapacity)
+            || self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.take_capacity(cx, record, claim))
+            || self.base.cluster.has_bug(Bug::ExceedCapacity)
         {
             return true;
         }
@@ -38,7 +38,7 @@ impl Peer {
                 self.early_claims.remove(claim);
                 continue;
             };
-            if !self.dispatch(now, |dispatcher, cx| dispatcher.take_capacity(cx, &record, claim)) {
+            if !self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.take_capacity(cx, &record, claim)) {
                 break;
             }
             progress = true;
@@ -50,7 +50,7 @@ impl Peer {
                     self.send_start(first);
                 } else {
                     sequence.insert(0, first);
-                    self.replica.emit(Effect::StartSequence(sequence));
+                    self.base.replica.emit(Effect::StartSequence(sequence));
                 }
             }
         }
@@ -68,14 +68,14 @@ impl Peer {
             && self.is_ready_for_sequence(key)
         {
             self.early_claims.remove(claim);
-            self.dispatcher.share_capacity(job, claim, first.key.claim);
+            self.base.dispatcher.share_capacity(job, claim, first.key.claim);
             match self.prepare_pod(now, job, claim) {
                 Some(start) => {
                     // The first pod counts for the whole sequence.
-                    self.dispatcher.end_use(now.moment, job);
+                    self.base.dispatcher.end_use(now.moment, job);
                     followers.push(start);
                 }
-                None => self.dispatcher.release_capacity(claim),
+                None => self.base.dispatcher.release_capacity(claim),
             }
         }
         followers
@@ -83,7 +83,7 @@ impl Peer {
 
     /// Whether the claim is on this node's disk, and its pod needs neither a checkpoint nor a changed time limit.
     fn is_ready_for_sequence(&self, key: AttemptKey) -> bool {
-        self.replica.storage_queue().is_stored(key.job)
+        self.base.replica.storage_queue().is_stored(key.job)
             && self
                 .record_if_claimed(key)
                 .is_some_and(|record| record.checkpoint.is_none() && record.timeout() == record.spec().timeout)
@@ -95,9 +95,9 @@ impl Peer {
             return self.cancel_start(now, key, reason);
         }
         self.pods.remove(key.claim);
-        self.dispatcher.release_capacity(key.claim);
-        self.dispatcher.wake();
-        self.agenda.reconsider(key.job);
+        self.base.dispatcher.release_capacity(key.claim);
+        self.base.dispatcher.wake();
+        self.base.agenda.reconsider(key.job);
         if let Some(record) = self.record_if_claimed(key) {
             self.early_claims.put_back(now.moment, key, group_of(&record));
         }
@@ -105,11 +105,11 @@ impl Peer {
 
     /// Notes the run time of an attempt that has ended on this node.
     pub(super) fn note_end_of_task(&mut self, now: Now, key: AttemptKey) {
-        let Some(record) = self.replica.records().get(key.job).map(|held| held.record()) else { return };
+        let Some(record) = self.base.replica.records().get(key.job).map(|held| held.record()) else { return };
         if let Some(attempt) = record.attempts.get(&key.claim) {
             let group = group_of(&record);
-            self.agenda.defer(Action::CountEnd { record: Arc::clone(&record), claim: key.claim });
-            self.dispatcher.handle_outcome(now.moment, &record, attempt);
+            self.base.agenda.defer(Action::CountEnd { record: Arc::clone(&record), claim: key.claim });
+            self.base.dispatcher.handle_outcome(now.moment, &record, attempt);
             self.early_claims.handle_run_time(group, run_time(attempt).unwrap_or(Duration::MAX));
         }
     }
@@ -124,7 +124,7 @@ impl Peer {
 
     /// Returns the record of an attempt that has neither started nor ended.
     fn record_if_claimed(&self, key: AttemptKey) -> Option<Arc<Job>> {
-        let record = self.replica.records().get(key.job)?.record();
+        let record = self.base.replica.records().get(key.job)?.record();
         (record.attempts.get(&key.claim)?.outcome.phase == Phase::Claimed).then_some(record)
     }
 }

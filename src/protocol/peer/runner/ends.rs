@@ -46,10 +46,10 @@ impl Peer {
             return;
         }
         if cause == EndCause::Superseded {
-            self.replica.emit(Effect::RevokePodAccess(key));
+            self.base.replica.emit(Effect::RevokePodAccess(key));
         }
-        self.replica.emit(Effect::StopPod(key));
-        let record = self.replica.records().get(key.job).map(|held| held.record());
+        self.base.replica.emit(Effect::StopPod(key));
+        let record = self.base.replica.records().get(key.job).map(|held| held.record());
         if record.is_some_and(|record| record.spec().stop_grace.is_some() && record.stop.is_none()) {
             self.announce_stop(now, key, reason);
         }
@@ -63,7 +63,7 @@ impl Peer {
 
     /// Reports an attempt that did not run here and counts against no limit.
     pub(super) fn return_attempt(&mut self, now: Now, job: ObjectId, claim: Dot, reason: &str) {
-        self.replica.write(&self.cluster, now, job, |record, dot| {
+        self.base.replica.write(&self.base.cluster, now, job, |record, dot| {
             let (phase, at, reason) = (Phase::Returned, now.wall, reason.to_owned());
             record.advance(claim, AttemptOutcome { phase, reported_by_executor: true, dot, at, exit: None, reason });
         });
@@ -74,7 +74,7 @@ impl Peer {
     pub(super) fn report_not_started(&mut self, now: Now, key: AttemptKey) {
         let end = PodEnd::NodeCannotStart { reason: "its node was away when it should start".to_owned() };
         let ending = EndedPod { at: now.wall, end, because: "", cause: None };
-        self.replica.write(&self.cluster, now, key.job, |record, dot| {
+        self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
             let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
             record.advance(key.claim, outcome);
         });
@@ -83,7 +83,7 @@ impl Peer {
     /// Reports an attempt of an earlier run of this node as lost, with the time of its end if that is known.
     pub(super) fn report_lost_in_restart(&mut self, now: Now, key: AttemptKey, left: PodArtifacts) {
         let executor = |held: Held<'_>| Some(held.record().attempts.get(&key.claim)?.claim.executor);
-        let Some(executor) = self.replica.records().get(key.job).and_then(executor) else { return };
+        let Some(executor) = self.base.replica.records().get(key.job).and_then(executor) else { return };
         let (at, exit, reason) = match self.previous_run.end_of(executor.generation, key) {
             Some(PreviousRunEnd::KilledAt(at)) => {
                 (at, Some(Exit::KILLED), "the node stopped unexpectedly, and its pods were killed")
@@ -91,7 +91,7 @@ impl Peer {
             Some(PreviousRunEnd::EndedBefore(at)) => (at, None, "the machine was restarted"),
             None => (now.wall, None, "the node was restarted"),
         };
-        self.replica.write(&self.cluster, now, key.job, |record, dot| {
+        self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
             left.files.into_iter().for_each(|files| record.save_files(dot, key.claim, files));
             let (phase, reason) = (Phase::Lost, with_remark(reason, &left.remark));
             record.advance(key.claim, AttemptOutcome { phase, reported_by_executor: true, dot, at, exit, reason });
@@ -110,14 +110,14 @@ impl Peer {
         let follower = self.follower_number(key);
         let pod = self.pods.remove(key.claim);
         if ending.cause != Some(EndCause::NodeLost) {
-            self.dispatcher.end_use(now.moment, key.job);
+            self.base.dispatcher.end_use(now.moment, key.job);
         }
         if pod.is_some_and(|pod| !pod.services.is_empty()) {
-            self.cluster.gossip_at_once();
+            self.base.cluster.gossip_at_once();
         }
-        self.dispatcher.release_capacity(key.claim);
-        if self.cluster.has_bug(Bug::IgnoreLateReports)
-            && self.replica.records().get(key.job).is_some_and(|held| held.record().is_superseded(key.claim))
+        self.base.dispatcher.release_capacity(key.claim);
+        if self.base.cluster.has_bug(Bug::IgnoreLateReports)
+            && self.base.replica.records().get(key.job).is_some_and(|held| held.record().is_superseded(key.claim))
         {
             return;
         }
@@ -129,24 +129,26 @@ impl Peer {
             None => self.handle_end(now, key, ending, left),
         }
         self.note_end_of_task(now, key);
-        self.agenda.reconsider(key.job);
+        self.base.agenda.reconsider(key.job);
     }
 
     /// Whether a failure of this attempt would be [one while cut off](flockwork_model::attempt::Attempt::failed_cut_off).
     /// A job without any lost attempt to spare must not run again.
     pub(super) fn would_fail_cut_off(&self, key: AttemptKey) -> bool {
-        let held = self.replica.records().get(key.job).filter(|_| self.cluster.absences().may_have_other_side());
+        let held =
+            self.base.replica.records().get(key.job).filter(|_| self.base.cluster.absences().may_have_other_side());
         let Some(record) = held.map(|held| held.record()).filter(|record| record.spec().lost_limit > 0) else {
             return false;
         };
         let attempt = record.attempts.get(&key.claim);
         // After a restart, all members are suspected until they have answered.
-        if attempt.is_some_and(|it| it.claim.executor != self.cluster.me()) && self.cluster.absences().down().is_empty()
+        if attempt.is_some_and(|it| it.claim.executor != self.base.cluster.me())
+            && self.base.cluster.absences().down().is_empty()
         {
             return false;
         }
         attempt.is_some_and(|attempt| attempt.cut_off || attempt.claim.majority == Some(true))
-            || self.replica.is_from_before_cut(&self.cluster, key.job)
+            || self.base.replica.is_from_before_cut(&self.base.cluster, key.job)
     }
 }
 

@@ -21,16 +21,16 @@ impl Peer {
     }
 
     pub(super) fn note_unstored_files(&mut self, now: Now, key: AttemptKey) {
-        if self.cluster.may_write_later_fields() {
-            self.replica.write(&self.cluster, now, key.job, |record, dot| {
+        if self.base.cluster.may_write_later_fields() {
+            self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
                 record.update_attempt(dot, key.claim, |later| later.has_unstored_files = true);
             });
         }
     }
 
     pub(super) fn note_transfer(&mut self, now: Now, key: AttemptKey, transfer: Option<Transfer>) {
-        if self.cluster.may_write_later_fields() && self.follower_number(key).is_none() {
-            self.replica.write(&self.cluster, now, key.job, |record, dot| {
+        if self.base.cluster.may_write_later_fields() && self.follower_number(key).is_none() {
+            self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
                 record.update_attempt(dot, key.claim, |later| {
                     later.transfer = Some((later.transfer.map_or(1, |(count, _)| count + 1), transfer));
                 });
@@ -45,7 +45,7 @@ impl Peer {
         directory: Option<FileRef>,
         is_behind: bool,
     ) {
-        self.replica.write(&self.cluster, now, key.job, |record, dot| {
+        self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
             record.update_attempt(dot, key.claim, |later| {
                 let known = later.checkpoint_files.unwrap_or_default();
                 let files = CheckpointFiles { directory: directory.or(known.directory), is_behind, ..known };
@@ -61,8 +61,8 @@ impl Peer {
         if self.follower_number(key).is_some() {
             return;
         }
-        let has_field = self.cluster.may_write_later_fields();
-        self.replica.write(&self.cluster, now, key.job, |record, dot| {
+        let has_field = self.base.cluster.may_write_later_fields();
+        self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
             let running = record.attempts.get(&key.claim).filter(|attempt| attempt.outcome.phase == Phase::Running);
             if let Some(outcome) = running.map(|attempt| AttemptOutcome::clone(&attempt.outcome)) {
                 record.advance(key.claim, AttemptOutcome { dot, reason: format!("{STOPPING_PREFIX}{why}"), ..outcome });
@@ -78,8 +78,8 @@ impl Peer {
 
     /// Announces a durable save. It also replaces the checkpoints of the attempts that can save no more.
     pub(super) fn announce_save(&mut self, key: AttemptKey, save: Save) {
-        let Some(record) = self.replica.records().get(key.job).map(|held| held.record()) else { return };
-        if lowest_level_of_all(self.cluster.view()) < STORAGE_LEVEL {
+        let Some(record) = self.base.replica.records().get(key.job).map(|held| held.record()) else { return };
+        if lowest_level_of_all(self.base.cluster.view()) < STORAGE_LEVEL {
             return;
         }
         let is_newest =
@@ -88,7 +88,7 @@ impl Peer {
             is_newest && **claim != key.claim && !it.is_live() && it.outcome.reported_by_executor
         });
         for save in ended.map(|(claim, _)| Save::last(*claim, SaveKind::Checkpoint)).chain([save]) {
-            self.tell_all(&Message::DurableSave { save });
+            self.base.tell_all(&Message::DurableSave { save });
         }
     }
 }

@@ -21,14 +21,14 @@ impl Peer {
         match event {
             PodEvent::Postponed { key } => self.handle_postponed_pod(now, key),
             PodEvent::Started { key, at } => {
-                self.counters.started += 1;
-                self.dispatcher.handle_program_start(now.moment, key.job);
+                self.base.counters.started += 1;
+                self.base.dispatcher.handle_program_start(now.moment, key.job);
                 self.release_start_checkpoint(key);
                 if self.follower_number(key).is_none() {
                     let remark = self.pods.start_note(key.claim);
                     let continues = self.pods.get(key.claim).and_then(|pod| pod.continues);
-                    let continues = continues.filter(|_| self.cluster.may_write_later_fields());
-                    self.replica.write(&self.cluster, now, key.job, |record, dot| {
+                    let continues = continues.filter(|_| self.base.cluster.may_write_later_fields());
+                    self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
                         record.start_with_note(dot, key.claim, at, remark);
                         if continues.is_some() && !record.spec().files_out.is_empty() {
                             record.update_attempt(dot, key.claim, |later| later.continues = continues);
@@ -75,7 +75,7 @@ impl Peer {
 
     /// The longest time that a pod of this node asks for between SIGTERM and SIGKILL.
     pub fn longest_stop_grace(&self) -> Duration {
-        let records = self.pods.iter().filter_map(|key| self.replica.records().get(key.job));
+        let records = self.pods.iter().filter_map(|key| self.base.replica.records().get(key.job));
         records.filter_map(|held| held.record().spec().stop_grace).max().unwrap_or_default()
     }
 }

@@ -61,19 +61,20 @@ impl Peer {
             return;
         }
         for (claim, job) in self.own_ranks.ranks.iter().map(|(claim, own)| (*claim, own.job)).collect::<Vec<_>>() {
-            let is_known = self.replica.records().get(job).is_some_and(|held| held.record().round(claim).is_some());
+            let is_known =
+                self.base.replica.records().get(job).is_some_and(|held| held.record().round(claim).is_some());
             if is_known {
-                self.agenda.reconsider(job);
+                self.base.agenda.reconsider(job);
             } else if self.own_ranks.ranks.remove(&claim).is_some_and(|own| own.held.is_some()) {
                 // A seal without this round has replaced the record.
                 self.release_start_checkpoint(AttemptKey { job, claim });
                 self.pods.remove(claim);
             } else if self.pods.get(claim).is_some() {
                 self.end_pod(now, AttemptKey { job, claim }, EndCause::Superseded);
-                self.replica.emit(Effect::ReleaseRank { key: AttemptKey { job, claim }, files: Vec::new() });
+                self.base.replica.emit(Effect::ReleaseRank { key: AttemptKey { job, claim }, files: Vec::new() });
             }
             if !is_known && self.pods.get(claim).is_none() {
-                self.dispatcher.release_capacity(claim);
+                self.base.dispatcher.release_capacity(claim);
             }
         }
         self.own_ranks.review_at = (!self.own_ranks.ranks.is_empty()).then_some(now.moment + REVIEW_INTERVAL);
@@ -81,8 +82,8 @@ impl Peer {
 
     /// Carries out the next action for the rank of this node in the attempt `claim`, if it has one.
     pub(super) fn reconcile_rank(&mut self, now: Now, job: ObjectId, claim: Dot) {
-        let Some(record) = self.replica.records().get(job).map(|held| held.record()) else { return };
-        let Some((round, number)) = record.round(claim).and_then(|it| Some((it, it.rank_on(self.cluster.id())?)))
+        let Some(record) = self.base.replica.records().get(job).map(|held| held.record()) else { return };
+        let Some((round, number)) = record.round(claim).and_then(|it| Some((it, it.rank_on(self.base.cluster.id())?)))
         else {
             return;
         };
@@ -93,12 +94,12 @@ impl Peer {
         if pod == PodState::None && (number == 0 || rank.reported.is_some() || record.is_final()) {
             self.own_ranks.ranks.remove(&claim);
             if number > 0 {
-                self.dispatcher.release_capacity(claim);
+                self.base.dispatcher.release_capacity(claim);
             }
             return;
         }
-        if rank.executor != self.cluster.me() {
-            self.replica.write(&self.cluster, now, job, |record, dot| {
+        if rank.executor != self.base.cluster.me() {
+            self.base.replica.write(&self.base.cluster, now, job, |record, dot| {
                 record.change_rank(dot, claim, number, |rank| {
                     rank.note_end(lost(now.wall, "the node was restarted".to_owned()));
                     rank.reported = Some(dot);
@@ -110,18 +111,18 @@ impl Peer {
         let own = self.own_ranks.entry(now.moment, key);
         let (known_since, is_held, has_exited) = (own.known_since, own.held.is_some(), own.has_exited);
         let context = RankContext {
-            view: self.cluster.view(),
-            absences: self.cluster.absences(),
+            view: self.base.cluster.view(),
+            absences: self.base.cluster.absences(),
             known_since,
             pod,
             is_held,
             has_exited,
         };
         let mut action = rank_decides(now.moment, &record, claim, number, &context);
-        if self.cluster.has_bug(Bug::StartRankAlone) && is_held && matches!(action, RankAction::Wait) {
+        if self.base.cluster.has_bug(Bug::StartRankAlone) && is_held && matches!(action, RankAction::Wait) {
             action = RankAction::Start;
         }
-        if self.cluster.has_bug(Bug::OutliveRound) && pod == PodState::Running && action == RankAction::Stop {
+        if self.base.cluster.has_bug(Bug::OutliveRound) && pod == PodState::Running && action == RankAction::Stop {
             action = RankAction::Wait;
         }
         self.carry_out(now, key, round, number, action);
@@ -132,8 +133,8 @@ impl Peer {
         match action {
             RankAction::Wait => {}
             RankAction::Reserve | RankAction::Prepare => {
-                let Some(record) = self.replica.records().get(job).map(|held| held.record()) else { return };
-                if !self.cluster.takes_jobs() {
+                let Some(record) = self.base.replica.records().get(job).map(|held| held.record()) else { return };
+                if !self.base.cluster.takes_jobs() {
                     self.cancel_start(now, key, NO_NEW_WORK);
                 } else if !self.take_or_await_capacity(now, &record, claim) {
                     self.cancel_start(now, key, NO_FREE_CAPACITY);
@@ -144,12 +145,12 @@ impl Peer {
             RankAction::Start => {
                 if let Some(start) = self.own_ranks.entry(now.moment, key).held.take() {
                     self.send_start(start);
-                    self.agenda.reconsider_all(round.is_broken().then_some(job));
+                    self.base.agenda.reconsider_all(round.is_broken().then_some(job));
                 }
             }
             // A stop would cancel the start, and only this pod collects the output of the rank that has failed.
             RankAction::Stop
-                if number == 0 && round.has_failure() && self.replica.storage_queue().is_about_to_start(key) => {}
+                if number == 0 && round.has_failure() && self.base.replica.storage_queue().is_about_to_start(key) => {}
             RankAction::Stop => {
                 let is_held = self.own_ranks.entry(now.moment, key).held.take().is_some();
                 match self.pods.state(claim) {
@@ -174,12 +175,12 @@ impl Peer {
                 self.cancel_start(now, key, reason);
             }
             RankAction::AnnounceStop => {
-                self.replica.write(&self.cluster, now, job, |record, dot| {
+                self.base.replica.write(&self.base.cluster, now, job, |record, dot| {
                     record.change_rank(dot, claim, number, |it| it.is_stopping = true)
                 });
             }
             RankAction::MarkLost(ranks) => {
-                self.replica.write(&self.cluster, now, job, |record, dot| {
+                self.base.replica.write(&self.base.cluster, now, job, |record, dot| {
                     for (other, reason) in ranks {
                         record.change_rank(dot, claim, other, |rank| rank.note_end(lost(now.wall, reason)));
                     }
@@ -190,10 +191,10 @@ impl Peer {
                     let left = round.ranks.iter().enumerate().filter(|_| number == 0);
                     let files = left.filter_map(|(other, rank)| Some((other, rank.files?))).collect();
                     if number == 0 {
-                        self.replica.emit(Effect::ReleaseRank { key, files });
+                        self.base.replica.emit(Effect::ReleaseRank { key, files });
                     } else {
                         // The start of an idle pod may still wait for the disk.
-                        self.replica.emit_when_stored(Effect::ReleaseRank { key, files });
+                        self.base.replica.emit_when_stored(Effect::ReleaseRank { key, files });
                     }
                 }
             }
@@ -202,16 +203,16 @@ impl Peer {
 
     /// Keeps the start of a rank's pod until all ranks are ready, and writes that this one is.
     pub(super) fn hold_rank(&mut self, now: Now, round: &Round, start: PodStart, checkpoint: Option<&Checkpoint>) {
-        let (key, Some(number)) = (start.key, round.rank_on(self.cluster.id())) else { return };
+        let (key, Some(number)) = (start.key, round.rank_on(self.base.cluster.id())) else { return };
         let hosts = round.ranks.iter().map(|rank| {
             let node = rank.executor.node;
-            let name = self.cluster.view().get(&node).map_or_else(|| node.to_string(), |it| it.info.name.clone());
+            let name = self.base.cluster.view().get(&node).map_or_else(|| node.to_string(), |it| it.info.name.clone());
             Host { node, name, address: rank.address.clone() }
         });
         let rank = RankStart { number, port: port_of(key.job, start.number), hosts: hosts.collect() };
         self.own_ranks.entry(now.moment, key).held = Some(PodStart { rank: Some(Arc::new(rank)), ..start });
         let ready = Some(Ready::with(checkpoint));
-        self.replica.write(&self.cluster, now, key.job, |record, dot| {
+        self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
             record.change_rank(dot, key.claim, number, |rank| rank.ready = ready)
         });
     }
@@ -221,7 +222,9 @@ impl Peer {
         self.pods
             .get(key.claim)
             .map(|pod| pod.rank)
-            .or_else(|| self.replica.records().get(key.job)?.record().round(key.claim)?.rank_on(self.cluster.id()))
+            .or_else(|| {
+                self.base.replica.records().get(key.job)?.record().round(key.claim)?.rank_on(self.base.cluster.id())
+            })
             .filter(|number| *number > 0)
     }
 
@@ -229,11 +232,11 @@ impl Peer {
     pub(super) fn handle_exit_of_first_rank(&mut self, now: Now, key: AttemptKey, end: PodEnd) {
         self.own_ranks.entry(now.moment, key).has_exited = true;
         let ending @ EndedPod { cause, .. } = self.ended_pod(key, now.wall, end);
-        self.replica.write(&self.cluster, now, key.job, |record, dot| {
+        self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
             let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
             record.change_rank(dot, key.claim, 0, |rank| rank.note_end(end_of_rank(&outcome, cause)));
         });
-        self.agenda.reconsider(key.job);
+        self.base.agenda.reconsider(key.job);
     }
 
     /// Writes the end of a rank above 0.
@@ -249,8 +252,8 @@ impl Peer {
         let remark = if result.is_some() { "its result is dropped: only rank 0 has one".to_owned() } else { remark };
         let cause = ending.cause;
         let concerns_attempt = matches!(cause, Some(EndCause::OutOfMemory | EndCause::Preemption))
-            && self.cluster.may_write_later_fields();
-        self.replica.write(&self.cluster, now, key.job, |record, dot| {
+            && self.base.cluster.may_write_later_fields();
+        self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
             if concerns_attempt {
                 record.update_attempt(dot, key.claim, |later| later.rank_cause = later.rank_cause.or(cause));
             }
@@ -261,7 +264,7 @@ impl Peer {
             });
         });
         // Rank 0 may not have read all of the output yet.
-        self.replica.emit(Effect::ReleaseLog { key, has_tails: false });
+        self.base.replica.emit(Effect::ReleaseLog { key, has_tails: false });
     }
 }
 

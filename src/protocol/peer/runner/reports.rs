@@ -38,19 +38,19 @@ impl Peer {
             | PodReport::Result { answer, .. }
                 if is_follower =>
             {
-                self.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::OtherRank) });
+                self.base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::OtherRank) });
             }
             // The job shows the progress and the log of rank 0, which has the output of all ranks.
             PodReport::Progress(_) | PodReport::Output { .. } if is_follower => {}
             PodReport::Exited(end) => self.handle_exit_of_first_rank(now, key, end),
             PodReport::Checkpoint { answer, blob, .. } | PodReport::Result { answer, blob, .. }
-                if !self.replica.may_store_blob(key.job, blob.size()) =>
+                if !self.base.replica.may_store_blob(key.job, blob.size()) =>
             {
-                self.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::NoSpace) });
+                self.base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::NoSpace) });
             }
             PodReport::Progress(progress) => {
                 if progress.validate().is_ok() && !self.is_stale(key) {
-                    self.replica.write(&self.cluster, now, key.job, |record, dot| {
+                    self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
                         record.report_progress(dot, key.claim, progress)
                     });
                 }
@@ -64,7 +64,7 @@ impl Peer {
             }
             PodReport::Result { answer, serial, blob } => {
                 if self.is_over(key) {
-                    self.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
+                    self.base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
                 } else {
                     self.save_result(now, key, answer, serial, blob);
                 }
@@ -73,17 +73,17 @@ impl Peer {
             PodReport::Services(services) => {
                 if let Some(pod) = self.pods.get_mut(key.claim) {
                     pod.services = services;
-                    self.cluster.gossip_at_once();
+                    self.base.cluster.gossip_at_once();
                 }
             }
             PodReport::Output { at, tails: contents } => {
-                if !self.is_over(key) && self.replica.may_store_blob(key.job, 0) {
+                if !self.is_over(key) && self.base.replica.may_store_blob(key.job, 0) {
                     let tails = self.without_new_fields(contents.references(Some(at)));
-                    self.replica.keep_own_blobs(&self.cluster, now, contents.into_blobs());
-                    self.replica.write(&self.cluster, now, key.job, |record, dot| {
+                    self.base.replica.keep_own_blobs(&self.base.cluster, now, contents.into_blobs());
+                    self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
                         record.save_result_and_tails(dot, key.claim, None, tails)
                     });
-                    self.replica.drop_unreferenced_blobs();
+                    self.base.replica.drop_unreferenced_blobs();
                 }
             }
         }
@@ -91,28 +91,28 @@ impl Peer {
 
     fn save_result(&mut self, now: Now, key: AttemptKey, answer: u64, serial: u64, blob: Blob) {
         let result = ResultRef::posted(serial, blob.reference());
-        self.replica.keep_own_blobs(&self.cluster, now, [blob]);
-        self.replica.write(&self.cluster, now, key.job, |record, dot| {
+        self.base.replica.keep_own_blobs(&self.base.cluster, now, [blob]);
+        self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
             record.save_result_and_tails(dot, key.claim, Some(result), LogTails::default());
         });
-        self.replica.drop_unreferenced_blobs();
-        self.replica.answer_when_copied(&self.cluster, now, key.job, answer);
+        self.base.replica.drop_unreferenced_blobs();
+        self.base.replica.answer_when_copied(&self.base.cluster, now, key.job, answer);
     }
 
     fn save_checkpoint(&mut self, now: Now, key: AttemptKey, answer: u64, work: SavedWork) {
         if self.is_stale(key) {
-            return self.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
+            return self.base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
         }
         let SavedWork { serial, at, blob, stored } = work;
         let resumed = self.pods.get(key.claim).and_then(|pod| pod.resumed);
-        let record = self.replica.unpack_cached(key.job).map(|held| held.record());
+        let record = self.base.replica.unpack_cached(key.job).map(|held| held.record());
         let Some(claim) = record.as_ref().and_then(|record| record.attempts.get(&key.claim)) else {
-            return self.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
+            return self.base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
         };
         // The pod may have started with a newer checkpoint than the one known at the claim.
         let chain = claim.claim.chain().max(resumed.map_or(0, |chain| chain.saturating_add(1)));
         // An attempt that outlasts a rival saves above the rival's checkpoints.
-        let awaited = self.replica.awaited_checkpoint(key.job);
+        let awaited = self.base.replica.awaited_checkpoint(key.job);
         let known = awaited.into_iter().chain(record.as_ref().and_then(|record| record.checkpoint()));
         let above = known.map(|known| known.chain.saturating_add(u32::from(known.claim != key.claim)));
         let chain = above.filter(|_| claim.is_protected()).fold(chain, u32::max);
@@ -120,38 +120,40 @@ impl Peer {
         let checkpoint = Checkpoint {
             chain,
             number: claim.number,
-            node: self.cluster.id(),
+            node: self.base.cluster.id(),
             serial,
             claim: key.claim,
             blob: blob.reference(),
             saved_at: at,
             stored,
         };
-        self.replica.keep_own_blobs(&self.cluster, now, [blob]);
+        self.base.replica.keep_own_blobs(&self.base.cluster, now, [blob]);
         let mut is_newest = false;
-        self.replica
-            .write(&self.cluster, now, key.job, |record, dot| is_newest = record.save_checkpoint(dot, checkpoint));
-        self.replica.drop_unreferenced_blobs();
+        self.base
+            .replica
+            .write(&self.base.cluster, now, key.job, |record, dot| is_newest = record.save_checkpoint(dot, checkpoint));
+        self.base.replica.drop_unreferenced_blobs();
         if !is_newest {
-            return self.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Overtaken) });
+            return self.base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Overtaken) });
         }
         if let Some(pod) = self.pods.get_mut(key.claim) {
             pod.saved_at = now.moment;
         }
-        self.replica.answer_when_copied(&self.cluster, now, key.job, answer);
+        self.base.replica.answer_when_copied(&self.base.cluster, now, key.job, answer);
     }
 
     /// Removes the order of the outputs while a node of version 0.1.0 is a member. That version would drop the field
     /// from its copy, and the copies would never become equal.
     fn without_new_fields(&self, tails: LogTails) -> LogTails {
-        let is_known = lowest_level(self.cluster.view()) >= OUTPUT_ORDER_LEVEL;
+        let is_known = lowest_level(self.base.cluster.view()) >= OUTPUT_ORDER_LEVEL;
         LogTails { order: tails.order.filter(|_| is_known), ..tails }
     }
 
     /// Writes the outcome of a pod that has ended, with its result, log tails and usage.
     pub(super) fn handle_end(&mut self, now: Now, key: AttemptKey, mut ending: EndedPod, left: PodArtifacts) {
         let PodArtifacts { progress, mut result, tails: mut contents, usage, files, mut remark } = left;
-        let (has_output, has_space) = (!contents.references(None).is_empty(), self.replica.may_store_blob(key.job, 0));
+        let (has_output, has_space) =
+            (!contents.references(None).is_empty(), self.base.replica.may_store_blob(key.job, 0));
         if !has_space {
             contents = OutputTails::default();
             if result.take().is_some() {
@@ -161,19 +163,18 @@ impl Peer {
         }
         let tails = self.without_new_fields(contents.references(None));
         let named = result.as_ref().map(|blob| ResultRef::left(blob.reference()));
-        self.replica.keep_own_blobs(&self.cluster, now, result.into_iter().chain(contents.into_blobs()));
-        let cause = ending.cause.filter(|cause| *cause != EndCause::NodeLost && self.cluster.may_write_later_fields());
+        self.base.replica.keep_own_blobs(&self.base.cluster, now, result.into_iter().chain(contents.into_blobs()));
+        let cause =
+            ending.cause.filter(|cause| *cause != EndCause::NodeLost && self.base.cluster.may_write_later_fields());
         let moves_on = matches!(ending.end, PodEnd::CouldNotStart { .. })
-            && self
-                .replica
-                .records()
-                .get(key.job)
-                .is_some_and(|held| tries_another_node(&held.record(), self.cluster.id(), self.cluster.view()));
+            && self.base.replica.records().get(key.job).is_some_and(|held| {
+                tries_another_node(&held.record(), self.base.cluster.id(), self.base.cluster.view())
+            });
         // `write` changes nothing if the record is sealed or was dropped.
         let (mut has_tails, is_cut_off) = (false, self.would_fail_cut_off(key));
         let more_follow =
-            self.replica.records().get(key.job).is_some_and(|held| self.early_claims.is_busy_with(&held.record()));
-        self.replica.write_outcome(&self.cluster, now, key.job, more_follow, |record, dot| {
+            self.base.replica.records().get(key.job).is_some_and(|held| self.early_claims.is_busy_with(&held.record()));
+        self.base.replica.write_outcome(&self.base.cluster, now, key.job, more_follow, |record, dot| {
             has_tails = has_space;
             if let Some(progress) = progress {
                 record.report_progress(dot, key.claim, progress);
@@ -198,9 +199,9 @@ impl Peer {
                 record.note_failure_while_cut_off(dot, key.claim);
             }
         });
-        self.replica.drop_unreferenced_blobs();
+        self.base.replica.drop_unreferenced_blobs();
         if has_output {
-            self.replica.emit_when_stored(Effect::ReleaseLog { key, has_tails });
+            self.base.replica.emit_when_stored(Effect::ReleaseLog { key, has_tails });
         }
     }
 
@@ -208,7 +209,7 @@ impl Peer {
     /// has ended or continues in another attempt.
     fn is_stale(&self, key: AttemptKey) -> bool {
         let is_ours = self.pods.get(key.claim).is_some_and(|pod| pod.cause != Some(EndCause::Superseded));
-        let Some(held) = self.replica.records().get(key.job) else {
+        let Some(held) = self.base.replica.records().get(key.job) else {
             return true;
         };
         let record = held.record();
@@ -218,7 +219,7 @@ impl Peer {
     /// Returns whether the result and the log tails of the attempt are ignored. Unlike checkpoints, they are accepted
     /// after the end of the job, because the pod may have sent them before it could know.
     fn is_over(&self, key: AttemptKey) -> bool {
-        let record = self.replica.records().get(key.job).map(|held| held.record());
+        let record = self.base.replica.records().get(key.job).map(|held| held.record());
         self.pods.get(key.claim).is_none()
             || record.is_none_or(|record| record.is_final() || record.is_superseded(key.claim))
     }

@@ -90,46 +90,58 @@ impl Peer {
         }
         let is_settled = awaited.is_empty() && self.may_restart();
         let lasted = self
+            .base
             .cluster
             .enter_restart_stage(now.moment, if is_settled { RestartStage::Announced } else { RestartStage::Settling });
-        self.publish_intake();
-        let spreading =
-            self.cluster.scale().for_news(self.cluster.config().timing.gossip_interval * ANNOUNCEMENT_GOSSIP_INTERVALS);
-        let is_known = lasted >= spreading || self.cluster.view().len() == 1;
+        self.base.publish_intake();
+        let spreading = self
+            .base
+            .cluster
+            .scale()
+            .for_news(self.base.cluster.config().timing.gossip_interval * ANNOUNCEMENT_GOSSIP_INTERVALS);
+        let is_known = lasted >= spreading || self.base.cluster.view().len() == 1;
         if is_settled && is_known { Settling::Ready } else { Settling::Waits(awaited) }
     }
 
     fn shown_id(&self, job: ObjectId) -> String {
-        self.replica.records().get(job).map_or_else(|| job.to_string(), |held| held.record().shown_id())
+        self.base.replica.records().get(job).map_or_else(|| job.to_string(), |held| held.record().shown_id())
     }
 
     fn may_restart(&self) -> bool {
-        !self.cluster.is_leaving() && self.cluster.status() != Status::ReadOnly
+        !self.base.cluster.is_leaving() && self.base.cluster.status() != Status::ReadOnly
     }
 
     fn pods_to_await(&self) -> impl Iterator<Item = (AttemptKey, &'static str)> {
-        let has_older_member = lowest_level_of_all(self.cluster.view()) < RESTART_LEVEL;
+        let has_older_member = lowest_level_of_all(self.base.cluster.view()) < RESTART_LEVEL;
         self.pods.iter().filter_map(move |key| {
-            let reason =
-                match self.replica.records().get(key.job).filter(|_| self.pods.state(key.claim) == PodState::Running) {
-                    None => "it is ending",
-                    Some(_) if has_older_member => "a member with an older version would take it for lost",
-                    Some(held) => reason_to_await(held.record().spec())?,
-                };
+            let reason = match self
+                .base
+                .replica
+                .records()
+                .get(key.job)
+                .filter(|_| self.pods.state(key.claim) == PodState::Running)
+            {
+                None => "it is ending",
+                Some(_) if has_older_member => "a member with an older version would take it for lost",
+                Some(held) => reason_to_await(held.record().spec())?,
+            };
             Some((key, reason))
         })
     }
 
     /// Returns an exclusive job that another node would end while this one is silent.
     fn job_that_needs_this_vote(&self) -> Option<ObjectId> {
-        let voters = full_time_members(self.cluster.view());
-        let others =
-            voters.clone().filter(|it| it.state == MemberState::Alive && it.info.node != self.cluster.id()).count();
-        if others * 2 > voters.count() || self.cluster.view().len() == 1 {
+        let voters = full_time_members(self.base.cluster.view());
+        let others = voters
+            .clone()
+            .filter(|it| it.state == MemberState::Alive && it.info.node != self.base.cluster.id())
+            .count();
+        if others * 2 > voters.count() || self.base.cluster.view().len() == 1 {
             return None;
         }
-        self.replica.records().open().iter().copied().find(|job| {
+        self.base.replica.records().open().iter().copied().find(|job| {
             let running = self
+                .base
                 .replica
                 .records()
                 .get(*job)
@@ -141,49 +153,54 @@ impl Peer {
     /// Describes the pods of a node that is [ready](Settling::Ready). Returns `None` if something has come in between, or
     /// is not on the disk yet.
     pub fn hand_over(&self, now: Now) -> Option<CarriedPeer> {
-        if !self.may_restart() || !self.replica.storage_queue().is_settled() || self.pods_to_await().next().is_some() {
+        if !self.may_restart()
+            || !self.base.replica.storage_queue().is_settled()
+            || self.pods_to_await().next().is_some()
+        {
             return None;
         }
         let describe = |key: AttemptKey| {
             let pod = self.pods.get(key.claim)?;
             Some(CarriedPod {
                 key,
-                capacity: self.dispatcher.reservations().capacity_of(key.claim).cloned().unwrap_or_default(),
+                capacity: self.base.dispatcher.reservations().capacity_of(key.claim).cloned().unwrap_or_default(),
                 age: now.moment.since(pod.decided),
                 unsaved_for: now.moment.since(pod.saved_at),
                 resumed: pod.resumed,
                 continues: pod.continues,
                 services: pod.services.clone(),
-                timeout: pod.changed_timeout.unwrap_or(self.replica.records().get(key.job)?.record().spec().timeout),
+                timeout: pod
+                    .changed_timeout
+                    .unwrap_or(self.base.replica.records().get(key.job)?.record().spec().timeout),
             })
         };
         Some(CarriedPeer {
-            pods_since: self.cluster.info().pods_since(),
-            is_open: self.cluster.intake().is_open(),
-            is_draining: self.cluster.status() == Status::Draining
-                || self.cluster.status().is_starting() && self.cluster.intake().was_draining(),
+            pods_since: self.base.cluster.info().pods_since(),
+            is_open: self.base.cluster.intake().is_open(),
+            is_draining: self.base.cluster.status() == Status::Draining
+                || self.base.cluster.status().is_starting() && self.base.cluster.intake().was_draining(),
             pods: self.pods.iter().map(describe).collect::<Option<_>>()?,
         })
     }
 
     /// Takes over the pods of the previous start. Call this before the first effect is polled.
     pub fn adopt(&mut self, now: Now, carried: CarriedPeer) {
-        self.cluster.handle_restart(carried.is_open, carried.is_draining);
-        self.publish_intake();
+        self.base.cluster.handle_restart(carried.is_open, carried.is_draining);
+        self.base.publish_intake();
         for CarriedPod { key, capacity, age, unsaved_for, resumed, continues, services, timeout } in carried.pods {
             self.pods.start(now.moment - age, key, None, false);
-            self.dispatcher.restore_capacity(key, capacity);
+            self.base.dispatcher.restore_capacity(key, capacity);
             let Some((record, pod)) =
-                self.replica.records().get(key.job).map(|held| held.record()).zip(self.pods.get_mut(key.claim))
+                self.base.replica.records().get(key.job).map(|held| held.record()).zip(self.pods.get_mut(key.claim))
             else {
                 continue;
             };
             (pod.resumed, pod.continues, pod.services) = (resumed, continues, services);
             (pod.saved_at, pod.changed_timeout) = (now.moment - unsaved_for, Some(timeout));
             pod.is_preemptible = record.spec().preemptible;
-            self.dispatch(now, |dispatcher, cx| dispatcher.handle_start(cx, &record));
-            self.dispatcher.handle_program_start(now.moment - age, key.job);
-            self.agenda.reconsider(key.job);
+            self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.handle_start(cx, &record));
+            self.base.dispatcher.handle_program_start(now.moment - age, key.job);
+            self.base.agenda.reconsider(key.job);
         }
     }
 }

@@ -40,10 +40,10 @@ impl Peer {
     pub(crate) fn reconcile_own_attempts(&mut self, now: Now, job: ObjectId) {
         // If every executor has reported its outcome, only a pod or reserved capacity can be left. Most records need
         // not be unpacked for this check.
-        let is_at_work = || self.dispatcher.reservations().holds_any_of(job) || self.pods.runs(job);
+        let is_at_work = || self.base.dispatcher.reservations().holds_any_of(job) || self.pods.runs(job);
         let concerns =
             |held: &Held<'_>| held.summary.has_attempts() && (held.summary.has_unreported_attempts() || is_at_work());
-        let Some(record) = self.replica.records().get(job).filter(concerns).map(|held| held.record()) else {
+        let Some(record) = self.base.replica.records().get(job).filter(concerns).map(|held| held.record()) else {
             return;
         };
         self.reconcile_as_executor(now, &record);
@@ -55,32 +55,35 @@ impl Peer {
     fn reconcile_as_executor(&mut self, now: Now, record: &Job) {
         let job = record.id;
         for (claim, attempt) in &record.attempts {
-            if attempt.claim.executor.node != self.cluster.id() || self.pods.is_recovering(*claim) {
+            if attempt.claim.executor.node != self.base.cluster.id() || self.pods.is_recovering(*claim) {
                 continue;
             }
             if !attempt.is_live() && self.pods.get(*claim).is_none() {
-                self.dispatcher.release_capacity(*claim);
-                if self.cluster.info().continues(attempt.claim.executor.generation) && attempt.lost_mark().is_none() {
+                self.base.dispatcher.release_capacity(*claim);
+                if self.base.cluster.info().continues(attempt.claim.executor.generation)
+                    && attempt.lost_mark().is_none()
+                {
                     continue;
                 }
             }
             let state = self.pods.state(*claim);
             self.update_pod_timeout(record, *claim);
-            let is_cut_off = self.cluster.absences().is_cut_off() && !self.cluster.has_bug(Bug::TrustMinority);
+            let is_cut_off =
+                self.base.cluster.absences().is_cut_off() && !self.base.cluster.has_bug(Bug::TrustMinority);
             if state == PodState::Running && is_cut_off && !attempt.was_cut_off() {
-                self.replica.write(&self.cluster, now, job, |record, dot| record.note_cut_off(dot, *claim));
+                self.base.replica.write(&self.base.cluster, now, job, |record, dot| record.note_cut_off(dot, *claim));
             }
-            match executor_decides(record, *claim, attempt, self.cluster.me(), state, self.cluster.view()) {
+            match executor_decides(record, *claim, attempt, self.base.cluster.me(), state, self.base.cluster.view()) {
                 ExecutorAction::Wait => {
                     if attempt.is_live()
-                        && attempt.claim.executor == self.cluster.me()
+                        && attempt.claim.executor == self.base.cluster.me()
                         && !self.take_or_await_capacity(now, record, *claim)
-                        && self.may_decide(job)
+                        && self.base.may_decide(job)
                     {
                         self.return_attempt(now, job, *claim, NO_FREE_CAPACITY);
                     }
                 }
-                ExecutorAction::EndPod(NO_MAJORITY) if !self.cluster.absences().is_cut_off() => {}
+                ExecutorAction::EndPod(NO_MAJORITY) if !self.base.cluster.absences().is_cut_off() => {}
                 ExecutorAction::EndPod(reason) => {
                     let cause = match record.stop.as_ref().map(|stop| stop.kind) {
                         Some(StopKind::Cancelled) => EndCause::Cancel,
@@ -89,11 +92,11 @@ impl Peer {
                     };
                     self.end_pod_with_reason(now, AttemptKey { job, claim: *claim }, cause, reason);
                 }
-                _ if !self.may_decide(job) => return,
+                _ if !self.base.may_decide(job) => return,
                 ExecutorAction::Revive => {
-                    _ = self.replica.write(&self.cluster, now, job, |record, dot| record.revive(dot, *claim))
+                    _ = self.base.replica.write(&self.base.cluster, now, job, |record, dot| record.revive(dot, *claim))
                 }
-                ExecutorAction::ReportNotStarted if self.cluster.has_bug(Bug::IgnoreLateReports) => {}
+                ExecutorAction::ReportNotStarted if self.base.cluster.has_bug(Bug::IgnoreLateReports) => {}
                 ExecutorAction::ReportNotStarted => self.report_not_started(now, AttemptKey { job, claim: *claim }),
                 ExecutorAction::ReturnAttempt(reason) => self.return_attempt(now, job, *claim, reason),
                 ExecutorAction::ReportLostInRestart => {
@@ -122,10 +125,10 @@ impl Peer {
 
     pub(super) fn send_start(&mut self, start: PodStart) {
         // The pod needs only its own claim and checkpoint on disk.
-        if self.replica.storage_queue().is_stored(start.key.job) && start.checkpoint.is_none() {
-            self.replica.emit(Effect::StartPod(start));
+        if self.base.replica.storage_queue().is_stored(start.key.job) && start.checkpoint.is_none() {
+            self.base.replica.emit(Effect::StartPod(start));
         } else {
-            self.replica.emit_when_stored(Effect::StartPod(start));
+            self.base.replica.emit_when_stored(Effect::StartPod(start));
         }
     }
 
@@ -138,25 +141,31 @@ impl Peer {
         }
         // The executor has ignored a time limit that came before the pod.
         if let Some(timeout) = self.pods.get(start.key.claim).and_then(|pod| pod.changed_timeout) {
-            self.replica.emit(Effect::SetPodTimeout { key: start.key, timeout });
+            self.base.replica.emit(Effect::SetPodTimeout { key: start.key, timeout });
         }
         true
     }
 
     /// Takes the capacity for the pod of a claim, and counts the pod as running. Returns `None` if it may not start now.
     pub(super) fn prepare_pod(&mut self, now: Now, job: ObjectId, claim: Dot) -> Option<PodStart> {
-        let record = self.replica.records().get(job)?.record();
+        let record = self.base.replica.records().get(job)?.record();
         let attempt = record.attempts.get(&claim)?;
-        let startable = attempt.claim.executor == self.cluster.me()
-            && (attempt.outcome.phase == Phase::Claimed || self.cluster.has_bug(Bug::StartTwice))
-            && (self.pods.get(claim).is_none() || self.cluster.has_bug(Bug::StartTwice))
-            && executor_decides(&record, claim, attempt, self.cluster.me(), PodState::None, self.cluster.view())
-                == ExecutorAction::Wait;
+        let startable = attempt.claim.executor == self.base.cluster.me()
+            && (attempt.outcome.phase == Phase::Claimed || self.base.cluster.has_bug(Bug::StartTwice))
+            && (self.pods.get(claim).is_none() || self.base.cluster.has_bug(Bug::StartTwice))
+            && executor_decides(
+                &record,
+                claim,
+                attempt,
+                self.base.cluster.me(),
+                PodState::None,
+                self.base.cluster.view(),
+            ) == ExecutorAction::Wait;
         if !startable || !self.view_is_fresh_enough_to_start(now, &record) {
             return None;
         }
-        if !self.cluster.takes_jobs() {
-            self.dispatcher.release_capacity(claim);
+        if !self.base.cluster.takes_jobs() {
+            self.base.dispatcher.release_capacity(claim);
             self.return_attempt(now, job, claim, NO_NEW_WORK);
             return None;
         }
@@ -179,18 +188,18 @@ impl Peer {
         }
         let saved = record.checkpoint();
         let has_content = saved
-            .is_some_and(|saved| saved.stored.is_some() || !self.replica.blobs().is_missing(saved.blob.id))
-            && !self.cluster.has_bug(Bug::IgnoreCheckpoint);
+            .is_some_and(|saved| saved.stored.is_some() || !self.base.replica.blobs().is_missing(saved.blob.id))
+            && !self.base.cluster.has_bug(Bug::IgnoreCheckpoint);
         self.pods.start(now.moment, key, saved, has_content);
         if has_content {
-            self.replica.keep_for_pods(job, self.pods.unread_checkpoints(job).collect());
+            self.base.replica.keep_for_pods(job, self.pods.unread_checkpoints(job).collect());
         }
         if let Some(pod) = self.pods.get_mut(claim) {
             pod.is_preemptible = record.spec().preemptible;
-            pod.rank = record.round(claim).and_then(|round| round.rank_on(self.cluster.id())).unwrap_or(0);
+            pod.rank = record.round(claim).and_then(|round| round.rank_on(self.base.cluster.id())).unwrap_or(0);
         }
         self.update_pod_timeout(record, claim);
-        self.dispatch(now, |dispatcher, cx| dispatcher.handle_start(cx, record));
+        self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.handle_start(cx, record));
         let start = PodStart {
             key,
             number: attempt.claim.number,
@@ -211,8 +220,8 @@ impl Peer {
 
     /// Returns the GPUs that an attempt may use, or `None` if this node does not assign GPUs.
     fn gpus_of(&self, claim: Dot) -> Option<Vec<String>> {
-        let gpus = self.cluster.config().gpus.as_ref()?;
-        let used = self.dispatcher.reservations().gpus_of(claim).filter_map(|position| gpus.get(position));
+        let gpus = self.base.cluster.config().gpus.as_ref()?;
+        let used = self.base.dispatcher.reservations().gpus_of(claim).filter_map(|position| gpus.get(position));
         Some(used.map(|gpu| gpu.index.clone()).collect())
     }
 
@@ -224,8 +233,8 @@ impl Peer {
             && pod.changed_timeout.unwrap_or(record.spec().timeout) != timeout
         {
             pod.changed_timeout = Some(timeout);
-            self.dispatcher.handle_time_limit(record);
-            self.replica.emit(Effect::SetPodTimeout { key: AttemptKey { job: record.id, claim }, timeout });
+            self.base.dispatcher.handle_time_limit(record);
+            self.base.replica.emit(Effect::SetPodTimeout { key: AttemptKey { job: record.id, claim }, timeout });
         }
     }
 
@@ -235,17 +244,22 @@ impl Peer {
         if record.spec().on_partition == OnPartition::Run {
             return true;
         }
-        self.cluster.notice_pause(now);
-        self.cluster.read_membership();
-        let caught_up_after =
-            self.cluster.scale().for_news(self.cluster.config().timing.gossip_interval * VIEW_UPDATE_GOSSIP_INTERVALS);
-        let is_alone = self.cluster.view().len() == 1;
-        is_alone || self.cluster.ring().majority_since().is_some_and(|since| now.moment.since(since) >= caught_up_after)
+        self.base.cluster.notice_pause(now);
+        self.base.cluster.read_membership();
+        let caught_up_after = self
+            .base
+            .cluster
+            .scale()
+            .for_news(self.base.cluster.config().timing.gossip_interval * VIEW_UPDATE_GOSSIP_INTERVALS);
+        let is_alone = self.base.cluster.view().len() == 1;
+        is_alone
+            || self.base.cluster.ring().majority_since().is_some_and(|since| now.moment.since(since) >= caught_up_after)
     }
 
     /// Returns whether the attempt must wait because its checkpoint, or the output for a hook, is still being fetched.
     fn waits_for_checkpoint(&mut self, now: Now, record: &Job, key: AttemptKey) -> bool {
         let blob = self
+            .base
             .replica
             .awaited_checkpoint(record.id)
             .or(record.checkpoint.as_deref().map(|known| &**known))
@@ -253,7 +267,7 @@ impl Peer {
         let may_arrive = blob
             .into_iter()
             .chain(record.hook_tails().map(|tail| tail.id))
-            .any(|id| self.replica.blobs().may_arrive(id));
+            .any(|id| self.base.replica.blobs().may_arrive(id));
         self.pods.waits_for_checkpoint(now.moment, key, may_arrive)
     }
 
@@ -269,7 +283,7 @@ impl Peer {
     pub(super) fn release_start_checkpoint(&mut self, key: AttemptKey) {
         if self.pods.unread_checkpoints(key.job).next().is_some() {
             self.pods.release_checkpoint(key.claim);
-            self.replica.keep_for_pods(key.job, self.pods.unread_checkpoints(key.job).collect());
+            self.base.replica.keep_for_pods(key.job, self.pods.unread_checkpoints(key.job).collect());
         }
     }
 }
