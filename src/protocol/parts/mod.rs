@@ -5,5 +5,6 @@ pub(crate) mod base;
 pub(crate) mod cluster;
 mod quarantine;
 pub(crate) mod replica;
+pub(crate) mod retention;
 #[cfg(test)]
 mod testing;

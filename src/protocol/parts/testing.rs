@@ -3,8 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::agenda::Agenda;
+use super::base::Base;
 use super::cluster::Cluster;
 use super::replica::Replica;
+use crate::client_requests::ClientRequests;
+use crate::counters::PeerCounters;
+use crate::effect::Effect;
+use crate::placement::dispatcher::Dispatcher;
 use crate::records::Records;
 use crate::storage_queue::Outgoing;
 use flockwork_model::config::{Config, Profile};
@@ -15,6 +21,9 @@ use flockwork_model::member::{NodeInfo, Status};
 use flockwork_model::resources::{Cpus, Resources};
 use flockwork_model::spec::Spec;
 use flockwork_model::time::{Moment, Now, Timestamp};
+use flockwork_model::wire::Message;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 
 pub(super) const ME: Actor = Actor { node: NodeId(1), generation: Generation(1) };
 pub(super) const OTHER: NodeId = NodeId(2);
@@ -81,4 +90,34 @@ pub(super) fn commit(replica: &mut Replica, cluster: &Cluster) {
 
 pub(super) fn outgoing(replica: &mut Replica) -> Vec<Outgoing> {
     std::iter::from_fn(|| replica.poll_outgoing()).collect()
+}
+
+/// Returns a node that has [`JOB`] on its disk.
+pub(super) fn base_with(others: &[NodeId]) -> Base {
+    let (cluster, mut replica, timing) = (cluster_with(others), replica(), config().timing);
+    submit(&mut replica, &cluster);
+    commit(&mut replica, &cluster);
+    Base {
+        agenda: Agenda::new(replica.records()),
+        cluster,
+        replica,
+        dispatcher: Dispatcher::new(NOW, config().capacity, None, 1),
+        client_requests: ClientRequests::new(ME.generation, timing.resend_after, timing.acknowledge_within),
+        rng: StdRng::seed_from_u64(1),
+        counters: PeerCounters::default(),
+    }
+}
+
+pub(super) fn record(base: &Base) -> Arc<Job> {
+    base.replica.records().get(JOB).expect("the job is held").record()
+}
+
+pub(super) fn messages(base: &mut Base) -> Vec<Message> {
+    let mut messages = Vec::new();
+    for next in outgoing(&mut base.replica) {
+        if let Outgoing::Effect(Effect::Send { message, .. }) = next {
+            messages.push(message);
+        }
+    }
+    messages
 }

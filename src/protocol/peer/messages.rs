@@ -9,6 +9,8 @@ use super::Peer;
 use super::clients::Caller;
 use crate::comparison::ComparisonAnswer;
 use crate::effect::Effect;
+use crate::parts::retention::freeing::answer_sweep;
+use crate::parts::retention::seals::handle_check;
 
 impl Peer {
     pub fn handle_message(&mut self, now: Now, from: NodeId, message: Message) {
@@ -42,20 +44,22 @@ impl Peer {
             }
             Message::Fetch { round, jobs } => self.handle_fetch(from, round, jobs),
             fetched @ Message::Fetched { .. } => self.handle_fetched(now, from, fetched),
-            Message::Check { round, versions } => self.handle_check(from, round, &versions),
-            Message::Checked { round, same } => self.handle_checked(now, from, round, &same),
-            Message::KeepFiles { files, until, are_parts } => self.handle_keep_files(now, &files, until, are_parts),
-            Message::KeepJobs { jobs, with_files } => self.handle_keep_jobs(&jobs, with_files),
-            Message::DurableSave { save } => self.end_earlier_saves(now, save),
+            Message::Check { round, versions } => handle_check(&mut self.base, from, round, &versions),
+            Message::Checked { round, same } => self.retention.handle_checked(&mut self.base, now, from, round, &same),
+            Message::KeepFiles { files, until, are_parts } => {
+                self.retention.handle_keep_files(&self.base, now, &files, until, are_parts)
+            }
+            Message::KeepJobs { jobs, with_files } => self.retention.handle_keep_jobs(&self.base, &jobs, with_files),
+            Message::DurableSave { save } => self.retention.end_earlier_saves(&mut self.base, now, save),
             Message::RemovedJobs { jobs } => {
                 for job in jobs {
                     self.base.replica.emit(Effect::DeleteJobFiles(job));
                 }
             }
-            Message::RemovedAttempts { claims } => self.handle_removed_attempts(now, &claims),
-            Message::ReleasedFiles { files } => self.handle_released_files(now, &files),
-            Message::AskNeeded { round, ids } => self.answer_sweep(from, round, ids),
-            Message::Needed { round, ids } => self.handle_needed(now, from, round, &ids),
+            Message::RemovedAttempts { claims } => self.retention.handle_removed_attempts(&self.base, now, &claims),
+            Message::ReleasedFiles { files } => self.retention.handle_released_files(&self.base, now, &files),
+            Message::AskNeeded { round, ids } => answer_sweep(&mut self.base, from, round, ids),
+            Message::Needed { round, ids } => self.retention.handle_needed(&mut self.base, now, from, round, &ids),
             Message::AskKnown { round, jobs } => self.answer_old_disk(now, from, round, jobs),
             Message::Known { round, horizon, jobs } => self.base.cluster.handle_known(from, round, horizon, &jobs),
             Message::Verify { jobs } => self.begin_to_verify(from, jobs),

@@ -42,7 +42,6 @@ mod messages;
 mod owner;
 mod reading;
 mod repair;
-mod retention;
 mod runner;
 mod steps;
 mod stopping;
@@ -72,16 +71,12 @@ use flockwork_model::wire::Probe;
 use self::clients::Caller;
 use self::owner::claims::PendingClaim;
 use self::repair::comparing::OpenFetch;
-use self::retention::files::KeptFiles;
-use self::retention::needed_jobs::NeededJobs;
 use self::runner::ranks::OwnRanks;
-use crate::agreement::Agreement;
 use crate::arrays::Arrays;
 use crate::cache_lookups::CacheLookups;
 use crate::client_requests::{ClientRequests, RequestId, Requester};
 use crate::comparison::Comparison;
 use crate::convergence::{ConvergenceTimer, Rebalance};
-use crate::copies::sweep::Sweep;
 use crate::copies::verification::Verification;
 use crate::counters::PeerCounters;
 use crate::dependencies::Dependencies;
@@ -98,6 +93,7 @@ use crate::parts::agenda::Agenda;
 use crate::parts::base::Base;
 use crate::parts::cluster::Cluster;
 use crate::parts::replica::Replica;
+use crate::parts::retention::Retention;
 use crate::pending_submits::PendingSubmits;
 use crate::placement::dispatcher::Dispatcher;
 use crate::pods::Pods;
@@ -130,11 +126,7 @@ pub struct PeerStart {
 #[derive(Debug)]
 pub struct Peer {
     base: Base,
-    agreement: Agreement,
-    kept_files: KeptFiles,
-    needed_jobs: NeededJobs,
-    sweep: Sweep,
-
+    retention: Retention,
     comparison: Comparison,
     /// The fetches of other nodes that are not answered completely, in the order of their arrival.
     fetches: VecDeque<OpenFetch>,
@@ -190,21 +182,14 @@ impl Peer {
         let dispatcher = Dispatcher::new(now, config.capacity.clone(), node_info.load.sharing.as_deref(), !seed);
         let replica = Replica::new(now, me, &config, stored, &known_at, &stored_blobs);
         let agenda = Agenda::new(replica.records());
-        let mut sweep = Sweep::new(me.generation);
-        for job in replica.records().files().removed_jobs() {
-            sweep.add(now.moment, *job);
-        }
-        let kept_files = KeptFiles::new(now.moment, config.file_retention);
+        let retention = Retention::new(now, me, &config, replica.records());
         let comparison = Comparison::new(me.generation, config.timing.resend_after * 4);
         let cluster = Cluster::new(now, config, node_info, members, has_seeds, replica.records(), rng.next_u64());
         let base =
             Base { agenda, cluster, replica, dispatcher, client_requests, rng, counters: PeerCounters::default() };
         Self {
             base,
-            agreement: Agreement::new(me.generation),
-            kept_files,
-            needed_jobs: NeededJobs::default(),
-            sweep,
+            retention,
             comparison,
             fetches: VecDeque::new(),
             rebalance: Rebalance::default(),
@@ -281,7 +266,7 @@ impl Peer {
             self.base.dispatcher.poll_timeout(),
             self.base.client_requests.poll_timeout(),
             self.comparison.poll_timeout(),
-            self.retention_timeout(),
+            self.retention.poll_timeout(),
             self.runner_timeout(),
             self.long_polls.poll_timeout(),
             Some(self.next_routine),

@@ -45,7 +45,7 @@ impl Peer {
         // The remaining work follows in the next step, after the inputs that have arrived in the meantime.
         let has_work = self.heavy_requests.end_step() | self.base.dispatcher.end_step()
             || self.repair_has_work()
-            || self.retention_has_work();
+            || self.retention.has_work();
         self.base.agenda.update_review_batch(|job| {
             self.base.replica.storage_queue().is_stored(job) && self.base.replica.replication().is_complete(job)
         });
@@ -69,7 +69,7 @@ impl Peer {
         self.end_overdue_delays(now);
         self.base.begin_reviews(moment);
         self.wake_overdue(moment);
-        self.ask_about_candidates(now);
+        self.retention.ask_about_candidates(&mut self.base, now);
         self.base.replica.retry_full_disk(&mut self.base.cluster, now);
         if self.next_routine <= moment {
             self.next_routine = moment + self.base.jittered(self.base.cluster.config().timing.compare_interval);
@@ -79,7 +79,7 @@ impl Peer {
             self.compare_with_random_member(now);
             self.base.replica.resend_overdue_objects(&self.base.cluster, &mut self.base.agenda, moment);
             self.base.replica.review_unlisted_holders(&self.base.cluster, moment);
-            self.review_retention(now);
+            self.retention.review(&mut self.base, &self.flows, now);
             self.base.replica.evict_idle();
         }
     }
@@ -100,7 +100,7 @@ impl Peer {
         progress |= self.carry_out_comparisons(now);
         progress |= self.exchange_requests(now);
         while self.base.agenda.work() < MAX_WORK_PER_STEP / 2
-            && (self.continue_fetch(now.moment) || self.keep_next(now))
+            && (self.continue_fetch(now.moment) || self.retention.keep_next(&mut self.base, now))
         {
             progress = true;
         }
@@ -241,7 +241,7 @@ impl Peer {
             ReplicaEvent::Changed { before, after } => {
                 self.base.agenda.reconsider(after.id);
                 self.handle_task_change(&after);
-                self.note_new_files(now, before.as_deref(), &after);
+                self.retention.note_new_files(&self.base, now, before.as_deref(), &after);
                 if !after.attempts.values().any(|attempt| attempt.is_live()) {
                     self.base.agenda.reconsider_all(self.base.dispatcher.handle_rest(now.moment, &after));
                 }
@@ -272,8 +272,8 @@ impl Peer {
             Action::StartPod(key) => self.start_pod(now, key.job, key.claim),
             Action::CountEnd { record, claim } => self.handle_own_end(now.moment, &record, claim),
             Action::StopDeciding(job) => self.stop_deciding(job),
-            Action::KeepDependenciesOf(job) => self.needed_jobs.handle_waiting(job),
-            Action::FreeFilesOf(job) => self.sweep.add(now.moment, job),
+            Action::KeepDependenciesOf(job) => self.retention.keep_dependencies_of(job),
+            Action::FreeFilesOf(job) => self.retention.free_files_of(now.moment, job),
             Action::Drain { caller, order } => {
                 let progress = self.serve_drain(now, order);
                 self.answer_at_once(caller, Response::Drain(progress));

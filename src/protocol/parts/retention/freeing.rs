@@ -1,4 +1,4 @@
-//! `Peer` frees stored files before they expire: those of replaced checkpoints, and those of removed jobs.
+//! `Retention` frees stored files before they expire: those of replaced checkpoints, and those of removed jobs.
 //!
 //! - Each replica ends a replaced save by itself. A replica that is off learns of it from the tombstones.
 //! - All other uses end by a [`Sweep`](crate::copies::sweep::Sweep), from the top: job, directory, file, piece.
@@ -16,62 +16,60 @@ use flockwork_model::stored::Save;
 use flockwork_model::time::Now;
 use flockwork_model::wire::{MAX_KEPT_FILES, Message};
 
+use super::Retention;
 use crate::copies::sweep::{MIN_PAUSE, Standing};
-use crate::peer::Peer;
+use crate::parts::base::Base;
 use crate::sabotage::Bug;
 use crate::storage::file_index::{first_task, needs_of};
 
 /// The time for which the offer to reuse an attempt, with its directories, can be on its way.
 const OFFER_TIME: Duration = Duration::from_secs(10);
 
-impl Peer {
-    pub(crate) fn end_earlier_saves(&mut self, now: Now, newest: Save) {
+impl Retention {
+    pub(crate) fn end_earlier_saves(&mut self, base: &mut Base, now: Now, newest: Save) {
         let is_earlier = |save: &Save| save.series == newest.series && save.serial < newest.serial;
-        for file in self.base.replica.records().files().saved_by(newest.series.0) {
-            let record = self.base.replica.records().get(file).map(|held| held.record());
+        for file in base.replica.records().files().saved_by(newest.series.0) {
+            let record = base.replica.records().get(file).map(|held| held.record());
             let Some(mut record) =
                 record.filter(|it| it.saves().any(|save| is_earlier(&save))).map(Arc::unwrap_or_clone)
             else {
                 continue;
             };
             record.end_saves(is_earlier);
-            if self.base.cluster.has_bug(Bug::FreeSharedWithSave) {
+            if base.cluster.has_bug(Bug::FreeSharedWithSave) {
                 record.end_shared_uses();
             }
             if !record.is_freed() {
                 self.sweep.add(now.moment, file);
             }
-            self.base.replica.save_and_push(&self.base.cluster, now, record);
+            base.replica.save_and_push(&base.cluster, now, record);
         }
     }
 
     /// Makes candidates of the files that removed attempts have saved.
-    pub(crate) fn handle_removed_attempts(&mut self, now: Now, claims: &[Dot]) {
+    pub(crate) fn handle_removed_attempts(&mut self, base: &Base, now: Now, claims: &[Dot]) {
         for claim in claims {
-            for file in self.base.replica.records().files().saved_by(*claim) {
+            for file in base.replica.records().files().saved_by(*claim) {
                 self.sweep.add_of_removed(now.moment, file, *claim);
             }
         }
     }
 
-    pub(crate) fn handle_released_files(&mut self, now: Now, files: &[ObjectId]) {
-        for file in files.iter().filter(|file| self.base.replica.records().get(**file).is_some()) {
+    pub(crate) fn handle_released_files(&mut self, base: &Base, now: Now, files: &[ObjectId]) {
+        for file in files.iter().filter(|file| base.replica.records().get(**file).is_some()) {
             self.sweep.add(now.moment, *file);
         }
     }
 
     /// Asks all members about the candidates that are due.
-    pub(crate) fn ask_about_candidates(&mut self, now: Now) {
+    pub(crate) fn ask_about_candidates(&mut self, base: &mut Base, now: Now) {
         if self.sweep.poll_timeout().is_none_or(|at| at > now.moment) {
             return;
         }
-        let (members, horizon, wall) = (
-            self.members_that_must_agree(),
-            self.base.cluster.horizon(now),
-            self.base.cluster.clock().corrected(now).wall,
-        );
+        let (members, horizon, wall) =
+            (members_that_must_agree(base), base.cluster.horizon(now), base.cluster.clock().corrected(now).wall);
         let standing = |id| {
-            let Some(held) = self.base.replica.records().get(id) else { return Standing::Gone };
+            let Some(held) = base.replica.records().get(id) else { return Standing::Gone };
             let record = held.record();
             match (record.submission.file.as_deref(), record.promised_until().filter(|until| *until > wall)) {
                 (None, _) if !record.is_removed() => Standing::Gone,
@@ -85,46 +83,20 @@ impl Peer {
             }
         };
         if let Some(question) = self.sweep.handle_timeout(now.moment, members, standing) {
-            self.base.tell_all(&question);
+            base.tell_all(&question);
         }
     }
 
-    /// Returns the members that must agree, or `None` if one that may hold a record cannot answer.
-    fn members_that_must_agree(&self) -> Option<BTreeSet<NodeId>> {
-        let (view, ring) = (self.base.cluster.view(), self.base.cluster.ring().fingerprint());
-        let is_ready = full_time_members(view).all(|it| it.info.ring == ring)
-            && flockwork_model::stored::absent_holders(view).next().is_none()
-            && lowest_level_of_all(view) >= STORAGE_LEVEL
-            && !self.base.cluster.status().is_starting()
-            && self.base.cluster.hold_back().is_none();
-        let live = view.values().filter(|member| member.is_live()).map(|member| member.info.node);
-        (is_ready || self.base.cluster.has_bug(Bug::IgnoreAbsentMembers)).then(|| live.collect())
-    }
-
-    /// Answers to which of `ids` the records and the open submits of this node refer.
-    pub(crate) fn answer_sweep(&mut self, from: NodeId, round: u64, mut ids: Vec<ObjectId>) {
-        let dot = Dot { actor: self.base.cluster.me(), counter: 0 };
-        let submits =
-            self.base.client_requests.open_submits().map(|job| Job::new(job.id, Arc::clone(&job.submission), dot));
-        let named: BTreeSet<ObjectId> = submits.flat_map(|job| needs_of(&job).collect::<Vec<_>>()).collect();
-        ids.retain(|id| {
-            [*id, first_task(*id)]
-                .iter()
-                .any(|id| named.contains(id) || self.base.replica.records().files().refers_to(*id))
-        });
-        self.base.tell(from, Message::Needed { round, ids });
-    }
-
-    pub(crate) fn handle_needed(&mut self, now: Now, from: NodeId, round: u64, ids: &[ObjectId]) {
+    pub(crate) fn handle_needed(&mut self, base: &mut Base, now: Now, from: NodeId, round: u64, ids: &[ObjectId]) {
         let unused = self.sweep.handle_needed(now.moment, from, round, ids);
-        self.free(now, unused);
+        self.free(base, now, unused);
     }
 
     /// Frees what no member needs, and makes candidates of the files to which it referred.
-    fn free(&mut self, now: Now, unused: Vec<(ObjectId, Version)>) {
+    fn free(&mut self, base: &mut Base, now: Now, unused: Vec<(ObjectId, Version)>) {
         let (mut files, mut claims) = (BTreeSet::new(), Vec::new());
         for (id, version) in unused {
-            let Some(held) = self.base.replica.records().get(id).filter(|held| held.version == version) else {
+            let Some(held) = base.replica.records().get(id).filter(|held| held.version == version) else {
                 self.sweep.add(now.moment, id);
                 continue;
             };
@@ -132,19 +104,42 @@ impl Peer {
             files.extend(record.files_before_removal().map(|file| file.id));
             if !record.is_file() {
                 claims.extend(record.attempts.keys());
-            } else if held.counts_at(self.base.cluster.horizon(now)) {
+            } else if held.counts_at(base.cluster.horizon(now)) {
                 record.end_saves(|save| self.sweep.is_removed(save.series.0));
                 record.end_shared_uses();
-                self.base.replica.save_and_push(&self.base.cluster, now, record);
+                base.replica.save_and_push(&base.cluster, now, record);
             } else {
-                self.base.replica.expire_record(id);
+                base.replica.expire_record(id);
             }
         }
         for claims in claims.chunks(MAX_KEPT_FILES) {
-            self.base.tell_all(&Message::RemovedAttempts { claims: claims.to_vec() });
+            base.tell_all(&Message::RemovedAttempts { claims: claims.to_vec() });
         }
         for files in Vec::from_iter(files).chunks(MAX_KEPT_FILES) {
-            self.base.tell_all(&Message::ReleasedFiles { files: files.to_vec() });
+            base.tell_all(&Message::ReleasedFiles { files: files.to_vec() });
         }
     }
+}
+
+/// Returns the members that must agree, or `None` if one that may hold a record cannot answer.
+fn members_that_must_agree(base: &Base) -> Option<BTreeSet<NodeId>> {
+    let (view, ring) = (base.cluster.view(), base.cluster.ring().fingerprint());
+    let is_ready = full_time_members(view).all(|it| it.info.ring == ring)
+        && flockwork_model::stored::absent_holders(view).next().is_none()
+        && lowest_level_of_all(view) >= STORAGE_LEVEL
+        && !base.cluster.status().is_starting()
+        && base.cluster.hold_back().is_none();
+    let live = view.values().filter(|member| member.is_live()).map(|member| member.info.node);
+    (is_ready || base.cluster.has_bug(Bug::IgnoreAbsentMembers)).then(|| live.collect())
+}
+
+/// Answers to which of `ids` the records and the open submits of this node refer.
+pub(crate) fn answer_sweep(base: &mut Base, from: NodeId, round: u64, mut ids: Vec<ObjectId>) {
+    let dot = Dot { actor: base.cluster.me(), counter: 0 };
+    let submits = base.client_requests.open_submits().map(|job| Job::new(job.id, Arc::clone(&job.submission), dot));
+    let named: BTreeSet<ObjectId> = submits.flat_map(|job| needs_of(&job).collect::<Vec<_>>()).collect();
+    ids.retain(|id| {
+        [*id, first_task(*id)].iter().any(|id| named.contains(id) || base.replica.records().files().refers_to(*id))
+    });
+    base.tell(from, Message::Needed { round, ids });
 }

@@ -1,4 +1,4 @@
-//! `Peer` keeps ended jobs from expiring while other jobs need their outcomes or their files.
+//! `Retention` keeps ended jobs from expiring while other jobs need their outcomes or their files.
 //!
 //! - The owner of a job that has not ended names the jobs that it needs to their owners: at once, and then in each round.
 //!   A flow needs its steps.
@@ -17,9 +17,11 @@ use flockwork_model::job::Job;
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::{MAX_KEPT_FILES, Message};
 
+use super::Retention;
+use crate::flows::Flows;
 use crate::lifecycle::waits_for_jobs;
 use crate::parts::agenda::MAX_WORK_PER_STEP;
-use crate::peer::Peer;
+use crate::parts::base::Base;
 
 /// The time between two rounds. One message may be lost within the shortest retention.
 const ROUND_INTERVAL: Duration = Duration::from_secs(MIN_RETENTION.as_secs() * 2 / 5);
@@ -29,7 +31,7 @@ const MIN_KEEP: Duration = Duration::from_secs(6 * 3_600);
 
 /// The jobs of this owner that need others, and its jobs that others need.
 #[derive(Debug, Default)]
-pub(crate) struct NeededJobs {
+pub(super) struct NeededJobs {
     next_round: Option<Moment>,
     /// The jobs whose needs this node has yet to name.
     needing: BTreeSet<ObjectId>,
@@ -39,110 +41,101 @@ pub(crate) struct NeededJobs {
 
 impl NeededJobs {
     /// Notes a job that waits for others.
-    pub(crate) fn handle_waiting(&mut self, job: ObjectId) {
+    pub(super) fn handle_waiting(&mut self, job: ObjectId) {
         self.needing.insert(job);
     }
 
-    pub(crate) fn has_work(&self) -> bool {
+    pub(super) fn has_work(&self) -> bool {
         !self.to_keep.is_empty()
     }
 }
 
-impl Peer {
+impl Retention {
     /// Tells the owners of the jobs that this node's jobs need to keep them. Many jobs take several calls.
-    pub(super) fn name_needed_jobs(&mut self, now: Now) {
+    pub(super) fn name_needed_jobs(&mut self, base: &mut Base, flows: &Flows, now: Now) {
         if self.needed_jobs.next_round.is_none_or(|at| at <= now.moment) {
             self.needed_jobs.next_round = Some(now.moment + ROUND_INTERVAL);
             // An array names the needs of its tasks.
             let is_dependent = |job: &ObjectId| {
-                self.base
-                    .replica
+                base.replica
                     .records()
                     .get(*job)
                     .is_some_and(|held| held.summary.is_dependent() && !held.summary.is_task())
             };
-            let dependent = self.base.replica.records().open().iter().copied().filter(is_dependent);
-            self.needed_jobs.needing.extend(dependent.chain(self.flows.ids()));
+            let dependent = base.replica.records().open().iter().copied().filter(is_dependent);
+            self.needed_jobs.needing.extend(dependent.chain(flows.ids()));
         }
         let (mut needed, mut weight) = (BTreeSet::new(), 0);
         while weight < MAX_WORK_PER_STEP * 4
             && let Some(job) = self.needed_jobs.needing.pop_first()
         {
-            let is_owned = self.base.cluster.decides_for(self.base.replica.records().partition_of(job));
-            if let Some(held) =
-                self.base.replica.records().get(job).filter(|held| is_owned && !held.state().is_terminal())
-            {
+            let is_owned = base.cluster.decides_for(base.replica.records().partition_of(job));
+            if let Some(held) = base.replica.records().get(job).filter(|held| is_owned && !held.state().is_terminal()) {
                 weight += held.weight();
-                needed.extend(needs_of(&held.record()).chain(self.flows.steps_of(job).map(|step| (step, false))));
+                needed.extend(needs_of(&held.record()).chain(flows.steps_of(job).map(|step| (step, false))));
             }
         }
-        self.ask_to_keep(needed);
+        self.ask_to_keep(base, needed);
     }
 
-    fn ask_to_keep(&mut self, needed: BTreeSet<(ObjectId, bool)>) {
+    fn ask_to_keep(&mut self, base: &mut Base, needed: BTreeSet<(ObjectId, bool)>) {
         let mut by_owner: BTreeMap<(NodeId, bool), Vec<ObjectId>> = BTreeMap::new();
         let understands =
-            |node: &NodeId| self.base.cluster.view().get(node).is_some_and(|it| it.info.feature_level >= FLOWS_LEVEL);
+            |node: &NodeId| base.cluster.view().get(node).is_some_and(|it| it.info.feature_level >= FLOWS_LEVEL);
         for (job, with_files) in needed {
-            if let Some(owner) =
-                self.base.cluster.ring().owner(self.base.replica.records().partition_of(job)).filter(understands)
+            if let Some(owner) = base.cluster.ring().owner(base.replica.records().partition_of(job)).filter(understands)
             {
                 by_owner.entry((owner, with_files)).or_default().push(job);
             }
         }
         for ((owner, with_files), jobs) in by_owner {
             for jobs in jobs.chunks(MAX_KEPT_FILES) {
-                if owner == self.base.cluster.id() {
-                    self.handle_keep_jobs(jobs, with_files);
+                if owner == base.cluster.id() {
+                    self.handle_keep_jobs(base, jobs, with_files);
                 } else {
-                    self.base.replica.send(
-                        &self.base.cluster,
-                        owner,
-                        Message::KeepJobs { jobs: jobs.to_vec(), with_files },
-                    );
+                    base.replica.send(&base.cluster, owner, Message::KeepJobs { jobs: jobs.to_vec(), with_files });
                 }
             }
         }
     }
 
     /// Notes jobs that must be kept.
-    pub(crate) fn handle_keep_jobs(&mut self, jobs: &[ObjectId], with_files: bool) {
-        let is_job =
-            |job: &&ObjectId| self.base.replica.records().get(**job).is_some_and(|held| !held.summary.is_file());
+    pub(crate) fn handle_keep_jobs(&mut self, base: &Base, jobs: &[ObjectId], with_files: bool) {
+        let is_job = |job: &&ObjectId| base.replica.records().get(**job).is_some_and(|held| !held.summary.is_file());
         self.needed_jobs.to_keep.extend(jobs.iter().filter(is_job).map(|job| (*job, with_files)));
     }
 
     /// Keeps one of the noted jobs for longer, if half of its time has passed. Returns `false` if none is left.
-    pub(super) fn keep_next_job(&mut self, now: Now) -> bool {
+    pub(super) fn keep_next_job(&mut self, base: &mut Base, now: Now) -> bool {
         let Some((job, with_files)) = self.needed_jobs.to_keep.pop_first() else { return false };
-        let Some(record) = self.base.replica.records().get(job).map(|held| held.record()) else { return true };
-        self.base.count_work(job);
-        let retention = record.spec().ttl.unwrap_or(self.base.cluster.config().retention);
+        let Some(record) = base.replica.records().get(job).map(|held| held.record()) else { return true };
+        base.count_work(job);
+        let retention = record.spec().ttl.unwrap_or(base.cluster.config().retention);
         let keep = retention.max(MIN_KEEP);
-        let (half, until) =
-            (self.base.cluster.clock().latest(now) + keep / 2, self.base.cluster.clock().latest(now) + keep);
+        let (half, until) = (base.cluster.clock().latest(now) + keep / 2, base.cluster.clock().latest(now) + keep);
         let expires_soon = |hour: u32| hour < half.hour();
         if record.is_removed() && (with_files || record.submission.task_of.is_some()) {
             // The other job was submitted on the other side of a network partition.
             self.keep_files(
+                base,
                 now,
                 record.file_layers().iter().map(|file| file.id).collect(),
-                self.base.cluster.clock().latest(now) + self.base.cluster.config().file_retention,
+                base.cluster.clock().latest(now) + base.cluster.config().file_retention,
                 false,
             );
         }
         if with_files && record.has_tasks() {
             // The files of an array are those of its tasks, and of the array that it retries.
             let tasks = JobIdPrefix { low: job.of_task(0), high: job.of_task(u32::MAX), task: None };
-            let tasks = self.base.replica.records().with_prefix(tasks);
+            let tasks = base.replica.records().with_prefix(tasks);
             let expiring =
                 tasks.filter(|(_, held)| record.is_removed() || held.summary.expires_hour().is_some_and(expires_soon));
             self.needed_jobs.to_keep.extend(expiring.map(|(task, _)| (task, false)));
-            self.ask_to_keep(record.submission.retry_of.map(|earlier| (earlier, true)).into_iter().collect());
+            self.ask_to_keep(base, record.submission.retry_of.map(|earlier| (earlier, true)).into_iter().collect());
         }
         let lacks_time = !record.is_final() && retention < keep && record.kept_until < Some(half);
         if record.expires_hour().is_some_and(expires_soon) || lacks_time {
-            self.base.replica.keep_job(&self.base.cluster, now, &record, until);
+            base.replica.keep_job(&base.cluster, now, &record, until);
         }
         true
     }
