@@ -4,6 +4,7 @@ pub(crate) mod agenda;
 pub(crate) mod base;
 pub(crate) mod cluster;
 mod quarantine;
+pub(crate) mod repair;
 pub(crate) mod replica;
 pub(crate) mod retention;
 #[cfg(test)]

@@ -9,6 +9,7 @@ use super::Peer;
 use super::clients::Caller;
 use crate::comparison::ComparisonAnswer;
 use crate::effect::Effect;
+use crate::parts::repair::comparing::answer_old_disk;
 use crate::parts::retention::freeing::answer_sweep;
 use crate::parts::retention::seals::handle_check;
 
@@ -37,13 +38,18 @@ impl Peer {
                     self.base.cluster.handle_absent_members(now, members);
                 }
             }
-            question @ Message::Compare { .. } => self.handle_compare(now, from, question),
+            question @ Message::Compare { .. } => self.repair.handle_compare(&mut self.base, now, from, question),
             Message::Differences { round, horizon, partitions, unsaved } => {
                 self.base.cluster.handle_horizon(now, from, horizon);
-                self.handle_differences(now, from, ComparisonAnswer { round, horizon, partitions, unsaved });
+                self.repair.handle_differences(
+                    &mut self.base,
+                    now,
+                    from,
+                    ComparisonAnswer { round, horizon, partitions, unsaved },
+                );
             }
-            Message::Fetch { round, jobs } => self.handle_fetch(from, round, jobs),
-            fetched @ Message::Fetched { .. } => self.handle_fetched(now, from, fetched),
+            Message::Fetch { round, jobs } => self.repair.handle_fetch(from, round, jobs),
+            fetched @ Message::Fetched { .. } => self.repair.handle_fetched(&mut self.base, now, from, fetched),
             Message::Check { round, versions } => handle_check(&mut self.base, from, round, &versions),
             Message::Checked { round, same } => self.retention.handle_checked(&mut self.base, now, from, round, &same),
             Message::KeepFiles { files, until, are_parts } => {
@@ -60,10 +66,10 @@ impl Peer {
             Message::ReleasedFiles { files } => self.retention.handle_released_files(&self.base, now, &files),
             Message::AskNeeded { round, ids } => answer_sweep(&mut self.base, from, round, ids),
             Message::Needed { round, ids } => self.retention.handle_needed(&mut self.base, now, from, round, &ids),
-            Message::AskKnown { round, jobs } => self.answer_old_disk(now, from, round, jobs),
+            Message::AskKnown { round, jobs } => answer_old_disk(&mut self.base, now, from, round, jobs),
             Message::Known { round, horizon, jobs } => self.base.cluster.handle_known(from, round, horizon, &jobs),
-            Message::Verify { jobs } => self.begin_to_verify(from, jobs),
-            Message::Verified { jobs } => self.handle_verified_copies(now.moment, from, jobs),
+            Message::Verify { jobs } => self.repair.begin_to_verify(&mut self.base, from, jobs),
+            Message::Verified { jobs } => self.repair.handle_verified_copies(&mut self.base, now.moment, from, jobs),
             Message::Offer { .. }
             | Message::OfferAnswer { .. }
             | Message::CancelOffer { .. }

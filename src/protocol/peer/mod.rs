@@ -41,7 +41,6 @@ pub(crate) mod clients;
 mod messages;
 mod owner;
 mod reading;
-mod repair;
 mod runner;
 mod steps;
 mod stopping;
@@ -70,14 +69,10 @@ use flockwork_model::wire::Probe;
 
 use self::clients::Caller;
 use self::owner::claims::PendingClaim;
-use self::repair::comparing::OpenFetch;
 use self::runner::ranks::OwnRanks;
 use crate::arrays::Arrays;
 use crate::cache_lookups::CacheLookups;
 use crate::client_requests::{ClientRequests, RequestId, Requester};
-use crate::comparison::Comparison;
-use crate::convergence::{ConvergenceTimer, Rebalance};
-use crate::copies::verification::Verification;
 use crate::counters::PeerCounters;
 use crate::dependencies::Dependencies;
 use crate::early_claims::{EarlyClaims, TaskRates};
@@ -85,13 +80,13 @@ use crate::effect::BlobFetchResult;
 use crate::event_follower::EventFollower;
 use crate::event_log::EventLog;
 use crate::flows::Flows;
-use crate::handoff::Handoff;
 use crate::heavy_requests::HeavyRequests;
 use crate::hooks::FailureSearches;
 use crate::long_polls::LongPolls;
 use crate::parts::agenda::Agenda;
 use crate::parts::base::Base;
 use crate::parts::cluster::Cluster;
+use crate::parts::repair::Repair;
 use crate::parts::replica::Replica;
 use crate::parts::retention::Retention;
 use crate::pending_submits::PendingSubmits;
@@ -127,15 +122,7 @@ pub struct PeerStart {
 pub struct Peer {
     base: Base,
     retention: Retention,
-    comparison: Comparison,
-    /// The fetches of other nodes that are not answered completely, in the order of their arrival.
-    fetches: VecDeque<OpenFetch>,
-    rebalance: Rebalance,
-    convergence: ConvergenceTimer,
-    verification: Verification,
-    /// The progress of the handoff, while this node shuts down.
-    leaving: Option<Handoff>,
-
+    repair: Repair,
     pods: Pods,
     own_ranks: OwnRanks,
     early_claims: EarlyClaims,
@@ -183,19 +170,14 @@ impl Peer {
         let replica = Replica::new(now, me, &config, stored, &known_at, &stored_blobs);
         let agenda = Agenda::new(replica.records());
         let retention = Retention::new(now, me, &config, replica.records());
-        let comparison = Comparison::new(me.generation, config.timing.resend_after * 4);
+        let repair = Repair::new(now, me, &config);
         let cluster = Cluster::new(now, config, node_info, members, has_seeds, replica.records(), rng.next_u64());
         let base =
             Base { agenda, cluster, replica, dispatcher, client_requests, rng, counters: PeerCounters::default() };
         Self {
             base,
             retention,
-            comparison,
-            fetches: VecDeque::new(),
-            rebalance: Rebalance::default(),
-            convergence: ConvergenceTimer::new(now),
-            verification: Verification::default(),
-            leaving: None,
+            repair,
             pods: Pods::default(),
             own_ranks: OwnRanks::default(),
             early_claims: EarlyClaims::default(),
@@ -265,7 +247,7 @@ impl Peer {
             self.base.replica.records().next_review_at().map(|due| self.base.agenda.review_batch().next_begins_at(due)),
             self.base.dispatcher.poll_timeout(),
             self.base.client_requests.poll_timeout(),
-            self.comparison.poll_timeout(),
+            self.repair.poll_timeout(),
             self.retention.poll_timeout(),
             self.runner_timeout(),
             self.long_polls.poll_timeout(),
@@ -417,5 +399,10 @@ impl Peer {
     /// Handles a measurement of the disk: people with the role `submit` share `bytes` free bytes.
     pub fn handle_free_disk(&mut self, bytes: u64) {
         self.base.replica.handle_free_disk(bytes);
+    }
+
+    /// Answers the draining node, and fetches the damaged blobs from it.
+    pub fn handle_verified(&mut self, node: NodeId, damaged: &[BlobId]) {
+        self.repair.handle_verified(&mut self.base, node, damaged);
     }
 }

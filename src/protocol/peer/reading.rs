@@ -61,7 +61,7 @@ impl Peer {
             absences: self.base.cluster.absences().down().clone(),
             hold_back: self.base.cluster.hold_back().cloned(),
             placement: Arc::clone(self.base.cluster.ring().placement()),
-            convergence: self.convergence(now),
+            convergence: self.repair.convergence(&self.base, &self.pods, now),
             quarantined: self.base.agenda.quarantine().named(),
             jobs,
             statistics: self.base.replica.statistics().clone(),

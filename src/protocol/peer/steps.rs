@@ -44,7 +44,7 @@ impl Peer {
         }
         // The remaining work follows in the next step, after the inputs that have arrived in the meantime.
         let has_work = self.heavy_requests.end_step() | self.base.dispatcher.end_step()
-            || self.repair_has_work()
+            || self.repair.has_work()
             || self.retention.has_work();
         self.base.agenda.update_review_batch(|job| {
             self.base.replica.storage_queue().is_stored(job) && self.base.replica.replication().is_complete(job)
@@ -58,15 +58,15 @@ impl Peer {
         self.base.cluster.handle_timeout(now);
         self.base.replica.handle_timeout(&self.base.cluster, now);
         self.hand_out(now);
-        self.comparison.handle_timeout(moment);
+        self.repair.handle_timeout(moment);
         self.base.dispatch(&self.pods, now, Dispatcher::handle_timeout);
         self.handle_runner_timeout(now);
         self.hand_out(now);
         self.base.client_requests.handle_timeout(moment, self.base.cluster.routing());
         for partition in self.base.cluster.take_due_takeovers(moment) {
-            self.begin_takeover(moment, partition, None);
+            self.repair.begin_takeover(&mut self.base, moment, partition, None);
         }
-        self.end_overdue_delays(now);
+        self.repair.end_overdue_delays(&mut self.base, now);
         self.base.begin_reviews(moment);
         self.wake_overdue(moment);
         self.retention.ask_about_candidates(&mut self.base, now);
@@ -76,7 +76,7 @@ impl Peer {
             if self.base.cluster.update_clock(now) {
                 self.base.replica.save_clock(&self.base.cluster);
             }
-            self.compare_with_random_member(now);
+            self.repair.compare_with_random_member(&mut self.base, now);
             self.base.replica.resend_overdue_objects(&self.base.cluster, &mut self.base.agenda, moment);
             self.base.replica.review_unlisted_holders(&self.base.cluster, moment);
             self.retention.review(&mut self.base, &self.flows, now);
@@ -92,15 +92,15 @@ impl Peer {
             self.base.replica.save_changed_members(&self.base.cluster);
         }
         progress |= self.base.cluster.search_old_disk(now) | self.hand_out(now);
-        progress |= self.refresh_ring(now);
+        progress |= self.repair.refresh_ring(&mut self.base, now);
         if let Some(concerned) = self.base.cluster.update_absences(now) {
             progress = true;
             self.base.reconcile_open_jobs(concerned);
         }
-        progress |= self.carry_out_comparisons(now);
+        progress |= self.repair.carry_out_comparisons(&mut self.base, now);
         progress |= self.exchange_requests(now);
         while self.base.agenda.work() < MAX_WORK_PER_STEP / 2
-            && (self.continue_fetch(now.moment) || self.retention.keep_next(&mut self.base, now))
+            && (self.repair.continue_fetch(&mut self.base, now.moment) || self.retention.keep_next(&mut self.base, now))
         {
             progress = true;
         }
@@ -116,7 +116,7 @@ impl Peer {
         progress |= self.place(now);
         progress |= self.base.replica.send_pushes(&self.base.cluster, now.moment);
         progress |= self.base.replica.fetch_blobs(&self.base.cluster, now);
-        progress |= self.send_questions(now);
+        progress |= self.repair.send_questions(&mut self.base, now);
         progress | self.hand_out(now) | self.gossip(now)
     }
 
@@ -155,7 +155,7 @@ impl Peer {
             self.hand_out(now);
             self.reconcile_as_owner(now, job);
             self.hand_out(now);
-            self.drop_if_confirmed(now, job);
+            self.repair.drop_if_confirmed(&mut self.base, &self.pods, now, job);
         }
         self.hand_out(now);
     }
@@ -214,7 +214,7 @@ impl Peer {
             ClusterEvent::Send { to, message } => self.base.replica.send(&self.base.cluster, to, message),
             ClusterEvent::MemberGone(node) => {
                 self.base.replica.handle_node_down(node);
-                self.comparison.handle_node_down(node);
+                self.repair.handle_node_down(node);
                 self.base.agenda.reconsider_all(self.base.dispatcher.handle_node_down(node));
             }
             ClusterEvent::MemberBack(node) => {
@@ -227,7 +227,7 @@ impl Peer {
                     self.base.replica.save_changed_members(&self.base.cluster);
                 }
             }
-            ClusterEvent::PartitionsLost => self.comparison.start_over(),
+            ClusterEvent::PartitionsLost => self.repair.start_over(),
             ClusterEvent::OldDiskSearched(old_disk) => {
                 for job in old_disk.unknown() {
                     self.pause_if_expired(now, &old_disk, *job);
@@ -302,7 +302,7 @@ impl Peer {
         self.base.cluster.set_workload(Workload { load, idle_since, waiting, services, held_partitions });
 
         // The report travels with the ring, so a member that sees the new ring also sees the copies that must move.
-        let observation = self.observe(now);
+        let observation = self.repair.observe(&self.base, &self.pods, now);
         let has_new_report = self.verdict.handle_observation(now, observation, self.base.cluster.view());
         if let Some(effect) = self.base.cluster.take_changed_info(now.moment, self.verdict.own_report(), has_new_report)
         {
@@ -311,7 +311,7 @@ impl Peer {
         if is_due {
             self.base.cluster.try_to_join(now);
             self.base.replica.save_members_when_due(&mut self.base.cluster, now.moment);
-            self.compare_with_handoff_targets(now.moment);
+            self.repair.compare_with_handoff_targets(&self.base, now.moment);
             self.follow_events(now.moment);
         }
         true

@@ -41,7 +41,7 @@ impl Peer {
     /// Begins to leave the cluster: stops the pods, which continue on other nodes, and hands off the records.
     /// [`has_handed_off`](Self::has_handed_off) says when this is done.
     pub fn leave(&mut self, now: Now) {
-        self.begin_handoff();
+        self.repair.begin_handoff(&self.base);
         self.base.cluster.begin_to_leave(now);
         self.base.replica.save_changed_members(&self.base.cluster);
         self.return_pods(now, EndCause::NodeStop);
@@ -57,7 +57,7 @@ impl Peer {
         // acknowledged know that this node leaves.
         self.pods.iter().next().is_none()
             && self.base.replica.is_fully_replicated()
-            && self.is_every_partition_handed_off()
+            && self.repair.is_every_partition_handed_off(&self.base)
     }
 
     /// Sets whether this node takes jobs. If not, it returns its attempts. It keeps its records, unlike in a drain.
@@ -77,5 +77,10 @@ impl Peer {
     /// Announces that this node has left. This is the last gossip of a leaving node.
     pub fn say_goodbye(&mut self, now: Now) {
         self.base.cluster.say_goodbye(now);
+    }
+
+    /// Returns how many records of this leaving node have too few copies on other nodes.
+    pub fn count_too_few_copies(&self) -> usize {
+        self.repair.count_too_few_copies(&self.base)
     }
 }
