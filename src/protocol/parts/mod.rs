@@ -7,5 +7,6 @@ mod quarantine;
 pub(crate) mod repair;
 pub(crate) mod replica;
 pub(crate) mod retention;
+pub(crate) mod runner;
 #[cfg(test)]
 mod testing;

@@ -84,14 +84,15 @@ impl Peer {
                         self.base.cluster.view().get(&from).and_then(|member| member.info.load.sharing.clone());
                     self.base.cluster.update_load(from, Load { sharing, ..load.clone() });
                 }
-                self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.handle_message(cx, from, message));
+                self.base
+                    .dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.handle_message(cx, from, message));
                 self.carry_out_placement(now);
             }
             Message::Start { record, claim } => {
                 let job = record.id;
                 if self.base.replica.absorb(&self.base.cluster, now, from, record).is_some() {
                     self.hand_out(now);
-                    self.start_pod(now, job, claim);
+                    self.runner.start_pod(&mut self.base, now, job, claim);
                 }
             }
             Message::Request { call, request } => self.serve(now, Caller::Peer { node: from, call }, request),

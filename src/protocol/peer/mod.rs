@@ -41,7 +41,6 @@ pub(crate) mod clients;
 mod messages;
 mod owner;
 mod reading;
-mod runner;
 mod steps;
 mod stopping;
 
@@ -69,14 +68,13 @@ use flockwork_model::wire::Probe;
 
 use self::clients::Caller;
 use self::owner::claims::PendingClaim;
-use self::runner::ranks::OwnRanks;
 use crate::arrays::Arrays;
 use crate::cache_lookups::CacheLookups;
 use crate::client_requests::{ClientRequests, RequestId, Requester};
 use crate::counters::PeerCounters;
 use crate::dependencies::Dependencies;
-use crate::early_claims::{EarlyClaims, TaskRates};
-use crate::effect::BlobFetchResult;
+use crate::early_claims::TaskRates;
+use crate::effect::{BlobFetchResult, PodEvent};
 use crate::event_follower::EventFollower;
 use crate::event_log::EventLog;
 use crate::flows::Flows;
@@ -89,14 +87,14 @@ use crate::parts::cluster::Cluster;
 use crate::parts::repair::Repair;
 use crate::parts::replica::Replica;
 use crate::parts::retention::Retention;
+use crate::parts::runner::Runner;
 use crate::pending_submits::PendingSubmits;
 use crate::placement::dispatcher::Dispatcher;
-use crate::pods::Pods;
 #[cfg(feature = "sabotage")]
 use crate::sabotage::Sabotage;
 use crate::verdict::{SeedSearch, VerdictMonitor};
 
-pub use crate::peer::runner::restarting::{CarriedPeer, Settling};
+pub use crate::parts::runner::restarting::{CarriedPeer, Settling};
 
 /// The settings and the stored state with which a [`Peer`] starts.
 #[derive(Debug)]
@@ -123,12 +121,7 @@ pub struct Peer {
     base: Base,
     retention: Retention,
     repair: Repair,
-    pods: Pods,
-    own_ranks: OwnRanks,
-    early_claims: EarlyClaims,
-    /// How the pods of this node's earlier runs ended.
-    previous_run: PreviousRunOutcomes,
-
+    runner: Runner,
     /// Claims of this node as owner whose executors have not started their pods yet.
     pending_claims: BTreeMap<ObjectId, PendingClaim>,
     task_rates: TaskRates,
@@ -171,6 +164,7 @@ impl Peer {
         let agenda = Agenda::new(replica.records());
         let retention = Retention::new(now, me, &config, replica.records());
         let repair = Repair::new(now, me, &config);
+        let runner = Runner::new(previous_run);
         let cluster = Cluster::new(now, config, node_info, members, has_seeds, replica.records(), rng.next_u64());
         let base =
             Base { agenda, cluster, replica, dispatcher, client_requests, rng, counters: PeerCounters::default() };
@@ -178,10 +172,7 @@ impl Peer {
             base,
             retention,
             repair,
-            pods: Pods::default(),
-            own_ranks: OwnRanks::default(),
-            early_claims: EarlyClaims::default(),
-            previous_run,
+            runner,
             pending_claims: BTreeMap::new(),
             task_rates: TaskRates::default(),
             arrays: Arrays::default(),
@@ -249,7 +240,7 @@ impl Peer {
             self.base.client_requests.poll_timeout(),
             self.repair.poll_timeout(),
             self.retention.poll_timeout(),
-            self.runner_timeout(),
+            self.runner.poll_timeout(),
             self.long_polls.poll_timeout(),
             Some(self.next_routine),
         ];
@@ -260,7 +251,7 @@ impl Peer {
         let nodes: Vec<NodeId> = node_infos.iter().map(|info| info.node).collect();
         self.base.cluster.handle_node_infos(now, node_infos);
         for node in nodes {
-            self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
+            self.base.dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
         }
     }
 
@@ -404,5 +395,9 @@ impl Peer {
     /// Answers the draining node, and fetches the damaged blobs from it.
     pub fn handle_verified(&mut self, node: NodeId, damaged: &[BlobId]) {
         self.repair.handle_verified(&mut self.base, node, damaged);
+    }
+
+    pub fn handle_pod(&mut self, now: Now, event: PodEvent) {
+        self.runner.handle_pod(&mut self.base, now, event);
     }
 }

@@ -26,7 +26,7 @@ impl Peer {
             owned: owned.map(|partition| u64::from(self.base.replica.records().open_in(partition))).sum(),
             waiting: self.base.dispatcher.queue().backlog() as u64,
             impossible: self.base.dispatcher.queue().unplaceable() as u64,
-            pods: self.pods.iter().count() as u64,
+            pods: self.runner.pods().iter().count() as u64,
         };
         let not_ready = self.base.cluster.membership().conflict().or_else(|| match self.base.cluster.status() {
             Status::Joining | Status::Restarting => Some("looking for the other nodes of the cluster".to_owned()),
@@ -61,7 +61,7 @@ impl Peer {
             absences: self.base.cluster.absences().down().clone(),
             hold_back: self.base.cluster.hold_back().cloned(),
             placement: Arc::clone(self.base.cluster.ring().placement()),
-            convergence: self.repair.convergence(&self.base, &self.pods, now),
+            convergence: self.repair.convergence(&self.base, self.runner.pods(), now),
             quarantined: self.base.agenda.quarantine().named(),
             jobs,
             statistics: self.base.replica.statistics().clone(),

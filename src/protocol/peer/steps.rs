@@ -27,7 +27,7 @@ impl Peer {
         loop {
             match self.base.replica.poll_outgoing() {
                 Some(Outgoing::Effect(Effect::StartPod(start))) => {
-                    if self.check_start(now, &start) {
+                    if self.runner.check_start(&mut self.base, now, &start) {
                         return Some(Effect::StartPod(start));
                     }
                 }
@@ -59,8 +59,8 @@ impl Peer {
         self.base.replica.handle_timeout(&self.base.cluster, now);
         self.hand_out(now);
         self.repair.handle_timeout(moment);
-        self.base.dispatch(&self.pods, now, Dispatcher::handle_timeout);
-        self.handle_runner_timeout(now);
+        self.base.dispatch(self.runner.pods(), now, Dispatcher::handle_timeout);
+        self.runner.handle_timeout(&mut self.base, now);
         self.hand_out(now);
         self.base.client_requests.handle_timeout(moment, self.base.cluster.routing());
         for partition in self.base.cluster.take_due_takeovers(moment) {
@@ -151,22 +151,22 @@ impl Peer {
     fn reconcile(&mut self, now: Now, job: ObjectId) {
         self.base.count_work(job);
         if self.base.may_decide(job) {
-            self.reconcile_own_attempts(now, job);
+            self.runner.reconcile_own_attempts(&mut self.base, now, job);
             self.hand_out(now);
             self.reconcile_as_owner(now, job);
             self.hand_out(now);
-            self.repair.drop_if_confirmed(&mut self.base, &self.pods, now, job);
+            self.repair.drop_if_confirmed(&mut self.base, self.runner.pods(), now, job);
         }
         self.hand_out(now);
     }
 
     /// Lets the dispatcher work. Returns whether anything followed.
     fn place(&mut self, now: Now) -> bool {
-        self.base.dispatch(&self.pods, now, Dispatcher::review);
+        self.base.dispatch(self.runner.pods(), now, Dispatcher::review);
         let mut progress = self.carry_out_placement(now);
         if self.base.dispatcher.wants_pass() {
-            progress |= self.start_early_claims(now) | self.hand_out(now);
-            self.base.dispatch(&self.pods, now, Dispatcher::pass);
+            progress |= self.runner.start_early_claims(&mut self.base, now) | self.hand_out(now);
+            self.base.dispatch(self.runner.pods(), now, Dispatcher::pass);
             progress |= self.carry_out_placement(now);
             progress |= self.claim_early(now);
         }
@@ -183,7 +183,7 @@ impl Peer {
                 Placed::Reconsider(job) => self.base.agenda.reconsider(job),
                 Placed::Preempt(key) => {
                     self.base.counters.preempted += 1;
-                    self.end_pod(now, key, EndCause::Preemption);
+                    self.runner.end_pod(&mut self.base, now, key, EndCause::Preemption);
                 }
             }
             self.hand_out(now);
@@ -219,7 +219,7 @@ impl Peer {
             }
             ClusterEvent::MemberBack(node) => {
                 self.base.replica.handle_node_returned(node);
-                self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
+                self.base.dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
             }
             ClusterEvent::MembersChanged(kind) => {
                 self.publish_event(now, kind);
@@ -260,7 +260,7 @@ impl Peer {
                 self.base.agenda.end_quarantine(job);
             }
             ReplicaEvent::Reconsider(job) => self.base.agenda.reconsider(job),
-            ReplicaEvent::BlobSettled(job) => self.start_waiting_pods(now, job),
+            ReplicaEvent::BlobSettled(job) => self.runner.start_waiting_pods(&mut self.base, now, job),
             ReplicaEvent::SubmitCopied { submit, at, outcome } => self.add_submit_outcome(submit, at, outcome),
             ReplicaEvent::ClaimCopied { key, has_enough } => self.handle_copied_claim(now, key, has_enough),
         }
@@ -269,7 +269,7 @@ impl Peer {
     fn carry_out_action(&mut self, now: Now, action: Action) {
         match action {
             Action::Deliver(message) => self.deliver(now, self.base.cluster.id(), *message),
-            Action::StartPod(key) => self.start_pod(now, key.job, key.claim),
+            Action::StartPod(key) => self.runner.start_pod(&mut self.base, now, key.job, key.claim),
             Action::CountEnd { record, claim } => self.handle_own_end(now.moment, &record, claim),
             Action::StopDeciding(job) => self.stop_deciding(job),
             Action::KeepDependenciesOf(job) => self.retention.keep_dependencies_of(job),
@@ -288,21 +288,22 @@ impl Peer {
             return false;
         }
         let is_due = self.base.cluster.is_gossip_due(now.moment);
-        let mut load = self.base.dispatcher.load(&self.base.placement_context(&self.pods, now));
-        let idle_since = self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.idle_since(cx));
+        let mut load = self.base.dispatcher.load(&self.base.placement_context(self.runner.pods(), now));
+        let idle_since = self.base.dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.idle_since(cx));
         let waiting = if self.base.cluster.wants_backlog(now.moment, &load) {
             self.waiting_demands(now)
         } else {
             load.backlog = self.base.cluster.info().load.backlog;
             self.base.cluster.info().waiting.clone()
         };
-        load.sharing = self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.sharing_to_gossip(cx, &load));
-        let services = self.pods.services().take(MAX_SERVICES_OF_NODE).cloned().collect();
+        load.sharing =
+            self.base.dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.sharing_to_gossip(cx, &load));
+        let services = self.runner.pods().services().take(MAX_SERVICES_OF_NODE).cloned().collect();
         let held_partitions = self.base.replica.held_or_on_disk();
         self.base.cluster.set_workload(Workload { load, idle_since, waiting, services, held_partitions });
 
         // The report travels with the ring, so a member that sees the new ring also sees the copies that must move.
-        let observation = self.repair.observe(&self.base, &self.pods, now);
+        let observation = self.repair.observe(&self.base, self.runner.pods(), now);
         let has_new_report = self.verdict.handle_observation(now, observation, self.base.cluster.view());
         if let Some(effect) = self.base.cluster.take_changed_info(now.moment, self.verdict.own_report(), has_new_report)
         {

@@ -4,11 +4,14 @@
 //! - **Leave:** the node also stops its pods, which continue on other nodes. It keeps its copies, because the other
 //!   nodes may be stopped next. It may stop when `has_handed_off` is true.
 
+use std::time::Duration;
+
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::member::{DrainOrder, DrainProgress, Status};
 use flockwork_model::time::Now;
 
 use super::Peer;
+use crate::parts::runner::restarting::{CarriedPeer, Settling};
 use crate::sabotage::Bug;
 
 impl Peer {
@@ -24,7 +27,7 @@ impl Peer {
     /// Starts a drain, and returns the attempts of this node instead of waiting for their end.
     pub fn drain_now(&mut self, now: Now) {
         self.drain(now, true);
-        self.return_pods(now, EndCause::Drain);
+        self.runner.return_pods(&mut self.base, now, EndCause::Drain);
     }
 
     /// Carries out an order that another node has passed on, for a client that cannot dial this node.
@@ -44,18 +47,18 @@ impl Peer {
         self.repair.begin_handoff(&self.base);
         self.base.cluster.begin_to_leave(now);
         self.base.replica.save_changed_members(&self.base.cluster);
-        self.return_pods(now, EndCause::NodeStop);
+        self.runner.return_pods(&mut self.base, now, EndCause::NodeStop);
     }
 
     /// Returns whether this leaving node may stop: it has no pod and no unsaved or unconfirmed record, and another
     /// node has each of its partitions.
     pub fn has_handed_off(&self) -> bool {
         if self.base.cluster.has_bug(Bug::LeaveWithoutHandoff) {
-            return self.pods.iter().next().is_none();
+            return self.runner.pods().iter().next().is_none();
         }
         // A node acknowledges a record only if it would keep it by its own view of the ring. So all nodes that
         // acknowledged know that this node leaves.
-        self.pods.iter().next().is_none()
+        self.runner.pods().iter().next().is_none()
             && self.base.replica.is_fully_replicated()
             && self.repair.is_every_partition_handed_off(&self.base)
     }
@@ -63,7 +66,7 @@ impl Peer {
     /// Sets whether this node takes jobs. If not, it returns its attempts. It keeps its records, unlike in a drain.
     pub fn set_open(&mut self, now: Now, is_open: bool) {
         if self.base.cluster.set_open(is_open) {
-            self.return_pods(now, EndCause::NodeClosed);
+            self.runner.return_pods(&mut self.base, now, EndCause::NodeClosed);
         }
         self.base.publish_intake();
     }
@@ -82,5 +85,26 @@ impl Peer {
     /// Returns how many records of this leaving node have too few copies on other nodes.
     pub fn count_too_few_copies(&self) -> usize {
         self.repair.count_too_few_copies(&self.base)
+    }
+
+    /// The longest time that a pod of this node asks for between SIGTERM and SIGKILL.
+    pub fn longest_stop_grace(&self) -> Duration {
+        self.runner.longest_stop_grace(&self.base)
+    }
+
+    /// Begins or continues a restart. With `returns_jobs`, the pods that cannot be carried are stopped.
+    pub fn settle(&mut self, now: Now, returns_jobs: bool) -> Settling {
+        self.runner.settle(&mut self.base, now, returns_jobs)
+    }
+
+    /// Describes the pods of a node that is [ready](Settling::Ready). Returns `None` if something has come in between, or
+    /// is not on the disk yet.
+    pub fn hand_over(&self, now: Now) -> Option<CarriedPeer> {
+        self.runner.hand_over(&self.base, now)
+    }
+
+    /// Takes over the pods of the previous start. Call this before the first effect is polled.
+    pub fn adopt(&mut self, now: Now, carried: CarriedPeer) {
+        self.runner.adopt(&mut self.base, now, carried);
     }
 }

@@ -38,7 +38,7 @@ impl Peer {
             state: held.state(),
             reason: [self.reason_for_state(now, &held, due_at)]
                 .into_iter()
-                .chain(self.base.dispatcher.explain(&self.base.placement_context(&self.pods, now), &record))
+                .chain(self.base.dispatcher.explain(&self.base.placement_context(self.runner.pods(), now), &record))
                 .collect::<Vec<_>>()
                 .join("; "),
             owner: self.base.cluster.id(),

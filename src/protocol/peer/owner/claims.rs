@@ -57,7 +57,8 @@ impl Peer {
         let queue_fence = record.spec().queue.as_ref().map(|queue| {
             self.base.replica.records().queues().next_fence(&queue.name, self.base.cluster.clock().corrected(now).wall)
         });
-        self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.handle_claim(cx, record, executor.node));
+        self.base
+            .dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.handle_claim(cx, record, executor.node));
         self.base.counters.claimed += 1;
         let is_cut_off = self.base.replica.is_from_before_cut(&self.base.cluster, record.id)
             && !self.base.cluster.has_bug(Bug::TrustMinority);
@@ -83,7 +84,7 @@ impl Peer {
     }
 
     pub(super) fn unqueue(&mut self, now: Now, job: ObjectId) {
-        self.base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.remove(cx, job));
+        self.base.dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.remove(cx, job));
     }
 
     /// Returns the record of a job for which this node would still look for an executor.

@@ -34,7 +34,11 @@ impl Peer {
         let member = view.get(&node).filter(|member| member.state == MemberState::Alive)?;
         let (job, _) = self.next_early_task(now).filter(|(job, of)| {
             *of == array
-                && self.base.dispatcher.may_claim_early(&self.base.placement_context(&self.pods, now), *job, node)
+                && self.base.dispatcher.may_claim_early(
+                    &self.base.placement_context(self.runner.pods(), now),
+                    *job,
+                    node,
+                )
         })?;
         let executor = Actor { node, generation: member.info.generation };
         self.task_rates.handle_claim(array, node);
@@ -46,7 +50,7 @@ impl Peer {
         let job = self
             .base
             .dispatcher
-            .own_next_in_order(&self.base.placement_context(&self.pods, now))
+            .own_next_in_order(&self.base.placement_context(self.runner.pods(), now))
             .filter(|job| !self.base.agenda.jobs_to_reconcile().contains(job))?;
         let held = self.base.replica.records().get(job).filter(|held| !held.summary.has_attempts())?;
         Some((job, group_of_eligible(&held.record())?))

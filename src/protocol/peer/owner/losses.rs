@@ -16,7 +16,7 @@ impl Peer {
     pub(super) fn mark_lost(&mut self, now: Now, job: ObjectId, lost: Vec<(Dot, String)>, mark: LostMark) {
         for (claim, reason) in lost {
             // This node is about to report the attempt, which may have succeeded.
-            if self.pods.is_recovering(claim) {
+            if self.runner.pods().is_recovering(claim) {
                 continue;
             }
             if !self.base.may_decide(job) {

@@ -214,7 +214,7 @@ impl Peer {
         let tasks = |array| self.base.replica.records().task_counts(array);
         let waiting = self.base.dispatcher.queue().waiting_jobs(now).chain(self.arrays.uncreated_tasks(tasks));
         summarize_waiting_jobs(waiting, self.base.cluster.view(), |queue| {
-            self.base.dispatcher.free_places(&self.base.placement_context(&self.pods, now), queue)
+            self.base.dispatcher.free_places(&self.base.placement_context(self.runner.pods(), now), queue)
         })
     }
 }

@@ -1,4 +1,4 @@
-//! `Peer` prepares, starts, stops and reports the ranks that run on this node.
+//! `Runner` prepares, starts, stops and reports the ranks that run on this node.
 //!
 //! [`ranks`](crate::ranks) decides. Rank 0 is also the executor of its attempt, so `attempts` applies to it too.
 
@@ -14,11 +14,12 @@ use flockwork_model::report::Checkpoint;
 use flockwork_model::round::{RankEnd, Ready, Round, port_of};
 use flockwork_model::time::{Moment, Now};
 
+use super::Runner;
 use super::ends::{EndedPod, attempt_outcome};
-use super::starts::{NO_FREE_CAPACITY, NO_NEW_WORK};
+use super::starts::{NO_FREE_CAPACITY, NO_NEW_WORK, send_start};
 use crate::effect::{Effect, Host, PodArtifacts, PodEnd, PodStart, RankStart};
 use crate::lifecycle::PodState;
-use crate::peer::Peer;
+use crate::parts::base::Base;
 use crate::ranks::{RankAction, RankContext, end_of_rank, lost, outcome_of_round, rank_decides};
 use crate::sabotage::Bug;
 
@@ -27,7 +28,7 @@ const REVIEW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The ranks on this node that have not ended, by the claims of their attempts.
 #[derive(Debug, Default)]
-pub(crate) struct OwnRanks {
+pub(super) struct OwnRanks {
     ranks: BTreeMap<Dot, OwnRank>,
     review_at: Option<Moment>,
 }
@@ -39,7 +40,7 @@ impl OwnRanks {
         self.ranks.entry(key.claim).or_insert(new)
     }
 
-    pub(crate) fn poll_timeout(&self) -> Option<Moment> {
+    pub(super) fn poll_timeout(&self) -> Option<Moment> {
         self.review_at
     }
 }
@@ -54,36 +55,35 @@ struct OwnRank {
     is_released: bool,
 }
 
-impl Peer {
+impl Runner {
     /// Reconciles the jobs of this node's ranks from time to time.
-    pub(super) fn review_ranks(&mut self, now: Now) {
+    pub(super) fn review_ranks(&mut self, base: &mut Base, now: Now) {
         if self.own_ranks.review_at.take_if(|at| *at <= now.moment).is_none() {
             return;
         }
         for (claim, job) in self.own_ranks.ranks.iter().map(|(claim, own)| (*claim, own.job)).collect::<Vec<_>>() {
-            let is_known =
-                self.base.replica.records().get(job).is_some_and(|held| held.record().round(claim).is_some());
+            let is_known = base.replica.records().get(job).is_some_and(|held| held.record().round(claim).is_some());
             if is_known {
-                self.base.agenda.reconsider(job);
+                base.agenda.reconsider(job);
             } else if self.own_ranks.ranks.remove(&claim).is_some_and(|own| own.held.is_some()) {
                 // A seal without this round has replaced the record.
-                self.release_start_checkpoint(AttemptKey { job, claim });
+                self.release_start_checkpoint(base, AttemptKey { job, claim });
                 self.pods.remove(claim);
             } else if self.pods.get(claim).is_some() {
-                self.end_pod(now, AttemptKey { job, claim }, EndCause::Superseded);
-                self.base.replica.emit(Effect::ReleaseRank { key: AttemptKey { job, claim }, files: Vec::new() });
+                self.end_pod(base, now, AttemptKey { job, claim }, EndCause::Superseded);
+                base.replica.emit(Effect::ReleaseRank { key: AttemptKey { job, claim }, files: Vec::new() });
             }
             if !is_known && self.pods.get(claim).is_none() {
-                self.base.dispatcher.release_capacity(claim);
+                base.dispatcher.release_capacity(claim);
             }
         }
         self.own_ranks.review_at = (!self.own_ranks.ranks.is_empty()).then_some(now.moment + REVIEW_INTERVAL);
     }
 
     /// Carries out the next action for the rank of this node in the attempt `claim`, if it has one.
-    pub(super) fn reconcile_rank(&mut self, now: Now, job: ObjectId, claim: Dot) {
-        let Some(record) = self.base.replica.records().get(job).map(|held| held.record()) else { return };
-        let Some((round, number)) = record.round(claim).and_then(|it| Some((it, it.rank_on(self.base.cluster.id())?)))
+    pub(super) fn reconcile_rank(&mut self, base: &mut Base, now: Now, job: ObjectId, claim: Dot) {
+        let Some(record) = base.replica.records().get(job).map(|held| held.record()) else { return };
+        let Some((round, number)) = record.round(claim).and_then(|it| Some((it, it.rank_on(base.cluster.id())?)))
         else {
             return;
         };
@@ -94,12 +94,12 @@ impl Peer {
         if pod == PodState::None && (number == 0 || rank.reported.is_some() || record.is_final()) {
             self.own_ranks.ranks.remove(&claim);
             if number > 0 {
-                self.base.dispatcher.release_capacity(claim);
+                base.dispatcher.release_capacity(claim);
             }
             return;
         }
-        if rank.executor != self.base.cluster.me() {
-            self.base.replica.write(&self.base.cluster, now, job, |record, dot| {
+        if rank.executor != base.cluster.me() {
+            base.replica.write(&base.cluster, now, job, |record, dot| {
                 record.change_rank(dot, claim, number, |rank| {
                     rank.note_end(lost(now.wall, "the node was restarted".to_owned()));
                     rank.reported = Some(dot);
@@ -107,61 +107,70 @@ impl Peer {
             });
             return;
         }
-        self.update_pod_timeout(&record, claim);
+        self.update_pod_timeout(base, &record, claim);
         let own = self.own_ranks.entry(now.moment, key);
         let (known_since, is_held, has_exited) = (own.known_since, own.held.is_some(), own.has_exited);
         let context = RankContext {
-            view: self.base.cluster.view(),
-            absences: self.base.cluster.absences(),
+            view: base.cluster.view(),
+            absences: base.cluster.absences(),
             known_since,
             pod,
             is_held,
             has_exited,
         };
         let mut action = rank_decides(now.moment, &record, claim, number, &context);
-        if self.base.cluster.has_bug(Bug::StartRankAlone) && is_held && matches!(action, RankAction::Wait) {
+        if base.cluster.has_bug(Bug::StartRankAlone) && is_held && matches!(action, RankAction::Wait) {
             action = RankAction::Start;
         }
-        if self.base.cluster.has_bug(Bug::OutliveRound) && pod == PodState::Running && action == RankAction::Stop {
+        if base.cluster.has_bug(Bug::OutliveRound) && pod == PodState::Running && action == RankAction::Stop {
             action = RankAction::Wait;
         }
-        self.carry_out(now, key, round, number, action);
+        self.carry_out(base, now, key, round, number, action);
     }
 
-    fn carry_out(&mut self, now: Now, key: AttemptKey, round: &Round, number: usize, action: RankAction) {
+    fn carry_out(
+        &mut self,
+        base: &mut Base,
+        now: Now,
+        key: AttemptKey,
+        round: &Round,
+        number: usize,
+        action: RankAction,
+    ) {
         let AttemptKey { job, claim } = key;
         match action {
             RankAction::Wait => {}
             RankAction::Reserve | RankAction::Prepare => {
-                let Some(record) = self.base.replica.records().get(job).map(|held| held.record()) else { return };
-                if !self.base.cluster.takes_jobs() {
-                    self.cancel_start(now, key, NO_NEW_WORK);
-                } else if !self.take_or_await_capacity(now, &record, claim) {
-                    self.cancel_start(now, key, NO_FREE_CAPACITY);
+                let Some(record) = base.replica.records().get(job).map(|held| held.record()) else { return };
+                if !base.cluster.takes_jobs() {
+                    self.cancel_start(base, now, key, NO_NEW_WORK);
+                } else if !self.take_or_await_capacity(base, now, &record, claim) {
+                    self.cancel_start(base, now, key, NO_FREE_CAPACITY);
                 } else if action == RankAction::Prepare {
-                    self.prepare_reserved_pod(now, &record, claim);
+                    self.prepare_reserved_pod(base, now, &record, claim);
                 }
             }
             RankAction::Start => {
                 if let Some(start) = self.own_ranks.entry(now.moment, key).held.take() {
-                    self.send_start(start);
-                    self.base.agenda.reconsider_all(round.is_broken().then_some(job));
+                    send_start(base, start);
+                    base.agenda.reconsider_all(round.is_broken().then_some(job));
                 }
             }
             // A stop would cancel the start, and only this pod collects the output of the rank that has failed.
             RankAction::Stop
-                if number == 0 && round.has_failure() && self.base.replica.storage_queue().is_about_to_start(key) => {}
+                if number == 0 && round.has_failure() && base.replica.storage_queue().is_about_to_start(key) => {}
             RankAction::Stop => {
                 let is_held = self.own_ranks.entry(now.moment, key).held.take().is_some();
                 match self.pods.state(claim) {
                     PodState::Ending => {
-                        self.cancel_start(now, key, self.pods.get(claim).map_or("", |pod| pod.ended_because));
+                        self.cancel_start(base, now, key, self.pods.get(claim).map_or("", |pod| pod.ended_because));
                     }
-                    PodState::Running if !is_held => self.end_pod(now, key, EndCause::OtherRank),
+                    PodState::Running if !is_held => self.end_pod(base, now, key, EndCause::OtherRank),
                     PodState::Running | PodState::None => {
                         let (cause, because) = (Some(EndCause::OtherRank), EndCause::OtherRank.reason());
                         let end = PodEnd::NodeCannotStart { reason: because.to_owned() };
                         self.remove_pod(
+                            base,
                             now,
                             key,
                             EndedPod { at: now.wall, end, because, cause },
@@ -172,15 +181,15 @@ impl Peer {
             }
             RankAction::Return(reason) => {
                 self.own_ranks.entry(now.moment, key).held = None;
-                self.cancel_start(now, key, reason);
+                self.cancel_start(base, now, key, reason);
             }
             RankAction::AnnounceStop => {
-                self.base.replica.write(&self.base.cluster, now, job, |record, dot| {
+                base.replica.write(&base.cluster, now, job, |record, dot| {
                     record.change_rank(dot, claim, number, |it| it.is_stopping = true)
                 });
             }
             RankAction::MarkLost(ranks) => {
-                self.base.replica.write(&self.base.cluster, now, job, |record, dot| {
+                base.replica.write(&base.cluster, now, job, |record, dot| {
                     for (other, reason) in ranks {
                         record.change_rank(dot, claim, other, |rank| rank.note_end(lost(now.wall, reason)));
                     }
@@ -191,10 +200,10 @@ impl Peer {
                     let left = round.ranks.iter().enumerate().filter(|_| number == 0);
                     let files = left.filter_map(|(other, rank)| Some((other, rank.files?))).collect();
                     if number == 0 {
-                        self.base.replica.emit(Effect::ReleaseRank { key, files });
+                        base.replica.emit(Effect::ReleaseRank { key, files });
                     } else {
                         // The start of an idle pod may still wait for the disk.
-                        self.base.replica.emit_when_stored(Effect::ReleaseRank { key, files });
+                        base.replica.emit_when_stored(Effect::ReleaseRank { key, files });
                     }
                 }
             }
@@ -202,70 +211,75 @@ impl Peer {
     }
 
     /// Keeps the start of a rank's pod until all ranks are ready, and writes that this one is.
-    pub(super) fn hold_rank(&mut self, now: Now, round: &Round, start: PodStart, checkpoint: Option<&Checkpoint>) {
-        let (key, Some(number)) = (start.key, round.rank_on(self.base.cluster.id())) else { return };
+    pub(super) fn hold_rank(
+        &mut self,
+        base: &mut Base,
+        now: Now,
+        round: &Round,
+        start: PodStart,
+        checkpoint: Option<&Checkpoint>,
+    ) {
+        let (key, Some(number)) = (start.key, round.rank_on(base.cluster.id())) else { return };
         let hosts = round.ranks.iter().map(|rank| {
             let node = rank.executor.node;
-            let name = self.base.cluster.view().get(&node).map_or_else(|| node.to_string(), |it| it.info.name.clone());
+            let name = base.cluster.view().get(&node).map_or_else(|| node.to_string(), |it| it.info.name.clone());
             Host { node, name, address: rank.address.clone() }
         });
         let rank = RankStart { number, port: port_of(key.job, start.number), hosts: hosts.collect() };
         self.own_ranks.entry(now.moment, key).held = Some(PodStart { rank: Some(Arc::new(rank)), ..start });
         let ready = Some(Ready::with(checkpoint));
-        self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
+        base.replica.write(&base.cluster, now, key.job, |record, dot| {
             record.change_rank(dot, key.claim, number, |rank| rank.ready = ready)
         });
     }
 
     /// Returns the number of this node's rank in an attempt, if that is above 0.
-    pub(super) fn follower_number(&self, key: AttemptKey) -> Option<usize> {
+    pub(super) fn follower_number(&self, base: &Base, key: AttemptKey) -> Option<usize> {
         self.pods
             .get(key.claim)
             .map(|pod| pod.rank)
-            .or_else(|| {
-                self.base.replica.records().get(key.job)?.record().round(key.claim)?.rank_on(self.base.cluster.id())
-            })
+            .or_else(|| base.replica.records().get(key.job)?.record().round(key.claim)?.rank_on(base.cluster.id()))
             .filter(|number| *number > 0)
     }
 
     /// Writes the end of the command of rank 0. Its pod stays until the other ranks have ended.
-    pub(super) fn handle_exit_of_first_rank(&mut self, now: Now, key: AttemptKey, end: PodEnd) {
+    pub(super) fn handle_exit_of_first_rank(&mut self, base: &mut Base, now: Now, key: AttemptKey, end: PodEnd) {
         self.own_ranks.entry(now.moment, key).has_exited = true;
         let ending @ EndedPod { cause, .. } = self.ended_pod(key, now.wall, end);
-        self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
+        base.replica.write(&base.cluster, now, key.job, |record, dot| {
             let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
             record.change_rank(dot, key.claim, 0, |rank| rank.note_end(end_of_rank(&outcome, cause)));
         });
-        self.base.agenda.reconsider(key.job);
+        base.agenda.reconsider(key.job);
     }
+}
 
-    /// Writes the end of a rank above 0.
-    pub(super) fn handle_end_of_follower(
-        &mut self,
-        now: Now,
-        key: AttemptKey,
-        number: usize,
-        ending: EndedPod,
-        left: PodArtifacts,
-    ) {
-        let PodArtifacts { usage, files, remark, result, .. } = left;
-        let remark = if result.is_some() { "its result is dropped: only rank 0 has one".to_owned() } else { remark };
-        let cause = ending.cause;
-        let concerns_attempt = matches!(cause, Some(EndCause::OutOfMemory | EndCause::Preemption))
-            && self.base.cluster.may_write_later_fields();
-        self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
-            if concerns_attempt {
-                record.update_attempt(dot, key.claim, |later| later.rank_cause = later.rank_cause.or(cause));
-            }
-            let end = end_of_rank(&attempt_outcome(record, key.claim, dot, ending, remark), cause);
-            record.change_rank(dot, key.claim, number, |rank| {
-                rank.note_end(end);
-                (rank.reported, rank.files, rank.usage) = (Some(dot), files, usage);
-            });
+/// Writes the end of a rank above 0.
+pub(super) fn handle_end_of_follower(
+    base: &mut Base,
+    now: Now,
+    key: AttemptKey,
+    number: usize,
+    ending: EndedPod,
+    left: PodArtifacts,
+) {
+    let PodArtifacts { usage, files, remark, result, .. } = left;
+    let remark = if result.is_some() { "its result is dropped: only rank 0 has one".to_owned() } else { remark };
+    let cause = ending.cause;
+    let concerns_attempt =
+        matches!(cause, Some(EndCause::OutOfMemory | EndCause::Preemption)) && base.cluster.may_write_later_fields();
+    base.replica.write(&base.cluster, now, key.job, |record, dot| {
+        if concerns_attempt {
+            record.update_attempt(dot, key.claim, |later| later.rank_cause = later.rank_cause.or(cause));
+        }
+        let end = end_of_rank(&attempt_outcome(record, key.claim, dot, ending, remark), cause);
+        record.change_rank(dot, key.claim, number, |rank| {
+            rank.note_end(end);
+            (rank.reported, rank.files, rank.usage) = (Some(dot), files, usage);
         });
-        // Rank 0 may not have read all of the output yet.
-        self.base.replica.emit(Effect::ReleaseLog { key, has_tails: false });
-    }
+    });
+    // Rank 0 may not have read all of the output yet.
+    base.replica.emit(Effect::ReleaseLog { key, has_tails: false });
 }
 
 /// Returns the outcome of an attempt whose executor's pod has the outcome `own`. For a round, also writes the end of rank 0

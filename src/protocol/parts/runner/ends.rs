@@ -1,4 +1,4 @@
-//! `Peer` stops pods, and writes the outcomes of attempts.
+//! `Runner` stops pods, and writes the outcomes of attempts.
 
 use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
 use flockwork_model::end_cause::EndCause;
@@ -7,8 +7,10 @@ use flockwork_model::job::{Job, JobState};
 use flockwork_model::previous_run::PreviousRunEnd;
 use flockwork_model::time::{Now, Timestamp};
 
+use super::Runner;
+use super::ranks::handle_end_of_follower;
 use crate::effect::{Effect, PodArtifacts, PodEnd, PodEvent};
-use crate::peer::Peer;
+use crate::parts::base::Base;
 use crate::records::Held;
 use crate::sabotage::Bug;
 
@@ -34,56 +36,53 @@ impl EndedPod {
     }
 }
 
-impl Peer {
+impl Runner {
     /// Tells a pod of this node to end. The attempt is returned, unless its job is over. The pod may still save a
     /// checkpoint, unless it is superseded.
-    pub(crate) fn end_pod(&mut self, now: Now, key: AttemptKey, cause: EndCause) {
-        self.end_pod_with_reason(now, key, cause, cause.reason());
+    pub(crate) fn end_pod(&mut self, base: &mut Base, now: Now, key: AttemptKey, cause: EndCause) {
+        self.end_pod_with_reason(base, now, key, cause, cause.reason());
     }
 
-    pub(super) fn end_pod_with_reason(&mut self, now: Now, key: AttemptKey, cause: EndCause, reason: &'static str) {
+    pub(super) fn end_pod_with_reason(
+        &mut self,
+        base: &mut Base,
+        now: Now,
+        key: AttemptKey,
+        cause: EndCause,
+        reason: &'static str,
+    ) {
         if self.pods.stop(key.claim, cause, reason).is_none() {
             return;
         }
         if cause == EndCause::Superseded {
-            self.base.replica.emit(Effect::RevokePodAccess(key));
+            base.replica.emit(Effect::RevokePodAccess(key));
         }
-        self.base.replica.emit(Effect::StopPod(key));
-        let record = self.base.replica.records().get(key.job).map(|held| held.record());
+        base.replica.emit(Effect::StopPod(key));
+        let record = base.replica.records().get(key.job).map(|held| held.record());
         if record.is_some_and(|record| record.spec().stop_grace.is_some() && record.stop.is_none()) {
-            self.announce_stop(now, key, reason);
+            self.announce_stop(base, now, key, reason);
         }
     }
 
     /// Reports that a pod was not started, so that another node can run the attempt.
-    pub(super) fn cancel_start(&mut self, now: Now, key: AttemptKey, reason: &str) {
+    pub(super) fn cancel_start(&mut self, base: &mut Base, now: Now, key: AttemptKey, reason: &str) {
         let end = PodEnd::NodeCannotStart { reason: reason.to_owned() };
-        self.handle_pod(now, PodEvent::Ended { key, at: now.wall, end, left: Box::default() });
+        self.handle_pod(base, now, PodEvent::Ended { key, at: now.wall, end, left: Box::default() });
     }
 
     /// Reports an attempt that did not run here and counts against no limit.
-    pub(super) fn return_attempt(&mut self, now: Now, job: ObjectId, claim: Dot, reason: &str) {
-        self.base.replica.write(&self.base.cluster, now, job, |record, dot| {
+    pub(super) fn return_attempt(&mut self, base: &mut Base, now: Now, job: ObjectId, claim: Dot, reason: &str) {
+        base.replica.write(&base.cluster, now, job, |record, dot| {
             let (phase, at, reason) = (Phase::Returned, now.wall, reason.to_owned());
             record.advance(claim, AttemptOutcome { phase, reported_by_executor: true, dot, at, exit: None, reason });
         });
-        self.note_end_of_task(now, AttemptKey { job, claim });
-    }
-
-    /// Reports an attempt that was marked as lost before this node could start it.
-    pub(super) fn report_not_started(&mut self, now: Now, key: AttemptKey) {
-        let end = PodEnd::NodeCannotStart { reason: "its node was away when it should start".to_owned() };
-        let ending = EndedPod { at: now.wall, end, because: "", cause: None };
-        self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
-            let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
-            record.advance(key.claim, outcome);
-        });
+        self.note_end_of_task(base, now, AttemptKey { job, claim });
     }
 
     /// Reports an attempt of an earlier run of this node as lost, with the time of its end if that is known.
-    pub(super) fn report_lost_in_restart(&mut self, now: Now, key: AttemptKey, left: PodArtifacts) {
+    pub(super) fn report_lost_in_restart(&self, base: &mut Base, now: Now, key: AttemptKey, left: PodArtifacts) {
         let executor = |held: Held<'_>| Some(held.record().attempts.get(&key.claim)?.claim.executor);
-        let Some(executor) = self.base.replica.records().get(key.job).and_then(executor) else { return };
+        let Some(executor) = base.replica.records().get(key.job).and_then(executor) else { return };
         let (at, exit, reason) = match self.previous_run.end_of(executor.generation, key) {
             Some(PreviousRunEnd::KilledAt(at)) => {
                 (at, Some(Exit::KILLED), "the node stopped unexpectedly, and its pods were killed")
@@ -91,7 +90,7 @@ impl Peer {
             Some(PreviousRunEnd::EndedBefore(at)) => (at, None, "the machine was restarted"),
             None => (now.wall, None, "the node was restarted"),
         };
-        self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
+        base.replica.write(&base.cluster, now, key.job, |record, dot| {
             left.files.into_iter().for_each(|files| record.save_files(dot, key.claim, files));
             let (phase, reason) = (Phase::Lost, with_remark(reason, &left.remark));
             record.advance(key.claim, AttemptOutcome { phase, reported_by_executor: true, dot, at, exit, reason });
@@ -105,51 +104,65 @@ impl Peer {
     }
 
     /// Frees the capacity of a pod that has ended or will not start, and writes its end.
-    pub(super) fn remove_pod(&mut self, now: Now, key: AttemptKey, ending: EndedPod, left: PodArtifacts) {
-        self.release_start_checkpoint(key);
-        let follower = self.follower_number(key);
+    pub(super) fn remove_pod(
+        &mut self,
+        base: &mut Base,
+        now: Now,
+        key: AttemptKey,
+        ending: EndedPod,
+        left: PodArtifacts,
+    ) {
+        self.release_start_checkpoint(base, key);
+        let follower = self.follower_number(base, key);
         let pod = self.pods.remove(key.claim);
         if ending.cause != Some(EndCause::NodeLost) {
-            self.base.dispatcher.end_use(now.moment, key.job);
+            base.dispatcher.end_use(now.moment, key.job);
         }
         if pod.is_some_and(|pod| !pod.services.is_empty()) {
-            self.base.cluster.gossip_at_once();
+            base.cluster.gossip_at_once();
         }
-        self.base.dispatcher.release_capacity(key.claim);
-        if self.base.cluster.has_bug(Bug::IgnoreLateReports)
-            && self.base.replica.records().get(key.job).is_some_and(|held| held.record().is_superseded(key.claim))
+        base.dispatcher.release_capacity(key.claim);
+        if base.cluster.has_bug(Bug::IgnoreLateReports)
+            && base.replica.records().get(key.job).is_some_and(|held| held.record().is_superseded(key.claim))
         {
             return;
         }
         match follower {
-            Some(number) => self.handle_end_of_follower(now, key, number, ending, left),
+            Some(number) => handle_end_of_follower(base, now, key, number, ending, left),
             None if ending.cause == Some(EndCause::NodeLost) && ending.end == PodEnd::KilledByGuard => {
-                self.report_lost_in_restart(now, key, left);
+                self.report_lost_in_restart(base, now, key, left);
             }
-            None => self.handle_end(now, key, ending, left),
+            None => self.handle_end(base, now, key, ending, left),
         }
-        self.note_end_of_task(now, key);
-        self.base.agenda.reconsider(key.job);
+        self.note_end_of_task(base, now, key);
+        base.agenda.reconsider(key.job);
     }
+}
 
-    /// Whether a failure of this attempt would be [one while cut off](flockwork_model::attempt::Attempt::failed_cut_off).
-    /// A job without any lost attempt to spare must not run again.
-    pub(super) fn would_fail_cut_off(&self, key: AttemptKey) -> bool {
-        let held =
-            self.base.replica.records().get(key.job).filter(|_| self.base.cluster.absences().may_have_other_side());
-        let Some(record) = held.map(|held| held.record()).filter(|record| record.spec().lost_limit > 0) else {
-            return false;
-        };
-        let attempt = record.attempts.get(&key.claim);
-        // After a restart, all members are suspected until they have answered.
-        if attempt.is_some_and(|it| it.claim.executor != self.base.cluster.me())
-            && self.base.cluster.absences().down().is_empty()
-        {
-            return false;
-        }
-        attempt.is_some_and(|attempt| attempt.cut_off || attempt.claim.majority == Some(true))
-            || self.base.replica.is_from_before_cut(&self.base.cluster, key.job)
+/// Reports an attempt that was marked as lost before this node could start it.
+pub(super) fn report_not_started(base: &mut Base, now: Now, key: AttemptKey) {
+    let end = PodEnd::NodeCannotStart { reason: "its node was away when it should start".to_owned() };
+    let ending = EndedPod { at: now.wall, end, because: "", cause: None };
+    base.replica.write(&base.cluster, now, key.job, |record, dot| {
+        let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
+        record.advance(key.claim, outcome);
+    });
+}
+
+/// Whether a failure of this attempt would be [one while cut off](flockwork_model::attempt::Attempt::failed_cut_off).
+/// A job without any lost attempt to spare must not run again.
+pub(super) fn would_fail_cut_off(base: &Base, key: AttemptKey) -> bool {
+    let held = base.replica.records().get(key.job).filter(|_| base.cluster.absences().may_have_other_side());
+    let Some(record) = held.map(|held| held.record()).filter(|record| record.spec().lost_limit > 0) else {
+        return false;
+    };
+    let attempt = record.attempts.get(&key.claim);
+    // After a restart, all members are suspected until they have answered.
+    if attempt.is_some_and(|it| it.claim.executor != base.cluster.me()) && base.cluster.absences().down().is_empty() {
+        return false;
     }
+    attempt.is_some_and(|attempt| attempt.cut_off || attempt.claim.majority == Some(true))
+        || base.replica.is_from_before_cut(&base.cluster, key.job)
 }
 
 /// Returns the outcome of an attempt whose pod ended, as its executor reports it. An attempt that was told to end

@@ -1,4 +1,4 @@
-//! `Peer` stores what pods of this node report: progress, checkpoints, results and log tails.
+//! `Runner` stores what pods of this node report: progress, checkpoints, results and log tails.
 //!
 //! - A pod that sends a checkpoint or a result gets its answer when enough nodes have it on disk, or with fewer when
 //!   the time is over. The answer names the nodes.
@@ -15,10 +15,11 @@ use flockwork_model::pod::PodEnd;
 use flockwork_model::report::{Checkpoint, LogTails, ResultRef, StoredCheckpoint};
 use flockwork_model::time::{Now, Timestamp};
 
-use super::ends::{EndedPod, attempt_outcome};
+use super::Runner;
+use super::ends::{EndedPod, attempt_outcome, would_fail_cut_off};
 use super::ranks::conclude_attempt;
 use crate::effect::{Effect, OutputTails, PodArtifacts, PodReport, Rejected};
-use crate::peer::Peer;
+use crate::parts::base::Base;
 use crate::placement::scheduler::tries_another_node;
 
 /// A checkpoint as its pod has reported it.
@@ -29,8 +30,8 @@ struct SavedWork {
     stored: Option<StoredCheckpoint>,
 }
 
-impl Peer {
-    pub(super) fn handle_report(&mut self, now: Now, key: AttemptKey, report: PodReport) {
+impl Runner {
+    pub(super) fn handle_report(&mut self, base: &mut Base, now: Now, key: AttemptKey, report: PodReport) {
         let is_follower = self.pods.get(key.claim).is_some_and(|pod| pod.rank > 0);
         match report {
             PodReport::Checkpoint { answer, .. }
@@ -38,81 +39,71 @@ impl Peer {
             | PodReport::Result { answer, .. }
                 if is_follower =>
             {
-                self.base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::OtherRank) });
+                base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::OtherRank) });
             }
             // The job shows the progress and the log of rank 0, which has the output of all ranks.
             PodReport::Progress(_) | PodReport::Output { .. } if is_follower => {}
-            PodReport::Exited(end) => self.handle_exit_of_first_rank(now, key, end),
+            PodReport::Exited(end) => self.handle_exit_of_first_rank(base, now, key, end),
             PodReport::Checkpoint { answer, blob, .. } | PodReport::Result { answer, blob, .. }
-                if !self.base.replica.may_store_blob(key.job, blob.size()) =>
+                if !base.replica.may_store_blob(key.job, blob.size()) =>
             {
-                self.base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::NoSpace) });
+                base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::NoSpace) });
             }
             PodReport::Progress(progress) => {
-                if progress.validate().is_ok() && !self.is_stale(key) {
-                    self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
+                if progress.validate().is_ok() && !self.is_stale(base, key) {
+                    base.replica.write(&base.cluster, now, key.job, |record, dot| {
                         record.report_progress(dot, key.claim, progress)
                     });
                 }
             }
             PodReport::Checkpoint { answer, serial, at, blob } => {
-                self.save_checkpoint(now, key, answer, SavedWork { serial, at, blob, stored: None });
+                self.save_checkpoint(base, now, key, answer, SavedWork { serial, at, blob, stored: None });
             }
             PodReport::StoredCheckpoint { answer, serial, at, stored } => {
                 let blob = Blob::new(StoredCheckpoint::STAND_IN);
-                self.save_checkpoint(now, key, answer, SavedWork { serial, at, blob, stored: Some(stored) });
+                self.save_checkpoint(base, now, key, answer, SavedWork { serial, at, blob, stored: Some(stored) });
             }
             PodReport::Result { answer, serial, blob } => {
-                if self.is_over(key) {
-                    self.base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
+                if self.is_over(base, key) {
+                    base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
                 } else {
-                    self.save_result(now, key, answer, serial, blob);
+                    save_result(base, now, key, answer, serial, blob);
                 }
             }
-            PodReport::Requeue => self.end_pod(now, key, EndCause::Requeue),
+            PodReport::Requeue => self.end_pod(base, now, key, EndCause::Requeue),
             PodReport::Services(services) => {
                 if let Some(pod) = self.pods.get_mut(key.claim) {
                     pod.services = services;
-                    self.base.cluster.gossip_at_once();
+                    base.cluster.gossip_at_once();
                 }
             }
             PodReport::Output { at, tails: contents } => {
-                if !self.is_over(key) && self.base.replica.may_store_blob(key.job, 0) {
-                    let tails = self.without_new_fields(contents.references(Some(at)));
-                    self.base.replica.keep_own_blobs(&self.base.cluster, now, contents.into_blobs());
-                    self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
+                if !self.is_over(base, key) && base.replica.may_store_blob(key.job, 0) {
+                    let tails = without_new_fields(base, contents.references(Some(at)));
+                    base.replica.keep_own_blobs(&base.cluster, now, contents.into_blobs());
+                    base.replica.write(&base.cluster, now, key.job, |record, dot| {
                         record.save_result_and_tails(dot, key.claim, None, tails)
                     });
-                    self.base.replica.drop_unreferenced_blobs();
+                    base.replica.drop_unreferenced_blobs();
                 }
             }
         }
     }
 
-    fn save_result(&mut self, now: Now, key: AttemptKey, answer: u64, serial: u64, blob: Blob) {
-        let result = ResultRef::posted(serial, blob.reference());
-        self.base.replica.keep_own_blobs(&self.base.cluster, now, [blob]);
-        self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
-            record.save_result_and_tails(dot, key.claim, Some(result), LogTails::default());
-        });
-        self.base.replica.drop_unreferenced_blobs();
-        self.base.replica.answer_when_copied(&self.base.cluster, now, key.job, answer);
-    }
-
-    fn save_checkpoint(&mut self, now: Now, key: AttemptKey, answer: u64, work: SavedWork) {
-        if self.is_stale(key) {
-            return self.base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
+    fn save_checkpoint(&mut self, base: &mut Base, now: Now, key: AttemptKey, answer: u64, work: SavedWork) {
+        if self.is_stale(base, key) {
+            return base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
         }
         let SavedWork { serial, at, blob, stored } = work;
         let resumed = self.pods.get(key.claim).and_then(|pod| pod.resumed);
-        let record = self.base.replica.unpack_cached(key.job).map(|held| held.record());
+        let record = base.replica.unpack_cached(key.job).map(|held| held.record());
         let Some(claim) = record.as_ref().and_then(|record| record.attempts.get(&key.claim)) else {
-            return self.base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
+            return base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
         };
         // The pod may have started with a newer checkpoint than the one known at the claim.
         let chain = claim.claim.chain().max(resumed.map_or(0, |chain| chain.saturating_add(1)));
         // An attempt that outlasts a rival saves above the rival's checkpoints.
-        let awaited = self.base.replica.awaited_checkpoint(key.job);
+        let awaited = base.replica.awaited_checkpoint(key.job);
         let known = awaited.into_iter().chain(record.as_ref().and_then(|record| record.checkpoint()));
         let above = known.map(|known| known.chain.saturating_add(u32::from(known.claim != key.claim)));
         let chain = above.filter(|_| claim.is_protected()).fold(chain, u32::max);
@@ -120,40 +111,38 @@ impl Peer {
         let checkpoint = Checkpoint {
             chain,
             number: claim.number,
-            node: self.base.cluster.id(),
+            node: base.cluster.id(),
             serial,
             claim: key.claim,
             blob: blob.reference(),
             saved_at: at,
             stored,
         };
-        self.base.replica.keep_own_blobs(&self.base.cluster, now, [blob]);
+        base.replica.keep_own_blobs(&base.cluster, now, [blob]);
         let mut is_newest = false;
-        self.base
-            .replica
-            .write(&self.base.cluster, now, key.job, |record, dot| is_newest = record.save_checkpoint(dot, checkpoint));
-        self.base.replica.drop_unreferenced_blobs();
+        base.replica
+            .write(&base.cluster, now, key.job, |record, dot| is_newest = record.save_checkpoint(dot, checkpoint));
+        base.replica.drop_unreferenced_blobs();
         if !is_newest {
-            return self.base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Overtaken) });
+            return base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Overtaken) });
         }
         if let Some(pod) = self.pods.get_mut(key.claim) {
             pod.saved_at = now.moment;
         }
-        self.base.replica.answer_when_copied(&self.base.cluster, now, key.job, answer);
-    }
-
-    /// Removes the order of the outputs while a node of version 0.1.0 is a member. That version would drop the field
-    /// from its copy, and the copies would never become equal.
-    fn without_new_fields(&self, tails: LogTails) -> LogTails {
-        let is_known = lowest_level(self.base.cluster.view()) >= OUTPUT_ORDER_LEVEL;
-        LogTails { order: tails.order.filter(|_| is_known), ..tails }
+        base.replica.answer_when_copied(&base.cluster, now, key.job, answer);
     }
 
     /// Writes the outcome of a pod that has ended, with its result, log tails and usage.
-    pub(super) fn handle_end(&mut self, now: Now, key: AttemptKey, mut ending: EndedPod, left: PodArtifacts) {
+    pub(super) fn handle_end(
+        &self,
+        base: &mut Base,
+        now: Now,
+        key: AttemptKey,
+        mut ending: EndedPod,
+        left: PodArtifacts,
+    ) {
         let PodArtifacts { progress, mut result, tails: mut contents, usage, files, mut remark } = left;
-        let (has_output, has_space) =
-            (!contents.references(None).is_empty(), self.base.replica.may_store_blob(key.job, 0));
+        let (has_output, has_space) = (!contents.references(None).is_empty(), base.replica.may_store_blob(key.job, 0));
         if !has_space {
             contents = OutputTails::default();
             if result.take().is_some() {
@@ -161,20 +150,21 @@ impl Peer {
                 remark = format!("its result is lost: {}", Rejected::NoSpace);
             }
         }
-        let tails = self.without_new_fields(contents.references(None));
+        let tails = without_new_fields(base, contents.references(None));
         let named = result.as_ref().map(|blob| ResultRef::left(blob.reference()));
-        self.base.replica.keep_own_blobs(&self.base.cluster, now, result.into_iter().chain(contents.into_blobs()));
-        let cause =
-            ending.cause.filter(|cause| *cause != EndCause::NodeLost && self.base.cluster.may_write_later_fields());
+        base.replica.keep_own_blobs(&base.cluster, now, result.into_iter().chain(contents.into_blobs()));
+        let cause = ending.cause.filter(|cause| *cause != EndCause::NodeLost && base.cluster.may_write_later_fields());
         let moves_on = matches!(ending.end, PodEnd::CouldNotStart { .. })
-            && self.base.replica.records().get(key.job).is_some_and(|held| {
-                tries_another_node(&held.record(), self.base.cluster.id(), self.base.cluster.view())
-            });
+            && base
+                .replica
+                .records()
+                .get(key.job)
+                .is_some_and(|held| tries_another_node(&held.record(), base.cluster.id(), base.cluster.view()));
         // `write` changes nothing if the record is sealed or was dropped.
-        let (mut has_tails, is_cut_off) = (false, self.would_fail_cut_off(key));
+        let (mut has_tails, is_cut_off) = (false, would_fail_cut_off(base, key));
         let more_follow =
-            self.base.replica.records().get(key.job).is_some_and(|held| self.early_claims.is_busy_with(&held.record()));
-        self.base.replica.write_outcome(&self.base.cluster, now, key.job, more_follow, |record, dot| {
+            base.replica.records().get(key.job).is_some_and(|held| self.early_claims.is_busy_with(&held.record()));
+        base.replica.write_outcome(&base.cluster, now, key.job, more_follow, |record, dot| {
             has_tails = has_space;
             if let Some(progress) = progress {
                 record.report_progress(dot, key.claim, progress);
@@ -199,17 +189,17 @@ impl Peer {
                 record.note_failure_while_cut_off(dot, key.claim);
             }
         });
-        self.base.replica.drop_unreferenced_blobs();
+        base.replica.drop_unreferenced_blobs();
         if has_output {
-            self.base.replica.emit_when_stored(Effect::ReleaseLog { key, has_tails });
+            base.replica.emit_when_stored(Effect::ReleaseLog { key, has_tails });
         }
     }
 
     /// Returns whether checkpoints and progress of the attempt are ignored: it does not run here, or its job
     /// has ended or continues in another attempt.
-    fn is_stale(&self, key: AttemptKey) -> bool {
+    fn is_stale(&self, base: &Base, key: AttemptKey) -> bool {
         let is_ours = self.pods.get(key.claim).is_some_and(|pod| pod.cause != Some(EndCause::Superseded));
-        let Some(held) = self.base.replica.records().get(key.job) else {
+        let Some(held) = base.replica.records().get(key.job) else {
             return true;
         };
         let record = held.record();
@@ -218,9 +208,26 @@ impl Peer {
 
     /// Returns whether the result and the log tails of the attempt are ignored. Unlike checkpoints, they are accepted
     /// after the end of the job, because the pod may have sent them before it could know.
-    fn is_over(&self, key: AttemptKey) -> bool {
-        let record = self.base.replica.records().get(key.job).map(|held| held.record());
+    fn is_over(&self, base: &Base, key: AttemptKey) -> bool {
+        let record = base.replica.records().get(key.job).map(|held| held.record());
         self.pods.get(key.claim).is_none()
             || record.is_none_or(|record| record.is_final() || record.is_superseded(key.claim))
     }
+}
+
+fn save_result(base: &mut Base, now: Now, key: AttemptKey, answer: u64, serial: u64, blob: Blob) {
+    let result = ResultRef::posted(serial, blob.reference());
+    base.replica.keep_own_blobs(&base.cluster, now, [blob]);
+    base.replica.write(&base.cluster, now, key.job, |record, dot| {
+        record.save_result_and_tails(dot, key.claim, Some(result), LogTails::default());
+    });
+    base.replica.drop_unreferenced_blobs();
+    base.replica.answer_when_copied(&base.cluster, now, key.job, answer);
+}
+
+/// Removes the order of the outputs while a node of version 0.1.0 is a member. That version would drop the field
+/// from its copy, and the copies would never become equal.
+fn without_new_fields(base: &Base, tails: LogTails) -> LogTails {
+    let is_known = lowest_level(base.cluster.view()) >= OUTPUT_ORDER_LEVEL;
+    LogTails { order: tails.order.filter(|_| is_known), ..tails }
 }

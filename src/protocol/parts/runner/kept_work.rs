@@ -1,0 +1,96 @@
+//! `Runner` records what the executor says about the files of its attempts, also for attempts from before a restart.
+
+use flockwork_model::attempt::{AttemptOutcome, Phase};
+use flockwork_model::end_cause::EndCause;
+use flockwork_model::features::{STORAGE_LEVEL, lowest_level_of_all};
+use flockwork_model::file::FileRef;
+use flockwork_model::id::AttemptKey;
+use flockwork_model::old_reasons::STOPPING_PREFIX;
+use flockwork_model::saved_work::CheckpointFiles;
+use flockwork_model::stored::{Save, SaveKind, Transfer};
+use flockwork_model::time::Now;
+use flockwork_model::wire::Message;
+
+use super::Runner;
+use crate::parts::base::Base;
+
+impl Runner {
+    /// Counts a pod from before the restart as ending, while the executor stores its files.
+    pub(super) fn handle_recovering_pod(&mut self, now: Now, key: AttemptKey) {
+        self.pods.start(now.moment, key, None, false);
+        self.pods.stop(key.claim, EndCause::NodeLost, EndCause::NodeStop.reason());
+    }
+
+    pub(super) fn note_transfer(&self, base: &mut Base, now: Now, key: AttemptKey, transfer: Option<Transfer>) {
+        if base.cluster.may_write_later_fields() && self.follower_number(base, key).is_none() {
+            base.replica.write(&base.cluster, now, key.job, |record, dot| {
+                record.update_attempt(dot, key.claim, |later| {
+                    later.transfer = Some((later.transfer.map_or(1, |(count, _)| count + 1), transfer));
+                });
+            });
+        }
+    }
+
+    /// Tells users why an attempt still runs, although it is about to end.
+    pub(super) fn announce_stop(&self, base: &mut Base, now: Now, key: AttemptKey, why: &str) {
+        if self.follower_number(base, key).is_some() {
+            return;
+        }
+        let has_field = base.cluster.may_write_later_fields();
+        base.replica.write(&base.cluster, now, key.job, |record, dot| {
+            let running = record.attempts.get(&key.claim).filter(|attempt| attempt.outcome.phase == Phase::Running);
+            if let Some(outcome) = running.map(|attempt| AttemptOutcome::clone(&attempt.outcome)) {
+                record.advance(key.claim, AttemptOutcome { dot, reason: format!("{STOPPING_PREFIX}{why}"), ..outcome });
+                if has_field {
+                    record.update_attempt(dot, key.claim, |later| {
+                        let count = later.stopping.as_ref().map_or(1, |(count, _)| count + 1);
+                        later.stopping = Some((count, why.to_owned()));
+                    });
+                }
+            }
+        });
+    }
+}
+
+pub(super) fn note_unstored_files(base: &mut Base, now: Now, key: AttemptKey) {
+    if base.cluster.may_write_later_fields() {
+        base.replica.write(&base.cluster, now, key.job, |record, dot| {
+            record.update_attempt(dot, key.claim, |later| later.has_unstored_files = true);
+        });
+    }
+}
+
+pub(super) fn note_checkpoint_files(
+    base: &mut Base,
+    now: Now,
+    key: AttemptKey,
+    directory: Option<FileRef>,
+    is_behind: bool,
+) {
+    base.replica.write(&base.cluster, now, key.job, |record, dot| {
+        record.update_attempt(dot, key.claim, |later| {
+            let known = later.checkpoint_files.unwrap_or_default();
+            let files = CheckpointFiles { directory: directory.or(known.directory), is_behind, ..known };
+            if files != known {
+                later.checkpoint_files = Some(CheckpointFiles { serial: known.serial + 1, ..files });
+            }
+        });
+    });
+}
+
+/// Announces a durable save. It also replaces the checkpoints of the attempts that can save no more.
+pub(super) fn announce_save(base: &mut Base, key: AttemptKey, save: Save) {
+    let Some(record) = base.replica.records().get(key.job).map(|held| held.record()) else { return };
+    if lowest_level_of_all(base.cluster.view()) < STORAGE_LEVEL {
+        return;
+    }
+    let is_newest =
+        save.series.1 == SaveKind::Checkpoint && record.checkpoint().is_some_and(|it| it.claim == key.claim);
+    let ended = record
+        .attempts
+        .iter()
+        .filter(|(claim, it)| is_newest && **claim != key.claim && !it.is_live() && it.outcome.reported_by_executor);
+    for save in ended.map(|(claim, _)| Save::last(*claim, SaveKind::Checkpoint)).chain([save]) {
+        base.tell_all(&Message::DurableSave { save });
+    }
+}
