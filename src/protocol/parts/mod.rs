@@ -3,6 +3,7 @@
 pub(crate) mod agenda;
 pub(crate) mod base;
 pub(crate) mod cluster;
+pub(crate) mod owner;
 mod quarantine;
 pub(crate) mod repair;
 pub(crate) mod replica;

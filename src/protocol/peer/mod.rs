@@ -39,7 +39,6 @@
 
 pub(crate) mod clients;
 mod messages;
-mod owner;
 mod reading;
 mod steps;
 mod stopping;
@@ -67,23 +66,17 @@ use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::Probe;
 
 use self::clients::Caller;
-use self::owner::claims::PendingClaim;
-use crate::arrays::Arrays;
-use crate::cache_lookups::CacheLookups;
 use crate::client_requests::{ClientRequests, RequestId, Requester};
 use crate::counters::PeerCounters;
-use crate::dependencies::Dependencies;
-use crate::early_claims::TaskRates;
 use crate::effect::{BlobFetchResult, PodEvent};
 use crate::event_follower::EventFollower;
 use crate::event_log::EventLog;
-use crate::flows::Flows;
 use crate::heavy_requests::HeavyRequests;
-use crate::hooks::FailureSearches;
 use crate::long_polls::LongPolls;
 use crate::parts::agenda::Agenda;
 use crate::parts::base::Base;
 use crate::parts::cluster::Cluster;
+use crate::parts::owner::Owner;
 use crate::parts::repair::Repair;
 use crate::parts::replica::Replica;
 use crate::parts::retention::Retention;
@@ -122,15 +115,7 @@ pub struct Peer {
     retention: Retention,
     repair: Repair,
     runner: Runner,
-    /// Claims of this node as owner whose executors have not started their pods yet.
-    pending_claims: BTreeMap<ObjectId, PendingClaim>,
-    task_rates: TaskRates,
-    arrays: Arrays,
-    flows: Flows,
-    dependencies: Dependencies,
-    cache_lookups: CacheLookups,
-    failure_searches: FailureSearches,
-
+    owner: Owner,
     pending_submits: PendingSubmits<Caller>,
     long_polls: LongPolls<Caller>,
     /// The long polls that must be served again.
@@ -165,6 +150,7 @@ impl Peer {
         let retention = Retention::new(now, me, &config, replica.records());
         let repair = Repair::new(now, me, &config);
         let runner = Runner::new(previous_run);
+        let owner = Owner::default();
         let cluster = Cluster::new(now, config, node_info, members, has_seeds, replica.records(), rng.next_u64());
         let base =
             Base { agenda, cluster, replica, dispatcher, client_requests, rng, counters: PeerCounters::default() };
@@ -173,13 +159,7 @@ impl Peer {
             retention,
             repair,
             runner,
-            pending_claims: BTreeMap::new(),
-            task_rates: TaskRates::default(),
-            arrays: Arrays::default(),
-            flows: Flows::default(),
-            dependencies: Dependencies::default(),
-            cache_lookups: CacheLookups::default(),
-            failure_searches: FailureSearches::default(),
+            owner,
             pending_submits: PendingSubmits::default(),
             long_polls: LongPolls::default(),
             woken: VecDeque::new(),
@@ -198,7 +178,7 @@ impl Peer {
         self.base.cluster.plant(sabotage);
         self.base.client_requests.plant(sabotage);
         self.base.dispatcher.plant(sabotage);
-        self.arrays.plant(sabotage);
+        self.owner.plant(sabotage);
     }
 
     /// Handles a submit of a client of this node. It gets exactly one [`Effect::Reply`], with one outcome for each

@@ -12,6 +12,7 @@ use flockwork_model::time::Now;
 use super::Peer;
 use crate::histogram::Histogram;
 use crate::membership::Membership;
+use crate::parts::owner::losses::old_disk_warning;
 use crate::records::Records;
 use crate::snapshot::{JobCounts, Snapshot};
 use crate::verdict::Assessment;
@@ -53,7 +54,7 @@ impl Peer {
                 .membership()
                 .complaints()
                 .into_iter()
-                .chain(self.old_disk_warning())
+                .chain(old_disk_warning(&self.base))
                 .collect(),
             seeds_unanswered: 0,
             local_health: self.base.cluster.membership().local_health(),

@@ -17,6 +17,8 @@ use crate::effect::Effect;
 use crate::parts::agenda::{Action, MAX_WORK_PER_STEP};
 use crate::parts::cluster::ClusterEvent;
 use crate::parts::cluster::own_info::Workload;
+use crate::parts::owner::claims::claim_job;
+use crate::parts::owner::losses::pause_if_expired;
 use crate::parts::replica::ReplicaEvent;
 use crate::placement::dispatcher::{Action as Placed, Dispatcher};
 use crate::storage_queue::Outgoing;
@@ -79,7 +81,7 @@ impl Peer {
             self.repair.compare_with_random_member(&mut self.base, now);
             self.base.replica.resend_overdue_objects(&self.base.cluster, &mut self.base.agenda, moment);
             self.base.replica.review_unlisted_holders(&self.base.cluster, moment);
-            self.retention.review(&mut self.base, &self.flows, now);
+            self.retention.review(&mut self.base, self.owner.flows(), now);
             self.base.replica.evict_idle();
         }
     }
@@ -111,8 +113,8 @@ impl Peer {
             progress = true;
             self.reconcile(now, job);
         }
-        progress |= self.run_changed_arrays(now) | self.hand_out(now);
-        progress |= self.look_up_equal_jobs(now);
+        progress |= self.owner.run_changed_arrays(&mut self.base, now) | self.hand_out(now);
+        progress |= self.owner.look_up_equal_jobs(&mut self.base, now);
         progress |= self.place(now);
         progress |= self.base.replica.send_pushes(&self.base.cluster, now.moment);
         progress |= self.base.replica.fetch_blobs(&self.base.cluster, now);
@@ -138,10 +140,12 @@ impl Peer {
             match requester {
                 Requester::Client(request) => self.base.replica.emit(Effect::Reply { request, response }),
                 Requester::EventFollower(node) => self.handle_followed_events(now.moment, node, response),
-                Requester::Dependency(job) => self.handle_dependency(now, job, &response),
-                Requester::Cache(input) => self.handle_cache_answer(now, input, &response),
-                Requester::Hook(job) => self.handle_hook_answer(now, job, response),
-                Requester::Flow(flow, question) => self.handle_flow_answer(now, flow, question, &response),
+                Requester::Dependency(job) => self.owner.handle_dependency(&mut self.base, now, job, &response),
+                Requester::Cache(input) => self.owner.handle_cache_answer(&mut self.base, now, input, &response),
+                Requester::Hook(job) => self.owner.handle_hook_answer(&mut self.base, now, job, response),
+                Requester::Flow(flow, question) => {
+                    self.owner.handle_flow_answer(&mut self.base, now, flow, question, &response)
+                }
             }
         }
         progress
@@ -153,7 +157,7 @@ impl Peer {
         if self.base.may_decide(job) {
             self.runner.reconcile_own_attempts(&mut self.base, now, job);
             self.hand_out(now);
-            self.reconcile_as_owner(now, job);
+            self.owner.reconcile(&mut self.base, self.runner.pods(), now, job);
             self.hand_out(now);
             self.repair.drop_if_confirmed(&mut self.base, self.runner.pods(), now, job);
         }
@@ -168,7 +172,7 @@ impl Peer {
             progress |= self.runner.start_early_claims(&mut self.base, now) | self.hand_out(now);
             self.base.dispatch(self.runner.pods(), now, Dispatcher::pass);
             progress |= self.carry_out_placement(now);
-            progress |= self.claim_early(now);
+            progress |= self.owner.claim_early(&mut self.base, self.runner.pods(), now);
         }
         progress
     }
@@ -179,7 +183,7 @@ impl Peer {
             progress = true;
             match action {
                 Placed::Send(to, message) => self.base.replica.send(&self.base.cluster, to, *message),
-                Placed::Claim(job, nodes) => self.claim_job(now, job, &nodes),
+                Placed::Claim(job, nodes) => claim_job(&mut self.base, self.runner.pods(), now, job, &nodes),
                 Placed::Reconsider(job) => self.base.agenda.reconsider(job),
                 Placed::Preempt(key) => {
                     self.base.counters.preempted += 1;
@@ -230,7 +234,7 @@ impl Peer {
             ClusterEvent::PartitionsLost => self.repair.start_over(),
             ClusterEvent::OldDiskSearched(old_disk) => {
                 for job in old_disk.unknown() {
-                    self.pause_if_expired(now, &old_disk, *job);
+                    pause_if_expired(&mut self.base, self.runner.pods(), now, &old_disk, *job);
                 }
             }
         }
@@ -240,7 +244,7 @@ impl Peer {
         match event {
             ReplicaEvent::Changed { before, after } => {
                 self.base.agenda.reconsider(after.id);
-                self.handle_task_change(&after);
+                self.owner.handle_task_change(&mut self.base, &after);
                 self.retention.note_new_files(&self.base, now, before.as_deref(), &after);
                 if !after.attempts.values().any(|attempt| attempt.is_live()) {
                     self.base.agenda.reconsider_all(self.base.dispatcher.handle_rest(now.moment, &after));
@@ -249,20 +253,22 @@ impl Peer {
             }
             ReplicaEvent::Merged { from, before, after } => {
                 self.publish_attempts_missing_in_seal(now, &after, &before);
-                self.handle_ends_on(now, from, &before, &after);
+                self.owner.handle_ends_on(&mut self.base, now, from, &before, &after);
             }
             ReplicaEvent::Rejected { job, from, reason } => {
                 self.base.agenda.note_refused(job, format!("rejected an invalid record from node {from}: {reason}"));
                 self.publish_event(now, EventKind::Rejected { job, from, reason });
             }
             ReplicaEvent::Dropped(job) => {
-                self.stop_deciding(job);
+                self.owner.stop_deciding(&mut self.base, job);
                 self.base.agenda.end_quarantine(job);
             }
             ReplicaEvent::Reconsider(job) => self.base.agenda.reconsider(job),
             ReplicaEvent::BlobSettled(job) => self.runner.start_waiting_pods(&mut self.base, now, job),
             ReplicaEvent::SubmitCopied { submit, at, outcome } => self.add_submit_outcome(submit, at, outcome),
-            ReplicaEvent::ClaimCopied { key, has_enough } => self.handle_copied_claim(now, key, has_enough),
+            ReplicaEvent::ClaimCopied { key, has_enough } => {
+                self.owner.handle_copied_claim(&mut self.base, now, key, has_enough)
+            }
         }
     }
 
@@ -270,8 +276,8 @@ impl Peer {
         match action {
             Action::Deliver(message) => self.deliver(now, self.base.cluster.id(), *message),
             Action::StartPod(key) => self.runner.start_pod(&mut self.base, now, key.job, key.claim),
-            Action::CountEnd { record, claim } => self.handle_own_end(now.moment, &record, claim),
-            Action::StopDeciding(job) => self.stop_deciding(job),
+            Action::CountEnd { record, claim } => self.owner.handle_own_end(now.moment, &record, claim),
+            Action::StopDeciding(job) => self.owner.stop_deciding(&mut self.base, job),
             Action::KeepDependenciesOf(job) => self.retention.keep_dependencies_of(job),
             Action::FreeFilesOf(job) => self.retention.free_files_of(now.moment, job),
             Action::Drain { caller, order } => {
@@ -291,7 +297,7 @@ impl Peer {
         let mut load = self.base.dispatcher.load(&self.base.placement_context(self.runner.pods(), now));
         let idle_since = self.base.dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.idle_since(cx));
         let waiting = if self.base.cluster.wants_backlog(now.moment, &load) {
-            self.waiting_demands(now)
+            self.owner.waiting_demands(&self.base, self.runner.pods(), now)
         } else {
             load.backlog = self.base.cluster.info().load.backlog;
             self.base.cluster.info().waiting.clone()

@@ -9,6 +9,7 @@ use flockwork_model::time::{Now, Timestamp};
 
 use crate::lifecycle::{OwnerAction, TOKEN_REVOKED, due_at, owner_decides};
 use crate::membership::Protocol;
+use crate::parts::owner::owner_context;
 use crate::peer::Peer;
 use crate::pending_reason::{obstacle_of_tasks, pending_reason, wait_for_nodes};
 use crate::records::Held;
@@ -31,7 +32,7 @@ impl Peer {
         };
         let live = view.values().filter(|member| member.is_live());
         let nodes = live.map(|member| (member.info.node, obstacle(member))).collect();
-        let due = due_at(&record, &self.owner_context(now.moment, &held));
+        let due = due_at(&record, &owner_context(&self.base, now.moment, &held));
         let due_at = (due > now.moment && held.state() == JobState::Pending).then(|| now.wall + due.since(now.moment));
         Response::Explanation(Explanation {
             id: job,
@@ -75,7 +76,7 @@ impl Peer {
             return reason.with_queue_setting(record, self.base.replica.records().queues(), now.wall);
         }
         let name = |node: NodeId| view.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone());
-        match owner_decides(now.moment, record, &self.owner_context(now.moment, held)) {
+        match owner_decides(now.moment, record, &owner_context(&self.base, now.moment, held)) {
             OwnerAction::Place => "waits for free resources".into(),
             OwnerAction::AwaitJobs(_) => "waits for other jobs".into(),
             OwnerAction::Wait(_) | OwnerAction::Confirm(_) => match record.current_attempt() {

@@ -10,6 +10,7 @@ use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError, Response};
 use flockwork_model::schedule::ScheduleAction;
 use flockwork_model::time::Now;
 
+use crate::parts::owner::schedules::trigger;
 use crate::peer::Peer;
 use crate::records::Held;
 use crate::unknown_job::{unknown_job, with_absent_holders};
@@ -131,7 +132,7 @@ impl Peer {
     /// Triggers or retires a schedule, and returns the answer for the client.
     pub(super) fn act_on_schedule(&mut self, now: Now, job: ObjectId, action: ScheduleAction) -> Response {
         let answered = self.schedule_record(job).and_then(|record| match action {
-            ScheduleAction::Trigger { at } => self.trigger(now, &record, at),
+            ScheduleAction::Trigger { at } => trigger(&mut self.base, now, &record, at),
             ScheduleAction::Retire { reason } => {
                 self.base.replica.stop_job(&self.base.cluster, now, job, StopKind::TimedOut, reason, false);
                 Ok(job)

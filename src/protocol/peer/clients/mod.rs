@@ -26,6 +26,7 @@ use crate::effect::Effect;
 use crate::heavy_requests::MAX_WEIGHT_PER_STEP;
 use crate::long_polls::Topic;
 use crate::parts::agenda::Action;
+use crate::parts::owner::cached_jobs::equal_jobs;
 use crate::records::Held;
 use crate::storage_queue::Outgoing;
 
@@ -157,7 +158,7 @@ impl Peer {
                 self.base.replica.records().with_prefix(prefix).next().map(|(_, held)| held.record()),
             )),
             // The asking owner stores its own copy, so this answer need not wait for the disk.
-            Request::EqualJobs { keys } => return self.answer_at_once(caller, self.equal_jobs(&keys)),
+            Request::EqualJobs { keys } => return self.answer_at_once(caller, equal_jobs(&self.base, &keys)),
             Request::Drain(order) => return self.base.agenda.defer(Action::Drain { caller, order }),
             Request::NodeImpact(node) => {
                 return self.answer_at_once(caller, Response::NodeImpact(self.node_impact(node)));

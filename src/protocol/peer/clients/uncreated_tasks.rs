@@ -94,7 +94,7 @@ impl Peer {
         let TaskOf { array: id, number } = task;
         let missing = || RequestError::new(ErrorCode::NotFound, format!("job {id} has no task {number}"));
         let array = self.base.replica.records().get(id).ok_or_else(missing)?.record();
-        let plan = self.arrays.plan_of(&array);
+        let plan = self.owner.plan_of(&array);
         let at = plan.jobs.position_of(number).ok_or_else(missing)?;
         if let Some(held) = self.base.replica.records().get(plan.id_at(at)) {
             return Ok(held.record());

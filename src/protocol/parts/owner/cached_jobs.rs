@@ -1,4 +1,4 @@
-//! `Peer` lets due jobs with `cache` reuse the attempts of equal jobs, and offers its own records to other owners.
+//! `Owner` lets due jobs with `cache` reuse the attempts of equal jobs, and offers its own records to other owners.
 //!
 //! [`CacheLookups`](crate::cache_lookups::CacheLookups) decides, and this file carries it out.
 
@@ -7,73 +7,76 @@ use flockwork_model::job::{CacheKey, Job};
 use flockwork_model::request::{Request, Response};
 use flockwork_model::time::Now;
 
+use super::Owner;
 use crate::cache_lookups::CacheStep;
 use crate::client_requests::Requester;
-use crate::peer::Peer;
+use crate::parts::base::Base;
 
-impl Peer {
+impl Owner {
     /// Continues the search for an equal job. Returns `false` if the due job must run.
-    pub(super) fn awaits_equal_job(&mut self, now: Now, record: &Job) -> bool {
+    pub(super) fn awaits_equal_job(&mut self, base: &mut Base, now: Now, record: &Job) -> bool {
         if !record.may_reuse() {
             return false;
         }
-        let array =
-            record.submission.task_of.and_then(|task| Some(self.base.replica.records().get(task.array)?.record()));
+        let array = record.submission.task_of.and_then(|task| Some(base.replica.records().get(task.array)?.record()));
         match self.cache_lookups.next_step(record, array.as_deref()) {
             CacheStep::Run => return false,
             CacheStep::Wait(inputs) => {
                 for input in inputs {
-                    self.base.request(now.moment, Requester::Cache(Some(input)), Request::Job(input.into()), None);
+                    base.request(now.moment, Requester::Cache(Some(input)), Request::Job(input.into()), None);
                 }
             }
             CacheStep::StoreInputsHash(hash) => {
-                self.base
-                    .replica
-                    .write(&self.base.cluster, now, record.id, |record, dot| record.set_inputs_hash(dot, hash));
+                base.replica.write(&base.cluster, now, record.id, |record, dot| record.set_inputs_hash(dot, hash));
             }
         }
         true
     }
 
     /// Asks all owners for jobs that equal the due ones. Returns whether there were any to ask for.
-    pub(crate) fn look_up_equal_jobs(&mut self, now: Now) -> bool {
+    pub(crate) fn look_up_equal_jobs(&mut self, base: &mut Base, now: Now) -> bool {
         let Some(request) = self.cache_lookups.poll_request() else { return false };
-        self.base.request(now.moment, Requester::Cache(None), request, None);
+        base.request(now.moment, Requester::Cache(None), request, None);
         true
     }
 
     /// Handles the answer about an input of due jobs, or without `input` that about equal jobs.
-    pub(crate) fn handle_cache_answer(&mut self, now: Now, input: Option<ObjectId>, response: &Response) {
+    pub(crate) fn handle_cache_answer(
+        &mut self,
+        base: &mut Base,
+        now: Now,
+        input: Option<ObjectId>,
+        response: &Response,
+    ) {
         if let Some(input) = input {
             // The jobs continue in the next step. Hundreds of decisions about a job in one step count as a fault.
             for job in self.cache_lookups.handle_input(input, response) {
-                self.base.replica.schedule_review(job, Some(now.moment));
+                base.replica.schedule_review(job, Some(now.moment));
             }
             return;
         }
         for (job, equal) in self.cache_lookups.handle_response(response) {
-            self.base.agenda.reconsider(job);
-            if let Some(array) = self.base.replica.records().array_of_task(job) {
+            base.agenda.reconsider(job);
+            if let Some(array) = base.replica.records().array_of_task(job) {
                 self.arrays.handle_lookup(array, equal.is_some());
             }
             let Some(equal) = equal else { continue };
-            self.base.count_work(job);
-            self.base.replica.write(&self.base.cluster, now, job, |record, dot| {
+            base.count_work(job);
+            base.replica.write(&base.cluster, now, job, |record, dot| {
                 let mut reusing = record.clone();
                 reusing.reuse(dot, equal);
                 if reusing.is_reusable() && reusing.validate().is_ok() {
                     *record = reusing;
                 }
             });
-            equal.attempt.blobs().for_each(|blob| self.base.replica.note_likely_holder(blob.id, equal.reuse.holder));
+            equal.attempt.blobs().for_each(|blob| base.replica.note_likely_holder(blob.id, equal.reuse.holder));
         }
     }
+}
 
-    /// Answers with an attempt for each key that one of this node's records has. Any complete copy will do.
-    pub(crate) fn equal_jobs(&self, keys: &[CacheKey]) -> Response {
-        let offer = |key: &CacheKey| {
-            self.base.replica.records().reusable(*key)?.record().offer_for_reuse(*key, self.base.cluster.id())
-        };
-        Response::EqualJobs(keys.iter().filter_map(offer).collect())
-    }
+/// Answers with an attempt for each key that one of this node's records has. Any complete copy will do.
+pub(crate) fn equal_jobs(base: &Base, keys: &[CacheKey]) -> Response {
+    let offer =
+        |key: &CacheKey| base.replica.records().reusable(*key)?.record().offer_for_reuse(*key, base.cluster.id());
+    Response::EqualJobs(keys.iter().filter_map(offer).collect())
 }
