@@ -11,8 +11,8 @@ use flockwork_model::member::DrainOrder;
 use flockwork_model::time::Moment;
 use flockwork_model::wire::Message;
 
+use crate::parts::clients::Caller;
 use crate::parts::quarantine::Quarantine;
-use crate::peer::clients::Caller;
 use crate::records::Records;
 use crate::review_batch::ReviewBatch;
 

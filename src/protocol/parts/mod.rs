@@ -2,6 +2,7 @@
 
 pub(crate) mod agenda;
 pub(crate) mod base;
+pub(crate) mod clients;
 pub(crate) mod cluster;
 pub(crate) mod owner;
 mod quarantine;

@@ -6,9 +6,9 @@ use flockwork_model::time::Now;
 use flockwork_model::wire::Message;
 
 use super::Peer;
-use super::clients::Caller;
 use crate::comparison::ComparisonAnswer;
 use crate::effect::Effect;
+use crate::parts::clients::Caller;
 use crate::parts::repair::comparing::answer_old_disk;
 use crate::parts::retention::freeing::answer_sweep;
 use crate::parts::retention::seals::handle_check;
@@ -95,7 +95,14 @@ impl Peer {
                     self.runner.start_pod(&mut self.base, now, job, claim);
                 }
             }
-            Message::Request { call, request } => self.serve(now, Caller::Peer { node: from, call }, request),
+            Message::Request { call, request } => self.clients.serve(
+                &mut self.base,
+                &mut self.owner,
+                self.runner.pods(),
+                now,
+                Caller::Peer { node: from, call },
+                request,
+            ),
             Message::Response { call, response } => self.base.handle_response(now, from, call, response),
         }
     }

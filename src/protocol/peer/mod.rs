@@ -37,13 +37,12 @@
 //! [`lifecycle`](crate::lifecycle) decides the next action for a job, as a pure function. The files of this folder
 //! carry out the decisions.
 
-pub(crate) mod clients;
 mod messages;
 mod reading;
 mod steps;
 mod stopping;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -65,23 +64,18 @@ use flockwork_model::sync_report::SyncReport;
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::Probe;
 
-use self::clients::Caller;
 use crate::client_requests::{ClientRequests, RequestId, Requester};
 use crate::counters::PeerCounters;
 use crate::effect::{BlobFetchResult, PodEvent};
-use crate::event_follower::EventFollower;
-use crate::event_log::EventLog;
-use crate::heavy_requests::HeavyRequests;
-use crate::long_polls::LongPolls;
 use crate::parts::agenda::Agenda;
 use crate::parts::base::Base;
+use crate::parts::clients::Clients;
 use crate::parts::cluster::Cluster;
 use crate::parts::owner::Owner;
 use crate::parts::repair::Repair;
 use crate::parts::replica::Replica;
 use crate::parts::retention::Retention;
 use crate::parts::runner::Runner;
-use crate::pending_submits::PendingSubmits;
 use crate::placement::dispatcher::Dispatcher;
 #[cfg(feature = "sabotage")]
 use crate::sabotage::Sabotage;
@@ -116,16 +110,7 @@ pub struct Peer {
     repair: Repair,
     runner: Runner,
     owner: Owner,
-    pending_submits: PendingSubmits<Caller>,
-    long_polls: LongPolls<Caller>,
-    /// The long polls that must be served again.
-    woken: VecDeque<(Caller, Request)>,
-    heavy_requests: HeavyRequests<(Caller, Request)>,
-    event_log: EventLog,
-    event_follower: EventFollower,
-    /// The longest `ttl` that the operator allows the role `submit`.
-    allowed_ttl: Duration,
-
+    clients: Clients,
     verdict: VerdictMonitor,
     /// When the work is due that repeats once in each `compare_interval`.
     next_routine: Moment,
@@ -151,25 +136,11 @@ impl Peer {
         let repair = Repair::new(now, me, &config);
         let runner = Runner::new(previous_run);
         let owner = Owner::default();
+        let clients = Clients::new(me);
         let cluster = Cluster::new(now, config, node_info, members, has_seeds, replica.records(), rng.next_u64());
         let base =
             Base { agenda, cluster, replica, dispatcher, client_requests, rng, counters: PeerCounters::default() };
-        Self {
-            base,
-            retention,
-            repair,
-            runner,
-            owner,
-            pending_submits: PendingSubmits::default(),
-            long_polls: LongPolls::default(),
-            woken: VecDeque::new(),
-            heavy_requests: HeavyRequests::default(),
-            event_log: EventLog::new(me.generation),
-            event_follower: EventFollower::default(),
-            allowed_ttl: Duration::ZERO,
-            verdict,
-            next_routine,
-        }
+        Self { base, retention, repair, runner, owner, clients, verdict, next_routine }
     }
 
     /// Activates planted bugs, to test that the simulator's checkers find them.
@@ -203,8 +174,8 @@ impl Peer {
 
     /// Sets whether a client of this node follows the events of the cluster.
     pub fn set_listening(&mut self, now: Now, on: bool) {
-        if self.event_follower.set_active(on) {
-            self.follow_events(now.moment);
+        if self.clients.set_listening(on) {
+            self.clients.follow_events(&mut self.base, now.moment);
         }
     }
 
@@ -221,7 +192,7 @@ impl Peer {
             self.repair.poll_timeout(),
             self.retention.poll_timeout(),
             self.runner.poll_timeout(),
-            self.long_polls.poll_timeout(),
+            self.clients.poll_timeout(),
             Some(self.next_routine),
         ];
         timeouts.into_iter().flatten().min()
@@ -379,5 +350,10 @@ impl Peer {
 
     pub fn handle_pod(&mut self, now: Now, event: PodEvent) {
         self.runner.handle_pod(&mut self.base, now, event);
+    }
+
+    /// Lets people with the role `submit` ask for this `ttl`, also if the retention is shorter.
+    pub fn allow_ttl(&mut self, ttl: Duration) {
+        self.clients.allow_ttl(ttl);
     }
 }

@@ -10,11 +10,11 @@ use flockwork_model::time::Now;
 use flockwork_model::wire::Message;
 
 use super::Peer;
-use super::clients::Caller;
 use crate::absences::Concerned;
 use crate::client_requests::Requester;
 use crate::effect::Effect;
 use crate::parts::agenda::{Action, MAX_WORK_PER_STEP};
+use crate::parts::clients::{Caller, answer_at_once};
 use crate::parts::cluster::ClusterEvent;
 use crate::parts::cluster::own_info::Workload;
 use crate::parts::owner::claims::claim_job;
@@ -45,7 +45,7 @@ impl Peer {
             }
         }
         // The remaining work follows in the next step, after the inputs that have arrived in the meantime.
-        let has_work = self.heavy_requests.end_step() | self.base.dispatcher.end_step()
+        let has_work = self.clients.end_step() | self.base.dispatcher.end_step()
             || self.repair.has_work()
             || self.retention.has_work();
         self.base.agenda.update_review_batch(|job| {
@@ -70,7 +70,7 @@ impl Peer {
         }
         self.repair.end_overdue_delays(&mut self.base, now);
         self.base.begin_reviews(moment);
-        self.wake_overdue(moment);
+        self.clients.wake_overdue(moment);
         self.retention.ask_about_candidates(&mut self.base, now);
         self.base.replica.retry_full_disk(&mut self.base.cluster, now);
         if self.next_routine <= moment {
@@ -128,18 +128,27 @@ impl Peer {
         while let Some((node, call, request)) = self.base.client_requests.poll_call() {
             progress = true;
             if node == self.base.cluster.id() {
-                self.serve(now, Caller::LocalClient { call }, request);
+                self.clients.serve(
+                    &mut self.base,
+                    &mut self.owner,
+                    self.runner.pods(),
+                    now,
+                    Caller::LocalClient { call },
+                    request,
+                );
                 self.hand_out(now);
             } else {
                 self.base.replica.send(&self.base.cluster, node, Message::Request { call, request });
             }
         }
-        progress |= self.serve_heavy(now);
+        progress |= self.clients.serve_heavy(&mut self.base, &mut self.owner, self.runner.pods(), now);
         while let Some((requester, response)) = self.base.client_requests.poll_reply() {
             progress = true;
             match requester {
                 Requester::Client(request) => self.base.replica.emit(Effect::Reply { request, response }),
-                Requester::EventFollower(node) => self.handle_followed_events(now.moment, node, response),
+                Requester::EventFollower(node) => {
+                    self.clients.handle_followed_events(&mut self.base, now.moment, node, response)
+                }
                 Requester::Dependency(job) => self.owner.handle_dependency(&mut self.base, now, job, &response),
                 Requester::Cache(input) => self.owner.handle_cache_answer(&mut self.base, now, input, &response),
                 Requester::Hook(job) => self.owner.handle_hook_answer(&mut self.base, now, job, response),
@@ -205,7 +214,7 @@ impl Peer {
                 self.handle_replica_event(now, event);
             } else if let Some(action) = self.base.agenda.poll_action() {
                 self.carry_out_action(now, action);
-            } else if !self.serve_woken(now) {
+            } else if !self.clients.serve_woken(&mut self.base, &mut self.owner, self.runner.pods(), now) {
                 return progress;
             }
             progress = true;
@@ -226,7 +235,7 @@ impl Peer {
                 self.base.dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
             }
             ClusterEvent::MembersChanged(kind) => {
-                self.publish_event(now, kind);
+                self.clients.publish_event(&mut self.base, now, kind);
                 if self.base.cluster.note_changed_members(now.moment) {
                     self.base.replica.save_changed_members(&self.base.cluster);
                 }
@@ -249,15 +258,15 @@ impl Peer {
                 if !after.attempts.values().any(|attempt| attempt.is_live()) {
                     self.base.agenda.reconsider_all(self.base.dispatcher.handle_rest(now.moment, &after));
                 }
-                self.handle_change(now, before.as_deref(), &after);
+                self.clients.handle_change(&mut self.base, now, before.as_deref(), &after);
             }
             ReplicaEvent::Merged { from, before, after } => {
-                self.publish_attempts_missing_in_seal(now, &after, &before);
+                self.clients.publish_attempts_missing_in_seal(&mut self.base, now, &after, &before);
                 self.owner.handle_ends_on(&mut self.base, now, from, &before, &after);
             }
             ReplicaEvent::Rejected { job, from, reason } => {
                 self.base.agenda.note_refused(job, format!("rejected an invalid record from node {from}: {reason}"));
-                self.publish_event(now, EventKind::Rejected { job, from, reason });
+                self.clients.publish_event(&mut self.base, now, EventKind::Rejected { job, from, reason });
             }
             ReplicaEvent::Dropped(job) => {
                 self.owner.stop_deciding(&mut self.base, job);
@@ -265,7 +274,9 @@ impl Peer {
             }
             ReplicaEvent::Reconsider(job) => self.base.agenda.reconsider(job),
             ReplicaEvent::BlobSettled(job) => self.runner.start_waiting_pods(&mut self.base, now, job),
-            ReplicaEvent::SubmitCopied { submit, at, outcome } => self.add_submit_outcome(submit, at, outcome),
+            ReplicaEvent::SubmitCopied { submit, at, outcome } => {
+                self.clients.add_submit_outcome(&mut self.base, submit, at, outcome)
+            }
             ReplicaEvent::ClaimCopied { key, has_enough } => {
                 self.owner.handle_copied_claim(&mut self.base, now, key, has_enough)
             }
@@ -282,7 +293,7 @@ impl Peer {
             Action::FreeFilesOf(job) => self.retention.free_files_of(now.moment, job),
             Action::Drain { caller, order } => {
                 let progress = self.serve_drain(now, order);
-                self.answer_at_once(caller, Response::Drain(progress));
+                answer_at_once(&mut self.base, caller, Response::Drain(progress));
             }
         }
     }
@@ -319,7 +330,7 @@ impl Peer {
             self.base.cluster.try_to_join(now);
             self.base.replica.save_members_when_due(&mut self.base.cluster, now.moment);
             self.repair.compare_with_handoff_targets(&self.base, now.moment);
-            self.follow_events(now.moment);
+            self.clients.follow_events(&mut self.base, now.moment);
         }
         true
     }

@@ -1,4 +1,4 @@
-//! `Peer` creates, keeps and removes records on request, and answers when they have enough copies.
+//! `Clients` creates, keeps and removes records on request, and answers when they have enough copies.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,82 +14,86 @@ use flockwork_model::stored::FileRequest;
 use flockwork_model::time::Now;
 use flockwork_model::wire::Message;
 
-use super::Caller;
+use super::{Caller, Clients, answer_at_once};
 use crate::parts::agenda::Action;
+use crate::parts::base::Base;
 use crate::parts::replica::receipts::{CopyWaiter, CreatedJob};
-use crate::peer::Peer;
 use crate::quotas::{Exceeded, MAX_UNFINISHED, QuotaHolder};
 use crate::records::Held;
 
 /// People with the role `submit` may ask for this `ttl`, also if the retention time of the nodes is shorter.
 const ALWAYS_ALLOWED_TTL: Duration = Duration::from_secs(24 * 3_600);
 
-impl Peer {
+impl Clients {
     /// Answers a request with one outcome for each of its records, when those that were written have enough copies.
-    pub(super) fn await_copies(&mut self, now: Now, caller: Caller, written: Vec<Result<CreatedJob, SubmitOutcome>>) {
+    pub(super) fn await_copies(
+        &mut self,
+        base: &mut Base,
+        now: Now,
+        caller: Caller,
+        written: Vec<Result<CreatedJob, SubmitOutcome>>,
+    ) {
         if written.is_empty() {
-            return self.answer_at_once(caller, Response::Submitted(Vec::new()));
+            return answer_at_once(base, caller, Response::Submitted(Vec::new()));
         }
         let submit = self.pending_submits.insert(caller, written.len());
         let mut awaited = Vec::new();
         for (at, result) in written.into_iter().enumerate() {
             match result {
                 Ok(created) => awaited.push((at, created)),
-                Err(outcome) => self.add_submit_outcome(submit, at, outcome),
+                Err(outcome) => self.add_submit_outcome(base, submit, at, outcome),
             }
         }
-        let deadline = now.moment + self.base.cluster.config().timing.acknowledge_within;
+        let deadline = now.moment + base.cluster.config().timing.acknowledge_within;
         // One job can occur many times, with the same key. Each check goes through all its waiters.
         let distinct: BTreeSet<ObjectId> = awaited.iter().map(|(_, created)| created.id).collect();
         for (at, written) in awaited {
-            self.base.replica.wait_for_copies(
-                &self.base.cluster,
+            base.replica.wait_for_copies(
+                &base.cluster,
                 &written,
                 deadline,
                 CopyWaiter::Submit { submit, at, existed: written.existed },
             );
         }
         for id in distinct {
-            self.base.replica.check_copies(&self.base.cluster, now, id);
+            base.replica.check_copies(&base.cluster, now, id);
         }
     }
 
     /// Notes the outcome of one job of a submit. Answers the submit if this was the last one.
-    pub(crate) fn add_submit_outcome(&mut self, submit: u64, at: usize, outcome: SubmitOutcome) {
+    pub(crate) fn add_submit_outcome(&mut self, base: &mut Base, submit: u64, at: usize, outcome: SubmitOutcome) {
         if let Some((caller, outcomes)) = self.pending_submits.add_outcome(submit, at, outcome) {
             // The copies that the receipts count are on disk already. The answer need not wait for a later commit.
-            self.answer_at_once(caller, Response::Submitted(outcomes));
+            answer_at_once(base, caller, Response::Submitted(outcomes));
         }
     }
 
     /// Creates the record of a job or a file, or returns why it was not created. Only files have a `usage`.
     pub(super) fn create_record(
-        &mut self,
+        &self,
+        base: &mut Base,
         now: Now,
         job: JobToCreate,
         usage: &FileRequest,
         accept_without_ownership: bool,
     ) -> Result<CreatedJob, SubmitOutcome> {
         let JobToCreate { id, submission, blob, imported } = job;
-        let partition = self.base.replica.records().partition_of(id);
+        let partition = base.replica.records().partition_of(id);
         let refused = |refusal| Err(SubmitOutcome::Refused(refusal));
         let is_last_replica =
-            || self.base.cluster.ring().active_replicas(partition).iter().all(|node| *node == self.base.cluster.id());
-        let takes = match self.base.cluster.status() {
-            _ if self.base.cluster.is_part_time() => false,
-            Status::Serving => self.base.cluster.decides_for(partition) || accept_without_ownership,
+            || base.cluster.ring().active_replicas(partition).iter().all(|node| *node == base.cluster.id());
+        let takes = match base.cluster.status() {
+            _ if base.cluster.is_part_time() => false,
+            Status::Serving => base.cluster.decides_for(partition) || accept_without_ownership,
             // The jobs that still run must be able to store their work. If all nodes drain, they stay replicas.
             Status::Draining
-                if submission.file.is_some()
-                    && (is_last_replica() || self.base.cluster.ring().is_replica(partition)) =>
+                if submission.file.is_some() && (is_last_replica() || base.cluster.ring().is_replica(partition)) =>
             {
                 true
             }
             // A draining node still acknowledges jobs that it already has. It creates no new ones: it would be their
             // only replica and then stop.
-            Status::Draining if self.base.replica.records().get(id).is_some() => {
-                self.base.cluster.decides_for(partition)
-            }
+            Status::Draining if base.replica.records().get(id).is_some() => base.cluster.decides_for(partition),
             Status::Draining if is_last_replica() => {
                 let refusal = RequestError::new(
                     ErrorCode::Unavailable,
@@ -109,50 +113,48 @@ impl Peer {
             if imported.record.id != id || imported.record.submission != submission {
                 return refused(InvalidField::new("imported", "must be the record of the submitted job").into());
             }
-            if let Some(known) = self.base.replica.known_import(&self.base.cluster, now, &imported.record) {
+            if let Some(known) = base.replica.known_import(&base.cluster, now, &imported.record) {
                 return Ok(known);
             }
         }
         // The last free space is for the records of jobs.
         if submission.file.is_some()
-            && self.base.replica.full_disk().is_nearly_full(now.moment)
-            && !self.base.replica.has_file(id)
+            && base.replica.full_disk().is_nearly_full(now.moment)
+            && !base.replica.has_file(id)
         {
-            let name = &self.base.cluster.info().name;
+            let name = &base.cluster.info().name;
             return refused(RequestError::new(ErrorCode::Full, format!("the disk of node {name} is nearly full")));
         }
-        let is_new = self.base.replica.records().get(id).is_none();
-        if is_new && blob.is_some() && self.base.replica.blobs().is_disk_behind() {
-            let message = format!("the disk of node {} is too slow for more files", self.base.cluster.info().name);
+        let is_new = base.replica.records().get(id).is_none();
+        if is_new && blob.is_some() && base.replica.blobs().is_disk_behind() {
+            let message = format!("the disk of node {} is too slow for more files", base.cluster.info().name);
             return refused(RequestError::new(ErrorCode::Full, message).with_hint("try again later"));
         }
-        if is_new && self.base.replica.has_no_memory_for(&self.base.cluster, &submission) {
-            let name = &self.base.cluster.info().name;
+        if is_new && base.replica.has_no_memory_for(&base.cluster, &submission) {
+            let name = &base.cluster.info().name;
             let message = format!("node {name} has no memory for more large inputs and directories");
             let hint = "give the input as a file, with `--in FILE`, and many files as one archive";
             return refused(RequestError::new(ErrorCode::Full, message).with_hint(hint));
         }
-        if is_new && let Some(refusal) = self.refusal_by_quota(&submission) {
+        if is_new && let Some(refusal) = self.refusal_by_quota(base, &submission) {
             return refused(refusal);
         }
         if submission.file.is_some() {
-            return Ok(self.base.replica.store_file(&self.base.cluster, now, id, submission, blob, usage));
+            return Ok(base.replica.store_file(&base.cluster, now, id, submission, blob, usage));
         }
         if let Err(invalid) = submission.spec.validate() {
             return refused(invalid.into());
         }
-        let wanted = self.base.cluster.copies_wanted(submission.spec.durability, partition);
+        let wanted = base.cluster.copies_wanted(submission.spec.durability, partition);
         // Only 48 bits of an id depend on the spec, so another person could search for a spec with the same id.
         let is_of_submitter = |held: &Held<'_>| held.record().spec().submitted_by == submission.spec.submitted_by;
-        if let Some(held) = self.base.replica.records().get(id).filter(is_of_submitter) {
+        if let Some(held) = base.replica.records().get(id).filter(is_of_submitter) {
             let existed = held.record().submission != submission;
-            return Ok(self.base.replica.existing_job(&self.base.cluster, now, id, wanted, existed));
+            return Ok(base.replica.existing_job(&base.cluster, now, id, wanted, existed));
         }
         if submission.spec.key.is_some() {
             let (low, high) = id.key_range();
-            if let Some((other, _)) =
-                self.base.replica.records().with_prefix(JobIdPrefix { low, high, task: None }).next()
-            {
+            if let Some((other, _)) = base.replica.records().with_prefix(JobIdPrefix { low, high, task: None }).next() {
                 let refusal = RequestError {
                     field: Some("key".into()),
                     hint: Some(format!("`flockwork job {other}` shows the job; use another key for another spec")),
@@ -165,25 +167,24 @@ impl Peer {
             }
         }
         if let Some(imported) = imported {
-            let revision = self.base.replica.store_import(&self.base.cluster, now, Arc::unwrap_or_clone(imported));
+            let revision = base.replica.store_import(&base.cluster, now, Arc::unwrap_or_clone(imported));
             return Ok(CreatedJob { id, revision, wanted, existed: false });
         }
-        self.base.counters.submitted += 1;
-        let dot = self.base.replica.next_dot();
-        let revision = self.base.replica.save_and_push(&self.base.cluster, now, Job::new(id, submission, dot));
+        base.counters.submitted += 1;
+        let dot = base.replica.next_dot();
+        let revision = base.replica.save_and_push(&base.cluster, now, Job::new(id, submission, dot));
         Ok(CreatedJob { id, revision, wanted, existed: false })
     }
 
     /// Returns the error for a new job or file whose quota is used up, or that would use it for too long.
-    fn refusal_by_quota(&self, submission: &Submission) -> Option<RequestError> {
+    fn refusal_by_quota(&self, base: &Base, submission: &Submission) -> Option<RequestError> {
         let of_person = Submitter::name_hash_of(&submission.spec).map(QuotaHolder::Person);
         let holder = if submission.file.is_some() { QuotaHolder::Files } else { of_person? };
-        if let Err(refusal) = self.check_ttl(submission.spec.ttl, submission.spec.token_id) {
+        if let Err(refusal) = self.check_ttl(base, submission.spec.ttl, submission.spec.token_id) {
             return Some(refusal);
         }
-        let exceeded = self.base.replica.exceeded_quota(&self.base.cluster, holder, false)?;
-        let (node, person) =
-            (&self.base.cluster.info().name, submission.spec.submitted_by.as_deref().unwrap_or_default());
+        let exceeded = base.replica.exceeded_quota(&base.cluster, holder, false)?;
+        let (node, person) = (&base.cluster.info().name, submission.spec.submitted_by.as_deref().unwrap_or_default());
         let (message, hint) = match (holder, exceeded) {
             (QuotaHolder::Files, _) => {
                 (format!("node {node} has no memory for more files"), "store many small files as one archive")
@@ -209,33 +210,34 @@ impl Peer {
 
     /// Keeps a job for `ttl`. A client with the role `submit` has a `token`.
     pub(super) fn keep_on_request(
-        &mut self,
+        &self,
+        base: &mut Base,
         now: Now,
         job: ObjectId,
         ttl: Duration,
         token: Option<KeyId>,
     ) -> Result<CreatedJob, SubmitOutcome> {
-        let partition = self.base.replica.records().partition_of(job);
-        let record = self.base.replica.owned_job(&self.base.cluster, job)?;
-        self.check_ttl(Some(ttl), token).map_err(SubmitOutcome::Refused)?;
-        self.base.replica.keep_job(&self.base.cluster, now, &record, self.base.cluster.clock().latest(now) + ttl);
-        Ok(self.base.replica.existing_job(
-            &self.base.cluster,
+        let partition = base.replica.records().partition_of(job);
+        let record = base.replica.owned_job(&base.cluster, job)?;
+        self.check_ttl(base, Some(ttl), token).map_err(SubmitOutcome::Refused)?;
+        base.replica.keep_job(&base.cluster, now, &record, base.cluster.clock().latest(now) + ttl);
+        Ok(base.replica.existing_job(
+            &base.cluster,
             now,
             job,
-            self.base.cluster.copies_wanted(Durability::Majority, partition),
+            base.cluster.copies_wanted(Durability::Majority, partition),
             true,
         ))
     }
 
     /// Lets people with the role `submit` ask for this `ttl`, also if the retention is shorter.
-    pub fn allow_ttl(&mut self, ttl: Duration) {
+    pub(crate) fn allow_ttl(&mut self, ttl: Duration) {
         self.allowed_ttl = ttl;
     }
 
     /// Limits the `ttl` of the role `submit`. The space of a kept job is lost to all others.
-    fn check_ttl(&self, ttl: Option<Duration>, token: Option<KeyId>) -> Result<(), RequestError> {
-        let most = self.base.cluster.config().retention.max(ALWAYS_ALLOWED_TTL).max(self.allowed_ttl);
+    fn check_ttl(&self, base: &Base, ttl: Option<Duration>, token: Option<KeyId>) -> Result<(), RequestError> {
+        let most = base.cluster.config().retention.max(ALWAYS_ALLOWED_TTL).max(self.allowed_ttl);
         if token.is_none() || ttl <= Some(most) {
             return Ok(());
         }
@@ -243,31 +245,31 @@ impl Peer {
         let hint = "`flockwork update ID --ttl` can be repeated later, and the node option --max-ttl raises the limit";
         Err(RequestError::from(InvalidField::new("ttl", message)).with_hint(hint))
     }
+}
 
-    /// Removes ended jobs, and tells all members to delete their logs.
-    pub(super) fn remove_jobs(&mut self, now: Now, jobs: &[ObjectId]) -> Vec<Result<CreatedJob, SubmitOutcome>> {
-        let written: Vec<_> = jobs.iter().map(|job| self.remove_on_request(now, *job)).collect();
-        let jobs = written.iter().flatten().map(|removed| removed.id).collect();
-        self.base.tell_all(&Message::RemovedJobs { jobs });
-        written
-    }
+/// Removes ended jobs, and tells all members to delete their logs.
+pub(super) fn remove_jobs(base: &mut Base, now: Now, jobs: &[ObjectId]) -> Vec<Result<CreatedJob, SubmitOutcome>> {
+    let written: Vec<_> = jobs.iter().map(|job| remove_on_request(base, now, *job)).collect();
+    let jobs = written.iter().flatten().map(|removed| removed.id).collect();
+    base.tell_all(&Message::RemovedJobs { jobs });
+    written
+}
 
-    /// Marks an ended job as removed.
-    fn remove_on_request(&mut self, now: Now, job: ObjectId) -> Result<CreatedJob, SubmitOutcome> {
-        let mut record = Arc::unwrap_or_clone(self.base.replica.owned_job(&self.base.cluster, job)?);
-        if !record.state().is_terminal() {
-            let message = format!("job {} has not ended", record.shown_id());
-            return Err(SubmitOutcome::Refused(RequestError::new(ErrorCode::Conflict, message)));
-        }
-        record.update_later(|later| later.removed = true);
-        self.base.replica.save_and_push(&self.base.cluster, now, record);
-        self.base.agenda.defer(Action::FreeFilesOf(job));
-        Ok(self.base.replica.existing_job(
-            &self.base.cluster,
-            now,
-            job,
-            self.base.cluster.copies_wanted(Durability::Majority, self.base.replica.records().partition_of(job)),
-            true,
-        ))
+/// Marks an ended job as removed.
+fn remove_on_request(base: &mut Base, now: Now, job: ObjectId) -> Result<CreatedJob, SubmitOutcome> {
+    let mut record = Arc::unwrap_or_clone(base.replica.owned_job(&base.cluster, job)?);
+    if !record.state().is_terminal() {
+        let message = format!("job {} has not ended", record.shown_id());
+        return Err(SubmitOutcome::Refused(RequestError::new(ErrorCode::Conflict, message)));
     }
+    record.update_later(|later| later.removed = true);
+    base.replica.save_and_push(&base.cluster, now, record);
+    base.agenda.defer(Action::FreeFilesOf(job));
+    Ok(base.replica.existing_job(
+        &base.cluster,
+        now,
+        job,
+        base.cluster.copies_wanted(Durability::Majority, base.replica.records().partition_of(job)),
+        true,
+    ))
 }

@@ -1,4 +1,4 @@
-//! `Peer` publishes events about jobs and members.
+//! `Clients` publishes events about jobs and members.
 //!
 //! - The owner of a job's partition publishes the events about the job, after the change is on disk.
 //! - If a sealed record replaces a copy that has further attempts, the node with that copy publishes them.
@@ -11,10 +11,11 @@ use flockwork_model::job::{Job, JobState};
 use flockwork_model::request::{Event, EventKind, Response};
 use flockwork_model::time::{Moment, Now};
 
+use super::Clients;
 use crate::client_requests::Requester;
 use crate::effect::Effect;
 use crate::long_polls::Topic;
-use crate::peer::Peer;
+use crate::parts::base::Base;
 
 /// The parts of a job record whose change causes an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,57 +26,57 @@ struct JobEventState {
     overlaps: (usize, usize),
 }
 
-impl Peer {
+impl Clients {
     /// Wakes the requests that watch a changed job, and publishes its event.
-    pub(crate) fn handle_change(&mut self, now: Now, before: Option<&Job>, after: &Job) {
+    pub(crate) fn handle_change(&mut self, base: &mut Base, now: Now, before: Option<&Job>, after: &Job) {
         self.wake(now.moment, Topic::Job(after.id));
-        self.wake_watchers_of_uncreated_tasks(now, after.id);
-        self.publish_state_change(now, before, after);
+        self.wake_watchers_of_uncreated_tasks(base, now, after.id);
+        self.publish_state_change(base, now, before, after);
     }
 
     /// Publishes an event to the clients that read this node's events. An event about a job waits until the change is
     /// on disk.
-    pub(crate) fn publish_event(&mut self, now: Now, kind: EventKind) {
+    pub(crate) fn publish_event(&mut self, base: &mut Base, now: Now, kind: EventKind) {
         // Events about members describe no stored state, so they need not wait for the disk.
         let is_stored = matches!(kind, EventKind::Job { .. } | EventKind::Overlap { .. });
         let note = Effect::LogEvent(self.event_log.add(now.wall, kind));
         if is_stored {
-            self.base.replica.emit_when_stored(note);
+            base.replica.emit_when_stored(note);
         } else {
-            self.base.replica.emit(note);
+            base.replica.emit(note);
         }
         self.wake(now.moment, Topic::Events);
     }
 
     /// Asks the live members for their next events, if a client of this node follows events.
-    pub(crate) fn follow_events(&mut self, now: Moment) {
-        for (node, request) in self.event_follower.poll_requests(self.base.cluster.view()) {
-            self.base.request(now, Requester::EventFollower(node), request, Some(node));
+    pub(crate) fn follow_events(&mut self, base: &mut Base, now: Moment) {
+        for (node, request) in self.event_follower.poll_requests(base.cluster.view()) {
+            base.request(now, Requester::EventFollower(node), request, Some(node));
         }
     }
 
     /// Passes the events of a member to the clients of this node, and asks for the next ones.
-    pub(crate) fn handle_followed_events(&mut self, now: Moment, node: NodeId, response: Response) {
+    pub(crate) fn handle_followed_events(&mut self, base: &mut Base, now: Moment, node: NodeId, response: Response) {
         // A member that did not answer is asked again at the next gossip interval.
         let Some(events) = self.event_follower.handle_response(node, response) else { return };
         // Each node publishes its own events about members. So this node ignores those of other nodes.
-        let is_news = |event: &Event| node == self.base.cluster.id() || !matches!(event.kind, EventKind::Member { .. });
+        let is_news = |event: &Event| node == base.cluster.id() || !matches!(event.kind, EventKind::Member { .. });
         for event in events.into_iter().filter(is_news) {
-            self.base.replica.emit(Effect::PublishEvent { node, event });
+            base.replica.emit(Effect::PublishEvent { node, event });
         }
-        self.follow_events(now);
+        self.follow_events(base, now);
     }
 
     /// Publishes an event if this node owns the job and its state, its representative attempt or its overlaps have
     /// changed.
-    fn publish_state_change(&mut self, now: Now, before: Option<&Job>, record: &Job) {
+    fn publish_state_change(&mut self, base: &mut Base, now: Now, before: Option<&Job>, record: &Job) {
         let job = record.id;
-        if record.is_file() || !self.base.cluster.decides_for(self.base.replica.records().partition_of(job)) {
+        if record.is_file() || !base.cluster.decides_for(base.replica.records().partition_of(job)) {
             return;
         }
         let (before, after) = (before.map(event_state), event_state(record));
         if before.is_none_or(|before| before.overlaps < after.overlaps) {
-            self.publish_overlaps(now, record);
+            self.publish_overlaps(base, now, record);
         }
         if before == Some(after) {
             return;
@@ -90,25 +91,25 @@ impl Peer {
             node: shown.map(|attempt| attempt.claim.executor.node),
             reason: shown.map(|attempt| attempt.outcome.reason.clone()).unwrap_or_default(),
         };
-        self.publish_event(now, kind);
+        self.publish_event(base, now, kind);
     }
 
     /// Publishes all pairs of attempts that ran at once, or may have.
-    fn publish_overlaps(&mut self, now: Now, record: &Job) {
+    fn publish_overlaps(&mut self, base: &mut Base, now: Now, record: &Job) {
         for overlap in record.overlaps() {
             if let (Some(first), Some(second)) =
                 (record.attempts.get(&overlap.first), record.attempts.get(&overlap.second))
             {
-                self.publish_overlap(now, record, [first, second], overlap.certain);
+                self.publish_overlap(base, now, record, [first, second], overlap.certain);
             }
         }
     }
 
-    fn publish_overlap(&mut self, now: Now, record: &Job, attempts: [&Attempt; 2], certain: bool) {
-        self.base.counters.overlaps_published += 1;
+    fn publish_overlap(&mut self, base: &mut Base, now: Now, record: &Job, attempts: [&Attempt; 2], certain: bool) {
+        base.counters.overlaps_published += 1;
         let attempts = attempts.map(|attempt| (attempt.claim.number, attempt.claim.executor.node));
         let (job, task_of, title) = (record.id, record.submission.task_of, record.spec().title());
-        self.publish_event(now, EventKind::Overlap { job, task_of, title, attempts, certain });
+        self.publish_event(base, now, EventKind::Overlap { job, task_of, title, attempts, certain });
     }
 
     /// Publishes the attempts of this node's copy that are missing in a sealed record, as overlaps. The seal replaces
@@ -116,14 +117,14 @@ impl Peer {
     ///
     /// This happens if the owner did not ask this node before it sealed the record. Either this node had left during a
     /// network partition, or a client used the idempotency key again where no node knew the job.
-    pub(crate) fn publish_attempts_missing_in_seal(&mut self, now: Now, sealed: &Job, copy: &Job) {
+    pub(crate) fn publish_attempts_missing_in_seal(&mut self, base: &mut Base, now: Now, sealed: &Job, copy: &Job) {
         if !sealed.is_final() || copy.is_final() {
             return;
         }
         let missing = copy.attempts.iter().filter(|(claim, _)| !sealed.attempts.contains_key(claim));
         for ended in missing.map(|(_, attempt)| attempt).filter(|attempt| attempt.may_have_run()) {
             if let Some(kept) = sealed.representative_attempt() {
-                self.publish_overlap(now, sealed, [kept, ended], false);
+                self.publish_overlap(base, now, sealed, [kept, ended], false);
             }
         }
     }

@@ -1,0 +1,115 @@
+//! `Clients` explains why a job runs or does not run.
+
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::JobState;
+use flockwork_model::member::Member;
+use flockwork_model::request::{Explanation, Response};
+use flockwork_model::shape::Shape;
+use flockwork_model::time::{Now, Timestamp};
+
+use crate::lifecycle::{OwnerAction, TOKEN_REVOKED, due_at, owner_decides};
+use crate::membership::Protocol;
+use crate::parts::base::Base;
+use crate::parts::owner::owner_context;
+use crate::pending_reason::{obstacle_of_tasks, pending_reason, wait_for_nodes};
+use crate::pods::Pods;
+use crate::records::Held;
+
+pub(super) fn explain(base: &Base, pods: &Pods, now: Now, job: ObjectId) -> Response {
+    let partition = base.replica.records().partition_of(job);
+    let Some(held) = base.replica.records().get(job).filter(|_| base.cluster.decides_for(partition)) else {
+        return Response::NotOwner;
+    };
+    let record = held.record();
+    let view = base.cluster.view();
+    let shape = Shape::of_job(&record);
+    let obstacle = |member: &Member| {
+        let obstacle = shape
+            .obstacle_of_rank(record.spec().nodes.unwrap_or(1) as usize, member)
+            .map(|obstacle| obstacle.to_string());
+        obstacle.or_else(|| reason_unreachable(base, member.info.node))
+    };
+    let live = view.values().filter(|member| member.is_live());
+    let nodes = live.map(|member| (member.info.node, obstacle(member))).collect();
+    let due = due_at(&record, &owner_context(base, now.moment, &held));
+    let due_at = (due > now.moment && held.state() == JobState::Pending).then(|| now.wall + due.since(now.moment));
+    Response::Explanation(Explanation {
+        id: job,
+        state: held.state(),
+        reason: [reason_for_state(base, now, &held, due_at)]
+            .into_iter()
+            .chain(base.dispatcher.explain(&base.placement_context(pods, now), &record))
+            .collect::<Vec<_>>()
+            .join("; "),
+        owner: base.cluster.id(),
+        due_at,
+        ahead: base.dispatcher.queue().ahead_of(job),
+        nodes,
+    })
+}
+
+/// Returns why this node cannot send a job to a live member, or `None` if it can.
+fn reason_unreachable(base: &Base, node: NodeId) -> Option<String> {
+    base.cluster.membership().blocked(node).filter(|protocol| *protocol == Protocol::Tcp)?;
+    Some(format!("TCP from {} is blocked, perhaps by a firewall", base.cluster.info().name))
+}
+
+fn reason_for_state(base: &Base, now: Now, held: &Held<'_>, due_at: Option<Timestamp>) -> String {
+    let record = &held.record();
+    let view = base.cluster.view();
+    if record.has_tasks()
+        && !held.state().is_terminal()
+        && let Some(reason) = base.replica.reason_to_hold_tasks(&base.cluster, record.id)
+    {
+        return reason.into();
+    }
+    if let Some(reason) = wait_for_nodes(record, view, now, base.cluster.absences().down(), base.cluster.hold_back()) {
+        return reason;
+    }
+    if let Some(reason) = record.flow_text() {
+        return reason;
+    }
+    if let Some(reason) = pending_reason(record, view, now.wall, due_at) {
+        return reason.with_queue_setting(record, base.replica.records().queues(), now.wall);
+    }
+    let name = |node: NodeId| view.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone());
+    match owner_decides(now.moment, record, &owner_context(base, now.moment, held)) {
+        OwnerAction::Place => "waits for free resources".into(),
+        OwnerAction::AwaitJobs(_) => "waits for other jobs".into(),
+        OwnerAction::Wait(_) | OwnerAction::Confirm(_) => match record.current_attempt() {
+            Some((_, attempt)) => {
+                let node = attempt.nodes().map(name).collect::<Vec<_>>().join(", ");
+                let verb = if attempt.started_at.is_some() { "runs on" } else { "is about to start on" };
+                let stopping = if record.stop.is_some() { ", and is being stopped" } else { "" };
+                format!("attempt {} {verb} {node}{stopping}", attempt.claim.number)
+            }
+            None => "the job waits for its next attempt".into(),
+        },
+        OwnerAction::MarkLost(_) | OwnerAction::MarkLostProvisionally(_) => {
+            "the node that ran the job is down; another node will run it".into()
+        }
+        OwnerAction::TimeOut(reason) => reason,
+        OwnerAction::CancelForToken => TOKEN_REVOKED.into(),
+        OwnerAction::RunTasks(_) => {
+            let counts = record.counts_text().unwrap_or_else(|| "its first tasks are about to be created".into());
+            [Some(counts), obstacle_of_tasks(record, view)].into_iter().flatten().collect::<Vec<_>>().join("; ")
+        }
+        OwnerAction::Nothing => match held.state() {
+            JobState::Succeeded => "the job succeeded".into(),
+            JobState::Cancelled => {
+                let reason = record.stop.as_ref().map(|stop| stop.reason.as_str()).filter(|r| !r.is_empty());
+                reason
+                    .map_or_else(|| "the job was cancelled".into(), |reason| format!("the job was cancelled: {reason}"))
+            }
+            JobState::Failed => match &record.stop {
+                Some(stop) => stop.reason.clone(),
+                None => format!(
+                    "no attempt is left: {} failed, {} were lost with their node",
+                    record.failures(),
+                    record.losses()
+                ),
+            },
+            JobState::Pending | JobState::Running => "no action is needed".into(),
+        },
+    }
+}
