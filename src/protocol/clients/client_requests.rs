@@ -15,8 +15,7 @@
 //!   it arrives.
 //! - Calls to this node itself take the same path as calls to other nodes.
 //!
-//! **A new kind of request** needs a variant of [`Request`] and of [`Response`], a line in `route`, and an arm in
-//! `Peer::serve`.
+//! **A new kind of request** needs a variant of [`Request`], a line in `route`, and an arm in `Clients::serve_now`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter;

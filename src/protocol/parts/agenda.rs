@@ -20,7 +20,7 @@ use crate::review_batch::ReviewBatch;
 /// a million jobs stays responsive.
 pub(crate) const MAX_WORK_PER_STEP: usize = 512;
 
-/// A job for another part, which `Peer` passes on before the next decision.
+/// Work for another part, which `Peer` passes on before the next decision.
 #[derive(Debug)]
 pub(crate) enum Action {
     /// Handle a message that this node has sent to itself.

@@ -31,7 +31,7 @@ impl Peer {
             push @ Message::Push { .. } => self.base.replica.handle_push(&self.base.cluster, now, from, push),
             Message::RequestPush { jobs } => self.base.replica.handle_request_push(&self.base.cluster, from, &jobs),
             Message::Stored { seq, versions } => {
-                self.base.replica.handle_stored(&self.base.cluster, now, from, seq, &versions)
+                self.base.replica.handle_stored(&self.base.cluster, now, from, seq, &versions);
             }
             Message::AbsentMembers { members } => {
                 if self.base.cluster.is_live(from) {
@@ -53,7 +53,7 @@ impl Peer {
             Message::Check { round, versions } => handle_check(&mut self.base, from, round, &versions),
             Message::Checked { round, same } => self.retention.handle_checked(&mut self.base, now, from, round, &same),
             Message::KeepFiles { files, until, are_parts } => {
-                self.retention.handle_keep_files(&self.base, now, &files, until, are_parts)
+                self.retention.handle_keep_files(&self.base, now, &files, until, are_parts);
             }
             Message::KeepJobs { jobs, with_files } => self.retention.handle_keep_jobs(&self.base, &jobs, with_files),
             Message::DurableSave { save } => self.retention.end_earlier_saves(&mut self.base, now, save),

@@ -9,33 +9,23 @@
 //!
 //! The same inputs, times and random seed always give the same effects.
 //!
-//! The smaller state machines do not know each other. `Peer` takes the outputs of one and passes them to the others:
+//! `Peer` decides nothing itself. It gives each input to a part, and passes the outputs of each part to the others:
 //!
-//! | state machine | what it knows or decides |
+//! | part | subject |
 //! |---|---|
-//! | [`Membership`] | the members of the cluster, and which of them are alive |
-//! | [`Ring`] | the replicas and the owner of each partition |
-//! | [`Absences`] | when the attempts on a down member count as lost |
-//! | [`OldCopies`] | whether the records of this node may be old, after it was stopped |
-//! | [`ClusterClock`], [`OldDisk`] | by which time this node deletes, and which of its jobs may have expired elsewhere |
-//! | [`Intake`] | whether this node takes jobs, or prepares a restart |
-//! | [`Ownership`] | for which partitions this node decides |
-//! | [`Records`], [`Blobs`] | the job records of this node, and the contents that belong to them |
-//! | [`Replication`], [`Comparison`] | which other nodes have the same records, and what to send them |
-//! | [`Agreement`] | which ended records can be sealed |
-//! | [`UnlistedHolders`] | which nodes hold records, although gossip does not say so yet |
-//! | [`Handoff`] | which nodes have the same records as this node, while it leaves |
+//! | [`Agenda`] | the work that is left, and its limit for one step |
+//! | [`Cluster`] | the members, the ring, the time, and the role of this node |
+//! | [`Replica`] | the records and blobs of this node, its disk, and the queue of effects |
 //! | [`Dispatcher`] | which waiting job starts on which nodes, and who has the capacity of this node |
-//! | [`TaskRates`], [`EarlyClaims`] | how many short tasks are claimed early, and which wait for a slot of this node |
-//! | [`Pods`] | the attempts that run on this node |
-//! | [`Arrays`] | which tasks of an array exist, and how far it is |
-//! | [`CacheLookups`] | which due jobs reuse the attempt of an equal job |
-//! | [`ClientRequests`] | the requests of this node's clients |
+//! | [`ClientRequests`] | the requests that this node has sent |
+//! | [`Repair`] | comparisons, takeovers and handoffs |
+//! | [`Retention`] | seals, expiry, and the freeing of files |
+//! | [`Owner`] | the next action for each job that this node owns |
+//! | [`Runner`] | the attempts that run on this node |
+//! | [`Clients`] | the requests that this node answers, and its events |
 //! | [`VerdictMonitor`] | whether the whole cluster is converged, converging, split or stuck |
-//! | [`StorageQueue`] | what must be on disk before an effect may leave |
 //!
-//! [`lifecycle`](crate::lifecycle) decides the next action for a job, as a pure function. The files of this folder
-//! carry out the decisions.
+//! The first five form the [`Base`], which the next five borrow.
 
 mod messages;
 mod reading;

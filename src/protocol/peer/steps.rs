@@ -35,7 +35,7 @@ impl Peer {
                 }
                 Some(Outgoing::Effect(effect)) => return Some(effect),
                 Some(Outgoing::Answer { call, response }) => {
-                    self.base.handle_response(now, self.base.cluster.id(), call, response)
+                    self.base.handle_response(now, self.base.cluster.id(), call, response);
                 }
                 Some(Outgoing::Stored { to, seq, copies }) => {
                     return Some(self.base.replica.acknowledge(&self.base.cluster, to, seq, copies));
@@ -147,13 +147,13 @@ impl Peer {
             match requester {
                 Requester::Client(request) => self.base.replica.emit(Effect::Reply { request, response }),
                 Requester::EventFollower(node) => {
-                    self.clients.handle_followed_events(&mut self.base, now.moment, node, response)
+                    self.clients.handle_followed_events(&mut self.base, now.moment, node, response);
                 }
                 Requester::Dependency(job) => self.owner.handle_dependency(&mut self.base, now, job, &response),
                 Requester::Cache(input) => self.owner.handle_cache_answer(&mut self.base, now, input, &response),
                 Requester::Hook(job) => self.owner.handle_hook_answer(&mut self.base, now, job, response),
                 Requester::Flow(flow, question) => {
-                    self.owner.handle_flow_answer(&mut self.base, now, flow, question, &response)
+                    self.owner.handle_flow_answer(&mut self.base, now, flow, question, &response);
                 }
             }
         }
@@ -275,10 +275,10 @@ impl Peer {
             ReplicaEvent::Reconsider(job) => self.base.agenda.reconsider(job),
             ReplicaEvent::BlobSettled(job) => self.runner.start_waiting_pods(&mut self.base, now, job),
             ReplicaEvent::SubmitCopied { submit, at, outcome } => {
-                self.clients.add_submit_outcome(&mut self.base, submit, at, outcome)
+                self.clients.add_submit_outcome(&mut self.base, submit, at, outcome);
             }
             ReplicaEvent::ClaimCopied { key, has_enough } => {
-                self.owner.handle_copied_claim(&mut self.base, now, key, has_enough)
+                self.owner.handle_copied_claim(&mut self.base, now, key, has_enough);
             }
         }
     }

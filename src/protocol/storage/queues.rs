@@ -1,7 +1,7 @@
 //! Counts the jobs of each queue, so that their owner runs no more of them at once than the limit allows.
 //!
 //! The counts follow from the records that this node holds. A job gives up its place when its record says that no
-//! attempt runs any more, so no place can be lost. `peer/placing.rs` applies the limit.
+//! attempt runs any more, so no place can be lost. The `Dispatcher` applies the limit.
 //!
 //! The same records tell whether more jobs ran at once than allowed, as can happen during a network partition.
 

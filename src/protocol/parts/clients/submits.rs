@@ -17,7 +17,7 @@ use flockwork_model::wire::Message;
 use super::{Caller, Clients, answer_at_once};
 use crate::parts::agenda::Action;
 use crate::parts::base::Base;
-use crate::parts::replica::receipts::{CopyWaiter, CreatedJob};
+use crate::parts::replica::receipts::{CopyWaiter, WrittenRecord};
 use crate::quotas::{Exceeded, MAX_UNFINISHED, QuotaHolder};
 use crate::records::Held;
 
@@ -31,7 +31,7 @@ impl Clients {
         base: &mut Base,
         now: Now,
         caller: Caller,
-        written: Vec<Result<CreatedJob, SubmitOutcome>>,
+        written: Vec<Result<WrittenRecord, SubmitOutcome>>,
     ) {
         if written.is_empty() {
             return answer_at_once(base, caller, Response::Submitted(Vec::new()));
@@ -76,7 +76,7 @@ impl Clients {
         job: JobToCreate,
         usage: &FileRequest,
         accept_without_ownership: bool,
-    ) -> Result<CreatedJob, SubmitOutcome> {
+    ) -> Result<WrittenRecord, SubmitOutcome> {
         let JobToCreate { id, submission, blob, imported } = job;
         let partition = base.replica.records().partition_of(id);
         let refused = |refusal| Err(SubmitOutcome::Refused(refusal));
@@ -150,7 +150,7 @@ impl Clients {
         let is_of_submitter = |held: &Held<'_>| held.record().spec().submitted_by == submission.spec.submitted_by;
         if let Some(held) = base.replica.records().get(id).filter(is_of_submitter) {
             let existed = held.record().submission != submission;
-            return Ok(base.replica.existing_job(&base.cluster, now, id, wanted, existed));
+            return Ok(base.replica.ensure_pushed(&base.cluster, now, id, wanted, existed));
         }
         if submission.spec.key.is_some() {
             let (low, high) = id.key_range();
@@ -168,12 +168,12 @@ impl Clients {
         }
         if let Some(imported) = imported {
             let revision = base.replica.store_import(&base.cluster, now, Arc::unwrap_or_clone(imported));
-            return Ok(CreatedJob { id, revision, wanted, existed: false });
+            return Ok(WrittenRecord { id, revision, wanted, existed: false });
         }
         base.counters.submitted += 1;
         let dot = base.replica.next_dot();
         let revision = base.replica.save_and_push(&base.cluster, now, Job::new(id, submission, dot));
-        Ok(CreatedJob { id, revision, wanted, existed: false })
+        Ok(WrittenRecord { id, revision, wanted, existed: false })
     }
 
     /// Returns the error for a new job or file whose quota is used up, or that would use it for too long.
@@ -216,12 +216,12 @@ impl Clients {
         job: ObjectId,
         ttl: Duration,
         token: Option<KeyId>,
-    ) -> Result<CreatedJob, SubmitOutcome> {
+    ) -> Result<WrittenRecord, SubmitOutcome> {
         let partition = base.replica.records().partition_of(job);
         let record = base.replica.owned_job(&base.cluster, job)?;
         self.check_ttl(base, Some(ttl), token).map_err(SubmitOutcome::Refused)?;
         base.replica.keep_job(&base.cluster, now, &record, base.cluster.clock().latest(now) + ttl);
-        Ok(base.replica.existing_job(
+        Ok(base.replica.ensure_pushed(
             &base.cluster,
             now,
             job,
@@ -248,7 +248,7 @@ impl Clients {
 }
 
 /// Removes ended jobs, and tells all members to delete their logs.
-pub(super) fn remove_jobs(base: &mut Base, now: Now, jobs: &[ObjectId]) -> Vec<Result<CreatedJob, SubmitOutcome>> {
+pub(super) fn remove_jobs(base: &mut Base, now: Now, jobs: &[ObjectId]) -> Vec<Result<WrittenRecord, SubmitOutcome>> {
     let written: Vec<_> = jobs.iter().map(|job| remove_on_request(base, now, *job)).collect();
     let jobs = written.iter().flatten().map(|removed| removed.id).collect();
     base.tell_all(&Message::RemovedJobs { jobs });
@@ -256,7 +256,7 @@ pub(super) fn remove_jobs(base: &mut Base, now: Now, jobs: &[ObjectId]) -> Vec<R
 }
 
 /// Marks an ended job as removed.
-fn remove_on_request(base: &mut Base, now: Now, job: ObjectId) -> Result<CreatedJob, SubmitOutcome> {
+fn remove_on_request(base: &mut Base, now: Now, job: ObjectId) -> Result<WrittenRecord, SubmitOutcome> {
     let mut record = Arc::unwrap_or_clone(base.replica.owned_job(&base.cluster, job)?);
     if !record.state().is_terminal() {
         let message = format!("job {} has not ended", record.shown_id());
@@ -265,7 +265,7 @@ fn remove_on_request(base: &mut Base, now: Now, job: ObjectId) -> Result<Created
     record.update_later(|later| later.removed = true);
     base.replica.save_and_push(&base.cluster, now, record);
     base.agenda.defer(Action::FreeFilesOf(job));
-    Ok(base.replica.existing_job(
+    Ok(base.replica.ensure_pushed(
         &base.cluster,
         now,
         job,

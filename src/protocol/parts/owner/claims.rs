@@ -43,7 +43,7 @@ impl Owner {
             Some(_) | None => {}
         }
         let wanted = base.cluster.ring().copies_for_safety(base.replica.records().partition_of(job));
-        let written = base.replica.existing_job(&base.cluster, now, job, wanted, true);
+        let written = base.replica.ensure_pushed(&base.cluster, now, job, wanted, true);
         self.pending_claims.insert(job, PendingClaim { claim, tell_again_at: None });
         if base.cluster.has_bug(Bug::StartBeforeReplicated) {
             return self.tell_executor(base, now, job, claim);

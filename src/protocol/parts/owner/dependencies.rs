@@ -27,7 +27,7 @@ impl Owner {
             }
             DependencyStep::Ask(job, request) => base.request(now.moment, Requester::Dependency(job), request, None),
             DependencyStep::Skip(reason) => {
-                base.replica.stop_job(&base.cluster, now, record.id, StopKind::Cancelled, reason, true)
+                base.replica.stop_job(&base.cluster, now, record.id, StopKind::Cancelled, reason, true);
             }
             DependencyStep::CancelWithFlow(flow) => {
                 base.replica.stop_job(

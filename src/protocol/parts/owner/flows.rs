@@ -35,7 +35,7 @@ impl Owner {
             }
             // This kind of request makes the flow fail. The steps that were stored see the request, and end.
             FlowAction::Fail(reason) => {
-                base.replica.stop_job(&base.cluster, now, flow, StopKind::TimedOut, reason, false)
+                base.replica.stop_job(&base.cluster, now, flow, StopKind::TimedOut, reason, false);
             }
         }
     }

@@ -44,7 +44,7 @@ impl Owner {
                 if let Some(schedule) = schedule.as_ref().filter(|_| trigger == Trigger::Failure) {
                     let (run, state) = (job.task_number(), record.state());
                     base.replica.write(&base.cluster, now, schedule.id, |schedule, dot| {
-                        schedule.note_reported_run(dot, run, state, hook)
+                        schedule.note_reported_run(dot, run, state, hook);
                     });
                 }
             }

@@ -112,7 +112,7 @@ impl Owner {
             OwnerAction::MarkLost(lost) => mark_lost(base, pods, now, job, lost, LostMark::Firm),
             OwnerAction::MarkLostProvisionally(lost) => mark_lost(base, pods, now, job, lost, LostMark::Provisional),
             OwnerAction::TimeOut(reason) => {
-                base.replica.stop_job(&base.cluster, now, job, StopKind::TimedOut, reason, false)
+                base.replica.stop_job(&base.cluster, now, job, StopKind::TimedOut, reason, false);
             }
             OwnerAction::CancelForToken => {
                 base.replica.stop_job(&base.cluster, now, job, StopKind::Cancelled, TOKEN_REVOKED.to_owned(), false);

@@ -12,7 +12,7 @@ use flockwork_model::stored::FileRequest;
 use flockwork_model::time::Now;
 
 use super::Replica;
-use super::receipts::CreatedJob;
+use super::receipts::WrittenRecord;
 use crate::parts::cluster::Cluster;
 use crate::unknown_job::unknown_job;
 
@@ -26,7 +26,7 @@ impl Replica {
         submission: Arc<Submission>,
         blob: Option<Blob>,
         usage: &FileRequest,
-    ) -> CreatedJob {
+    ) -> WrittenRecord {
         let came = blob.map(|blob| self.blobs.add_own_content(blob)).unwrap_or_default();
         self.save_received_blobs(cluster, now, &came);
         let (known, dot) = (self.records.get(id).map(|held| Arc::unwrap_or_clone(held.record())), self.next_dot());
@@ -41,7 +41,7 @@ impl Replica {
         self.blobs.drop_unreferenced_content();
         // Each piece of a large file would wait for a replica that is off.
         let wanted = cluster.copies_wanted(Durability::Majority, self.records.partition_of(id));
-        self.existing_job(cluster, now, id, wanted.min(self.targets(cluster, id).len() as u32 + 1), existed)
+        self.ensure_pushed(cluster, now, id, wanted.min(self.targets(cluster, id).len() as u32 + 1), existed)
     }
 
     /// Adds a use to a file that this node has.
@@ -51,7 +51,7 @@ impl Replica {
         now: Now,
         id: ObjectId,
         usage: &FileRequest,
-    ) -> Result<CreatedJob, SubmitOutcome> {
+    ) -> Result<WrittenRecord, SubmitOutcome> {
         let Some(record) = self.records.get(id).filter(|_| self.has_file(id)).map(|held| held.record()) else {
             return Err(SubmitOutcome::Refused(unknown_job(id.into(), cluster.view())));
         };

@@ -11,12 +11,12 @@ use flockwork_model::job::Job;
 use flockwork_model::time::Now;
 
 use super::Replica;
-use super::receipts::CreatedJob;
+use super::receipts::WrittenRecord;
 use crate::parts::cluster::Cluster;
 
 impl Replica {
     /// Returns the record that makes the import of this job needless, if there is one.
-    pub(crate) fn known_import(&mut self, cluster: &Cluster, now: Now, imported: &Job) -> Option<CreatedJob> {
+    pub(crate) fn known_import(&mut self, cluster: &Cluster, now: Now, imported: &Job) -> Option<WrittenRecord> {
         let awaits_tasks = |job: ObjectId| Some(self.records.get(job)?.record().awaits_imported_tasks());
         let (id, existed) = match (awaits_tasks(imported.id), imported.submission.task_of) {
             (Some(true), _) if !imported.is_paused() => {
@@ -28,7 +28,7 @@ impl Replica {
             (None, _) => return None,
         };
         let wanted = cluster.copies_wanted(imported.spec().durability, self.records.partition_of(id));
-        Some(self.existing_job(cluster, now, id, wanted, existed))
+        Some(self.ensure_pushed(cluster, now, id, wanted, existed))
     }
 
     /// Stores a job that is new to this cluster, and returns its revision.

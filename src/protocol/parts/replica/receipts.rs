@@ -30,8 +30,8 @@ pub(crate) enum CopyWaiter {
     Pod(u64),
 }
 
-/// A job of a submit that is in memory and not yet on enough disks.
-pub(crate) struct CreatedJob {
+/// A record that is in memory, and perhaps not yet on enough disks.
+pub(crate) struct WrittenRecord {
     pub(crate) id: ObjectId,
     pub(crate) revision: u64,
     pub(crate) wanted: u32,
@@ -40,27 +40,27 @@ pub(crate) struct CreatedJob {
 
 impl Replica {
     /// Makes sure that the replicas confirm a stored record, so that a submit can wait for them.
-    pub(crate) fn existing_job(
+    pub(crate) fn ensure_pushed(
         &mut self,
         cluster: &Cluster,
         now: Now,
         id: ObjectId,
         wanted: u32,
         existed: bool,
-    ) -> CreatedJob {
+    ) -> WrittenRecord {
         let revision = self.records.get(id).map_or(0, |held| held.revision);
         if !self.replication.is_spreading(id) {
             let targets = self.targets(cluster, id);
             self.replication.spread(now.moment, id, revision, targets);
         }
-        CreatedJob { id, revision, wanted, existed }
+        WrittenRecord { id, revision, wanted, existed }
     }
 
     /// Lets `waiter` wait until `wanted` nodes have stored this revision. The caller then calls [`check_copies`](Self::check_copies).
     pub(crate) fn wait_for_copies(
         &mut self,
         cluster: &Cluster,
-        written: &CreatedJob,
+        written: &WrittenRecord,
         deadline: Moment,
         waiter: CopyWaiter,
     ) {

@@ -86,7 +86,7 @@ impl Replica {
     ) {
         let at = now.wall;
         self.write(cluster, now, job, |record, dot| {
-            record.request_stop(StopRequest { kind, dot, at, reason, skipped })
+            record.request_stop(StopRequest { kind, dot, at, reason, skipped });
         });
     }
 

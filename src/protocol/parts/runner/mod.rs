@@ -77,7 +77,7 @@ impl Runner {
             }
             PodEvent::Reported { key, report } => self.handle_report(base, now, key, report),
             PodEvent::Ended { key, at, end, left } => {
-                self.remove_pod(base, now, key, self.ended_pod(key, at, end), *left)
+                self.remove_pod(base, now, key, self.ended_pod(key, at, end), *left);
             }
         }
     }

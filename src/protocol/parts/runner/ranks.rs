@@ -185,7 +185,7 @@ impl Runner {
             }
             RankAction::AnnounceStop => {
                 base.replica.write(&base.cluster, now, job, |record, dot| {
-                    record.change_rank(dot, claim, number, |it| it.is_stopping = true)
+                    record.change_rank(dot, claim, number, |it| it.is_stopping = true);
                 });
             }
             RankAction::MarkLost(ranks) => {
@@ -229,7 +229,7 @@ impl Runner {
         self.own_ranks.entry(now.moment, key).held = Some(PodStart { rank: Some(Arc::new(rank)), ..start });
         let ready = Some(Ready::with(checkpoint));
         base.replica.write(&base.cluster, now, key.job, |record, dot| {
-            record.change_rank(dot, key.claim, number, |rank| rank.ready = ready)
+            record.change_rank(dot, key.claim, number, |rank| rank.ready = ready);
         });
     }
 

@@ -52,7 +52,7 @@ impl Runner {
             PodReport::Progress(progress) => {
                 if progress.validate().is_ok() && !self.is_stale(base, key) {
                     base.replica.write(&base.cluster, now, key.job, |record, dot| {
-                        record.report_progress(dot, key.claim, progress)
+                        record.report_progress(dot, key.claim, progress);
                     });
                 }
             }
@@ -82,7 +82,7 @@ impl Runner {
                     let tails = without_new_fields(base, contents.references(Some(at)));
                     base.replica.keep_own_blobs(&base.cluster, now, contents.into_blobs());
                     base.replica.write(&base.cluster, now, key.job, |record, dot| {
-                        record.save_result_and_tails(dot, key.claim, None, tails)
+                        record.save_result_and_tails(dot, key.claim, None, tails);
                     });
                     base.replica.drop_unreferenced_blobs();
                 }

@@ -93,7 +93,7 @@ impl Runner {
                 }
                 _ if !base.may_decide(job) => return,
                 ExecutorAction::Revive => {
-                    _ = base.replica.write(&base.cluster, now, job, |record, dot| record.revive(dot, *claim))
+                    _ = base.replica.write(&base.cluster, now, job, |record, dot| record.revive(dot, *claim));
                 }
                 ExecutorAction::ReportNotStarted if base.cluster.has_bug(Bug::IgnoreLateReports) => {}
                 ExecutorAction::ReportNotStarted => report_not_started(base, now, AttemptKey { job, claim: *claim }),
