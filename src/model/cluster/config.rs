@@ -246,7 +246,7 @@ pub struct Config {
     ///
     /// The retention may be shorter than `forget_after`. The owner seals a job only when every node that may have a
     /// copy has agreed, has left or was forgotten. If one of them had left or was forgotten, the record is kept for
-    /// longer (see `protocol/peer/copies/retention.rs`). If a node agreed but missed the seal and the whole retention, the
+    /// longer (see `protocol/parts/retention/seals.rs`). If a node agreed but missed the seal and the whole retention, the
     /// node brings back the ended job. The job is then visible until it is sealed and expires again.
     pub retention: Duration,
     /// How long stored files are kept after the last job that needs them has expired, and after an upload that no job
