@@ -6,7 +6,7 @@ mod kept_work;
 mod large_trees;
 mod node_caches;
 mod projects;
-mod space;
+pub mod space;
 mod trees;
 
 use std::fs;

@@ -13,7 +13,7 @@ fn pieces(cluster: &Cluster, node: usize) -> Vec<PathBuf> {
     cluster.node(node).data_dir().join("blobs").read_dir().unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
-async fn wait_for_pieces(cluster: &Cluster, count: usize) {
+pub async fn wait_for_pieces(cluster: &Cluster, count: usize) {
     eventually(&format!("each node has {count} pieces"), seconds(90), async || {
         let counts: Vec<usize> = cluster.live().into_iter().map(|node| pieces(cluster, node).len()).collect();
         if counts.iter().all(|found| *found == count) { Ok(()) } else { Err(format!("{counts:?}")) }

@@ -1,0 +1,116 @@
+//! Tests each request and call that `model/older_nodes` translates, in both directions, with a real node of version 0.4.0.
+
+use std::path::Path;
+use std::process::Command;
+
+use reqwest::Method;
+use serde_json::json;
+use tempfile::TempDir;
+
+use super::upgrades::program_of;
+use crate::cluster::{Cluster, text};
+use crate::files::Desk;
+use crate::files::space::wait_for_pieces;
+
+const NEW: usize = 0;
+const OLD: usize = 1;
+/// The node that a client asks, and the node that must act.
+const DIRECTIONS: [(usize, usize); 2] = [(NEW, OLD), (OLD, NEW)];
+
+async fn mixed_cluster(old_program: impl AsRef<Path>, settings: &str) -> Cluster {
+    let mut cluster = Cluster::of_program(2, old_program.as_ref().as_os_str(), settings).await;
+    cluster.leave(NEW).await;
+    cluster.use_program(NEW, None);
+    cluster.restart(&[NEW]).await;
+    cluster.agree().await;
+    cluster
+}
+
+async fn shell(cluster: &Cluster, via: usize, script: &str) -> String {
+    let script = format!("export FLOCKWORK_ADDR={}\n{script}", cluster.node(via).http_addr());
+    Desk::at(cluster).shell(&script).await.success().trim().to_owned()
+}
+
+/// Submits held jobs with a large output file until `owner` owns one, and runs that one.
+async fn ended_job_of(cluster: &Cluster, owner: usize) -> String {
+    for _ in 0..40 {
+        let id =
+            shell(cluster, owner, "flockwork submit --hold --own-dir --out o -- sh -c 'head -c 500K /dev/urandom > o'")
+                .await;
+        if cluster.place_of(&cluster.get(owner, &format!("/v1/jobs/{id}/where")).await.1["owner"]["name"]) == owner {
+            shell(cluster, owner, &format!("flockwork resume {id}; flockwork wait {id}")).await;
+            return id;
+        }
+    }
+    panic!("node {owner} owns no job");
+}
+
+#[tokio::test]
+#[ignore = "needs an earlier release; .ci/long runs it"]
+async fn jobs_are_kept_and_removed_together_with_version_0_4_0() {
+    let cluster = mixed_cluster(program_of("0.4.0"), "--slots 8").await;
+    for (via, owner) in DIRECTIONS {
+        let id = ended_job_of(&cluster, owner).await;
+        wait_for_pieces(&cluster, 1).await;
+        shell(&cluster, via, &format!("flockwork update {id} --ttl 90days")).await;
+        let kept_until: jiff::Timestamp = text(&cluster.job(owner, &id).await["kept_until"]).parse().unwrap();
+        assert!(kept_until.duration_since(jiff::Timestamp::now()).as_hours() >= 89 * 24, "{kept_until}");
+
+        shell(&cluster, via, &format!("flockwork rm {id}")).await;
+        assert!(cluster.flockwork(&[owner], &["fetch", &id]).await.err.contains("removed"));
+        wait_for_pieces(&cluster, 0).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs an earlier release; .ci/long runs it"]
+async fn files_with_one_copy_travel_to_and_from_version_0_4_0() {
+    let cluster = mixed_cluster(program_of("0.4.0"), "--slots 8 --replicas 1").await;
+    for (via, executor) in DIRECTIONS {
+        // Both nodes own some of the small and of the large files. The second run only adds uses.
+        let script = format!(
+            "mkdir d; for n in $(seq 16); do head -c 30K /dev/urandom > d/s$n; head -c 200K /dev/urandom > d/l$n; done
+            for run in 1 2; do flockwork run --in d --require node=node-{executor} -- sh -c 'sha1sum d/*' > sums; done
+            sha1sum --check sums | grep -c OK"
+        );
+        assert_eq!(shell(&cluster, via, &script).await, "32");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs an earlier release; .ci/long runs it"]
+async fn running_jobs_are_reached_and_outlast_restarts_together_with_version_0_4_0() {
+    let dir = TempDir::new().unwrap();
+    let installed = dir.path().join("flockwork");
+    assert!(Command::new("cp").arg(program_of("0.4.0")).arg(&installed).status().unwrap().success());
+    let cluster = mixed_cluster(&installed, "--slots 8").await;
+    let mut jobs = Vec::new();
+    for (via, executor) in DIRECTIONS {
+        let script =
+            "echo log; echo file > o; echo 1 | flockwork pod checkpoint -; until test -e go; do sleep 0.1; done";
+        let name = &cluster.node(executor).name;
+        let spec = json!({"command": ["sh", "-c", script], "files_out": ["o"], "require": {"node": name}});
+        let id = cluster.submit(via, spec).await;
+        cluster.job_where(via, &id, |job| job["checkpoint"].is_object()).await;
+
+        let reading =
+            format!("flockwork logs {id}; flockwork exec {id} -- cat o; flockwork fetch {id} --running; cat o");
+        assert_eq!(shell(&cluster, via, &reading).await, "log\nfile\no\nfile");
+        assert!(shell(&cluster, via, "flockwork top -o json").await.contains(&id));
+        let ending = cluster.request(via, Method::DELETE, &format!("/v1/jobs/{id}/workers"));
+        assert_eq!(ending.send().await.unwrap().status(), 204);
+        cluster.flockwork(&[via], &["restart", name]).await.success();
+        jobs.push(id);
+    }
+
+    cluster.flockwork(&[NEW], &["upgrade", &cluster.node(OLD).name]).await.success();
+    for node in cluster.get(OLD, "/v1/nodes").await.1["nodes"].as_array().unwrap() {
+        assert_eq!(node["version"], env!("CARGO_PKG_VERSION"));
+    }
+    for id in jobs {
+        // The job may end before this command does, so its exit code says nothing.
+        cluster.flockwork(&[NEW], &["exec", &id, "--", "touch", "go"]).await;
+        let job = cluster.ended(NEW, &id).await;
+        assert!(job["state"] == "succeeded" && job["attempts"].as_array().unwrap().len() == 1, "{job}");
+    }
+}
