@@ -142,7 +142,7 @@ impl Peer {
         self.owner.plant(sabotage);
     }
 
-    /// Handles a submit of a client of this node. It gets exactly one [`Effect::Reply`], with one outcome for each
+    /// Handles a submit of a client of this node. It gets exactly one `Effect::Reply`, with one outcome for each
     /// draft in the same order.
     pub fn handle_submit(&mut self, now: Now, request: RequestId, drafts: Vec<JobDraft>) {
         let now = self.base.cluster.clock().corrected(now);
@@ -156,7 +156,7 @@ impl Peer {
         self.base.client_requests.handle_file(now, Requester::Client(request), content, blob, routing);
     }
 
-    /// Handles any other request of a client of this node. It gets exactly one [`Effect::Reply`]. With `to`, only that
+    /// Handles any other request of a client of this node. It gets exactly one `Effect::Reply`. With `to`, only that
     /// node is asked.
     pub fn handle_request(&mut self, now: Now, id: RequestId, request: Request, to: Option<NodeId>) {
         self.base.request(now.moment, Requester::Client(id), request, to);
@@ -292,7 +292,7 @@ impl Peer {
         self.base.replica.handle_clock_skews(&mut self.base.cluster, &mut self.base.agenda, now, skews);
     }
 
-    /// Handles the result of an [`Effect::FetchBlob`].
+    /// Handles the result of an `Effect::FetchBlob`.
     pub fn handle_blob(&mut self, now: Now, from: NodeId, id: BlobId, fetched: BlobFetchResult) {
         self.base.replica.handle_blob(&self.base.cluster, now, from, id, fetched);
     }
