@@ -1,6 +1,6 @@
 //! Keeps requests that wait for news (*long polls*), until news arrives or their time is over.
 //!
-//! `Peer` then serves each request again. If there is no news for a request, the request waits for the rest of its
+//! `Clients` then serves each request again. If there is no news for a request, the request waits for the rest of its
 //! time.
 
 use std::collections::{BTreeMap, BTreeSet};

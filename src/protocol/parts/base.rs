@@ -1,12 +1,13 @@
 //! `Base` bundles the parts that all others borrow. Its methods are the small steps that take two of them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use flockwork_model::features::STORAGE_LEVEL;
-use flockwork_model::id::{NodeId, ObjectId, Partition};
+use flockwork_model::id::{KeyId, NodeId, ObjectId, Partition};
+use flockwork_model::job::JobState;
 use flockwork_model::member::Member;
 use flockwork_model::request::{JobDraft, Request, Response};
 use flockwork_model::time::{Moment, Now};
@@ -62,8 +63,10 @@ impl Base {
         }
     }
 
-    pub(crate) fn tell_all(&mut self, message: &Message) {
-        let members = self.cluster.view().values().filter(|it| it.is_live() && it.info.feature_level >= STORAGE_LEVEL);
+    /// Sends a message to all live members that have at least this feature level, including this node.
+    pub(crate) fn tell_all(&mut self, level: u16, message: &Message) {
+        let members =
+            self.cluster.view().values().filter(|member| member.is_live() && member.info.feature_level >= level);
         for node in members.map(|member| member.info.node).collect::<Vec<_>>() {
             self.tell(node, message.clone());
         }
@@ -118,6 +121,20 @@ impl Base {
         let has_run = |job: &ObjectId| self.replica.records().get(*job).is_some_and(|held| held.summary.has_attempts());
         let is_concerned = |job: &ObjectId| concerned == Concerned::AllJobs || has_run(job);
         self.agenda.reconsider_all(self.replica.records().open().iter().copied().filter(is_concerned));
+    }
+
+    /// Lets the owner look at all jobs with a token again, if a further token was revoked.
+    pub(crate) fn handle_revoked_tokens(&mut self, now: Now, tokens: BTreeSet<KeyId>) {
+        if self.cluster.set_revoked_tokens(tokens) {
+            for job in self.replica.records().open_with_token().collect::<Vec<_>>() {
+                // Running jobs come first. There are few of them.
+                if self.replica.records().get(job).is_some_and(|held| held.state() == JobState::Running) {
+                    self.agenda.reconsider(job);
+                } else {
+                    self.replica.schedule_review(job, Some(now.moment));
+                }
+            }
+        }
     }
 
     /// Begins one batch of the reviews that are due. The others stay due, so a new job never waits behind thousands of them.

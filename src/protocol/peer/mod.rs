@@ -1,4 +1,4 @@
-//! `Peer` makes all decisions of one node: it connects the state machines of `protocol`, without IO.
+//! `Peer` connects the parts that make all decisions of one node, without IO.
 //!
 //! How the node loop uses a [`Peer`]:
 //!
@@ -9,7 +9,7 @@
 //!
 //! The same inputs, times and random seed always give the same effects.
 //!
-//! `Peer` decides nothing itself. It gives each input to a part, and passes the outputs of each part to the others:
+//! `Peer` gives each input to a part, and passes the outputs of each part to the others:
 //!
 //! | part | subject |
 //! |---|---|
@@ -41,9 +41,8 @@ use rand::{Rng, SeedableRng};
 
 use flockwork_model::blob::{Blob, BlobId, BlobRef};
 use flockwork_model::config::Config;
-use flockwork_model::file::{FileContent, PIECE_BYTES};
+use flockwork_model::file::FileContent;
 use flockwork_model::id::{Actor, KeyId, NodeId, ObjectId};
-use flockwork_model::job::JobState;
 use flockwork_model::member::{NodeInfo, Status};
 use flockwork_model::packed::PackedRecord;
 use flockwork_model::previous_run::PreviousRunOutcomes;
@@ -238,9 +237,7 @@ impl Peer {
 
     /// Gossips a measurement of the disk, if it has changed much.
     pub fn handle_disk(&mut self, disk: Disk) {
-        if disk.free > 2 * disk.reserved + PIECE_BYTES as u64 {
-            self.base.replica.handle_disk_space();
-        }
+        self.base.replica.handle_disk(&disk);
         self.base.dispatcher.report_disk(disk);
     }
 
@@ -251,16 +248,7 @@ impl Peer {
 
     /// Handles the present set of revoked tokens whose jobs are cancelled.
     pub fn handle_revoked_tokens(&mut self, now: Now, tokens: BTreeSet<KeyId>) {
-        if self.base.cluster.set_revoked_tokens(tokens) {
-            for job in self.base.replica.records().open_with_token().collect::<Vec<_>>() {
-                // Running jobs come first. There are few of them.
-                if self.base.replica.records().get(job).is_some_and(|held| held.state() == JobState::Running) {
-                    self.base.agenda.reconsider(job);
-                } else {
-                    self.base.replica.schedule_review(job, Some(now.moment));
-                }
-            }
-        }
+        self.base.handle_revoked_tokens(now, tokens);
     }
 
     /// Forgets a member that is down or has left, before `forget_after` has passed. An operator does this if the member

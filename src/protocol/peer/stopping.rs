@@ -12,7 +12,6 @@ use flockwork_model::time::Now;
 
 use super::Peer;
 use crate::parts::runner::restarting::{CarriedPeer, Settling};
-use crate::sabotage::Bug;
 
 impl Peer {
     /// Starts a drain (`true`) or ends it (`false`). Has no effect once the node leaves.
@@ -53,14 +52,7 @@ impl Peer {
     /// Returns whether this leaving node may stop: it has no pod and no unsaved or unconfirmed record, and another
     /// node has each of its partitions.
     pub fn has_handed_off(&self) -> bool {
-        if self.base.cluster.has_bug(Bug::LeaveWithoutHandoff) {
-            return self.runner.pods().iter().next().is_none();
-        }
-        // A node acknowledges a record only if it would keep it by its own view of the ring. So all nodes that
-        // acknowledged know that this node leaves.
-        self.runner.pods().iter().next().is_none()
-            && self.base.replica.is_fully_replicated()
-            && self.repair.is_every_partition_handed_off(&self.base)
+        self.runner.pods().iter().next().is_none() && self.repair.has_handed_off(&self.base)
     }
 
     /// Sets whether this node takes jobs. If not, it returns its attempts. It keeps its records, unlike in a drain.

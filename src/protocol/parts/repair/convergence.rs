@@ -1,4 +1,4 @@
-//! `Repair` measures how far this node agrees with the others, and passes that to the [verdict](crate::verdict) on the cluster.
+//! `Repair` measures how far this node agrees with the others, for the [verdict](crate::verdict) on the cluster.
 //!
 //! This node is in sync if all of these have held for a moment:
 //!

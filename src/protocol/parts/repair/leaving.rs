@@ -13,6 +13,7 @@ use crate::comparison::Purpose;
 use crate::handoff::{Handoff, TooFewCopies};
 use crate::parts::base::Base;
 use crate::records::Held;
+use crate::sabotage::Bug;
 
 impl Repair {
     pub(crate) fn begin_handoff(&mut self, base: &Base) {
@@ -36,9 +37,17 @@ impl Repair {
             .count()
     }
 
+    /// Returns whether all records of this leaving node are on its disk and on other nodes.
+    pub(crate) fn has_handed_off(&self, base: &Base) -> bool {
+        // A node acknowledges a record only if it would keep it by its own view of the ring. So all nodes that
+        // acknowledged know that this node leaves.
+        base.cluster.has_bug(Bug::LeaveWithoutHandoff)
+            || base.replica.is_fully_replicated() && self.is_every_partition_handed_off(base)
+    }
+
     /// Returns whether another active replica has the same copy of each partition. A partition without one is ready if
     /// no member can take it later.
-    pub(crate) fn is_every_partition_handed_off(&self, base: &Base) -> bool {
+    fn is_every_partition_handed_off(&self, base: &Base) -> bool {
         let ring = base.cluster.ring().fingerprint();
         base.replica.records().partitions_held().iter().all(|partition| {
             let mut others = base.cluster.ring().other_replicas(partition).peekable();

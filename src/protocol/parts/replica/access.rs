@@ -128,8 +128,4 @@ impl Replica {
     pub(crate) fn drain_after_recovery(&mut self, on: bool) {
         self.full_disk.handle_drain(on);
     }
-
-    pub(crate) fn handle_disk_space(&mut self) {
-        self.full_disk.handle_space();
-    }
 }

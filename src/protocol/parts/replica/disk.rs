@@ -1,8 +1,10 @@
 //! `Replica` commits its changes, and makes the node read-only while the disk is full.
 
+use flockwork_model::file::PIECE_BYTES;
 use flockwork_model::id::ObjectId;
 use flockwork_model::member::{PartitionSet, Status};
 use flockwork_model::restart::RestartStage;
+use flockwork_model::stored::Disk;
 use flockwork_model::time::Now;
 
 use super::Replica;
@@ -73,6 +75,13 @@ impl Replica {
     fn is_unstored_piece(&self, file: ObjectId) -> bool {
         let held = self.records.get(file).filter(|held| held.summary.is_file() && held.summary.names_blobs());
         held.is_some_and(|held| held.record().blobs().iter().any(|blob| self.blobs.unstored(blob.id).is_some()))
+    }
+
+    /// Takes new files again, if this measurement shows enough space.
+    pub(crate) fn handle_disk(&mut self, disk: &Disk) {
+        if disk.free > 2 * disk.reserved + PIECE_BYTES as u64 {
+            self.full_disk.handle_space();
+        }
     }
 
     /// For a while, this node takes no new files.

@@ -1,4 +1,4 @@
-//! `Replica` stores the imported jobs of the partitions that it owns.
+//! `Replica` stores the imported jobs of the partitions that this node owns.
 //!
 //! - A job that exists stays as it is. So a second import repeats no work and undoes no change.
 //! - A task or a run is stored only as a part of its array or schedule. If that exists and is whole, a missing task has

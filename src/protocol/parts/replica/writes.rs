@@ -289,7 +289,7 @@ impl Replica {
         self.drop_record(job);
     }
 
-    /// Drops a record that has expired, and the files that its attempts left on this machine.
+    /// Drops a record, and the files that its attempts left on this machine.
     pub(crate) fn drop_record(&mut self, job: ObjectId) {
         self.replication.forget(job);
         self.records.schedule_review(job, None);

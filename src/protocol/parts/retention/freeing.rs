@@ -83,7 +83,7 @@ impl Retention {
             }
         };
         if let Some(question) = self.sweep.handle_timeout(now.moment, members, standing) {
-            base.tell_all(&question);
+            base.tell_all(STORAGE_LEVEL, &question);
         }
     }
 
@@ -113,10 +113,10 @@ impl Retention {
             }
         }
         for claims in claims.chunks(MAX_KEPT_FILES) {
-            base.tell_all(&Message::RemovedAttempts { claims: claims.to_vec() });
+            base.tell_all(STORAGE_LEVEL, &Message::RemovedAttempts { claims: claims.to_vec() });
         }
         for files in Vec::from_iter(files).chunks(MAX_KEPT_FILES) {
-            base.tell_all(&Message::ReleasedFiles { files: files.to_vec() });
+            base.tell_all(STORAGE_LEVEL, &Message::ReleasedFiles { files: files.to_vec() });
         }
     }
 }

@@ -91,6 +91,6 @@ pub(super) fn announce_save(base: &mut Base, key: AttemptKey, save: Save) {
         .iter()
         .filter(|(claim, it)| is_newest && **claim != key.claim && !it.is_live() && it.outcome.reported_by_executor);
     for save in ended.map(|(claim, _)| Save::last(*claim, SaveKind::Checkpoint)).chain([save]) {
-        base.tell_all(&Message::DurableSave { save });
+        base.tell_all(STORAGE_LEVEL, &Message::DurableSave { save });
     }
 }

@@ -1,6 +1,6 @@
 //! `Runner` prepares, starts, stops and reports the ranks that run on this node.
 //!
-//! [`ranks`](crate::ranks) decides. Rank 0 is also the executor of its attempt, so `attempts` applies to it too.
+//! [`ranks`](crate::ranks) decides. Rank 0 is also the executor of its attempt, so `starts` and `ends` apply to it too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

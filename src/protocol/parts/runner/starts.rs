@@ -5,7 +5,7 @@
 //! 2. The node takes the reserved capacity and waits for the checkpoint of an earlier attempt, if there is one.
 //! 3. The start waits until the claim is on this node's disk. Then a last check decides whether the pod may still
 //!    start.
-//! 4. When the pod ends, the node writes the outcome of the attempt into the job record.
+//! 4. When the pod ends, `ends` writes the outcome of the attempt into the job record.
 //!
 //! [`lifecycle`](crate::lifecycle) decides what an executor does about an attempt. `reports` handles
 //! progress, checkpoints and results.
