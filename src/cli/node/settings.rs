@@ -34,7 +34,7 @@ macro_rules! node_options {
 
         /// The table `[node]` of the settings file. A missing key has its default.
         #[derive(Debug, Clone, PartialEq, Deserialize)]
-        #[serde(default, deny_unknown_fields)]
+        #[serde(default, deny_unknown_fields, expecting = "a table of settings")]
         pub(crate) struct NodeTable {
             $($($(#[serde(with = $with)])? pub(super) $name: $value,)?)*
             /// Timings that replace those of the profile.
