@@ -3,7 +3,7 @@
 //! - A call has exactly one answer, or its caller gives up. It does not pass a `Peer`, and is not repeated.
 //! - A short call takes the link. Any other call gets a connection of its own, so that no record waits behind it.
 //!
-//! **A new call** needs a line in the list below, and an arm in `node/calls/server.rs`.
+//! **A new call** needs a line in the list below, a route, and an arm in `node/calls/server.rs`.
 
 use std::time::Duration;
 
