@@ -52,7 +52,7 @@ const PATIENCE: Duration = Duration::from_secs(90);
 const MACHINES: &str = "docs/guide/several-machines.md";
 
 /// Part of a path: the test runs only the pages with such paths, and prints their outputs. This helps to write a page:
-/// `DOCUMENTED_PAGE=first-job cargo test --test documentation`.
+/// `DOCUMENTED_PAGE=first-job cargo test --test documentation -- --ignored`.
 static SELECTED_PAGE: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("DOCUMENTED_PAGE").ok());
 
 /// Beginnings of the addresses of machines in the documentation.
