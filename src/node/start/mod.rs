@@ -31,7 +31,7 @@ use flockwork_protocol::peer::{Peer, PeerStart};
 /// How long the IO services may take to stop after the loop has ended.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What all steps share.
+/// The options and services that all steps share.
 struct Start {
     options: NodeOptions,
     later: LaterOptions,

@@ -45,7 +45,7 @@ use crate::pods::Pods;
 use crate::records::Held;
 use crate::storage_queue::Outgoing;
 
-/// Where a request came from.
+/// The sender of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Caller {
     /// A client of this node.

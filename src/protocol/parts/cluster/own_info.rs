@@ -26,7 +26,7 @@ const BACKLOG_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node of a large cluster collects changes of the members before it saves them, at least.
 const MEMBERS_SAVE_DELAY: Duration = Duration::from_secs(3);
 
-/// What the other parts add to the node info of this node.
+/// The facts that the other parts add to the node info of this node.
 #[derive(Debug)]
 pub(crate) struct Workload {
     pub(crate) load: Load,

@@ -44,7 +44,7 @@ use crate::sabotage::Bug;
 use crate::sabotage::Sabotage;
 use crate::task_plan::TaskPlan;
 
-/// What this node remembers about the jobs that it owns.
+/// The state of the jobs that this node owns, beside their records.
 #[derive(Debug, Default)]
 pub(crate) struct Owner {
     /// Claims of this node as owner whose executors have not started their pods yet.
