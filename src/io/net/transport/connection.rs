@@ -4,6 +4,7 @@
 //! - The first frame in each direction is a [`Hello`]. Until it has arrived, frames may be at most 64 KiB long.
 //! - The caller sends its `Hello` first. The other end answers even if it refuses the caller, so that both ends can log
 //!   the difference.
+//! - A caller may pad its `Hello`, and the answer is padded too. A path that loses large packets then fails at once.
 //! - Between nodes with credentials, all of this is encrypted, and a [`Credential`] follows each `Hello`. If one end
 //!   does not admit the other, it says why, and closes the connection.
 
@@ -27,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use flockwork_model::encoding;
 use flockwork_model::id::{Generation, KeyId, NodeId};
+use flockwork_model::reach::PADDING_BYTES;
 use flockwork_model::roster::NotAdmitted;
 use flockwork_model::wire::{Credential, Frame, Hello, UnreadableFrame, memory_for};
 
@@ -39,7 +41,7 @@ use crate::http_connection::Stream;
 use crate::reserved_ports::connect_from_reserved_port;
 use crate::security::tls::{Encrypted, ExportedKey, FIRST_TLS_BYTE};
 
-/// The longest greeting. This version sends about 150 bytes. Later versions may send more.
+/// The longest greeting. This version sends about 150 bytes and the padding. Later versions may send more.
 const MAX_HELLO_BYTES: usize = 64 << 10;
 /// The memory for all received frames that were not handled yet. While it is used up, no further frames are read.
 pub(super) const FRAMES_MEMORY_BYTES: usize = 128 << 20;
@@ -71,6 +73,8 @@ pub(super) enum Purpose {
     /// Frames.
     #[default]
     Link,
+    /// Frames, on a path that has failed before. Older versions read this as `Link`.
+    DoubtedLink,
     /// The bytes of one tunnel.
     Tunnel,
 }
@@ -82,6 +86,8 @@ struct SentGreeting<'a> {
     hello: &'a Hello,
     #[serde(skip_serializing_if = "encoding::is_default")]
     purpose: Purpose,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    padding: String,
 }
 
 /// Reads only the purpose from a [`SentGreeting`].
@@ -436,7 +442,8 @@ impl Handshake {
     /// node closes the connection afterwards.
     async fn greet(&self, channel: &mut Channel, refusal: Option<&HandshakeError>) -> Result<(), HandshakeError> {
         let mut buffer = BytesMut::new();
-        let encoded = encoding::to_vec(&SentGreeting { hello: &self.hello, purpose: channel.purpose })
+        let padding = if channel.purpose == Purpose::Link { String::new() } else { " ".repeat(PADDING_BYTES) };
+        let encoded = encoding::to_vec(&SentGreeting { hello: &self.hello, purpose: channel.purpose, padding })
             .map_err(io::Error::other)?;
         append(encoded.into(), &mut buffer)?;
         if let (Some(credentials), Some(Authenticated { key, .. })) = (&self.credentials, &channel.tls) {
@@ -681,7 +688,7 @@ impl Connection {
         self.end.because(reason);
     }
 
-    /// Closes an encrypted connection on purpose. Frames that the peer has already sent are still read, until the peer
+    /// Closes a connection on purpose. Frames that the peer has already sent are still read, until the peer
     /// closes its side too.
     pub(super) async fn close(mut self, patience: Duration) {
         let closing = async {

@@ -22,6 +22,8 @@ pub(super) struct Directory {
     /// `None` while this node listens at its cluster address.
     pub(super) own: Option<Reach>,
     pub(super) others: BTreeMap<NodeId, Entry>,
+    /// The nodes whose links are relayed, each with its hub.
+    pub(super) relayed: BTreeMap<NodeId, NodeId>,
 }
 
 impl Directory {
@@ -47,6 +49,11 @@ impl Directory {
 
     fn info(&self, node: NodeId) -> Option<&NodeInfo> {
         self.others.get(&node)?.info.as_deref()
+    }
+
+    /// Whether `node` or this node listens at its cluster address.
+    pub(super) fn expects_direct_link(&self, node: NodeId) -> bool {
+        self.own.is_none() || self.hub_address(node).is_some()
     }
 
     /// The address at which a hub listens.
@@ -84,20 +91,31 @@ impl Transport {
         if node == self.shared.config.hello.node { directory.own.clone() } else { directory.reach(node, addr).cloned() }
     }
 
-    /// Whether datagrams cannot pass between this node and `node`, because one of them is not at its cluster address.
+    /// Whether datagrams cannot pass between this node and `node`, because of a [`Reach`] or a relay.
     pub fn needs_link(&self, node: NodeId, addr: SocketAddr) -> bool {
         let directory = self.shared.directory.lock();
-        directory.own.is_some() || node_of_alias(addr).is_some() || directory.reach(node, addr).is_some()
+        directory.own.is_some()
+            || directory.relayed.contains_key(&node)
+            || node_of_alias(addr).is_some()
+            || directory.reach(node, addr).is_some()
     }
 
-    /// The node whose cluster address is `addr`, and that does not listen there. A node that does listen there has priority.
+    /// The node whose cluster address is `addr`, and that cannot be dialled there. A node that listens there has priority.
     pub(crate) fn indirect_node_at(&self, addr: SocketAddr) -> Option<NodeId> {
         node_of_alias(addr).or_else(|| {
             let directory = self.shared.directory.lock();
             let there = directory.others.iter().filter(|(_, entry)| entry.cluster_addr == addr);
             let (node, entry) = there.min_by_key(|(_, entry)| entry.reach.is_some())?;
-            entry.reach.is_some().then_some(*node)
+            (entry.reach.is_some() || directory.relayed.contains_key(node)).then_some(*node)
         })
+    }
+
+    /// The nodes whose links are relayed although one end should be able to dial the other, each with its hub.
+    pub fn detours(&self) -> BTreeMap<NodeId, NodeId> {
+        let directory = self.shared.directory.lock();
+        let mut relayed = directory.relayed.clone();
+        relayed.retain(|node, _| directory.expects_direct_link(*node));
+        relayed
     }
 
     /// Whether there is a connection with `node`.
@@ -117,7 +135,7 @@ impl Transport {
         let peer = self.shared.peers().get(&node).cloned();
         let (state, error) = peer.as_ref().map(|peer| peer.status()).map(|link| (link.state, link.last_error)).unzip();
         let needs_link = lacks_datagrams || self.needs_link(node, addr);
-        let path = match (state, peer.and_then(|peer| peer.hub())) {
+        let path = match (state, self.shared.hub_to(node)) {
             (Some(LinkState::Open), Some(hub)) => Path::Through(hub),
             (Some(LinkState::Open), None) if needs_link => Path::TcpOnly,
             (Some(LinkState::Backoff | LinkState::HalfOpen), _) => Path::Failed(error.flatten().unwrap_or_default()),

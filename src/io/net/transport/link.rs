@@ -5,6 +5,7 @@
 //! - [`Link`] is the task behind it. Only this task opens connections, chooses the connection to write to, and changes
 //!   the breaker after a connection or a failure.
 //! - In a large cluster, an encrypted connection is closed if it carries no frames. Its keys for datagrams stay.
+//! - A relayed link returns to the direct path when one end has completed a padded handshake there, and closes the relay.
 //! - All new connections reach the task as an [`Arrival`], whether this node or the peer has opened them.
 
 use std::net::SocketAddr;
@@ -22,9 +23,11 @@ use flockwork_model::id::{Generation, NodeId};
 use flockwork_model::reach::Protocol;
 
 use super::connection::{Connection, HandshakeError, HandshakeResult, Purpose, Received, UNUSED};
+use super::detour::Detour;
 use super::frame_queue::FrameQueue;
+use super::ways::Called;
 use super::{Incoming, LinkEvent, LinkState, LinkStatus, Shared};
-use crate::log::info;
+use crate::log::{info, warn};
 
 /// The maximum number of connections with one peer. Two exist if both nodes call each other at the same moment. The
 /// third is for a new connection that arrives before this node notices the end of an older one.
@@ -40,7 +43,9 @@ pub(super) enum Arrival {
     /// The peer has called.
     Accepted(HandshakeResult),
     /// The result of a call to this address.
-    Called(SocketAddr, Result<HandshakeResult, HandshakeError>),
+    Called(SocketAddr, Called),
+    /// The result of a try of another path. Its failure says nothing about the peer.
+    Tried(SocketAddr, Called),
 }
 
 /// A link as the rest of the transport sees it.
@@ -64,8 +69,6 @@ struct SendQueue {
     state: LinkState,
     retry_at: Option<Instant>,
     last_error: Option<String>,
-    /// The member that relays the connection to which the link writes.
-    hub: Option<NodeId>,
     frames: FrameQueue,
 }
 
@@ -88,11 +91,6 @@ impl LinkHandle {
     pub(super) fn reconnect(&self) {
         self.must_reconnect.store(true, Ordering::Relaxed);
         self.wake.notify_one();
-    }
-
-    /// The member that relays the link.
-    pub(super) fn hub(&self) -> Option<NodeId> {
-        self.send_queue().hub
     }
 
     /// Queues an encoded frame for the peer. An urgent frame overtakes the others.
@@ -165,14 +163,8 @@ impl LinkHandle {
 /// Creates the link to `node` and starts its task.
 pub(super) fn start(shared: &Arc<Shared>, node: NodeId, addr: SocketAddr) -> Arc<LinkHandle> {
     let (sender, arrivals) = mpsc::channel(MAX_ARRIVALS);
-    let send_queue = SendQueue {
-        addr,
-        state: LinkState::Closed,
-        retry_at: None,
-        last_error: None,
-        hub: None,
-        frames: FrameQueue::default(),
-    };
+    let send_queue =
+        SendQueue { addr, state: LinkState::Closed, retry_at: None, last_error: None, frames: FrameQueue::default() };
     let peer = Arc::new(LinkHandle {
         node,
         send_queue: Mutex::new(send_queue),
@@ -193,6 +185,9 @@ pub(super) fn start(shared: &Arc<Shared>, node: NodeId, addr: SocketAddr) -> Arc
         calling: false,
         call_again: false,
         failures: 0,
+        purpose: Purpose::Link,
+        hub: None,
+        detour: Detour::new(),
         last_use: (Instant::now(), 0),
     };
     spawn_boxed(&shared.tracker, link.run());
@@ -204,7 +199,7 @@ struct Link {
     shared: Arc<Shared>,
     peer: Arc<LinkHandle>,
     arrivals: mpsc::Receiver<Arrival>,
-    /// Oldest first. The task writes to the last one and reads from all.
+    /// Direct ones before relayed ones, and the oldest first. The task writes to the last one and reads from all.
     connections: Vec<Connection>,
     /// The generation and address of the peer in the last accepted connection.
     known: Option<(Generation, SocketAddr)>,
@@ -216,6 +211,11 @@ struct Link {
     call_again: bool,
     /// The number of failures in a row.
     failures: u32,
+    /// The purpose of the next call. The path is doubted after a failed call or a broken connection.
+    purpose: Purpose,
+    /// The member that relays the connection to which the link writes.
+    hub: Option<NodeId>,
+    detour: Detour,
     /// When the link was last checked for use, and how many frames it had carried then.
     last_use: (Instant, u64),
 }
@@ -233,8 +233,11 @@ impl Link {
                 self.remove_closed_connections().await;
             }
             self.end_revoked_connections().await;
+            self.update_hub();
+            if self.hub.is_some() {
+                self.try_other_path();
+            }
             if let Some(current) = self.connections.last_mut() {
-                self.peer.send_queue().hub = current.hub;
                 if let Some((mut batch, frames)) = self.peer.take() {
                     let written = tokio::select! {
                         written = current.write(&mut batch, self.shared.config.write_within) => written,
@@ -255,6 +258,7 @@ impl Link {
                 self.call_if_wanted();
             }
             let (retry_at, idle) = self.next_times();
+            let redial_at = self.hub.and(self.detour.next_try_at());
             let check_use_at = self.last_use.0 + self.shared.config.close_unused_after;
             tokio::select! {
                 biased;
@@ -262,6 +266,7 @@ impl Link {
                 Some(arrival) = self.arrivals.recv() => self.handle_arrival(arrival).await,
                 () = self.peer.wake.notified() => {}
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => self.end_backoff(),
+                () = sleep_until(redial_at.unwrap_or_else(Instant::now)), if redial_at.is_some() => {}
                 () = sleep_until(check_use_at), if !self.connections.is_empty() => self.close_if_unused(),
                 () = sleep(self.shared.config.dismantle_after), if idle => {
                     if self.remove_if_idle() {
@@ -288,16 +293,53 @@ impl Link {
         if frames != before || config.credentials.as_ref().is_none_or(|credentials| credentials.scale().is_small()) {
             return;
         }
-        for connection in self.connections.drain(..) {
-            let (closing, stop) = (connection.close(config.write_within), self.shared.stop.clone());
-            spawn_boxed(&self.shared.tracker, async move { stop.run_until_cancelled(closing).await });
-        }
+        self.close_connections(|_| true);
         self.note_closed(UNUSED.to_owned());
+    }
+
+    fn close_connections(&mut self, is_closed: impl FnMut(&mut Connection) -> bool) {
+        for connection in self.connections.extract_if(.., is_closed) {
+            self.shared.spawn(connection.close(self.shared.config.write_within));
+        }
+    }
+
+    fn update_hub(&mut self) {
+        let hub = self.connections.last().and_then(|current| current.hub);
+        if std::mem::replace(&mut self.hub, hub) == hub {
+            return;
+        }
+        self.detour.reset();
+        let relayed = &mut self.shared.directory.lock().relayed;
+        match hub {
+            Some(hub) => relayed.insert(self.peer.node, hub),
+            None => relayed.remove(&self.peer.node),
+        };
+    }
+
+    /// Tries the direct path if the link is relayed, and otherwise a relay.
+    fn try_other_path(&mut self) {
+        if !self.detour.begin_try() {
+            return;
+        }
+        let (shared, node, addr) = (Arc::clone(&self.shared), self.peer.node, self.peer.addr());
+        if self.hub.is_some() {
+            self.await_arrival(async move { Arrival::Tried(addr, shared.call_without_relay(node, addr).await) });
+        } else {
+            self.await_arrival(async move { Arrival::Tried(addr, shared.call_by_detour(node, addr).await) });
+        }
+    }
+
+    /// Runs a call of this node. Unlike a call of the peer, its result waits until there is space, because the link
+    /// begins no further call without it.
+    fn await_arrival(&self, calling: impl Future<Output = Arrival> + Send + 'static) {
+        let arrivals = self.peer.arrivals.clone();
+        self.shared.spawn(async move { drop(arrivals.send(calling.await).await) });
     }
 
     /// Lets the next frame open a connection at once.
     fn note_closed(&mut self, reason: String) {
         self.failures = 0;
+        self.purpose = if reason == UNUSED { Purpose::Link } else { Purpose::DoubtedLink };
         let mut send_queue = self.peer.send_queue();
         send_queue.state = LinkState::Closed;
         send_queue.last_error = Some(reason);
@@ -323,16 +365,8 @@ impl Link {
         let addr = send_queue.addr;
         drop(send_queue);
         self.calling = true;
-        let (shared, peer) = (Arc::clone(&self.shared), Arc::clone(&self.peer));
-        spawn_boxed(&self.shared.tracker, async move {
-            let called = tokio::select! {
-                () = shared.stop.cancelled() => return,
-                called = shared.call(peer.node, addr, Purpose::Link) => called,
-            };
-            // Unlike for calls of the peer, this waits until there is space, because `calling` is reset only by this
-            // message.
-            let _ = peer.arrivals.send(Arrival::Called(addr, called)).await;
-        });
+        let (shared, node, purpose) = (Arc::clone(&self.shared), self.peer.node, self.purpose);
+        self.await_arrival(async move { Arrival::Called(addr, shared.call(node, addr, purpose).await) });
     }
 
     async fn handle_arrival(&mut self, arrival: Arrival) {
@@ -345,17 +379,35 @@ impl Link {
             }
             Arrival::Called(addr, called) => {
                 self.calling = false;
-                let adopted = match called {
-                    Ok(greeted) => self.adopt(addr, greeted).await,
-                    Err(refusal) => Err(refusal),
-                };
-                match adopted {
+                match self.adopt_own_call(addr, called).await {
                     // If the peer has called in the meantime, that connection is used.
                     Err(refusal) if self.connections.is_empty() => self.handle_failed_call(addr, refusal).await,
                     Ok(()) | Err(_) => {}
                 }
             }
+            Arrival::Tried(addr, called) => {
+                let is_first = self.detour.end_try();
+                let adopted = self.adopt_own_call(addr, called).await;
+                let directory = self.shared.directory.lock();
+                if let (Err(reason), Some(hub)) = (adopted, self.hub)
+                    && is_first
+                    && directory.expects_direct_link(self.peer.node)
+                {
+                    let (name, through) = (directory.name(self.peer.node), directory.name(hub));
+                    warn!(name, through, %reason, "the direct link to a member fails, so another member relays it");
+                }
+            }
         }
+    }
+
+    /// Only the caller knows that a handshake has passed in both directions. So it is the one to close a relay.
+    async fn adopt_own_call(&mut self, addr: SocketAddr, called: Called) -> Result<(), HandshakeError> {
+        let greeted = called?;
+        let is_direct = greeted.hub.is_none();
+        self.adopt(addr, greeted).await?;
+        self.detour.reset();
+        self.close_connections(|connection| is_direct && connection.hub.is_some());
+        Ok(())
     }
 
     /// Starts to use a connection. Refuses it if it comes from an earlier run of the peer, or from a second process
@@ -396,6 +448,7 @@ impl Link {
             greeted.split(Arc::clone(&self.shared.memory), receive, move || ending.wake.notify_one());
         let first = self.connections.is_empty();
         self.connections.push(connection);
+        self.connections.sort_by_key(|connection| connection.hub.is_some());
         if first {
             self.opened_at = Instant::now();
             self.last_use.0 = self.opened_at;
@@ -470,6 +523,9 @@ impl Link {
         }
         self.call_again = self.failures == 0 && refusal.is_closed_early();
         self.peer.drop_queued();
+        if Detour::may_help(&refusal, self.failures + 1, self.purpose == Purpose::DoubtedLink) {
+            self.try_other_path();
+        }
         self.begin_backoff(refusal.to_string());
         self.report_event(addr, event).await;
     }
@@ -477,7 +533,7 @@ impl Link {
     fn begin_backoff(&mut self, reason: String) {
         let config = &self.shared.config;
         let longest = config.backoff_min.saturating_mul(1 << self.failures.min(16)).min(config.backoff_max);
-        self.failures = self.failures.saturating_add(1);
+        (self.failures, self.purpose) = (self.failures.saturating_add(1), Purpose::DoubtedLink);
         // Up to half of the delay is random, so that nodes that have lost the same peer do not all call it at the same
         // moment.
         let pause = longest.mul_f64(rand::random_range(0.5..=1.0));

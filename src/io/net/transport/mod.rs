@@ -41,6 +41,7 @@
 mod call_back;
 mod callers;
 mod connection;
+mod detour;
 mod directory;
 mod frame_queue;
 mod greeted;
@@ -50,6 +51,7 @@ mod relay;
 mod roster_exchange;
 mod traffic;
 mod tunnels;
+mod ways;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

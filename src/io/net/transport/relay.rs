@@ -1,4 +1,4 @@
-//! Opens connections to nodes that cannot be dialled, with the help of their hubs.
+//! Opens connections to nodes that this node cannot dial, with the help of a third member: the *hub*.
 //!
 //! ```text
 //! caller                     hub                     node
@@ -11,6 +11,7 @@
 //! - The hub copies bytes between the two new connections. The handshake runs from end to end, so the hub can neither
 //!   read nor change the frames.
 //! - A caller that can be dialled names its address. The node then joins there, and nothing is relayed.
+//! - A node joins a hub on the path of their link, which may be relayed itself. So any chain of members connects its ends.
 //! - A ticket is random, travels only on links, and is valid for a few seconds. A connection without one is closed.
 //! - Each relay has its own connections and small buffers. So it delays no frame of the hub's links, and a slow end
 //!   slows down only the other end.
@@ -19,21 +20,19 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures_util::future::{FutureExt, select_ok};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
-use super::connection::{HandshakeError, HandshakeResult, Purpose};
+use super::connection::HandshakeError;
 use super::preamble::Preamble;
-use super::{Shared, add_connection};
+use super::{LinkState, Shared, add_connection};
 use crate::log::debug;
 use flockwork_model::id::NodeId;
-use flockwork_model::reach::{Reach, node_of_alias};
 use flockwork_model::wire::{CallTicket, Frame, RelayMessage};
 
 /// The number of connections that one node relays at a time. Each takes two file descriptors.
@@ -42,8 +41,6 @@ const MAX_RELAYS: usize = 1_024;
 const MAX_JOINS: usize = 256;
 /// The bytes that a relay holds for each direction.
 const BUFFER_BYTES: usize = 64 << 10;
-/// How long a way to a node is tried alone, before the next one is tried beside it.
-const HEAD_START: Duration = Duration::from_millis(250);
 
 /// What arrives for a ticket.
 #[derive(Debug)]
@@ -116,90 +113,14 @@ impl Drop for OpenTicket {
     }
 }
 
-/// One way to a node that does not listen at its cluster address.
-#[derive(Debug, Clone, Copy)]
-enum Way {
-    /// This node dials the address at which the node listens.
-    Dial(SocketAddr),
-    /// This hub asks the node to dial this node.
-    CallBack(NodeId),
-    /// This hub relays the connection.
-    Relay(NodeId),
-}
-
 impl Shared {
-    /// Opens a connection to `node`, whose cluster address is `addr`.
-    ///
-    /// If the node is not at that address, no failure is a refusal, because it would not show that the node has ended.
-    pub(super) async fn call(
+    /// Returns a connection with `to`, before its handshake. `hub` relays it, or asks `to` to call back.
+    pub(super) async fn connect_through(
         self: &Arc<Self>,
-        node: NodeId,
-        addr: SocketAddr,
-        purpose: Purpose,
-    ) -> Result<HandshakeResult, HandshakeError> {
-        let Some(ways) = self.ways_to(node, addr, purpose) else {
-            return self.handshake.call(Some(node), addr, purpose).await;
-        };
-        let no_path = |reason: String| HandshakeError::Connect(io::Error::other(reason));
-        if ways.is_empty() {
-            return Err(no_path(
-                "it cannot be dialled, and has no link to a member that could pass the call on".to_owned(),
-            ));
-        }
-        let reasons = Mutex::new(Vec::new());
-        let tries = ways.into_iter().zip(0..).map(|(way, position)| {
-            let reasons = &reasons;
-            async move {
-                sleep(HEAD_START * position).await;
-                self.try_way(way, node, addr, purpose).await.map_err(|reason| reasons.lock().push(reason))
-            }
-            .boxed()
-        });
-        let first = select_ok(tries).await.map(|(greeted, _)| greeted);
-        first.map_err(|()| no_path(reasons.lock().join("; ")))
-    }
-
-    /// The ways to `node`, the best first. `None` if it listens at `addr`.
-    fn ways_to(&self, node: NodeId, addr: SocketAddr, purpose: Purpose) -> Option<Vec<Way>> {
-        let directory = self.directory.lock();
-        let Some(reach @ Reach { listens_at, hubs, .. }) = directory.reach(node, addr) else {
-            return node_of_alias(addr).map(|_| Vec::new());
-        };
-        // A hub asks the node to call back over their link, so only a tunnel can take this way.
-        let me = self.config.hello.node;
-        let as_hub = (purpose == Purpose::Tunnel && hubs.contains(&me)).then_some(Way::CallBack(me));
-        let hubs = hubs.iter().copied().filter(|hub| directory.hub_address(*hub).is_some());
-        let is_apart = directory.own.as_ref().is_some_and(|own| reach.is_apart_from(own));
-        let call_backs = hubs.clone().filter(|_| directory.own.is_none()).map(Way::CallBack);
-        let dial = (!is_apart).then_some(Way::Dial(*listens_at));
-        Some(as_hub.into_iter().chain(dial).chain(call_backs).chain(hubs.map(Way::Relay)).collect())
-    }
-
-    async fn try_way(
-        self: &Arc<Self>,
-        way: Way,
-        node: NodeId,
-        addr: SocketAddr,
-        purpose: Purpose,
-    ) -> Result<HandshakeResult, String> {
-        let (hub, is_relayed) = match way {
-            Way::Dial(at) => {
-                return self.handshake.call(Some(node), at, purpose).await.map_err(|error| format!("at {at}: {error}"));
-            }
-            Way::CallBack(hub) => (hub, false),
-            Way::Relay(hub) => (hub, true),
-        };
-        let calling = async {
-            let stream = self.connect_through(hub, node, is_relayed).await.map_err(HandshakeError::Connect)?;
-            self.handshake.call_over(std::future::ready(Ok(stream)), Some(node), addr, purpose).await
-        };
-        let mut greeted =
-            calling.await.map_err(|error| format!("through {}: {error}", self.directory.lock().name(hub)))?;
-        greeted.hub = is_relayed.then_some(hub);
-        Ok(greeted)
-    }
-
-    async fn connect_through(self: &Arc<Self>, hub: NodeId, to: NodeId, is_relayed: bool) -> io::Result<TcpStream> {
+        hub: NodeId,
+        to: NodeId,
+        is_relayed: bool,
+    ) -> io::Result<TcpStream> {
         let mut open = OpenTicket::new(self, CallTicket(rand::random()));
         let join_at = (!is_relayed).then_some(self.config.hello.cluster_addr);
         if hub == self.config.hello.node {
@@ -211,9 +132,25 @@ impl Shared {
         self.send(hub, hub_addr, &Frame::Relay(RelayMessage::Connect { ticket: open.ticket, to, join_at }));
         match open.next("that member does not answer").await? {
             Arrival::Joined(stream) => Ok(stream),
-            Arrival::Answered { .. } if is_relayed => self.join(hub_addr, open.ticket).await,
+            Arrival::Answered { .. } if is_relayed => self.join_hub(hub, hub_addr, open.ticket).await,
             Arrival::Answered { .. } => open.next_connection().await,
         }
+    }
+
+    fn join_hub(
+        self: &Arc<Self>,
+        hub: NodeId,
+        addr: SocketAddr,
+        ticket: CallTicket,
+    ) -> BoxFuture<'_, io::Result<TcpStream>> {
+        Box::pin(async move {
+            let Some(next_hub) = self.hub_to(hub) else { return self.join(addr, ticket).await };
+            // This limit also ends a circle of hubs.
+            let _place = self.relays.joins.try_acquire().map_err(io::Error::other)?;
+            let mut stream = timeout(self.config.connect_within, self.connect_through(next_hub, hub, true)).await??;
+            Preamble::Join(ticket).write(&mut stream).await?;
+            Ok(stream)
+        })
     }
 
     async fn join(&self, addr: SocketAddr, ticket: CallTicket) -> io::Result<TcpStream> {
@@ -236,26 +173,52 @@ impl Shared {
             }
             RelayMessage::Come { ticket, join_at } => {
                 let Ok(place) = Arc::clone(&self.relays.joins).try_acquire_owned() else { return };
-                let (this, at) = (Arc::clone(self), join_at.unwrap_or(addr));
+                let this = Arc::clone(self);
                 self.spawn(async move {
                     let _place = place;
-                    match async { this.handshake.answer(this.join(at, ticket).await?).await }.await {
-                        Ok(mut greeted) => {
-                            greeted.hub = join_at.is_none().then_some(from);
-                            add_connection(&this, greeted, at);
-                        }
+                    if let Err(reason) = this.answer_through(from, addr, ticket, join_at).await {
                         // The caller drops its other ways when one has succeeded.
-                        Err(reason) => debug!(%at, %reason, "a call through a hub has failed"),
+                        debug!(hub = %from, %reason, "a call through a hub has failed");
                     }
                 });
             }
         }
     }
 
+    /// Joins the call that `hub` has passed on.
+    async fn answer_through(
+        self: &Arc<Self>,
+        hub: NodeId,
+        hub_addr: SocketAddr,
+        ticket: CallTicket,
+        join_at: Option<SocketAddr>,
+    ) -> Result<(), HandshakeError> {
+        let mut stream = match join_at {
+            Some(caller) => self.join(caller, ticket).await?,
+            None => self.join_hub(hub, hub_addr, ticket).await?,
+        };
+        let preamble = timeout(self.config.hello_within, Preamble::read(&mut stream)).await;
+        if let Some(Preamble::Join(inner)) = preamble.map_err(|_| HandshakeError::Silent)?? {
+            // This node is the hub of a further call.
+            self.relays.handle_join(inner, stream);
+            return Ok(());
+        }
+        let mut greeted = self.handshake.answer(stream).await?;
+        greeted.hub = join_at.is_none().then_some(hub);
+        add_connection(self, greeted, join_at.unwrap_or(hub_addr));
+        Ok(())
+    }
+
     /// Tells the node `to` to join a call. Without `join_at`, this node relays it.
     fn pass_call_on(self: &Arc<Self>, ticket: CallTicket, to: NodeId, join_at: Option<SocketAddr>) -> Result<(), &str> {
-        let peer = self.peers().get(&to).filter(|peer| peer.is_open()).cloned();
-        let peer = peer.ok_or("that member has no link to the node")?;
+        let link = self.peers().get(&to).map(|peer| (peer.status().state, peer.addr()));
+        let addr = match link {
+            Some((LinkState::Open, addr)) => Some(addr),
+            // A large cluster closes unused links. The message opens this one again.
+            Some((LinkState::Closed | LinkState::Connecting, _)) | None => self.directory.lock().hub_address(to),
+            Some((LinkState::Backoff | LinkState::HalfOpen, _)) => None,
+        };
+        let addr = addr.ok_or("that member has no link to the node")?;
         if join_at.is_none() {
             let place = Arc::clone(&self.relays.relays).try_acquire_owned();
             let place = place.map_err(|_| "that member relays as many connections as it may")?;
@@ -267,7 +230,7 @@ impl Shared {
                 }
             });
         }
-        self.send(to, peer.addr(), &Frame::Relay(RelayMessage::Come { ticket, join_at }));
+        self.send(to, addr, &Frame::Relay(RelayMessage::Come { ticket, join_at }));
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-use super::connection::{HandshakeResult, Purpose};
+use super::connection::HandshakeResult;
 use super::{Shared, Transport};
 use crate::http_connection::Stream;
 use flockwork_model::id::NodeId;
@@ -40,7 +40,7 @@ impl Transport {
     /// The reason why the node cannot be reached.
     pub async fn open_tunnel(&self, node: NodeId, addr: SocketAddr) -> Result<Box<dyn Stream>, String> {
         let addr = self.shared.directory.lock().cluster_addr(node).unwrap_or(addr);
-        let called = self.shared.call(node, addr, Purpose::Tunnel).await;
+        let called = self.shared.call_for_tunnel(node, addr).await;
         called.map(HandshakeResult::into_stream).map_err(|error| error.to_string())
     }
 }
