@@ -26,7 +26,7 @@ async fn submitted_job_can_be_read_by_the_first_digits_of_its_id() {
     assert_eq!(job["id"], id);
     assert_eq!(job["name"], "hello");
     assert_eq!(job["final"], false);
-    assert_eq!(job["reason"], "waits for free resources: every node that can run it is busy");
+    assert!(job["reason"].as_str().unwrap().ends_with("has last reported enough, but has not taken the job"), "{job}");
     assert_eq!(job["waiting_for"], "resources");
     assert_eq!(job["spec"]["timeout"], "1m 30s");
     assert_eq!(job["submitted_at"], "2023-11-14T22:13:21.000Z");

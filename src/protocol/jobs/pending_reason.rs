@@ -157,6 +157,8 @@ pub fn pending_reason(
     let has_other_node = view.values().any(|member| shape.fits(member) && !unsuitable.contains(&member.info.node));
     let sentence = if !unsuitable.is_empty() && has_other_node {
         "waits for free resources on a node that has not failed to run it yet".to_owned()
+    } else if let Some(member) = view.values().find(|member| is_free(member)) {
+        format!("waits for free resources: {} has last reported enough, but has not taken the job", member.info.name)
     } else {
         let fitting = || view.values().filter(|member| shape.fits(member)).map(|member| member.info.free());
         let why = scarce_devices(&need, fitting).unwrap_or_else(|| "every node that can run it is busy".to_owned());
