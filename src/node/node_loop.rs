@@ -563,6 +563,7 @@ impl NodeLoop {
                     self.publisher.publish(*node_info, *report, urgent);
                 }
                 Effect::ExchangeGossip { addr } => self.services.gossip.contact([addr]),
+                Effect::IgnoreGossip { from } => self.services.gossip.ignore(from),
                 Effect::StartPod(start) => {
                     crash_points::pass(CrashPoint::Start);
                     debug!(job = %start.key.job, attempt = start.number, "starting a pod");
@@ -682,6 +683,7 @@ impl NodeLoop {
     }
 
     fn publish_assessment(&mut self) {
+        self.peer.handle_relayed_links(self.services.transport.detours());
         self.peer.handle_seed_search(self.services.seeds.search());
         let assessment = Arc::new(self.peer.assess(self.services.clock.now()));
         let before = self.outputs.assessments.send_replace(Arc::clone(&assessment));

@@ -7,6 +7,7 @@
 //!   commit. Examples are an acknowledgement, a reply, an event and the start of a pod.
 //! - A pushed record promises nothing, so it may leave before the commit that stores it here.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -50,6 +51,8 @@ pub enum Effect {
     },
     /// Exchange gossip at once with the node at this address, whichever node that is.
     ExchangeGossip { addr: SocketAddr },
+    /// Drop the gossip messages that these members send, and of no others.
+    IgnoreGossip { from: BTreeMap<NodeId, SocketAddr> },
     /// Start a pod.
     StartPod(PodStart),
     /// Start processes that share one slot: each starts when the one before has ended. The executor starts the first

@@ -100,11 +100,17 @@ pub enum Bug {
     FreeSharedWithSave,
     /// Only the members in reach must agree before a file is freed.
     IgnoreAbsentMembers,
+    /// A member that answers probes stays alive although no path carries its records.
+    TrustProbesAlone,
+    /// A member without a path counts again after a while, whether or not the path works.
+    ReturnWithoutProof,
+    /// A node keeps its duties while its disk hangs.
+    ServeWithStalledDisk,
 }
 
 impl Bug {
     /// The bugs that `simulate --sabotage` searches for. Each of the others has a story of its own.
-    pub const SEARCHED: [Self; 39] = [
+    pub const SEARCHED: [Self; 42] = [
         Self::AcknowledgeBeforeSync,
         Self::AcknowledgeWithTooFew,
         Self::SkipAntiEntropy,
@@ -144,6 +150,9 @@ impl Bug {
         Self::IgnoreShares,
         Self::PreemptAtOnce,
         Self::ForgetHooksAtTakeover,
+        Self::TrustProbesAlone,
+        Self::ReturnWithoutProof,
+        Self::ServeWithStalledDisk,
     ];
 }
 

@@ -24,6 +24,9 @@ use super::replication::MAX_UNCONFIRMED_PUSHES;
 /// A commit with this many records waits for no more.
 const MAX_DELAYED_RECORDS: usize = 128;
 
+/// With this many effects behind a commit, further acknowledgements are dropped. Their senders push again.
+const MAX_WAITING: usize = 100_000;
+
 /// Something that waits to leave the `Peer`. Answers and acknowledgements are completed only when they leave, because
 /// the records that they describe may change while they wait.
 #[derive(Debug)]
@@ -96,6 +99,12 @@ impl CommitBatch {
         }
     }
 
+    fn hold(&mut self, outgoing: Outgoing) {
+        if self.waiting.len() < MAX_WAITING || !matches!(outgoing, Outgoing::Stored { .. }) {
+            self.waiting.push(outgoing);
+        }
+    }
+
     fn is_empty(&self) -> bool {
         self.changed.is_empty() && self.blobs.is_empty() && self.members.is_none()
     }
@@ -122,9 +131,9 @@ impl StorageQueue {
             if self.next_batch.delayed_until.is_some() && !self.next_batch.may_delay(&outgoing) {
                 self.end_delay();
             }
-            self.next_batch.waiting.push(outgoing);
+            self.next_batch.hold(outgoing);
         } else if let Some((_, batch)) = &mut self.in_progress {
-            batch.waiting.push(outgoing);
+            batch.hold(outgoing);
         } else {
             self.ready.push_back(outgoing);
         }
@@ -266,6 +275,21 @@ impl StorageQueue {
         let mut queued = self.ready.iter().chain(current).chain(&self.next_batch.waiting);
         !self.commits_paused
             && queued.any(|it| matches!(it, Outgoing::Effect(Effect::StartPod(start)) if start.key == key))
+    }
+
+    /// Removes the starts of pods that wait for a commit, and returns their attempts. Ranks wait only for their starts.
+    pub(crate) fn take_waiting_starts(&mut self) -> Vec<AttemptKey> {
+        let mut keys = Vec::new();
+        for batch in self.in_progress.iter_mut().map(|(_, batch)| batch).chain([&mut self.next_batch]) {
+            batch.waiting.retain(|outgoing| {
+                let Outgoing::Effect(Effect::StartPod(start)) = outgoing else { return true };
+                keys.push(start.key);
+                false
+            });
+            let is_release = |outgoing: &mut Outgoing| matches!(outgoing, Outgoing::Effect(Effect::ReleaseRank { .. }));
+            self.ready.extend(batch.waiting.extract_if(.., is_release));
+        }
+        keys
     }
 
     /// Returns the records whose present state is not on disk.

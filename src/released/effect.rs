@@ -9,7 +9,7 @@ use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::member::NodeInfo;
 use flockwork_model::released::Message;
 use flockwork_model::request::{Event, Receipt, Response};
-use flockwork_model::sync_report::SyncReport;
+use flockwork_model::sync_report::{Defects, SyncReport};
 use flockwork_model::wire::Probe;
 use flockwork_protocol::client_requests::RequestId;
 use flockwork_protocol::effect as inner;
@@ -65,7 +65,7 @@ impl Effect {
             inner::Effect::LogEvent(value) => Self::LogEvent(value),
             inner::Effect::DeleteJobFiles(value) => Self::DeleteJobFiles(value),
             inner::Effect::ReleaseLog { key, has_tails } => Self::ReleaseLog { key, has_tails },
-            inner::Effect::VerifyBlobs { .. } => return None,
+            inner::Effect::VerifyBlobs { .. } | inner::Effect::IgnoreGossip { .. } => return None,
         })
     }
 
@@ -78,6 +78,7 @@ impl Effect {
                     members: 0,
                     records: 0,
                     differing: 0,
+                    defects: Defects::default(),
                     problem: None,
                 };
                 inner::Effect::Gossip { node_info, report: Box::new(report), urgent }

@@ -32,6 +32,8 @@ pub struct Disk {
     /// The generation of the node's last start.
     pub generation: u64,
     pub full: bool,
+    /// True while no transaction ends.
+    pub hangs: bool,
     /// True if the next sync fails.
     pub fails_to_sync: bool,
     /// The longest time that a sync may take, in milliseconds; 0 for a healthy disk.
@@ -49,7 +51,7 @@ pub struct Write {
 impl Disk {
     /// Ends all faults of the disk.
     pub fn repair(&mut self) {
-        (self.full, self.slow_ms, self.fails_to_sync) = (false, 0.0, false);
+        (self.full, self.hangs, self.slow_ms, self.fails_to_sync) = (false, false, 0.0, false);
     }
 
     /// Ends the transaction of `process`. Returns its number, and whether it is on the disk.

@@ -39,6 +39,8 @@ pub struct GossipEntry {
 /// The gossip layer of one node.
 #[derive(Debug)]
 pub struct Gossip {
+    /// The members whose messages are dropped.
+    pub(crate) ignored: Vec<NodeId>,
     contacts: Vec<NodeId>,
     known: BTreeMap<NodeId, (GossipEntry, Duration)>,
     spreading: Spreading,
@@ -55,7 +57,7 @@ struct Merged {
 impl Gossip {
     /// A gossip layer that knows these nodes to call.
     pub fn new(contacts: Vec<NodeId>, spreading: Spreading) -> Self {
-        Self { contacts, known: BTreeMap::new(), spreading, filter: NewsFilter::default() }
+        Self { ignored: Vec::new(), contacts, known: BTreeMap::new(), spreading, filter: NewsFilter::default() }
     }
 
     fn knows_only(&self, me: NodeId) -> bool {
@@ -229,8 +231,11 @@ impl World {
     }
 
     pub(crate) fn receive_gossip(&mut self, now: Now, node: usize, from: usize, known: &GossipEntries, answer: bool) {
-        let (me, at) = (self.nodes[node].id, self.now);
+        let (me, sender, at) = (self.nodes[node].id, self.nodes[from].id, self.now);
         let Some(process) = self.nodes[node].process.as_mut() else { return };
+        if process.gossip.ignored.contains(&sender) {
+            return;
+        }
         let Merged { changed, news, newer_here } = process.gossip.merge(at, me, known);
         if !changed.is_empty() {
             process.peer.handle_node_infos(now, changed);

@@ -19,6 +19,7 @@ pub mod hooks;
 pub mod network;
 pub mod pods;
 pub mod queues;
+pub mod relays;
 pub mod restarts;
 pub mod rounds;
 pub mod running_work;

@@ -2,6 +2,7 @@
 //!
 //! - Every packet takes some time. Packets of one connection keep their order unless `shuffles` is set.
 //! - A blocked direction stops a connection in both directions, but datagrams only in its own.
+//! - A pair without a connection talks through other nodes after a while: see `relays`.
 //! - A machine without a running process refuses connections. A machine that is off does not answer.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ use flockwork_model::sequence_numbers::NUMBERS_PER_RUN;
 use flockwork_model::time::Now;
 use flockwork_model::wire::{Message, Probe};
 
+use crate::relays::Relays;
 use crate::world::{SimEvent, World};
 
 /// The current faults of the network.
@@ -22,6 +24,9 @@ use crate::world::{SimEvent, World};
 pub struct Network {
     /// Directions (from, to) in which no packet arrives.
     pub blocked: BTreeSet<(usize, usize)>,
+    /// Machines that exchange only datagrams, as with a wrong MTU or a firewall for TCP.
+    pub without_connections: BTreeSet<usize>,
+    pub relays: Relays,
     /// Percentage of packets that are lost. `duplicates` is the percentage that arrives twice.
     pub loss: f64,
     pub duplicates: f64,
@@ -40,6 +45,8 @@ impl Default for Network {
     fn default() -> Self {
         Self {
             blocked: BTreeSet::new(),
+            without_connections: BTreeSet::new(),
+            relays: Relays::default(),
             loss: 0.0,
             duplicates: 0.0,
             stragglers: 0.0,
@@ -53,13 +60,21 @@ impl Default for Network {
 
 impl Network {
     pub fn delivers(&self, from: usize, to: usize, by_link: bool) -> bool {
-        !(self.blocked.contains(&(from, to)) || by_link && self.blocked.contains(&(to, from)))
+        let is_direct = if by_link { self.connects(from, to) } else { !self.blocked.contains(&(from, to)) };
+        is_direct || self.relays.hubs.contains_key(&(from, to))
+    }
+
+    /// Whether a connection needs no relay.
+    pub fn connects(&self, one: usize, other: usize) -> bool {
+        let is_open = |from, to| !self.blocked.contains(&(from, to)) && !self.without_connections.contains(&to);
+        one == other || is_open(one, other) && is_open(other, one)
     }
 
     /// Whether no packet is lost, repeated, blocked or unusually late.
     pub fn is_healthy(&self) -> bool {
         let usual = Self::default();
         self.blocked.is_empty()
+            && self.without_connections.is_empty()
             && (self.loss, self.duplicates, self.stragglers) == (usual.loss, usual.duplicates, usual.stragglers)
             && !self.shuffles
             && self.delay_ms == usual.delay_ms
@@ -108,6 +123,7 @@ impl World {
                 }
             }
         }
+        self.update_relays();
         self.log_fault(|| format!("network partition: {group:?} cannot reach the others"));
     }
 
@@ -116,6 +132,7 @@ impl World {
         self.faults.one_way_blocks += 1;
         (self.disturbances.any, self.disturbances.suspicion) = (true, true);
         self.network.blocked.insert((from, to));
+        self.update_relays();
         self.log_fault(|| format!("the network blocks packets from n{from} to n{to}"));
     }
 
@@ -181,7 +198,7 @@ impl World {
         if let Some(process) = self.process(to) {
             return Some(process.number);
         }
-        if !self.nodes[to].powered_off && !self.restarts.is_in_gap(to) && self.network.delivers(from, to, true) {
+        if !self.nodes[to].powered_off && !self.restarts.is_in_gap(to) && self.network.connects(from, to) {
             let (delay, process) = (self.rng.ms(0.2, 3.0), self.process(from)?.number);
             self.schedule(delay, SimEvent::Refused { to: from, process, peer: to });
         }
@@ -270,6 +287,8 @@ pub fn describe(packet: &Packet) -> String {
         | Message::Verified { .. }
         | Message::AskKnown { .. }
         | Message::Known { .. } => String::new(),
+        Message::CheckPath { .. } => "check path".to_owned(),
+        Message::PathChecked { .. } => "path checked".to_owned(),
         Message::Push { seq, records, .. } => {
             let records: Vec<String> = records
                 .iter()

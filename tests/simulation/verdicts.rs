@@ -113,7 +113,8 @@ impl World {
             let has_stayed_alive = member.is_some_and(|member| {
                 member.is_live() && self.local_now(*from).moment.since(member.since) > self.now - *since
             });
-            is_seen(*from) && has_stayed_alive && self.now >= *since + MAX_LAG / 2
+            let is_broken = !self.network.delivers(*from, *to, true);
+            is_broken && is_seen(*from) && has_stayed_alive && self.now >= *since + MAX_LAG / 2
         };
         self.verdicts.blocked_work.iter().any(has_waited)
             || self.up().into_iter().any(|other| self.status(other) == Status::ReadOnly && is_seen(other))

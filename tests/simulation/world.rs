@@ -698,6 +698,7 @@ impl World {
             }
             SimEvent::GossipTick { .. } => {
                 self.compare_clocks(node);
+                self.report_relays(node);
                 self.gossip_tick(node);
                 self.check_verdict(node);
             }
@@ -782,6 +783,10 @@ impl World {
             }
             Effect::Probe { to, addr, probe, by_link } => self.send_probe(node, to, addr, probe, by_link),
             Effect::Gossip { node_info, report, urgent } => self.gossip_own(node, *node_info, *report, urgent),
+            Effect::IgnoreGossip { from } => {
+                self.note(node, || format!("ignores {:?}", from.values()));
+                self.nodes[node].process.as_mut().expect("the node is up").gossip.ignored = from.into_keys().collect();
+            }
             Effect::StartPod(start) => self.start_pod(node, start),
             Effect::StartSequence(starts) => self.start_sequence(node, starts),
             Effect::StopPod(key) => self.stop_pod(node, key),
@@ -1123,6 +1128,9 @@ impl World {
     fn finish_write(&mut self, node: usize, process: u64) {
         let disk = &mut self.nodes[node].disk;
         let is_concerned = disk.writing.as_ref().is_some_and(|write| write.process == process);
+        if is_concerned && disk.hangs {
+            return self.schedule(Duration::from_millis(500), SimEvent::DiskDone { node, process });
+        }
         if is_concerned && std::mem::take(&mut disk.fails_to_sync) {
             // After a failed sync, the content of the disk is unknown, so the process must end.
             self.log_fault(|| format!("n{node}'s disk fails to sync"));
@@ -1208,7 +1216,10 @@ impl World {
     /// Whether there is a fault now that can make a node suspect another one, or that keeps a node from answering.
     pub fn is_disturbed(&self) -> bool {
         let is_faulty = |node: &Node| {
-            node.disk.full || node.disk.slow_ms > 0.0 || node.process.as_ref().map_or(!node.has_left, |up| up.paused)
+            node.disk.full
+                || node.disk.hangs
+                || node.disk.slow_ms > 0.0
+                || node.process.as_ref().map_or(!node.has_left, |up| up.paused)
         };
         !self.network.is_healthy() || self.nodes.iter().any(is_faulty)
     }

@@ -106,7 +106,7 @@ impl Shape {
             (MemberState::Left, _) | (_, Status::Left) => Some("leaving the cluster"),
             (_, Status::Joining | Status::Restarting) => Some("still starting"),
             (_, Status::Draining) => Some("draining"),
-            (_, Status::ReadOnly) => Some("out of disk space"),
+            (_, Status::ReadOnly) => Some("out of disk space, or waiting for its disk"),
             _ if info.restart_stage().is_some() => Some("restarting"),
             _ if info.drivers.is_empty() => Some("closed to jobs while the command of --only-when fails"),
             (MemberState::Alive | MemberState::Suspect, Status::Serving) => None,

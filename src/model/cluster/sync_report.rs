@@ -2,8 +2,11 @@
 //!
 //! A report has no times, so it does not change while the cluster is idle.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use serde::{Deserialize, Serialize};
 
+use crate::encoding::is_default;
 use crate::id::{Generation, NodeId};
 
 /// The lowest feature level of nodes that gossip a [`SyncReport`].
@@ -11,6 +14,9 @@ pub const SYNC_REPORTS_LEVEL: u16 = 4;
 
 /// The most members that a [`Problem`] names.
 pub const MAX_NAMED_MEMBERS: usize = 3;
+
+/// The most members in each list of [`Defects`].
+pub const MAX_LISTED_PATHS: usize = 16;
 
 /// The part of one node in the verdict on the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +31,31 @@ pub struct SyncReport {
     /// The worst problem of the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<Problem>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub defects: Defects,
+}
+
+/// The faults that a node works around until an operator repairs them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Defects {
+    pub disk: DiskPace,
+    /// The members to which the direct link fails, each with the member that relays it.
+    pub relayed: BTreeMap<NodeId, NodeId>,
+    /// The members whose probes arrive, and to which no path carries records.
+    pub without_path: BTreeSet<NodeId>,
+}
+
+/// How quickly the disk of a node commits.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiskPace {
+    #[default]
+    Quick,
+    /// A recent commit took seconds.
+    Slow,
+    /// The disk is so much slower than those of the other members that the node is read-only.
+    Stalled,
 }
 
 /// A wait that takes longer than in a healthy cluster.

@@ -411,6 +411,16 @@ pub enum Message {
         #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
         jobs: Vec<ObjectId>,
     },
+    /// Asks the receiver to send `padding` back, which shows that large messages pass in both directions.
+    CheckPath {
+        #[serde(with = "serde_bytes")]
+        padding: Vec<u8>,
+    },
+    /// Answers a `CheckPath`.
+    PathChecked {
+        #[serde(with = "serde_bytes")]
+        padding: Vec<u8>,
+    },
     /// Asks whether the receiver can run a job. If so, the receiver reserves capacity for a short time.
     Offer {
         /// The id of the job.

@@ -136,7 +136,9 @@ impl<'a> Restarter<'a> {
             return Ok(state);
         }
         if snapshot.node_info.status == Status::ReadOnly {
-            return Err(refusal("its disk is full").with_hint("`flockwork df` shows what takes the space"));
+            return Err(
+                refusal("its disk is full or does not finish writes").with_hint("`flockwork status` says which")
+            );
         }
         self.failure.take().map_or(Ok(()), |failure| Err(refusal(failure)))?;
         match self.pending.as_mut().map(|pending| &mut pending.order) {

@@ -5,4 +5,6 @@ pub(crate) mod clock;
 pub mod failure_detector;
 pub mod membership;
 pub mod ownership;
+pub(crate) mod path_checks;
+pub(crate) mod probation;
 pub mod ring;

@@ -68,6 +68,8 @@ impl Peer {
             Message::Needed { round, ids } => self.retention.handle_needed(&mut self.base, now, from, round, &ids),
             Message::AskKnown { round, jobs } => answer_old_disk(&mut self.base, now, from, round, jobs),
             Message::Known { round, horizon, jobs } => self.base.cluster.handle_known(from, round, horizon, &jobs),
+            Message::CheckPath { padding } => self.base.tell(from, Message::PathChecked { padding }),
+            Message::PathChecked { .. } => self.base.cluster.handle_checked_path(now.moment, from),
             Message::Verify { jobs } => self.repair.begin_to_verify(&mut self.base, from, jobs),
             Message::Verified { jobs } => self.repair.handle_verified_copies(&mut self.base, now.moment, from, jobs),
             Message::Offer { .. }

@@ -225,6 +225,11 @@ impl Peer {
         self.verdict.handle_reports(reports, self.base.cluster.view());
     }
 
+    /// Sets the members to which the direct link fails, each with the member that relays it.
+    pub fn handle_relayed_links(&mut self, relayed: BTreeMap<NodeId, NodeId>) {
+        self.verdict.handle_relayed_links(relayed);
+    }
+
     pub fn handle_seed_search(&mut self, seeds: SeedSearch) {
         self.verdict.handle_seed_search(seeds);
     }

@@ -31,6 +31,9 @@ impl Peer {
         };
         let not_ready = self.base.cluster.membership().conflict().or_else(|| match self.base.cluster.status() {
             Status::Joining | Status::Restarting => Some("looking for the other nodes of the cluster".to_owned()),
+            Status::ReadOnly if !self.base.replica.full_disk().is_full() => {
+                Some("the disk does not finish its writes in time".to_owned())
+            }
             Status::ReadOnly => Some("the disk is full: nothing can be written".to_owned()),
             Status::Left => Some("leaving the cluster".to_owned()),
             Status::Serving | Status::Draining => None,

@@ -305,6 +305,7 @@ impl Peer {
             return false;
         }
         let is_due = self.base.cluster.is_gossip_due(now.moment);
+        self.base.replica.time_disk(&mut self.base.cluster, now, self.verdict.defects_of_others());
         let mut load = self.base.dispatcher.load(&self.base.placement_context(self.runner.pods(), now));
         let idle_since = self.base.dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.idle_since(cx));
         let waiting = if self.base.cluster.wants_backlog(now.moment, &load) {
@@ -321,6 +322,7 @@ impl Peer {
 
         // The report travels with the ring, so a member that sees the new ring also sees the copies that must move.
         let observation = self.repair.observe(&self.base, self.runner.pods(), now);
+        self.base.cluster.check_paths(now.moment, &observation.waits, self.verdict.defects_of_others());
         let has_new_report = self.verdict.handle_observation(now, observation, self.base.cluster.view());
         if let Some(effect) = self.base.cluster.take_changed_info(now.moment, self.verdict.own_report(), has_new_report)
         {

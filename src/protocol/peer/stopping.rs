@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use flockwork_model::end_cause::EndCause;
-use flockwork_model::member::{DrainOrder, DrainProgress, Status};
+use flockwork_model::member::{DrainOrder, DrainProgress};
 use flockwork_model::time::Now;
 
 use super::Peer;
@@ -16,11 +16,7 @@ use crate::parts::runner::restarting::{CarriedPeer, Settling};
 impl Peer {
     /// Starts a drain (`true`) or ends it (`false`). Has no effect once the node leaves.
     pub fn drain(&mut self, now: Now, on: bool) {
-        if self.base.cluster.status() == Status::ReadOnly {
-            self.base.replica.drain_after_recovery(on);
-        } else {
-            self.base.cluster.set_draining(now, on);
-        }
+        self.base.cluster.set_draining(now, on);
     }
 
     /// Starts a drain, and returns the attempts of this node instead of waiting for their end.

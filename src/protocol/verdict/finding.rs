@@ -4,17 +4,17 @@
 //!
 //! | state | fact |
 //! |---|---|
-//! | split | no seed has answered, or a full-time member is down or long suspect, and does not refuse connections |
-//! | stuck | a disk is full, or a live member reports a wait without progress |
+//! | split | no path carries a member's records, no seed has answered, or a full-time member is down or long suspect, and does not refuse connections |
+//! | stuck | a disk is full or stalled, or a live member reports a wait without progress |
 //! | converging | a member is suspect or starts, rings differ, or a report is missing or has a problem |
-//! | converged | none of these |
+//! | converged | none of these, also if links are relayed |
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use flockwork_model::id::NodeId;
 use flockwork_model::member::{ClusterView, Fingerprint, Member, MemberState, Status};
 use flockwork_model::part_time::full_time_members;
-use flockwork_model::sync_report::{Problem, ProblemKind, SYNC_REPORTS_LEVEL, SyncReport};
+use flockwork_model::sync_report::{DiskPace, Problem, ProblemKind, SYNC_REPORTS_LEVEL, SyncReport};
 use flockwork_model::time::Moment;
 use flockwork_model::verdict::ClusterState;
 
@@ -49,8 +49,14 @@ pub(super) struct Facts<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Finding {
     SeedsUnanswered(Vec<String>),
+    /// The probes of these down `members` reach the `reporters`, and their records do not.
+    NoPath {
+        members: Vec<NodeId>,
+        reporters: Vec<NodeId>,
+    },
     OutOfReach(Vec<NodeId>),
     OnlyPartTime,
+    StalledDisks(Vec<NodeId>),
     FullDisks(Vec<NodeId>),
     /// These `reporters` have a problem of one kind. `blamed` is the member for which they all wait.
     Reported {
@@ -68,14 +74,18 @@ pub(super) enum Finding {
     Agreement {
         stopped: Vec<NodeId>,
         too_old: Vec<NodeId>,
+        /// The pairs whose direct link fails, each with its hub.
+        relayed: BTreeMap<[NodeId; 2], NodeId>,
     },
 }
 
 impl Finding {
     pub(super) fn state(&self) -> ClusterState {
         match self {
-            Self::SeedsUnanswered(_) | Self::OutOfReach(_) | Self::OnlyPartTime => ClusterState::Split,
-            Self::FullDisks(_) | Self::Reported { is_stuck: true, .. } => ClusterState::Stuck,
+            Self::SeedsUnanswered(_) | Self::NoPath { .. } | Self::OutOfReach(_) | Self::OnlyPartTime => {
+                ClusterState::Split
+            }
+            Self::StalledDisks(_) | Self::FullDisks(_) | Self::Reported { is_stuck: true, .. } => ClusterState::Stuck,
             Self::Reported { is_stuck: false, .. }
             | Self::Suspect(_)
             | Self::Starting(_)
@@ -92,6 +102,10 @@ impl<'a> Facts<'a> {
         if let Some(split) = self.split() {
             return split;
         }
+        let is_stalled = |report: &SyncReport| report.defects.disk == DiskPace::Stalled;
+        if let Some(nodes) = self.live_members(|member| self.report_of(member).is_some_and(is_stalled)) {
+            return Finding::StalledDisks(nodes);
+        }
         if let Some(nodes) = self.live_members(|member| member.info.status == Status::ReadOnly) {
             return Finding::FullDisks(nodes);
         }
@@ -103,7 +117,21 @@ impl<'a> Facts<'a> {
         }
         let down = full_time_members(self.view).filter(|member| !member.is_live());
         let too_old = self.live_members(|member| !can_report(member)).unwrap_or_default();
-        Finding::Agreement { stopped: ids(down).unwrap_or_default(), too_old }
+        Finding::Agreement { stopped: ids(down).unwrap_or_default(), too_old, relayed: self.relayed() }
+    }
+
+    fn relayed(self) -> BTreeMap<[NodeId; 2], NodeId> {
+        let mut relayed = BTreeMap::new();
+        for (node, report) in self.live_reports() {
+            for (other, hub) in &report.defects.relayed {
+                relayed.insert([node.min(*other), node.max(*other)], *hub);
+            }
+        }
+        relayed
+    }
+
+    fn live_reports(self) -> impl Iterator<Item = (NodeId, &'a SyncReport)> {
+        self.view.iter().filter_map(move |(node, member)| Some((*node, self.report_of(member)?)))
     }
 
     fn split(self) -> Option<Finding> {
@@ -111,6 +139,15 @@ impl<'a> Facts<'a> {
         let is_silent = |member: &Member| {
             !member.is_live() || member.state == MemberState::Suspect && member.since < self.overdue_before
         };
+        let reporters_of = |member: NodeId| {
+            self.live_reports().filter(move |(_, report)| report.defects.without_path.contains(&member))
+        };
+        let has_no_path = |member: &&Member| is_silent(member) && reporters_of(member.info.node).next().is_some();
+        if let Some(members) = ids(members.clone().filter(has_no_path)) {
+            let reporters: BTreeSet<NodeId> =
+                members.iter().copied().flat_map(reporters_of).map(|(node, _)| node).collect();
+            return Some(Finding::NoPath { members, reporters: reporters.into_iter().collect() });
+        }
         let silent = members.clone().filter(|member| is_silent(member) && !self.stopped.contains(&member.info.node));
         if let Some(nodes) = ids(silent) {
             return Some(Finding::OutOfReach(nodes));
@@ -206,8 +243,14 @@ mod tests {
         fn of(nodes: u32) -> Self {
             let mut cluster = Self::default();
             for info in (1..=nodes).map(NodeInfo::sample) {
-                let report =
-                    SyncReport { generation: info.generation, members: nodes, records: 0, differing: 0, problem: None };
+                let report = SyncReport {
+                    generation: info.generation,
+                    members: nodes,
+                    records: 0,
+                    differing: 0,
+                    problem: None,
+                    defects: Default::default(),
+                };
                 cluster.reports.insert(info.node, report);
                 cluster.view.insert(info.node, Member { info, state: MemberState::Alive, since: Moment::START });
             }

@@ -5,7 +5,7 @@
 //! 3. `finding` is the rule: a pure function of the reports and the cluster view.
 //! 4. `reason` puts the finding into words.
 //!
-//! No decision about jobs or members depends on the verdict.
+//! No decision depends on the verdict. The checks of paths and disks read the defects in the reports.
 
 mod finding;
 mod monitor;

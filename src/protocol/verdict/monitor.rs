@@ -7,7 +7,7 @@ use flockwork_model::config::Timing;
 use flockwork_model::id::{Actor, NodeId};
 use flockwork_model::member::{ClusterView, Fingerprint, MemberState};
 use flockwork_model::scale::Scale;
-use flockwork_model::sync_report::SyncReport;
+use flockwork_model::sync_report::{Defects, MAX_LISTED_PATHS, SyncReport};
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::verdict::{ClusterState, ClusterVerdict};
 
@@ -60,6 +60,7 @@ pub(crate) struct VerdictMonitor {
     /// The latest report of each member, this node included.
     reports: BTreeMap<NodeId, SyncReport>,
     refused_at: BTreeMap<NodeId, Moment>,
+    relayed: BTreeMap<NodeId, NodeId>,
     seeds: SeedSearch,
     state: Timed<ClusterState>,
     live_nodes_agree: Timed<bool>,
@@ -87,6 +88,7 @@ impl VerdictMonitor {
             reports: BTreeMap::from([(me.node, reporter.report().clone())]),
             reporter,
             refused_at: BTreeMap::new(),
+            relayed: BTreeMap::new(),
             seeds: SeedSearch::Done,
             state: Timed { value: ClusterState::Converging, since: now.wall },
             live_nodes_agree: Timed { value: false, since: now.wall },
@@ -109,6 +111,14 @@ impl VerdictMonitor {
         self.reports.insert(self.me, self.reporter.report().clone());
     }
 
+    pub(crate) fn defects_of_others(&self) -> impl Iterator<Item = (NodeId, &Defects)> {
+        self.reports.iter().filter(|(node, _)| **node != self.me).map(|(node, report)| (*node, &report.defects))
+    }
+
+    pub(crate) fn handle_relayed_links(&mut self, relayed: BTreeMap<NodeId, NodeId>) {
+        self.relayed = relayed.into_iter().take(MAX_LISTED_PATHS).collect();
+    }
+
     pub(crate) fn handle_seed_search(&mut self, seeds: SeedSearch) {
         self.seeds = seeds;
     }
@@ -122,8 +132,9 @@ impl VerdictMonitor {
     }
 
     /// Returns whether the report of this node has changed.
-    pub(crate) fn handle_observation(&mut self, now: Now, observation: Observation, view: &ClusterView) -> bool {
+    pub(crate) fn handle_observation(&mut self, now: Now, mut observation: Observation, view: &ClusterView) -> bool {
         let ring = observation.ring;
+        observation.defects.relayed.clone_from(&self.relayed);
         let has_changed = self.reporter.handle_observation(now.moment, observation);
         if has_changed {
             self.reports.insert(self.me, self.reporter.report().clone());

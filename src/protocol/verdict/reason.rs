@@ -1,5 +1,7 @@
 //! Puts a finding into words for operators.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use flockwork_model::id::NodeId;
 use flockwork_model::member::{ClusterView, Status};
 use flockwork_model::sync_report::ProblemKind;
@@ -9,19 +11,27 @@ use flockwork_model::verdict::ClusterVerdict;
 use super::finding::Finding;
 use crate::state_reason::Names;
 
+/// The most relayed links that a reason names.
+const MAX_NAMED_LINKS: usize = 3;
+
 impl Finding {
     pub(super) fn into_verdict(self, view: &ClusterView, since: Timestamp) -> ClusterVerdict {
         let (state, reason) = (self.state(), self.reason(view));
         let nodes = match self {
             Self::SeedsUnanswered(_) | Self::OnlyPartTime | Self::CallingSeeds => Vec::new(),
             Self::OutOfReach(nodes)
+            | Self::NoPath { members: nodes, .. }
+            | Self::StalledDisks(nodes)
             | Self::FullDisks(nodes)
             | Self::Suspect(nodes)
             | Self::Starting(nodes)
             | Self::OtherRing(nodes)
             | Self::NoReport(nodes) => nodes,
             Self::Reported { reporters, blamed, .. } => reporters.into_iter().chain(blamed).collect(),
-            Self::Agreement { stopped, too_old } => [stopped, too_old].concat(),
+            Self::Agreement { stopped, too_old, relayed } => {
+                let named: BTreeSet<NodeId> = relayed.into_keys().flatten().chain(stopped).chain(too_old).collect();
+                named.into_iter().collect()
+            }
         };
         ClusterVerdict { state, reason, nodes: Names(view).sorted(&nodes), since }
     }
@@ -32,6 +42,14 @@ impl Finding {
             Self::SeedsUnanswered(causes) => format!("no seed has answered: {}", causes.join("; ")),
             Self::OutOfReach(nodes) => format!("{} out of reach: off, or cut off", names.with_verb(nodes, "is", "are")),
             Self::OnlyPartTime => "only part-time nodes are in reach, and they store no jobs".to_owned(),
+            Self::NoPath { members, reporters } => format!(
+                "probes of {} reach {}, but no connection carries records: check the MTU, and firewalls for TCP",
+                names.list(members),
+                names.list(reporters)
+            ),
+            Self::StalledDisks(nodes) => {
+                format!("writes to the disk take too long on {}, so the other nodes do the work", names.list(nodes))
+            }
             Self::FullDisks(nodes) => format!("the disk is full on {}", names.list(nodes)),
             Self::Reported { kind, is_stuck, reporters, blamed } => {
                 let drains = |node| view.get(node).is_some_and(|member| member.info.status == Status::Draining);
@@ -55,12 +73,17 @@ impl Finding {
             Self::OtherRing(nodes) => format!("{} another ring", names.with_verb(nodes, "has", "have")),
             Self::NoReport(nodes) => format!("{} not reported yet", names.with_verb(nodes, "has", "have")),
             Self::CallingSeeds => "this node is calling its seeds".to_owned(),
-            Self::Agreement { stopped, too_old } => agreement(view, stopped, too_old),
+            Self::Agreement { stopped, too_old, relayed } => agreement(view, stopped, too_old, relayed),
         }
     }
 }
 
-fn agreement(view: &ClusterView, stopped: &[NodeId], too_old: &[NodeId]) -> String {
+fn agreement(
+    view: &ClusterView,
+    stopped: &[NodeId],
+    too_old: &[NodeId],
+    relayed: &BTreeMap<[NodeId; 2], NodeId>,
+) -> String {
     let names = Names(view);
     let live: Vec<NodeId> = view.values().filter(|member| member.is_live()).map(|member| member.info.node).collect();
     let node = if stopped.is_empty() { "node" } else { "running node" };
@@ -74,6 +97,12 @@ fn agreement(view: &ClusterView, stopped: &[NodeId], too_old: &[NodeId]) -> Stri
     }
     if !too_old.is_empty() {
         parts.push(format!("{} a version that reports no problems", names.with_verb(too_old, "runs", "run")));
+    }
+    for (pair, hub) in relayed.iter().take(MAX_NAMED_LINKS) {
+        parts.push(format!("{} have no direct link, and talk through {}", names.list(pair), names.list(&[*hub])));
+    }
+    if relayed.len() > MAX_NAMED_LINKS {
+        parts.push(format!("{} links are relayed in all", relayed.len()));
     }
     parts.join("; ")
 }

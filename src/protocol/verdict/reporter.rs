@@ -12,7 +12,7 @@ use flockwork_model::config::Timing;
 use flockwork_model::id::{Generation, NodeId, ObjectId, Partition};
 use flockwork_model::member::Fingerprint;
 use flockwork_model::scale::Scale;
-use flockwork_model::sync_report::{MAX_NAMED_MEMBERS, Problem, ProblemKind, SyncReport};
+use flockwork_model::sync_report::{Defects, MAX_NAMED_MEMBERS, Problem, ProblemKind, SyncReport};
 use flockwork_model::time::Moment;
 
 const PROBLEM_AFTER: Duration = Duration::from_secs(5);
@@ -47,6 +47,11 @@ impl Wait {
         }
     }
 
+    /// The member that owes an answer.
+    pub(crate) fn debtor(self) -> Option<NodeId> {
+        self.member().filter(|_| self.kind() == ProblemKind::Unanswered)
+    }
+
     fn member(self) -> Option<NodeId> {
         match self {
             Self::PushAnswer(member) | Self::ComparisonAnswer(member) | Self::SameRing(member) => Some(member),
@@ -65,6 +70,7 @@ pub(crate) struct Observation {
     pub(crate) commits: u64,
     /// Each wait with a number that changes whenever the wait makes progress.
     pub(crate) waits: Vec<(Wait, u64)>,
+    pub(crate) defects: Defects,
     /// The partitions that are behind or have misplaced copies, each with the first of those copies.
     pub(crate) differing: BTreeMap<Partition, Option<ObjectId>>,
 }
@@ -102,7 +108,14 @@ impl Reporter {
             ring_changed_at: Duration::ZERO,
             waits: BTreeMap::new(),
             differences: BTreeMap::new(),
-            report: SyncReport { generation, members: 1, records: 0, differing: 0, problem: None },
+            report: SyncReport {
+                generation,
+                members: 1,
+                records: 0,
+                differing: 0,
+                problem: None,
+                defects: Defects::default(),
+            },
             next_numbers_at: Duration::ZERO,
         }
     }
@@ -113,7 +126,7 @@ impl Reporter {
 
     /// Returns whether the report has changed.
     pub(super) fn handle_observation(&mut self, now: Moment, observation: Observation) -> bool {
-        let Observation { ring, live_members, records, commits, mut waits, differing } = observation;
+        let Observation { ring, live_members, records, commits, mut waits, defects, differing } = observation;
         self.uptime += now.since(self.observed_at).min(self.max_step);
         self.observed_at = now;
         if ring != self.ring {
@@ -132,9 +145,11 @@ impl Reporter {
             records: records as u64,
             differing,
             problem: self.worst_problem(scale),
+            defects,
         };
-        let is_due =
-            report.problem != self.report.problem || report != self.report && self.next_numbers_at <= self.uptime;
+        let is_due = report.problem != self.report.problem
+            || report.defects != self.report.defects
+            || report != self.report && self.next_numbers_at <= self.uptime;
         if is_due {
             self.report = report;
             self.next_numbers_at = self.uptime + scale.pace(NUMBERS_INTERVAL);

@@ -400,6 +400,15 @@ impl Gossip {
         self.shared.call(new);
     }
 
+    /// Drops the messages that these members send, and of no others.
+    pub fn ignore(&self, members: BTreeMap<NodeId, SocketAddr>) {
+        let mut ignored = lock(&self.shared.wire.ignored);
+        for (node, addr) in members.iter().filter(|(node, _)| !ignored.contains_key(node)) {
+            warn!(%node, %addr, "no connection carries a member's records: check the MTU, and firewalls for TCP");
+        }
+        *ignored = members;
+    }
+
     /// A problem that an operator must solve, or `None`.
     pub fn warning(&self) -> Option<String> {
         let later = (*lock(&self.shared.outdone_by))?;

@@ -3,7 +3,7 @@
 //! - A message that fits into one safe packet travels as a datagram. It is compressed if that makes it smaller.
 //! - A larger message travels over the peer connection. It is compressed if the receiver can read that.
 //! - So does an answer to a message that came that way, and each message from or to a node with a
-//!   [`Reach`](flockwork_model::reach::Reach). While datagrams get no answer, an open link carries a copy.
+//!   [`Reach`](flockwork_model::reach::Reach) or a relayed link. While datagrams get no answer, an open link carries a copy.
 //! - Datagrams are sent only to addresses where a handshake over TCP with a node of this cluster has succeeded. They
 //!   are accepted only from such addresses. The first message to any other address is not sent. Instead a handshake
 //!   begins ([`AddressQueue`]), and after its success the library gossips with that node again. So a forged datagram
@@ -13,7 +13,7 @@
 //! - A node of a large cluster that is behind with its messages answers few comparisons. Their callers have other partners.
 //! - Every received message passes the [`MessageCheck`] first.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -63,6 +63,8 @@ pub(super) struct Wire {
     refusals: Throttle,
     busy_answers: Throttle,
     lone_answers: Throttle,
+    /// The members whose messages are dropped.
+    pub(super) ignored: Mutex<BTreeMap<NodeId, SocketAddr>>,
     /// Whether news has arrived since the view was updated.
     pub(super) has_got_news: AtomicBool,
     /// The runs that read compressed messages on links.
@@ -195,6 +197,7 @@ impl Wire {
             refusals: Throttle::default(),
             busy_answers: Throttle::new(BUSY_ANSWER_INTERVAL),
             lone_answers: Throttle::new(LONE_ANSWER_INTERVAL),
+            ignored: Mutex::default(),
             has_got_news: AtomicBool::new(false),
             reading_compressed: Mutex::default(),
             introduced: Mutex::default(),
@@ -315,6 +318,9 @@ impl Wire {
                     else => std::future::pending().await,
                 }
             };
+            if self.ignored.lock().iter().any(|(node, addr)| [*addr, alias(*node, 0)].contains(&from)) {
+                continue;
+            }
             let sender = || node_of_alias(from).and_then(|node| self.transport.address_of(node)).unwrap_or(from);
             let named = message.as_deref().map_or(0, digest_entries_of_call);
             if is_behind && named > QUICK_CLUSTER && self.busy_answers.admit().is_none() {

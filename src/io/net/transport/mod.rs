@@ -18,6 +18,8 @@
 //! During backoff, frames to that peer are dropped and counted. The longest backoff is short (seconds). The link only
 //! reports what it has seen ([`LinkEvent`]), and the membership decides whether a peer is down.
 //!
+//! After a failed call, the link tries a `detour` through other members.
+//!
 //! Invariants:
 //!
 //! - [`Transport::send_frame`] never blocks. The queue of each peer is limited in bytes. A peer that does not read delays
@@ -28,7 +30,7 @@
 //!   version, sends unreadable bytes or a frame that is too long, or sends no `Hello` in time.
 //! - A well-formed frame that only a newer version knows is ignored, or reported as [`Incoming::Unknown`].
 //! - Received frames take a limited amount of memory until they have been handled (`connection::FRAMES_MEMORY_BYTES`).
-//! - Frames of one connection are delivered in order, but probes and `relay` messages overtake others.
+//! - Frames of one connection are delivered in order, but probes, path checks and `relay` messages overtake others.
 //!   If two nodes call each other at the same moment, both connections
 //!   stay. Each node writes to its latest connection and reads from both.
 //! - If a peer has restarted, only connections of its latest run are accepted.
@@ -68,7 +70,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::tasks::spawn_boxed;
 use flockwork_model::id::NodeId;
-use flockwork_model::wire::{Frame, Hello, UnknownFrame, UnreadableFrame};
+use flockwork_model::wire::{Frame, Hello, Message, UnknownFrame, UnreadableFrame};
 
 pub use self::call_back::{Dialled, ask_to_be_dialled};
 use self::callers::{Caller, Callers};
@@ -385,7 +387,10 @@ impl Shared {
     fn send(self: &Arc<Self>, to: NodeId, addr: SocketAddr, frame: &Frame) {
         let feature_level = self.directory.lock().feature_level(to);
         let encoded = connection::encode(frame, feature_level, self.config.max_frame_bytes);
-        let is_urgent = matches!(frame, Frame::Probe(_) | Frame::Relay(_));
+        let is_urgent = matches!(
+            frame,
+            Frame::Probe(_) | Frame::Relay(_) | Frame::Message(Message::CheckPath { .. } | Message::PathChecked { .. })
+        );
         let (dropped, reason) = match encoded {
             Ok(_) if self.config.faults.drops_to(addr) => (None, "a simulated fault separates the nodes".to_owned()),
             Ok(_) if to == self.config.hello.node => (None, "the receiver is this node itself".to_owned()),

@@ -50,8 +50,11 @@ pub(super) fn explain(base: &Base, pods: &Pods, now: Now, job: ObjectId) -> Resp
 
 /// Returns why this node cannot send a job to a live member, or `None` if it can.
 fn reason_unreachable(base: &Base, node: NodeId) -> Option<String> {
-    base.cluster.membership().blocked(node).filter(|protocol| *protocol == Protocol::Tcp)?;
-    Some(format!("TCP from {} is blocked, perhaps by a firewall", base.cluster.info().name))
+    let name = &base.cluster.info().name;
+    if base.cluster.membership().blocked(node) == Some(Protocol::Tcp) {
+        return Some(format!("TCP from {name} is blocked, perhaps by a firewall"));
+    }
+    base.cluster.without_path().any(|other| other == node).then(|| format!("no connection from {name} carries records"))
 }
 
 fn reason_for_state(base: &Base, now: Now, held: &Held<'_>, due_at: Option<Timestamp>) -> String {

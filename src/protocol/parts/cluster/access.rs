@@ -3,17 +3,15 @@
 //! The method that each input calls has its documentation.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use flockwork_model::config::Config;
 use flockwork_model::id::{Actor, KeyId, NodeId, Partition};
-use flockwork_model::member::{AbsentMembers, ClusterView, Load, NodeInfo, PartitionSet, Status};
+use flockwork_model::member::{AbsentMembers, ClusterView, Load, NodeInfo, PartitionSet};
 use flockwork_model::restart::RestartStage;
 use flockwork_model::scale::Scale;
 use flockwork_model::spec::Driver;
 use flockwork_model::time::{Moment, Now};
-use flockwork_model::wire::Probe;
 
 use super::{Cluster, ClusterEvent};
 use crate::absences::Absences;
@@ -126,10 +124,6 @@ impl Cluster {
         self.membership.handle_node_infos(now, node_infos);
     }
 
-    pub(crate) fn handle_probe(&mut self, now: Now, from_addr: SocketAddr, probe: Probe, by_link: bool) {
-        self.membership.handle_probe(now, from_addr, probe, by_link);
-    }
-
     pub(crate) fn handle_refused(&mut self, now: Now, node: NodeId) {
         self.membership.handle_refused(now, node);
     }
@@ -146,10 +140,6 @@ impl Cluster {
         self.membership.handle_link_down(now, node);
     }
 
-    pub(crate) fn handle_message_from(&mut self, now: Now, node: NodeId) {
-        self.membership.handle_message_from(now, node);
-    }
-
     pub(crate) fn handle_absent_members(&mut self, now: Now, members: AbsentMembers) {
         self.membership.handle_absent_members(now, members);
     }
@@ -158,7 +148,8 @@ impl Cluster {
         self.membership.handle_timeout(now);
     }
 
-    pub(crate) fn set_status(&mut self, now: Now, status: Status) {
+    #[cfg(test)]
+    pub(crate) fn set_status(&mut self, now: Now, status: flockwork_model::member::Status) {
         self.membership.set_status(now, status);
     }
 

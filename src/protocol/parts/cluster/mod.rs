@@ -5,11 +5,13 @@
 mod access;
 mod clocks;
 pub(crate) mod own_info;
+mod paths;
 pub(crate) mod roles;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
 
 use flockwork_model::config::Config;
 use flockwork_model::features::{UNKNOWN_FIELDS_LEVEL, lowest_level};
@@ -23,6 +25,7 @@ use self::clocks::at_start;
 use crate::absences::{Absences, Concerned};
 use crate::attempts::intake::Intake;
 use crate::cluster::clock::ClusterClock;
+use crate::cluster::path_checks::PathChecks;
 use crate::copies::old_disk::OldDisk;
 use crate::effect::Effect;
 use crate::membership::{CannotForget, Membership, MembershipOutput};
@@ -61,6 +64,9 @@ pub(crate) struct Cluster {
     started: Moment,
     has_seeds: bool,
     membership: Membership,
+    path_checks: PathChecks,
+    /// The members in the last [`Effect::IgnoreGossip`].
+    ignored_in_gossip: BTreeMap<NodeId, SocketAddr>,
     ring: Ring,
     ownership: Ownership,
     absences: Absences,
@@ -75,6 +81,8 @@ pub(crate) struct Cluster {
     intake: Intake,
     /// Whether this node shuts down.
     is_leaving: bool,
+    /// The status to which a read-only node returns.
+    status_when_writable: Status,
     /// The node info that was gossiped last, and when.
     published: Option<(Moment, NodeInfo)>,
     gossip_urgently: bool,
@@ -110,6 +118,8 @@ impl Cluster {
             started: now.moment,
             has_seeds,
             membership,
+            path_checks: PathChecks::default(),
+            ignored_in_gossip: BTreeMap::new(),
             ring,
             ownership: Ownership::default(),
             absences: Absences::default(),
@@ -120,6 +130,7 @@ impl Cluster {
             revoked_tokens: BTreeSet::new(),
             intake,
             is_leaving: false,
+            status_when_writable: Status::Serving,
             published: None,
             gossip_urgently: true,
             next_backlog_update: now.moment,

@@ -55,7 +55,23 @@ impl Cluster {
             (true, Status::Serving) => self.membership.set_status(now, Status::Draining),
             (false, Status::Draining) => self.membership.set_status(now, Status::Serving),
             (false, Status::Joining | Status::Restarting) => self.intake.end_drain(),
+            (_, Status::ReadOnly) if !self.status_when_writable.is_starting() => {
+                self.status_when_writable = if on { Status::Draining } else { Status::Serving };
+            }
             _ => {}
+        }
+    }
+
+    /// Gives up the duties of this node because its disk takes no writes, or takes them up again.
+    pub(crate) fn set_read_only(&mut self, now: Now, on: bool) {
+        match (on, self.status()) {
+            (true, Status::ReadOnly | Status::Left) => {}
+            (true, status) => {
+                self.status_when_writable = status;
+                self.membership.set_status(now, Status::ReadOnly);
+            }
+            (false, Status::ReadOnly) => self.membership.set_status(now, self.status_when_writable),
+            (false, _) => {}
         }
     }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use flockwork_model::id::{NodeId, ObjectId, Partition};
 use flockwork_model::member::{MemberState, PartitionSet, Status};
+use flockwork_model::sync_report::{Defects, MAX_LISTED_PATHS};
 use flockwork_model::time::{Moment, Now};
 
 use super::Repair;
@@ -56,6 +57,11 @@ impl Repair {
             records: base.replica.records().len(),
             commits: base.replica.storage_queue().commits(),
             waits: self.waits(base),
+            defects: Defects {
+                disk: base.replica.disk_pace(),
+                without_path: base.cluster.without_path().take(MAX_LISTED_PATHS).collect(),
+                ..Defects::default()
+            },
             differing: self.differing_partitions(base, behind),
         }
     }

@@ -3,7 +3,7 @@
 //! The method that each input calls has its documentation.
 
 use flockwork_model::blob::BlobId;
-use flockwork_model::id::{NodeId, ObjectId, Partition};
+use flockwork_model::id::{AttemptKey, NodeId, ObjectId, Partition};
 use flockwork_model::job::Version;
 use flockwork_model::time::Moment;
 
@@ -125,7 +125,7 @@ impl Replica {
         self.in_sync_replicas.retain(partition, peers);
     }
 
-    pub(crate) fn drain_after_recovery(&mut self, on: bool) {
-        self.full_disk.handle_drain(on);
+    pub(crate) fn take_waiting_starts(&mut self) -> Vec<AttemptKey> {
+        self.storage_queue.take_waiting_starts()
     }
 }

@@ -1,16 +1,18 @@
-//! `Replica` commits its changes, and makes the node read-only while the disk is full.
+//! `Replica` commits its changes, and makes the node read-only while the disk is full or stalled.
 
 use flockwork_model::file::PIECE_BYTES;
-use flockwork_model::id::ObjectId;
+use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::{PartitionSet, Status};
 use flockwork_model::restart::RestartStage;
 use flockwork_model::stored::Disk;
+use flockwork_model::sync_report::{Defects, DiskPace};
 use flockwork_model::time::Now;
 
 use super::Replica;
 use super::full_disk::FullDiskStep;
 use crate::effect::Commit;
 use crate::parts::cluster::Cluster;
+use crate::sabotage::Bug;
 
 impl Replica {
     /// Call this only when no other work is left, so that the commit has as many changes as possible.
@@ -31,30 +33,51 @@ impl Replica {
             self.replication.handle_stored_here(job, revision);
             self.check_copies(cluster, now, job);
         }
-        if cluster.status() == Status::ReadOnly {
-            self.full_disk.handle_success(now.moment);
-        }
+        self.full_disk.handle_success(now.moment);
     }
 
     /// Handles the failure of commit `number` because the disk is full.
     pub(crate) fn handle_commit_failed(&mut self, cluster: &mut Cluster, now: Now, number: u64) {
         self.storage_queue.handle_commit_failed(number);
-        self.full_disk.handle_failure(now.moment, cluster.status());
-        if cluster.status() != Status::ReadOnly {
-            cluster.set_status(now, Status::ReadOnly);
-        }
+        self.full_disk.handle_failure(now.moment);
+        cluster.set_read_only(now, true);
     }
 
     /// Writes or serves again, when the pause after a full disk is over.
     pub(crate) fn retry_full_disk(&mut self, cluster: &mut Cluster, now: Now) {
         match self.full_disk.handle_timeout(now.moment) {
             Some(FullDiskStep::Retry) => self.storage_queue.resume(),
-            Some(FullDiskStep::Recovery) => {
-                let status = self.full_disk.status_before.filter(|_| !cluster.is_leaving());
-                cluster.set_status(now, status.unwrap_or(Status::Draining));
-            }
+            Some(FullDiskStep::Recovery) => cluster.set_read_only(now, self.disk_pace() == DiskPace::Stalled),
             None => {}
         }
+    }
+
+    /// Compares the pace of the disk with those in the `reports` of the other nodes.
+    pub(crate) fn time_disk<'a>(
+        &mut self,
+        cluster: &mut Cluster,
+        now: Now,
+        reports: impl Iterator<Item = (NodeId, &'a Defects)>,
+    ) {
+        let others = reports.filter_map(|(node, defects)| {
+            let member = cluster.view().get(&node).filter(|member| member.is_live())?;
+            let is_replica = member.info.status == Status::Serving || defects.disk == DiskPace::Stalled;
+            (is_replica && !cluster.ring().is_part_time(node)).then_some(defects.disk)
+        });
+        let was_stalled = self.disk_pace() == DiskPace::Stalled;
+        let commit = self.storage_queue.is_committing().then(|| self.storage_queue.commits() + 1);
+        self.slow_disk.update(now.moment, commit, others);
+        let is_stalled = self.disk_pace() == DiskPace::Stalled;
+        if is_stalled != was_stalled && !cluster.has_bug(Bug::ServeWithStalledDisk) {
+            cluster.set_read_only(now, is_stalled || self.full_disk.is_full());
+        }
+        if self.slow_disk.take_due_trial(now.moment) {
+            self.save_clock(cluster);
+        }
+    }
+
+    pub(crate) fn disk_pace(&self) -> DiskPace {
+        self.slow_disk.pace()
     }
 
     /// Gives up the pieces in commit `number`, because they would fill the disk.

@@ -13,7 +13,6 @@
 
 use std::time::Duration;
 
-use flockwork_model::member::Status;
 use flockwork_model::time::Moment;
 
 /// The pause after the first failure, and the longest one.
@@ -31,8 +30,7 @@ pub(crate) struct FullDisk {
     failed_at: Option<Moment>,
     pause: Duration,
     due: Option<(Moment, FullDiskStep)>,
-    /// The status to which the node returns when its disk accepts writes again.
-    pub(crate) status_before: Option<Status>,
+    is_full: bool,
     nearly_full_until: Option<Moment>,
     /// See [`Peer::handle_free_disk`](crate::peer::Peer::handle_free_disk). `None` before the first measurement.
     pub(crate) free_bytes_for_people: Option<u64>,
@@ -48,28 +46,22 @@ pub(crate) enum FullDiskStep {
 }
 
 impl FullDisk {
-    pub(crate) fn handle_failure(&mut self, now: Moment, status: Status) {
-        if status != Status::ReadOnly {
-            self.status_before = Some(status);
-        }
+    pub(crate) fn handle_failure(&mut self, now: Moment) {
+        self.is_full = true;
         let is_another = self.failed_at.is_some_and(|at| now.since(at) < FAILURE_RESET_DELAY);
         self.pause = if is_another { (self.pause * 2).min(MAX_RETRY_DELAY) } else { MIN_RETRY_DELAY };
         self.failed_at = Some(now);
         self.due = Some((now + self.pause, FullDiskStep::Retry));
     }
 
-    /// Handles a successful write of a read-only node.
     pub(crate) fn handle_success(&mut self, now: Moment) {
-        if !matches!(self.due, Some((_, FullDiskStep::Recovery))) {
+        if self.is_full && !matches!(self.due, Some((_, FullDiskStep::Recovery))) {
             self.due = Some((now + self.pause, FullDiskStep::Recovery));
         }
     }
 
-    /// Handles the start (`on`) or the end of a drain while the node is read-only.
-    pub(crate) fn handle_drain(&mut self, on: bool) {
-        if let Some(status @ (Status::Serving | Status::Draining)) = &mut self.status_before {
-            *status = if on { Status::Draining } else { Status::Serving };
-        }
+    pub(crate) fn is_full(&self) -> bool {
+        self.is_full
     }
 
     pub(crate) fn handle_nearly_full(&mut self, now: Moment) {
@@ -90,7 +82,9 @@ impl FullDisk {
 
     /// Returns the step that is due, once.
     pub(crate) fn handle_timeout(&mut self, now: Moment) -> Option<FullDiskStep> {
-        self.due.take_if(|(at, _)| *at <= now).map(|(_, due)| due)
+        let (_, step) = self.due.take_if(|(at, _)| *at <= now)?;
+        self.is_full = step != FullDiskStep::Recovery;
+        Some(step)
     }
 }
 
@@ -103,33 +97,31 @@ mod tests {
     #[test]
     fn node_recovers_only_after_a_time_without_failures() {
         let (mut disk, start) = (FullDisk::default(), Moment::default());
-        disk.handle_failure(start, Status::Draining);
+        disk.handle_failure(start);
         assert_eq!(disk.handle_timeout(start + SECOND), Some(FullDiskStep::Retry));
         disk.handle_success(start + SECOND);
-        disk.handle_failure(start + SECOND * 2, Status::ReadOnly);
+        disk.handle_failure(start + SECOND * 2);
         assert_eq!(disk.handle_timeout(start + SECOND * 3), None);
         assert_eq!(disk.handle_timeout(start + SECOND * 4), Some(FullDiskStep::Retry));
         disk.handle_success(start + SECOND * 4);
         disk.handle_success(start + SECOND * 5);
         assert_eq!(disk.poll_timeout(), Some(start + SECOND * 6));
         assert_eq!(disk.handle_timeout(start + SECOND * 6), Some(FullDiskStep::Recovery));
-        assert_eq!((disk.poll_timeout(), disk.status_before), (None, Some(Status::Draining)));
-        disk.handle_drain(false);
-        assert_eq!(disk.status_before, Some(Status::Serving));
+        assert_eq!((disk.poll_timeout(), disk.is_full()), (None, false));
     }
 
     #[test]
     fn retry_delay_is_limited_and_starts_again_after_a_minute() {
         let (mut disk, mut now) = (FullDisk::default(), Moment::default());
         for _ in 0..10 {
-            disk.handle_failure(now, Status::ReadOnly);
+            disk.handle_failure(now);
             now = disk.poll_timeout().unwrap();
             assert_eq!(disk.handle_timeout(now), Some(FullDiskStep::Retry));
         }
-        disk.handle_failure(now, Status::ReadOnly);
+        disk.handle_failure(now);
         assert_eq!(disk.poll_timeout(), Some(now + MAX_RETRY_DELAY));
         now = now + FAILURE_RESET_DELAY;
-        disk.handle_failure(now, Status::ReadOnly);
+        disk.handle_failure(now);
         assert_eq!(disk.poll_timeout(), Some(now + MIN_RETRY_DELAY));
     }
 }

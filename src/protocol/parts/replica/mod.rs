@@ -15,6 +15,7 @@ mod limits;
 mod newer_checkpoints;
 mod pushes;
 pub(crate) mod receipts;
+mod slow_disk;
 mod targets;
 #[cfg(test)]
 mod tests;
@@ -37,6 +38,7 @@ use self::equal_copies::InSyncReplicas;
 use self::full_disk::FullDisk;
 use self::newer_checkpoints::NewerCheckpoint;
 use self::receipts::CopyWaiter;
+use self::slow_disk::SlowDisk;
 use crate::blobs::Blobs;
 use crate::counters::RecordCounters;
 use crate::effect::Effect;
@@ -101,6 +103,7 @@ pub(crate) struct Replica {
     reported_outcomes: ReportedOutcomes,
     storage_queue: StorageQueue,
     full_disk: FullDisk,
+    slow_disk: SlowDisk,
     replication: Replication<CopyWaiter>,
     /// The nodes whose push of a record was not acknowledged yet, because blobs are missing or this node would not keep
     /// it.
@@ -152,6 +155,7 @@ impl Replica {
             reported_outcomes: ReportedOutcomes::default(),
             storage_queue,
             full_disk: FullDisk::default(),
+            slow_disk: SlowDisk::default(),
             replication: Replication::new(me.generation, config.timing.resend_after),
             unacknowledged_pushes: BTreeMap::new(),
             in_sync_replicas: InSyncReplicas::default(),

@@ -83,6 +83,7 @@ impl Runner {
     }
 
     pub(crate) fn handle_timeout(&mut self, base: &mut Base, now: Now) {
+        self.cancel_waiting_starts(base, now);
         self.review_ranks(base, now);
         self.return_overdue_early_claims(base, now);
         self.start_without_checkpoints(base, now);

@@ -16,6 +16,7 @@ use flockwork_model::attempt::Phase;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{AttemptKey, Dot, Fence, ObjectId};
 use flockwork_model::job::{Job, StopKind};
+use flockwork_model::member::Status;
 use flockwork_model::spec::OnPartition;
 use flockwork_model::time::Now;
 
@@ -134,6 +135,15 @@ impl Runner {
             base.replica.emit(Effect::SetPodTimeout { key: start.key, timeout });
         }
         true
+    }
+
+    /// Returns the attempts whose starts wait for the disk of a read-only node.
+    pub(super) fn cancel_waiting_starts(&mut self, base: &mut Base, now: Now) {
+        if base.cluster.status() == Status::ReadOnly {
+            for key in base.replica.take_waiting_starts() {
+                self.cancel_start(base, now, key, "the disk of the node takes no writes");
+            }
+        }
     }
 
     /// Takes the capacity for the pod of a claim, and counts the pod as running. Returns `None` if it may not start now.
