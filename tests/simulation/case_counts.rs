@@ -15,7 +15,7 @@ const MIN_SEEDS: u64 = 30;
 
 /// All checkers, with the share of its cases that each may excuse, in percent. Zero stands for a checker that excuses
 /// nothing. One excused case is always allowed, because some checkers judge only a few cases.
-const CHECKERS: [(&str, f64); 71] = [
+const CHECKERS: [(&str, f64); 73] = [
     ("a broken link or disk is not converged", 0.0),
     ("a cancel sets a stop request", 0.0),
     ("a checkpoint is never replaced by an older one", 2.0),
@@ -28,6 +28,8 @@ const CHECKERS: [(&str, f64); 71] = [
     ("a flow ends as its steps do", 5.0),
     ("a healthy cluster is neither split nor stuck", 0.0),
     ("a key conflicts only with another spec", 0.0),
+    ("a lasting fault moves duties once", 0.0),
+    ("a majority finishes jobs while faults last", 0.0),
     ("a member out of reach splits the cluster", 0.0),
     ("a node has exactly the blobs of its records", 0.0),
     ("a node runs one hook at a time", 0.0),

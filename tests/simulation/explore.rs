@@ -1,7 +1,8 @@
 //! Runs a simulated cluster with random faults for one random seed, and checks the result.
 //!
 //! The seed decides which kinds of faults occur, when, and for how long. Some runs have no faults, and the checkers are
-//! strictest there. At the end, all faults are ended and all promises are checked.
+//! strictest there. At the end, all faults are ended and all promises are checked. One run in six then gets
+//! [lasting faults](crate::lasting_faults).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -158,6 +159,11 @@ pub fn explore(run: Run, trace: Trace) -> World {
     world.heal_and_check();
     if run.seed.is_multiple_of(4) && run.planted.is_none() {
         world.check_verdicts_in_lasting_faults();
+    }
+    // In these runs, no job expires and no member is forgotten.
+    if run.seed % 6 == 2 && run.planted.is_none() {
+        world.check_progress_in_lasting_faults();
+        world.heal_and_check();
     }
     world
 }

@@ -122,7 +122,10 @@ type Scenario = fn(Bug, u64) -> World;
 
 /// Bugs that need a rare order of events have a scenario of their own instead of random faults.
 fn scenario_of(bug: Bug) -> Option<Scenario> {
-    const SCENARIOS: [(Bug, Scenario); 14] = [
+    const SCENARIOS: [(Bug, Scenario); 17] = [
+        (Bug::TrustProbesAlone, faults_last),
+        (Bug::ReturnWithoutProof, faults_last),
+        (Bug::ServeWithStalledDisk, faults_last),
         (Bug::StopAtFirstMisfit, |bug, seed| sharing::job_behind_one_that_fits_nowhere(Some(bug), seed)),
         (Bug::IgnoreOtherOwners, |bug, seed| sharing::urgent_jobs_behind_a_backlog(Some(bug), seed)),
         (Bug::IgnoreShares, |bug, seed| sharing::two_people_with_backlogs(Some(bug), seed, [false, false])),
@@ -139,6 +142,12 @@ fn scenario_of(bug: Bug) -> Option<Scenario> {
         (Bug::DropFilesAtStart, job_needs_a_file_for_longer_than_its_retention),
     ];
     SCENARIOS.iter().find(|(planted, _)| *planted == bug).map(|(_, scenario)| *scenario)
+}
+
+fn faults_last(bug: Bug, seed: u64) -> World {
+    let mut world = cluster(bug, seed, 5);
+    world.check_progress_in_lasting_faults();
+    world
 }
 
 fn cluster(bug: Bug, seed: u64, nodes: usize) -> World {

@@ -15,6 +15,7 @@ mod files;
 mod flows;
 mod hooks;
 mod jobs;
+mod lasting_faults;
 mod ledger;
 mod members;
 mod on_partition;

@@ -227,3 +227,17 @@ fn paused_schedule_begins_no_runs_and_leaves_out_the_times_of_the_pause() {
     world.cancel(via, id).unwrap();
     world.assert_recovers();
 }
+
+#[test]
+fn schedule_misses_no_run_while_a_link_of_its_owner_is_broken() {
+    let mut world = cluster(3);
+    let schedule = world.submit(0, every(10, 100, Overlap::default(), Missed::default()));
+    let owner = world.owner(schedule);
+    world.run_for(SECOND * 15);
+    world.break_link(owner, (owner + 1) % 3);
+    world.run_for(SECOND * 120);
+    assert_complete(&planned_seconds(&world, schedule), 10);
+    assert!(runs(&world, schedule).iter().filter(|run| run.state() == JobState::Succeeded).count() >= 13);
+    world.cancel(0, schedule).unwrap();
+    world.assert_recovers();
+}

@@ -55,11 +55,11 @@ fn stopped_node_splits_the_cluster_only_when_its_machine_falls_silent() {
 #[test]
 fn all_nodes_name_a_broken_link_of_an_idle_cluster() {
     let mut world = cluster(4);
-    world.block_packets(1, 2);
-    world.block_packets(2, 1);
-    settle_at(&mut world, Stuck);
+    world.break_link(1, 2);
+    world.run_for(SECOND * 20);
+    settle_at(&mut world, Converged);
     assert!((0..4).all(|node| world.verdict(node).nodes == ["n1", "n2"]));
-    assert!(!world.peer(0).unwrap().assess(world.local_now(0)).live_nodes_agree);
+    assert_eq!(world.verdict(3).reason, "all 4 nodes agree; n1 and n2 have no direct link, and talk through n0");
     world.assert_recovers();
 }
 
@@ -69,7 +69,7 @@ fn all_nodes_name_a_disk_that_hangs() {
     (world.nodes[2].disk.slow_ms, world.disturbances.any) = (1e9, true);
     world.submit(0, work(10, 0));
     settle_at(&mut world, Stuck);
-    assert!((0..3).all(|node| world.verdict(node).reason == "a write to the disk does not finish on n2"));
+    assert!((0..3).all(|node| world.verdict(node).reason.starts_with("writes to the disk take too long on n2,")));
     world.kill(2);
     world.assert_recovers();
 }
