@@ -19,7 +19,7 @@ const CSS: &str = "text/css; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, content type and text of each file besides the document itself.
-const FILES: [(&str, &str, &str); 33] = [
+const FILES: [(&str, &str, &str); 34] = [
     ("/console/console.css", CSS, include_str!("console/console.css")),
     ("/console/main.js", JAVASCRIPT, include_str!("console/main.js")),
     ("/console/api.js", JAVASCRIPT, include_str!("console/api.js")),
@@ -30,6 +30,7 @@ const FILES: [(&str, &str, &str); 33] = [
     ("/console/use.js", JAVASCRIPT, include_str!("console/use.js")),
     ("/console/viewer.js", JAVASCRIPT, include_str!("console/viewer.js")),
     ("/console/files.js", JAVASCRIPT, include_str!("console/files.js")),
+    ("/console/links.js", JAVASCRIPT, include_str!("console/links.js")),
     ("/console/copies.js", JAVASCRIPT, include_str!("console/copies.js")),
     ("/console/lists.js", JAVASCRIPT, include_str!("console/lists.js")),
     ("/console/keys.js", JAVASCRIPT, include_str!("console/keys.js")),

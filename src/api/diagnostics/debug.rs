@@ -73,11 +73,23 @@ pub(crate) struct SyncReportView {
     records: u64,
     /// Number of its partitions whose copies differ from those of other nodes, or belong to other nodes.
     partitions_differing: u32,
+    /// IDs of up to 16 members to which its direct link fails, each with the ID of the member that relays it.
+    #[schema(value_type = BTreeMap<String, String>)]
+    relayed: BTreeMap<NodeId, NodeId>,
+    /// IDs of up to 16 members whose probes it receives, although no connection carries their records.
+    #[schema(value_type = Vec<String>)]
+    without_path: Vec<NodeId>,
 }
 
 impl SyncReportView {
     fn new(report: &SyncReport) -> Self {
-        Self { members: report.members, records: report.records, partitions_differing: report.differing }
+        Self {
+            members: report.members,
+            records: report.records,
+            partitions_differing: report.differing,
+            relayed: report.defects.relayed.clone(),
+            without_path: report.defects.without_path.iter().copied().collect(),
+        }
     }
 }
 

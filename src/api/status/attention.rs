@@ -17,9 +17,11 @@ use crate::jobs::reason::Names;
 use crate::jobs::views::NodeRef;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::{MemberState, Status, majority_in_reach};
-use flockwork_model::verdict::{ClusterState, ClusterVerdict};
+use flockwork_model::sync_report::DiskPace;
+use flockwork_model::verdict::ClusterState;
 use flockwork_protocol::absences::Evidence;
 use flockwork_protocol::snapshot::Snapshot;
+use flockwork_protocol::verdict::Assessment;
 
 /// Most entries in the list.
 pub(super) const MAX_ENTRIES: usize = 20;
@@ -51,8 +53,8 @@ pub(crate) struct AttentionView {
 }
 
 /// Returns the entries in the order of [`AttentionKind`], and the number of further ones.
-pub(crate) fn list(jobs: &Jobs, snapshot: &Snapshot, verdict: &ClusterVerdict) -> (Vec<AttentionView>, usize) {
-    let (mut entries, of_nodes) = (of_jobs(jobs), of_nodes(snapshot, verdict));
+pub(crate) fn list(jobs: &Jobs, snapshot: &Snapshot, assessment: &Assessment) -> (Vec<AttentionView>, usize) {
+    let (mut entries, of_nodes) = (of_jobs(jobs), of_nodes(snapshot, assessment));
     let omitted = (entries.len() + of_nodes.len()).saturating_sub(MAX_ENTRIES);
     // The failures of a week must not hide a node that is down.
     entries.truncate(MAX_ENTRIES - of_nodes.len().min(MAX_ENTRIES / 2));
@@ -112,8 +114,9 @@ fn may_be_cut_off(absent: NodeId, snapshot: &Snapshot) -> bool {
     !has_ended && !majority_in_reach(&snapshot.view)
 }
 
-fn of_nodes(snapshot: &Snapshot, verdict: &ClusterVerdict) -> Vec<AttentionView> {
-    let names = Names(&snapshot.view);
+fn of_nodes(snapshot: &Snapshot, assessment: &Assessment) -> Vec<AttentionView> {
+    let (names, Assessment { verdict, reports, .. }) = (Names(&snapshot.view), assessment);
+    let is_stalled = |node| reports.get(node).is_some_and(|report| report.defects.disk == DiskPace::Stalled);
     let about = |kind, node, text, command: &str| AttentionView {
         kind,
         text,
@@ -134,7 +137,10 @@ fn of_nodes(snapshot: &Snapshot, verdict: &ClusterVerdict) -> Vec<AttentionView>
                 continue;
             }
             let away = span(snapshot.now.wall.since(since(member, snapshot)));
-            let (advice, command) = if may_be_cut_off(member.info.node, snapshot) {
+            let lacks_path = reports.values().any(|report| report.defects.without_path.contains(&member.info.node));
+            let (advice, command) = if lacks_path {
+                ("It runs, but no connection carries its records.", "flockwork nodes -o wide".to_owned())
+            } else if may_be_cut_off(member.info.node, snapshot) {
                 let advice = "This node may be the one that is cut off. Forget a node only if you know that it is off.";
                 (advice, "flockwork nodes".to_owned())
             } else {
@@ -142,6 +148,11 @@ fn of_nodes(snapshot: &Snapshot, verdict: &ClusterVerdict) -> Vec<AttentionView>
             };
             let text = format!("{name} has been down for {away}. {advice}");
             entries.push(about(AttentionKind::NodeDown, node, text, &command));
+        } else if is_stalled(&member.info.node) {
+            let text = format!(
+                "The disk of {name} hangs or is very slow. The node takes no new jobs, and ended jobs may not expire."
+            );
+            entries.push(about(AttentionKind::Warning, node, text, "flockwork debug"));
         } else if member.info.status == Status::ReadOnly && member.state != MemberState::Left {
             let text = format!("The disk of {name} is full. The node takes no new jobs.");
             entries.push(about(AttentionKind::DiskFull, node, text, "flockwork df"));
@@ -188,7 +199,11 @@ fn of_nodes(snapshot: &Snapshot, verdict: &ClusterVerdict) -> Vec<AttentionView>
         let entry = about(AttentionKind::Quarantined, None, text, "flockwork debug");
         entries.push(AttentionView { count: Some(count), job: first.job, ..entry });
     }
-    if verdict.state == ClusterState::Stuck {
+    if reports.values().any(|report| !report.defects.relayed.is_empty()) {
+        let text = "Some nodes cannot connect directly, so others relay their traffic. Check routes and firewalls.";
+        entries.push(about(AttentionKind::Warning, None, text.to_owned(), "flockwork debug"));
+    }
+    if verdict.state == ClusterState::Stuck && !reports.keys().any(is_stalled) {
         let text = format!("Jobs may wait until this is repaired: {}", verdict.reason);
         entries.push(about(AttentionKind::Warning, None, text, "flockwork debug"));
     }

@@ -201,11 +201,12 @@ impl WaitingNumbersView {
     responses((status = 200, body = SummaryView)))]
 pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<SummaryView>, ApiError> {
     let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
-    let verdict = app.handle().assessment().verdict.clone();
+    let assessment = app.handle().assessment();
+    let verdict = assessment.verdict.clone();
     let report = app.answer(app.handle().members()).await?;
     let names = Names(&snapshot.view);
     let compute = |jobs: &Jobs| {
-        let (attention, omitted) = attention::list(jobs, &snapshot, &verdict);
+        let (attention, omitted) = attention::list(jobs, &snapshot, &assessment);
         (
             health(jobs, &snapshot, &report, &verdict),
             JobNumbersView::new(jobs),

@@ -2,6 +2,7 @@
 import { html, useEffect, useState } from "../vendor/preact-htm.js";
 import { ask, refresh, useData } from "../api.js";
 import { byName, bytes, count, counted, moment, size } from "../format.js";
+import { Links } from "../links.js";
 import { Badge, Command, Confirm, Loaded } from "../parts.js";
 import { RunningOn } from "../use.js";
 import { isAdministrator } from "../viewer.js";
@@ -89,6 +90,7 @@ export function Nodes({ filters }) {
   return html`
     <h1>Nodes</h1>
     <p class="lead">All nodes are equal. Jobs <i class="swatch reserved"></i> reserve slots, processors and memory, and keep files on the disks. The thin line <i class="swatch used"></i> is what the whole machine uses.</p>
+    <${Links} />
     <${Loaded} from=${nodes}>${({ nodes: list, warnings }) => html`
       ${warnings.map((warning) => html`<p class="notice" key=${warning}>${warning}</p>`)}
       ${list.filter((node) => node.name === marked && node.state !== "left").map((node) => html`<${RunningOn} key=${node.id} node=${node} />`)}
