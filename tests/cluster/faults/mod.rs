@@ -3,6 +3,7 @@
 mod crashes;
 mod deaths;
 pub mod disks;
+mod lasting;
 mod leases;
 mod outages;
 mod partitions;

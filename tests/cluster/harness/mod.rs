@@ -5,6 +5,7 @@ pub mod browser;
 pub mod cluster;
 pub mod docker;
 pub mod hosts;
+pub mod lab;
 pub mod machines;
 pub mod processes;
 pub mod program;

@@ -1,5 +1,6 @@
 //! Tests how nodes find and recognize each other, and what they report about the cluster.
 
+mod detours;
 mod five_hosts;
 mod identity;
 pub mod networks;

@@ -94,7 +94,7 @@ impl Cluster {
     }
 
     /// Sends the node its planned faults if it simulates others. Returns true if it already simulated the planned ones.
-    async fn sync_fault_plan(&self, node: &Node) -> bool {
+    pub async fn sync_fault_plan(&self, node: &Node) -> bool {
         let wanted = node.plan().clone();
         let url = format!("http://{}/debug/faults", node.http_addr);
         let sync = async {

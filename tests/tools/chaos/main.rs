@@ -10,6 +10,7 @@
 //! 3. It ends all faults and waits until all jobs have ended and all nodes agree.
 //! 4. It checks the promises that `verdict` lists, for example that no acknowledged job is lost, and that all replicas
 //!    are equal. If a promise was broken, the exit code is 1.
+//! 5. It breaks a minority of the nodes for good, and checks that the others finish new jobs.
 //!
 //! The jobs write a ledger, outside of flockwork, of what ran where and when. The checks compare it with the job
 //! records.
@@ -31,6 +32,7 @@
 
 mod cluster;
 mod faults;
+mod lasting;
 mod ledger;
 mod verdict;
 mod work;
@@ -184,6 +186,7 @@ async fn run(options: &Options) -> anyhow::Result<bool> {
         }
     }
     let verdict = verdict::check_promises(&cluster, &workload, &injector, options).await;
+    let progress = lasting::check_progress(&cluster, options).await;
     syncing_plans.abort();
     cluster.stop().await;
     let kept = match verdict {
@@ -196,6 +199,10 @@ async fn run(options: &Options) -> anyhow::Result<bool> {
             false
         }
     };
+    if let Err(error) = &progress {
+        println!("the majority does not work while faults last: {error:#}");
+    }
+    let kept = kept && progress.is_ok();
     if let Some(temporary) = temporary.filter(|_| !kept) {
         println!("the nodes' logs and data are in {}", temporary.keep().display());
     }
