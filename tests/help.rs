@@ -286,3 +286,25 @@ fn help_fits_a_terminal_of_80_columns() {
         }
     }
 }
+
+#[test]
+fn short_help_fits_a_small_terminal_and_is_a_part_of_the_long_one() {
+    for command in ["", "submit", "run", "node"] {
+        let output = Command::new(PROGRAM).args(command.split_whitespace()).arg("-h").output().unwrap();
+        let (short, long) = (String::from_utf8(output.stdout).unwrap(), help(command, "100"));
+        assert!(output.status.success() && (20..=40).contains(&short.lines().count()), "{short}");
+        assert!(short.lines().all(|line| line.chars().count() <= 80), "{short}");
+        let mut is_example = false;
+        for line in short.lines() {
+            let entry = line.trim_start();
+            if entry == line {
+                is_example = line == "Examples:";
+                continue;
+            }
+            let name = entry.split("  ").next().unwrap().split(" <").next().unwrap();
+            let expected = if is_example { entry } else { name };
+            let is_listed = |other: &str| format!("{other} ").trim_start().starts_with(&format!("{expected} "));
+            assert!(long.lines().any(is_listed), "{command} --help lacks {expected}");
+        }
+    }
+}

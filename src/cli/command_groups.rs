@@ -1,4 +1,4 @@
-//! Groups the commands in `flockwork --help` by subject. `clap` has such headings only for options.
+//! Groups the commands and the long lists of options in `--help` by subject.
 
 use clap::Command;
 
@@ -31,14 +31,53 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("This program", &["config", "completions", "version"]),
 ];
 
-/// Returns the program with a help text that lists its commands in groups. The help of each command stays as it is.
+/// The headings for the options of `submit` and `run`. Other options keep the heading of their declaration.
+const JOB_OPTIONS: [(&str, &str); 10] = [
+    ("Process", "env cwd own-dir user secret api umask limit stdin tty"),
+    ("Files", "project in data files-from out cache keep-output"),
+    ("Nodes and resources", "nodes launcher cpus mem slots gpus gpu-mem resource require each-node"),
+    ("Time limits", "timeout heartbeat-timeout queue-timeout total-timeout stop-grace"),
+    ("Failures", "retries backoff no-retry-on lost-limit lost-after on-failure on-end durability on-partition"),
+    ("Order", "delay after queue priority hold preemptible"),
+    ("Services", "serve check"),
+    ("Containers", "driver image pull"),
+    ("Many jobs", "file arg-file job-per-line array table parallel tasks-per-job halt"),
+    ("Schedules", "cron every time-zone overlap missed replace"),
+];
+
+const NODE_OPTIONS: [(&str, &str); 5] = [
+    ("Network", "listen http advertise seed join allow-host insecure"),
+    ("Resources", "slots cpus memory gpus ignore-gpu-state resource label inherit-env docker"),
+    ("Machines that come and go", "idle-exit only-when part-time"),
+    ("Cluster", "profile replicas partitions cluster forget-after"),
+    ("Storage", "retention max-ttl store-timeout log-limit cache-limit"),
+];
+
+/// Returns the program with help texts that list commands and options in groups. `clap` has headings only for options.
 pub(super) fn with_grouped_help(program: Command) -> Command {
     let style = *program.get_styles().get_header();
     let groups = GROUPS.map(|(heading, names)| format!("{style}{heading}:{style:#}\n{}\n\n", listing(&program, names)));
     let template =
         format!("{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}{{all-args}}{{after-help}}", groups.concat());
     let usage = format!("{} [OPTIONS] <COMMAND>", program.get_name());
-    program.mut_subcommands(|command| command.hide(true)).override_usage(usage).help_template(template)
+    program
+        .mut_subcommands(|command| with_grouped_options(command).hide(true))
+        .override_usage(usage)
+        .help_template(template)
+}
+
+fn with_grouped_options(command: Command) -> Command {
+    let groups: &[(&str, &str)] = match command.get_name() {
+        "submit" | "run" => &JOB_OPTIONS,
+        "node" => &NODE_OPTIONS,
+        _ => return command,
+    };
+    command.mut_args(|option| {
+        match groups.iter().find(|(_, names)| names.split(' ').any(|name| Some(name) == option.get_long())) {
+            Some((heading, _)) => option.help_heading(*heading),
+            None => option,
+        }
+    })
 }
 
 /// Lets `clap` list some commands of the program, so that their descriptions fit the terminal.

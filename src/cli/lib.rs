@@ -28,6 +28,7 @@ mod output;
 mod pod;
 mod session;
 mod settings;
+mod short_help;
 mod submit;
 mod tunnels;
 
@@ -364,8 +365,10 @@ fn start(node_commands: NodeCommands) -> Outcome {
         parsed = Cli::command().try_get_matches_from(with_defaults);
     }
     let is_help = |kind| matches!(kind, ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand);
+    let with_help =
+        if short_help::is_wanted(&arguments) { short_help::with_short_help } else { command_groups::with_grouped_help };
     if parsed.as_ref().is_err_and(|error| is_help(error.kind()))
-        && let Err(grouped) = command_groups::with_grouped_help(Cli::command()).try_get_matches_from(&arguments)
+        && let Err(grouped) = with_help(Cli::command()).try_get_matches_from(&arguments)
     {
         parsed = Err(grouped);
     }
