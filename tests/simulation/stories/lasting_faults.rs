@@ -58,7 +58,8 @@ fn member_without_a_path_keeps_its_pods_and_gives_up_only_exclusive_ones() {
     world.break_machine(2, LastingFault::OnlyDatagrams);
     world.run_for(SECOND * 60);
     assert_ne!(world.wait_for_pod(exclusive), 2);
-    world.assert_first_attempts_succeed(&[ordinary]);
+    let world = world.assert_first_attempts_succeed(&[ordinary]);
+    assert!(world.merged(exclusive).unwrap().overlaps().iter().all(|overlap| !overlap.certain));
 }
 
 #[test]

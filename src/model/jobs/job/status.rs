@@ -10,6 +10,7 @@ use crate::headline::representative_attempt;
 use crate::id::{Actor, Clock, Dot, NodeId};
 use crate::kind::Kind;
 use crate::report::ResultRef;
+use crate::spec::OnPartition;
 use crate::time::Timestamp;
 
 /// The maximum number of attempt pairs that are compared to find overlaps. Only a job with thousands of attempts from
@@ -140,6 +141,7 @@ impl Job {
         // The writes that reported the ends of all earlier attempts. An owner that knew all of them at its claim
         // started the attempt after those ends. Most claims are like this, so few pairs need a comparison.
         let mut ends = Clock::new();
+        let is_exclusive = self.spec().on_partition == OnPartition::Pause;
         let (mut all_ended, mut compared) = (true, 0);
         for (at, (dot, attempt)) in ran.iter().enumerate() {
             let has_seen_all_ends = ends <= attempt.claim.known_writes;
@@ -148,7 +150,8 @@ impl Job {
                 if compared > MAX_COMPARED_PAIRS {
                     break;
                 }
-                overlaps.extend(ran[..at].iter().filter_map(|earlier| overlap(*earlier, (*dot, attempt))));
+                overlaps
+                    .extend(ran[..at].iter().filter_map(|earlier| overlap(*earlier, (*dot, attempt), is_exclusive)));
             }
             all_ended &= attempt.is_reported();
             attempt.reports().for_each(|report| ends.apply(report.into()));
@@ -159,7 +162,11 @@ impl Job {
 }
 
 /// Returns the overlap of two attempts, or `None` if one followed the other.
-fn overlap((one_claim, one): (Dot, &Attempt), (other_claim, other): (Dot, &Attempt)) -> Option<Overlap> {
+fn overlap(
+    (one_claim, one): (Dot, &Attempt),
+    (other_claim, other): (Dot, &Attempt),
+    is_exclusive: bool,
+) -> Option<Overlap> {
     let (here, there) = (one.claim.executor, other.claim.executor);
     let (earlier, later) = if here.generation < there.generation { (one, there) } else { (other, here) };
     // A pod has outlasted a restart if the later start has something else to report about it than its loss.
@@ -172,5 +179,7 @@ fn overlap((one_claim, one): (Dot, &Attempt), (other_claim, other): (Dot, &Attem
             || one.outcome_was_known_to(&other.claim.known_writes)
             || other.outcome_was_known_to(&one.claim.known_writes);
     let (first, second) = (one_claim.min(other_claim), one_claim.max(other_claim));
-    (!in_turn).then(|| Overlap { first, second, certain: one.certainly_ran() && other.certainly_ran() })
+    // The owner of an exclusive job waits for the end of an attempt that is cut off, but cannot learn of it.
+    let was_awaited = is_exclusive && one.is_reported() && Some(one.outcome.at) <= other.started_at;
+    (!in_turn).then(|| Overlap { first, second, certain: one.certainly_ran() && other.certainly_ran() && !was_awaited })
 }
