@@ -797,7 +797,9 @@ impl NodeLoop {
         self.services.executor.shut_down().await;
         let store = self.services.store;
         let closing = tokio::task::spawn_blocking(move || store.close());
-        if closing.await.is_err() {
+        if self.committing_since.is_some_and(|since| since.elapsed() >= LEAVE_TIMEOUT / 2) {
+            error!("a write to the data directory does not finish: this node stops without it");
+        } else if closing.await.is_err() {
             error!("the store failed while it closed");
         }
     }

@@ -9,6 +9,7 @@ mod lines;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -35,6 +36,9 @@ pub(crate) const MAX_SMALL_BYTES: u64 = 64 << 10;
 /// A piece waits for its copies while this node has sent bytes within `COPY_PAUSE`, but at most for `COPY_TIMEOUT`.
 const COPY_PAUSE: Duration = Duration::from_secs(5);
 const COPY_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// How long this node's disk is asked for a blob alone. A read may wait behind a commit that hangs.
+const OWN_DISK_HEAD_START: Duration = Duration::from_millis(500);
 
 /// The value is the number of connections. A store also waits for the disks of the replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,10 +98,20 @@ impl Transfers {
     }
 
     /// Reads a blob from this node's disk, or from the fastest of `others` that has it.
-    pub(crate) async fn find(&self, blob: BlobRef, mut others: Vec<PeerAddress>) -> Option<Blob> {
-        if let Ok(found) = self.reader.read(blob).await {
-            return Some(found);
+    pub(crate) async fn find(&self, blob: BlobRef, others: Vec<PeerAddress>) -> Option<Blob> {
+        let mut reading = pin!(self.reader.read(blob));
+        match tokio::time::timeout(OWN_DISK_HEAD_START, &mut reading).await {
+            Ok(Ok(found)) => Some(found),
+            Ok(Err(_)) => self.find_elsewhere(blob, others).await,
+            Err(_) => tokio::select! {
+                Ok(found) = reading => Some(found),
+                Some(found) = self.find_elsewhere(blob, others) => Some(found),
+                else => None,
+            },
         }
+    }
+
+    async fn find_elsewhere(&self, blob: BlobRef, mut others: Vec<PeerAddress>) -> Option<Blob> {
         others.sort_by_cached_key(|(node, _)| *self.line(*node, Direction::Read).pace.lock());
         for from in others {
             if let BlobFetchResult::Found(found) = self.fetch(from, blob).await {

@@ -103,6 +103,17 @@ async fn new_node_joins_beside_a_member_that_it_cannot_reach() {
 
 #[tokio::test]
 #[ignore = "slow: CI runs it"]
+async fn node_with_a_hung_disk_serves_its_clients_and_stops() {
+    let Some(mut lab) = Lab::start_all(Security::Encrypted).await else { return };
+    syncs_take(&lab, 600).await;
+    let line = "timeout 60 flockwork run -- echo hi && timeout 60 flockwork logs -f last";
+    assert_eq!(lab.hosts.run(3, line).await.success(), "hi\nhi\n");
+    lab.hosts.stop(3).await;
+    lab.hosts.logged(3, "a write to the data directory does not finish").await;
+}
+
+#[tokio::test]
+#[ignore = "slow: CI runs it"]
 async fn no_node_loses_its_duties_in_a_large_upload_over_10_mbit() {
     let Some(lab) = Lab::start_all(Security::Encrypted).await else { return };
     for host in 0..HOSTS {
