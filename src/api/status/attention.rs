@@ -4,7 +4,7 @@
 //! - Jobs with the same problem share one entry.
 //! - All functions here are pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -138,7 +138,7 @@ fn of_nodes(snapshot: &Snapshot, assessment: &Assessment) -> Vec<AttentionView> 
             }
             let away = span(snapshot.now.wall.since(since(member, snapshot)));
             let lacks_path = reports.values().any(|report| report.defects.without_path.contains(&member.info.node));
-            let (advice, command) = if lacks_path {
+            let (advice, command) = if lacks_path && majority_in_reach(&snapshot.view) {
                 ("It runs, but no connection carries its records.", "flockwork nodes -o wide".to_owned())
             } else if may_be_cut_off(member.info.node, snapshot) {
                 let advice = "This node may be the one that is cut off. Forget a node only if you know that it is off.";
@@ -199,9 +199,12 @@ fn of_nodes(snapshot: &Snapshot, assessment: &Assessment) -> Vec<AttentionView> 
         let entry = about(AttentionKind::Quarantined, None, text, "flockwork debug");
         entries.push(AttentionView { count: Some(count), job: first.job, ..entry });
     }
-    if reports.values().any(|report| !report.defects.relayed.is_empty()) {
-        let text = "Some nodes cannot connect directly, so others relay their traffic. Check routes and firewalls.";
-        entries.push(about(AttentionKind::Warning, None, text.to_owned(), "flockwork debug"));
+    let ends = reports.iter().flat_map(|(node, report)| report.defects.relayed.keys().map(move |other| (node, other)));
+    let relayed: BTreeSet<_> = ends.map(|(node, other)| (*node.min(other), *node.max(other))).collect();
+    for (one, other) in relayed {
+        let (one, other) = (names.of(one), names.of(other));
+        let text = format!("{one} and {other} talk only through a relay. Check their routes and firewalls.");
+        entries.push(about(AttentionKind::Warning, None, text, "flockwork debug"));
     }
     if verdict.state == ClusterState::Stuck && !reports.keys().any(is_stalled) {
         let text = format!("Jobs may wait until this is repaired: {}", verdict.reason);

@@ -89,6 +89,8 @@ impl Convergence {
                 None => "-".to_owned(),
             };
             let mut row = if is_compact {
+                let is_read_only = member.state == "alive" && member.status == "readonly";
+                let state = if is_read_only { printer.paint(&member.status, Tone::Busy) } else { state };
                 vec![name, state, age(member.since), ring]
             } else {
                 let (generation, incarnation) = (member.generation.to_string(), member.incarnation.to_string());

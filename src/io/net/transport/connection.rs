@@ -139,7 +139,9 @@ pub(super) enum HandshakeError {
     Ciphertext,
     #[error("no `Hello` arrived in time")]
     Silent,
-    #[error("the connection was closed before a `Hello` arrived: the node is ending, or only one side uses --insecure")]
+    #[error(
+        "the connection was closed before a `Hello` arrived: the node is ending, packets are lost, or only one side uses --insecure"
+    )]
     ClosedEarly,
     /// The connection could not be opened.
     #[error("{0}")]

@@ -308,6 +308,9 @@ impl Link {
         if std::mem::replace(&mut self.hub, hub) == hub {
             return;
         }
+        if hub.is_none() && !self.connections.is_empty() {
+            info!(node = %self.peer.node, "the link to a member is direct again");
+        }
         self.detour.reset();
         let relayed = &mut self.shared.directory.lock().relayed;
         match hub {
