@@ -109,4 +109,8 @@ pub struct LaterAttempt {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub transfer: Option<(u64, Option<Transfer>)>,
+    /// The program has ended after a checkpoint, perhaps in the middle of a write. See [`file_layers`](crate::file_layers).
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub was_interrupted: bool,
 }

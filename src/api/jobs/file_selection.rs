@@ -6,7 +6,8 @@ use std::sync::Arc;
 use flockwork_executor::FileStore;
 use flockwork_model::attempt::Attempt;
 use flockwork_model::blob::BlobRef;
-use flockwork_model::file::{FileContent, FileRef, Tree};
+use flockwork_model::file::{FileContent, FileRef, Tree, listed};
+use flockwork_model::file_layers::Leftovers;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::report::StoredCheckpoint;
@@ -60,6 +61,22 @@ impl Selection {
         }
     }
 
+    /// Returns the files with notes about the leftovers of interrupted attempts, which takes further reads.
+    pub(super) async fn explained_files_of(self, app: &App, job: &Job) -> Result<Selected, ApiError> {
+        let (mut selected, layers) = (self.files_of(app, job).await?, job.left_files());
+        if matches!(self, Self::Left) && !layers.leftovers.is_empty() {
+            let (finished, replaced) = app.answer(app.files().combined(layers.finished)).await?;
+            selected.replaced = replaced;
+            for leftovers in layers.leftovers {
+                // The files that count must stay readable if leftovers are out of reach.
+                if let Ok(Some(left)) = app.answer(app.files().contents(leftovers.directory)).await {
+                    selected.notes.extend(notes_of_leftovers(leftovers, &left, &finished));
+                }
+            }
+        }
+        Ok(selected)
+    }
+
     pub(crate) async fn files_of(self, app: &App, job: &Job) -> Result<Selected, ApiError> {
         super::removal::refuse_removed(job)?;
         let (layers, notes) = match self {
@@ -77,7 +94,10 @@ impl Selection {
                 for layer in attempt.file_layers().filter(|_| attempt.is_live()).collect::<Vec<_>>() {
                     app.files().hold(layer, Purpose::DOWNLOAD).await?;
                 }
-                (attempt.file_layers().collect(), gaps(&[attempt]))
+                (
+                    attempt.file_layers().collect(),
+                    gap(attempt).filter(|_| attempt.files.is_none()).into_iter().collect(),
+                )
             }
             Self::Running => live_layers(app, job).await?,
             Self::Checkpoint => {
@@ -89,8 +109,28 @@ impl Selection {
     }
 }
 
+fn notes_of_leftovers(leftovers: Leftovers, left: &Contents, finished: &Contents) -> Vec<String> {
+    let (mut taken, mut left_out) = (Vec::new(), Vec::new());
+    for (path, file) in left.named_files() {
+        match finished.tree.files.get(path) {
+            Some(counted) if counted.id == file.id => {}
+            None if leftovers.fills_gaps => taken.push(path),
+            Some(_) | None => left_out.push(path),
+        }
+    }
+    let number = leftovers.attempt_number;
+    let list = |paths: Vec<&String>| listed(paths.iter().map(|path| format!("`{path}`")), paths.len());
+    let taken = list(taken).map(|paths| format!("attempt {number} was interrupted, and may not have finished {paths}"));
+    let left_out = list(left_out).map(|paths| {
+        format!("attempt {number} was interrupted, so only `--attempt {number}` copies its last version of {paths}")
+    });
+    taken.into_iter().chain(left_out).collect()
+}
+
 fn gaps_of_job(job: &Job) -> Vec<String> {
-    let mut notes = gaps(&job.continued_attempts(job.attempt_with_files()));
+    let (attempts, finished) = (job.continued_attempts(job.attempt_with_files()), job.left_files().finished);
+    let lacks_end = |attempt: &&Attempt| attempt.files.is_none_or(|files| !finished.contains(&files));
+    let mut notes: Vec<String> = attempts.into_iter().filter(lacks_end).filter_map(gap).collect();
     if job.spec().resumed_work().is_some_and(|work| work.lacks_files) {
         notes.push("some files of the job that it resumed are missing, or older than the checkpoint".to_owned());
     }
@@ -103,9 +143,9 @@ fn gaps_of_job(job: &Job) -> Vec<String> {
     notes
 }
 
-fn gaps(attempts: &[&Attempt]) -> Vec<String> {
-    let numbers = attempts.iter().filter(|attempt| attempt.lacks_files()).map(|attempt| attempt.claim.number);
-    numbers.map(|number| format!("some files of attempt {number} are missing, or older than its checkpoint")).collect()
+fn gap(attempt: &Attempt) -> Option<String> {
+    let number = attempt.claim.number;
+    attempt.lacks_files().then(|| format!("some files of attempt {number} are missing, or older than its checkpoint"))
 }
 
 /// Live files and checkpoints are for the submitter and for administrators.

@@ -126,7 +126,7 @@ pub(crate) async fn store_directory(
 /// List the files of a job
 ///
 /// The job has left them according to `files_out`. Any node can read them, also after the node that ran the job has gone.
-/// The files of the last attempt lie over those of the attempts that it continued.
+/// The files of the last attempt lie over the finished files of the attempts that it continued.
 ///
 /// Only the submitter and administrators may use `running` and `checkpoint`. `GET /v1/files/{id}` reads those files, and
 /// `GET /v1/jobs/{id}/checkpoint` a checkpoint that is no directory.
@@ -146,7 +146,7 @@ pub(crate) async fn list(
     query.finish()?;
     let record = app.job(prefix).await?.record;
     super::flows::refuse_flow(&record, "files")?;
-    let Selected { contents, replaced, notes } = selection.files_of(&app, &record).await?;
+    let Selected { contents, replaced, notes } = selection.explained_files_of(&app, &record).await?;
     let is_large = contents.needs_shards();
     let respond = move || {
         let view = |(path, file): (&String, &FileRef)| FileView {

@@ -11,6 +11,7 @@
 //!   [`STALL_TIMEOUT`], the client asks it whether it is alive.
 
 pub(super) mod answers;
+mod deleted_files;
 pub(super) mod job_status;
 pub(super) mod jobs;
 mod known_nodes;

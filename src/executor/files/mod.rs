@@ -182,7 +182,7 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
     };
     let fetched =
         progress::report(core, start.key, &bytes, |bytes| Transfer::Fetching { bytes }, Box::pin(fetching)).await;
-    if fetched.is_ok() && spec.has_input_files() && pod.continues {
+    if fetched.is_ok() && spec.has_input_files() {
         pod.outputs.note_inputs(work_dir.own(), spec).await;
     }
     if let Err(end) = fetched {

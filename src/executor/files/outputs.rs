@@ -83,10 +83,20 @@ impl From<RequestError> for NotStored {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Occasion {
     WhileRunning,
-    /// A job that has failed usually lacks its files, and its exit code says more than a note about them.
     AtEnd {
+        /// A job that has failed usually lacks its files, and its exit code says more than a note about them.
         expects_all: bool,
+        /// Whether unchanged inputs count as outputs. After a failure they would pass for its results.
+        keeps_inputs: bool,
     },
+}
+
+impl Occasion {
+    /// The version of the input at `path` that is no output. It must not replace a file of an earlier attempt either.
+    pub(super) fn skipped_input(self, pod: &Pod, path: &str) -> Option<Stamp> {
+        let skips_inputs = pod.continues || matches!(self, Self::AtEnd { keeps_inputs: false, .. });
+        pod.outputs.inputs.get().filter(|_| skips_inputs)?.get(path).copied()
+    }
 }
 
 /// Tells two versions of a file apart: its inode, its size, and its time of modification.
@@ -124,7 +134,7 @@ struct KnownFile {
 #[derive(Debug, Default)]
 pub(crate) struct PodOutputs {
     known: Mutex<BTreeMap<String, KnownFile>>,
-    /// The inputs that match `files_out`, if the pod continues an earlier attempt. They must not replace its newer files.
+    /// The inputs that match `files_out`, as they were before the start.
     pub(crate) inputs: OnceLock<BTreeMap<String, Stamp>>,
     large_file_turn: tokio::sync::Mutex<()>,
 }
@@ -139,7 +149,9 @@ impl PodOutputs {
         let stamps = with_rights_of(None, move || {
             let found = find_outputs(&dir, &View::OfNode, &patterns, &CancellationToken::new())?;
             let stamped = |(path, _): (String, Links)| dir.join(&path).metadata().map(|it| (path, Stamp::of(&it)));
-            std::thread::sleep(STAMP_TICK);
+            if !found.files.is_empty() {
+                std::thread::sleep(STAMP_TICK);
+            }
             found.files.into_iter().map(stamped).collect()
         });
         let _ = self.inputs.set(stamps.await.unwrap_or_default());
@@ -193,7 +205,8 @@ impl Collected {
         occasion: Occasion,
         purpose: Purpose,
     ) -> Result<Self, NotStored> {
-        let unmatched = found.note_of_unmatched().filter(|_| occasion == Occasion::AtEnd { expects_all: true });
+        let unmatched =
+            found.note_of_unmatched().filter(|_| matches!(occasion, Occasion::AtEnd { expects_all: true, .. }));
         let mut notes: Vec<String> = unmatched.into_iter().chain(found.note_of_left_out()).collect();
         match found.bad_name {
             Some(reason) if occasion != Occasion::WhileRunning => return Err(NotStored::lasting(reason)),
@@ -348,7 +361,7 @@ async fn store_file(
     purpose: Purpose,
 ) -> Result<Option<KnownFile>, NotStored> {
     let (known, is_running) = (pod.outputs.known.lock().get(path).copied(), occasion == Occasion::WhileRunning);
-    let input = pod.outputs.inputs.get().and_then(|inputs| inputs.get(path).copied());
+    let input = occasion.skipped_input(pod, path);
     let (opener, name) = (Opener::new(pod, dir), path.to_owned());
     let open = move || {
         let Some((file, found)) = opener.open(&name, links, input)? else { return Ok(Opened::NoOutput) };

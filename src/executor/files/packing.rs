@@ -47,7 +47,7 @@ pub(super) async fn store_small(
 ) -> Result<Vec<(String, Links)>, NotStored> {
     files.sort_unstable_by(|one, other| one.0.cmp(&other.0));
     let with_stamp = |(path, links): (String, Links)| {
-        let stamp = pod.outputs.inputs.get().and_then(|inputs| inputs.get(&path).copied());
+        let stamp = occasion.skipped_input(pod, &path);
         (path, links, stamp)
     };
     let unread = files.into_iter().map(with_stamp).collect::<Vec<_>>().into_iter();

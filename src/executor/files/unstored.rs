@@ -54,6 +54,9 @@ struct Manifest {
     /// The ids of the pod's user, group and further groups.
     user: Option<(u32, u32, Vec<u32>)>,
     inputs: BTreeMap<String, Stamp>,
+    /// Whether the pod has begun without a checkpoint. Version 0.4.0 lists no `inputs` for such a pod.
+    #[serde(default)]
+    is_first: bool,
     /// A rank above 0 can pass its files only to a running rank 0.
     is_follower: bool,
 }
@@ -80,6 +83,7 @@ impl Manifest {
             cwd: pod.facts.cwd.get().cloned().unwrap_or_default(),
             user: pod.sandbox.rights().map(Rights::to_ids),
             inputs: pod.outputs.inputs.get().cloned().unwrap_or_default(),
+            is_first: !pod.continues,
             is_follower: pod.rank.as_ref().is_some_and(|rank| rank.start.number > 0),
         }
     }
@@ -247,7 +251,7 @@ pub(super) fn reopen(core: &Core, key: AttemptKey) -> Option<Pod> {
 }
 
 fn pod_of(core: &Core, dir: PathBuf, manifest: Manifest, stage: Stage) -> (Pod, PodStart) {
-    let (rights, Manifest { key, spec, cwd, inputs, .. }) = (manifest.rights(), manifest);
+    let (rights, Manifest { key, spec, cwd, inputs, is_first, .. }) = (manifest.rights(), manifest);
     let (node, logs, limit) = (key.claim.actor.node, core.layout.attempt(key), core.config.log_limit_bytes);
     // The files of a log that was never closed may lack what the record has.
     let log = (stage != Stage::Running).then(|| AttemptLog::open_ended(logs.clone(), limit).ok()).flatten();
@@ -267,6 +271,7 @@ fn pod_of(core: &Core, dir: PathBuf, manifest: Manifest, stage: Stage) -> (Pod, 
     let (session, token) = core.pod_api.open_session(key, None);
     let mut pod = Pod::new(&start, session, token, log, None);
     pod.is_recovered = true;
+    pod.continues = !is_first && !inputs.is_empty();
     (pod.facts.cwd, pod.outputs.inputs) = (cwd.into(), inputs.into());
     rights.into_iter().for_each(|rights| pod.sandbox.set_user(rights));
     pod.keep_work_dir(WorkDir::kept(dir));

@@ -57,6 +57,7 @@ use tokio_util::task::TaskTracker;
 use crate::PodEvents;
 use flockwork_io::clock;
 use flockwork_model::blob::{Blob, MAX_CHECKPOINT_BYTES, MAX_RESULT_BYTES};
+use flockwork_model::file_layers::GraceUse;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::pod::{PodEvent, PodReport, RankStart, Rejected};
 use flockwork_model::report::{MAX_MESSAGE_BYTES, MIN_PROGRESS_INTERVAL, Progress};
@@ -277,6 +278,7 @@ impl PodApi {
             checkpoint_hook: OnceLock::new(),
             saves: saves::Saves::default(),
             stopping: CancellationToken::new(),
+            grace_use: Mutex::default(),
             activity: Mutex::new(PodActivity {
                 is_open: true,
                 last_report_at: Instant::now(),
@@ -330,6 +332,7 @@ pub(crate) struct PodSession {
     pub(crate) saves: saves::Saves,
     /// Cancelled when the grace period of the pod begins.
     pub(crate) stopping: CancellationToken,
+    pub(crate) grace_use: Mutex<GraceUse>,
 }
 
 /// The activity of a pod, as its requests to the node show it.
@@ -509,6 +512,7 @@ impl PodSession {
         let _waiting = self.begin_wait()?;
         if let Some(hook) = self.checkpoint_hook.get().filter(|_| result.is_none()) {
             hook.await_files(self.key, &self.stopping).await;
+            self.grace_use.lock().saved_checkpoint = self.stopping.is_cancelled();
         }
         let saves = result.is_none().then(|| self.saves.begin_report(self.key.claim));
         let serial = {

@@ -9,6 +9,7 @@
 //! - If a failed job wrote a checkpoint to a file that is not saved, the note says how to save it.
 
 use flockwork_model::attempt::{Exit, NOTE_PREFIX};
+use flockwork_model::file_layers::DELETED_FILES_HINT;
 use flockwork_model::pod::PodEnd;
 
 /// Facts about the end of an attempt, besides the exit of its pod.
@@ -73,7 +74,7 @@ impl Circumstances {
             self.lost_files,
             displaced,
             self.killed_processes.map(|names| format!("{prefix}killed processes that it left running: {names}")),
-            deleted.map(|what| format!("{what}: `--out PATTERN` keeps files")),
+            deleted.map(|what| format!("{what}: {DELETED_FILES_HINT}")),
             self.wrote_checkpoint.then(|| unsaved.to_owned()),
         ];
         (end, remarks.into_iter().flatten().chain(self.unkept_files).collect::<Vec<_>>().join("; "))

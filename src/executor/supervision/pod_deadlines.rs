@@ -96,6 +96,7 @@ impl<'a> PodDeadlines<'a> {
         if self.cause.is_some() {
             until(self.deadline).await;
             self.deadline = None;
+            self.session.grace_use.lock().was_killed = true;
             return StopStep::Kill;
         }
         let cause = tokio::select! {

@@ -18,6 +18,7 @@ use crate::files::unstored::{self, Stage};
 use crate::pod::Pod;
 use flockwork_io::log::warn;
 use flockwork_model::attempt::Exit;
+use flockwork_model::file_layers::is_interruption;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::pod::{PodEnd, PodEvent};
 use flockwork_model::stored::{Purpose, Save, SaveKind, Transfer};
@@ -64,6 +65,9 @@ pub(super) async fn store_files(
     end: &PodEnd,
     stage: Stage,
 ) -> Result<StoredFiles, String> {
+    if has_checkpoint_files(pod) && was_interrupted(pod, end) {
+        core.registry.report(PodEvent::Interrupted { key });
+    }
     let storing = &core.storing;
     let try_once = async || {
         let bytes = Arc::default();
@@ -115,6 +119,24 @@ pub(super) async fn store_files(
     ))
 }
 
+fn has_checkpoint_files(pod: &Pod) -> bool {
+    pod.session.has_sent_checkpoint() && !pod.spec().files_out.is_empty()
+}
+
+fn was_interrupted(pod: &Pod, end: &PodEnd) -> bool {
+    is_interruption(end, *pod.session.grace_use.lock())
+}
+
+/// Whether the files of this end can be those of a success: its own, or that of an attempt which continues it.
+fn may_lead_to_success(pod: &Pod, end: &PodEnd) -> bool {
+    let hands_on = if pod.is_recovered {
+        matches!(end, PodEnd::Stopped(_))
+    } else {
+        has_checkpoint_files(pod) && (matches!(end, PodEnd::Stopped(_)) || !was_interrupted(pod, end))
+    };
+    hands_on || *end == PodEnd::Exited(Exit::Code(0))
+}
+
 async fn keep_directory(pod: &Arc<Pod>, key: AttemptKey, stage: Stage) {
     let pod = Arc::clone(pod);
     let keep = move || {
@@ -145,13 +167,13 @@ async fn try_to_store(
     let store = store.for_purpose(purpose, Arc::clone(bytes)).unwrap_or(store);
     let others_may_have_files = pod.continues || pod.rank.as_ref().is_some_and(|rank| rank.may_lack_files());
     let expects_all = *end == PodEnd::Exited(Exit::Code(0)) && !others_may_have_files;
-    let mut collected = Collected::of_pod(&*store, pod, Occasion::AtEnd { expects_all }, purpose).await?;
+    let occasion = Occasion::AtEnd { expects_all, keeps_inputs: may_lead_to_success(pod, end) };
+    let mut collected = Collected::of_pod(&*store, pod, occasion, purpose).await?;
     collected.add_result_and_log(&*store, pod).await?;
     if let Some((rank, cluster)) = pod.rank.as_ref().zip(cluster) {
         rank.add_left_files(&mut collected, &**cluster).await?;
     }
-    let replaces_files = pod.session.has_sent_checkpoint() && !pod.spec().files_out.is_empty();
-    if collected.contents.tree.entries() == 0 && !replaces_files {
+    if collected.contents.tree.entries() == 0 && !has_checkpoint_files(pod) {
         return Ok(StoredFiles { directory: None, notes: collected.notes });
     }
     collected.store(&*store).await

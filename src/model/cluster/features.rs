@@ -28,6 +28,10 @@ pub const HOLDS_LEVEL: u16 = 3;
 #[doc(hidden)]
 pub const STORAGE_LEVEL: u16 = 3;
 
+/// The lowest feature level of nodes that keep the checkpoint's files of an [interrupted](crate::file_layers) attempt.
+#[doc(hidden)]
+pub const LEFTOVERS_LEVEL: u16 = 4;
+
 /// The lowest feature level of nodes that know `!=` in `require`.
 #[doc(hidden)]
 pub const EXCLUSION_LEVEL: u16 = 3;

@@ -83,6 +83,8 @@ pub enum PodEvent {
     Saved { key: AttemptKey, save: Save },
     /// A long transfer goes on, or has ended.
     Transfer { key: AttemptKey, transfer: Option<Transfer> },
+    /// The program has ended after a checkpoint, and may have left half-written files.
+    Interrupted { key: AttemptKey },
     /// The pod has failed for lack of memory.
     OutOfMemory { key: AttemptKey },
     /// The processes have ended, and their files cannot be stored yet. The reason is for people.

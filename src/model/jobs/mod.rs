@@ -6,6 +6,7 @@ pub mod dependency;
 pub(super) mod driver;
 pub mod end_cause;
 pub mod export;
+pub mod file_layers;
 pub mod flow;
 #[doc(hidden)]
 pub mod headline;

@@ -4,6 +4,7 @@ mod checkpoints;
 mod ends;
 mod kept_work;
 mod large_trees;
+mod leftovers;
 mod node_caches;
 mod projects;
 pub mod space;

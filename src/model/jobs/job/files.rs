@@ -41,7 +41,7 @@ impl Job {
             .chain(inputs)
             .chain(resumed)
             .chain(checkpoint.map(|stored| stored.content))
-            .chain(self.attempts.values().flat_map(|attempt| attempt.file_layers()))
+            .chain(self.attempts.values().flat_map(|attempt| attempt.kept_directories()))
             .chain(unmerged.filter_map(|rank| rank.files))
     }
 

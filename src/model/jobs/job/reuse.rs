@@ -107,8 +107,8 @@ impl Job {
         let mut attempt = Attempt { result: self.result().map(|(_, result)| result), ..shown.clone() };
         attempt.claim.queue_fence = None;
         if shown.later().continues.is_some() {
-            let earlier = self.continued_attempts(Some(shown)).into_iter().skip(1).rev().flat_map(Attempt::file_layers);
-            attempt.update_later(|later| (later.continues, later.reused_files) = (None, earlier.collect()));
+            let earlier = self.file_layers_up_to(self.continued_attempts(Some(shown)).get(1).copied());
+            attempt.update_later(|later| (later.continues, later.reused_files) = (None, earlier));
         }
         let reuse = Reuse { claim: *claim, origin, origin_task, source: self.id, holder };
         Some(EqualJob { key, reuse, attempt })

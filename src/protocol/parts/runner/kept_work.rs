@@ -1,11 +1,12 @@
 //! `Runner` records what the executor says about the files of its attempts, also for attempts from before a restart.
 
-use flockwork_model::attempt::{AttemptOutcome, Phase};
+use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
 use flockwork_model::end_cause::EndCause;
-use flockwork_model::features::{STORAGE_LEVEL, lowest_level_of_all};
+use flockwork_model::features::{LEFTOVERS_LEVEL, STORAGE_LEVEL, lowest_level_of_all};
 use flockwork_model::file::FileRef;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::old_reasons::STOPPING_PREFIX;
+use flockwork_model::round::RankPhase;
 use flockwork_model::saved_work::CheckpointFiles;
 use flockwork_model::stored::{Save, SaveKind, Transfer};
 use flockwork_model::time::Now;
@@ -19,6 +20,15 @@ impl Runner {
     pub(super) fn handle_recovering_pod(&mut self, now: Now, key: AttemptKey) {
         self.pods.start(now.moment, key, None, false);
         self.pods.stop(key.claim, EndCause::NodeLost, EndCause::NodeStop.reason());
+    }
+
+    /// A program that asks to begin again has chosen the moment of its end.
+    pub(super) fn handle_interrupted_pod(&self, base: &mut Base, now: Now, key: AttemptKey) {
+        if self.pods.get(key.claim).is_some_and(|pod| pod.cause != Some(EndCause::Requeue))
+            && self.follower_number(base, key).is_none()
+        {
+            note_interruption(base, now, key);
+        }
     }
 
     pub(super) fn note_transfer(&self, base: &mut Base, now: Now, key: AttemptKey, transfer: Option<Transfer>) {
@@ -48,6 +58,24 @@ impl Runner {
                     });
                 }
             }
+        });
+    }
+}
+
+/// The directory of rank 0 also has the files of the other ranks, so their failure interrupts the attempt.
+pub(super) fn note_failed_ranks(base: &mut Base, now: Now, key: AttemptKey) {
+    let Some(record) = base.replica.records().get(key.job).map(|held| held.record()) else { return };
+    let Some(round) = record.round(key.claim) else { return };
+    let mut ends = round.followers().iter().filter_map(|rank| rank.end.as_ref());
+    if ends.any(|end| end.phase == RankPhase::Failed && end.exit != Some(Exit::TimedOut)) {
+        note_interruption(base, now, key);
+    }
+}
+
+fn note_interruption(base: &mut Base, now: Now, key: AttemptKey) {
+    if lowest_level_of_all(base.cluster.view()) >= LEFTOVERS_LEVEL {
+        base.replica.write(&base.cluster, now, key.job, |record, dot| {
+            record.update_attempt(dot, key.claim, |later| later.was_interrupted = later.checkpoint_files.is_some());
         });
     }
 }

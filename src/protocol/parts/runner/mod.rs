@@ -63,6 +63,7 @@ impl Runner {
                 }
             }
             PodEvent::Recovering { key } => self.handle_recovering_pod(now, key),
+            PodEvent::Interrupted { key } => self.handle_interrupted_pod(base, now, key),
             PodEvent::OutOfMemory { key } => {
                 if let Some(pod) = self.pods.get_mut(key.claim) {
                     pod.cause.get_or_insert(EndCause::OutOfMemory);

@@ -17,6 +17,7 @@ use flockwork_model::time::{Now, Timestamp};
 
 use super::Runner;
 use super::ends::{EndedPod, attempt_outcome, would_fail_cut_off};
+use super::kept_work::note_failed_ranks;
 use super::ranks::conclude_attempt;
 use crate::effect::{Effect, OutputTails, PodArtifacts, PodReport, Rejected};
 use crate::parts::base::Base;
@@ -142,6 +143,9 @@ impl Runner {
         left: PodArtifacts,
     ) {
         let PodArtifacts { progress, mut result, tails: mut contents, usage, files, mut remark } = left;
+        if files.is_some() {
+            note_failed_ranks(base, now, key);
+        }
         let (has_output, has_space) = (!contents.references(None).is_empty(), base.replica.may_store_blob(key.job, 0));
         if !has_space {
             contents = OutputTails::default();

@@ -1,0 +1,43 @@
+//! `DeletedFilesWatch` warns a user who waits for an array whose tasks lose their files for lack of `--out`.
+
+use std::sync::Once;
+
+use flockwork_model::file_layers::DELETED_FILES_HINT;
+
+use super::answers::{Job, JobsPage};
+use super::{Client, Request};
+use crate::output::render::{note, printable};
+
+/// The number of tasks that one check reads.
+const SAMPLE_SIZE: u32 = 32;
+
+/// A command warns once, also if it waits for many arrays.
+static WARNING: Once = Once::new();
+
+/// Checks at the first success, whenever the successes have doubled, and at the end. So a large array costs few requests.
+#[derive(Debug, Default)]
+pub(super) struct DeletedFilesWatch {
+    checked_successes: u32,
+}
+
+impl DeletedFilesWatch {
+    pub(super) async fn check(&mut self, client: &Client, array: &Job) {
+        let successes = array.tasks.as_ref().map_or(0, |tasks| tasks.succeeded);
+        let is_due = successes > self.checked_successes
+            && (successes / 2 >= self.checked_successes || array.state.is_terminal());
+        if !is_due || array.spec.get("files_out").is_some() || WARNING.is_completed() {
+            return;
+        }
+        self.checked_successes = successes;
+        let list =
+            Request::get("/v1/jobs").query("array", &array.id).query("state", "succeeded").query("limit", SAMPLE_SIZE);
+        // A failed check must not end the wait.
+        let Ok(page) = client.read::<JobsPage<Job>>(&list).await else { return };
+        for task in &page.jobs {
+            let remark = task.representative_attempt().and_then(|attempt| attempt.remark.as_deref());
+            if let Some(remark) = remark.filter(|remark| remark.contains(DELETED_FILES_HINT)) {
+                WARNING.call_once(|| note(&format!("warning: {}: {}", task.short_id(), printable(remark))));
+            }
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Decides which stored directories make up the files of a job, for all readers.
+//!
+//! - Each attempt stores only its own files: at each checkpoint, and at its end.
+//! - The files at the end of an interrupted or lost attempt are *leftovers*: they may be half written.
+//! - An attempt hands on the files of its end, or those of its last checkpoint if it has leftovers.
+//! - The last attempt lays the files of its end on top, also after a failure, unless it was lost.
+//! - Leftovers lie below all other files if their attempt is the last one, or if its checkpoint lacks files.
+//!
+//! Readers combine the layers. So files count also if a restarted node stores them after the next attempt has begun.
+
+#[cfg(test)]
+mod sequences;
+#[cfg(test)]
+mod tests;
+
+use crate::attempt::{Attempt, Exit, Phase};
+use crate::file::FileRef;
+use crate::id::Dot;
+use crate::job::Job;
+use crate::pod::PodEnd;
+
+/// Ends the note of an attempt whose files were deleted, because its job has no `files_out`.
+pub const DELETED_FILES_HINT: &str = "`--out PATTERN` keeps files";
+
+/// How a pod has used the grace period of its stop.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct GraceUse {
+    pub saved_checkpoint: bool,
+    pub was_killed: bool,
+}
+
+/// Whether a program may have ended in the middle of a write.
+///
+/// A program without a handler for SIGTERM also ends within its grace period, so that alone proves nothing.
+pub fn is_interruption(end: &PodEnd, grace: GraceUse) -> bool {
+    let has_exited_well = matches!(end, PodEnd::Exited(Exit::Code(0)) | PodEnd::Stopped(Exit::Code(0)));
+    let was_killed = grace.was_killed || matches!(end, PodEnd::KilledByGuard | PodEnd::Stopped(Exit::KILLED));
+    was_killed || !(has_exited_well || grace.saved_checkpoint)
+}
+
+/// The directory at the end of an interrupted or lost attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Leftovers {
+    pub attempt_number: u32,
+    pub directory: FileRef,
+    /// Whether the job has these files at the paths at which it has no others.
+    pub fills_gaps: bool,
+}
+
+/// The directories of the attempts that count, each list with the oldest first.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FileLayers {
+    pub finished: Vec<FileRef>,
+    pub leftovers: Vec<Leftovers>,
+}
+
+impl FileLayers {
+    /// The directories that a reader lays over each other, the lowest first.
+    pub fn stacked(&self) -> Vec<FileRef> {
+        let lowest = self.leftovers.iter().filter(|left| left.fills_gaps).map(|left| left.directory);
+        lowest.chain(self.finished.iter().copied()).collect()
+    }
+
+    fn add(&mut self, attempt: &Attempt, is_last: bool) {
+        let ends_on_top = is_last && attempt.phase() != Phase::Lost;
+        let Some(directory) = attempt.leftovers().filter(|_| !ends_on_top) else {
+            return self.finished.extend(attempt.file_layers());
+        };
+        self.finished.extend(attempt.checkpoint_directory());
+        let fills_gaps = is_last || attempt.later().checkpoint_files.is_none_or(|files| files.is_behind);
+        self.leftovers.push(Leftovers { attempt_number: attempt.claim.number, directory, fills_gaps });
+    }
+}
+
+impl Attempt {
+    /// Version 0.4.0 marks no attempt as interrupted, and keeps the directory of the checkpoint only for a lost one.
+    fn leftovers(&self) -> Option<FileRef> {
+        self.files.filter(|_| self.later().was_interrupted || self.phase() == Phase::Lost)
+    }
+
+    fn checkpoint_directory(&self) -> Option<FileRef> {
+        self.later().checkpoint_files?.directory
+    }
+
+    fn directories(&self, with_checkpoint: bool) -> impl Iterator<Item = FileRef> + '_ {
+        let at_checkpoint = self.checkpoint_directory().filter(|_| with_checkpoint || self.files.is_none());
+        self.later().reused_files.iter().copied().chain(at_checkpoint).chain(self.files)
+    }
+
+    /// The directories with the newest files of this attempt alone, oldest first.
+    #[doc(hidden)]
+    pub fn file_layers(&self) -> impl Iterator<Item = FileRef> + '_ {
+        // The files that a node finds after its restart lack those of other ranks.
+        self.directories(self.phase() == Phase::Lost)
+    }
+
+    /// The directories that any reader may need.
+    pub(crate) fn kept_directories(&self) -> impl Iterator<Item = FileRef> + '_ {
+        self.directories(self.leftovers().is_some())
+    }
+
+    /// Whether the attempt hands on fewer or older files than it wrote before its last checkpoint.
+    #[doc(hidden)]
+    pub fn lacks_files(&self) -> bool {
+        let hands_on_checkpoint = self.files.is_none() || self.leftovers().is_some();
+        hands_on_checkpoint && self.later().checkpoint_files.is_some_and(|files| files.is_behind)
+    }
+}
+
+impl Job {
+    /// The last attempt whose files count. That is an earlier one if the representative attempt has ended without any.
+    #[doc(hidden)]
+    pub fn attempt_with_files(&self) -> Option<&Attempt> {
+        let has_files = |attempt: &&Attempt| attempt.file_layers().next().is_some();
+        let shown = self.representative_attempt()?;
+        let has_own_end = shown.started_at.is_some() && matches!(shown.phase(), Phase::Succeeded | Phase::Failed);
+        if has_own_end || shown.is_live() || has_files(&shown) {
+            return Some(shown);
+        }
+        self.attempts.values().map(|attempt| &**attempt).filter(has_files).max_by_key(|attempt| attempt.fence())
+    }
+
+    /// The newest attempt whose files are only in a directory on its node.
+    #[doc(hidden)]
+    pub fn attempt_with_unstored_files(&self) -> Option<(Dot, &Attempt)> {
+        let all = self.attempts.iter().map(|(claim, attempt)| (*claim, &**attempt));
+        all.filter(|(_, attempt)| attempt.later().has_unstored_files).max_by_key(|(_, attempt)| attempt.fence())
+    }
+
+    /// Returns `last` and the attempts that it continued, newest first.
+    #[doc(hidden)]
+    pub fn continued_attempts<'a>(&'a self, last: Option<&'a Attempt>) -> Vec<&'a Attempt> {
+        let earlier = |attempt: &&Attempt| self.attempts.get(&attempt.later().continues?).map(|earlier| &**earlier);
+        std::iter::successors(last, earlier).take(self.attempts.len()).collect()
+    }
+
+    fn layers_up_to(&self, newest: Option<&Attempt>, is_last: bool) -> FileLayers {
+        let resumed = self.spec().resumed_work().map(|work| work.files.clone());
+        let mut layers = FileLayers { finished: resumed.unwrap_or_default(), leftovers: Vec::new() };
+        for (age, attempt) in self.continued_attempts(newest).into_iter().enumerate().rev() {
+            layers.add(attempt, is_last && age == 0);
+        }
+        layers
+    }
+
+    /// The directories that `saver` hands on to an attempt or a job that continues from its checkpoint, the lowest first.
+    #[doc(hidden)]
+    pub fn file_layers_up_to(&self, saver: Option<&Attempt>) -> Vec<FileRef> {
+        self.layers_up_to(saver, false).stacked()
+    }
+
+    /// The files that the job has left. A running job has left none.
+    #[doc(hidden)]
+    pub fn left_files(&self) -> FileLayers {
+        match self.attempt_with_files() {
+            Some(attempt) if attempt.is_live() => FileLayers::default(),
+            last => self.layers_up_to(last, true),
+        }
+    }
+
+    /// The directories of [`left_files`](Self::left_files), the lowest first.
+    #[doc(hidden)]
+    pub fn file_layers(&self) -> Vec<FileRef> {
+        self.left_files().stacked()
+    }
+}
