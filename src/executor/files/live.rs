@@ -16,6 +16,7 @@ use crate::Executor;
 use crate::PodEvents;
 use crate::context::Core;
 use crate::pod::Pod;
+use flockwork_io::clock;
 use flockwork_io::log::warn;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::pod::PodEvent;
@@ -57,13 +58,11 @@ impl CheckpointHook {
 
 /// Stores the files of the pod for each of its checkpoints.
 pub(crate) async fn keep_storing(core: &Core, pod: &Pod, key: AttemptKey) -> Infallible {
-    let mut save =
-        pod.session.saves.recorded_files().unwrap_or(Save { series: (key.claim, SaveKind::Files), serial: 0 });
     let (mut checkpoints, mut waiting) = (pod.checkpoints.lock().take(), Vec::new());
     while let Some(checkpoints) = &mut checkpoints
         && checkpoints.recv_many(&mut waiting, usize::MAX).await > 0
     {
-        save.serial += 1;
+        let save = pod.session.saves.next_files(key.claim);
         match Box::pin(store(core, pod, key, Purpose::Save(save))).await {
             Ok(StoredFiles { directory, notes }) => {
                 let is_behind = !checkpoints.is_empty() || !notes.is_empty();
@@ -71,7 +70,13 @@ pub(crate) async fn keep_storing(core: &Core, pod: &Pod, key: AttemptKey) -> Inf
                 pod.session.saves.note_recorded_files(save);
                 waiting.drain(..).for_each(|done| _ = done.send(()));
             }
-            Err(error) => warn!(job = %key.job, error.reason, "a checkpoint lacks the newest files of --out"),
+            Err(error) => {
+                warn!(job = %key.job, error.reason, "a checkpoint lacks the newest files of --out");
+                // After other failures, the next save takes over the pieces.
+                if error.lacks_space {
+                    core.registry.report(PodEvent::SaveAbandoned { key, save });
+                }
+            }
         }
         waiting.clear();
     }
@@ -91,6 +96,18 @@ async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: Purpose) -> Res
         rank.add_live_files(&mut collected, &**cluster, key, wanted_for).await?;
     }
     collected.store(&**store).await
+}
+
+/// Stores the files of a kept directory for a client. They may still not fit, so they get their lease only after a whole save.
+async fn store_unstored(core: &Core, pod: &Pod, key: AttemptKey) -> Result<StoredFiles, NotStored> {
+    // The series of the files has ended with its last serial. The time is above each serial of a checkpoint.
+    let save = Save { series: (key.claim, SaveKind::Checkpoint), serial: clock::wall().unix_ms() };
+    let stored = store(core, pod, key, Purpose::Save(save)).await;
+    let stored = stored.inspect_err(|_| core.registry.report(PodEvent::SaveAbandoned { key, save }))?;
+    if let Some((files, directory)) = core.files.get().zip(stored.directory) {
+        files.hold(directory, Purpose::Upload).await?;
+    }
+    Ok(stored)
 }
 
 impl Executor {
@@ -119,7 +136,7 @@ impl Executor {
                 let core = Arc::clone(&self.core);
                 let kept = tokio::task::spawn_blocking(move || super::unstored::reopen(&core, key)).await;
                 let pod = kept.ok().flatten().ok_or_else(not_running)?;
-                return store(&self.core, &pod, key, purpose).await.map_err(|error| refusal(&error.reason));
+                return store_unstored(&self.core, &pod, key).await.map_err(|error| refusal(&error.reason));
             };
             if !pod.session.has_started() {
                 return Err(not_running());

@@ -54,11 +54,12 @@ pub(crate) struct NotStored {
     pub(crate) reason: String,
     /// Whether a later try would fail too.
     pub(crate) is_lasting: bool,
+    pub(crate) lacks_space: bool,
 }
 
 impl NotStored {
     pub(crate) fn lasting(reason: impl Display) -> Self {
-        Self { reason: reason.to_string(), is_lasting: true }
+        Self { reason: reason.to_string(), is_lasting: true, lacks_space: false }
     }
 
     fn of_file(self, path: &str) -> Self {
@@ -75,7 +76,11 @@ impl From<io::Error> for NotStored {
 impl From<RequestError> for NotStored {
     fn from(error: RequestError) -> Self {
         let passing = [ErrorCode::Full, ErrorCode::Unavailable, ErrorCode::SlowDown, ErrorCode::Internal];
-        Self { is_lasting: !passing.contains(&error.code), reason: error.to_string() }
+        Self {
+            is_lasting: !passing.contains(&error.code),
+            lacks_space: error.code == ErrorCode::Full,
+            reason: error.to_string(),
+        }
     }
 }
 
@@ -375,8 +380,11 @@ async fn store_file(
     let (file, found, content, is_settled) = match with_rights_of(pod.sandbox.rights(), open).await? {
         Opened::NoOutput => return Ok(None),
         Opened::Unchanged => {
-            let gone = || NotStored { reason: "its stored copy is gone".to_owned(), is_lasting: false };
-            return hold_known(store, pod, path, purpose).await?.ok_or_else(gone).map(Some);
+            return match hold_known(store, pod, path, purpose).await? {
+                // The copy went with an abandoned save, and is no longer known.
+                None => Box::pin(store_file(store, pod, dir, (path, links), occasion, purpose)).await,
+                held => Ok(held),
+            };
         }
         Opened::Changed { file, found, content, is_settled } => (file, found, content, is_settled),
     };

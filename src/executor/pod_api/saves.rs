@@ -1,6 +1,7 @@
 //! Numbers the checkpoints of one attempt, and says when the files of the earlier ones may go.
 //!
-//! A checkpoint replaces the one before it when it has all its copies. With fewer, it replaces only those before that one.
+//! - A checkpoint replaces the one before it when it has all its copies. With fewer, it replaces only those before that one.
+//! - An abandoned serial is never used again, because it has ended for good on the pieces that were freed.
 
 use std::sync::OnceLock;
 
@@ -28,18 +29,59 @@ pub(super) struct State {
     files: Option<Save>,
     /// The saves of the last checkpoint that was accepted.
     previous: Vec<Save>,
+    /// The serial of the last try to store the files of `files_out`.
+    #[serde(default)]
+    files_serial: u64,
+    /// The last checkpoint that was abandoned.
+    #[serde(skip)]
+    abandoned: Option<Save>,
+}
+
+/// One request that stores files for the next checkpoint.
+pub(super) struct OpenSave<'a> {
+    saves: &'a Saves,
+    key: AttemptKey,
+    save: Save,
+}
+
+impl OpenSave<'_> {
+    pub(super) fn purpose(&self) -> Purpose {
+        Purpose::Save(self.save)
+    }
+
+    /// Gives up the checkpoint, unless it was reported, or `is_in_use` says that another request is about to report it.
+    pub(super) fn abandon_unless(&self, is_in_use: impl FnOnce() -> bool) {
+        let mut state = self.saves.state.lock();
+        if state.serial == self.save.serial && !is_in_use() {
+            state.serial += 1;
+            state.abandoned = Some(self.save);
+        }
+    }
+}
+
+impl Drop for OpenSave<'_> {
+    /// Each request announces the failure at its own end, because it may have stored pieces after the others.
+    fn drop(&mut self) {
+        let is_abandoned = self.saves.state.lock().abandoned == Some(self.save);
+        if let Some(events) = self.saves.events.get().filter(|_| is_abandoned) {
+            events.send(PodEvent::SaveAbandoned { key: self.key, save: self.save });
+        }
+    }
 }
 
 impl Saves {
-    /// Returns the purpose for the files of the next checkpoint.
-    pub(super) fn purpose(&self, claim: Dot) -> Purpose {
+    pub(super) fn open(&self, key: AttemptKey) -> OpenSave<'_> {
         let mut state = self.state.lock();
         state.has_stored = true;
-        Purpose::Save(Save { series: (claim, SaveKind::Checkpoint), serial: state.serial })
+        OpenSave { saves: self, key, save: Save { series: (key.claim, SaveKind::Checkpoint), serial: state.serial } }
     }
 
-    pub(crate) fn recorded_files(&self) -> Option<Save> {
-        self.state.lock().files
+    /// Returns a new save for the files of `files_out`.
+    pub(crate) fn next_files(&self, claim: Dot) -> Save {
+        let mut state = self.state.lock();
+        // After a restart from version 0.4.0, only the recorded save is known.
+        state.files_serial = state.files_serial.max(state.files.map_or(0, |save| save.serial)) + 1;
+        Save { series: (claim, SaveKind::Files), serial: state.files_serial }
     }
 
     pub(crate) fn note_recorded_files(&self, save: Save) {

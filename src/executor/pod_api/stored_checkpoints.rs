@@ -2,6 +2,7 @@
 //!
 //! - A body streams through the node, which holds only a few pieces in memory.
 //! - The checkpoint is reported after all its pieces are stored. So a failed upload leaves the earlier checkpoint in place.
+//! - A checkpoint without space is abandoned, so that its pieces do not block the next one.
 //! - These uploads can take long, so their memory is separate from that of other reports.
 
 use std::io;
@@ -82,9 +83,21 @@ pub(super) struct StreamedBody {
 }
 
 impl PodSession {
-    /// Stores a body as a file.
+    /// Stores a file of a directory. After a failure other than a lack of space, the client may send only this file again.
     pub(super) async fn store_file(&self, body: StreamedBody) -> Result<FileRef, ErrorResponse> {
-        let StreamedBody { head, mut rest, bytes, is_replaceable } = body;
+        if !body.is_replaceable {
+            return self.store_stream(body, Purpose::Save(Save::last(self.key.claim, SaveKind::Checkpoint))).await;
+        }
+        let save = self.saves.open(self.key);
+        let stored = self.store_stream(body, save.purpose()).await;
+        if stored.as_ref().is_err_and(|error| error.status == StatusCode::INSUFFICIENT_STORAGE) {
+            save.abandon_unless(|| self.upload_slot.available_permits() == 0);
+        }
+        stored
+    }
+
+    async fn store_stream(&self, body: StreamedBody, purpose: Purpose) -> Result<FileRef, ErrorResponse> {
+        let StreamedBody { head, mut rest, bytes, .. } = body;
         if bytes.is_some_and(|bytes| bytes > MAX_FILE_BYTES) {
             return Err(ReportError::TooLarge { what: "checkpoint", limit_bytes: MAX_FILE_BYTES }.into());
         }
@@ -107,8 +120,7 @@ impl PodSession {
         };
         let storing = async move {
             let uploads = &self.shared.uploads;
-            let lasting = Purpose::Save(Save::last(self.key.claim, SaveKind::Checkpoint));
-            let store = uploads.store(if is_replaceable { self.saves.purpose(self.key.claim) } else { lasting })?;
+            let store = uploads.store(purpose)?;
             let _memory = uploads.reserve(self.person.as_deref(), bytes).await;
             let head = stream::iter(head.map(|head| Ok(head.bytes)));
             let content = head.chain(stream::poll_fn(move |context| parts.poll_recv(context)));
@@ -120,13 +132,15 @@ impl PodSession {
 
     /// Saves a large file as the checkpoint.
     pub(super) async fn save_file(&self, body: StreamedBody) -> Result<Receipt, ErrorResponse> {
-        let content = self.store_file(body).await?;
+        let save = self.saves.open(self.key);
+        let content = self.store_stream(body, save.purpose()).await.inspect_err(|_| save.abandon_unless(|| false))?;
         self.save_stored(StoredCheckpoint { content, is_directory: false }).await
     }
 
     /// Saves a directory of stored files as the checkpoint.
     pub(super) async fn save_directory(&self, body: Bytes) -> Result<Receipt, ErrorResponse> {
-        let store = self.shared.uploads.store(self.saves.purpose(self.key.claim))?;
+        let save = self.saves.open(self.key);
+        let store = self.shared.uploads.store(save.purpose())?;
         let read = tokio::task::spawn_blocking(move || serde_json::from_slice(&body));
         let body: DirectoryBody = read.await.map_err(|_| ReportError::Unavailable)?.map_err(|error| {
             let example = r#"{"files": {"PATH": {"id": "…", "size": 5}}}"#;
@@ -134,14 +148,18 @@ impl PodSession {
         })?;
         let checked = body.files.keys().try_for_each(|path| check_path("files", path));
         checked.map_err(|invalid| ErrorResponse::invalid("files", invalid.message))?;
-        let content = store.store_body(body).await?;
+        let content = store.store_body(body).await.inspect_err(|error| {
+            if error.code == ErrorCode::Full {
+                save.abandon_unless(|| false);
+            }
+        })?;
         self.save_stored(StoredCheckpoint { content, is_directory: true }).await
     }
 
     async fn save_stored(&self, stored: StoredCheckpoint) -> Result<Receipt, ErrorResponse> {
         let report = |answer, serial| PodReport::StoredCheckpoint { answer, serial, at: clock::wall(), stored };
         // A directory may name files of the checkpoint before it.
-        let purpose = self.saves.purpose(self.key.claim);
+        let purpose = self.saves.open(self.key).purpose();
         let has_copies = self.shared.uploads.store(purpose)?.hold(stored.content, purpose).await?;
         Ok(self.upload(None, has_copies, report).await?)
     }

@@ -105,10 +105,14 @@ pub(super) async fn store_files(
             Err(next) => error = next,
         }
     }
-    let Some(dir) = pod.facts.cwd.get().filter(|_| !pod.spec().files_out.is_empty()) else { return Err(error.reason) };
+    let Some(dir) = pod.facts.cwd.get().filter(|_| !pod.spec().files_out.is_empty()) else {
+        abandon(core, pod, key);
+        return Err(error.reason);
+    };
     if !storing.closed.is_cancelled() {
         keep_directory(pod, key, Stage::GivenUp).await;
         core.registry.report(PodEvent::StoringGivenUp { key });
+        abandon(core, pod, key);
     }
     warn!(job = %key.job, dir = %dir.display(), error.reason, "files of --out are not stored, and stay on this node");
     Err(format!(
@@ -117,6 +121,13 @@ pub(super) async fn store_files(
         dir.display(),
         error.reason
     ))
+}
+
+/// All ranks share the last save, which has the only copy of the files of the other ranks.
+fn abandon(core: &Core, pod: &Pod, key: AttemptKey) {
+    if pod.rank.is_none() {
+        core.registry.report(PodEvent::SaveAbandoned { key, save: Save::last(key.claim, SaveKind::Files) });
+    }
 }
 
 fn has_checkpoint_files(pod: &Pod) -> bool {

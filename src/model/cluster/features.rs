@@ -32,6 +32,10 @@ pub const STORAGE_LEVEL: u16 = 3;
 #[doc(hidden)]
 pub const LEFTOVERS_LEVEL: u16 = 4;
 
+/// The lowest feature level of nodes that free the pieces of a failed save.
+#[doc(hidden)]
+pub const ABANDONED_SAVES_LEVEL: u16 = 4;
+
 /// The lowest feature level of nodes that know `!=` in `require`.
 #[doc(hidden)]
 pub const EXCLUSION_LEVEL: u16 = 3;

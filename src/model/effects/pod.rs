@@ -81,6 +81,8 @@ pub enum PodEvent {
     CheckpointFiles { key: AttemptKey, directory: Option<FileRef>, is_behind: bool },
     /// A checkpoint is durable, and this save belongs to it.
     Saved { key: AttemptKey, save: Save },
+    /// This save has failed, and the executor will not use its serial again.
+    SaveAbandoned { key: AttemptKey, save: Save },
     /// A long transfer goes on, or has ended.
     Transfer { key: AttemptKey, transfer: Option<Transfer> },
     /// The program has ended after a checkpoint, and may have left half-written files.

@@ -360,6 +360,8 @@ pub enum Message {
     },
     /// Says that this save is durable, so the earlier ones of its series have ended.
     DurableSave { save: Save },
+    /// Says that this save has failed, so it ends for the files to which no record refers.
+    AbandonedSave { save: Save },
     /// Says that these jobs were removed, so their logs must go.
     RemovedJobs {
         #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]

@@ -2,7 +2,7 @@
 //!
 //! | use | recorded as | ends |
 //! |---|---|---|
-//! | an attempt has stored it | a [`Save`] | when the attempt replaces that save, or its job is removed |
+//! | an attempt has stored it | a [`Save`] | when the attempt replaces or abandons that save, or its job is removed |
 //! | a client has uploaded it, or a job keeps it | a write in the record's vector clock | when all members agree |
 //!
 //! A file without uses is *freed*: its record stays as a tombstone, and refers to nothing. Only uses that a node has seen can end,
@@ -34,7 +34,7 @@ pub enum SaveKind {
 pub type Series = (Dot, SaveKind);
 
 /// One version of the checkpoint or of the files of an attempt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Save {
     pub series: Series,
     pub serial: u64,

@@ -11,6 +11,7 @@ use std::time::Duration;
 use flockwork_model::id::{Dot, Generation, NodeId, ObjectId};
 use flockwork_model::job::Version;
 use flockwork_model::sequence_numbers::SequenceNumbers;
+use flockwork_model::stored::Save;
 use flockwork_model::time::Moment;
 use flockwork_model::wire::MAX_KEPT_FILES;
 use flockwork_model::wire::Message;
@@ -25,6 +26,8 @@ pub(crate) struct Sweep {
     candidates: BTreeMap<ObjectId, Candidate>,
     /// The claims of removed attempts, whose saves end with the other uses of the candidates.
     removed: BTreeSet<Dot>,
+    /// The failed saves, which end in the same way.
+    abandoned: BTreeSet<Save>,
     round: Option<Round>,
     next_at: Option<Moment>,
 }
@@ -60,6 +63,7 @@ impl Sweep {
             numbers: SequenceNumbers::of(start),
             candidates: BTreeMap::new(),
             removed: BTreeSet::new(),
+            abandoned: BTreeSet::new(),
             round: None,
             next_at: None,
         }
@@ -79,8 +83,14 @@ impl Sweep {
         self.add(now, id);
     }
 
-    pub(crate) fn is_removed(&self, claim: Dot) -> bool {
-        self.removed.contains(&claim)
+    pub(crate) fn add_of_abandoned(&mut self, now: Moment, id: ObjectId, save: Save) {
+        self.abandoned.insert(save);
+        self.add(now, id);
+    }
+
+    /// Whether this save ends for a candidate that is unused.
+    pub(crate) fn ends(&self, save: &Save) -> bool {
+        self.removed.contains(&save.series.0) || self.abandoned.contains(save)
     }
 
     pub(crate) fn poll_timeout(&self) -> Option<Moment> {
@@ -108,6 +118,7 @@ impl Sweep {
         });
         if self.candidates.is_empty() {
             self.removed.clear();
+            self.abandoned.clear();
         }
         if asked.is_empty() {
             self.next_at = self.candidates.values().map(|candidate| candidate.due).min();

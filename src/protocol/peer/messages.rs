@@ -57,6 +57,7 @@ impl Peer {
             }
             Message::KeepJobs { jobs, with_files } => self.retention.handle_keep_jobs(&self.base, &jobs, with_files),
             Message::DurableSave { save } => self.retention.end_earlier_saves(&mut self.base, now, save),
+            Message::AbandonedSave { save } => self.retention.handle_abandoned_save(&self.base, now, save),
             Message::RemovedJobs { jobs } => {
                 for job in jobs {
                     self.base.replica.emit(Effect::DeleteJobFiles(job));

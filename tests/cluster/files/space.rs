@@ -100,6 +100,32 @@ async fn rm_frees_what_no_other_job_uses() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
+async fn refused_save_frees_its_pieces_and_keeps_those_of_the_last_checkpoint() {
+    let saves = [("", "state"), ("", "state/w"), ("--out state", "/dev/null")].map(async |(out, checkpoint)| {
+        let (mut cluster, here) = (Cluster::of(1).await, tempfile::tempdir().unwrap());
+        let Some(_disk) = TinyDisk::of_node(&mut cluster, 0, "80m").await else { return };
+        // Each version begins with the five pieces of the first one.
+        let job = format!(
+            "mkdir state; head -c 100M /dev/urandom > all; save() {{ head -c $1 all > state/w; flockwork pod checkpoint {checkpoint}; }}
+            save 20M; save 100M; flockwork pod progress 0.5; until [ -e go ]; do sleep 0.1; done
+            until save 24M; do sleep 0.5; done"
+        );
+        let dir = here.path().display();
+        let id = shell(&cluster, &format!("flockwork submit --cwd {dir} {out} -- sh -c '{job}'")).await;
+        cluster.job_where(0, &id, |job| job["progress"].is_object()).await;
+        wait_for_pieces(&cluster, 5).await;
+        let version = if out.is_empty() { "--checkpoint" } else { "--attempt 1" };
+        let compare = |size: &str| format!("saved=$(flockwork fetch {id} {version}); head -c {size} {dir}/all | cmp - $saved");
+        assert_eq!(shell(&cluster, &compare("20M")).await, "");
+        fs::write(here.path().join("go"), "").unwrap();
+        assert_eq!(cluster.ended(0, &id).await["state"], "succeeded");
+        assert_eq!(shell(&cluster, &compare("24M")).await, "");
+    });
+    futures_util::future::join_all(saves).await;
+}
+
+#[tokio::test]
 async fn removed_task_leaves_the_others_readable() {
     let script = "id=$(flockwork submit --wait --array 1-3 --own-dir --out r.json -- sh -c 'echo {} | tee r.json'); flockwork rm $id.2 >&2
         flockwork logs $id; flockwork results $id | cut -d, -f5; flockwork submit --files-from a=$id -- true 2>&1 | grep -c '[.]2 were removed'";

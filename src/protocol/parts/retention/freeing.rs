@@ -1,4 +1,4 @@
-//! `Retention` frees stored files before they expire: those of replaced checkpoints, and those of removed jobs.
+//! `Retention` frees stored files before they expire: those of replaced checkpoints, failed saves and removed jobs.
 //!
 //! - Each replica ends a replaced save by itself. A replica that is off learns of it from the tombstones.
 //! - All other uses end by a [`Sweep`](crate::copies::sweep::Sweep), from the top: job, directory, file, piece.
@@ -43,6 +43,17 @@ impl Retention {
                 self.sweep.add(now.moment, file);
             }
             base.replica.save_and_push(&base.cluster, now, record);
+        }
+    }
+
+    /// Makes candidates of the files of a failed save. The members must agree, because its serial has replaced that of the
+    /// last good save on the pieces that both have.
+    pub(crate) fn handle_abandoned_save(&mut self, base: &Base, now: Now, abandoned: Save) {
+        let records = base.replica.records();
+        for file in records.files().saved_by(abandoned.series.0) {
+            if records.get(file).is_some_and(|held| held.record().saves().any(|save| save == abandoned)) {
+                self.sweep.add_of_abandoned(now.moment, file, abandoned);
+            }
         }
     }
 
@@ -105,7 +116,7 @@ impl Retention {
             if !record.is_file() {
                 claims.extend(record.attempts.keys());
             } else if held.counts_at(base.cluster.horizon(now)) {
-                record.end_saves(|save| self.sweep.is_removed(save.series.0));
+                record.end_saves(|save| self.sweep.ends(save));
                 record.end_shared_uses();
                 base.replica.save_and_push(&base.cluster, now, record);
             } else {

@@ -13,8 +13,10 @@ mod tests;
 use std::time::Duration;
 
 use flockwork_model::end_cause::EndCause;
+use flockwork_model::features::ABANDONED_SAVES_LEVEL;
 use flockwork_model::previous_run::PreviousRunOutcomes;
 use flockwork_model::time::{Moment, Now};
+use flockwork_model::wire::Message;
 
 use self::kept_work::{announce_save, note_checkpoint_files, note_unstored_files};
 use self::ranks::OwnRanks;
@@ -72,6 +74,9 @@ impl Runner {
             PodEvent::StoringDelayed { key, reason } => self.announce_stop(base, now, key, &reason),
             PodEvent::StoringGivenUp { key } => note_unstored_files(base, now, key),
             PodEvent::Saved { key, save } => announce_save(base, key, save),
+            PodEvent::SaveAbandoned { save, .. } => {
+                base.tell_all(ABANDONED_SAVES_LEVEL, &Message::AbandonedSave { save });
+            }
             PodEvent::Transfer { key, transfer } => self.note_transfer(base, now, key, transfer),
             PodEvent::CheckpointFiles { key, directory, is_behind } => {
                 note_checkpoint_files(base, now, key, directory, is_behind);
