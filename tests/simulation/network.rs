@@ -278,6 +278,7 @@ pub fn describe(packet: &Packet) -> String {
     };
     match &**message {
         Message::DurableSave { .. }
+        | Message::AbandonedSave { .. }
         | Message::RemovedJobs { .. }
         | Message::RemovedAttempts { .. }
         | Message::ReleasedFiles { .. }
