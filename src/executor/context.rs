@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore};
@@ -56,7 +57,7 @@ use flockwork_io::machine::{Machine, OwnGroups};
 use flockwork_io::node_options::LaterOptions;
 use flockwork_io::private::{self, Access};
 use flockwork_io::procfs::{self, ListedProcess};
-use flockwork_model::id::AttemptKey;
+use flockwork_model::id::{AttemptKey, ObjectId};
 use flockwork_model::pod::{PodEnd, PodStart};
 
 /// State that the tasks of all pods share.
@@ -141,6 +142,8 @@ pub(super) struct Reaping {
     pub(super) escape_search: Notify,
     /// Lets one task at a time remove logs.
     pub(super) sweeping: Semaphore,
+    /// The jobs with files that could not be stored. It saves a search of the disk for each other job that goes.
+    pub(super) unstored_jobs: Mutex<HashSet<ObjectId>>,
 }
 
 /// The marker and the cgroups by which a node finds its processes. A restart under running pods keeps them.
@@ -256,6 +259,7 @@ impl Core {
                 older_processes: procfs::processes().filter(|_| !is_restart).collect(),
                 escape_search: Notify::new(),
                 sweeping: Semaphore::new(1),
+                unstored_jobs: Mutex::default(),
             },
             config,
             options,

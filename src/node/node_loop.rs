@@ -74,6 +74,9 @@ const MACHINE_LOAD_INTERVAL: Duration = Duration::from_secs(2);
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
 /// The time between two searches for logs of jobs whose retention is over.
 const LOG_CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
+/// The first pauses are shorter, because a node learns only after its join which jobs were removed while it was off.
+const FIRST_LOG_CLEANUP_PAUSES: [Duration; 3] =
+    [Duration::from_secs(5), Duration::from_secs(30), Duration::from_secs(300)];
 /// How long a leaving node may take to hand off its records.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -190,6 +193,7 @@ impl NodeLoop {
         let mut machine = ticks(MACHINE_LOAD_INTERVAL);
         let mut snapshot = ticks(SNAPSHOT_INTERVAL);
         let mut sweep = ticks(LOG_CLEANUP_INTERVAL);
+        let mut sweep_pauses = FIRST_LOG_CLEANUP_PAUSES.into_iter();
         let mut incoming = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
         let mut probes = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
         let mut pods = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
@@ -269,6 +273,7 @@ impl NodeLoop {
                 _ = sweep.tick() => {
                     let doubted = self.peer.doubted_time(self.services.clock.now());
                     self.services.executor.sweep_older(self.retention + LOG_CLEANUP_INTERVAL + doubted);
+                    sweep.reset_after(sweep_pauses.next().unwrap_or(LOG_CLEANUP_INTERVAL));
                 }
             }
             // Handle all inputs that arrived in the meantime in the same round.

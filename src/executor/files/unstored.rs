@@ -2,7 +2,7 @@
 //!
 //! - Such a directory has a [`Manifest`] from the start of its pod on. No cleanup removes a directory that has one.
 //! - After a restart, the node stores the files and reports the attempt.
-//! - If the node has given up, the directory stays until its job has expired. A client can still ask for its files.
+//! - If the node has given up, the directory stays until its job is removed or has expired. A client can still ask for its files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -36,7 +36,6 @@ use flockwork_model::attempt::Exit;
 use flockwork_model::id::{AttemptKey, Fence, ObjectId};
 use flockwork_model::job::Submission;
 use flockwork_model::pod::{PodEnd, PodStart};
-use flockwork_model::request::ErrorCode;
 use flockwork_model::spec::Spec;
 use flockwork_model::time::Timestamp;
 
@@ -189,20 +188,19 @@ pub(crate) async fn jobs(core: Arc<Core>) -> Vec<ObjectId> {
     tokio::task::spawn_blocking(search).await.unwrap_or_default()
 }
 
-/// Removes the kept directories that are older than `age`, and whose jobs have expired.
-pub(crate) async fn remove_expired(core: Arc<Core>, age: Duration) {
-    let Some(cluster) = core.cluster.get().cloned() else { return };
-    let is_old = move |dir: &Path| {
-        let written = dir.join(MANIFEST_FILE).metadata().and_then(|found| found.modified());
-        written.is_ok_and(|at| at.elapsed().is_ok_and(|passed| passed > age))
-    };
-    let search = move || abandoned(&core).into_iter().filter(|(dir, ..)| is_old(dir)).collect::<Vec<_>>();
-    for (dir, manifest, _) in tokio::task::spawn_blocking(search).await.unwrap_or_default() {
-        if cluster.read_job(manifest.key.job).await.is_err_and(|error| error.code == ErrorCode::NotFound) {
-            // After a failure, the next call or start removes the rest.
-            let _ = tokio::task::spawn_blocking(move || removal::remove(&dir)).await;
-        }
-    }
+/// A kept directory without a pod.
+pub(crate) struct KeptDirectory {
+    pub(crate) job: ObjectId,
+    pub(crate) path: PathBuf,
+    /// The time since its last stage.
+    pub(crate) age: Duration,
+}
+
+/// Lists the kept directories without a pod. Blocks.
+pub(crate) fn directories(core: &Core) -> Vec<KeptDirectory> {
+    let age_of = |dir: &Path| dir.join(MANIFEST_FILE).metadata().ok()?.modified().ok()?.elapsed().ok();
+    let found = abandoned(core).into_iter().map(|(path, manifest, _)| (manifest.key.job, path));
+    found.map(|(job, path)| KeptDirectory { job, age: age_of(&path).unwrap_or_default(), path }).collect()
 }
 
 impl Executor {

@@ -1,8 +1,7 @@
-//! Removes what pods leave behind: processes that left their group, leftovers of an earlier start, and old logs.
+//! Removes what pods leave behind: processes that left their group, and leftovers of an earlier start.
 //!
-//! The caller decides when the logs of a job are removed, and what the outcomes of earlier pods mean for their jobs.
+//! The caller decides what the outcomes of earlier pods mean for their jobs.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -24,7 +23,7 @@ use crate::layout::{Layout, directory_id};
 use flockwork_io::log::{info, warn};
 use flockwork_io::private::{self, Access};
 use flockwork_io::{clock, machine, procfs};
-use flockwork_model::id::{AttemptKey, ObjectId};
+use flockwork_model::id::AttemptKey;
 use flockwork_model::previous_run::PreviousRunOutcomes;
 
 /// Delay between a pod's end and the search for processes that left its process group. Also the minimum interval
@@ -118,42 +117,9 @@ impl Executor {
         };
         self.core.tasks.spawn_blocking(finishing);
     }
-
-    /// Removes the logs of a job. If pods of the job still run, the logs are removed after their end.
-    pub fn sweep(&self, job: ObjectId) {
-        if !self.core.registry.sweep(job) {
-            let core = Arc::clone(&self.core);
-            self.core.tasks.spawn(async move { core.remove_logs(job).await });
-        }
-    }
-
-    /// Removes the logs of jobs that wrote nothing for `age` and have no pod here. The job itself may have moved to
-    /// other nodes long before, so the logs have their own limit.
-    pub fn sweep_older(&self, age: Duration) {
-        let live: BTreeSet<ObjectId> = self.core.registry.keys().iter().map(|key| key.job).collect();
-        let dir = self.core.layout.dir.clone();
-        let executor = self.clone();
-        let sweeping = async move {
-            let looking = tokio::task::spawn_blocking(move || old_jobs(&dir, age, &live));
-            for job in looking.await.unwrap_or_default() {
-                executor.sweep(job);
-            }
-        };
-        self.core.tasks.spawn(sweeping);
-        self.core.tasks.spawn(unstored::remove_expired(Arc::clone(&self.core), age));
-    }
 }
 
 impl Core {
-    pub(crate) async fn remove_logs(&self, job: ObjectId) {
-        let Ok(_one_at_a_time) = self.reaping.sweeping.acquire().await else { return };
-        let dir = self.layout.job(job);
-        let removing = tokio::task::spawn_blocking(move || remove_all(&dir));
-        if let Ok(Err(error)) = removing.await {
-            warn!(%job, %error, "cannot remove the logs of a job");
-        }
-    }
-
     /// Kills processes of this start that outlived their pods.
     pub(crate) async fn kill_escaped_processes(self: &Arc<Self>) {
         let core = Arc::clone(self);
@@ -279,7 +245,7 @@ pub(crate) async fn watch_for_leftover_containers(core: Arc<Core>) {
 
 /// Removes a directory and its content. Succeeds if the directory does not exist. Tries the cheap call for an empty
 /// directory first, which is the common case.
-fn remove_all(dir: &Path) -> io::Result<()> {
+pub(super) fn remove_all(dir: &Path) -> io::Result<()> {
     match removal::remove(dir) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -287,27 +253,9 @@ fn remove_all(dir: &Path) -> io::Result<()> {
 }
 
 /// Restricts a directory to the node's user. Version 0.1.0 let other users read the logs of a job.
-fn make_private(dir: &Path) {
+pub(super) fn make_private(dir: &Path) {
     let is_open = fs::metadata(dir).is_ok_and(|found| found.mode() & 0o077 != 0);
     if is_open && let Err(error) = fs::set_permissions(dir, fs::Permissions::from_mode(Access::Owner.mode())) {
         warn!(dir = %dir.display(), %error, "other users can read the files in this directory");
     }
-}
-
-/// The jobs whose logs were not written for `age`, without the jobs in `live`.
-fn old_jobs(dir: &Path, age: Duration, live: &BTreeSet<ObjectId>) -> Vec<ObjectId> {
-    let is_old = |path: &Path| {
-        let modified = fs::metadata(path).and_then(|metadata| metadata.modified());
-        modified.is_ok_and(|at| at.elapsed().is_ok_and(|passed| passed > age))
-    };
-    let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    entries(dir)
-        .filter_map(|path| Some((path.file_name()?.to_str()?.parse::<ObjectId>().ok()?, path)))
-        .inspect(|(_, path)| make_private(path))
-        .filter(|(job, path)| {
-            let untouched = |attempt: PathBuf| is_old(&attempt) && entries(&attempt).all(|log| is_old(&log));
-            !live.contains(job) && is_old(path) && entries(path).all(untouched)
-        })
-        .map(|(job, _)| job)
-        .collect()
 }

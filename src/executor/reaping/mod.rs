@@ -6,6 +6,7 @@ pub(super) mod cleanup;
 pub(super) mod guard;
 pub(super) mod guard_link;
 pub(super) mod guard_report;
+mod job_files;
 pub(super) mod pod_marker;
 pub(super) mod pod_processes;
 mod proc_environ;

@@ -111,6 +111,7 @@ pub(super) async fn store_files(
     };
     if !storing.closed.is_cancelled() {
         keep_directory(pod, key, Stage::GivenUp).await;
+        core.reaping.unstored_jobs.lock().insert(key.job);
         core.registry.report(PodEvent::StoringGivenUp { key });
         abandon(core, pod, key);
     }

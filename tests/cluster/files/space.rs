@@ -25,6 +25,14 @@ async fn shell(cluster: &Cluster, script: &str) -> String {
     Desk::at(cluster).shell(script).await.success().trim().to_owned()
 }
 
+async fn wait_for_output(cluster: &Cluster, script: &str, expected: &str) {
+    eventually(script, seconds(90), async || {
+        let output = shell(cluster, script).await;
+        if output == expected { Ok(()) } else { Err(output) }
+    })
+    .await;
+}
+
 /// Runs a job that leaves a file of one piece.
 async fn job_with_piece(cluster: &Cluster) -> String {
     shell(cluster, "flockwork submit --wait --own-dir --out o -- sh -c 'seq 100000 > o'").await
@@ -123,6 +131,39 @@ async fn refused_save_frees_its_pieces_and_keeps_those_of_the_last_checkpoint() 
         assert_eq!(shell(&cluster, &compare("24M")).await, "");
     });
     futures_util::future::join_all(saves).await;
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn files_that_do_not_fit_leave_no_pieces_and_go_with_rm() {
+    let mut cluster = Cluster::with(1, |_| "--store-timeout 0s".to_owned()).await;
+    let Some(disk) = TinyDisk::of_node(&mut cluster, 0, "100m").await else { return };
+    let submit = "flockwork submit --wait --own-dir --out o -- sh -c 'head -c 50M /dev/urandom > o' || :";
+    let (id, count) = (shell(&cluster, submit).await, format!("find {} -name o | wc -l", disk.dir().display()));
+    wait_for_pieces(&cluster, 0).await;
+    let fetched = Desk::at(&cluster).shell(&format!("flockwork fetch {id} --running")).await;
+    assert!(fetched.err.contains("`o` cannot be stored"), "{fetched:?}");
+    wait_for_pieces(&cluster, 0).await;
+    assert_eq!(shell(&cluster, &format!("{count}; flockwork rm {id} >&2")).await, "1");
+    wait_for_output(&cluster, &count, "0").await;
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn node_that_was_off_deletes_the_log_and_the_unstored_files_of_a_removed_job() {
+    let mut cluster = Cluster::of(3).await;
+    // A name that is not UTF-8 cannot be stored.
+    let submit = r#"flockwork submit --wait --require node=node-2 --own-dir --out o -- bash -c "seq 99999; mkdir o; > o/$'\xff'" || :"#;
+    let (removed, kept) = (shell(&cluster, submit).await, shell(&cluster, submit).await);
+    let dir = cluster.node(2).data_dir();
+    let count = format!("for name in {removed} {kept} o; do find {} -name $name | wc -l; done", dir.display());
+    assert_eq!(shell(&cluster, &count).await, "1\n1\n2");
+    cluster.converge().await;
+    cluster.kill(2).await;
+    cluster.sees(0, 2, "down").await;
+    shell(&cluster, &format!("flockwork rm {removed}")).await;
+    cluster.restart(&[2]).await;
+    wait_for_output(&cluster, &count, "0\n1\n1").await;
 }
 
 #[tokio::test]
