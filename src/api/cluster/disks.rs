@@ -16,6 +16,7 @@ use flockwork_model::file::{FileContent, FileRef};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
 use flockwork_model::member::Member;
+use flockwork_model::part_time::full_time_members;
 use flockwork_model::request::JobFilter;
 use flockwork_model::stored::{Disk, room_in};
 use flockwork_model::time::Timestamp;
@@ -63,6 +64,12 @@ pub(crate) struct SpaceView {
     users: Vec<UserSpaceView>,
     /// The 20 largest jobs. An array includes its tasks.
     jobs: Vec<JobSpaceView>,
+    /// The part of the live nodes' `stored_bytes` that jobs keep, with all copies. Too high if different directories share files.
+    job_bytes: u64,
+    /// The rest, which goes within a day: uploads, live files, open saves, and the files of removed and expired jobs.
+    leased_bytes: u64,
+    /// Up to 20 jobs or tasks whose files could not be stored, and stay in a directory on their node.
+    unstored: Vec<String>,
     /// False if jobs are missing, because nodes have not answered.
     is_complete: bool,
 }
@@ -140,12 +147,19 @@ impl UserSpaceView {
     responses((status = 200, body = SpaceView)))]
 pub(crate) async fn usage(State(app): State<App>, _: NoQuery) -> Result<Json<SpaceView>, ApiError> {
     let (mut found, retention) = (Vec::new(), app.handle().retention());
+    let mut unstored = Vec::new();
+    let mut visit = |job: &Job| {
+        if unstored.len() < MAX_LISTED_JOBS && !job.is_removed() && job.attempt_with_unstored_files().is_some() {
+            unstored.push(job.shown_id());
+        }
+        stored_by(job)
+    };
     let note = |job: &Job| {
         let (space, title) =
             (UserSpaceView::new(job.spec().submitted_by.clone(), Stored::default()), job.spec().title());
         found.push((
             JobSpaceView { id: job.id, title, space, kept_until: kept_until(job, retention) },
-            stored_by(job),
+            visit(job),
             job.has_tasks(),
         ));
     };
@@ -155,7 +169,7 @@ pub(crate) async fn usage(State(app): State<App>, _: NoQuery) -> Result<Json<Spa
     for (job, mut stored, has_tasks) in found {
         if has_tasks {
             let filter = JobFilter { array: Some(job.id), ..JobFilter::default() };
-            is_complete &= app.for_each_job(filter, |task| add(&mut stored, stored_by(task))).await.unwrap_or(false);
+            is_complete &= app.for_each_job(filter, |task| add(&mut stored, visit(task))).await.unwrap_or(false);
         }
         add(users.entry(job.space.user.clone()).or_default(), stored.clone());
         jobs.push(JobSpaceView { space: UserSpaceView::new(job.space.user, stored), ..job });
@@ -163,13 +177,26 @@ pub(crate) async fn usage(State(app): State<App>, _: NoQuery) -> Result<Json<Spa
     jobs.retain(|job| job.space.bytes() > 0);
     jobs.sort_by_key(|job| Reverse(job.space.bytes()));
     jobs.truncate(MAX_LISTED_JOBS);
+    let named: BTreeMap<&ObjectId, &u64> = users.values().flatten().flatten().collect();
+    let (job_bytes, leased_bytes) = split_stored(&app, named.into_values().copied().fold(0, u64::saturating_add));
     let mut users: Vec<_> = users.into_iter().map(|(user, stored)| UserSpaceView::new(user, stored)).collect();
     users.sort_by_key(|user| Reverse(user.bytes()));
     let node =
         |it: &Member| NodeSpaceView { name: it.info.name.clone(), is_live: it.is_live(), disk: DiskView::of(it) };
     let mut nodes: Vec<_> = app.handle().snapshot().view.values().map(node).collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(Json(SpaceView { nodes, users, jobs, is_complete }))
+    Ok(Json(SpaceView { nodes, users, jobs, job_bytes, leased_bytes, unstored, is_complete }))
+}
+
+/// Splits the bytes that the live nodes store into the copies of `named_bytes`, and the rest.
+fn split_stored(app: &App, named_bytes: u64) -> (u64, u64) {
+    let snapshot = app.handle().snapshot();
+    let disks = snapshot.view.values().filter(|member| member.is_live()).filter_map(Disk::of);
+    let stored = disks.map(|disk| disk.stored).fold(0, u64::saturating_add);
+    let holders = full_time_members(&snapshot.view).filter(|member| member.is_live()).count() as u64;
+    let copies = app.handle().config().map_or(1, |config| holders.min(config.cluster.replicas.into()));
+    let of_jobs = named_bytes.saturating_mul(copies).min(stored);
+    (of_jobs, stored - of_jobs)
 }
 
 pub(crate) fn room(app: &App) -> Option<u64> {

@@ -30,6 +30,11 @@ struct Space {
     nodes: Vec<Node>,
     users: Vec<Kept>,
     jobs: Vec<Kept>,
+    /// A node of version 0.4.0 lacks the next three fields.
+    job_bytes: Option<u64>,
+    leased_bytes: Option<u64>,
+    #[serde(default)]
+    unstored: Vec<String>,
     is_complete: bool,
 }
 
@@ -75,7 +80,8 @@ fn size(bytes: u64) -> String {
 pub(crate) async fn df(session: &Session) -> Outcome {
     let request = Request::get("/v1/disks").answer_within(ANSWER_TIMEOUT);
     let answer = with_spinner("reading all jobs", session.client()?.ask(&request)).await?;
-    let (Space { nodes, users, jobs, is_complete }, printer) = (answer.read()?, session.printer);
+    let (Space { nodes, users, jobs, job_bytes, leased_bytes, unstored, is_complete }, printer) =
+        (answer.read()?, session.printer);
     match printer.form {
         OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
         OutputForm::Id => jobs.iter().try_for_each(|job| printer.line(&job.id))?,
@@ -108,6 +114,15 @@ pub(crate) async fn df(session: &Session) -> Outcome {
                 ),
             ];
             printer.line(&tables[..if jobs.is_empty() { 1 } else { 3 }].join("\n\n"))?;
+            if let Some((of_jobs, leased)) = job_bytes.zip(leased_bytes) {
+                let rows = [("jobs", of_jobs, "by rm, or a day after they expire"), ("leases", leased, "within a day")];
+                let rows = rows.map(|(owner, bytes, when)| vec![owner.to_owned(), size(bytes), when.to_owned()]);
+                printer.line("")?;
+                printer.table(&["HELD BY", "STORED", "FREED"], &["FREED"], rows.into())?;
+            }
+            if let Some(ids) = listed(unstored.iter().cloned(), unstored.len()) {
+                note(&format!("files that could not be stored take further space, until `flockwork rm` of: {ids}"));
+            }
             nodes
                 .iter()
                 .filter_map(|node| node.disk.as_ref()?.warning.as_ref())

@@ -144,6 +144,7 @@ async fn files_that_do_not_fit_leave_no_pieces_and_go_with_rm() {
     let fetched = Desk::at(&cluster).shell(&format!("flockwork fetch {id} --running")).await;
     assert!(fetched.err.contains("`o` cannot be stored"), "{fetched:?}");
     wait_for_pieces(&cluster, 0).await;
+    assert!(cluster.flockwork(&[0], &["df"]).await.err.contains(&id));
     assert_eq!(shell(&cluster, &format!("{count}; flockwork rm {id} >&2")).await, "1");
     wait_for_output(&cluster, &count, "0").await;
 }
@@ -164,6 +165,17 @@ async fn node_that_was_off_deletes_the_log_and_the_unstored_files_of_a_removed_j
     shell(&cluster, &format!("flockwork rm {removed}")).await;
     cluster.restart(&[2]).await;
     wait_for_output(&cluster, &count, "0\n1\n1").await;
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn df_splits_the_stored_bytes_between_jobs_and_leases() {
+    let cluster = Cluster::of(2).await;
+    let script = "head -c 10M /dev/urandom > in; flockwork rm $(flockwork submit --wait --in in -- true)
+        flockwork run --own-dir --out o -- sh -c 'head -c 6M /dev/urandom > o'";
+    shell(&cluster, script).await;
+    let rows = "echo $(flockwork df | awk '/^(node-|jobs|leases)/ { print $1, $2 + 0 }')";
+    wait_for_output(&cluster, rows, "node-0 16 node-1 16 jobs 12 leases 20").await;
 }
 
 #[tokio::test]
