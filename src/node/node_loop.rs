@@ -266,6 +266,8 @@ impl NodeLoop {
                     self.peer.handle_driver(PodDriver::Container, self.services.executor.has_containers());
                     if self.services.transport.has_had_submitters() {
                         self.services.store.keep_reserve();
+                    } else {
+                        self.services.store.keep_small_reserve();
                     }
                     self.care_for_blobs();
                 }

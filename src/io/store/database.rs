@@ -448,8 +448,8 @@ impl Database {
     }
 
     /// Keeps disk space for later writes from now on. See [`DiskReserve`].
-    pub(super) fn keep_reserve(&mut self) {
-        self.reserve.begin();
+    pub(super) fn keep_reserve(&mut self, bytes_per_file: u64) {
+        self.reserve.begin(bytes_per_file);
     }
 
     /// Records that the node stopped properly, and unlocks the directory.

@@ -11,9 +11,12 @@ use std::path::{Path, PathBuf};
 use crate::log::{debug, warn};
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 
-/// The reserved space of each file is the size of the disk divided by `RESERVED_SHARE`, but at most `MAX_RESERVED_BYTES`.
+/// The reserved space of each file is at most the size of the disk divided by this number.
 const RESERVED_SHARE: u64 = 20;
-const MAX_RESERVED_BYTES: u64 = 32 << 20;
+/// The space for the jobs of administrators, while users with the role `submit` fill the disk.
+pub(super) const LARGE_RESERVE_BYTES: u64 = 32 << 20;
+/// The space for the records that reading and removing jobs write.
+pub(super) const SMALL_RESERVE_BYTES: u64 = 4 << 20;
 
 /// The reserved space of one database.
 ///
@@ -22,16 +25,21 @@ pub(super) struct DiskReserve {
     database: PathBuf,
     /// The database and its log. Empty before [`begin`](Self::begin).
     files: Vec<File>,
+    bytes_per_file: u64,
 }
 
 impl DiskReserve {
     /// Reserves nothing yet.
     pub(super) fn of(database: &Path) -> Self {
-        Self { database: database.to_owned(), files: Vec::new() }
+        Self { database: database.to_owned(), files: Vec::new(), bytes_per_file: 0 }
     }
 
-    /// Reserves space for the first time.
-    pub(super) fn begin(&mut self) {
+    /// Reserves space of this size from now on.
+    pub(super) fn begin(&mut self, bytes_per_file: u64) {
+        self.bytes_per_file = bytes_per_file;
+        if !self.files.is_empty() {
+            return self.renew();
+        }
         for path in [self.database.clone(), self.database.with_extension("db-wal")] {
             match File::options().write(true).open(&path) {
                 Ok(file) => self.files.push(file),
@@ -45,7 +53,7 @@ impl DiskReserve {
     pub(super) fn renew(&self) {
         for file in &self.files {
             let (Ok(disk), Ok(found)) = (fstatvfs(file), file.metadata()) else { continue };
-            let bytes = (disk.f_blocks.saturating_mul(disk.f_frsize) / RESERVED_SHARE).min(MAX_RESERVED_BYTES);
+            let bytes = (disk.f_blocks.saturating_mul(disk.f_frsize) / RESERVED_SHARE).min(self.bytes_per_file);
             if let Err(error) = fallocate(file, FallocateFlags::KEEP_SIZE, found.len(), bytes) {
                 debug!(%error, "cannot reserve disk space for the database");
             }

@@ -212,7 +212,7 @@ enum StoreTask {
     Commit(Commit),
     SetClusterAddr(SocketAddr),
     SetName(String),
-    KeepReserve,
+    KeepReserve(u64),
     ReadBlob {
         id: BlobId,
         part: u32,
@@ -265,7 +265,7 @@ pub struct Store {
     files: BlobFiles,
     reading: Arc<Semaphore>,
     thread: Option<JoinHandle<()>>,
-    keeps_reserve: bool,
+    reserved_bytes: u64,
 }
 
 impl Store {
@@ -282,7 +282,7 @@ impl Store {
     ) -> Result<(Self, Loaded), StoreError> {
         let (database, loaded) = Database::open(dir, name, now)?;
         let files = database.files.clone();
-        let (work, tasks) = sync_channel(MAX_WAITING_COMMITS + MAX_READS + 1);
+        let (work, tasks) = sync_channel(MAX_WAITING_COMMITS + MAX_READS + 2);
         let thread = std::thread::Builder::new()
             .name("store".to_owned())
             .spawn(move || run_tasks(database, &tasks, done))
@@ -292,13 +292,7 @@ impl Store {
                 reason: error.to_string(),
             })?;
         Ok((
-            Self {
-                work,
-                files,
-                reading: Arc::new(Semaphore::new(MAX_READS)),
-                thread: Some(thread),
-                keeps_reserve: false,
-            },
+            Self { work, files, reading: Arc::new(Semaphore::new(MAX_READS)), thread: Some(thread), reserved_bytes: 0 },
             loaded,
         ))
     }
@@ -332,8 +326,20 @@ impl Store {
 
     /// Keeps some disk space for the database from now on, so that commits succeed while a job fills the disk.
     pub fn keep_reserve(&mut self) {
-        // The queue has one place for this task.
-        self.keeps_reserve = self.keeps_reserve || self.work.try_send(StoreTask::KeepReserve).is_ok();
+        self.reserve(disk_reserve::LARGE_RESERVE_BYTES);
+    }
+
+    /// Keeps enough disk space to read and to remove jobs on a full disk.
+    #[doc(hidden)]
+    pub fn keep_small_reserve(&mut self) {
+        self.reserve(disk_reserve::SMALL_RESERVE_BYTES);
+    }
+
+    fn reserve(&mut self, bytes: u64) {
+        // The queue has a place for each of the two sizes.
+        if self.reserved_bytes < bytes && self.work.try_send(StoreTask::KeepReserve(bytes)).is_ok() {
+            self.reserved_bytes = bytes;
+        }
     }
 
     /// Whether the commit of this blob needs no space for its bytes.
@@ -465,7 +471,7 @@ fn run_tasks(mut database: Database, tasks: &Receiver<StoreTask>, done: impl Fn(
             }
             Ok(StoreTask::SetClusterAddr(addr)) => database.set_cluster_addr(addr),
             Ok(StoreTask::SetName(name)) => database.set_name(name),
-            Ok(StoreTask::KeepReserve) => database.keep_reserve(),
+            Ok(StoreTask::KeepReserve(bytes)) => database.keep_reserve(bytes),
             Ok(StoreTask::Close) => break,
             Ok(StoreTask::Commit(commit)) => {
                 let begun = Instant::now();

@@ -179,6 +179,19 @@ async fn df_splits_the_stored_bytes_between_jobs_and_leases() {
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
+async fn only_node_reads_and_deletes_after_another_program_has_filled_its_disk() {
+    let mut cluster = Cluster::of(1).await;
+    let Some(disk) = TinyDisk::of_node(&mut cluster, 0, "100m").await else { return };
+    let id = job_with_piece(&cluster).await;
+    let fill = format!("cat /dev/zero >> {}/other || flockwork submit -- true", disk.dir().display());
+    shell(&cluster, &format!("for i in $(seq 10); do {fill}; done")).await;
+    assert_has_piece(&cluster, &id).await;
+    assert_eq!(shell(&cluster, &format!("flockwork df -o id; flockwork rm {id} >&2")).await, id);
+    wait_for_pieces(&cluster, 0).await;
+}
+
+#[tokio::test]
 async fn removed_task_leaves_the_others_readable() {
     let script = "id=$(flockwork submit --wait --array 1-3 --own-dir --out r.json -- sh -c 'echo {} | tee r.json'); flockwork rm $id.2 >&2
         flockwork logs $id; flockwork results $id | cut -d, -f5; flockwork submit --files-from a=$id -- true 2>&1 | grep -c '[.]2 were removed'";
@@ -290,7 +303,7 @@ async fn node_stops_if_its_database_is_deleted() {
 async fn nearly_full_disk_is_named_and_refuses_a_submit_before_its_upload() {
     let mut cluster = Cluster::of(1).await;
     let Some(disk) = TinyDisk::of_node(&mut cluster, 0, "100m").await else { return };
-    fs::write(disk.dir().join("ballast"), vec![0; 86 << 20]).unwrap();
+    fs::write(disk.dir().join("ballast"), vec![0; 78 << 20]).unwrap();
     for command in ["status", "nodes", "df"] {
         eventually(command, seconds(30), async || {
             let shown = format!("{:?}", cluster.flockwork(&[0], &[command]).await);
