@@ -27,3 +27,4 @@ pub mod spec;
 mod state;
 mod task;
 pub mod trace;
+pub mod work;
