@@ -270,6 +270,8 @@ class AsyncClient:
         if project is not None:
             spec["files_in"] = await self._inputs_with(project, command, spec)
         headers = {} if spec.get("key") else _random_key()  # a job has only one key
+        if spec.get("name"):
+            headers["Flockwork-Os-User"] = system.os_user()
         answer = await self._read("POST", "/v1/jobs", json=_body(command, spec), headers=headers)
         return AsyncJob(self, {"name": spec.get("name"), **answer})
 

@@ -11,6 +11,19 @@ IS_LINUX: bool = sys.platform == "linux"
 IS_WINDOWS: bool = sys.platform == "win32"
 
 
+def os_user() -> str:
+    """Returns the name that the program `flockwork` finds for this OS user, or nothing if it fits no HTTP header."""
+    name = os.environ.get("USER") or os.environ.get("LOGNAME", "")
+    if sys.platform != "win32":
+        import pwd
+
+        try:
+            name = pwd.getpwuid(os.getuid()).pw_name
+        except KeyError:
+            name = name or str(os.getuid())
+    return name.strip() if name.isascii() and name.isprintable() else ""
+
+
 def user_folder(variable: str, fallback: str) -> Path | None:
     """Returns `$variable/flockwork`, or `~/fallback/flockwork`. Relative paths are ignored, as XDG demands."""
     home = os.environ.get("USERPROFILE" if IS_WINDOWS else "HOME", "")

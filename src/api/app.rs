@@ -26,6 +26,7 @@ use flockwork_model::roster::Role;
 use flockwork_model::wire::MAX_LIST_RECORDS;
 use flockwork_node::files::ClusterFiles;
 use flockwork_node::handle::Handle;
+use flockwork_node::work::NewRetries;
 use flockwork_protocol::unknown_job::unknown_job;
 
 /// Longest time in which the node answers a long poll if nothing changes.
@@ -71,6 +72,7 @@ struct Shared {
     files: ClusterFiles,
     index: JobIndex,
     watches: Watches,
+    new_retries: NewRetries,
     console_name: ConsoleName,
 }
 
@@ -92,6 +94,7 @@ impl App {
             counts: Counts::default(),
             index: JobIndex::default(),
             watches: Watches::default(),
+            new_retries: NewRetries::default(),
             console_name: ConsoleName::random(),
         }))
     }
@@ -126,6 +129,11 @@ impl App {
                 return Ok(is_complete);
             }
         }
+    }
+
+    /// Lets the earlier results of these new retries stay as long as theirs.
+    pub(super) fn keep_works_of(&self, retries: Vec<ObjectId>) {
+        self.0.new_retries.add(self.handle(), retries);
     }
 
     pub(super) fn console_name(&self) -> &ConsoleName {

@@ -18,7 +18,7 @@ use super::http::errors::ApiError;
 use super::http::json::Json;
 use super::http::{input, openapi};
 use super::jobs::{
-    backup, bulk, events, files, logs, pieces, queues, read, schedules, services, submit, tunnels, updates,
+    backup, bulk, events, files, logs, pieces, queues, read, schedules, services, submit, tunnels, updates, work,
 };
 use super::status::{merges, results, summary, timeline, top};
 use crate::cluster::disks;
@@ -80,6 +80,7 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(updates::resume))
         .routes(routes!(tunnels::open))
         .routes(routes!(tunnels::end_workers))
+        .routes(routes!(work::rows))
         .routes(routes!(read::locate))
         .routes(routes!(read::explain))
         .routes(routes!(queues::list))

@@ -1,20 +1,22 @@
 //! Finds the jobs that an argument stands for: an id or its beginning, a group, a name, or `last`. `.N` selects a task of each.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::submit::long_lists::planned_arrays;
 use flockwork_model::array::group::{first_number, is_group_id};
 use flockwork_model::file::listed;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
+use flockwork_model::work::Reach;
+use flockwork_model::work::names::{Candidate, Pick, Target, pick};
 
-use crate::client::answers::{Job, ListedJob};
+use crate::client::answers::Job;
 use crate::client::jobs::{for_each_job, note_missing_jobs, read_job};
+use crate::client::work::{Works, fact_of, parse_id};
 use crate::client::{Client, Request};
 use crate::cluster::debug::cluster::split_reason;
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind};
-use crate::output::render::{note, short_id};
+use crate::output::render::{note, printable, short_id};
 use crate::session::Session;
+use crate::settings::os_user::user;
 use crate::settings::state::ListPart;
 
 /// Commands print ids with so many digits. Such a text is never a name, which saves a request for each id of a script.
@@ -24,8 +26,20 @@ const PRINTED_DIGITS: [usize; 2] = [12, 32];
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Intent {
     Read,
-    /// A name must leave no doubt.
+    /// A name means a whole array, also after the retry of one task.
+    Results,
+    /// A name must not fit several unfinished jobs.
     Change,
+    /// The rules of both `Results` and `Change` apply.
+    Keep,
+    /// A name must leave no doubt at all.
+    Remove,
+}
+
+impl Intent {
+    fn changes(self) -> bool {
+        matches!(self, Self::Change | Self::Keep | Self::Remove)
+    }
 }
 
 /// The meaning of an argument.
@@ -56,38 +70,49 @@ impl Named {
     }
 
     /// Returns the jobs that have all results. The retry of a group lacks the arrays that had succeeded, so they are added.
-    pub(crate) async fn with_all_rows(&self, client: &Client) -> Result<Vec<String>, Failure> {
-        let (Self::Group(_), mut level) = (self, self.ids()) else { return Ok(self.ids()) };
-        // The newest retry of each array of `level`.
-        let mut newest = level.clone();
-        loop {
-            let mut retries = BTreeMap::new();
-            for (array, retry) in level.iter().zip(&newest) {
-                let Some(old) = read_job(client, array).await?.retry_of else { return Ok(newest) };
-                retries.insert(old, retry.clone());
-            }
-            let Some(old) = retries.keys().next() else { return Ok(newest) };
-            let group = match read_job(client, old).await {
-                Err(failure) if failure.kind == Kind::NotFound => None,
-                old => old?.group,
-            };
-            let Some(earlier) = find_group(client, &group.unwrap_or_default()).await? else { return Ok(newest) };
-            level = earlier.ids();
-            newest = level.iter().map(|old| retries.remove(old).unwrap_or_else(|| old.clone())).collect();
-            if !retries.is_empty() {
-                return Ok(newest.into_iter().chain(retries.into_values()).collect());
-            }
+    pub(crate) async fn with_all_rows(&self, works: &mut Works<'_>) -> Result<Vec<String>, Failure> {
+        let Self::Group(parts) = self else { return Ok(self.ids()) };
+        let first = read_job(works.client, &parts[0].id.to_string()).await?;
+        if first.retry_of.is_none() || first.group.is_none() {
+            return Ok(self.ids());
         }
+        let named: Vec<ObjectId> = parts.iter().map(|part| part.id).collect();
+        Ok(works.members(&first, Reach::Whole).await?.parts_of_list(&named).iter().map(ToString::to_string).collect())
     }
 
-    fn task(self, number: u32) -> Self {
+    /// Returns a sentence if the submit of a long list has broken off.
+    pub(crate) async fn missing_arrays(&self, client: &Client) -> Result<Option<String>, Failure> {
+        let Self::Group(parts) = self else { return Ok(None) };
+        // A list without its first tasks has begun to expire.
+        let Some(first) = parts.first().filter(|first| first.first_task <= 1) else { return Ok(None) };
+        let planned = planned_arrays(&read_job(client, &first.id.to_string()).await?).unwrap_or_default();
+        Ok((parts.len() < planned).then(|| format!("the list has only {} of its {planned} arrays", parts.len())))
+    }
+
+    /// Returns the task with this number. For reading, a task that a retry lacks comes from the rest of its work.
+    async fn row(self, client: &Client, number: Option<u32>, intent: Intent) -> Result<Self, Failure> {
+        let Some(number) = number else { return Ok(self) };
+        let task = self.task(number);
+        if intent.changes() || is_known(client, &task).await? {
+            return Ok(Self::Job(task));
+        }
+        let mut works = Works::new(client);
+        for id in self.with_all_rows(&mut works).await? {
+            if let Some(row) = works.row(&read_job(client, &id).await?, number).await? {
+                return Ok(Self::Job(row.counted().shown_id()));
+            }
+        }
+        Ok(Self::Job(task))
+    }
+
+    fn task(&self, number: u32) -> String {
         let array = match self {
-            Self::Job(id) => id,
+            Self::Job(id) => id.clone(),
             Self::Group(parts) => {
                 parts.iter().rfind(|part| part.first_task <= number).unwrap_or(&parts[0]).id.to_string()
             }
         };
-        Self::Job(format!("{array}.{number}"))
+        format!("{array}.{number}")
     }
 }
 
@@ -96,19 +121,24 @@ impl Session {
     pub(crate) async fn find(&self, client: &Client, text: &str, intent: Intent) -> Result<Named, Failure> {
         let task = text.rsplit_once('.').and_then(|(whole, number)| Some((whole, number.parse::<u32>().ok()?)));
         let whole = task.map_or(text, |(whole, _)| whole);
-        let with_task = |named| task.into_iter().fold(named, |named: Named, (_, number)| named.task(number));
+        let with_task = |named: Named| Box::pin(named.row(client, task.map(|(_, number)| number), intent));
         if whole == "last" {
             let id = self.state.last()?;
-            return Ok(with_task(
-                self.state.list_ending_with(id).map_or_else(|| Named::Job(id.to_string()), Named::Group),
-            ));
+            return with_task(self.state.list_ending_with(id).map_or_else(|| Named::Job(id.to_string()), Named::Group))
+                .await;
         }
         let (prefix, id) = (text.parse::<JobIdPrefix>(), text.to_ascii_lowercase());
         if prefix.is_ok() && (PRINTED_DIGITS.contains(&whole.len()) || is_known(client, &id).await?) {
+            if intent == Intent::Remove && !PRINTED_DIGITS.contains(&whole.len()) {
+                refuse_if_name(client, text, text).await?;
+                if task.is_some() {
+                    refuse_if_name(client, text, whole).await?;
+                }
+            }
             return Ok(Named::Job(id));
         }
         if let Some(group) = find_group(client, whole).await? {
-            return Ok(with_task(group));
+            return with_task(group).await;
         }
         if let Some(named) = find_name(client, text, intent).await? {
             return Ok(named);
@@ -116,7 +146,7 @@ impl Session {
         if task.is_some()
             && let Some(named) = find_name(client, whole, intent).await?
         {
-            return Ok(with_task(named));
+            return with_task(named).await;
         }
         let failure = match prefix {
             // The command reports that there is no such job.
@@ -193,48 +223,110 @@ fn part_of(array: &Job) -> Option<ListPart> {
     Some(ListPart { id: array.id.parse().ok()?, first_task })
 }
 
-/// Finds the user's newest job of this name.
+/// Returns the meaning of a name, after it has reported the doubts.
 async fn find_name(client: &Client, name: &str, intent: Intent) -> Result<Option<Named>, Failure> {
-    let list =
-        Request::get("/v1/jobs").query("name", name).query("exact", true).query("mine", true).query("fields", "row");
-    let (mut newest, mut unfinished) = (None, BTreeSet::new());
-    let listing = for_each_job(client, list, |job: ListedJob| {
-        let id = job.group.unwrap_or(job.id);
-        unfinished.extend((!job.state.is_terminal()).then(|| id.clone()));
-        newest.get_or_insert(id);
-    });
-    let missing = with_spinner("finding the job", listing).await?;
-    if newest.is_none() {
-        // A flow has its name only in those of its steps.
-        let prefix = format!("{name}/");
-        let steps = Request::get("/v1/jobs").query("name", format!("{prefix}*")).query("mine", true);
-        for_each_job(client, steps, |step: Job| {
-            let flow = step.flow.filter(|_| step.name.is_some_and(|name| name.starts_with(&prefix)));
-            unfinished.extend(flow.clone().filter(|_| !step.state.is_terminal()));
-            newest = newest.take().or(flow);
-        })
-        .await?;
+    let Some(pick) = pick_name(client, name, intent).await? else { return Ok(None) };
+    report_doubts(&pick, name, intent)?;
+    match pick.target {
+        Target::Group(id) => find_group(client, &id).await,
+        Target::Job(id) | Target::Array(id) | Target::Schedule(id) | Target::Flow(id) => {
+            Ok(Some(Named::Job(id.to_string())))
+        }
     }
-    if intent == Intent::Change {
+}
+
+async fn pick_name(client: &Client, name: &str, intent: Intent) -> Result<Option<Pick>, Failure> {
+    let (mine, prefix) = (Request::get("/v1/jobs").query("mine", true), format!("{name}/"));
+    let (mut jobs, mut steps) = (Vec::new(), Vec::new());
+    let of_jobs = for_each_job(client, mine.clone().query("name", name).query("exact", true), |job: Job| {
+        jobs.push(candidate_of(&job, None));
+    });
+    // Lists have no flows, but the names of their steps begin with theirs.
+    let of_steps = for_each_job(client, mine.query("name", format!("{prefix}*")), |step: Job| {
+        if step.flow.is_some() && step.name.as_ref().is_some_and(|name| name.starts_with(&prefix)) {
+            steps.push(candidate_of(&step, step.flow.as_deref()));
+        }
+    });
+    let missing = with_spinner("finding the job", async { tokio::try_join!(of_jobs, of_steps) }).await?;
+    let missing = if missing.0.is_empty() { missing.1 } else { missing.0 };
+    if intent.changes() {
         check_complete(&missing)?;
-        let shown = unfinished.iter().map(|id| if is_group_id(id) { id.clone() } else { short_id(id) });
-        let shown = listed(shown, unfinished.len()).unwrap_or_default();
-        if unfinished.len() > 1 {
-            let message = format!("{} unfinished jobs have the name `{name}`: {shown}", unfinished.len());
-            return Err(
-                Failure::new(Kind::Refused, message).with_hint("use an id; `flockwork cancel --name` selects all")
-            );
-        }
-        if unfinished.first().is_some_and(|id| Some(id) != newest.as_ref()) {
-            note(&format!(
-                "warning: the newest job of this name has ended; the older {shown} has not, and is left alone"
-            ));
-        }
     }
     note_missing_jobs(&missing);
-    match newest {
-        Some(id) if is_group_id(&id) => find_group(client, &id).await,
-        id => Ok(id.map(Named::Job)),
+    Ok(pick(
+        jobs.into_iter().chain(steps).collect::<Result<_, _>>()?,
+        &user(),
+        matches!(intent, Intent::Results | Intent::Keep),
+    ))
+}
+
+fn candidate_of(job: &Job, flow: Option<&str>) -> Result<Candidate, Failure> {
+    let fact = fact_of(job)?;
+    let target = match (flow, &job.group) {
+        (Some(flow), _) => Target::Flow(parse_id(flow)?),
+        (None, Some(group)) => Target::Group(group.clone()),
+        (None, None) if job.spec["schedule"].is_object() => Target::Schedule(fact.id),
+        (None, None) if job.is_array() => Target::Array(fact.id),
+        (None, None) => Target::Job(fact.id),
+    };
+    Ok(Candidate {
+        job: fact.id,
+        target,
+        submitted_at: fact.submitted_at,
+        is_unfinished: !job.state.is_terminal(),
+        retry_of: fact.retry_of,
+        os_user: job.spec["submitter_os_user"].as_str().map(str::to_owned),
+    })
+}
+
+fn report_doubts(
+    Pick { target, unfinished, other_user, rival }: &Pick,
+    name: &str,
+    intent: Intent,
+) -> Result<(), Failure> {
+    let (id, all) = (shown(target), listed(unfinished.iter().map(shown), unfinished.len()).unwrap_or_default());
+    if intent.changes() && unfinished.len() > 1 {
+        let message = format!("{} unfinished jobs have the name `{name}`: {all}", unfinished.len());
+        return Err(Failure::new(Kind::Refused, message).with_hint("use an id; `flockwork cancel --name` selects all"));
+    }
+    if let Some(user) = other_user {
+        let message = format!("`{name}` is job {id} of the OS user {}", printable(user));
+        if intent == Intent::Remove {
+            return Err(needs_id(message));
+        }
+        note(&message);
+    }
+    if let Some(rival) = rival.as_ref().filter(|_| intent == Intent::Remove) {
+        return Err(needs_id(format!("`{name}` means {id}, but {} has this name too", shown(rival))));
+    }
+    if unfinished.iter().any(|other| other != target) {
+        note(&if intent.changes() {
+            format!("warning: {id} has ended; {all} has the same name and has not, and is left alone")
+        } else {
+            format!(
+                "warning: the name `{name}` means only {id}. Unfinished jobs with this name: {all}. \
+                 To wait for all, give each id to `wait` or `--after`"
+            )
+        });
+    }
+    Ok(())
+}
+
+/// Refuses the beginning of an id that is also the name of a job.
+async fn refuse_if_name(client: &Client, id: &str, name: &str) -> Result<(), Failure> {
+    let Some(Pick { target, .. }) = pick_name(client, name, Intent::Remove).await? else { return Ok(()) };
+    let job = read_job(client, id).await?.short_id();
+    Err(needs_id(format!("`{name}` is the name of job {}, and begins the id of job {job}", shown(&target))))
+}
+
+fn needs_id(doubt: String) -> Failure {
+    Failure::new(Kind::Refused, doubt).with_hint("nothing was removed; use the id, with 12 digits")
+}
+
+fn shown(target: &Target) -> String {
+    match target {
+        Target::Group(id) => id.clone(),
+        Target::Job(id) | Target::Array(id) | Target::Schedule(id) | Target::Flow(id) => short_id(&id.to_string()),
     }
 }
 

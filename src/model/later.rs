@@ -38,6 +38,16 @@ pub struct LaterSpec {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<Vec<String>>)]
     pub source_groups: Vec<Vec<ObjectId>>,
+    /// With `cache`, the job runs although an equal one has succeeded. The node sets it for the retry of a success, and for
+    /// a job that gets the files of a retried array.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub renews_cache: bool,
+    /// The OS user who has submitted a named job without a token. The node copies it from the header `Flockwork-Os-User`.
+    /// It decides which job a name means, and gives no permissions.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub submitter_os_user: Option<String>,
 }
 
 /// The later fields of a [`Submission`]. An older node does not act on a job that has one.

@@ -1,6 +1,6 @@
 //! Reads the unfinished work of a cluster for an export, with all that it needs to continue elsewhere.
 //!
-//! - The export has all unfinished records, the ended jobs and steps that they need, and the tasks of these arrays.
+//! - The export has all unfinished records, the ended jobs that they need, the rest of their works, and all their tasks.
 //! - Each record comes with its blobs and its stored files. Only ids and a few pieces are in memory.
 //! - Data that cannot be read becomes an [`Entry::Gap`]. The client decides whether it keeps such an export.
 //! - The cluster continues meanwhile, so each record has the state of its own moment.
@@ -15,6 +15,7 @@ use tokio::sync::mpsc::{self, error::SendError};
 
 use super::files::{ClusterFiles, MAX_PARALLEL_PIECES};
 use super::handle::Handle;
+use super::work::WorkReader;
 use flockwork_executor::FileStore;
 use flockwork_model::export::records::ExportedJob;
 use flockwork_model::export::{Entry, Writer};
@@ -25,6 +26,7 @@ use flockwork_model::kind::Kind;
 use flockwork_model::request::{ErrorCode, JobFilter, JobPage, ListCursor, RequestError};
 use flockwork_model::stored::Purpose;
 use flockwork_model::wire::MAX_LIST_RECORDS;
+use flockwork_model::work::Reach;
 use flockwork_protocol::ring::majority;
 use flockwork_protocol::snapshot::Snapshot;
 
@@ -48,6 +50,8 @@ pub async fn export(handle: Handle, files: ClusterFiles, sender: mpsc::Sender<By
     let (writer, first_line) = Writer::begin();
     sender.send(first_line.into()).await?;
     let mut export = Export {
+        works: WorkReader::new(&handle),
+        in_works: BTreeSet::new(),
         handle,
         files,
         sender,
@@ -74,6 +78,9 @@ struct Export {
     jobs: BTreeSet<ObjectId>,
     /// The jobs to which sent ones refer.
     needed: VecDeque<ObjectId>,
+    works: WorkReader,
+    /// The members of the works that were read.
+    in_works: BTreeSet<ObjectId>,
     /// The stored files that were sent.
     stored_files: BTreeSet<ObjectId>,
     /// The gaps and warnings that were sent.
@@ -195,8 +202,7 @@ impl Export {
                 self.needed.extend(awaited.chain(record.submission.flow));
                 self.needed.extend(record.steps().into_iter().map(|(step, _)| step));
             }
-            // The retry of an array has only some tasks. Later jobs get the files of the others from the array before it.
-            self.needed.extend(record.submission.retry_of.filter(|_| record.kind() == Kind::Array));
+            self.note_work_of(record).await?;
             files.extend(record.files().map(|file| (record.id, file)));
             // A running job would replace its checkpoint meanwhile. After a failure, the read names the gap.
             if record.checkpoint.is_some() && !record.state().is_terminal() {
@@ -211,6 +217,36 @@ impl Export {
             }
         }
         self.add_files(files).await
+    }
+
+    /// Notes the jobs that have the other results of a sweep, a flow or a long list.
+    async fn note_work_of(&mut self, record: &Job) -> Result<(), Closed> {
+        let has_rows = matches!(record.kind(), Kind::Array | Kind::Flow) || record.submission.retry_of.is_some();
+        if !has_rows || self.in_works.contains(&record.id) {
+            return Ok(());
+        }
+        let reach = if record.state().is_terminal() { Reach::Retries } else { Reach::Whole };
+        let until = Instant::now() + PATIENCE;
+        let work = loop {
+            match self.works.members(record, reach).await.and_then(|work| self.works.check_complete().map(|()| work)) {
+                Ok(work) => break work,
+                Err(error) => {
+                    self.works = WorkReader::new(&self.handle);
+                    let gap = format!("the retries of some jobs cannot be read: {}", error.message);
+                    if Instant::now() >= until || self.reported.contains(&gap) {
+                        return self.send(&Entry::Gap(gap)).await;
+                    }
+                }
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        };
+        if work.is_spread() {
+            for member in work.members() {
+                self.in_works.insert(member.fact.id);
+                self.needed.push_back(member.fact.id);
+            }
+        }
+        Ok(())
     }
 
     /// Adds stored files with all their parts. Each file comes with a job that refers to it.

@@ -392,12 +392,28 @@ impl Handle {
         after: Option<ListCursor>,
         limit: u32,
     ) -> Result<JobPage, RequestError> {
+        let only_dependent = filter.dependent;
+        let mut page = self.list_with_retries(filter, after, limit).await?;
+        if only_dependent {
+            page.complete_until = page.next();
+            page.records.retain(|record| record.is_dependent());
+        }
+        Ok(page)
+    }
+
+    /// Like [`list`](Self::list), but the condition `dependent` also accepts all retries.
+    pub(crate) async fn list_with_retries(
+        &self,
+        filter: JobFilter,
+        after: Option<ListCursor>,
+        limit: u32,
+    ) -> Result<JobPage, RequestError> {
         let page = self.list_encoded(filter, after, limit).await?;
         let decoded = tokio::task::spawn_blocking(|| page.decode()).await;
         decoded.map_err(|error| RequestError::new(ErrorCode::Internal, error.to_string()))?
     }
 
-    /// Like [`list`](Self::list), but the caller decodes the records.
+    /// Like [`list`](Self::list), but the caller decodes the records, and `dependent` also accepts all retries.
     #[doc(hidden)]
     pub async fn list_encoded(
         &self,

@@ -31,6 +31,7 @@ mod scrubbing;
 mod seeds;
 mod start;
 mod transfers;
+pub mod work;
 
 use std::io;
 use std::net::SocketAddr;

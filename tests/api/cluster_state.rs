@@ -246,6 +246,7 @@ async fn openapi_document_has_every_route() {
         "get /v1/jobs/{id}/files/{path}",
         "get /v1/jobs/{id}/logs",
         "get /v1/jobs/{id}/result",
+        "get /v1/jobs/{id}/rows",
         "get /v1/jobs/{id}/wait",
         "get /v1/jobs/{id}/where",
         "get /v1/nodes",

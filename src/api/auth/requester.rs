@@ -64,10 +64,14 @@ impl Requester {
     }
 
     fn owns(&self, spec: &Spec) -> bool {
+        self.owns_jobs_of(spec.submitted_by.as_ref())
+    }
+
+    pub(crate) fn owns_jobs_of(&self, submitted_by: Option<&String>) -> bool {
         match self {
             Self::Trusted => true,
             Self::Token(Permission { role: Role::Admin, .. }) => true,
-            Self::Token(Permission { role: Role::Submit, name, .. }) => spec.submitted_by.as_ref() == Some(name),
+            Self::Token(Permission { role: Role::Submit, name, .. }) => submitted_by == Some(name),
             Self::Token(Permission { role: Role::Read, .. }) | Self::Stranger => false,
         }
     }

@@ -22,6 +22,7 @@ use super::submit::{
     BulkView, JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, common_status, key_of, retry_draft, submit_as_flow,
     submit_drafts, with_new_dependencies,
 };
+use super::work::Works;
 use crate::app::App;
 use crate::auth::requester::checked_for_change;
 use crate::http::errors::{ApiError, ErrorBody, ErrorView};
@@ -229,16 +230,17 @@ pub(crate) async fn retry(
     if let Some(at) = jobs.iter().position(|job| !seen.insert(job)) {
         return Err(ApiError::invalid(format!("jobs[{at}]"), "is listed twice"));
     }
+    let works = &Works::new(&app);
     let requests = prefixes_of(&jobs)?.into_iter().map(|prefix| {
         let (app, key) = (&app, key.as_deref());
-        async move { retry_draft(app, prefix, |old| key.map(|key| format!("{key}/{old}"))).await }
+        async move { retry_draft(app, works, prefix, |old| key.map(|key| format!("{key}/{old}"))).await }
     });
     let mut budget = SpecBudget::new();
     let admit =
         |draft: Result<JobDraft, ApiError>| draft.and_then(|draft| budget.admit_retry(&draft.spec).map(|()| draft));
     let mut drafts: Vec<_> = stream::iter(requests).buffered(MAX_CONCURRENT_JOBS).map(admit).collect().await;
     if flow {
-        widen_later_arrays(&app, &mut drafts).await?;
+        widen_later_arrays(&app, works, &mut drafts).await?;
     }
     NewInputs::new(project, files_in).give_to(&app, &mut drafts).await;
     // In a flow, the new limits are for the steps that have failed, and not for those that wait for them.
@@ -253,15 +255,18 @@ pub(crate) async fn retry(
         (spec.timeout, spec.total_timeout) = (timeout.or(spec.timeout), total_timeout.or(spec.total_timeout));
     }
     if resume {
-        super::resuming::resume(&app, &mut drafts, flow).await?;
+        super::resuming::resume(&app, works, &mut drafts, flow).await?;
     }
     // A step cannot name a group of other steps.
     let has_groups = drafts.iter().flatten().any(|draft| !draft.spec.later().source_groups.is_empty());
-    if flow && !has_groups && fits_one_flow(drafts.iter().flatten().map(|draft| &draft.spec)) && !drafts.is_empty() {
-        let drafts = drafts.into_iter().collect::<Result<_, _>>()?;
-        return Ok(bulk_response(submit_as_flow(&app, drafts, key).await?));
-    }
-    Ok(bulk_response(retry_in_order(&app, drafts, replaced).await?))
+    let is_one_flow = flow && !has_groups && fits_one_flow(drafts.iter().flatten().map(|draft| &draft.spec));
+    let outcomes = if is_one_flow && !drafts.is_empty() {
+        submit_as_flow(&app, drafts.into_iter().collect::<Result<_, _>>()?, key).await?
+    } else {
+        retry_in_order(&app, drafts, replaced).await?
+    };
+    app.keep_works_of(outcomes.iter().filter_map(|outcome| outcome.job).collect());
+    Ok(bulk_response(outcomes))
 }
 
 /// Submits the retries of several jobs, each after those on which it depends. Their fields `after` then name the new

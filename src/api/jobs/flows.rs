@@ -10,6 +10,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::submit::{MAX_CONCURRENT_JOBS, with_new_dependencies};
+use super::work::Works;
 use crate::app::App;
 use crate::http::errors::ApiError;
 use crate::limits::spec_limits::SpecBudget;
@@ -20,6 +21,7 @@ use flockwork_model::member::ClusterView;
 use flockwork_model::request::{EncodedJob, JobDraft, JobFilter, JobPage, ListCursor};
 use flockwork_model::shape::Shape;
 use flockwork_model::spec::Spec;
+use flockwork_model::work::Reach;
 use flockwork_protocol::lifecycle::waits_for_jobs;
 
 /// How long the answer to the submit of a flow waits until its steps are stored.
@@ -131,25 +133,25 @@ pub(super) async fn hooks_of_retried_flow(app: &App, step: Option<ObjectId>) -> 
 }
 
 /// Gives an array all its tasks again if it waits for a job that is retried too. Its earlier tasks had other input.
-pub(super) async fn widen_later_arrays(app: &App, drafts: &mut [Result<JobDraft, ApiError>]) -> Result<(), ApiError> {
+pub(super) async fn widen_later_arrays(
+    app: &App,
+    works: &Works<'_>,
+    drafts: &mut [Result<JobDraft, ApiError>],
+) -> Result<(), ApiError> {
     let retried: BTreeSet<ObjectId> = drafts.iter().flatten().filter_map(|draft| draft.retry_of).collect();
     let mut budget = SpecBudget::new();
     for draft in drafts.iter_mut().flatten() {
         if draft.spec.array.is_none() || !draft.spec.after.iter().any(|after| retried.contains(&after.job)) {
             continue;
         }
-        // The retry of an array has only some of its tasks, so the first array counts.
-        let mut earlier = draft.retry_of;
-        while let Some(array) = earlier {
-            let record = match app.job(array.into()).await {
-                Err(error) if error.status == StatusCode::NOT_FOUND => {
-                    let message = format!("array {array} has expired, and all its tasks would have to run again");
-                    return Err(ApiError::conflict(message).with_hint("submit the flow again"));
-                }
-                answer => answer?.record,
-            };
-            draft.spec.array.clone_from(&record.spec().array);
-            earlier = record.submission.retry_of;
+        let Some(old) = draft.retry_of else { continue };
+        let work = works.members(&app.job(old.into()).await?.record, Reach::Sources).await?;
+        if let Some(array) = work.expired_source() {
+            let message = format!("array {array} has expired, and all its tasks would have to run again");
+            return Err(ApiError::conflict(message).with_hint("submit the flow again"));
+        }
+        if let Some(member) = work.member(old).filter(|member| member.number.is_none()) {
+            draft.spec.array.clone_from(&app.job(member.first.into()).await?.record.spec().array);
             budget.admit_retry(&draft.spec)?;
         }
     }

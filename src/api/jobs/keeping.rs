@@ -1,31 +1,28 @@
-//! Keeps a job for longer, with its tasks and steps. The owners of these records keep their files.
+//! Keeps a job for longer, with its tasks, steps and retries. The owners of these records keep their files.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
-
-use axum::http::StatusCode;
 
 use flockwork_model::config::MIN_RETENTION;
 use flockwork_model::features::{SAVED_WORK_LEVEL, require_of_all};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
 use flockwork_model::kind::Kind;
-use flockwork_model::request::ErrorCode;
 use flockwork_model::spec::Spec;
 use flockwork_model::time::{MAX_DURATION, Timestamp};
+use flockwork_model::work::{Fact, Reach, Row};
+use flockwork_node::work::keep_records;
 
+use super::work::Works;
 use crate::app::App;
 use crate::auth::requester::Requester;
 use crate::http::errors::ApiError;
-
-/// The number of records that one request to their owner names.
-pub(super) const MAX_JOBS_PER_CALL: usize = 1_000;
 
 const MS_PER_HOUR: u64 = 3_600_000;
 
 /// Returns when the job is deleted at the earliest, if that is known. `retention` is that of this node.
 pub(crate) fn kept_until(job: &Job, retention: Option<Duration>) -> Option<Timestamp> {
-    let planned = || job.ended_at().zip(job.spec().ttl.or(retention)).map(|(end, ttl)| end + ttl).max(job.kept_until);
-    let last_hour = job.expires_hour().or_else(|| planned().map(Timestamp::hour))?;
+    let last_hour = job.last_hour(retention)?;
     Some(Timestamp((u64::from(last_hour) + 1) * MS_PER_HOUR))
 }
 
@@ -51,39 +48,30 @@ pub(super) async fn keep(app: &App, job: &Job, ttl: Duration) -> Result<(), ApiE
     let request = Requester::current().sign(Spec { ttl: Some(ttl), ..Spec::default() })?;
     // A task is found by the id of its array.
     let first: Vec<ObjectId> = [job.id].into_iter().chain(job.submission.task_of.map(|task| task.array)).collect();
-    keep_records(app, &first, &request).await?;
-    let parts = keep_parts(app, job.id, &request).await;
-    parts.map_err(|error| error.with_hint("some of its tasks or steps may not be kept yet: repeat the request"))
+    app.in_time(keep_records(app.handle(), &first, &request)).await?;
+    let rest = keep_work(app, job, &request).await;
+    rest.map_err(|error| error.with_hint("some of its tasks, steps or retries may not be kept yet: repeat the request"))
 }
 
-async fn keep_parts(app: &App, job: ObjectId, request: &Spec) -> Result<(), ApiError> {
-    let mut open = vec![job];
-    while let Some(job) = open.pop() {
-        let job = match app.job(job.into()).await {
-            Err(error) if error.status == StatusCode::NOT_FOUND => continue,
-            found => found?.record,
-        };
-        let mut parts: Vec<ObjectId> = job.steps().into_iter().map(|(step, _)| step).collect();
-        if job.kind() == Kind::Array {
-            // Later tasks get the time of their array. The results of a retry include those of the array before it.
-            keep_records(app, &app.tasks(job.id, None, |task| Some(task.id)).await?, request).await?;
-            parts.extend(job.submission.retry_of);
+/// Keeps all runs of the job's rows.
+async fn keep_work(app: &App, job: &Job, request: &Spec) -> Result<(), ApiError> {
+    let works = Works::new(app);
+    if matches!(job.kind(), Kind::Array | Kind::Flow) {
+        let reach = if job.is_flow() { Reach::Whole } else { Reach::Retries };
+        // An administrator can retry the jobs of several users as one flow.
+        let is_own = |fact: &Fact| Requester::current().owns_jobs_of(fact.submitted_by.as_ref());
+        let work = works.members(job, reach).await?;
+        let own: Vec<ObjectId> =
+            work.members().iter().filter(|member| is_own(&member.fact)).map(|member| member.fact.id).collect();
+        // Later tasks get the date of their array, so the arrays come before the lists of their tasks.
+        keep_records(app.handle(), &own, request).await?;
+        for array in work.arrays().into_iter().filter(|array| own.contains(array)) {
+            keep_records(app.handle(), &app.tasks(array, None, |task| Some(task.id)).await?, request).await?;
         }
-        keep_records(app, &parts, request).await?;
-        open.extend(parts);
+    } else {
+        let rows = works.rows(job).await?;
+        let runs: BTreeSet<ObjectId> = rows.iter().flat_map(Row::runs).flat_map(|run| [run.member, run.job]).collect();
+        keep_records(app.handle(), &Vec::from_iter(runs), request).await?;
     }
-    Ok(())
-}
-
-/// Leaves out the records that have expired.
-async fn keep_records(app: &App, jobs: &[ObjectId], request: &Spec) -> Result<(), ApiError> {
-    for jobs in jobs.chunks(MAX_JOBS_PER_CALL) {
-        let outcomes = app.in_time(app.handle().keep(jobs, request.clone())).await?;
-        if let Some(error) =
-            outcomes.into_iter().filter_map(Result::err).find(|error| error.code != ErrorCode::NotFound)
-        {
-            return Err(error.into());
-        }
-    }
-    Ok(())
+    works.check_complete()
 }

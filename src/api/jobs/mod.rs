@@ -25,3 +25,4 @@ pub(super) mod tunnels;
 pub(super) mod updates;
 pub(super) mod views;
 pub(super) mod watches;
+pub(crate) mod work;

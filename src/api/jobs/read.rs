@@ -25,6 +25,7 @@ use crate::http::input::{JobPath, NoQuery, Query};
 use crate::http::json::Json;
 use crate::limits::turns::Work;
 use flockwork_model::array::group::is_group_id;
+use flockwork_model::features::{WORK_LEVEL, lowest_level_of_all};
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
 use flockwork_model::job::{JobState, MAX_REASON_BYTES};
 use flockwork_model::request::{
@@ -89,6 +90,8 @@ struct Sieve {
     exact_name: Option<String>,
     group: Option<String>,
     is_mine: bool,
+    is_dependent: bool,
+    is_retry: bool,
 }
 
 /// Jobs as JSON, each followed by a comma.
@@ -116,6 +119,7 @@ struct WrittenJobs {
         ("group" = Option<String>, Query, description = "Only the arrays of this group, which hold one long list"),
         ("queue" = Option<String>, Query, description = "Only jobs in the queue with this name"),
         ("dependent" = Option<bool>, Query, description = "`true`: only jobs with the field `after`, which start after other jobs, and the steps of retried flows"),
+        ("retry" = Option<bool>, Query, description = "`true`: only jobs with the field `retry_of`"),
         ("limit" = Option<u32>, Query, description = "Number of jobs on a page: 1 to 1000, or to 10000 with `fields=row`. The default is 100. A page can have fewer, or none, if the jobs are large or the search takes long. Only a page without `next_cursor` is the last one"),
         ("cursor" = Option<String>, Query, description = "`next_cursor` of the previous page"),
     ),
@@ -123,6 +127,8 @@ struct WrittenJobs {
 pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Response, ApiError> {
     let snapshot = app.handle().snapshot();
     let array = query.take("array", |text| text.parse::<JobIdPrefix>().map_err(|error| error.to_string()))?;
+    let (is_dependent, is_retry) = (query.take_flag("dependent")?, query.take_flag("retry")?);
+    let has_index_of_retries = array.is_none() && lowest_level_of_all(&snapshot.view) >= WORK_LEVEL;
     let mut flow = None;
     let filter = JobFilter {
         state: query.take("state", state_of)?,
@@ -152,7 +158,7 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
             None => None,
         },
         queue: query.take("queue", |text| Ok(text.to_owned()))?,
-        dependent: query.take_flag("dependent")?,
+        dependent: is_dependent || is_retry && has_index_of_retries,
         unfinished: false,
         person: query.take_flag("mine")?.then(|| Requester::current().name().to_owned()),
     };
@@ -166,7 +172,7 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
             .then(|| text.to_ascii_lowercase())
             .ok_or_else(|| "must be `g` and 12 hexadecimal digits".to_owned())
     })?;
-    let sieve = Sieve { exact_name, group, is_mine: filter.person.is_some() };
+    let sieve = Sieve { exact_name, group, is_mine: filter.person.is_some(), is_dependent, is_retry };
     let fields = query.take("fields", |text| match text {
         "short" => Ok(Fields::Short),
         "row" => Ok(Fields::Row),
@@ -253,7 +259,7 @@ fn write_jobs(
     records: &[EncodedJob],
     snapshot: &Snapshot,
     fields: Fields,
-    Sieve { exact_name, group, is_mine }: &Sieve,
+    Sieve { exact_name, group, is_mine, is_dependent, is_retry }: &Sieve,
 ) -> Result<WrittenJobs, ApiError> {
     // Nodes of version 0.2.0 send the jobs of all people.
     let filter = JobFilter { person: is_mine.then(|| Requester::current().name().to_owned()), ..JobFilter::default() };
@@ -264,6 +270,8 @@ fn write_jobs(
         if !record.is_listed()
             || !filter.accepts_person_of(record.spec())
             || exact_name.is_some() && record.spec().name != *exact_name
+            || *is_dependent && !record.is_dependent()
+            || *is_retry && record.submission.retry_of.is_none()
             || group.is_some() && record.spec().group() != *group
         {
             continue;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::extract::State;
 use serde::Serialize;
 
-use super::keeping::MAX_JOBS_PER_CALL;
+use super::work::Works;
 use crate::app::App;
 use crate::auth::requester::Requester;
 use crate::cluster::disks::{absent_nodes, stored_by};
@@ -15,7 +15,10 @@ use crate::http::json::Json;
 use flockwork_model::features::{STORAGE_LEVEL, require_of_all};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
+use flockwork_model::kind::Kind;
 use flockwork_model::request::{ErrorCode, JobFilter};
+use flockwork_model::work::{Reach, Row, Run};
+use flockwork_node::work::MAX_JOBS_PER_CALL;
 
 /// The result of a removal.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
@@ -56,14 +59,7 @@ pub(crate) async fn remove(
             found => parts.add_with_tasks(&app, &found?.record).await?,
         }
     }
-    let (mut reader, array) = (None, job.submission.task_of.map(|task| task.array));
-    let note_reader = |other: &Job| {
-        if other.spec().sources().any(|source| parts.ids.contains(&source) || Some(source) == array) {
-            reader = Some(other.shown_id());
-        }
-    };
-    app.for_each_job(JobFilter { unfinished: true, dependent: true, ..JobFilter::default() }, note_reader).await?;
-    if let Some(reader) = reader {
+    if let Some(reader) = reader_of(&app, &job, &parts.ids).await? {
         return Err(not_yet(&reader, &format!("needs the files of job {}", job.shown_id())));
     }
     for jobs in Vec::from_iter(parts.ids).chunks(MAX_JOBS_PER_CALL) {
@@ -74,6 +70,36 @@ pub(crate) async fn remove(
     }
     let [input_bytes, left_bytes] = parts.stored.map(|files| files.into_values().fold(0, u64::saturating_add));
     Ok(Json(RemovalView { id: job.id, left_bytes, input_bytes, waits_for: absent_nodes(&app) }))
+}
+
+/// Returns an unfinished job that gets the files of one of the `parts` of `job`, also through a retry.
+async fn reader_of(app: &App, job: &Job, parts: &BTreeSet<ObjectId>) -> Result<Option<String>, ApiError> {
+    let mut readers: BTreeMap<ObjectId, String> = BTreeMap::new();
+    let note = |other: &Job| readers.extend(other.spec().sources().map(|source| (source, other.shown_id())));
+    app.for_each_job(JobFilter { unfinished: true, dependent: true, ..JobFilter::default() }, note).await?;
+    let array = job.submission.task_of.map(|task| task.array);
+    let direct = parts.iter().chain(&array).find_map(|source| readers.get(source));
+    if direct.is_some() || readers.is_empty() {
+        return Ok(direct.cloned());
+    }
+    let works = Works::new(app);
+    for source in works.members(job, Reach::Retries).await?.arrays() {
+        let Some(reader) = readers.remove(&source) else { continue };
+        let source = app.job(source.into()).await?.record;
+        if runs_for_reader(&works, &source).await?.iter().any(|run| parts.contains(&run.job)) {
+            return Ok(Some(reader));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the runs whose files a reader of `array` gets, as far as they are known before the array ends.
+async fn runs_for_reader(works: &Works<'_>, array: &Job) -> Result<Vec<Run>, ApiError> {
+    let run_of = |row: &Row| {
+        let unfinished = row.runs().iter().find(|run| run.member == array.id && !run.state.is_terminal());
+        *unfinished.unwrap_or_else(|| row.for_reader(array.state()))
+    };
+    Ok(works.with_tasks(array, works.reach_of_executors).await?.rows().iter().map(run_of).collect())
 }
 
 /// The records to which a removal applies.
@@ -107,12 +133,14 @@ fn not_yet(job: &str, why: &str) -> ApiError {
         .with_hint(format!("wait for its end, or end it with `flockwork cancel {job}`"))
 }
 
-/// Returns the id of the job if it was removed, or else that of a removed task.
-pub(super) async fn removed_part(app: &App, job: &Job) -> Option<String> {
+/// Returns the id of the job if it was removed, or else that of a removed run that a reader would get.
+pub(super) async fn removed_part(app: &App, works: &Works<'_>, job: &Job) -> Option<String> {
     let mut removed = job.is_removed().then(|| job.shown_id());
-    if removed.is_none() && job.has_tasks() {
+    // A node that does not answer must not stop a submit.
+    if removed.is_none() && job.kind() == Kind::Array {
+        removed = runs_for_reader(works, job).await.ok()?.iter().find(|run| run.is_removed).map(Run::shown_id);
+    } else if removed.is_none() && job.has_tasks() {
         let note = |task: &Job| removed = removed.take().or_else(|| task.is_removed().then(|| task.shown_id()));
-        // A node that does not answer must not stop a submit.
         let _ = app.for_each_job(JobFilter { array: Some(job.id), ..JobFilter::default() }, note).await;
     }
     removed

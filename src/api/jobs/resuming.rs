@@ -1,4 +1,4 @@
-//! Gives retried jobs the checkpoints and the files of the jobs that they repeat.
+//! Gives retried jobs the newest checkpoints of their rows, with the files that belong to them.
 //!
 //! The new spec names these as stored files. So the new job keeps them, and needs the old job no longer.
 
@@ -10,13 +10,14 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use flockwork_executor::FileStore;
 use flockwork_model::features::{SAVED_WORK_LEVEL, require_of_all};
 use flockwork_model::id::ObjectId;
-use flockwork_model::job::Job;
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::{JobDraft, JobSnapshot};
 use flockwork_model::saved_work::{MAX_RESUMED_TASKS, ResumedWork, check_resumable};
 use flockwork_model::stored::Purpose;
+use flockwork_model::work::{Row, Run, Saved};
 
 use super::file_selection::CheckpointContent;
+use super::work::Works;
 use crate::app::App;
 use crate::http::errors::ApiError;
 
@@ -26,6 +27,7 @@ const MAX_PARALLEL_COPIES: usize = 4;
 /// Changes the drafts. A job without a checkpoint is refused, unless it is a step of a flow in which another step has one.
 pub(super) async fn resume(
     app: &App,
+    works: &Works<'_>,
     drafts: &mut [Result<JobDraft, ApiError>],
     is_flow: bool,
 ) -> Result<(), ApiError> {
@@ -43,7 +45,7 @@ pub(super) async fn resume(
             continue;
         }
         let Some(old) = draft.retry_of else { continue };
-        match work_for(app, draft, old).await {
+        match work_for(app, works, draft, old).await {
             Ok(work) if work.is_empty() && !is_flow => *outcome = Err(no_checkpoint(format!("job {old} has left"))),
             Ok(work) => draft.spec.update_later(|later| later.resume = work),
             Err(error) => *outcome = Err(error),
@@ -55,39 +57,48 @@ pub(super) async fn resume(
     Ok(())
 }
 
-async fn work_for(app: &App, draft: &JobDraft, old: ObjectId) -> Result<Vec<ResumedWork>, ApiError> {
-    let old = app.job(old.into()).await?;
-    let Some(array) = &draft.spec.array else {
-        if CheckpointContent::of(&old.record).is_none() {
-            return Ok(Vec::new());
-        }
-        check_resumable(&draft.spec)?;
-        return Ok(vec![work_of(app, &old).await?]);
+async fn work_for(app: &App, works: &Works<'_>, draft: &JobDraft, old: ObjectId) -> Result<Vec<ResumedWork>, ApiError> {
+    let old = app.job(old.into()).await?.record;
+    if let Some(same) = works.retry_with_key(&old, &draft.spec).await?
+        && !same.spec().later().resume.is_empty()
+    {
+        return Ok(same.spec().later().resume.clone());
+    }
+    let numbers = draft.spec.array.as_ref().map(|array| array.numbers()).transpose()?.map(BTreeSet::from_iter);
+    let to_resume = |row: &Row| match &numbers {
+        None => Some((None, *row.to_resume()?)),
+        Some(numbers) => Some((Some(*numbers.get(&row.number?)?), *row.to_resume()?)),
     };
-    let numbers: BTreeSet<u32> = array.numbers()?.into_iter().collect();
-    let own_checkpoint = |task: &Job| task.checkpoint().map(|_| task.id.task_number());
-    let saved: BTreeSet<u32> =
-        app.tasks(old.record.id, None, own_checkpoint).await?.into_iter().filter(|it| numbers.contains(it)).collect();
-    if !saved.is_empty() {
+    let runs: Vec<(Option<u32>, Run)> = works.rows(&old).await?.iter().filter_map(to_resume).collect();
+    if !runs.is_empty() {
         check_resumable(&draft.spec)?;
     }
-    if saved.len() > MAX_RESUMED_TASKS {
+    if runs.len() > MAX_RESUMED_TASKS {
         let message =
-            format!("{} tasks have checkpoints, and one array continues at most {MAX_RESUMED_TASKS}", saved.len());
+            format!("{} tasks have checkpoints, and one array continues at most {MAX_RESUMED_TASKS}", runs.len());
         return Err(ApiError::invalid("resume", message).with_hint("name the tasks instead of their array"));
     }
-    // A task that has saved nothing new continues from the work with which it began, also if it never started.
-    let is_unused =
-        |work: &&ResumedWork| work.task.is_some_and(|task| numbers.contains(&task) && !saved.contains(&task));
-    let mut all: Vec<ResumedWork> = old.record.spec().later().resume.iter().filter(is_unused).cloned().collect();
-    let array = old.record.id;
-    let copying = stream::iter(saved).map(|number| async move {
-        let mut work = work_of(app, &app.job(array.of_task(number).into()).await?).await?;
-        work.task = Some(number);
-        Ok::<_, ApiError>(work)
+    let (in_arrays, in_jobs): (Vec<_>, Vec<_>) =
+        runs.into_iter().partition(|(_, run)| run.saved == Some(Saved::InArray));
+    let (mut all, mut array) = (Vec::new(), old);
+    for (task, run) in in_arrays {
+        if array.id != run.member {
+            array = app.job(run.member.into()).await?.record;
+        }
+        if let Some(work) = array.spec().later().resume.iter().find(|work| work.task == Some(run.job.task_number())) {
+            all.push(for_task(work.clone(), task));
+        }
+    }
+    let copying = stream::iter(in_jobs).map(|(task, run)| async move {
+        Ok::<_, ApiError>(for_task(work_of(app, &app.job(run.job.into()).await?).await?, task))
     });
     all.extend(copying.buffered(MAX_PARALLEL_COPIES).try_collect::<Vec<_>>().await?);
     Ok(all)
+}
+
+fn for_task(mut work: ResumedWork, task: Option<u32>) -> ResumedWork {
+    work.task = task;
+    work
 }
 
 async fn work_of(app: &App, old: &JobSnapshot) -> Result<ResumedWork, ApiError> {

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::flows;
 use super::named_inputs;
 use super::views::SubmittedView;
+use super::work::Works;
 use crate::app::App;
 use crate::auth::requester::Requester;
 use crate::cluster::secrets;
@@ -21,6 +22,7 @@ use crate::http::input::{JobPath, NoQuery, format_of, is_list, read_many, read_o
 use crate::http::json::Json;
 use crate::limits::turns::Work;
 use flockwork_model::dependency::{Condition, Dependency};
+use flockwork_model::features::{WORK_LEVEL, lowest_level_of_all};
 use flockwork_model::flow::Step;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
 use flockwork_model::job::{Job, JobState};
@@ -30,8 +32,12 @@ use flockwork_model::request::{ErrorCode, JobDraft, RequestError, Submitted};
 use flockwork_model::schedule::Overlap;
 use flockwork_model::shape::Shape;
 use flockwork_model::spec::Spec;
+use flockwork_model::work::names::OS_USER_HEADER;
 
 const KEY_HEADER: &str = "Idempotency-Key";
+
+/// The limit of Linux for the name of an OS user.
+const MAX_OS_USER_BYTES: usize = 32;
 
 /// The highest number of jobs about which one request asks at once. The queue of the node can hold several such
 /// requests.
@@ -85,7 +91,8 @@ pub(crate) enum OutcomeView {
 ///
 /// The answer to one flow waits up to 15 seconds until its steps are stored. Its state is `pending` until then.
 #[utoipa::path(post, path = "/v1/jobs", tag = "jobs", operation_id = "submit_jobs", security(("token" = ["submit"])),
-    params(("Idempotency-Key" = Option<String>, Header, description = "The `key` of the job, if the body is a single spec")),
+    params(("Idempotency-Key" = Option<String>, Header, description = "The `key` of the job, if the body is a single spec"),
+        ("Flockwork-Os-User" = Option<String>, Header, description = "The OS user of a client without a token, for `submitter_os_user`")),
     request_body(content = SubmitBody, description = "One spec, or an array of specs"),
     responses(
         (status = 201, description = "The job is new, and stored on as many nodes as its `durability` requires", body = SubmitAnswer),
@@ -107,6 +114,7 @@ pub(crate) async fn submit(
             .with_field("Content-Type"));
     };
     let key = key_of(&headers)?;
+    let os_user = os_user_of(&app, &headers);
     if is_list(&body, format) {
         if key.is_some() {
             return Err(ApiError::invalid(
@@ -116,19 +124,36 @@ pub(crate) async fn submit(
         }
         let _turn = app.turn(Work::BulkRequest).await;
         let specs = read_many(&app, &body, format).await?;
-        let drafts = specs.into_iter().map(|spec| spec.map(|spec| JobDraft { spec, retry_of: None }));
+        let drafts = specs.into_iter().map(|spec| spec.map(|spec| new_draft(spec, os_user)));
         return submit_many(&app, drafts.collect()).await;
     }
     // Check the limit first, so that a refused submit costs no further work.
     drop(app.submit_slot()?);
-    let draft = JobDraft { spec: with_key(read_one(&app, &body).await?, key)?, retry_of: None };
+    let draft = new_draft(with_key(read_one(&app, &body).await?, key)?, os_user);
     submit_one(&app, draft).await
+}
+
+/// Returns the OS user of a client without a token, if all members can store it.
+fn os_user_of<'a>(app: &App, headers: &'a HeaderMap) -> Option<&'a str> {
+    let user = headers.get(OS_USER_HEADER)?.to_str().ok().filter(|user| (1..=MAX_OS_USER_BYTES).contains(&user.len()));
+    user.filter(|_| Requester::current().name().is_empty() && are_all_upgraded(app))
+}
+
+fn are_all_upgraded(app: &App) -> bool {
+    lowest_level_of_all(&app.handle().snapshot().view) >= WORK_LEVEL
+}
+
+/// Only names need the OS user, so other jobs do without its bytes.
+fn new_draft(mut spec: Spec, os_user: Option<&str>) -> JobDraft {
+    spec.set_submitter_os_user(os_user.filter(|_| spec.name.is_some() || !spec.steps.is_empty()));
+    JobDraft { spec, retry_of: None }
 }
 
 /// Retry a job
 ///
 /// Submits a new job with the spec of a job that has ended, but without its `key` and without `after`. The retry of an
-/// array has only the tasks that did not succeed, or all tasks if all of them did. The field `retry_of` of the new job
+/// array has the tasks that have succeeded neither in it nor in another retry. If there are none, it has those that did not
+/// succeed in this array, or else all. The field `retry_of` of the new job
 /// has the id of the old one. If requests have the same header `Idempotency-Key`, only the first one creates a job.
 #[utoipa::path(post, path = "/v1/jobs/{id}/retry", tag = "jobs", operation_id = "retry_job", security(("token" = ["submit"])),
     params(("id" = String, Path, description = "ID of the job, or its first digits"),
@@ -147,7 +172,7 @@ pub(crate) async fn retry(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let key = key_of(&headers)?;
-    let draft = with_new_dependencies(retry_draft(&app, prefix, |_| key).await?, &BTreeMap::new())?;
+    let draft = with_new_dependencies(retry_draft(&app, &Works::new(&app), prefix, |_| key).await?, &BTreeMap::new())?;
     for source in &draft.spec.after {
         if app.job(source.job.into()).await.is_ok_and(|found| source.holds(&found.record) == Some(false)) {
             let (id, verb) = (source.job, source.verb());
@@ -197,6 +222,7 @@ pub(super) fn with_new_dependencies(
 /// job and returns the key of the new one.
 pub(super) async fn retry_draft(
     app: &App,
+    works: &Works<'_>,
     prefix: JobIdPrefix,
     key: impl FnOnce(ObjectId) -> Option<String>,
 ) -> Result<JobDraft, ApiError> {
@@ -225,23 +251,23 @@ pub(super) async fn retry_draft(
             "cancel it first, or wait until it ends"
         }));
     }
-    // With `cache`, the retry of a job that has succeeded would reuse that job.
-    let mut spec = Spec {
-        key: None,
-        cache: old.spec().cache && state != JobState::Succeeded,
-        hold: false,
-        ..old.current_spec().into_owned()
-    };
-    spec.update_later(|later| later.resume.clear());
-    if let Some(array) = &mut spec.array {
-        let succeeded = app.tasks(old.id, Some(JobState::Succeeded), |task| Some(task.id.task_number())).await?;
-        let succeeded = BTreeSet::from_iter(succeeded);
-        if succeeded.len() < array.numbers()?.len() {
-            **array = array.filtered(|number| !succeeded.contains(&number))?;
+    let mut spec = with_key(Spec { key: None, hold: false, ..old.current_spec().into_owned() }, key(old.id))?;
+    if old.kind() == Kind::Array {
+        if let Some(same) = works.retry_with_key(&old, &spec).await? {
+            spec.array.clone_from(&same.spec().array);
+        } else {
+            let work = works.with_tasks(&old, works.reach_of_executors).await?;
+            if let Some((array, numbers)) = spec.array.as_mut().zip(work.to_retry(old.id)) {
+                **array = array.filtered(|number| numbers.contains(&number))?;
+            }
         }
     }
+    // With `cache`, the retry of a success would reuse that success.
+    let renews_cache = spec.cache && (state == JobState::Succeeded || spec.later().renews_cache);
+    spec.cache &= !renews_cache || are_all_upgraded(app);
+    let renews_cache = renews_cache && spec.cache;
+    spec.update_later(|later| (later.resume, later.renews_cache) = (Vec::new(), renews_cache));
     spec.after.extend(runs_to_await(app, &old).await?);
-    let spec = with_key(spec, key(old.id))?;
     Ok(JobDraft { spec, retry_of: Some(old.id) })
 }
 
@@ -293,9 +319,11 @@ async fn check_references<'a>(app: &App, specs: impl Iterator<Item = &'a Spec> +
 async fn check_dependencies<'a>(app: &App, specs: impl Iterator<Item = &'a Spec> + Clone) -> Vec<Result<(), ApiError>> {
     let jobs: BTreeSet<ObjectId> = specs.clone().flat_map(|spec| &spec.after).map(|after| after.job).collect();
     let sources: &BTreeSet<ObjectId> = &specs.clone().flat_map(Spec::sources).collect();
+    let works = &Works::new(app);
     let read = |job: ObjectId| async move {
         let record = app.job(job.into()).await?.record;
-        let removed = if sources.contains(&job) { super::removal::removed_part(app, &record).await } else { None };
+        let removed =
+            if sources.contains(&job) { super::removal::removed_part(app, works, &record).await } else { None };
         Ok((record.kind(), removed))
     };
     let kinds =
@@ -414,9 +442,10 @@ pub(super) async fn submit_as_flow(
 }
 
 async fn submit_one(app: &App, draft: JobDraft) -> Result<Response, ApiError> {
-    let draft = signed(app, draft)?;
+    let mut draft = signed(app, draft)?;
     check_references(app, std::iter::once(&draft.spec)).await.into_iter().collect::<Result<(), ApiError>>()?;
     check_steps(app, &draft.spec).await?;
+    Works::new(app).renew_cache_of_reader(&mut draft.spec).await?;
     let (retry_of, is_flow) = (draft.retry_of, !draft.spec.steps.is_empty() && draft.spec.schedule.is_none());
     let warning = flows::warning(&draft.spec, &app.handle().snapshot().view);
     // A request takes its slot only after all waits, so that slow requests cannot use up the slots.
@@ -432,6 +461,9 @@ async fn submit_one(app: &App, draft: JobDraft) -> Result<Response, ApiError> {
         drop(admitted);
     }
     drop(turn);
+    if retry_of.is_some() {
+        app.keep_works_of(vec![submitted.id]);
+    }
     // The flow is stored, whether or not this wait succeeds.
     if is_flow && let Ok(flow) = flows::await_steps(app, submitted.id).await {
         submitted.state = flow.state();
@@ -490,10 +522,12 @@ pub(super) async fn submit_drafts(
     let read: Vec<_> = read.into_iter().map(|draft| draft.and_then(|draft| signed(app, draft))).collect();
     let specs = read.iter().filter_map(|draft| draft.as_ref().ok()).map(|draft| &draft.spec);
     let mut checks = check_references(app, specs).await.into_iter();
+    let works = Works::new(app);
     for draft in read {
         let draft = match draft.and_then(|draft| checks.next().unwrap_or(Ok(())).map(|()| draft)) {
             Ok(draft) if !draft.spec.steps.is_empty() => check_steps(app, &draft.spec).await.map(|()| draft),
-            draft => draft,
+            Ok(mut draft) => works.renew_cache_of_reader(&mut draft.spec).await.map(|()| draft),
+            refused => refused,
         };
         retried.push(draft.as_ref().ok().and_then(|draft| draft.retry_of));
         refused.push(draft.map(|draft| drafts.push(draft)).err());

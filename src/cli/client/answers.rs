@@ -360,6 +360,11 @@ impl Job {
         self.checkpoint.is_some() || self.spec["resume"].is_array()
     }
 
+    /// False for a job of an array that runs several tasks itself.
+    pub(crate) fn is_array(&self) -> bool {
+        self.spec["array"].is_object() && self.spec["schedule"].is_null() && self.array.is_none()
+    }
+
     /// Returns the title that lists of nodes show for this job.
     pub(crate) fn title(&self) -> String {
         let words = self.spec["command"].as_array().into_iter().flatten();

@@ -20,6 +20,7 @@ mod reserved_port;
 pub(super) mod task_names;
 mod tunnel;
 pub(super) mod waiting;
+pub(super) mod work;
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -31,6 +32,7 @@ use flockwork_io::https::client_config;
 use flockwork_io::socket_user::user_of_listener;
 use flockwork_model::id::KeyId;
 use flockwork_model::invite::Token;
+use flockwork_model::work::names::OS_USER_HEADER;
 use futures_util::future::LocalBoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
 use indicatif::ProgressBar;
@@ -47,6 +49,7 @@ use super::json;
 use super::output::error::{Failure, Kind};
 use super::output::render::{note, span};
 use super::settings::login::Login;
+use super::settings::os_user;
 use super::settings::state::StateFolder;
 
 /// How long a node may take to accept a connection.
@@ -500,6 +503,12 @@ impl Client {
         }
         if !request.query.is_empty() {
             builder = builder.query(&request.query);
+        }
+        if request.method == Method::POST
+            && request.path == "/v1/jobs"
+            && let Ok(user) = header::HeaderValue::from_str(&os_user::user())
+        {
+            builder = builder.header(OS_USER_HEADER, user);
         }
         if let Some(key) = &request.idempotency_key {
             builder = builder.header("Idempotency-Key", key);

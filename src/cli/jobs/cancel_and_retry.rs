@@ -33,6 +33,7 @@ use super::flow_steps;
 use super::with_spinner;
 use crate::client::answers::{Job, RefusedJob, Submitted, shown_id_of};
 use crate::client::jobs::{cancel_request, for_each_job, note_missing_jobs};
+use crate::client::work::note_newer_retry;
 use crate::client::{Client, Request, RetrySafety};
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
 use crate::output::json_array::JsonArrayOption;
@@ -313,6 +314,9 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     }
     if let ([Job { flow: Some(flow), .. }], false) = (samples.as_slice(), is_flow) {
         note(&format!("this is one step: `flockwork retry {}` continues its whole flow", short_id(flow)));
+    }
+    if let ([old], false) = (samples.as_slice(), is_flow || is_selection) {
+        note_newer_retry(&client, old).await;
     }
     let remarks = args.inputs.store(&client, &samples, &mut body).await?;
     let mut code = exit::SUCCESS;

@@ -1,7 +1,7 @@
 //! `flockwork fetch` copies the files that jobs have left into a local directory.
 //!
 //! The files of an array's tasks come into one directory. If their names can be equal, each task gets a directory in it.
-//! The files of a retried task come from its newest retry.
+//! The files of a retried task come from the run that counts.
 
 mod copying;
 mod destination;
@@ -24,16 +24,16 @@ use flockwork_model::file::{
     Attributes, FileRef, TOP, Tree, check_path, link_destination, listed, plain_path, plain_pattern, quoted_pattern,
 };
 use flockwork_model::id::ObjectId;
-use flockwork_model::job::JobState;
 use flockwork_model::stored::{Contents, PackPlace, TimeOrder};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use globset::{GlobBuilder, GlobMatcher};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Deserialize;
 
-use super::results::newest_jobs;
+use super::results::counted_jobs;
 use crate::client::answers::Job;
 use crate::client::jobs::for_each_job;
+use crate::client::work::{Works, note_newer_retry};
 use crate::client::{Client, Request};
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::json_array::JsonArrayOption;
@@ -147,7 +147,8 @@ impl Source {
 
 pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     let client = session.client()?.persistent();
-    let ids = session.find(&client, &args.job, Intent::Read).await?.with_all_rows(&client).await?;
+    let mut works = Works::new(&client);
+    let ids = session.find(&client, &args.job, Intent::Results).await?.with_all_rows(&mut works).await?;
     let job = read_job(&client, &ids[0]).await?;
     if args.newest && job.spec["schedule"].is_null() {
         return Err(Failure::usage(format!("--newest: {} is no schedule", job.short_id())));
@@ -158,9 +159,12 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     } else if args.flow || !job.steps.is_empty() {
         fetch.steps(&job).await?
     } else {
-        let mut sources = sources_of(&client, &job, args.version).await?;
+        if !job.is_array() {
+            note_newer_retry(&client, &job).await;
+        }
+        let mut sources = sources_of(&mut works, &job, args.version).await?;
         for id in &ids[1..] {
-            sources.extend(sources_of(&client, &read_job(&client, id).await?, args.version).await?);
+            sources.extend(sources_of(&mut works, &read_job(&client, id).await?, args.version).await?);
         }
         copy(fetch, &job, &sources, &args.to).await?.is_some()
     };
@@ -251,16 +255,14 @@ async fn copy(
     Ok(Some(if is_apart { Layout::Numbered } else { Layout::Merged }))
 }
 
-async fn sources_of(client: &Client, job: &Job, version: Version) -> Result<Vec<Source>, Failure> {
+async fn sources_of(works: &mut Works<'_>, job: &Job, version: Version) -> Result<Vec<Source>, Failure> {
     if job.tasks.is_none() {
         return Ok(vec![Source::of(job, version)]);
     }
-    let has_job_per_task = job.spec.get("schedule").is_none()
-        && job.spec.get("array").is_some_and(|array| array["tasks_per_job"].as_u64() <= Some(1));
-    if !has_job_per_task || job.state == JobState::Succeeded && job.retry_of.is_none() {
-        return tasks_of(client, &job.id, version).await;
+    if !job.is_array() {
+        return tasks_of(works.client, &job.id, version).await;
     }
-    let jobs = newest_jobs(client, job.clone()).await?;
+    let jobs = counted_jobs(works, job).await?;
     Ok(jobs
         .iter()
         .filter_map(|(number, job)| Some(Source { directory: number.to_string(), ..Source::of_task(job, version)? }))

@@ -10,16 +10,19 @@
 //! - A job that waits for a whole flow runs again only when that flow has succeeded, with its retries.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use crate::client::answers::Step;
 use crate::client::jobs::read_job;
 use flockwork_model::dependency::Condition;
 use flockwork_model::features::FLOWS_LEVEL;
 use flockwork_model::job::JobState;
+use flockwork_model::work::{Reach, Work};
 use serde_json::Value;
 
 use crate::client::answers::Job;
 use crate::client::jobs::for_each_job;
+use crate::client::work::{Works, fact_of, parse_id};
 use crate::client::{Client, Request};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::{note, short_id};
@@ -38,11 +41,16 @@ pub(crate) fn is_skipped_within(job: &Job, judged: &BTreeSet<&str>) -> bool {
     job.skipped && dependencies(job).all(|(id, _)| judged.contains(id))
 }
 
-/// Whether all members can run a flow as one job. A member that is down may return with its old version.
+/// Whether all members can run a flow as one job.
 pub(crate) async fn knows_flows(client: &Client) -> Result<bool, Failure> {
+    have_all_level(client, FLOWS_LEVEL).await
+}
+
+/// Whether all members have this feature level. A member that is down may return with its old version.
+pub(crate) async fn have_all_level(client: &Client, level: u16) -> Result<bool, Failure> {
     let listed: Value = client.read(&Request::get("/v1/nodes")).await?;
     let mut members = listed["nodes"].as_array().into_iter().flatten().filter(|node| node["state"] != "left");
-    Ok(members.all(|node| node["feature_level"].as_u64() >= Some(FLOWS_LEVEL.into())))
+    Ok(members.all(|node| node["feature_level"].as_u64() >= Some(level.into())))
 }
 
 /// Returns the id of the flow that `text` names, or of which it names a step.
@@ -93,13 +101,12 @@ pub(super) async fn to_retry(client: &Client, jobs: &[String]) -> Result<Vec<Str
 }
 
 /// Returns the name of each step of a flow, with its newest run. A retried flow has the steps of the first one.
-pub(super) async fn newest_steps(client: &Client, id: &str) -> Result<Vec<(String, Job)>, Failure> {
-    let jobs = read_connected(client, &[id.to_owned()]).await?;
-    let earlier_flow = |step: &Step| jobs.get(jobs.get(jobs.get(&step.id)?.retry_of.as_ref()?)?.flow.as_ref()?);
-    let flows = std::iter::successors(jobs.get(id), |flow| flow.steps.iter().find_map(earlier_flow));
-    let (newest, first) = (newest_runs(&jobs), flows.take(jobs.len()).last());
+pub(super) async fn newest_steps(works: &mut Works<'_>, id: &str) -> Result<Vec<(String, Job)>, Failure> {
+    let flow = read_job(works.client, id).await?;
+    let work = works.members(&flow, Reach::Whole).await?;
+    let (newest, first) = (work.newest_steps(), works.job(work.first_flow(parse_id(&flow.id)?)));
     let run_of = |step: &Step| {
-        let run = newest.get(&*step.id);
+        let run = step.id.parse().ok().and_then(|step| works.job(*newest.get(&step)?));
         if run.is_none() {
             note(&format!("warning: step {} has expired", step.name));
         }
@@ -159,15 +166,8 @@ async fn read_connected(client: &Client, jobs: &[String]) -> Result<BTreeMap<Str
 
 /// Returns the newest run of each job, by the ids of all its runs. Flows and retries of single steps are left out.
 fn newest_runs(flow: &BTreeMap<String, Job>) -> BTreeMap<&str, &Job> {
-    let retried = |job: &Job| flow.get(job.retry_of.as_deref()?);
-    let is_alone = |job: &Job| job.flow.is_none() && retried(job).is_some_and(|step| step.flow.is_some());
-    let jobs = || flow.values().filter(|job| job.steps.is_empty() && !is_alone(job));
-    let replaced: BTreeSet<&str> = jobs().filter_map(|job| job.retry_of.as_deref()).collect();
-    let mut newest = BTreeMap::new();
-    for job in jobs().filter(|job| !replaced.contains(&*job.id)) {
-        newest.extend(std::iter::successors(Some(job), |run| retried(run)).take(flow.len()).map(|run| (&*run.id, job)));
-    }
-    newest
+    let newest = Work::of(flow.values().flat_map(fact_of).map(Arc::new)).newest_steps();
+    flow.keys().filter_map(|id| Some((id.as_str(), flow.get(&newest.get(&id.parse().ok()?)?.to_string())?))).collect()
 }
 
 /// Whether the flow `id` has succeeded, or the retries of its steps have. Returns `None` if `id` is no flow.
@@ -232,14 +232,22 @@ mod tests {
 
     /// Returns the steps to run again. Each step has a name, a state and its `after`. A name with `'` is a retry.
     fn retried(steps: &[(&str, &str, &[&str])]) -> Vec<String> {
-        let job = |(id, state, after): &(&str, &str, &[&str])| {
-            let (skipped, retry_of) = (*state == "skipped", id.strip_suffix('\''));
-            let state = if skipped { "cancelled" } else { state };
-            let job =
-                json!({"id": id, "state": state, "skipped": skipped, "retry_of": retry_of, "spec": {"after": after}});
-            ((*id).to_owned(), serde_json::from_value(job).unwrap())
+        // The ids have the order of the names.
+        let id_of = |name: &str| format!("{:032x}", steps.iter().filter(|(other, ..)| *other < name).count());
+        let with_id = |after: &&str| {
+            let (name, condition) = after.split_once(':').unwrap_or((after, "ok"));
+            format!("{}:{condition}", id_of(name))
         };
-        choose(&steps.iter().map(job).collect()).into_iter().map(str::to_owned).collect()
+        let job = |(name, state, after): &(&str, &str, &[&str])| {
+            let (id, skipped, retry_of) = (id_of(name), *state == "skipped", name.strip_suffix('\'').map(id_of));
+            let (state, after) = (if skipped { "cancelled" } else { state }, Vec::from_iter(after.iter().map(with_id)));
+            let job = json!({
+                "id": id, "name": name, "state": state, "skipped": skipped, "retry_of": retry_of, "spec": {"after": after}
+            });
+            (id, serde_json::from_value(job).unwrap())
+        };
+        let flow = steps.iter().map(job).collect();
+        choose(&flow).into_iter().map(|id| flow[id].name.clone().unwrap()).collect()
     }
 
     #[test]

@@ -37,6 +37,7 @@ use super::client::answers::{Attempt, Job, with_other_nodes};
 use super::client::job_status::show_status;
 use super::client::task_names::with_task_names;
 use super::client::waiting::{EndedJobs, MAX_LONG_POLLS, Wanted, wait_for_all, wait_for_array};
+use super::client::work::newer_retry_text;
 use super::client::{Client, Request};
 use super::output::error::{Failure, Outcome, exit};
 use super::output::json_array::JsonArrayOption;
@@ -80,10 +81,11 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
             let reason = with_task_names(&client, &job, job.reason.as_deref().unwrap_or_default()).await;
-            let (of_tasks, in_use, output) = tokio::join!(
+            let (of_tasks, in_use, output, retry) = tokio::join!(
                 usage::of_tasks(&client, &job),
                 top::present_use(&client, &job),
-                last_output::last_lines(&client, &job)
+                last_output::last_lines(&client, &job),
+                newer_retry_text(&client, &job)
             );
             let used = of_tasks.into_iter().map(|line| ("used", line));
             let uses: Vec<_> = used.chain(in_use.into_iter().map(|line| ("in use", line))).collect();
@@ -91,6 +93,9 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
             if !output.is_empty() {
                 let heading = session.printer.paint("end of the output", Tone::Faint);
                 session.printer.line(&format!("\n{heading}\n  {}", output.join("\n  ")))?;
+            }
+            if let Some(retry) = retry {
+                note(&retry);
             }
         }
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
@@ -275,9 +280,13 @@ fn spaced_json(value: &Value) -> serde_json::Result<String> {
 
 pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
     let client = session.client()?.persistent();
-    let mut ids = Vec::new();
-    for text in &session.find_all(&client, &args.jobs, Intent::Read).await? {
-        ids.push(full_id(&client, text).await?);
+    let (mut ids, mut gap) = (Vec::new(), None);
+    for text in &args.jobs {
+        let named = session.find(&client, text, Intent::Read).await?;
+        gap = gap.or(named.missing_arrays(&client).await?);
+        for id in named.ids() {
+            ids.push(full_id(&client, &id).await?);
+        }
     }
     if args.flow {
         ids = flows_of(&client, &ids).await?;
@@ -305,6 +314,10 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
     if unfinished > 0 {
         note(&format!("timeout: {unfinished} of {} jobs have not ended", jobs.len()));
         return Ok(exit::TIMED_OUT);
+    }
+    if let Some(gap) = gap {
+        note(&format!("{gap}, so it has not succeeded"));
+        return Ok(exit_code_of(&jobs).max(exit::FAILED));
     }
     Ok(exit_code_of(&jobs))
 }

@@ -1,10 +1,11 @@
 //! `flockwork results` prints one table for an array: the input, the state and the JSON result of each task.
 //!
-//! The table has a row for each task, also for one that has not ended. The row of a retried task comes from its retry.
+//! The table has a row for each task, also for one that has not ended. The row of a retried task comes from the run that counts.
 
 mod sheet;
 mod tasks;
 
+use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
 
 use crate::client::jobs::read_job;
@@ -18,9 +19,10 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 
 use self::sheet::{Sheet, read_json};
-use self::tasks::{Task, tasks_of};
+use self::tasks::{Task, check_kind, tasks_of};
 use super::fetch::{MAX_PARALLEL_READS, encoded, tasks_bar};
 use crate::client::answers::Job;
+use crate::client::work::Works;
 use crate::client::{Client, Request};
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, note, printable};
@@ -29,6 +31,12 @@ use crate::submit::input_files::Written;
 
 /// A larger result is no row of a table.
 const MAX_RESULT_BYTES: u64 = 1 << 20;
+
+/// The limit of `GET /v1/results`.
+const TASKS_PER_REQUEST: usize = 200;
+
+/// The node works on the next request while the command reads a response.
+const MAX_PARALLEL_REQUESTS: usize = 2;
 
 /// The arguments of `flockwork results`.
 #[derive(Debug, Args)]
@@ -49,6 +57,18 @@ struct File {
     size: u64,
 }
 
+#[derive(Debug, Deserialize)]
+struct Served {
+    results: Vec<ServedResult>,
+}
+
+#[derive(Debug, Deserialize)]
+struct ServedResult {
+    text: Option<String>,
+    from_file: bool,
+    gap: Option<String>,
+}
+
 /// The result of a task, as far as it was found.
 #[derive(Debug, PartialEq, Eq)]
 enum Found {
@@ -64,17 +84,20 @@ const TOO_LARGE: Found = Found::Nothing("with a result of more than 1 MiB");
 pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
     let _written = Written::to_stdout();
     let client = session.client()?.persistent();
-    let mut tasks = Vec::new();
-    for id in session.find(&client, &args.array, Intent::Read).await?.with_all_rows(&client).await? {
-        tasks.extend(tasks_of(&client, read_job(&client, &id).await?).await?);
+    let (mut works, mut tasks) = (Works::new(&client), Vec::new());
+    for id in session.find(&client, &args.array, Intent::Results).await?.with_all_rows(&mut works).await? {
+        let array = read_job(&client, &id).await?;
+        check_kind(&array)?;
+        tasks.extend(tasks_of(&mut works, &array).await?);
     }
     if session.printer.form == OutputForm::Id {
         tasks.iter().try_for_each(|task| session.printer.line(&task.id))?;
         return Ok(exit::SUCCESS);
     }
     let bar = tasks_bar(tasks.len());
-    let reading = stream::iter(&tasks).map(|task| result_of(&client, task.job.as_ref())).buffered(MAX_PARALLEL_READS);
-    let found: Vec<Found> = reading.inspect(|_| bar.inc(1)).try_collect().await?;
+    let reading = stream::iter(tasks.chunks(TASKS_PER_REQUEST)).map(|tasks| results_of(&client, tasks));
+    let reading = reading.buffered(MAX_PARALLEL_REQUESTS).inspect_ok(|found| bar.inc(found.len() as u64));
+    let found: Vec<Found> = reading.try_concat().await?;
     bar.finish_and_clear();
     let mut sheet = Sheet::default();
     for (task, found) in tasks.iter().zip(&found) {
@@ -94,8 +117,8 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
 }
 
 /// Returns the number of each task of an array, with the job that has its row.
-pub(super) async fn newest_jobs(client: &Client, array: Job) -> Result<Vec<(u32, Job)>, Failure> {
-    let tasks = tasks_of(client, array).await?;
+pub(super) async fn counted_jobs(works: &mut Works<'_>, array: &Job) -> Result<Vec<(u32, Job)>, Failure> {
+    let tasks = tasks_of(works, array).await?;
     let retried: Vec<String> = tasks.iter().filter(|task| task.is_retry).map(|task| task.number.to_string()).collect();
     if let Some(numbers) = listed(retried.iter().cloned(), retried.len()) {
         note(&format!("the files of these tasks come from retries: {numbers}"));
@@ -125,6 +148,28 @@ fn note_gaps(tasks: &[Task], found: &[Found]) {
             note(&printable(&format!("warning: tasks {why}: {}", numbers(lacking.collect()).unwrap_or_default())));
         }
     }
+}
+
+/// Reads the results of tasks with one request. The unusual ones, and all from nodes before 0.4.0, are read one by one.
+async fn results_of(client: &Client, tasks: &[Task]) -> Result<Vec<Found>, Failure> {
+    let ended = tasks.iter().filter_map(|task| task.job.as_ref()).filter(|job| job.state.is_terminal());
+    let ids: Vec<&str> = ended.map(|job| job.id.as_str()).collect();
+    let mut served = BTreeMap::new();
+    if !ids.is_empty() {
+        match client.read::<Served>(&Request::get("/v1/results").query("jobs", ids.join(","))).await {
+            Ok(Served { results }) => served.extend(ids.into_iter().zip(results)),
+            Err(failure) if failure.kind == Kind::Unreachable => return Err(failure),
+            Err(_) => {}
+        }
+    }
+    let reading = stream::iter(tasks).map(async |task| match task.job.as_ref().and_then(|job| served.get(&*job.id)) {
+        Some(ServedResult { text: Some(text), from_file, .. }) if !from_file || read_json(text).is_some() => {
+            Ok(Found::Text(text.clone()))
+        }
+        Some(ServedResult { gap: Some(gap), .. }) if gap == "no_result" => Ok(NO_RESULT),
+        Some(_) | None => result_of(client, task.job.as_ref()).await,
+    });
+    reading.buffered(MAX_PARALLEL_READS).try_collect().await
 }
 
 /// Reads the result of a task, or else its one JSON file.

@@ -6,6 +6,9 @@ use clap::Args;
 use serde::Deserialize;
 
 use super::with_spinner;
+use crate::client::answers::Job;
+use crate::client::jobs::read_job;
+use crate::client::work::Works;
 use crate::client::{Request, RetrySafety};
 use crate::job_names::Intent;
 use crate::output::error::{Outcome, exit};
@@ -14,6 +17,7 @@ use crate::session::Session;
 use flockwork_model::file::listed;
 use flockwork_model::resources::Memory;
 use flockwork_model::time::Timestamp;
+use flockwork_model::work::Reach;
 
 /// Both requests read all tasks of their jobs.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(600);
@@ -137,12 +141,13 @@ pub(crate) async fn df(session: &Session) -> Outcome {
 
 pub(crate) async fn rm(session: &Session, args: &RmArgs) -> Outcome {
     let (client, printer, mut answers, mut absent) = (session.client()?, session.printer, Vec::new(), Vec::new());
-    let names = session.find_all(&client, &args.jobs, Intent::Change).await?;
+    let names = session.find_all(&client, &args.jobs, Intent::Remove).await?;
     // A mistyped id must delete nothing.
+    let (mut works, mut remarks) = (Works::new(&client), Vec::new());
     for name in &names {
-        client.ask(&Request::get(format!("/v1/jobs/{name}"))).await?;
+        remarks.push(remark_on_removal(&mut works, &read_job(&client, name).await?).await);
     }
-    for name in &names {
+    for (name, remark) in names.iter().zip(remarks) {
         let request =
             Request::delete(format!("/v1/jobs/{name}/files"), RetrySafety::Freely).answer_within(ANSWER_TIMEOUT);
         let answer = with_spinner("removing", client.ask(&request)).await;
@@ -150,6 +155,7 @@ pub(crate) async fn rm(session: &Session, args: &RmArgs) -> Outcome {
             note(&format!("the jobs after {name} were not removed"));
         }
         let answer = answer?;
+        note(&remark);
         let Kept { id, input_bytes, left_bytes, waits_for, .. } = answer.read()?;
         match printer.form {
             OutputForm::Json => answers.push(answer.body),
@@ -178,4 +184,20 @@ pub(crate) async fn rm(session: &Session, args: &RmArgs) -> Outcome {
         None => note("the space becomes free within a minute, except for files that other jobs use"),
     }
     Ok(exit::SUCCESS)
+}
+
+/// Returns a sentence with the name and the user of a job, and with a retry that may need its files.
+async fn remark_on_removal(works: &mut Works<'_>, job: &Job) -> String {
+    let user = job.spec["submitted_by"].as_str().or(job.spec["submitter_os_user"].as_str());
+    let of_user = user.map(|user| format!(" of {user}")).unwrap_or_default();
+    let mut remark = format!("{} is `{}`{of_user}", job.short_id(), job.title());
+    if job.is_array()
+        && job.tasks.is_some_and(|tasks| (1..tasks.total()).contains(&tasks.succeeded))
+        && let Ok(work) = works.members(job, Reach::Retries).await
+        && let Some(retry) = job.id.parse().ok().and_then(|id| work.newer_retry(id)).filter(|retry| !retry.is_removed)
+    {
+        let retry = short_id(&retry.id.to_string());
+        remark = format!("warning: {remark}; its retry {retry} has only the files of the tasks that ran again");
+    }
+    printable(&remark).into_owned()
 }

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 
 use super::JobArgs;
 use crate::client::answers::Job;
+use crate::client::work::Works;
 use crate::client::{Client, Request, RetrySafety};
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, printable};
@@ -72,7 +73,8 @@ pub(crate) async fn update(session: &Session, args: &UpdateArgs) -> Outcome {
     if ttl.is_some() {
         let body = serde_json::json!({"ttl": limit_as_json(ttl)});
         let date = |job: &Job| job.kept_until.map(|at| format!("kept until {at}")).unwrap_or_default();
-        let keeping = send(session, &args.job, date, |id| update_request(id, &body).answer_within(KEEP_TIMEOUT));
+        let keeping =
+            send(session, &args.job, Intent::Keep, date, |id| update_request(id, &body).answer_within(KEEP_TIMEOUT));
         return keeping.await.map_err(|failure| failure.if_node_lacks(&["ttl"]));
     }
     let values = [
@@ -90,7 +92,7 @@ pub(crate) async fn update(session: &Session, args: &UpdateArgs) -> Outcome {
     let changes = format!("{}; ", body.iter().map(text).collect::<Vec<_>>().join(", "));
     let body = Value::Object(body);
     let describe = |job: &Job| format!("{changes}{}", job.reason.as_deref().unwrap_or_default());
-    send(session, &args.job, describe, |id| update_request(id, &body)).await
+    send(session, &args.job, Intent::Change, describe, |id| update_request(id, &body)).await
 }
 
 /// Returns the request that changes a job. It can safely be sent twice.
@@ -109,12 +111,14 @@ pub(crate) async fn pause(session: &Session, args: &JobArgs, is_paused: bool) ->
         Some("resources") => "resumed".to_owned(),
         _ => job.reason.clone().unwrap_or_default(),
     };
-    send(session, args, describe, |id| pause_request(id, is_paused)).await
+    send(session, args, Intent::Change, describe, |id| pause_request(id, is_paused)).await
 }
 
 /// Returns the jobs that an argument names. `last` is all that was submitted last: a whole flow, or all arrays of a list.
-async fn named_jobs(session: &Session, client: &Client, text: &str) -> Result<Vec<String>, Failure> {
-    let mut ids = session.find(client, text, Intent::Change).await?.ids();
+async fn named_jobs(session: &Session, client: &Client, text: &str, intent: Intent) -> Result<Vec<String>, Failure> {
+    let named = session.find(client, text, intent).await?;
+    let mut ids =
+        if intent == Intent::Keep { named.with_all_rows(&mut Works::new(client)).await? } else { named.ids() };
     if text == "last"
         && let [id] = ids.as_mut_slice()
         && let Some(flow) = client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await?.flow
@@ -128,12 +132,13 @@ async fn named_jobs(session: &Session, client: &Client, text: &str) -> Result<Ve
 async fn send(
     session: &Session,
     args: &JobArgs,
+    intent: Intent,
     describe: impl Fn(&Job) -> String,
     request: impl Fn(&str) -> Request,
 ) -> Outcome {
     let client = session.client()?;
     let (mut refusal, mut has_changed) = (None, false);
-    for id in named_jobs(session, &client, &args.job).await? {
+    for id in named_jobs(session, &client, &args.job, intent).await? {
         let answer = match super::with_spinner("changing the job", client.ask(&request(&id))).await {
             // The first arrays of a long list may have ended.
             Err(failure) if failure.kind == Kind::Refused => {

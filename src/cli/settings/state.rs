@@ -32,6 +32,14 @@ const INVITE: &str = "invite";
 const LOGIN: &str = "login";
 /// An empty file. It is written whenever the addresses of the login were compared with the nodes.
 const LOGIN_CHECKED: &str = "login-checked";
+/// Has a directory for each job that has submitted others.
+const OF_JOBS: &str = "last-of-jobs";
+
+/// A job's `last` is kept for this long after its newest submit.
+const MAX_AGE_OF_JOBS: Duration = Duration::from_secs(30 * 24 * 3_600);
+
+/// The first submit of a job checks the age of so many directories.
+const MAX_CHECKED_JOBS: usize = 1_000;
 
 /// The running local cluster, as `flockwork up` stores it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,14 +70,35 @@ impl StateFolder {
         Self(user_folder("XDG_STATE_HOME", ".local/state"))
     }
 
+    /// Returns the directory for `last`. A job has its own, so that its submits do not change the `last` of its user.
+    fn of_caller(&self) -> Self {
+        let job = std::env::var("FLOCKWORK_JOB_ID").ok().filter(|id| id.parse::<ObjectId>().is_ok());
+        job.map_or_else(|| self.clone(), |job| Self(self.path(OF_JOBS).map(|folder| folder.join(job))))
+    }
+
+    /// Deletes the directories of jobs that have submitted nothing for a long time.
+    fn forget_old_jobs(&self) {
+        let Some(Ok(entries)) = self.path(OF_JOBS).map(std::fs::read_dir) else { return };
+        for entry in entries.flatten().take(MAX_CHECKED_JOBS) {
+            let age = entry.metadata().ok().and_then(|found| found.modified().ok()?.elapsed().ok());
+            if age > Some(MAX_AGE_OF_JOBS) {
+                // Another job may delete it at the same time.
+                let _ = std::fs::remove_dir_all(entry.path());
+            }
+        }
+    }
+
     /// Stores the id of the newest submitted job. After an error, only `last` does not work.
     pub(crate) fn remember_last(&self, job: &str) -> io::Result<()> {
-        self.write(LAST_JOB, job.as_bytes())
+        if self.of_caller().0.is_some_and(|folder| !folder.exists()) {
+            self.forget_old_jobs();
+        }
+        self.of_caller().write(LAST_JOB, job.as_bytes())
     }
 
     /// Returns the newest submitted job.
     pub(crate) fn last(&self) -> Result<ObjectId, Failure> {
-        let text = self.path(LAST_JOB).and_then(|path| std::fs::read_to_string(path).ok());
+        let text = self.of_caller().path(LAST_JOB).and_then(|path| std::fs::read_to_string(path).ok());
         text.and_then(|text| text.trim().parse().ok()).ok_or_else(|| {
             Failure::new(Kind::NotFound, "`last` is unknown: no job was submitted from here yet")
                 .with_hint("`flockwork ps` lists all jobs")
@@ -78,12 +107,12 @@ impl StateFolder {
 
     /// Stores the arrays of a long list. They count while the last of them is the newest job.
     pub(crate) fn remember_list(&self, parts: &[ListPart]) -> io::Result<()> {
-        self.write(LAST_LIST, &serde_json::to_vec(parts)?)
+        self.of_caller().write(LAST_LIST, &serde_json::to_vec(parts)?)
     }
 
     /// Returns the arrays of the newest long list, if `id` is the last of them.
     pub(crate) fn list_ending_with(&self, id: ObjectId) -> Option<Vec<ListPart>> {
-        let stored = self.path(LAST_LIST).and_then(|path| std::fs::read(path).ok());
+        let stored = self.of_caller().path(LAST_LIST).and_then(|path| std::fs::read(path).ok());
         let parts = stored.and_then(|json| serde_json::from_slice::<Vec<ListPart>>(&json).ok());
         parts.filter(|parts| parts.last().is_some_and(|part| part.id == id))
     }

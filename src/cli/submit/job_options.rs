@@ -9,13 +9,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::earlier_specs::restore_without_scripts;
-use crate::job_names::Intent;
+use crate::client::jobs::read_job;
+use crate::client::work::Works;
 use crate::job_names::full_id;
+use crate::job_names::{Intent, Named};
+use crate::jobs::flow_steps::have_all_level;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use flockwork_model::dependency::Dependency;
+use flockwork_model::features::WORK_LEVEL;
 use flockwork_model::file::{plain_path, plain_pattern};
 use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
 use flockwork_model::queue::Queue;
 use flockwork_model::resources::{Cpus, Gpus, Memory};
 use flockwork_model::service::{Check, Service, parse_name};
@@ -30,7 +35,7 @@ use super::earlier_specs::EarlierField;
 use super::hooks::Hooks;
 use super::input_files::{self, InputFile, LocalInputs, Project, TakenOut, Task};
 use crate::client::Client;
-use crate::output::error::Failure;
+use crate::output::error::{Failure, Kind};
 use crate::output::render::shortened;
 use crate::session::Session;
 
@@ -225,13 +230,33 @@ pub(crate) struct JobOptions {
     pull: String,
 }
 
+/// Finds the jobs for which a new one waits. A part of a long list is refused, because its success would start that job.
+async fn find_whole(session: &Session, text: &str, intent: Intent) -> Result<Named, Failure> {
+    let client = session.client()?;
+    let named = session.find(&client, text, intent).await?;
+    match named.missing_arrays(&client).await? {
+        Some(gap) => Err(Failure::new(Kind::Refused, format!("`{text}`: {gap}"))
+            .with_hint("submit the list again, or name the ids of its arrays")),
+        None => Ok(named),
+    }
+}
+
+/// Whether an array did not succeed, but gives a reader all files from its retries. The node reports an unknown job.
+async fn is_repaired(works: &mut Works<'_>, id: &str) -> Result<bool, Failure> {
+    let Ok(job) = read_job(works.client, id).await else { return Ok(false) };
+    Ok(job.is_array()
+        && matches!(job.state, JobState::Failed | JobState::Cancelled)
+        && have_all_level(works.client, WORK_LEVEL).await?
+        && works.is_repaired(&job).await?)
+}
+
 impl JobOptions {
     /// Replaces the names of jobs in `--after` and `--files-from` by their full ids. Asks a node if only the beginning of
     /// an id is given. A job that uses the files of another one starts after it.
     pub(crate) async fn resolve_dependencies(&mut self, session: &Session) -> Result<(), Failure> {
         for text in std::mem::take(&mut self.after) {
             let (job, condition) = text.split_once(':').unwrap_or((&text, "ok"));
-            let jobs = session.find(&session.client()?, job, Intent::Read).await?.ids();
+            let jobs = find_whole(session, job, Intent::Read).await?.ids();
             if jobs.len() > 1 && condition == "failed" {
                 return Err(Failure::usage(format!("--after {text}: `{job}` is a list in {} arrays", jobs.len()))
                     .with_hint(format!("name the id of one array, or use {job}:any")));
@@ -243,7 +268,8 @@ impl JobOptions {
         let mut sources = BTreeMap::new();
         for (name, job) in &mut self.files_from {
             let client = session.client()?;
-            let mut ids = session.find(&client, job, Intent::Read).await?.with_all_rows(&client).await?;
+            let mut works = Works::new(&client);
+            let mut ids = find_whole(session, job, Intent::Results).await?.with_all_rows(&mut works).await?;
             ids[0] = full_id(&client, &ids[0]).await?;
             (*name, *job) = (plain_path(name), ids[0].clone());
             if sources.insert(name.clone(), job.clone()).is_some_and(|other| other != *job) {
@@ -251,7 +277,8 @@ impl JobOptions {
             }
             for id in &ids {
                 if !self.after.iter().any(|after| after.starts_with(id)) {
-                    self.after.push(format!("{id}:ok"));
+                    let condition = if is_repaired(&mut works, id).await? { "any" } else { "ok" };
+                    self.after.push(format!("{id}:{condition}"));
                 }
             }
             if ids.len() > 1 {

@@ -20,6 +20,10 @@ pub const UNKNOWN_FIELDS_LEVEL: u16 = 1;
 #[doc(hidden)]
 pub const SAVED_WORK_LEVEL: u16 = 3;
 
+/// The lowest feature level of nodes that treat a job and its retries as one [work](crate::work).
+#[doc(hidden)]
+pub const WORK_LEVEL: u16 = 4;
+
 /// The lowest feature level of nodes that gossip [bids](crate::bid), and say when a job fits into the capacity that they hold.
 #[doc(hidden)]
 pub const HOLDS_LEVEL: u16 = 3;
@@ -131,6 +135,12 @@ const FEATURES: &[Feature] = &[
     // An older node ignores `cwd_optional` and would fail a job whose directory is missing.
     Feature { level: 1, name: "cwd_optional", is_used: |spec| spec.cwd_optional, leave_out: Some(leave_out_cwd) },
     Feature { level: 1, name: "submitter_env", is_used: uses_submitter_env, leave_out: Some(leave_out_submitter_env) },
+    Feature {
+        level: WORK_LEVEL,
+        name: "submitter_os_user",
+        is_used: |spec| spec.later().submitter_os_user.is_some(),
+        leave_out: Some(|spec| spec.set_submitter_os_user(None)),
+    },
 ];
 
 /// The lowest feature level of nodes that store files.

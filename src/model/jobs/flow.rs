@@ -139,7 +139,7 @@ pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
     let Spec {
         after, durability, env, key, name, on_end, on_failure, schedule, submitted_by, token_id, ttl, user, ..
     } = Spec { steps: Vec::new(), ..spec.clone() };
-    let allowed = Spec {
+    let mut allowed = Spec {
         after,
         durability,
         env,
@@ -154,6 +154,7 @@ pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
         user,
         ..Spec::default()
     };
+    allowed.set_submitter_os_user(spec.later().submitter_os_user.as_deref());
     if allowed != (Spec { steps: Vec::new(), ..spec.clone() }) {
         let message = "allows only name, key, env, after, schedule, ttl, durability, on_failure and on_end beside it: \
                        set other fields in each step";

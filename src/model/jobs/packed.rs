@@ -75,13 +75,14 @@ impl Summary {
     pub fn of(record: &Job) -> Self {
         let flag_if = |holds: bool, bit: u8| if holds { bit } else { 0 };
         let has_overlaps = record.attempts.len() > 1 && !record.overlaps().is_empty();
-        let is_retried_step = record.submission.flow.is_some() && record.submission.retry_of.is_some();
+        // The flag is also the index of all retries. Lists for clients leave out those that are not dependent.
+        let is_retry = record.submission.retry_of.is_some();
         let flags = flag_if(record.names_blobs(), SummaryFlags::NAMES_BLOBS)
             | flag_if(record.unreported_attempts().next().is_some(), SummaryFlags::HAS_UNREPORTED_ATTEMPTS)
             | flag_if(has_overlaps, SummaryFlags::HAS_OVERLAPS)
             | flag_if(record.submission.task_of.is_some(), SummaryFlags::IS_TASK)
             | flag_if(record.spec().queue.is_some(), SummaryFlags::IS_IN_QUEUE)
-            | flag_if(!record.spec().after.is_empty() || is_retried_step, SummaryFlags::IS_DEPENDENT)
+            | flag_if(record.is_dependent() || is_retry, SummaryFlags::IS_DEPENDENT)
             | flag_if(record.is_file(), SummaryFlags::IS_FILE)
             | flag_if(record.files().next().is_some() || record.is_removed(), SummaryFlags::NAMES_FILES);
         let unsealed = if record.owes_hooks() { OWES_HOOKS } else { NEVER };

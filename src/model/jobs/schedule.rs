@@ -5,6 +5,7 @@
 //!   run the same id, and it is one job even if both sides of a network partition start it.
 //! - All nodes compute the same times, because the time zones are part of the program.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
@@ -13,6 +14,7 @@ use jiff::tz::{TimeZone, TimeZoneDatabase};
 use serde::{Deserialize, Serialize};
 
 use super::spec::{InvalidField, MAX_DURATION, Spec};
+use crate::id::ObjectId;
 use crate::time::{Timestamp, duration};
 
 /// The shortest time between two runs.
@@ -259,11 +261,30 @@ fn has_day(pattern: &CronPattern) -> bool {
     })
 }
 
+/// The variable with the planned time of a run.
+const PLANNED_AT: &str = "FLOCKWORK_PLANNED_AT";
+
+/// The bits of an id that do not decide its partition.
+const OWN_BITS: u128 = u128::MAX >> 16;
+
 /// Returns the spec of the run that is planned for `at`. The environment has this time, too.
 pub fn run_spec(schedule: &Spec, at: Timestamp) -> Spec {
     let mut spec = Spec { schedule: None, key: None, after: Vec::new(), ..schedule.clone() };
-    spec.env.insert("FLOCKWORK_PLANNED_AT".to_owned(), at.to_string());
+    spec.env.insert(PLANNED_AT.to_owned(), at.to_string());
     spec
+}
+
+/// Moves the id for the retry of a run into the partition of its schedule, whose owner applies the rule for overlaps.
+/// The ids of other retries stay as they are.
+#[doc(hidden)]
+pub fn id_of_retry(id: ObjectId, spec: &Spec, old: ObjectId) -> ObjectId {
+    if spec.env.contains_key(PLANNED_AT) { ObjectId(old.0 & !OWN_BITS | id.0 & OWN_BITS) } else { id }
+}
+
+/// Returns the ids that [`id_of_retry`] gives the retries of a schedule's runs.
+#[doc(hidden)]
+pub fn ids_of_retries(schedule: ObjectId) -> RangeInclusive<ObjectId> {
+    ObjectId(schedule.0 & !OWN_BITS)..=ObjectId(schedule.0 | OWN_BITS)
 }
 
 #[cfg(test)]
@@ -272,7 +293,7 @@ mod tests {
 
     use super::*;
     use crate::array::{ArrayProgress, TaskCounts};
-    use crate::id::{Actor, Dot, Generation, NodeId, ObjectId};
+    use crate::id::{Actor, Dot, Generation, NodeId};
     use crate::job::{Job, Submission};
 
     fn cron(pattern: &str, zone: &str) -> Schedule {

@@ -503,8 +503,8 @@ impl Spec {
         }
     }
 
-    /// The spec without the fields that depend on where the job was submitted: an optional `cwd`, `submitter_env`,
-    /// `token_id` and `secret_versions`.
+    /// The spec without the fields that depend on where and when the job was submitted: an optional `cwd`, `submitter_env`,
+    /// `submitter_os_user`, `token_id`, `secret_versions` and `renews_cache`.
     ///
     /// Idempotency keys compare specs in this form. So a script can repeat a submit from another directory.
     pub fn without_submitter_context(&self) -> Self {
@@ -512,8 +512,19 @@ impl Spec {
         let mut spec =
             Self { cwd, cwd_optional: false, submitter_env: BTreeMap::new(), token_id: None, ..self.clone() };
         spec.secret_versions.clear();
+        spec.set_submitter_os_user(None);
+        if spec.later().renews_cache {
+            spec.update_later(|later| later.renews_cache = false);
+        }
         spec.steps.iter_mut().for_each(|step| step.spec = step.spec.without_submitter_context());
         spec
+    }
+
+    #[doc(hidden)]
+    pub fn set_submitter_os_user(&mut self, user: Option<&str>) {
+        if self.later().submitter_os_user.as_deref() != user {
+            self.update_later(|later| later.submitter_os_user = user.map(str::to_owned));
+        }
     }
 
     /// Derives the id of the job from an idempotency key and this spec.

@@ -11,16 +11,16 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::ClusterFiles;
 use super::directories::Directory;
+use crate::work::WorkReader;
 use flockwork_executor::{InputFile, JobInputs, Parts};
 use flockwork_io::log::warn;
 use flockwork_model::array::Row;
 use flockwork_model::array::group::source_group;
 use flockwork_model::file::{FileRef, TOP, check_path, usual_mode};
 use flockwork_model::id::ObjectId;
-use flockwork_model::job::{Job, JobState};
-use flockwork_model::request::{ErrorCode, JobFilter, RequestError};
+use flockwork_model::job::Job;
+use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::stored::{Contents, MAX_JOB_PATHS, TimeOrder};
-use flockwork_model::wire::MAX_LIST_RECORDS;
 
 /// The number of directories of tasks that are read at the same time.
 const MAX_PARALLEL_FILES: usize = 8;
@@ -141,10 +141,12 @@ impl ClusterFiles {
         }
         let (_turn, left) = if found.record.has_tasks() {
             let turn = inputs.uncounted_list.lock().await;
-            let mut left = self.left_by_array(&found.record).await?;
+            let mut reader = WorkReader::new(&self.handle);
+            let mut left = self.left_by_array(&mut reader, &found.record).await?;
             for array in &source_group(&inputs.source_groups, &job)[1..] {
-                left.extend(self.left_by_array(&self.look_up(*array).await?.record).await?);
+                left.extend(self.left_by_array(&mut reader, &self.look_up(*array).await?.record).await?);
             }
+            reader.check_complete()?;
             (Some(turn), left)
         } else {
             (None, BTreeMap::from([(0, found.record.file_layers())]))
@@ -200,48 +202,35 @@ impl ClusterFiles {
         Ok(Some((all, contested)))
     }
 
-    /// Returns the directories that the tasks of an array have left, by their numbers.
-    ///
-    /// The retry of an array has only the tasks that did not succeed. The other tasks are those of the arrays before it.
-    async fn left_by_array(&self, array: &Job) -> Result<BTreeMap<u32, Vec<FileRef>>, RequestError> {
+    /// Returns the directories of the runs that count for the tasks of an array, or of all runs of a schedule, by number.
+    async fn left_by_array(
+        &self,
+        reader: &mut WorkReader,
+        array: &Job,
+    ) -> Result<BTreeMap<u32, Vec<FileRef>>, RequestError> {
+        let _turn = self.task_list.acquire().await;
+        let mut of_tasks = BTreeMap::new();
+        let mut note = |task: &Job| _ = of_tasks.insert(task.id, task.file_layers());
+        if array.spec().schedule.is_some() {
+            reader.for_each_task(array.id, &mut note).await?;
+            return Ok(of_tasks.into_iter().map(|(run, layers)| (run.task_number(), layers)).collect());
+        }
+        let work = reader.with_tasks(array, reader.reach_of_executors(), &mut note).await?;
+        if let Some(earlier) = work.expired_source() {
+            let message = format!("array {} repeats some tasks of {earlier}, which has expired", array.id);
+            return Err(RequestError::new(ErrorCode::NotFound, message));
+        }
         let mut left = BTreeMap::new();
-        self.add_left_by_tasks(array.id, false, &mut left).await?;
-        let mut retried = array.submission.retry_of;
-        while let Some(earlier) = retried {
-            let found = self.look_up(earlier).await.map_err(|error| RequestError {
-                message: format!("array {} repeats some tasks of {earlier}: {}", array.id, error.message),
-                ..error
-            })?;
-            self.add_left_by_tasks(earlier, true, &mut left).await?;
-            retried = found.record.submission.retry_of;
+        for row in work.rows() {
+            let run = row.for_reader(array.state());
+            let Some(number) = row.number.filter(|_| run.is_stored) else { continue };
+            let layers = match of_tasks.remove(&run.job) {
+                Some(layers) => layers,
+                None => self.look_up(run.job).await?.record.file_layers(),
+            };
+            left.insert(number, layers);
         }
         Ok(left)
-    }
-
-    /// Adds the directory of each task whose number is not in `left`.
-    async fn add_left_by_tasks(
-        &self,
-        array: ObjectId,
-        only_succeeded: bool,
-        left: &mut BTreeMap<u32, Vec<FileRef>>,
-    ) -> Result<(), RequestError> {
-        let (state, mut after) = (only_succeeded.then_some(JobState::Succeeded), None);
-        loop {
-            let filter = JobFilter { array: Some(array), state, ..JobFilter::default() };
-            let _turn = self.task_list.acquire().await;
-            let page = self.handle.list(filter, after, MAX_LIST_RECORDS as u32).await?;
-            if !page.missing.is_empty() {
-                let message = format!("no node answered for some tasks of the array {array}");
-                return Err(RequestError::new(ErrorCode::Unavailable, message));
-            }
-            after = page.next();
-            for task in &page.records {
-                left.entry(task.id.task_number()).or_insert_with(|| task.file_layers());
-            }
-            if after.is_none() {
-                return Ok(());
-            }
-        }
     }
 
     fn download(&self, file: FileRef, inputs: &JobInputs) -> Parts {

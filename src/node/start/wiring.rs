@@ -141,6 +141,7 @@ pub(super) async fn run(
         quarantined: data.quarantined,
         saved_shares: data.saved_shares,
     };
+    start.tracker.spawn(start.stop.clone().run_until_cancelled_owned(crate::work::keep_all_hourly(handle.clone())));
     let node_loop = NodeLoop::new(peer, services, outputs, pods.config.retention);
     let stopped = supervise(tokio::spawn(node_loop.run(inputs)), start.stop, start.tracker);
     let (id, cluster_addr) = (identity.transport.hello.node, identity.dialled_at);

@@ -35,6 +35,7 @@ use flockwork_model::request::{
     ErrorCode, JobDraft, JobFilter, JobPage, JobToCreate, NodeImpact, Request, RequestError, Response, SubmitOutcome,
 };
 use flockwork_model::ring::Placement;
+use flockwork_model::schedule::id_of_retry;
 use flockwork_model::spec::Spec;
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::MAX_SUBMIT_JOBS;
@@ -545,6 +546,8 @@ impl ClientRequests {
             Some(key) if !self.sabotage.has(Bug::ForgetKeys) => spec.id_with_key(key),
             Some(_) | None => ObjectId(u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64())),
         });
+        // A flow derives the ids of its steps itself.
+        let id = retry_of.filter(|_| flow.is_none()).map_or(id, |old| id_of_retry(id, &spec, old));
         let preference_list = routing.placement.preference_list(routing.placement.partition_of(id)).to_vec();
         if spec.key.is_some() {
             // The owner compares submit times to distinguish a repeated call from another submit of the same job.

@@ -476,7 +476,9 @@ impl Records {
     /// Returns a recent job that has succeeded with this key, and whose blobs this node has.
     pub fn reusable(&self, key: CacheKey) -> Option<Held<'_>> {
         let equal = self.reusable.range((key, ObjectId(0))..=(key, ObjectId(u128::MAX))).take(MAX_EQUAL_RECORDS);
-        equal.filter_map(|(_, job)| self.get(*job)).filter(|held| !held.lacks_blobs).max_by_key(|held| held.known_since)
+        let complete = equal.filter_map(|(_, job)| self.get(*job)).filter(|held| !held.lacks_blobs);
+        // A job that has reused an attempt can be newer than the retry that has replaced this attempt.
+        complete.max_by_key(|held| (held.record().representative_attempt().map(|run| run.outcome.at), held.known_since))
     }
 
     pub(crate) fn files(&self) -> &FileIndex {

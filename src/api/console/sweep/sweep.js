@@ -1,6 +1,6 @@
 // `Sweep` finds the job that counts for each task of an array or group, for the page of a sweep.
 //
-// - That job is the task itself or its newest retry, as in `src/cli/jobs/results/tasks.rs`.
+// - The node says which run counts for a retried task. The page only follows the states of the runs.
 // - Rows appear while the lists are read. A failure appears only when its retries are known.
 import { ask } from "../api.js";
 import { hasEnded, listAll, nullIfMissing, RetryIndex } from "../lists.js";
@@ -41,6 +41,10 @@ export class Sweep {
   #named;
   #index = new RetryIndex();
   #updating = null;
+  /** @type {Map<number, string>} For the tasks of retried arrays, the array or the single job whose run counts. */
+  #sources = new Map();
+  /** @type {Map<string, string>} For each first array, the states of its retries when `#sources` was read. */
+  #statesAtRead = new Map();
 
   /** @param {Job} named any array of the sweep */
   constructor(named) {
@@ -54,11 +58,11 @@ export class Sweep {
 
   /** Returns the tasks that count, in the order of their numbers. @returns {Task[]} */
   tasks() {
-    const retries = [...this.retries.values()].sort((a, b) => Date.parse(a.job.submitted_at) - Date.parse(b.job.submitted_at));
-    const newest = new Map();
-    for (const { tasks } of [...this.arrays.values(), ...retries]) tasks.forEach((task, number) => newest.set(number, task));
+    const counted = new Map();
+    for (const { tasks } of this.arrays.values()) tasks.forEach((task, number) => counted.set(number, task));
+    for (const [id, { tasks }] of this.retries) tasks.forEach((task, number) => this.#sources.get(number) === id && counted.set(number, task));
     const isUnsure = (task) => !this.isMerged && (task.state === "failed" || task.state === "cancelled");
-    return [...newest.values()].map((task) => (isUnsure(task) ? { ...task, state: null, job: null } : task)).sort((a, b) => a.number - b.number);
+    return [...counted.values()].map((task) => (isUnsure(task) ? { ...task, state: null, job: null } : task)).sort((a, b) => a.number - b.number);
   }
 
   /** Reads the changes. @param {number} now the time of the node @param {() => void} onProgress @returns {Promise<void>} */
@@ -73,8 +77,20 @@ export class Sweep {
     for (const part of [...this.arrays.values(), ...this.retries.values()]) await part.update(onProgress);
     if (this.first.group) await this.#addGroup(onProgress);
     await this.#addRetries(now, onProgress);
+    await this.#readSources();
     this.isMerged = true;
     onProgress();
+  }
+
+  /** Asks the node only after a retry has begun, ended or lost a task, because the response has all rows. */
+  async #readSources() {
+    const stateOf = ({ job, tasks }) => [job.id, job.state, [...tasks.values()].filter((task) => hasEnded(task) && task.state !== "succeeded").length];
+    for (const [id, array] of this.arrays) {
+      const states = [...this.retries.values()].filter(({ tasks }) => array.tasks.has(tasks.keys().next().value)).map(stateOf).join();
+      if (states === (this.#statesAtRead.get(id) ?? "")) continue;
+      for (const { number, source } of (await ask(`/v1/jobs/${id}/rows`)).rows) this.#sources.set(number, source);
+      this.#statesAtRead.set(id, states);
+    }
   }
 
   async #findFirst() {

@@ -11,7 +11,6 @@ use super::numbers::{JobName, job_names, split_list, with_numbers};
 use super::options::{ParseError, parse};
 use super::queries::host_lists::host_names;
 use super::queries::job_rows::{JobRow, Selection, find, read};
-use super::queries::listing::user;
 use super::queries::states::SlurmState;
 use super::signals::{self, Receivers};
 use super::values::signal;
@@ -20,6 +19,7 @@ use crate::jobs::cancel_and_retry::cancel_all;
 use crate::output::error::{Failure, Kind, exit};
 use crate::output::render::{printable, write_stderr};
 use crate::session::Session;
+use crate::settings::os_user::user;
 
 /// How many jobs get a signal at the same time.
 const MAX_CONCURRENT_SIGNALS: usize = 64;

@@ -5,12 +5,12 @@ use flockwork_model::dependency::{Condition, Dependency, MAX_DEPENDENCIES};
 use flockwork_model::queue::Queue;
 
 use super::numbers::{JobName, with_numbers};
-use super::queries::listing::user;
 use crate::client::answers::Job;
 use crate::client::jobs::{for_each_job, note_missing_jobs};
 use crate::client::{Client, Request};
 use crate::output::error::Failure;
 use crate::session::Session;
+use crate::settings::os_user::user;
 
 /// A part of `--dependency`.
 #[derive(Debug, PartialEq, Eq)]

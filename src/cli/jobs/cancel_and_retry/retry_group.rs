@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::{RESUME_TIMEOUT, ask_for_many, print_retried};
 use crate::client::answers::Submitted;
 use crate::client::jobs::read_job;
+use crate::client::work::Works;
 use crate::client::{Client, Request, RetrySafety};
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind};
@@ -24,13 +25,15 @@ pub(super) struct GroupRetry(Vec<OldArray>);
 struct OldArray {
     part: ListPart,
     has_succeeded: bool,
+    /// Some of its tasks have no success in a retry either.
+    is_open: bool,
     /// The array for which it waited because of `--parallel` or `--halt`.
     follows: Option<ObjectId>,
 }
 
 impl GroupRetry {
     pub(super) async fn read(client: &Client, parts: &[ListPart]) -> Result<Self, Failure> {
-        let mut arrays = Vec::<OldArray>::new();
+        let (mut works, mut arrays) = (Works::new(client), Vec::<OldArray>::new());
         for &part in parts {
             let job = read_job(client, &part.id.to_string()).await?;
             if !job.state.is_terminal() {
@@ -41,9 +44,13 @@ impl GroupRetry {
             }
             let is_chained = !job.spec["parallel"].is_null() || !job.spec["halt"].is_null();
             let follows = arrays.last().filter(|_| is_chained).map(|before| before.part.id);
-            arrays.push(OldArray { part, has_succeeded: job.state == JobState::Succeeded, follows });
+            let has_succeeded = job.state == JobState::Succeeded;
+            let is_open = !has_succeeded && !works.is_repaired(&job).await?;
+            arrays.push(OldArray { part, has_succeeded, is_open, follows });
         }
-        if arrays.iter().any(|array| !array.has_succeeded) {
+        if arrays.iter().any(|array| array.is_open) {
+            arrays.retain(|array| array.is_open);
+        } else if arrays.iter().any(|array| !array.has_succeeded) {
             arrays.retain(|array| !array.has_succeeded);
         }
         Ok(Self(arrays))

@@ -6,6 +6,7 @@ use flockwork_model::job::JobState;
 use super::{Fetch, Layout, copy, sources_of};
 use crate::client::Request;
 use crate::client::answers::{Job, JobsPage};
+use crate::client::work::Works;
 use crate::jobs::flow_steps::{flow_of, newest_steps};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
@@ -13,8 +14,8 @@ use crate::output::render::note;
 impl Fetch<'_> {
     /// Gives each step a directory. Returns whether there were files.
     pub(super) async fn steps(self, job: &Job) -> Result<bool, Failure> {
-        let mut has_copied = false;
-        for (name, step) in newest_steps(self.client, &flow_of(self.client, &job.id).await?).await? {
+        let (mut works, mut has_copied) = (Works::new(self.client), false);
+        for (name, step) in newest_steps(&mut works, &flow_of(self.client, &job.id).await?).await? {
             // Another user may have chosen the name.
             let is_plain = check_path("name", &name).is_ok() && !name.starts_with('.') && !name.contains('/');
             let directory = self.args.to.join(if is_plain { &name } else { &step.id });
@@ -26,7 +27,7 @@ impl Fetch<'_> {
                 note(&format!("warning: step {name} has the state {}", step.state.as_str()));
             }
             let sources = match step.tasks {
-                Some(_) => sources_of(self.client, &step, self.args.version).await?,
+                Some(_) => sources_of(&mut works, &step, self.args.version).await?,
                 None => Vec::from_iter(super::Source::of_task(&step, self.args.version)),
             };
             has_copied |= copy(self, &step, &sources, &directory).await?.is_some();
@@ -36,8 +37,10 @@ impl Fetch<'_> {
 
     /// Copies the newest run that has succeeded, and without `--newest` also the others. Returns whether there were files.
     pub(super) async fn runs(self, schedule: &Job) -> Result<bool, Failure> {
-        let copy_job =
-            async |job| copy(self, job, &sources_of(self.client, job, self.args.version).await?, &self.args.to).await;
+        let copy_job = async |job| {
+            copy(self, job, &sources_of(&mut Works::new(self.client), job, self.args.version).await?, &self.args.to)
+                .await
+        };
         let is_flow = self.args.flow || !schedule.spec["steps"].is_null();
         let only_newest = self.args.newest || is_flow;
         let layout = if only_newest { None } else { copy_job(schedule).await? };

@@ -174,10 +174,7 @@ mod tests {
         let mut sheet = Sheet::default();
         for (number, (input, result)) in (1..).zip(rows) {
             let (id, input) = (String::new(), Some((*input).to_owned()));
-            sheet.add(
-                &Task { number, id, input, state: JobState::Failed, job: None, is_retry: false, submitted_at: None },
-                *result,
-            );
+            sheet.add(&Task { number, id, input, state: JobState::Failed, job: None, is_retry: false }, *result);
         }
         sheet
     }

@@ -179,14 +179,18 @@ impl Job {
             }
         }
         let state = self.state();
+        let retry = if self.checkpoint().is_some() || !self.spec().later().resume.is_empty() {
+            "`flockwork retry --resume` continues it from its checkpoint"
+        } else if matches!(self.kind(), Kind::Array | Kind::Flow) {
+            "`flockwork retry` runs it again, with `--resume` from its checkpoints"
+        } else {
+            "`flockwork retry` runs it again"
+        };
         if state.is_terminal() {
-            return refuse(
-                &format!("has ended ({}), so it cannot change", state.as_str()),
-                "`flockwork retry` runs it again",
-            );
+            return refuse(&format!("has ended ({}), so it cannot change", state.as_str()), retry);
         }
         if self.stop.is_some() {
-            return refuse("is being stopped, so it cannot change", "`flockwork retry` runs it again after its end");
+            return refuse("is being stopped, so it cannot change", &format!("{retry} after its end"));
         }
         match self.kind() {
             Kind::Schedule => {

@@ -20,6 +20,12 @@ impl Dependency {
 }
 
 impl Job {
+    /// Whether the job starts after others, or is a step of a retried flow.
+    #[doc(hidden)]
+    pub fn is_dependent(&self) -> bool {
+        !self.spec().after.is_empty() || self.submission.flow.is_some() && self.submission.retry_of.is_some()
+    }
+
     /// Records that all dependencies of the job hold, so that it may start.
     pub fn release(&mut self, dot: Dot, at: Timestamp) {
         if !self.is_final() && Some(at) > self.released_at {

@@ -90,7 +90,8 @@ impl Job {
 
     /// Whether the job may still reuse an attempt.
     pub fn may_reuse(&self) -> bool {
-        self.spec().cache && self.attempts.is_empty() && self.stop.is_none() && self.kind() == Kind::Job
+        let wants_reuse = self.spec().cache && !self.spec().later().renews_cache;
+        wants_reuse && self.attempts.is_empty() && self.stop.is_none() && self.kind() == Kind::Job
     }
 
     /// Whether equal jobs may reuse the attempt of this one.

@@ -170,8 +170,10 @@ classify! {
     user               0      YES      YES      YES      YES      YES      NO       YES;
     [later]
     gpu_memory         3      YES      YES      NO       YES      YES      YES      YES;
+    renews_cache       4      NO       NO       NO       YES      YES      YES      YES;
     resume             3      YES      YES      NO       YES      YES      NO       YES;
     source_groups      3      YES      YES      NO       YES      NO       NO       YES;
+    submitter_os_user  0      NO       NO       NO       YES      YES      YES      YES;
 }
 
 /// Whether an entry of `files_in` belongs to one attempt of a worker.

@@ -18,7 +18,7 @@ use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, StopKind, Submission};
 use flockwork_model::request::{ErrorCode, RequestError};
-use flockwork_model::schedule::{Overlap, run_spec};
+use flockwork_model::schedule::{Overlap, ids_of_retries, run_spec};
 use flockwork_model::spec::Spec;
 use flockwork_model::time::{Now, Timestamp};
 
@@ -34,6 +34,12 @@ const REPLACED: &str = "the next run of its schedule is due";
 
 /// A schedule reads the clock again after this time, because the clock may have been corrected.
 const MAX_WAIT: Duration = Duration::from_mins(1);
+
+/// The end of a retry does not wake its schedule, which therefore looks again after this time.
+const RETRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Bounds the way from a retry back to its run, because imported records could form a circle.
+const MAX_RETRIES_IN_A_ROW: usize = 100;
 
 /// Begins a run for the second `at`, and returns its id.
 pub(crate) fn trigger(base: &mut Base, now: Now, record: &Job, at: Timestamp) -> Result<ObjectId, RequestError> {
@@ -59,7 +65,9 @@ pub(crate) fn trigger(base: &mut Base, now: Now, record: &Job, at: Timestamp) ->
     };
     let earlier: Vec<ObjectId> = match schedule.overlap {
         Overlap::Allow => Vec::new(),
-        Overlap::Skip | Overlap::Replace => base.replica.records().open_tasks(id).collect(),
+        Overlap::Skip | Overlap::Replace => {
+            base.replica.records().open_tasks(id).chain(open_retries(base, id)).collect()
+        }
     };
     if schedule.overlap == Overlap::Skip && !earlier.is_empty() {
         return refuse("has a run that has not ended, and its rule for overlaps is `skip`");
@@ -72,7 +80,7 @@ pub(crate) fn trigger(base: &mut Base, now: Now, record: &Job, at: Timestamp) ->
         return Err(RequestError::new(ErrorCode::Unavailable, format!("schedule {id} can begin no further run yet")));
     }
     if !earlier.is_empty() {
-        stop_tasks(base, now, id, &stop_runs(REPLACED));
+        replace_runs(base, now, id);
     }
     let after = earlier.into_iter().map(|job| Dependency { job, condition: Condition::Ended }).collect();
     let run = new_run(base, record, time, Spec { after, ..run_spec(record.spec(), time) });
@@ -126,13 +134,14 @@ pub(super) fn run_schedule(base: &mut Base, now: Now, record: &Job) {
     let handled = handled_until(base, record);
     let counted_at =
         record.tasks.as_ref().map_or(start, |counts| counts.at + wall.since(now.wall) - now.wall.since(wall));
-    let unfinished_since = (runs.unfinished() > 0).then_some(counted_at);
+    let has_retry = schedule.overlap != Overlap::Allow && !open_retries(base, id).is_empty();
+    let unfinished_since = (runs.unfinished() > 0 || has_retry).then_some(counted_at);
     // The end of a run causes another call.
     let DueRuns { begin, last } = match next_step(schedule, &times, handled, wall, unfinished_since) {
         ScheduleStep::Handle(due) => due,
         ScheduleStep::AwaitRuns => DueRuns::default(),
         ScheduleStep::StopRuns => {
-            stop_tasks(base, now, id, &stop_runs(REPLACED));
+            replace_runs(base, now, id);
             DueRuns::default()
         }
     };
@@ -154,7 +163,8 @@ pub(super) fn run_schedule(base: &mut Base, now: Now, record: &Job) {
     let ended = newest.filter(|(_, state)| state.is_terminal()).map(|(time, _)| time);
     save_schedule(base, now, record, without_run.max(ended));
     if let Some(next) = times.next_after(last.unwrap_or(handled).max(wall)) {
-        base.replica.schedule_review(id, Some(now.moment + next.since(wall).min(MAX_WAIT)));
+        let max_wait = if has_retry { RETRY_CHECK_INTERVAL } else { MAX_WAIT };
+        base.replica.schedule_review(id, Some(now.moment + next.since(wall).min(max_wait)));
     }
 }
 
@@ -170,6 +180,27 @@ fn save_schedule(base: &mut Base, now: Now, record: &Job, handled_until: Option<
         record.count_tasks(dot, progress);
         record.handle_until(dot, handled_until);
     });
+}
+
+/// Returns the unfinished retries of the schedule's runs. The rule for overlaps treats them as runs.
+fn open_retries(base: &Base, schedule: ObjectId) -> Vec<ObjectId> {
+    let (records, runs) = (base.replica.records(), schedule.of_task(0).without_task_number());
+    let source_of = |job: ObjectId| {
+        let held = records.get(job).filter(|held| held.summary.is_dependent() && !held.summary.is_task())?;
+        held.record().submission.retry_of
+    };
+    let repeats_run = |job: &ObjectId| {
+        let sources = std::iter::successors(source_of(*job), |old| source_of(*old));
+        sources.take(MAX_RETRIES_IN_A_ROW).any(|old| old.without_task_number() == runs)
+    };
+    records.open().range(ids_of_retries(schedule)).copied().filter(repeats_run).collect()
+}
+
+fn replace_runs(base: &mut Base, now: Now, schedule: ObjectId) {
+    stop_tasks(base, now, schedule, &stop_runs(REPLACED));
+    for retry in open_retries(base, schedule) {
+        base.replica.stop_job(&base.cluster, now, retry, StopKind::Cancelled, REPLACED.to_owned(), false);
+    }
 }
 
 fn stop_runs(reason: &'static str) -> TasksToStop {

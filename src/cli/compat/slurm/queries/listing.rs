@@ -17,6 +17,7 @@ use crate::compat::slurm::values::clock_text;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{now, printable, write_stderr};
 use crate::session::Session;
+use crate::settings::os_user::user;
 
 /// How long `squeue` lists jobs after their end. `scontrol show config` prints it, too.
 pub(super) const MIN_JOB_AGE: Duration = Duration::from_secs(3_600);
@@ -195,21 +196,6 @@ const FIELDS: &[Field<JobRow>] = &[
     field('v', "Reservation", "RESERVATION", |_| or_null("")),
     field('Y', "SchedNodes", "SCHEDNODES", |_| or_null("")),
 ];
-
-/// Returns the name of the user who runs this command, or else the number.
-pub(crate) fn user() -> String {
-    let id = rustix::process::getuid().as_raw().to_string();
-    let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
-    // Programs that ask for the jobs of a user take the name from here. Services and containers often lack `USER`.
-    let name_of = |line: &str| {
-        let mut fields = line.split(':');
-        let name = fields.next()?.to_owned();
-        (fields.nth(1) == Some(&id)).then_some(name)
-    };
-    // The users of other directory services are not in the file.
-    let variable = || std::env::var("USER").or_else(|_| std::env::var("LOGNAME")).ok().filter(|name| !name.is_empty());
-    passwd.lines().find_map(name_of).or_else(variable).unwrap_or(id)
-}
 
 /// Returns `NAME(UID)`, or only the name if this machine has no such account.
 pub(super) fn with_user_id(name: &str) -> String {

@@ -1,0 +1,141 @@
+//! Reads jobs together with their retries for other handlers, and serves the rows of a sweep.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use serde::Serialize;
+use tokio::sync::Mutex;
+
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::kind::Kind;
+use flockwork_model::schedule::id_of_retry;
+use flockwork_model::spec::Spec;
+use flockwork_model::work::{Reach, Row, Work};
+use flockwork_node::work::WorkReader;
+
+use crate::app::App;
+use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::input::{JobPath, NoQuery};
+use crate::http::json::Json;
+use crate::limits::turns;
+
+/// The works that one request concerns. They share one list of retries, and each read takes a turn of the sender.
+pub(super) struct Works<'a> {
+    app: &'a App,
+    reader: Mutex<WorkReader>,
+    /// See [`WorkReader::reach_of_executors`].
+    pub(super) reach_of_executors: Reach,
+}
+
+impl<'a> Works<'a> {
+    pub(super) fn new(app: &'a App) -> Self {
+        let reader = WorkReader::new(app.handle());
+        Self { app, reach_of_executors: reader.reach_of_executors(), reader: Mutex::new(reader) }
+    }
+
+    pub(super) async fn members(&self, job: &Job, reach: Reach) -> Result<Work, ApiError> {
+        let (mut reader, _turn) = (self.reader.lock().await, self.app.turn(turns::Work::ManyJobs).await);
+        Ok(Box::pin(reader.members(job, reach)).await?)
+    }
+
+    pub(super) async fn with_tasks(&self, job: &Job, reach: Reach) -> Result<Work, ApiError> {
+        let (mut reader, _turn) = (self.reader.lock().await, self.app.turn(turns::Work::ManyJobs).await);
+        Ok(Box::pin(reader.with_tasks(job, reach, &mut |_| {})).await?)
+    }
+
+    /// Returns all rows of an array, and only its own row for another job.
+    pub(super) async fn rows(&self, job: &Job) -> Result<Vec<Row>, ApiError> {
+        if job.kind() == Kind::Array {
+            return Ok(self.with_tasks(job, Reach::Retries).await?.rows());
+        }
+        let (mut reader, _turn) = (self.reader.lock().await, self.app.turn(turns::Work::ManyJobs).await);
+        Ok(Vec::from_iter(Box::pin(reader.row(job)).await?))
+    }
+
+    /// Returns the retry of `old` that has the key of `new`. A repeated request must choose as the first one did.
+    pub(super) async fn retry_with_key(&self, old: &Job, new: &Spec) -> Result<Option<Arc<Job>>, ApiError> {
+        let Some(key) = &new.key else { return Ok(None) };
+        let id = new.in_its_queue(new.id_with_key(key));
+        let keys = [id, id_of_retry(id, new, old.id)].map(ObjectId::key_range);
+        let work = self.members(old, Reach::Retries).await?;
+        let mut facts = work.members().iter().map(|member| &member.fact);
+        match facts.find(|fact| fact.retry_of == Some(old.id) && keys.contains(&fact.id.key_range())) {
+            Some(retry) => Ok(Some(self.app.job(retry.id.into()).await?.record)),
+            None => Ok(None),
+        }
+    }
+
+    /// Stops a job with `cache` from reusing an equal one, if retries may have replaced files of an array that it reads.
+    pub(super) async fn renew_cache_of_reader(&self, spec: &mut Spec) -> Result<(), ApiError> {
+        if !spec.cache || self.reach_of_executors == Reach::Sources {
+            return Ok(());
+        }
+        for source in Vec::from_iter(spec.sources()) {
+            let source = self.app.job(source.into()).await?.record;
+            if source.kind() == Kind::Array
+                && self.members(&source, Reach::Retries).await?.newer_retry(source.id).is_some()
+            {
+                spec.update_later(|later| later.renews_cache = true);
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_complete(self) -> Result<(), ApiError> {
+        Ok(self.reader.into_inner().check_complete()?)
+    }
+}
+
+/// The tasks of an array after all its retries.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct RowsView {
+    /// One entry for each task of the first array, in the order of their numbers.
+    rows: Vec<RowView>,
+}
+
+/// The run that counts for one task.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct RowView {
+    /// Number of the task.
+    number: u32,
+    /// ID of the job that has the result and the files. Null if it was not created, or has expired.
+    #[schema(value_type = Option<String>)]
+    job: Option<ObjectId>,
+    /// ID of the array of that job, or its own ID if the task was retried alone.
+    #[schema(value_type = String)]
+    source: ObjectId,
+    /// State of that job.
+    state: JobState,
+}
+
+/// List the run that counts for each task
+///
+/// That is the newest run if it has not ended, else the newest success, else the newest. An array and each array that
+/// retries it give the same response.
+#[utoipa::path(get, path = "/v1/jobs/{id}/rows", tag = "jobs", operation_id = "list_rows", security(("token" = ["read"])),
+    params(("id" = String, Path, description = "ID of the array, or its first digits")),
+    responses((status = 200, body = RowsView), (status = 409, description = "The job is no array", body = ErrorBody)))]
+pub(crate) async fn rows(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+) -> Result<Json<RowsView>, ApiError> {
+    let (array, works) = (app.job(prefix).await?.record, Works::new(&app));
+    if array.kind() != Kind::Array {
+        return Err(ApiError::conflict(format!("job {} is no array", array.shown_id())));
+    }
+    let view = |row: &Row| {
+        let run = row.counted();
+        Some(RowView {
+            number: row.number?,
+            job: run.is_stored.then_some(run.job),
+            source: run.member,
+            state: run.state,
+        })
+    };
+    let rows = works.rows(&array).await?.iter().filter_map(view).collect();
+    works.check_complete()?;
+    Ok(Json(RowsView { rows }))
+}

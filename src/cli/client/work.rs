@@ -1,0 +1,194 @@
+//! `Works` reads jobs together with their retries for the commands. It needs only lists, so it serves all versions of nodes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flockwork_model::array::Array;
+use flockwork_model::id::ObjectId;
+use flockwork_model::time::Timestamp;
+use flockwork_model::work::{Fact, Need, Parts, Reach, Row, Search, Tasks, Work};
+use futures_util::{StreamExt, stream};
+use serde::Deserialize;
+
+use super::answers::{Job, JobsPage};
+use super::jobs::{PAGE_SIZE, for_each_job, note_missing_jobs, read_job};
+use super::{Client, Request};
+use crate::output::error::{Failure, Kind};
+use crate::output::render::{note, short_id};
+
+/// The number of jobs that are read at the same time.
+const MAX_PARALLEL_READS: usize = 8;
+
+/// A command waits at most this long for a note about a retry.
+const NOTE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Remembers the jobs that it has read.
+pub(crate) struct Works<'a> {
+    pub(crate) client: &'a Client,
+    search: Search,
+    jobs: BTreeMap<ObjectId, Job>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Listed {
+    id: ObjectId,
+    retry_of: Option<ObjectId>,
+    submitted_at: Timestamp,
+}
+
+impl<'a> Works<'a> {
+    pub(crate) fn new(client: &'a Client) -> Self {
+        Self { client, search: Search::default(), jobs: BTreeMap::new() }
+    }
+
+    /// Returns a member of a work that was read.
+    pub(crate) fn job(&self, id: ObjectId) -> Option<&Job> {
+        self.jobs.get(&id)
+    }
+
+    /// Reads the work of a job, without tasks.
+    pub(crate) async fn members(&mut self, job: &Job, reach: Reach) -> Result<Work, Failure> {
+        let (client, named) = (self.client, parse_id(&job.id)?);
+        self.add(job.clone())?;
+        loop {
+            match self.search.work_of(&[named], reach) {
+                Ok(work) => return Ok(work),
+                Err(Need::Jobs(ids)) => {
+                    let reading = stream::iter(ids).map(async |id| (id, read_job(client, &id.to_string()).await));
+                    let mut answers = reading.buffer_unordered(MAX_PARALLEL_READS);
+                    while let Some((id, answer)) = answers.next().await {
+                        match answer {
+                            Err(failure) if failure.kind == Kind::NotFound => self.search.handle_job(id, None),
+                            job => self.add(job?)?,
+                        }
+                    }
+                }
+                Err(Need::Group(group)) => {
+                    let arrays = list(client, Request::get("/v1/jobs").query("group", &group), Timestamp(0)).await?;
+                    self.search.handle_group(group, arrays.iter().map(|array| array.id).collect());
+                }
+                Err(Need::Retries(since)) => {
+                    let all = Request::get("/v1/jobs");
+                    let jobs = match list(client, all.clone().query("retry", true), since).await {
+                        // Nodes up to version 0.4.0 do not know the parameter.
+                        Err(failure) if failure.kind != Kind::Unreachable => list(client, all, since).await?,
+                        retries => retries?,
+                    };
+                    self.search.handle_retries(since, jobs.iter().filter_map(|job| Some((job.retry_of?, job.id))));
+                }
+            }
+        }
+    }
+
+    /// Adds all tasks to a work, and returns them.
+    pub(crate) async fn add_tasks(&self, work: &mut Work) -> Result<BTreeMap<ObjectId, Job>, Failure> {
+        let mut all = BTreeMap::new();
+        for array in work.arrays() {
+            let (list, mut tasks) = (Request::get("/v1/jobs").query("array", array), Vec::new());
+            if !for_each_job(self.client, list, |task: Job| tasks.push(task)).await?.is_empty() {
+                return Err(Failure::new(Kind::Unreachable, format!("no node answered for some tasks of {array}")));
+            }
+            for task in tasks {
+                let fact = fact_of(&task)?;
+                all.insert(fact.id, task);
+                work.add_task(fact);
+            }
+        }
+        Ok(all)
+    }
+
+    /// Reads the row with this number in the work of a job.
+    pub(crate) async fn row(&mut self, job: &Job, number: u32) -> Result<Option<Row>, Failure> {
+        let mut work = self.members(job, Reach::Retries).await?;
+        for array in work.arrays() {
+            match read_job(self.client, &format!("{array}.{number}")).await {
+                Err(failure) if failure.kind == Kind::NotFound => {}
+                task => work.add_task(fact_of(&task?)?),
+            }
+        }
+        Ok(work.row(Some(number)))
+    }
+
+    /// Whether retries have done all tasks that did not succeed in this ended array.
+    pub(crate) async fn is_repaired(&mut self, array: &Job) -> Result<bool, Failure> {
+        let mut work = self.members(array, Reach::Retries).await?;
+        if work.members().len() < 2 {
+            return Ok(false);
+        }
+        self.add_tasks(&mut work).await?;
+        Ok(work.open_tasks(parse_id(&array.id)?).is_empty())
+    }
+
+    fn add(&mut self, job: Job) -> Result<(), Failure> {
+        let fact = fact_of(&job)?;
+        self.jobs.insert(fact.id, job);
+        self.search.handle_job(fact.id, Some(fact));
+        Ok(())
+    }
+}
+
+/// Returns a sentence that names the newest retry of an ended job. It is only advice, so an error gives `None`.
+pub(crate) async fn newer_retry_text(client: &Client, job: &Job) -> Option<String> {
+    if !job.state.is_terminal() || !job.steps.is_empty() {
+        return None;
+    }
+    let work = tokio::time::timeout(NOTE_TIMEOUT, Works::new(client).members(job, Reach::Retries)).await.ok()?.ok()?;
+    let retry = work.newer_retry(job.id.parse().ok()?)?;
+    Some(format!(
+        "{} has a newer retry: {} ({})",
+        job.short_id(),
+        short_id(&retry.id.to_string()),
+        retry.state.as_str()
+    ))
+}
+
+pub(crate) async fn note_newer_retry(client: &Client, job: &Job) {
+    if let Some(text) = newer_retry_text(client, job).await {
+        note(&text);
+    }
+}
+
+/// Leaves out dates and checkpoints, about which only nodes decide.
+pub(crate) fn fact_of(job: &Job) -> Result<Fact, Failure> {
+    let parts = if job.is_array() {
+        Parts::Tasks(Tasks {
+            numbers: Array::deserialize(&job.spec["array"])?.numbers().into_iter().flatten().collect(),
+            have_all_succeeded: job.tasks.is_some_and(|counts| counts.succeeded == counts.total()),
+            ..Tasks::default()
+        })
+    } else if job.steps.is_empty() {
+        Parts::None
+    } else {
+        Parts::Steps(job.steps.iter().map(|step| parse_id(&step.id)).collect::<Result<_, _>>()?)
+    };
+    let after = job.spec["after"].as_array().into_iter().flatten();
+    Ok(Fact {
+        retry_of: job.retry_of.as_deref().map(parse_id).transpose()?,
+        task_of: job.array.as_deref().map(parse_id).transpose()?,
+        flow: job.flow.as_deref().map(parse_id).transpose()?,
+        group: job.group.clone().filter(|_| job.flow.is_none()),
+        after: after.filter_map(|after| after.as_str()?.split(':').next()?.parse().ok()).collect(),
+        parts,
+        is_removed: job.removed,
+        ..Fact::new(parse_id(&job.id)?, job.state, job.submitted_at.unwrap_or(Timestamp(0)))
+    })
+}
+
+pub(crate) fn parse_id(id: &str) -> Result<ObjectId, Failure> {
+    id.parse().map_err(|_| Failure::internal(format!("the node answered with an invalid job id: `{id}`")))
+}
+
+/// Reads a list at least back to the time `since`.
+async fn list(client: &Client, list: Request, since: Timestamp) -> Result<Vec<Listed>, Failure> {
+    let list = list.query("fields", "row").query("limit", PAGE_SIZE);
+    let (mut jobs, mut request) = (Vec::<Listed>::new(), list.clone());
+    loop {
+        let page: JobsPage<Listed> = client.read(&request).await?;
+        note_missing_jobs(&page.missing);
+        jobs.extend(page.jobs);
+        match page.next_cursor.filter(|_| jobs.last().is_none_or(|job| job.submitted_at >= since)) {
+            Some(next) => request = list.clone().query("cursor", next),
+            None => return Ok(jobs),
+        }
+    }
+}
