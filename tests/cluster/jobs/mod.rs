@@ -10,3 +10,4 @@ mod services;
 mod settings;
 mod specs;
 mod sweeps;
+mod work;
