@@ -10,6 +10,7 @@ mod on_node;
 
 use std::ops::Range;
 
+use futures_util::{StreamExt, stream};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -18,6 +19,9 @@ use crate::cluster::Cluster;
 
 /// Each array has the tasks 1 to this number. A single job has the row 0.
 const TASKS: u32 = 3;
+
+/// A sequence with a real node mostly waits.
+const PARALLEL_SEQUENCES: usize = 8;
 
 /// Jobs are numbered in the order of their submits.
 #[derive(Debug, Clone, Copy)]
@@ -116,9 +120,9 @@ async fn difference(mut system: impl System, steps: &[Step]) -> Option<String> {
 
 async fn compare<S: System>(seeds: Range<u64>, new: impl Fn(u64) -> S) {
     assert!(!seeds.is_empty(), "WORK_SEEDS names no seed");
-    for seed in seeds {
+    let check = async |seed| {
         let mut steps = random_steps(seed);
-        let Some(mut story) = difference(new(seed), &steps).await else { continue };
+        let Some(mut story) = difference(new(seed), &steps).await else { return };
         let mut length = usize::MAX;
         while steps.len() < length {
             length = steps.len();
@@ -130,7 +134,8 @@ async fn compare<S: System>(seeds: Range<u64>, new: impl Fn(u64) -> S) {
             }
         }
         panic!("WORK_SEEDS={seed}..{} fails. Its shortest sequence:\n{story}", seed + 1);
-    }
+    };
+    stream::iter(seeds).for_each_concurrent(PARALLEL_SEQUENCES, &check).await;
 }
 
 fn seeds(default: u64) -> Range<u64> {
@@ -149,6 +154,6 @@ async fn core_agrees_with_the_model() {
 #[ignore = "CI runs it"]
 async fn commands_agree_with_the_model() {
     let binary = std::env::var_os("WORK_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_flockwork").into());
-    let cluster = Cluster::of_program(1, &binary, "--slots 64").await;
+    let cluster = Cluster::of_program(1, &binary, "--slots 128").await;
     compare(seeds(3), |_| on_node::User::new(&cluster, &binary)).await;
 }

@@ -7,7 +7,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use flockwork_model::array::Array;
 use flockwork_model::id::ObjectId;
 use flockwork_model::time::Timestamp;
-use serde_json::Value;
 use tempfile::TempDir;
 
 use super::{Command, Response, System, TASKS};
@@ -48,13 +47,16 @@ impl<'a> User<'a> {
 
     /// Notes a new job when all its runs have begun, and returns its rows. `row` is that of a single job.
     async fn add(&mut self, id: String, row: u32) -> Vec<String> {
-        let has_begun = |job: &Value| job["state"] == "running" && job["tasks"]["pending"].as_u64() < Some(1);
-        let job = self.cluster.job_where(0, &id, has_begun).await;
+        let job = self.cluster.job(0, &id).await;
         let whole: ObjectId = id.parse().unwrap();
         let runs = match serde_json::from_value::<Option<Array>>(job["spec"]["array"].clone()).unwrap() {
             Some(array) => array.numbers().unwrap().into_iter().map(|row| (row, whole.of_task(row))).collect(),
             None => vec![(row, whole)],
         };
+        for (row, run) in &runs {
+            let run = if *run == whole { id.clone() } else { format!("{id}.{row}") };
+            self.cluster.job_where(0, &run, |job| job["started_at"].is_string()).await;
+        }
         let rows = runs.iter().map(|(row, _)| row.to_string()).collect();
         self.jobs.push(Job { id, runs });
         rows
