@@ -27,6 +27,8 @@ pub struct Network {
     /// Machines that exchange only datagrams, as with a wrong MTU or a firewall for TCP.
     pub without_connections: BTreeSet<usize>,
     pub relays: Relays,
+    /// Whether no relay opens, as if all hubs were at their limit.
+    pub refuses_relays: bool,
     /// Percentage of packets that are lost. `duplicates` is the percentage that arrives twice.
     pub loss: f64,
     pub duplicates: f64,
@@ -47,6 +49,7 @@ impl Default for Network {
             blocked: BTreeSet::new(),
             without_connections: BTreeSet::new(),
             relays: Relays::default(),
+            refuses_relays: false,
             loss: 0.0,
             duplicates: 0.0,
             stragglers: 0.0,

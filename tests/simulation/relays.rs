@@ -31,7 +31,8 @@ impl World {
 
     pub(crate) fn update_relays(&mut self) {
         let mut relays = Relays { updated_at: self.now, ..Relays::default() };
-        let mut awake = if self.network.blocked.is_empty() { Vec::new() } else { self.up() };
+        let mut awake =
+            if self.network.blocked.is_empty() || self.network.refuses_relays { Vec::new() } else { self.up() };
         awake.retain(|node| self.process(*node).is_some_and(|process| !process.paused));
         for &from in &awake {
             let (direct, mut others): (Vec<usize>, Vec<usize>) =

@@ -81,7 +81,7 @@ impl PathChecks {
         now.since(self.round_began_at) >= scale.for_calls(MIN_ROUND.max(timing.suspicion_max / 4))
     }
 
-    /// Returns the members that get a large message now. Other nodes have no path to those in `reported`.
+    /// Returns the members that get a large message now. A failed check casts doubt on those in `reported`.
     pub(crate) fn begin_round(
         &mut self,
         now: Moment,

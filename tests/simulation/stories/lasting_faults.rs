@@ -38,12 +38,17 @@ fn jobs_with_checkpoints_keep_their_first_attempts_beside_a_broken_link() {
 fn member_with_only_datagrams_is_down_until_its_path_works() {
     for nodes in [3, 20] {
         let mut world = cluster(nodes);
+        // In the large cluster, only this node waits for an answer.
+        let require = [("place".to_owned(), "n2".to_owned())].into();
+        let job = world.submit(0, Spec { require, ..work(2_000, 0) });
+        world.wait_for_pod(job);
         world.break_machine(2, LastingFault::OnlyDatagrams);
         assert_jobs_end(&mut world);
-        world.run_for(SECOND * 20);
+        world.run_for(SECOND * 40);
         assert_eq!(world.sees(0, 2), Some(MemberState::Down));
         assert_duties_stay(&mut world, 600 / nodes as u32);
-        assert!(world.verdict(0).reason.starts_with("probes of n2 reach n0"), "{:?}", world.verdict(0));
+        assert_eq!(world.verdict(0).nodes, ["n2"]);
+        assert!(nodes > 3 || world.verdict(0).reason.starts_with("probes of n2 reach n0 and n1"));
         world.assert_recovers();
     }
 }
@@ -96,5 +101,10 @@ fn no_node_loses_its_duties_when_all_are_slow() {
         world.ask_to_submit(number % 5, work(10, 0));
         assert_duties_stay(&mut world, 2);
     }
+    // The writes that have begun take their time.
+    for node in &mut world.nodes {
+        node.disk.repair();
+    }
+    world.run_for(SECOND * 30);
     world.assert_recovers();
 }

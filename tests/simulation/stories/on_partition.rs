@@ -117,7 +117,8 @@ fn replaced_owner_does_not_start_an_exclusive_job_beside_its_successor() {
         world.partition_network(&[owner]);
         world.wait_for_pod(job);
         // The new node reaches both sides. With it, the owner, which only suspects the others so far, sees a majority
-        // again.
+        // again. A relay would end that too soon.
+        world.network.refuses_relays = true;
         let new_node = world.add_machine();
         world.start(new_node);
         // If the new node is an active replica of the job, it tells the owner about the pod.

@@ -33,11 +33,7 @@ impl Cluster {
         reports: impl Iterator<Item = (NodeId, &'a Defects)>,
     ) {
         if self.path_checks.is_round_due(now, &self.config.timing, self.scale()) {
-            let mut reported = BTreeSet::new();
-            for (_, defects) in reports.filter(|(node, _)| self.is_live(*node)) {
-                reported.extend(&defects.without_path);
-            }
-            reported.remove(&self.me.node);
+            let reported = self.doubted_paths(reports);
             for to in self.path_checks.begin_round(now, self.membership.view(), waits, &reported, self.sabotage) {
                 let message = Message::CheckPath { padding: vec![0; PADDING_BYTES] };
                 self.events.push_back(ClusterEvent::Send { to, message });
@@ -49,6 +45,23 @@ impl Cluster {
             self.ignored_in_gossip.clone_from(&from);
             self.events.push_back(ClusterEvent::Effect(Effect::IgnoreGossip { from }));
         }
+    }
+
+    /// Returns the members to check although they owe this node nothing. No node may wait for one that only runs jobs.
+    fn doubted_paths<'a>(&self, reports: impl Iterator<Item = (NodeId, &'a Defects)>) -> BTreeSet<NodeId> {
+        let mut doubted = BTreeSet::new();
+        for (reporter, defects) in reports.filter(|(node, _)| self.is_live(*node)) {
+            doubted.extend(&defects.without_path);
+            if defects.without_path.contains(&self.me.node) {
+                doubted.insert(reporter);
+            }
+        }
+        if self.path_checks.ignored().filter(|node| self.is_live(*node)).count() > 1 {
+            // The fault is probably at this node, and then its report may reach no other.
+            doubted.extend(self.view().keys());
+        }
+        doubted.remove(&self.me.node);
+        doubted
     }
 
     pub(crate) fn handle_checked_path(&mut self, now: Moment, to: NodeId) {
