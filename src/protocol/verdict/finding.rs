@@ -130,6 +130,17 @@ impl<'a> Facts<'a> {
         relayed
     }
 
+    /// The live members that exchange only probes with `member`. The end that notices first ends the check of the other.
+    fn without_path_to(self, member: &Member) -> Vec<NodeId> {
+        let node = member.info.node;
+        let lacks = |report: &SyncReport, other: NodeId| report.defects.without_path.contains(&other);
+        let own = self.reports.get(&node).filter(|_| !self.stopped.contains(&node));
+        let ends = self
+            .live_reports()
+            .filter(|(other, report)| lacks(report, node) || own.is_some_and(|own| lacks(own, *other)));
+        ends.map(|(other, _)| other).collect()
+    }
+
     fn live_reports(self) -> impl Iterator<Item = (NodeId, &'a SyncReport)> {
         self.view.iter().filter_map(move |(node, member)| Some((*node, self.report_of(member)?)))
     }
@@ -139,13 +150,10 @@ impl<'a> Facts<'a> {
         let is_silent = |member: &Member| {
             !member.is_live() || member.state == MemberState::Suspect && member.since < self.overdue_before
         };
-        let reporters_of = |member: NodeId| {
-            self.live_reports().filter(move |(_, report)| report.defects.without_path.contains(&member))
-        };
-        let has_no_path = |member: &&Member| is_silent(member) && reporters_of(member.info.node).next().is_some();
-        if let Some(members) = ids(members.clone().filter(has_no_path)) {
-            let reporters: BTreeSet<NodeId> =
-                members.iter().copied().flat_map(reporters_of).map(|(node, _)| node).collect();
+        let has_no_path = |member: &&Member| is_silent(member) && !self.without_path_to(member).is_empty();
+        let pathless = members.clone().filter(has_no_path);
+        if let Some(members) = ids(pathless.clone()) {
+            let reporters: BTreeSet<NodeId> = pathless.flat_map(|member| self.without_path_to(member)).collect();
             return Some(Finding::NoPath { members, reporters: reporters.into_iter().collect() });
         }
         let silent = members.clone().filter(|member| is_silent(member) && !self.stopped.contains(&member.info.node));

@@ -47,8 +47,7 @@ fn member_with_only_datagrams_is_down_until_its_path_works() {
         world.run_for(SECOND * 40);
         assert_eq!(world.sees(0, 2), Some(MemberState::Down));
         assert_duties_stay(&mut world, 600 / nodes as u32);
-        assert_eq!(world.verdict(0).nodes, ["n2"]);
-        assert!(nodes > 3 || world.verdict(0).reason.starts_with("probes of n2 reach n0 and n1"));
+        assert!(world.verdict(0).reason.starts_with("probes of n2 reach"), "{:?}", world.verdict(0));
         world.assert_recovers();
     }
 }

@@ -54,7 +54,10 @@ fn reason_unreachable(base: &Base, node: NodeId) -> Option<String> {
     if base.cluster.membership().blocked(node) == Some(Protocol::Tcp) {
         return Some(format!("TCP from {name} is blocked, perhaps by a firewall"));
     }
-    base.cluster.without_path().any(|other| other == node).then(|| format!("no connection from {name} carries records"))
+    base.cluster
+        .without_path()
+        .any(|other| other == node)
+        .then(|| format!("TCP from {name} is blocked, or loses large packets"))
 }
 
 fn reason_for_state(base: &Base, now: Now, held: &Held<'_>, due_at: Option<Timestamp>) -> String {
