@@ -22,9 +22,13 @@ pub async fn check_progress(cluster: &Cluster, options: &Options) -> anyhow::Res
             _ => node.plan().drop_from = all,
         }
         println!("{} {} stays broken: {:?}", elapsed(), node.name, node.plan());
-        anyhow::ensure!(cluster.sync_fault_plan(node).await, "{} does not take its faults", node.name);
     }
     let running = async {
+        for node in broken {
+            while !cluster.sync_fault_plan(node).await {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
         for (number, node) in core.iter().cycle().take(JOBS).enumerate() {
             // A submit may fail until the faults are noticed.
             while !has_succeeded(cluster, node, number).await.unwrap_or(false) {
