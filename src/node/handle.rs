@@ -639,7 +639,8 @@ impl Handle {
     }
 
     /// Whether the loop of the node has ended, so that no request can succeed any more.
-    pub(super) fn is_stopped(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_stopped(&self) -> bool {
         self.commands.is_closed()
     }
 

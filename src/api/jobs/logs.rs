@@ -390,7 +390,7 @@ impl LogReadState {
             if self.over {
                 return None;
             }
-            if self.app.stop().is_cancelled() {
+            if is_shutting_down(&self.app) {
                 return Some(self.last_part(LogPart::Broken(crate::app::shutting_down())));
             }
             if let Some((key, attempt)) = self.next_attempt() {
@@ -858,6 +858,10 @@ impl AttemptReader {
                 );
             }
         }
+        // The client then asks another node for the rest.
+        if is_shutting_down(&self.app) {
+            return;
+        }
         for (stream, bytes) in absent {
             self.push_missing(stream, reason.clone(), bytes, false, None);
         }
@@ -871,6 +875,11 @@ impl AttemptReader {
             (content.size() == blob.size).then_some(content)
         }
     }
+}
+
+/// The node loop ends before the HTTP server.
+fn is_shutting_down(app: &App) -> bool {
+    app.stop().is_cancelled() || app.handle().is_stopped()
 }
 
 /// Returns whether the executor itself reported the end of the attempt. With this report it stored the last bytes of
