@@ -65,6 +65,8 @@ pub(super) struct Lists {
     pub(super) all: ChunkedSortedSet<ListPosition>,
     /// The jobs in `all` that have not ended.
     pub(super) open: ChunkedSortedSet<ListPosition>,
+    /// The jobs in `all` that wait for other jobs, or retry one.
+    pub(super) dependent: ChunkedSortedSet<ListPosition>,
     /// The jobs and tasks that run.
     pub(super) running: ChunkedSortedSet<ListPosition>,
     /// The jobs and tasks with attempts that ran, or may have run, at the same time.
@@ -78,6 +80,7 @@ impl Lists {
         let lists = [
             (&mut self.all, is_listed),
             (&mut self.open, is_listed && !summary.state.is_terminal()),
+            (&mut self.dependent, is_listed && summary.is_dependent()),
             (&mut self.running, summary.state == JobState::Running),
             (&mut self.overlapped, summary.has_overlaps()),
         ];
@@ -103,6 +106,7 @@ impl Lists {
         match filter.state {
             _ if filter.overlapped => &self.overlapped,
             Some(JobState::Running) if filter.node.is_some() => &self.running,
+            _ if filter.dependent => &self.dependent,
             Some(state) if !state.is_terminal() => &self.open,
             _ if filter.unfinished => &self.open,
             Some(_) | None => &self.all,
