@@ -16,6 +16,7 @@ use crate::id::{Dot, ObjectId};
 use crate::resources::Memory;
 use crate::saved_work::{CheckpointFiles, ResumedWork};
 use crate::stored::{FileRequest, FileUses, TimeOrder, Transfer};
+use crate::time::Timestamp;
 
 #[cfg(doc)]
 use super::{attempt::Attempt, job::Job, job::Submission, spec::Spec};
@@ -73,6 +74,10 @@ pub struct LaterJob {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
+    /// For a stored file that all members have given up: its `kept_until` then, and the hour after which its tombstone expires.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tombstone: Option<(Timestamp, u32)>,
     /// For a directory: when it was last stored, in milliseconds since 1970, and the order of its files' times then.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]

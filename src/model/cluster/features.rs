@@ -40,6 +40,10 @@ pub const LEFTOVERS_LEVEL: u16 = 4;
 #[doc(hidden)]
 pub const ABANDONED_SAVES_LEVEL: u16 = 4;
 
+/// The lowest feature level of nodes that let the record of a freed file expire early.
+#[doc(hidden)]
+pub const SHORT_TOMBSTONES_LEVEL: u16 = 4;
+
 /// The lowest feature level of nodes that know `!=` in `require`.
 #[doc(hidden)]
 pub const EXCLUSION_LEVEL: u16 = 3;

@@ -370,7 +370,8 @@ impl Job {
     pub fn expires_hour(&self) -> Option<u32> {
         match &self.seal {
             Some(seal) => Some(seal.expires_hour),
-            None => self.kept_until.filter(|_| self.is_file()).map(Timestamp::hour),
+            None if self.is_file() => self.last_hour_of_tombstone().or(self.kept_until.map(Timestamp::hour)),
+            None => None,
         }
     }
 

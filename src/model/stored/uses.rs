@@ -156,6 +156,18 @@ impl Job {
         }
     }
 
+    /// Lets the record of a freed file expire after `time`. A further use cancels this.
+    pub fn shorten_tombstone(&mut self, time: Timestamp) {
+        if let Some(kept_until) = self.kept_until.filter(|until| *until > time && self.is_freed()) {
+            self.update_later(|later| later.tombstone = later.tombstone.max(Some((kept_until, time.hour()))));
+        }
+    }
+
+    pub(crate) fn last_hour_of_tombstone(&self) -> Option<u32> {
+        let (kept_until, hour) = self.later().tombstone?;
+        (self.kept_until == Some(kept_until) && self.is_freed()).then_some(hour)
+    }
+
     /// Ends the uses by clients and jobs that this copy knows.
     pub fn end_shared_uses(&mut self) {
         let seen = self.clock.clone();

@@ -19,6 +19,8 @@ use flockwork_model::wire::Message;
 pub(crate) const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(64);
 const ROUND_TIMEOUT: Duration = Duration::from_secs(5);
+/// A longer promise is that of an upload, which lasts until the file expires.
+const LONG_PROMISE: Duration = Duration::from_hours(2);
 
 #[derive(Debug)]
 pub(crate) struct Sweep {
@@ -116,7 +118,7 @@ impl Sweep {
             }
             true
         });
-        if self.candidates.is_empty() {
+        if self.candidates.values().all(|candidate| candidate.due > now + LONG_PROMISE) {
             self.removed.clear();
             self.abandoned.clear();
         }

@@ -205,3 +205,21 @@ fn machines_that_run_for_minutes_an_hour_free_expired_files() {
     }
     assert!(exist(&world, &needed) && !unused.iter().any(|file| exist(&world, &[*file])));
 }
+
+#[test]
+fn files_of_a_short_lived_job_go_with_it_unless_another_job_names_them() {
+    let mut world = cluster_of(Options { is_leisurely: true, ..Options::new(1, 3) });
+    let input = store(&mut world, "input")[0];
+    let [own, named] = ["own", "named"].map(|content| {
+        let files_in = [("input".to_owned(), input)].into();
+        let job = world.submit(0, Spec { ttl: Some(600 * SECOND), files_in, ..work(60_000, 0) });
+        let node = world.wait_for_pod(job);
+        let claim = world.ledger.runs_of(job).next().unwrap().claim;
+        save(&mut world, (node, AttemptKey { job, claim }), content)
+    });
+    world.submit(0, Spec { files_in: [("model".to_owned(), named)].into(), ..work(100, 0) });
+    world.run_for(HOUR / 2);
+    assert!(world.has_file(own.id));
+    world.run_for(2 * HOUR);
+    assert!(!exist(&world, &[own]) && world.has_file(named.id) && exist(&world, &[input]));
+}

@@ -1,4 +1,4 @@
-//! `Retention` frees stored files before they expire: those of replaced checkpoints, failed saves and removed jobs.
+//! `Retention` frees stored files before they expire: those of replaced checkpoints, failed saves, and removed or short-lived jobs.
 //!
 //! - Each replica ends a replaced save by itself. A replica that is off learns of it from the tombstones.
 //! - All other uses end by a [`Sweep`](crate::copies::sweep::Sweep), from the top: job, directory, file, piece.
@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flockwork_model::features::{STORAGE_LEVEL, lowest_level_of_all};
+use flockwork_model::features::{SHORT_TOMBSTONES_LEVEL, STORAGE_LEVEL, lowest_level_of_all};
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{Dot, NodeId, ObjectId};
 use flockwork_model::job::{Job, Version};
@@ -24,6 +24,9 @@ use crate::storage::file_index::{first_task, needs_of};
 
 /// The time for which the offer to reuse an attempt, with its directories, can be on its way.
 const OFFER_TIME: Duration = Duration::from_secs(10);
+
+/// The time in which the tombstone of a swept file reaches its replicas. All of them have just answered.
+const TOMBSTONE_TIME: Duration = Duration::from_mins(10);
 
 impl Retention {
     pub(crate) fn end_earlier_saves(&mut self, base: &mut Base, now: Now, newest: Save) {
@@ -106,6 +109,7 @@ impl Retention {
     /// Frees what no member needs, and makes candidates of the files to which it referred.
     fn free(&mut self, base: &mut Base, now: Now, unused: Vec<(ObjectId, Version)>) {
         let (mut files, mut claims) = (BTreeSet::new(), Vec::new());
+        let has_short_tombstones = lowest_level_of_all(base.cluster.view()) >= SHORT_TOMBSTONES_LEVEL;
         for (id, version) in unused {
             let Some(held) = base.replica.records().get(id).filter(|held| held.version == version) else {
                 self.sweep.add(now.moment, id);
@@ -118,17 +122,37 @@ impl Retention {
             } else if held.counts_at(base.cluster.horizon(now)) {
                 record.end_saves(|save| self.sweep.ends(save));
                 record.end_shared_uses();
+                if has_short_tombstones {
+                    record.shorten_tombstone(base.cluster.clock().latest(now) + TOMBSTONE_TIME);
+                }
                 base.replica.save_and_push(&base.cluster, now, record);
             } else {
                 base.replica.expire_record(id);
             }
         }
-        for claims in claims.chunks(MAX_KEPT_FILES) {
-            base.tell_all(STORAGE_LEVEL, &Message::RemovedAttempts { claims: claims.to_vec() });
-        }
+        release_attempts(base, &claims);
         for files in Vec::from_iter(files).chunks(MAX_KEPT_FILES) {
             base.tell_all(STORAGE_LEVEL, &Message::ReleasedFiles { files: files.to_vec() });
         }
+    }
+}
+
+/// Releases the files that these expired jobs have left, if the files would stay for longer than their jobs have.
+pub(super) fn release_files_of_expired(base: &mut Base, expired: &[ObjectId]) {
+    let (records, config, mut claims) = (base.replica.records(), base.cluster.config(), Vec::new());
+    let owned = expired.iter().filter(|job| base.cluster.decides_for(records.partition_of(**job)));
+    for held in owned.filter_map(|job| records.get(*job)).filter(|held| held.is_final() && held.summary.names_files()) {
+        let record = held.record();
+        if record.spec().ttl.unwrap_or(config.retention) < config.file_retention {
+            claims.extend(record.attempts.keys());
+        }
+    }
+    release_attempts(base, &claims);
+}
+
+fn release_attempts(base: &mut Base, claims: &[Dot]) {
+    for claims in claims.chunks(MAX_KEPT_FILES) {
+        base.tell_all(STORAGE_LEVEL, &Message::RemovedAttempts { claims: claims.to_vec() });
     }
 }
 

@@ -45,6 +45,7 @@ use flockwork_model::time::{Now, Timestamp};
 use flockwork_model::wire::Message;
 
 use super::Retention;
+use super::freeing::release_files_of_expired;
 use crate::arrays::have_expired;
 use crate::membership::wall_time;
 use crate::parts::base::Base;
@@ -161,7 +162,9 @@ impl Retention {
         if !with_files {
             self.sweep_expired_files(base, now);
         }
-        for job in base.replica.records().expired(hour, MAX_EXPIRED_PER_ROUND, with_files) {
+        let expired = base.replica.records().expired(hour, MAX_EXPIRED_PER_ROUND, with_files);
+        release_files_of_expired(base, &expired);
+        for job in expired {
             base.replica.expire_record(job);
         }
     }
