@@ -31,7 +31,7 @@ use flockwork_io::datagram::Datagrams;
 use flockwork_io::faults::{DiskFault, Faults};
 use flockwork_io::gossip::{Gossip, SharedInfos};
 use flockwork_io::machine::{DiskSpace, Machine};
-use flockwork_io::store::{CommitDone, CommitError, Store};
+use flockwork_io::store::{CommitDone, CommitError, Store, is_reserve_low};
 use flockwork_io::transport::{Incoming, LinkEvent, RosterError, Transport};
 use flockwork_model::attempt::Phase;
 use flockwork_model::blob::{Blob, BlobId};
@@ -522,6 +522,7 @@ impl NodeLoop {
     fn measure_disk(&mut self) -> DiskSpace {
         let space = DiskSpace::at(self.services.machine.disk());
         self.peer.handle_free_disk(space.free_bytes_for_people());
+        self.peer.set_low_reserve(!space.has_space_for_files(0) && is_reserve_low(self.services.machine.disk()));
         space
     }
 

@@ -46,7 +46,7 @@ use super::unpacking::{self, StoredRow, UnpackedRow};
 use super::{BlobRead, CommitError, DamagedRecord, Identity, LastAddresses, Loaded, StoreError};
 use crate::log::{error, warn};
 
-const DATABASE_FILE: &str = "node.db";
+pub(super) const DATABASE_FILE: &str = "node.db";
 const LOCK_FILE: &str = "node.lock";
 
 /// Identifies the file as a flockwork database, also for file(1): "flwk".

@@ -6,10 +6,13 @@
 //! - Some file systems cannot reserve space, such as ZFS. There, a full disk makes the node read-only.
 
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::log::{debug, warn};
-use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs, statvfs};
+
+use super::database::DATABASE_FILE;
 
 /// The reserved space of each file is at most the size of the disk divided by this number.
 const RESERVED_SHARE: u64 = 20;
@@ -17,6 +20,18 @@ const RESERVED_SHARE: u64 = 20;
 pub(super) const LARGE_RESERVE_BYTES: u64 = 32 << 20;
 /// The space for the records that reading and removing jobs write.
 pub(super) const SMALL_RESERVE_BYTES: u64 = 4 << 20;
+
+/// Whether the database in `data_dir` can grow by less than half of the small reserve.
+#[doc(hidden)]
+pub fn is_reserve_low(data_dir: &Path) -> bool {
+    let free = statvfs(data_dir).map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+    let mut files = files_of(&data_dir.join(DATABASE_FILE)).into_iter().filter_map(|path| path.metadata().ok());
+    files.any(|file| free + (file.blocks() * 512).saturating_sub(file.len()) < SMALL_RESERVE_BYTES / 2)
+}
+
+fn files_of(database: &Path) -> [PathBuf; 2] {
+    [database.to_owned(), database.with_extension("db-wal")]
+}
 
 /// The reserved space of one database.
 ///
@@ -40,7 +55,7 @@ impl DiskReserve {
         if !self.files.is_empty() {
             return self.renew();
         }
-        for path in [self.database.clone(), self.database.with_extension("db-wal")] {
+        for path in files_of(&self.database) {
             match File::options().write(true).open(&path) {
                 Ok(file) => self.files.push(file),
                 Err(error) => warn!(path = %path.display(), %error, "cannot reserve disk space"),

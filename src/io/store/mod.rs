@@ -48,6 +48,7 @@ use crate::log::{error, warn};
 use blob_files::{BlobFiles, MIN_FILE_BYTES};
 use database::Database;
 pub use database::lock_dir;
+pub use disk_reserve::is_reserve_low;
 
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]

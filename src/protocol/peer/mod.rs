@@ -321,6 +321,11 @@ impl Peer {
         self.base.replica.note_nearly_full_disk(now);
     }
 
+    /// Says whether the rest of the disk is needed to read and to remove jobs.
+    pub fn set_low_reserve(&mut self, is_low: bool) {
+        self.base.replica.set_low_reserve(is_low);
+    }
+
     /// Handles a measurement of the disk: people with the role `submit` share `bytes` free bytes.
     pub fn handle_free_disk(&mut self, bytes: u64) {
         self.base.replica.handle_free_disk(bytes);

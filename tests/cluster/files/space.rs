@@ -184,8 +184,9 @@ async fn only_node_reads_and_deletes_after_another_program_has_filled_its_disk()
     let mut cluster = Cluster::of(1).await;
     let Some(disk) = TinyDisk::of_node(&mut cluster, 0, "100m").await else { return };
     let id = job_with_piece(&cluster).await;
-    let fill = format!("cat /dev/zero >> {}/other || flockwork submit -- true", disk.dir().display());
-    shell(&cluster, &format!("for i in $(seq 10); do {fill}; done")).await;
+    let submit = "flockwork submit -- true $(head -c 30k /dev/urandom | base64 -w 0) 2> said >&2";
+    let fill = format!("while cat /dev/zero >> {}/other || {submit}; do :; done; cat said", disk.dir().display());
+    assert!(shell(&cluster, &fill).await.contains("the disk of node node-0 is full"));
     assert_has_piece(&cluster, &id).await;
     assert_eq!(shell(&cluster, &format!("flockwork df -o id; flockwork rm {id} >&2")).await, id);
     wait_for_pieces(&cluster, 0).await;

@@ -127,6 +127,11 @@ impl Clients {
             return refused(RequestError::new(ErrorCode::Full, format!("the disk of node {name} is nearly full")));
         }
         let is_new = base.replica.records().get(id).is_none();
+        if is_new && base.replica.must_spare_reserve(&base.cluster, id) {
+            let message = format!("the disk of node {} is full", base.cluster.info().name);
+            let hint = "`flockwork df` shows what fills it, and `flockwork rm ID` frees space";
+            return refused(RequestError::new(ErrorCode::Full, message).with_hint(hint));
+        }
         if is_new && blob.is_some() && base.replica.blobs().is_disk_behind() {
             let message = format!("the disk of node {} is too slow for more files", base.cluster.info().name);
             return refused(RequestError::new(ErrorCode::Full, message).with_hint("try again later"));

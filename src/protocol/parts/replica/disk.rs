@@ -112,6 +112,10 @@ impl Replica {
         self.full_disk.handle_nearly_full(now.moment);
     }
 
+    pub(crate) fn set_low_reserve(&mut self, is_low: bool) {
+        self.full_disk.has_low_reserve = is_low;
+    }
+
     /// Handles a measurement of the disk: people with the role `submit` share `bytes` free bytes.
     pub(crate) fn handle_free_disk(&mut self, bytes: u64) {
         self.full_disk.free_bytes_for_people = Some(bytes);

@@ -32,6 +32,7 @@ pub(crate) struct FullDisk {
     due: Option<(Moment, FullDiskStep)>,
     is_full: bool,
     nearly_full_until: Option<Moment>,
+    pub(super) has_low_reserve: bool,
     /// See [`Peer::handle_free_disk`](crate::peer::Peer::handle_free_disk). `None` before the first measurement.
     pub(crate) free_bytes_for_people: Option<u64>,
 }

@@ -58,8 +58,16 @@ impl Replica {
         holder.is_none_or(|holder| self.has_disk_for(holder, 0, COPY_QUOTA_FACTOR))
     }
 
-    /// Returns why an array or a schedule of a person with a token must wait with further tasks, as a text for users.
+    /// Whether a new job would take the space that reading and removing need. Beside other replicas, a node may become read-only.
+    pub(crate) fn must_spare_reserve(&self, cluster: &Cluster, job: ObjectId) -> bool {
+        self.full_disk.has_low_reserve && cluster.ring().other_replicas(self.records.partition_of(job)).next().is_none()
+    }
+
+    /// Returns why an array or a schedule must wait with further tasks, as a text for users.
     pub(crate) fn reason_to_hold_tasks(&self, cluster: &Cluster, array: ObjectId) -> Option<&'static str> {
+        if self.must_spare_reserve(cluster, array) {
+            return Some("the disk of its owner is full: it continues when there is space");
+        }
         if self.has_no_memory_for_tasks(cluster, array) {
             return Some("its owner has no memory for more large tasks: give their input as a file, with `--in FILE`");
         }
