@@ -136,7 +136,7 @@ class AsyncJob(JobInfo):
         `running` selects them as they are now, and `attempt` those of one attempt. `checkpoint` selects the newest
         checkpoint instead, which has the path `checkpoint`.
         """
-        return list(await self._file_ids(_selection(running, checkpoint, attempt)))
+        return list(await self._listed_files(_selection(running, checkpoint, attempt)))
 
     async def read_file(
         self, path: str, *, running: bool = False, checkpoint: bool = False, attempt: int | None = None
@@ -145,17 +145,24 @@ class AsyncJob(JobInfo):
         path, params = plain_path(path), _selection(running, checkpoint, attempt)
         route = f"/v1/jobs/{self.id}/files/{quote(path, safe='')}"
         if running or checkpoint:
-            ids, params = await self._file_ids(params), {}
-            if path not in ids:
+            file, params = (await self._listed_files(params)).get(path), {}
+            if file is None:
                 raise FlockworkError(f"the job has no file `{path}`")
-            is_whole = checkpoint and path == "checkpoint"
-            route = f"/v1/jobs/{self.id}/checkpoint" if is_whole else f"/v1/files/{ids[path]}"
+            if file.get("unstored"):
+                params = {"unstored": 1}
+            elif place := file.get("place"):
+                pack = await self._client._request("GET", f"/v1/files/{place['pack']['id']}")
+                return pack.content[place["offset"] :][: file["size"]]
+            elif checkpoint and path == "checkpoint":
+                route = f"/v1/jobs/{self.id}/checkpoint"
+            else:
+                route = f"/v1/files/{file['id']}"
         return (await self._client._request("GET", route, params=params)).content
 
-    async def _file_ids(self, params: Mapping[str, int]) -> dict[str, str]:
+    async def _listed_files(self, params: Mapping[str, int]) -> dict[str, dict[str, Any]]:
         timeout = STORING_TIMEOUT if "running" in params else 2 * LONG_POLL
         answer = await self._client._read("GET", f"/v1/jobs/{self.id}/files", params=params, timeout=timeout)
-        return {file["path"]: file["id"] for file in answer["files"]}
+        return {file["path"]: file for file in answer["files"]}
 
     async def update(self, *, ttl: str | float) -> None:
         """Keeps the job and its files for at least `ttl` from now, such as "30days". The job may have ended."""

@@ -8,7 +8,6 @@ use flockwork_model::attempt::Attempt;
 use flockwork_model::blob::BlobRef;
 use flockwork_model::file::{FileContent, FileRef, Tree, listed};
 use flockwork_model::file_layers::Leftovers;
-use flockwork_model::id::AttemptKey;
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::ErrorCode;
@@ -16,6 +15,7 @@ use flockwork_model::stored::{Contents, Purpose};
 use flockwork_model::tunnel::FilesFor;
 
 use super::tunnels::running_attempt;
+use super::unstored::Unstored;
 use crate::app::{App, shutting_down};
 use crate::auth::requester::Requester;
 use crate::http::errors::ApiError;
@@ -40,6 +40,15 @@ pub(crate) struct Selected {
     /// The paths at which a later attempt has replaced a file.
     pub(super) replaced: Arc<BTreeSet<String>>,
     pub(super) notes: Vec<String>,
+    /// The paths of the files that only the node of their attempt has.
+    pub(super) unstored: BTreeSet<String>,
+}
+
+impl Selected {
+    async fn of_layers(app: &App, layers: Vec<FileRef>, notes: Vec<String>) -> Result<Self, ApiError> {
+        let (contents, replaced) = app.answer(app.files().combined(layers)).await?;
+        Ok(Self { contents, replaced, notes, unstored: BTreeSet::new() })
+    }
 }
 
 impl Selection {
@@ -99,13 +108,12 @@ impl Selection {
                     gap(attempt).filter(|_| attempt.files.is_none()).into_iter().collect(),
                 )
             }
-            Self::Running => live_layers(app, job).await?,
+            Self::Running => return live_files(app, job).await,
             Self::Checkpoint => {
                 return Ok(Selected { contents: checkpoint_tree(app, job).await?.into(), ..Selected::default() });
             }
         };
-        let (contents, replaced) = app.answer(app.files().combined(layers)).await?;
-        Ok(Selected { contents, replaced, notes })
+        Selected::of_layers(app, layers, notes).await
     }
 }
 
@@ -157,13 +165,13 @@ pub(super) fn check_access(job: &Job) -> Result<(), ApiError> {
     requester.check_entry(job.shown_id(), job.spec())
 }
 
-/// Returns the layers of the attempts that the running one continues, and its own files as they are now. If none runs, the
+/// Returns the files of the attempts that the running one continues, and its own as they are now. If none runs, the
 /// same for an attempt whose files have stayed on its node.
-async fn live_layers(app: &App, job: &Job) -> Result<(Vec<FileRef>, Vec<String>), ApiError> {
+async fn live_files(app: &App, job: &Job) -> Result<Selected, ApiError> {
     check_access(job)?;
     let (id, state) = (job.shown_id(), job.state());
     super::tunnels::check_kind(job)?;
-    let kept = job.attempt_with_unstored_files().filter(|_| state != JobState::Running);
+    let kept = Unstored::of(job);
     if state != JobState::Running && kept.is_none() {
         return Err(ApiError::conflict(format!("job {id} does not run: its state is {}", state.as_str()))
             .with_hint(format!("`flockwork fetch {id}` copies the files that it has left")));
@@ -173,20 +181,28 @@ async fn live_layers(app: &App, job: &Job) -> Result<(Vec<FileRef>, Vec<String>)
             .with_hint(format!("`flockwork exec {id} -- cat FILE` reads any of its files")));
     }
     let (node, key) = match kept {
-        Some((claim, attempt)) => (attempt.claim.executor.node, AttemptKey { job: job.id, claim }),
+        Some(Unstored { node, attempt }) => (node, attempt),
         None => running_attempt(job)?,
     };
     let attempt = job.attempts.get(&key.claim).map(|attempt| &**attempt);
     let (calls, _slot) = (app.handle().calls()?, app.long_slot()?);
     let storing = app.stop().run_until_cancelled(calls.store_live_files(node, key, FilesFor::Client));
-    let stored = storing.await.ok_or_else(shutting_down)?.map_err(|error| {
-        match attempt.and_then(Attempt::reason_for_stopping) {
-            Some(why) => error.with_hint(format!("`flockwork wait {id}` waits until its files are stored: {why}")),
-            None => error,
+    let mut layers = job.file_layers_up_to(job.continued_attempts(attempt).get(1).copied());
+    let error = match storing.await.ok_or_else(shutting_down)? {
+        Ok(stored) => {
+            layers.extend(stored.directory);
+            return Selected::of_layers(app, layers, stored.notes).await;
         }
-    })?;
-    let earlier = job.continued_attempts(attempt).get(1).copied();
-    Ok((job.file_layers_up_to(earlier).into_iter().chain(stored.directory).collect(), stored.notes))
+        Err(error) => error,
+    };
+    if let Some(kept) = kept {
+        let earlier = Selected::of_layers(app, layers, Vec::new()).await?;
+        return Ok(kept.list(app, &earlier.contents).await.map_err(|_| error)?);
+    }
+    Err(match attempt.and_then(Attempt::reason_for_stopping) {
+        Some(why) => error.with_hint(format!("`flockwork wait {id}` waits until its files are stored: {why}")).into(),
+        None => error.into(),
+    })
 }
 
 /// Where the content of a checkpoint is.

@@ -14,7 +14,8 @@ use serde::Serialize;
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
-use super::file_selection::{CheckpointContent, Selected, Selection};
+use super::file_selection::{CheckpointContent, Selected, Selection, check_access};
+use super::unstored::Unstored;
 use crate::app::App;
 use crate::http::errors::{ApiError, ErrorBody};
 use crate::http::input::{self, JobPath, NoQuery, Query};
@@ -60,6 +61,9 @@ pub(crate) struct FileView {
     /// Present if the file shares a stored file with others, as in a directory of more than 10,000. Its own id then names no stored file.
     #[serde(skip_serializing_if = "Option::is_none")]
     place: Option<PackPlace>,
+    /// True if no node has space for the file. Read it by its path, with the parameter `unstored`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    unstored: bool,
 }
 
 /// Store a file
@@ -146,13 +150,14 @@ pub(crate) async fn list(
     query.finish()?;
     let record = app.job(prefix).await?.record;
     super::flows::refuse_flow(&record, "files")?;
-    let Selected { contents, replaced, notes } = selection.explained_files_of(&app, &record).await?;
+    let Selected { contents, replaced, notes, unstored } = selection.explained_files_of(&app, &record).await?;
     let is_large = contents.needs_shards();
     let respond = move || {
         let view = |(path, file): (&String, &FileRef)| FileView {
             path: path.clone(),
             file: *file,
             place: contents.places.get(&file.id).copied(),
+            unstored: unstored.contains(path),
         };
         let view = FilesView {
             files: contents.named_files().map(view).collect(),
@@ -173,6 +178,7 @@ pub(crate) async fn list(
     params(("id" = String, Path, description = "ID of the job, or its first digits"),
         ("path" = String, Path, description = "Path of the file below the working directory of the job, with `%2F` for each slash"),
         ("pack" = Option<bool>, Query, description = "The whole pack, if the file has a `place` in one"),
+        ("unstored" = Option<bool>, Query, description = "A file that the list with `running` marks so. Only for the submitter and administrators"),
         ("attempt" = Option<u32>, Query, description = "Only the files of the attempt with this number"),
         ("Range" = Option<String>, Header, description = "`bytes=N-`")),
     responses(
@@ -188,8 +194,13 @@ pub(crate) async fn read(
 ) -> Result<Response, ApiError> {
     let prefix = id.parse().map_err(|_| ApiError::not_found(format!("no job has the id `{id}`")).with_field("id"))?;
     let (selection, wants_pack) = (Selection::of_stored(&mut query)?, query.take_flag("pack")?);
+    let is_unstored = query.take_flag("unstored")?;
     query.finish()?;
-    let contents = selection.files_of(&app, &app.job(prefix).await?.record).await?.contents;
+    let job = app.job(prefix).await?.record;
+    if is_unstored {
+        return send_unstored(&app, &job, path, &headers).await;
+    }
+    let contents = selection.files_of(&app, &job).await?.contents;
     let file = contents.tree.files.get(&path).copied().filter(|_| !path.starts_with('/'));
     let file = file.ok_or_else(|| ApiError::not_found(format!("the job left no file `{path}`")).with_field("path"))?;
     match contents.places.get(&file.id) {
@@ -326,16 +337,38 @@ async fn send_from(
     place: Option<PackPlace>,
     headers: &HeaderMap,
 ) -> Result<Response, ApiError> {
+    send_content(app, file.size, headers, |first| content_of(app, file, place, first)).await
+}
+
+async fn send_unstored(app: &App, job: &Job, path: String, headers: &HeaderMap) -> Result<Response, ApiError> {
+    check_access(job)?;
+    super::removal::refuse_removed(job)?;
+    let unstored =
+        Unstored::of(job).ok_or_else(|| ApiError::not_found("the job has no unstored files").with_field("unstored"))?;
+    let size = unstored.read_part(app, &path, MAX_FILE_BYTES).await?.file_size;
+    send_content(app, size, headers, |first| std::future::ready(Ok(unstored.read(app.clone(), path, first, size))))
+        .await
+}
+
+/// `read_from` gets the offset of the first requested byte.
+async fn send_content<F>(
+    app: &App,
+    size: u64,
+    headers: &HeaderMap,
+    read_from: impl FnOnce(u64) -> F,
+) -> Result<Response, ApiError>
+where
+    F: Future<Output = Result<BoxStream<'static, Result<Bytes, RequestError>>, ApiError>>,
+{
     let slot = app.long_slot()?;
-    let offset = offset_of(headers, file.size)?;
-    let turn = slot.download_turn(file.size).await;
-    let first = offset.unwrap_or(0);
-    let content = content_of(app, file, place, first).await?;
+    let offset = offset_of(headers, size)?;
+    let turn = slot.download_turn(size).await;
+    let content = read_from(offset.unwrap_or(0)).await?;
     let content = content.map_err(|error: RequestError| io::Error::other(error.to_string())).inspect(move |_| {
         // The slot and the turn are free again when the answer has been sent.
         let _ = (&slot, &turn);
     });
-    let length = file.size - offset.unwrap_or(0);
+    let length = size - offset.unwrap_or(0);
     let common = [
         (header::CONTENT_TYPE, OCTETS.to_owned()),
         (header::CONTENT_LENGTH, length.to_string()),
@@ -345,7 +378,7 @@ async fn send_from(
     Ok(match offset {
         None => (common, body).into_response(),
         Some(offset) => {
-            let range = format!("bytes {offset}-{}/{}", file.size - 1, file.size);
+            let range = format!("bytes {offset}-{}/{size}", size - 1);
             (StatusCode::PARTIAL_CONTENT, [(header::CONTENT_RANGE, range)], common, body).into_response()
         }
     })

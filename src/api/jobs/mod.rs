@@ -22,6 +22,7 @@ pub(super) mod schedules;
 pub(super) mod services;
 pub(super) mod submit;
 pub(super) mod tunnels;
+mod unstored;
 pub(super) mod updates;
 pub(super) mod views;
 pub(super) mod watches;

@@ -92,6 +92,16 @@ struct File {
     #[serde(default)]
     executable: bool,
     place: Option<PackPlace>,
+    #[serde(default)]
+    unstored: bool,
+}
+
+/// The files of one job.
+#[derive(Debug, Default)]
+struct FileList {
+    contents: Contents,
+    /// The paths of the files that only the node of the job has.
+    unstored: BTreeSet<String>,
 }
 
 /// One run of the command.
@@ -185,9 +195,9 @@ async fn copy(
     let bar = if sources.len() > 1 { tasks_bar(sources.len()) } else { ProgressBar::hidden() };
     let listing = stream::iter(listing).buffered(MAX_PARALLEL_READS).inspect(|_| bar.inc(1));
     let waiting = if args.version.running { "the node of the job stores its files" } else { "reading the list" };
-    let (mut lists, notes): (Vec<Contents>, Vec<Vec<String>>) =
+    let (mut lists, notes): (Vec<FileList>, Vec<Vec<String>>) =
         super::with_spinner(waiting, listing.try_collect()).await?;
-    let mut trees: Vec<Tree> = lists.iter_mut().map(|list| std::mem::take(&mut list.tree)).collect();
+    let mut trees: Vec<Tree> = lists.iter_mut().map(|list| std::mem::take(&mut list.contents.tree)).collect();
     bar.finish_and_clear();
     show_notes(notes.iter().flatten());
     let modes: Vec<_> = trees.iter().map(|tree| tree.attributes.directories.clone()).collect();
@@ -200,7 +210,7 @@ async fn copy(
     let directory_modes =
         sources.iter().zip(modes).flat_map(|(source, modes)| below(&directory_of(source), modes)).collect();
     let (mut all, mut files, mut contested) = (Tree::default(), Vec::new(), BTreeSet::new());
-    for ((source, tree), list) in sources.iter().zip(trees).zip(lists) {
+    for ((source, tree), FileList { contents: list, unstored }) in sources.iter().zip(trees).zip(lists) {
         let (newest, now) = (list.times.values().copied().max().unwrap_or_default(), SystemTime::now());
         let (dir, Attributes { directories, links, modes }) = (directory_of(source), tree.attributes);
         let copies = tree.files.iter().map(|(name, file)| Wanted {
@@ -208,6 +218,7 @@ async fn copy(
             name: name.clone(),
             path: format!("{dir}{name}"),
             place: list.places.get(&file.id).copied(),
+            is_unstored: unstored.contains(name),
             modified: list.times.get(name).map(|rank| TimeOrder::time_of(*rank, newest, now)),
         });
         files.extend(copies.filter(|copy| !all.files.contains_key(&copy.path)));
@@ -348,10 +359,10 @@ async fn tasks_of(client: &Client, array: &str, version: Version) -> Result<Vec<
 }
 
 /// Lists the files of a job, with notes for the user. No path and no link of the result leads out of the directory.
-async fn files_of(client: &Client, source: &Source, is_task: bool) -> Result<(Contents, Vec<String>), Failure> {
+async fn files_of(client: &Client, source: &Source, is_task: bool) -> Result<(FileList, Vec<String>), Failure> {
     if is_task && source.is_removed {
         return Ok((
-            Contents::default(),
+            FileList::default(),
             vec![format!("warning: the files of task {} were removed", source.directory)],
         ));
     }
@@ -373,6 +384,7 @@ async fn files_of(client: &Client, source: &Source, is_task: bool) -> Result<(Co
         replaced.map(|paths| format!("{who}replaced by a later attempt: {paths}; {}", source.earlier_versions)),
     );
     attributes.directories.remove(TOP);
+    let unstored = files.iter().filter(|file| file.unstored).map(|file| file.path.clone()).collect();
     let places = files.iter().filter_map(|file| Some((file.id, file.place?))).collect();
     let files =
         files.into_iter().map(|File { path, id, size, executable, .. }| (path, FileRef { id, size, executable }));
@@ -381,7 +393,7 @@ async fn files_of(client: &Client, source: &Source, is_task: bool) -> Result<(Co
     valid.and_then(|()| tree.attributes.validate()).map_err(|invalid| Failure::internal(invalid.to_string()))?;
     let mut contents = Contents { tree, places, ..Contents::default() };
     contents.set_times(times.into_iter());
-    Ok((contents, all_notes))
+    Ok((FileList { contents, unstored }, all_notes))
 }
 
 fn paths_of(tree: &Tree) -> impl Iterator<Item = &String> {

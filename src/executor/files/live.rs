@@ -133,9 +133,7 @@ impl Executor {
             };
             let not_running = || refusal("the program of the job has not started yet, or has just ended");
             let Some(pod) = self.core.registry.get(key) else {
-                let core = Arc::clone(&self.core);
-                let kept = tokio::task::spawn_blocking(move || super::unstored::reopen(&core, key)).await;
-                let pod = kept.ok().flatten().ok_or_else(not_running)?;
+                let pod = self.reopen(key).await.map_err(|_| not_running())?;
                 return store_unstored(&self.core, &pod, key).await.map_err(|error| refusal(&error.reason));
             };
             if !pod.session.has_started() {

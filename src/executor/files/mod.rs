@@ -17,6 +17,7 @@ pub(super) mod removal;
 mod search;
 mod unpacking;
 pub(super) mod unstored;
+mod unstored_reads;
 pub(super) mod work_dirs;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -179,17 +179,8 @@ impl Collected {
         occasion: Occasion,
         purpose: Purpose,
     ) -> Result<Self, NotStored> {
-        let patterns = pod.spec().files_out.clone();
-        // A rank that has not started has no directory.
-        let Some(dir) = pod.facts.cwd.get().filter(|_| !patterns.is_empty()) else { return Ok(Self::default()) };
-        let (searched, view, stop) = (dir.clone(), View::of(pod), CancellationToken::new());
-        // If nobody waits for the result any more, the search ends, too.
-        let _guard = stop.clone().drop_guard();
-        let tmp =
-            pod.work_dir_path().filter(|_| temporary_dir::is_separate(pod.spec())).map(|it| WorkDir::kept(it).tmp());
-        let search = move || find_with_fallback(&searched, tmp, &view, &patterns, &stop);
         let mut all: Option<Self> = None;
-        for (dir, found) in with_rights_of(pod.sandbox.rights(), search).await? {
+        for (dir, found) in search(pod).await? {
             let mut part = Self::of_dir(store, pod, &dir, found, occasion, purpose).await?;
             if let Some(earlier) = all {
                 part.contents.overlay(&earlier.contents);
@@ -279,6 +270,21 @@ impl Collected {
         };
         Ok(StoredFiles { directory: Some(directory?), notes })
     }
+}
+
+/// Returns the directories of a pod with their matches of `files_out`. An earlier directory hides the files of a later one.
+pub(super) async fn search(pod: &Pod) -> io::Result<Vec<(PathBuf, Outputs)>> {
+    let patterns = pod.spec().files_out.clone();
+    // A rank that has not started has no directory.
+    let Some(dir) = pod.facts.cwd.get().filter(|_| !patterns.is_empty()).cloned() else { return Ok(Vec::new()) };
+    let (tmp, view, stop) = (fallback_dir(pod), View::of(pod), CancellationToken::new());
+    // If nobody waits for the result any more, the search ends, too.
+    let _guard = stop.clone().drop_guard();
+    with_rights_of(pod.sandbox.rights(), move || find_with_fallback(&dir, tmp, &view, &patterns, &stop)).await
+}
+
+pub(super) fn fallback_dir(pod: &Pod) -> Option<PathBuf> {
+    pod.work_dir_path().filter(|_| temporary_dir::is_separate(pod.spec())).map(|dir| WorkDir::kept(dir).tmp())
 }
 
 /// Gives the last stored version of a file a new purpose, and returns it. Returns `None` if the cluster no longer has it.
@@ -451,7 +457,7 @@ async fn store_content(store: &dyn FileStore, pod: &Pod, file: File) -> Result<F
 }
 
 /// Refuses a file that is too large before it is read: a file with holes can have any size.
-fn check_size(file: &Metadata) -> io::Result<()> {
+pub(super) fn check_size(file: &Metadata) -> io::Result<()> {
     if file.len() > MAX_FILE_BYTES {
         return Err(io::Error::other(format!("it has more than {} GiB", MAX_FILE_BYTES >> 30)));
     }

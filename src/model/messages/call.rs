@@ -7,10 +7,12 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::activity::NodeActivity;
 use crate::blob::{BlobId, BlobRef};
+use crate::file::FileRef;
 use crate::id::{AttemptKey, ObjectId};
 use crate::job::CacheKey;
 use crate::request::{Receipt, RequestError};
@@ -76,6 +78,10 @@ calls! {
     StorePiece(StorePiece) -> Receipt;
     /// Stores the files of a running attempt as they are now.
     StoreLiveFiles(StoreLiveFiles) -> StoredFiles;
+    /// Lists the next of the files that an attempt could not store, by their paths. The answer is empty after the last.
+    ListUnstored(ListUnstored) -> Vec<(String, UnstoredEntry)>;
+    /// Reads a part of such a file.
+    ReadUnstored(ReadUnstored) -> UnstoredPart;
     /// Ends idle workers.
     EndWorkers(EndWorkers) -> ();
     /// Passes an order on to the program of the node.
@@ -105,7 +111,11 @@ impl Call {
             Self::ReadActivity(_) => Route::Link { timeout: ACTIVITY_TIMEOUT },
             Self::ReadBlobPart(_) => Route::Link { timeout: BLOB_PART_TIMEOUT },
             Self::ReadBlob(_) | Self::EndWorkers(_) | Self::OpenTunnel(_) => Route::Connection,
-            Self::StorePiece(_) | Self::StoreLiveFiles(_) | Self::Restart(_) => Route::PatientConnection,
+            Self::StorePiece(_)
+            | Self::StoreLiveFiles(_)
+            | Self::ListUnstored(_)
+            | Self::ReadUnstored(_)
+            | Self::Restart(_) => Route::PatientConnection,
         }
     }
 }
@@ -156,4 +166,42 @@ pub struct EndWorkers {
     pub attempt: AttemptKey,
     /// The hash of the workers' spec.
     pub spec: CacheKey,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListUnstored {
+    pub attempt: AttemptKey,
+    /// The last path of the previous answer, or an empty text.
+    pub after: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum UnstoredEntry {
+    File {
+        file: FileRef,
+        mode: u32,
+    },
+    Link {
+        target: String,
+    },
+    Directory {
+        mode: u32,
+    },
+    /// A match of `files_out` that cannot be read.
+    Missing {
+        reason: String,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadUnstored {
+    pub attempt: AttemptKey,
+    pub path: String,
+    pub offset: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnstoredPart {
+    pub file_size: u64,
+    pub bytes: Bytes,
 }

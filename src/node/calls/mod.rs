@@ -15,7 +15,7 @@ use flockwork_io::transport::TunnelServer;
 use flockwork_io::tunnel::MAX_CONTENT_BYTES;
 use flockwork_model::activity::NodeActivity;
 use flockwork_model::call::{Arguments, EndWorkers, ReadActivity, StoreLiveFiles};
-use flockwork_model::features::{FEATURE_LEVEL, RESTART_LEVEL, SAVED_WORK_LEVEL, TUNNELS_LEVEL};
+use flockwork_model::features::{ABANDONED_SAVES_LEVEL, FEATURE_LEVEL, RESTART_LEVEL, SAVED_WORK_LEVEL, TUNNELS_LEVEL};
 use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::member::NodeInfo;
 use flockwork_model::request::{ErrorCode, RequestError};
@@ -96,6 +96,11 @@ impl Calls {
     ) -> Result<StoredFiles, RequestError> {
         let info = self.executor(node, SAVED_WORK_LEVEL, "sends no files of running jobs")?;
         self.call_member(&info, StoreLiveFiles { attempt, purpose }).await
+    }
+
+    /// Lists or reads the files that the executor `node` could not store.
+    pub async fn ask_for_unstored<A: Arguments>(&self, node: NodeId, arguments: A) -> Result<A::Output, RequestError> {
+        self.call_member(&self.executor(node, ABANDONED_SAVES_LEVEL, "sends only stored files")?, arguments).await
     }
 
     pub async fn end_workers(&self, node: NodeId, workers: EndWorkers) -> Result<(), RequestError> {

@@ -80,6 +80,12 @@ impl CallServer {
                 Call::StoreLiveFiles(files) => {
                     Answer::StoreLiveFiles(self.executor.store_live_files(files.attempt, files.purpose).await?)
                 }
+                Call::ListUnstored(page) => {
+                    Answer::ListUnstored(self.executor.list_unstored(page).await.map_err(unreadable)?)
+                }
+                Call::ReadUnstored(part) => {
+                    Answer::ReadUnstored(self.executor.read_unstored(part).await.map_err(unreadable)?)
+                }
                 Call::EndWorkers(workers) => {
                     self.executor.end_workers(workers.spec).await;
                     Answer::EndWorkers(())
@@ -158,6 +164,10 @@ impl TunnelServer for CallServer {
             }
         })
     }
+}
+
+fn unreadable(error: io::Error) -> RequestError {
+    RequestError::new(ErrorCode::Conflict, format!("the node of the job cannot read its files: {error}"))
 }
 
 /// Returns the refusal of a call or a request that only a newer version knows. `subject` names this node.

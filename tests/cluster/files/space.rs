@@ -193,6 +193,19 @@ async fn only_node_reads_and_deletes_after_another_program_has_filled_its_disk()
 }
 
 #[tokio::test]
+#[ignore = "CI runs it"]
+async fn submitter_fetches_files_that_fit_on_no_disk() {
+    let mut cluster = Cluster::with(1, |_| "--store-timeout 0s".to_owned()).await;
+    let Some(_disk) = TinyDisk::of_node(&mut cluster, 0, "100m").await else { return };
+    let script = "bo=$(flockwork token create bo -o id)
+        make='mkdir -p o/empty; head -c 50M /dev/urandom > o/model; ln -s model o/link; cksum o/link > o/sum'
+        id=$(flockwork submit --wait --own-dir --out o -- sh -c \"$make\") || echo failed
+        flockwork fetch $id --running; cksum o/link | cmp - o/sum; test -d o/empty
+        FLOCKWORK_TOKEN=$bo flockwork fetch $id --running || echo refused";
+    assert_eq!(shell(&cluster, script).await, "failed\no/link\no/model\no/sum\nrefused");
+}
+
+#[tokio::test]
 async fn removed_task_leaves_the_others_readable() {
     let script = "id=$(flockwork submit --wait --array 1-3 --own-dir --out r.json -- sh -c 'echo {} | tee r.json'); flockwork rm $id.2 >&2
         flockwork logs $id; flockwork results $id | cut -d, -f5; flockwork submit --files-from a=$id -- true 2>&1 | grep -c '[.]2 were removed'";

@@ -10,6 +10,7 @@ use indicatif::ProgressBar;
 use tokio::io::{AsyncSeek, AsyncSeekExt, AsyncWrite, AsyncWriteExt};
 
 use super::destination::Destination;
+use super::version::unstored_content;
 use super::{MAX_PARALLEL_READS, Source, cannot_write};
 use crate::client::{Client, Request};
 use crate::output::error::Failure;
@@ -25,6 +26,7 @@ pub(super) struct Wanted<'a> {
     /// Its path in the destination.
     pub(super) path: String,
     pub(super) place: Option<PackPlace>,
+    pub(super) is_unstored: bool,
     pub(super) modified: Option<SystemTime>,
 }
 
@@ -54,7 +56,7 @@ impl Copier<'_> {
                 .await?;
         }
         let pack = Bytes::from(pack.into_inner());
-        for Wanted { path, place, modified, .. } in group {
+        for Wanted { path, place, is_unstored, modified, .. } in group {
             let (file, local) = (self.all.files[path], self.dir.join(path));
             let failed = |error: io::Error| cannot_write(&local, &error);
             let (mut written, partial) =
@@ -65,8 +67,12 @@ impl Copier<'_> {
                     .map_err(failed)?;
             } else {
                 let mut target = tokio::fs::File::from_std(written);
-                let length =
-                    self.download(&source.version.content(&source.id, name, file), file, &mut target, &local).await?;
+                let route = if *is_unstored {
+                    unstored_content(&source.id, name)
+                } else {
+                    source.version.content(&source.id, name, file)
+                };
+                let length = self.download(&route, file, &mut target, &local).await?;
                 written = target.into_std().await;
                 written.set_len(length).map_err(failed)?;
             }

@@ -100,3 +100,7 @@ impl Version {
         Failure::new(Kind::NotFound, format!("job {id} {what}")).with_hint(hint)
     }
 }
+
+pub(super) fn unstored_content(job: &str, path: &str) -> Request {
+    Request::get(format!("/v1/jobs/{job}/files/{}", encoded(path))).query("unstored", true)
+}
