@@ -19,6 +19,7 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::member::ClusterView;
 use flockwork_model::request::{EncodedJob, JobDraft, JobFilter, JobPage, ListCursor};
+use flockwork_model::schedule::PLANNED_AT;
 use flockwork_model::shape::Shape;
 use flockwork_model::spec::Spec;
 use flockwork_model::work::Reach;
@@ -114,21 +115,24 @@ pub(super) async fn page_of_steps(
     Ok(page)
 }
 
-/// Returns a draft with the hooks, the name and the person of the flow of `step`. It is empty if that flow has no hooks.
-pub(super) async fn hooks_of_retried_flow(app: &App, step: Option<ObjectId>) -> Result<JobDraft, ApiError> {
-    let without_hooks = JobDraft { spec: Spec::default(), retry_of: None };
-    let Some(step) = step else { return Ok(without_hooks) };
+/// Returns a draft with the hooks, the name, the person and the planned time of the flow of `step`. It is empty if that flow
+/// has no hooks, and is no run of a schedule.
+pub(super) async fn frame_of_retried_flow(app: &App, step: Option<ObjectId>) -> Result<JobDraft, ApiError> {
+    let empty = JobDraft { spec: Spec::default(), retry_of: None };
+    let Some(step) = step else { return Ok(empty) };
     let step = app.job(step.into()).await?.record;
-    let Some(id) = step.submission.flow else { return Ok(without_hooks) };
+    let Some(id) = step.submission.flow else { return Ok(empty) };
     let flow = match app.job(id.into()).await {
-        Err(error) if error.status == StatusCode::NOT_FOUND => return Ok(without_hooks),
+        Err(error) if error.status == StatusCode::NOT_FOUND => return Ok(empty),
         answer => answer?.record,
     };
-    if !flow.spec().has_hooks() || flow.spec().submitted_by != step.spec().submitted_by {
-        return Ok(without_hooks);
+    let Spec { name, mut env, on_end, on_failure, submitted_by, token_id, user, .. } = flow.spec().clone();
+    env.retain(|variable, _| variable == PLANNED_AT);
+    if !flow.spec().has_hooks() && env.is_empty() || submitted_by != step.spec().submitted_by {
+        return Ok(empty);
     }
-    let Spec { name, on_end, on_failure, submitted_by, token_id, user, .. } = flow.spec().clone();
-    let spec = Spec { name, on_end, on_failure, submitted_by, token_id, user, ..Spec::default() };
+    let name = name.filter(|_| flow.spec().has_hooks());
+    let spec = Spec { name, env, on_end, on_failure, submitted_by, token_id, user, ..Spec::default() };
     Ok(JobDraft { spec, retry_of: Some(id) })
 }
 

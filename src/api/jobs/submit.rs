@@ -29,7 +29,7 @@ use flockwork_model::job::{Job, JobState};
 use flockwork_model::kind::Kind;
 use flockwork_model::member::ClusterView;
 use flockwork_model::request::{ErrorCode, JobDraft, RequestError, Submitted};
-use flockwork_model::schedule::Overlap;
+use flockwork_model::schedule::{Overlap, PLANNED_AT};
 use flockwork_model::shape::Shape;
 use flockwork_model::spec::Spec;
 use flockwork_model::work::names::OS_USER_HEADER;
@@ -419,10 +419,12 @@ pub(super) async fn submit_as_flow(
     let order: Vec<Option<ObjectId>> = drafts.iter().map(|draft| draft.retry_of).collect();
     let durability = drafts.first().map(|draft| draft.spec.durability).unwrap_or_default();
     let ttl = drafts.first().and_then(|draft| draft.spec.ttl);
-    let old = flows::hooks_of_retried_flow(app, order.first().copied().flatten()).await?;
+    let old = flows::frame_of_retried_flow(app, order.first().copied().flatten()).await?;
     let spec = Spec { steps: flows::steps_of_retries(drafts)?, key, durability, ttl, ..old.spec };
     // With `retry_of`, the hooks keep the rights of their author if an administrator retries the flow.
-    let draft = JobDraft { retry_of: None, ..signed(app, JobDraft { spec, retry_of: old.retry_of })? };
+    let mut draft = signed(app, JobDraft { spec, retry_of: old.retry_of })?;
+    // Only a schedule needs the link between the flows, for its rule for overlaps.
+    draft.retry_of.take_if(|_| !draft.spec.env.contains_key(PLANNED_AT));
     check_steps(app, &draft.spec).await?;
     let outcome = app.in_time(app.handle().submit(vec![draft])).await?.pop();
     let submitted = outcome.unwrap_or_else(|| Err(missing_answer()))?;

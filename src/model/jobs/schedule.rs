@@ -262,7 +262,8 @@ fn has_day(pattern: &CronPattern) -> bool {
 }
 
 /// The variable with the planned time of a run.
-const PLANNED_AT: &str = "FLOCKWORK_PLANNED_AT";
+#[doc(hidden)]
+pub const PLANNED_AT: &str = "FLOCKWORK_PLANNED_AT";
 
 /// The bits of an id that do not decide its partition.
 const OWN_BITS: u128 = u128::MAX >> 16;

@@ -159,6 +159,24 @@ async fn retry_of_a_run_counts_for_the_overlap_of_its_schedule() {
 
 #[tokio::test]
 #[ignore = "CI runs it"]
+async fn retry_of_a_scheduled_flow_counts_for_the_overlap_too() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let script = r#"printf '[steps.a]\nrun = "sleep $(cat %s/time)"\n' $PWD > flow.toml
+        flockwork submit -f flow.toml --cron '0 0 29 2 *' --overlap skip > schedule
+        run=$(flockwork trigger $(cat schedule) -o id); flockwork wait $run || flockwork retry --wait $run || echo 600 > time
+        flockwork retry $run"#;
+    desk.shell(script).await.success();
+    eventually("the retry prevents a run", seconds(30), async || {
+        let said = desk.shell("flockwork trigger $(cat schedule)").await.err;
+        said.contains("has a run that has not ended").then_some(()).ok_or(said)
+    })
+    .await;
+    assert_eq!(desk.shell("flockwork ps $(cat schedule) -o id | wc -l").await.success(), "1\n");
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
 async fn part_of_a_long_list_is_no_success() {
     let script = r#"echo '{"command": ["true"], "name": "part", "key": "group-0123456789abcdef-2/1", "array": {"lines": ["a"]}}' |
             flockwork submit -f - >&2
