@@ -81,12 +81,11 @@ impl Named {
     }
 
     /// Returns a sentence if the submit of a long list has broken off.
-    pub(crate) async fn missing_arrays(&self, client: &Client) -> Result<Option<String>, Failure> {
-        let Self::Group(parts) = self else { return Ok(None) };
+    pub(crate) fn missing_arrays(&self) -> Option<String> {
+        let Self::Group(parts) = self else { return None };
         // A list without its first tasks has begun to expire.
-        let Some(first) = parts.first().filter(|first| first.first_task <= 1) else { return Ok(None) };
-        let planned = planned_arrays(&read_job(client, &first.id.to_string()).await?).unwrap_or_default();
-        Ok((parts.len() < planned).then(|| format!("the list has only {} of its {planned} arrays", parts.len())))
+        let planned = parts.first().filter(|first| first.first_task <= 1)?.planned_arrays;
+        (parts.len() < planned).then(|| format!("the list has only {} of its {planned} arrays", parts.len()))
     }
 
     /// Returns the task with this number. For reading, a task that a retry lacks comes from the rest of its work.
@@ -220,7 +219,7 @@ async fn find_group(client: &Client, id: &str) -> Result<Option<Named>, Failure>
 
 fn part_of(array: &Job) -> Option<ListPart> {
     let first_task = array.spec["array"]["range"].as_str().and_then(first_number).unwrap_or(1);
-    Some(ListPart { id: array.id.parse().ok()?, first_task })
+    Some(ListPart { id: array.id.parse().ok()?, first_task, planned_arrays: planned_arrays(array).unwrap_or_default() })
 }
 
 /// Returns the meaning of a name, after it has reported the doubts.

@@ -283,7 +283,7 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
     let (mut ids, mut gap) = (Vec::new(), None);
     for text in &args.jobs {
         let named = session.find(&client, text, Intent::Read).await?;
-        gap = gap.or(named.missing_arrays(&client).await?);
+        gap = gap.or(named.missing_arrays());
         for id in named.ids() {
             ids.push(full_id(&client, &id).await?);
         }

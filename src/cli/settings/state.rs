@@ -58,6 +58,9 @@ pub(crate) struct ListPart {
     pub(crate) id: ObjectId,
     /// The number of its first task.
     pub(crate) first_task: u32,
+    /// The number of arrays that its submit has planned, or 0. The key of a user does not tell it.
+    #[serde(default)]
+    pub(crate) planned_arrays: usize,
 }
 
 /// The state directory of the user. `None` if neither XDG_STATE_HOME nor HOME is set.

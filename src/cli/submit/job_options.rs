@@ -234,7 +234,7 @@ pub(crate) struct JobOptions {
 async fn find_whole(session: &Session, text: &str, intent: Intent) -> Result<Named, Failure> {
     let client = session.client()?;
     let named = session.find(&client, text, intent).await?;
-    match named.missing_arrays(&client).await? {
+    match named.missing_arrays() {
         Some(gap) => Err(Failure::new(Kind::Refused, format!("`{text}`: {gap}"))
             .with_hint("submit the list again, or name the ids of its arrays")),
         None => Ok(named),

@@ -84,7 +84,7 @@ pub(super) async fn submit(
         for outcome in submitted.map_err(|failure| with_progress(failure, parts.len(), count, first_task))? {
             let id = accepted(&outcome.answer)?.parse::<ObjectId>();
             let id = id.map_err(|error| Failure::internal(error.to_string()))?;
-            parts.push(ListPart { id, first_task });
+            parts.push(ListPart { id, first_task, planned_arrays: count });
             outcomes.push(outcome);
         }
         remember(session, &parts);

@@ -79,7 +79,7 @@ impl GroupRetry {
                 let submitted = Submitted::deserialize(&raw)?;
                 let id = serde_json::from_value(accepted(&submitted)?.into())?;
                 print_retried(session, &submitted, &raw)?;
-                parts.push(ListPart { id, ..old.part });
+                parts.push(ListPart { id, planned_arrays: self.0.len(), ..old.part });
             }
         }
         announce(session, client, &parts).await;

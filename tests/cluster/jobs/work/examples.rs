@@ -186,6 +186,17 @@ async fn part_of_a_long_list_is_no_success() {
 
 #[tokio::test]
 #[ignore = "CI runs it"]
+async fn part_of_a_long_list_with_a_key_is_no_success() {
+    // Other jobs have the keys that the second array may get.
+    let script = format!(
+        "{LONG_TABLE}; for first in $(seq 2 12); do flockwork submit --key k/$first -- true >&2; done
+        flockwork submit --table t.csv --key k -- true >&2 || flockwork wait last 2>&1 | grep -o 'only 1 of its 2 arrays'"
+    );
+    assert_eq!(output_of(&script).await, "only 1 of its 2 arrays\n");
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
 async fn long_list_stays_whole_through_two_retries_and_an_export() {
     crate::harness::admission::admit(2);
     let (old, new) = (Cluster::of(1).await, Cluster::of(1).await);
