@@ -24,6 +24,12 @@ def os_user() -> str:
     return name.strip() if name.isascii() and name.isprintable() else ""
 
 
+def enclosing_job() -> str:
+    """Returns the id of the job in which this program runs, or nothing."""
+    job = os.environ.get("FLOCKWORK_JOB_ID", "")
+    return job if job.isascii() and job.isalnum() else ""
+
+
 def user_folder(variable: str, fallback: str) -> Path | None:
     """Returns `$variable/flockwork`, or `~/fallback/flockwork`. Relative paths are ignored, as XDG demands."""
     home = os.environ.get("USERPROFILE" if IS_WINDOWS else "HOME", "")

@@ -26,6 +26,7 @@ import h11
 
 from .background import in_thread
 from .settings import Address
+from .system import enclosing_job
 from .tokens import Token
 
 # How long a node may take to accept a connection, and again for the TLS handshake, in seconds.
@@ -103,6 +104,8 @@ class Endpoint:
         self._token = token
         self._accepts_listener = accepts_listener
         self._headers = [("Host", address.authority), ("User-Agent", "flockrun")]
+        if job := enclosing_job():
+            self._headers.append(("Flockwork-Job", job))
         if address.is_https and token is not None:
             self._headers.append(("Authorization", f"Bearer {token.secret}"))
         self._idle: list[tuple[float, _Channel]] = []

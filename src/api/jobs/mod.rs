@@ -11,6 +11,7 @@ pub(super) mod keeping;
 pub(super) mod logs;
 mod named_inputs;
 mod new_inputs;
+mod origin;
 pub(super) mod pieces;
 pub(super) mod queues;
 mod ranks;

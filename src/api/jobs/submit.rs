@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::flows;
 use super::named_inputs;
+use super::origin::Origin;
 use super::views::SubmittedView;
 use super::work::Works;
 use crate::app::App;
@@ -32,12 +33,8 @@ use flockwork_model::request::{ErrorCode, JobDraft, RequestError, Submitted};
 use flockwork_model::schedule::{Overlap, PLANNED_AT};
 use flockwork_model::shape::Shape;
 use flockwork_model::spec::Spec;
-use flockwork_model::work::names::OS_USER_HEADER;
 
 const KEY_HEADER: &str = "Idempotency-Key";
-
-/// The limit of Linux for the name of an OS user.
-const MAX_OS_USER_BYTES: usize = 32;
 
 /// The highest number of jobs about which one request asks at once. The queue of the node can hold several such
 /// requests.
@@ -92,6 +89,7 @@ pub(crate) enum OutcomeView {
 /// The answer to one flow waits up to 15 seconds until its steps are stored. Its state is `pending` until then.
 #[utoipa::path(post, path = "/v1/jobs", tag = "jobs", operation_id = "submit_jobs", security(("token" = ["submit"])),
     params(("Idempotency-Key" = Option<String>, Header, description = "The `key` of the job, if the body is a single spec"),
+        ("Flockwork-Job" = Option<String>, Header, description = "The ID of the job in which the client runs, for `submitter_job`"),
         ("Flockwork-Os-User" = Option<String>, Header, description = "The OS user of a client without a token, for `submitter_os_user`")),
     request_body(content = SubmitBody, description = "One spec, or an array of specs"),
     responses(
@@ -114,7 +112,7 @@ pub(crate) async fn submit(
             .with_field("Content-Type"));
     };
     let key = key_of(&headers)?;
-    let os_user = os_user_of(&app, &headers);
+    let origin = Origin::of(&app, &headers).await;
     if is_list(&body, format) {
         if key.is_some() {
             return Err(ApiError::invalid(
@@ -124,29 +122,17 @@ pub(crate) async fn submit(
         }
         let _turn = app.turn(Work::BulkRequest).await;
         let specs = read_many(&app, &body, format).await?;
-        let drafts = specs.into_iter().map(|spec| spec.map(|spec| new_draft(spec, os_user)));
+        let drafts = specs.into_iter().map(|spec| spec.map(|spec| origin.draft(spec)));
         return submit_many(&app, drafts.collect()).await;
     }
     // Check the limit first, so that a refused submit costs no further work.
     drop(app.submit_slot()?);
-    let draft = new_draft(with_key(read_one(&app, &body).await?, key)?, os_user);
+    let draft = origin.draft(with_key(read_one(&app, &body).await?, key)?);
     submit_one(&app, draft).await
 }
 
-/// Returns the OS user of a client without a token, if all members can store it.
-fn os_user_of<'a>(app: &App, headers: &'a HeaderMap) -> Option<&'a str> {
-    let user = headers.get(OS_USER_HEADER)?.to_str().ok().filter(|user| (1..=MAX_OS_USER_BYTES).contains(&user.len()));
-    user.filter(|_| Requester::current().name().is_empty() && are_all_upgraded(app))
-}
-
-fn are_all_upgraded(app: &App) -> bool {
+pub(super) fn are_all_upgraded(app: &App) -> bool {
     lowest_level_of_all(&app.handle().snapshot().view) >= WORK_LEVEL
-}
-
-/// Only names need the OS user, so other jobs do without its bytes.
-fn new_draft(mut spec: Spec, os_user: Option<&str>) -> JobDraft {
-    spec.set_submitter_os_user(os_user.filter(|_| spec.name.is_some() || !spec.steps.is_empty()));
-    JobDraft { spec, retry_of: None }
 }
 
 /// Retry a job

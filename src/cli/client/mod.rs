@@ -32,7 +32,7 @@ use flockwork_io::https::client_config;
 use flockwork_io::socket_user::user_of_listener;
 use flockwork_model::id::KeyId;
 use flockwork_model::invite::Token;
-use flockwork_model::work::names::OS_USER_HEADER;
+use flockwork_model::work::names::{JOB_HEADER, OS_USER_HEADER};
 use futures_util::future::LocalBoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
 use indicatif::ProgressBar;
@@ -51,6 +51,7 @@ use super::output::render::{note, span};
 use super::settings::login::Login;
 use super::settings::os_user;
 use super::settings::state::StateFolder;
+use super::settings::state::enclosing_job;
 
 /// How long a node may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -504,11 +505,13 @@ impl Client {
         if !request.query.is_empty() {
             builder = builder.query(&request.query);
         }
-        if request.method == Method::POST
-            && request.path == "/v1/jobs"
-            && let Ok(user) = header::HeaderValue::from_str(&os_user::user())
-        {
-            builder = builder.header(OS_USER_HEADER, user);
+        if request.method == Method::POST && request.path == "/v1/jobs" {
+            if let Ok(user) = header::HeaderValue::from_str(&os_user::user()) {
+                builder = builder.header(OS_USER_HEADER, user);
+            }
+            if let Some(job) = enclosing_job() {
+                builder = builder.header(JOB_HEADER, job);
+            }
         }
         if let Some(key) = &request.idempotency_key {
             builder = builder.header("Idempotency-Key", key);

@@ -63,6 +63,11 @@ pub(crate) struct ListPart {
     pub(crate) planned_arrays: usize,
 }
 
+/// Returns the id of the job in which this command runs.
+pub(crate) fn enclosing_job() -> Option<String> {
+    std::env::var("FLOCKWORK_JOB_ID").ok().filter(|id| id.parse::<ObjectId>().is_ok())
+}
+
 /// The state directory of the user. `None` if neither XDG_STATE_HOME nor HOME is set.
 #[derive(Debug, Clone)]
 pub struct StateFolder(Option<PathBuf>);
@@ -75,8 +80,7 @@ impl StateFolder {
 
     /// Returns the directory for `last`. A job has its own, so that its submits do not change the `last` of its user.
     fn of_caller(&self) -> Self {
-        let job = std::env::var("FLOCKWORK_JOB_ID").ok().filter(|id| id.parse::<ObjectId>().is_ok());
-        job.map_or_else(|| self.clone(), |job| Self(self.path(OF_JOBS).map(|folder| folder.join(job))))
+        enclosing_job().map_or_else(|| self.clone(), |job| Self(self.path(OF_JOBS).map(|folder| folder.join(job))))
     }
 
     /// Deletes the directories of jobs that have submitted nothing for a long time.

@@ -21,6 +21,9 @@ pub struct Bid {
     /// The number of other nodes that the job needs.
     pub other_nodes: u32,
     pub outlook: Outlook,
+    /// For a holder with several nodes: a job in its way that has submitted a waiting job.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub submitter: Option<ObjectId>,
 }
 
 /// When a job fits on a node. Times are seconds since 1970.

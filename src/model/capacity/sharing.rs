@@ -14,7 +14,7 @@ use crate::bid::Bid;
 use crate::encoding::{at_most, is_default};
 use crate::gpu::WithheldGpus;
 use crate::id::Generation;
-use crate::id::NodeId;
+use crate::id::{NodeId, ObjectId};
 use crate::job::Job;
 use crate::jobs::driver::Driver;
 use crate::member::NodeInfo;
@@ -70,6 +70,9 @@ pub struct Ticket {
     /// The memory that each GPU of the job must have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpu_memory: Option<Memory>,
+    /// The job that has submitted this one, and may wait for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub submitter: Option<ObjectId>,
 }
 
 impl Ticket {
@@ -83,6 +86,7 @@ impl Ticket {
             seconds: time.map(|time| time.as_secs_f64().ceil() as u32),
             other_nodes: spec.nodes.unwrap_or(1).saturating_sub(1),
             gpu_memory: spec.later().gpu_memory,
+            submitter: spec.later().submitter_job,
         }
     }
 

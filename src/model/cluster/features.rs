@@ -145,6 +145,12 @@ const FEATURES: &[Feature] = &[
         is_used: |spec| spec.later().submitter_os_user.is_some(),
         leave_out: Some(|spec| spec.set_submitter_os_user(None)),
     },
+    Feature {
+        level: WORK_LEVEL,
+        name: "submitter_job",
+        is_used: |spec| spec.later().submitter_job.is_some(),
+        leave_out: Some(|spec| spec.set_submitter_job(None)),
+    },
 ];
 
 /// The lowest feature level of nodes that store files.

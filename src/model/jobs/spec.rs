@@ -504,7 +504,7 @@ impl Spec {
     }
 
     /// The spec without the fields that depend on where and when the job was submitted: an optional `cwd`, `submitter_env`,
-    /// `submitter_os_user`, `token_id`, `secret_versions` and `renews_cache`.
+    /// `submitter_job`, `submitter_os_user`, `token_id`, `secret_versions` and `renews_cache`.
     ///
     /// Idempotency keys compare specs in this form. So a script can repeat a submit from another directory.
     pub fn without_submitter_context(&self) -> Self {
@@ -513,11 +513,19 @@ impl Spec {
             Self { cwd, cwd_optional: false, submitter_env: BTreeMap::new(), token_id: None, ..self.clone() };
         spec.secret_versions.clear();
         spec.set_submitter_os_user(None);
+        spec.set_submitter_job(None);
         if spec.later().renews_cache {
             spec.update_later(|later| later.renews_cache = false);
         }
         spec.steps.iter_mut().for_each(|step| step.spec = step.spec.without_submitter_context());
         spec
+    }
+
+    #[doc(hidden)]
+    pub fn set_submitter_job(&mut self, job: Option<ObjectId>) {
+        if self.later().submitter_job != job {
+            self.update_later(|later| later.submitter_job = job);
+        }
     }
 
     #[doc(hidden)]

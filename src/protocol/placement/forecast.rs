@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use crate::placement::preemption::fewest_to_fit;
+use flockwork_model::id::ObjectId;
 use flockwork_model::ports::Ports;
 use flockwork_model::resources::Resources;
 use flockwork_model::time::Moment;
@@ -13,6 +14,7 @@ use flockwork_model::time::Moment;
 /// A job that has capacity of this node.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Occupant {
+    pub(super) job: ObjectId,
     pub(super) since: Moment,
     /// Its time limit with its grace.
     pub(super) time: Option<Duration>,
@@ -41,6 +43,8 @@ pub(super) struct Forecast {
     pub(super) claimed: Resources,
     /// The part of `claimed` that is idle.
     pub(super) kept: Resources,
+    /// The jobs for whose ends it waits.
+    pub(super) in_the_way: Vec<ObjectId>,
 }
 
 impl Forecast {
@@ -70,7 +74,8 @@ impl Forecast {
             claimed.gpus = at_hand.plus(&freed).choose(need).gpus.minus(&freed.gpus);
         }
         let kept = Resources { ports: Ports::default(), ..claimed.minus(&sum(&preemptible)) };
-        Some(Self { wait, claimed: Resources { ports: Ports::default(), ..claimed }, kept })
+        let in_the_way = in_the_way.iter().map(|(occupant, _)| occupant.job).collect();
+        Some(Self { wait, claimed: Resources { ports: Ports::default(), ..claimed }, kept, in_the_way })
     }
 }
 
@@ -87,7 +92,7 @@ mod tests {
     }
 
     fn running(hours: Option<u32>, part: Resources) -> (Occupant, Resources) {
-        (Occupant { since: NOW, time: hours.map(|hours| HOUR * hours), is_preemptible: false }, part)
+        (Occupant { job: ObjectId(1), since: NOW, time: hours.map(|hours| HOUR * hours), is_preemptible: false }, part)
     }
 
     #[test]

@@ -1,11 +1,14 @@
 //! Holds idle capacity of this node for waiting jobs, and says which other jobs may use it meanwhile.
 //!
 //! - A hold is a lease, which the job's owner renews. So an owner that is down blocks capacity only briefly.
-//! - One hold at a time has a *place* in the order. It admits only jobs that do not delay its job.
+//! - One hold at a time has a *place* in the order. It admits jobs that delay its job by little or nothing, and those for
+//!   which a job in the way may wait.
 //! - A hold that *preempts* admits no preemptible job. Without a place, the order gives its capacity to any other job.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
 
 use flockwork_model::id::{Dot, NodeId, ObjectId};
 use flockwork_model::resources::Resources;
@@ -25,6 +28,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub(super) struct Holds {
     by_job: BTreeMap<ObjectId, Hold>,
+    pub(super) suspended: Option<SuspendedHold>,
     pub(super) sabotage: Sabotage,
 }
 
@@ -40,11 +44,22 @@ pub(super) struct Place {
     pub(super) owner: NodeId,
     pub(super) ticket: Ticket,
     pub(super) forecast: Forecast,
-    /// The job cannot start before this time, unless jobs end before their limits.
+    /// Other jobs may use the capacity until this time.
     pub(super) backfill_until: Option<Moment>,
+    /// The jobs in the way on any node of the holder. Their own submits pass.
+    pub(super) submitters: Vec<ObjectId>,
     /// Whether the owner was told since its last request that the job fits.
     pub(super) is_announced: bool,
     until: Moment,
+}
+
+/// The request for a place, as it passes a restart of the node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct SuspendedHold {
+    pub(super) owner: NodeId,
+    pub(super) job: ObjectId,
+    pub(super) need: Resources,
+    pub(super) ticket: Ticket,
 }
 
 #[derive(Debug)]
@@ -63,6 +78,15 @@ impl Holds {
     /// The job that has the place, with its need.
     pub(super) fn first(&self) -> Option<(ObjectId, &Resources, &Place)> {
         self.by_job.iter().find_map(|(job, hold)| Some((*job, &hold.need, hold.place.as_ref()?)))
+    }
+
+    /// Puts the place aside until the node takes jobs again. Its owner would release it meanwhile.
+    pub(super) fn suspend(&mut self) {
+        if let Some((job, need, place)) = self.first() {
+            self.suspended =
+                Some(SuspendedHold { owner: place.owner, job, need: need.clone(), ticket: place.ticket.clone() });
+            self.remove(job);
+        }
     }
 
     pub(super) fn place_mut(&mut self) -> Option<&mut Place> {
@@ -85,8 +109,15 @@ impl Holds {
             }
             self.remove(other);
         }
-        let place =
-            Place { owner, ticket, forecast, backfill_until: None, is_announced: false, until: now + PLACE_TIMEOUT };
+        let place = Place {
+            owner,
+            ticket,
+            forecast,
+            backfill_until: None,
+            submitters: Vec::new(),
+            is_announced: false,
+            until: now + PLACE_TIMEOUT,
+        };
         self.by_job.entry(job).or_insert(Hold { need, ..Hold::default() }).place = Some(place);
     }
 
@@ -158,6 +189,7 @@ impl Holds {
         let gives_way = other.lane.preemptible && !place.ticket.lane.preemptible && !is_about_to_start;
         let ends_in_time = other.time().is_some_and(|time| Some(now + time) <= place.backfill_until);
         other.outranks(&place.ticket)
+            || other.submitter.is_some_and(|job| place.submitters.contains(&job))
             || (gives_way || ends_in_time) && !self.sabotage.has(Bug::NeverBackfill)
             || self.sabotage.has(Bug::IgnoreHolds)
     }
@@ -180,7 +212,7 @@ mod tests {
     }
 
     fn hold(holds: &mut Holds, job: u128, rank: i64) {
-        let forecast = Forecast { wait: Wait::Since(NOW), claimed: slots(2), kept: slots(2) };
+        let forecast = Forecast { wait: Wait::Since(NOW), claimed: slots(2), kept: slots(2), in_the_way: Vec::new() };
         holds.give_place(NOW, (NodeId(1), ObjectId(job)), slots(4), ticket(rank, "ana", false), forecast);
     }
 
@@ -218,7 +250,7 @@ mod tests {
         let (mut holds, mut filler, now, job) = (Holds::default(), Ticket::default(), Moment::START, ObjectId(1));
         filler.lane.preemptible = true;
         let wide = Ticket { other_nodes: 1, ..Ticket::default() };
-        let forecast = Forecast { wait: Wait::None, claimed: slots(2), kept: slots(0) };
+        let forecast = Forecast { wait: Wait::None, claimed: slots(2), kept: slots(0), in_the_way: Vec::new() };
         holds.give_place(now, (NodeId(1), job), slots(2), wide, forecast);
         assert_eq!(holds.room(now, slots(3), None, Some(&filler)).slots, 3);
         holds.begin_preemption(now, job, slots(2), Vec::new());

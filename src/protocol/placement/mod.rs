@@ -3,7 +3,7 @@
 pub(crate) mod dispatcher;
 mod failing_nodes;
 mod forecast;
-mod holds;
+pub(crate) mod holds;
 pub mod order;
 pub mod preemption;
 pub mod reservations;

@@ -127,6 +127,10 @@ impl OtherOwners {
         self.lanes.iter().filter_map(|(lane, ranks)| Some((lane, ranks.iter().find_map(rank_if_wanted)?))).collect()
     }
 
+    pub fn all_heads(&self) -> impl Iterator<Item = &Head> {
+        self.owners.values().flat_map(|(_, heads)| heads)
+    }
+
     /// The best jobs that an owner has named.
     pub fn heads_of(&self, owner: NodeId) -> &[Head] {
         self.owners.get(&owner).map_or(&[], |(_, heads)| heads)

@@ -195,3 +195,48 @@ fn packing_leaves_a_node_on_which_single_jobs_keep_failing() {
     let first = node_of_next();
     assert_eq!([(); 5].map(|()| node_of_next() == first), [true, true, true, false, false]);
 }
+
+fn submitted_by(job: ObjectId, mut spec: Spec) -> Spec {
+    spec.set_submitter_job(Some(job));
+    spec
+}
+
+#[test]
+fn hold_behind_one_endless_job_admits_only_its_steps_and_short_jobs() {
+    for seed in 1..=6 {
+        let mut world = leisurely(seed, 2, 4);
+        let [driver, large] =
+            [long(999), Spec { slots: 4, ..long(1) }].map(|spec| settle(&mut world, on_first_node(spec)));
+        // Gossip names only the first classes of an owner.
+        for limit in 1..=16 {
+            world.submit(0, on_first_node(Spec { timeout: Some(hours(limit)), ..long(1) }));
+        }
+        let short = Spec { timeout: Some(SECOND * 300), ..work(1_000, 0) };
+        let specs = [submitted_by(large, long(1)), submitted_by(driver, long(1)), short];
+        let jobs = specs.map(|spec| settle(&mut world, on_first_node(spec)));
+        assert_eq!((jobs.map(|job| world.pods(job)), world.ledger.runs.len()), ([0, 1, 1], 3), "seed {seed}");
+    }
+}
+
+#[test]
+fn step_passes_the_hold_on_each_node_of_a_job_for_two() {
+    let mut world = leisurely(1, 2, 1);
+    let [driver, _, other] =
+        [long(999), Spec { nodes: Some(2), ..long(1) }, long(1)].map(|spec| settle(&mut world, spec));
+    let step = settle(&mut world, submitted_by(driver, long(1)));
+    assert_eq!([other, step].map(|job| world.pods(job)), [0, 1]);
+}
+
+#[test]
+fn hold_outlasts_restarts() {
+    for (seed, nodes) in (1..=9).zip((1..=3).cycle()) {
+        let mut world = cluster_of(Options::new(seed, nodes));
+        let specs = [long(1), Spec { slots: 4, ..long(1) }, long(1), long(1)];
+        let jobs = specs.map(|spec| settle(&mut world, on_first_node(spec)));
+        for node in 0..nodes {
+            world.restart_under_jobs(node, false, SECOND * 3);
+            world.run_for(SECOND * 30);
+        }
+        assert_eq!(jobs.map(|job| world.pods(job)), [1, 0, 0, 0], "seed {seed}");
+    }
+}

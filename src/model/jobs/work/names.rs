@@ -13,6 +13,9 @@ use crate::time::Timestamp;
 /// The HTTP header in which a client without a token names its OS user.
 pub const OS_USER_HEADER: &str = "Flockwork-Os-User";
 
+/// With this header, a client names the job in which it runs.
+pub const JOB_HEADER: &str = "Flockwork-Job";
+
 /// A job that has the name, or a step of a flow that has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Candidate {

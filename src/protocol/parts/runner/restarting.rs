@@ -26,6 +26,7 @@ use super::Runner;
 use crate::attempts::intake::reason_to_await;
 use crate::lifecycle::PodState;
 use crate::parts::base::Base;
+use crate::placement::holds::SuspendedHold;
 
 /// The gossip intervals between the announcement and the restart, in a small cluster.
 const ANNOUNCEMENT_GOSSIP_INTERVALS: u32 = 3;
@@ -45,6 +46,8 @@ pub struct CarriedPeer {
     is_open: bool,
     is_draining: bool,
     pods: Vec<CarriedPod>,
+    #[serde(default)]
+    hold: Option<SuspendedHold>,
 }
 
 impl CarriedPeer {
@@ -94,6 +97,7 @@ impl Runner {
             .cluster
             .enter_restart_stage(now.moment, if is_settled { RestartStage::Announced } else { RestartStage::Settling });
         base.publish_intake();
+        base.dispatcher.suspend_hold();
         let spreading =
             base.cluster.scale().for_news(base.cluster.config().timing.gossip_interval * ANNOUNCEMENT_GOSSIP_INTERVALS);
         let is_known = lasted >= spreading || base.cluster.view().len() == 1;
@@ -138,6 +142,7 @@ impl Runner {
             is_draining: base.cluster.status() == Status::Draining
                 || base.cluster.status().is_starting() && base.cluster.intake().was_draining(),
             pods: self.pods.iter().map(describe).collect::<Option<_>>()?,
+            hold: base.dispatcher.suspended_hold().cloned(),
         })
     }
 
@@ -160,6 +165,7 @@ impl Runner {
             base.dispatcher.handle_program_start(now.moment - age, key.job);
             base.agenda.reconsider(key.job);
         }
+        base.dispatcher.restore_hold(carried.hold);
     }
 }
 

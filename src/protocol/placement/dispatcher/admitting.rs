@@ -15,6 +15,7 @@ use flockwork_model::wire::Message;
 use crate::placement::dispatcher::{Context, Dispatcher};
 use crate::placement::failing_nodes::has_failed;
 use crate::placement::forecast::{Forecast, Occupant, Wait};
+use crate::placement::holds::SuspendedHold;
 use crate::placement::order::{Candidate, Source};
 use crate::sabotage::Bug;
 
@@ -27,6 +28,9 @@ use crate::placement::order;
 /// A job that needs no hold gets a bid when it has been first for this long, in a small cluster. Its user then learns its latest
 /// start. With a lower value, all nodes would gossip for each task of an array.
 const CALM_TIME: Duration = Duration::from_secs(5);
+
+/// While the end of a wait is unknown, held capacity runs jobs up to this time: a limit of five minutes, with its grace.
+const MAX_SHORT_TIME: Duration = Duration::from_mins(6);
 
 impl Dispatcher {
     /// The capacity that no job has, and that can be given out.
@@ -137,7 +141,8 @@ impl Dispatcher {
     fn count_use(&mut self, cx: &Context<'_>, job: ObjectId, need: &Resources, ticket: &Ticket) {
         let since = cx.now.moment;
         self.shares.begin(since, job, &ticket.lane.person, weight_of(need, &cx.me.capacity));
-        self.occupants.insert(job, Occupant { since, time: ticket.time(), is_preemptible: ticket.lane.preemptible });
+        self.occupants
+            .insert(job, Occupant { job, since, time: ticket.time(), is_preemptible: ticket.lane.preemptible });
         self.update_forecast(cx);
     }
 
@@ -156,8 +161,8 @@ impl Dispatcher {
 
     /// The jobs that have capacity, as a waiting job with this ticket sees them.
     fn occupants_for(&self, cx: &Context<'_>, ticket: &Ticket) -> Vec<(Occupant, Resources)> {
-        let unknown = Occupant { since: cx.now.moment, time: None, is_preemptible: false };
         let seen = |(job, part): (ObjectId, &Resources)| {
+            let unknown = Occupant { job, since: cx.now.moment, time: None, is_preemptible: false };
             let mut occupant = self.occupants.get(&job).copied().unwrap_or(unknown);
             occupant.is_preemptible &= !ticket.lane.preemptible;
             (occupant, ticket.usable(self.without_withheld(part.clone()), cx.me))
@@ -176,13 +181,16 @@ impl Dispatcher {
         Forecast::of(cx.now.moment, need, &idle, &self.occupants_for(cx, ticket))
     }
 
-    /// Whether smaller jobs could keep a job from starting. If any end frees enough for it, the order alone lets it start. But a
-    /// job that selects its GPUs can preempt only with a hold.
+    /// Whether smaller jobs could keep a job from starting. If any end frees enough for it without the idle capacity, the
+    /// order alone lets it start. But a job that selects its GPUs can preempt only with a hold.
     fn needs_hold(&self, cx: &Context<'_>, need: &Resources, ticket: &Ticket) -> bool {
         let idle = ticket.usable(self.idle(), cx.me);
         ticket.other_nodes > 0
             || ticket.gpu_memory.is_some() && !idle.fits(need)
             || self.occupants_for(cx, ticket).iter().any(|(_, part)| !idle.plus(part).fits(need))
+            || self
+                .forecast(cx, need, ticket)
+                .is_some_and(|forecast| forecast.wait != Wait::None && !forecast.kept.is_zero())
     }
 
     /// Begins or renews a hold. A need of nothing ends it.
@@ -218,7 +226,23 @@ impl Dispatcher {
         self.wake();
     }
 
+    /// Keeps the hold of this node for the time after its restart.
+    pub(crate) fn suspend_hold(&mut self) {
+        self.holds.suspend();
+    }
+
+    pub(crate) fn suspended_hold(&self) -> Option<&SuspendedHold> {
+        self.holds.suspended.as_ref()
+    }
+
+    pub(crate) fn restore_hold(&mut self, hold: Option<SuspendedHold>) {
+        self.holds.suspended = hold;
+    }
+
     pub(super) fn update_forecast(&mut self, cx: &Context<'_>) {
+        if let Some(SuspendedHold { owner, job, need, ticket }) = self.holds.suspended.take_if(|_| cx.takes_jobs) {
+            return self.handle_hold(cx, owner, job, need, ticket);
+        }
         let Some((job, need, place)) = self.holds.first() else { return };
         // A holder that has its reservation needs nothing else.
         let need = if self.reservations.is_reserved(job) { &Resources::default() } else { need };
@@ -226,15 +250,26 @@ impl Dispatcher {
             self.holds.remove(job);
             return;
         };
-        let here = if let Wait::Until(end) = forecast.wait { Some(end) } else { None };
+        let (mut submitters, soon) = (forecast.in_the_way.clone(), cx.now.moment + MAX_SHORT_TIME);
+        let mut backfill_until = match forecast.wait {
+            Wait::None => None,
+            Wait::Until(end) => Some(end),
+            Wait::Since(_) => Some(soon),
+        };
         // A job for several nodes waits for the last of them.
         let others =
             cx.view.values().take_while(|_| place.ticket.other_nodes > 0).filter(|it| it.info.node != cx.me.node);
-        let ends =
-            others.filter_map(Bid::of).filter(|bid| bid.holder == Some(job)).filter_map(|bid| bid.outlook.until());
-        let elsewhere = ends.max().map(|end| cx.now.moment + end.since(cx.now.wall));
+        for bid in others.filter_map(Bid::of).filter(|bid| bid.holder == Some(job)) {
+            submitters.extend(bid.submitter);
+            backfill_until = backfill_until.max(match bid.outlook {
+                Outlook::Since(_) => Some(soon),
+                Outlook::Now | Outlook::Until(_) => {
+                    bid.outlook.until().map(|end| cx.now.moment + end.since(cx.now.wall))
+                }
+            });
+        }
         if let Some(place) = self.holds.place_mut() {
-            (place.forecast, place.backfill_until) = (forecast, here.max(elsewhere));
+            (place.forecast, place.backfill_until, place.submitters) = (forecast, backfill_until, submitters);
         }
     }
 
@@ -259,7 +294,13 @@ impl Dispatcher {
                 Wait::Until(end) => Outlook::Until((cx.now.wall + end.since(cx.now.moment)).to_secs()),
                 Wait::Since(start) => Outlook::Since(cx.now.wall_at(start).to_secs()),
             };
-            Bid { key: Bid::key_of(ticket, need), holder, other_nodes: ticket.other_nodes, outlook }
+            Bid {
+                key: Bid::key_of(ticket, need),
+                holder,
+                other_nodes: ticket.other_nodes,
+                outlook,
+                submitter: self.waiting_submitter(),
+            }
         };
         let first = self.first_head(cx).cloned();
         let key = first.as_ref().map(|head| Bid::key_of(&head.ticket, &head.need));
@@ -280,6 +321,13 @@ impl Dispatcher {
         });
         self.bid = for_first
             .or_else(|| held.map(|(job, need, place)| bid(Some(job), need, &place.ticket, place.forecast.wait)));
+    }
+
+    /// Returns a job in the way of a holder with several nodes, if that job has submitted a waiting one.
+    fn waiting_submitter(&self) -> Option<ObjectId> {
+        let (.., place) = self.holds.first().filter(|(.., place)| place.ticket.other_nodes > 0)?;
+        let heads = self.report.heads.iter().chain(self.other_owners.all_heads());
+        heads.filter_map(|head| head.ticket.submitter).find(|job| place.forecast.in_the_way.contains(job))
     }
 
     /// The first job of the cluster for which this node could hold capacity.

@@ -16,7 +16,7 @@ use crate::placement::dispatcher::{Context, Dispatcher};
 use crate::placement::order::{Candidate, Source};
 use crate::placement::shares::{score, sum_of_members};
 
-use flockwork_model::bid::{Bid, latest_start};
+use flockwork_model::bid::{Bid, Outlook, latest_start};
 
 use super::pulling::suits;
 use crate::placement::order;
@@ -122,7 +122,11 @@ fn unavailable_on(member: &Member, job: ObjectId, need: &Resources) -> impl Iter
         (count > 0).then(|| format!("{name} does not give out {count} of its GPUs, and `flockwork nodes` says why"));
     let held = Bid::of(member).and_then(|bid| {
         let holder = bid.holder.filter(|holder| holder.without_task_number() != job.without_task_number())?;
-        let short = bid.outlook.until().map(|end| format!(" or a --timeout that ends by {end}")).unwrap_or_default();
+        let short = match bid.outlook.until() {
+            Some(end) => format!(" or a --timeout that ends by {end}"),
+            None if bid.outlook == Outlook::Now => String::new(),
+            None => " or a --timeout of up to 5m".to_owned(),
+        };
         Some(format!("{name} holds idle capacity for job {holder}, and lends it to jobs with --preemptible{short}"))
     });
     withheld.into_iter().chain(held)

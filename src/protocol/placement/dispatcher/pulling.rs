@@ -135,7 +135,8 @@ impl Dispatcher {
                     // Held capacity is only for jobs that are no worse than this one.
                     let mut until = head.ticket.clone();
                     if self.holds.first().is_none() {
-                        (until.rank, until.seconds) = (until.rank.saturating_add(TOLERANCE), None);
+                        (until.rank, until.seconds, until.submitter) =
+                            (until.rank.saturating_add(TOLERANCE), None, None);
                     }
                     self.other_owners.ask(cx.now.moment, owner, *head);
                     self.send(cx, owner, Message::RequestTurn { free, until, jobs });
@@ -185,11 +186,16 @@ impl Dispatcher {
     }
 
     /// Describes jobs for the held capacity, in a lane in which `owner` may have more classes than it names.
-    fn unnamed_backfill(&self, now: Moment, owner: NodeId) -> Option<Ticket> {
-        let seconds = u32::try_from(self.holds.first()?.2.backfill_until?.since(now).as_secs()).ok();
+    fn unnamed_backfill(&mut self, now: Moment, owner: NodeId) -> Option<Ticket> {
+        let (.., place) = self.holds.first()?;
+        let seconds = u32::try_from(place.backfill_until?.since(now).as_secs()).ok();
         let lanes = || self.other_owners.heads_of(owner).iter().map(|head| &head.ticket.lane);
         let lane = lanes().find(|lane| lanes().filter(|other| other == lane).count() == MAX_HEADS_PER_LANE)?;
-        Some(Ticket { lane: lane.clone(), rank: i64::MAX, seconds, ..Ticket::default() })
+        // Every second request is for the submits of a job in the way, whatever their time limits are.
+        let submitter =
+            place.submitters.get(self.rng.next_u32() as usize % (2 * place.submitters.len()).max(1)).copied();
+        let seconds = seconds.filter(|_| submitter.is_none());
+        Some(Ticket { lane: lane.clone(), rank: i64::MAX, seconds, submitter, ..Ticket::default() })
     }
 
     /// Offers a node the jobs that it has chosen, and tells it which jobs still wait.

@@ -1,0 +1,60 @@
+//! `Origin` copies the headers about the client of a submit into its specs, if all members can store them.
+
+use std::time::Duration;
+
+use axum::http::HeaderMap;
+
+use flockwork_model::id::ObjectId;
+use flockwork_model::request::JobDraft;
+use flockwork_model::spec::Spec;
+use flockwork_model::work::names::{JOB_HEADER, OS_USER_HEADER};
+
+use super::submit::are_all_upgraded;
+use crate::app::App;
+use crate::auth::requester::Requester;
+
+/// The limit of Linux for the name of an OS user.
+const MAX_OS_USER_BYTES: usize = 32;
+
+/// How long the check of the submitting job may delay a submit.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub(super) struct Origin<'a> {
+    /// Only for a client without a token.
+    os_user: Option<&'a str>,
+    job: Option<ObjectId>,
+}
+
+impl<'a> Origin<'a> {
+    pub(super) async fn of(app: &App, headers: &'a HeaderMap) -> Self {
+        let header = |name: &str| headers.get(name)?.to_str().ok().filter(|_| are_all_upgraded(app));
+        let os_user = header(OS_USER_HEADER)
+            .filter(|user| (1..=MAX_OS_USER_BYTES).contains(&user.len()) && Requester::current().name().is_empty());
+        match header(JOB_HEADER).and_then(|id| id.parse().ok()) {
+            Some(job) if is_of_sender(app, job).await => Self { os_user, job: Some(job) },
+            Some(_) | None => Self { os_user, job: None },
+        }
+    }
+
+    pub(super) fn draft(&self, mut spec: Spec) -> JobDraft {
+        // Only names need the OS user, so other jobs do without its bytes.
+        spec.set_submitter_os_user(self.os_user.filter(|_| spec.name.is_some() || !spec.steps.is_empty()));
+        // No job waits for the runs of a schedule.
+        let job = self.job.filter(|_| spec.schedule.is_none());
+        spec.set_submitter_job(job.filter(|_| spec.steps.is_empty()));
+        for step in &mut spec.steps {
+            step.spec.set_submitter_job(job);
+        }
+        JobDraft { spec, retry_of: None }
+    }
+}
+
+/// With the id of a colleague's job, a user could pass any hold.
+async fn is_of_sender(app: &App, job: ObjectId) -> bool {
+    let sender = Requester::current();
+    if sender.owns_jobs_of(None) {
+        return true;
+    }
+    let found = tokio::time::timeout(LOOKUP_TIMEOUT, app.job(job.into())).await;
+    matches!(found, Ok(Ok(found)) if sender.owns_jobs_of(found.record.spec().submitted_by.as_ref()))
+}
