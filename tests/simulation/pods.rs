@@ -74,6 +74,7 @@ pub struct Ledger {
     pub runs: Vec<Run>,
     /// The nodes on which all pods fail, as jobs do that need the network.
     pub failing_nodes: BTreeSet<usize>,
+    pub nodes_without_program: BTreeSet<usize>,
     /// The runs, by their attempt and their node.
     by_key: BTreeMap<(AttemptKey, usize), usize>,
     live: BTreeMap<(AttemptKey, usize), usize>,
@@ -311,6 +312,14 @@ impl World {
     pub fn pod_starts(&mut self, node: usize, process: u64, run: usize) {
         if self.ledger.runs[run].ended.is_some() {
             return;
+        }
+        if self.ledger.nodes_without_program.contains(&node) {
+            return self.pod_ends(
+                node,
+                process,
+                run,
+                Some(PodEnd::CouldNotStart { code: 127, reason: "no such file".to_owned() }),
+            );
         }
         let (job, claim, number) =
             (self.ledger.runs[run].job, self.ledger.runs[run].claim, self.ledger.runs[run].number);

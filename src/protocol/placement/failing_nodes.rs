@@ -1,6 +1,7 @@
 //! Notices that the jobs of one array or submit keep failing on a node, and not on others.
 //!
-//! - That node then gets these jobs one at a time, with pauses that double. Other jobs get it as before.
+//! - That node then gets these jobs one at a time, with growing pauses. Other jobs get it as before.
+//! - The pauses double only with proof that the node is the cause. Neighbouring rows of a sweep often share a bad parameter.
 //! - A success there ends this. So does an attempt that runs much longer than the failed ones.
 //! - A wrong command fails on all nodes, so it pauses none.
 
@@ -16,6 +17,12 @@ use flockwork_model::time::Moment;
 const MAX_FAILURES: u32 = 3;
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(3_600);
+/// The same without proof. Twenty failures then take 10 seconds, and seventy a quarter of an hour.
+const FIRST_UNPROVEN_PAUSE: Duration = Duration::from_millis(250);
+const MAX_UNPROVEN_PAUSE: Duration = Duration::from_secs(60);
+const UNPROVEN_GROWTH: f64 = 1.09;
+/// So many attempts that work on other nodes prove that a node is the cause.
+const WITNESSES: usize = 2;
 /// An attempt counts as sound after this time, plus twice the time of the longest failure.
 const TRIAL_TIME: Duration = Duration::from_secs(10);
 /// Attempts that begin within this time count as equally old.
@@ -79,6 +86,12 @@ struct History {
     /// The number of failures since the last success, and the time of the longest one.
     failures: u32,
     longest_failure: Duration,
+    /// The start of the first of these failures.
+    failing_since: Option<Moment>,
+    /// When the program first could not start, since the last success.
+    unstartable_since: Option<Moment>,
+    latest_starts: [Option<Moment>; WITNESSES],
+    pause: Duration,
     paused_until: Option<Moment>,
     /// The start of the first attempt since the last end.
     trial_since: Option<Moment>,
@@ -98,6 +111,8 @@ impl FailingNodes {
         self.running.insert(job, (group, node, now));
         let history = self.groups.entry(group).or_default().entry(node).or_default();
         history.running += 1;
+        history.latest_starts.rotate_right(1);
+        history.latest_starts[0] = Some(now);
         history.trial_since.get_or_insert(now);
     }
 
@@ -114,13 +129,50 @@ impl FailingNodes {
         (history.running, history.trial_since, history.ended_at) = (history.running - 1, None, Some(now));
         if !has_failed? {
             (history.has_succeeded, history.failures, history.longest_failure) = (true, 0, Duration::ZERO);
+            (history.failing_since, history.unstartable_since, history.pause) = (None, None, Duration::ZERO);
             return None;
         }
         history.failures += 1;
         history.longest_failure = history.longest_failure.max(now.since(since));
-        let doublings = history.failures.checked_sub(MAX_FAILURES)?;
-        history.paused_until = Some(now + FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(doublings)).min(MAX_PAUSE));
-        (doublings == 0).then_some(group)
+        history.failing_since.get_or_insert(since);
+        let further_failures = history.failures.checked_sub(MAX_FAILURES)?;
+        let is_proven = self.is_cause(group, node);
+        let history = self.groups.get_mut(&group)?.get_mut(&node)?;
+        history.pause = if is_proven {
+            (history.pause * 2).clamp(FIRST_PAUSE, MAX_PAUSE)
+        } else {
+            history.pause.mul_f64(UNPROVEN_GROWTH).clamp(FIRST_UNPROVEN_PAUSE, MAX_UNPROVEN_PAUSE)
+        };
+        history.paused_until = Some(now + history.pause);
+        (further_failures == 0).then_some(group)
+    }
+
+    /// Notes that the program of a job could not start. Its end follows.
+    pub(super) fn handle_failed_start(&mut self, now: Moment, job: ObjectId) {
+        if let Some((group, node, _)) = self.running.get(&job)
+            && let Some(history) = self.groups.get_mut(group).and_then(|nodes| nodes.get_mut(node))
+        {
+            history.unstartable_since.get_or_insert(now);
+        }
+    }
+
+    /// Whether the failures come from the node: the program cannot start there, or jobs work elsewhere that began after the
+    /// first failure. If none has ever worked on the node, earlier ones count too.
+    fn is_cause(&self, group: Group, node: NodeId) -> bool {
+        let Some(own) = self.history(group, node) else { return false };
+        let since = own.failing_since.filter(|_| own.has_succeeded || own.running > 0);
+        let witnesses =
+            self.sound_beside(group, node).flat_map(|other| other.latest_starts).filter(|start| *start > since);
+        own.unstartable_since.is_some() || witnesses.count() >= WITNESSES
+    }
+
+    /// For each node on which the program cannot start, since when that is known.
+    pub(super) fn failed_starts(&self, group: Group) -> impl Iterator<Item = Moment> + Clone {
+        self.groups.get(&group).into_iter().flatten().filter_map(|(_, history)| history.unstartable_since)
+    }
+
+    pub(super) fn has_tried(&self, group: Group, node: NodeId) -> bool {
+        self.history(group, node).is_some()
     }
 
     fn history(&self, group: Group, node: NodeId) -> Option<&History> {
@@ -169,7 +221,8 @@ impl FailingNodes {
         }
         self.forgotten_at = Some(now);
         let matters = |it: &History| {
-            let kept_for = if it.failures < MAX_FAILURES { FORGET_INTERVAL } else { MAX_PAUSE };
+            let kept_for =
+                if it.failures < MAX_FAILURES && it.unstartable_since.is_none() { FORGET_INTERVAL } else { MAX_PAUSE };
             it.running > 0 || it.ended_at.is_some_and(|at| now.since(at) < kept_for)
         };
         self.groups.retain(|_, nodes| nodes.values().any(matters));
@@ -196,6 +249,7 @@ mod tests {
     fn node_gets_one_job_after_each_pause_until_one_keeps_running() {
         let mut nodes = FailingNodes::default();
         nodes.handle_claim(NOW, GROUP, ObjectId(9), NodeId(2));
+        nodes.handle_claim(NOW, GROUP, ObjectId(8), NodeId(2));
         fail(&mut nodes, BAD, 5);
         let paused_after = |nodes: &FailingNodes, seconds| nodes.is_paused(NOW + FIRST_PAUSE * seconds, GROUP, BAD);
         assert!(paused_after(&nodes, 3) && !paused_after(&nodes, 4) && !nodes.is_paused(NOW, Group(2), BAD));
@@ -212,6 +266,21 @@ mod tests {
         }
         nodes.handle_claim(later, GROUP, ObjectId(9), NodeId(2));
         assert!(!nodes.is_bad(later + MAX_PAUSE / 2, GROUP, BAD) && nodes.is_bad(later + MAX_PAUSE, GROUP, BAD));
+    }
+
+    #[test]
+    fn pauses_stay_short_until_later_rows_work_elsewhere() {
+        let mut nodes = FailingNodes::default();
+        for (job, node) in [(7, BAD), (8, NodeId(2)), (9, NodeId(2))] {
+            nodes.handle_claim(NOW, GROUP, ObjectId(job), node);
+        }
+        fail(&mut nodes, BAD, 20);
+        assert!(nodes.is_paused(NOW, GROUP, BAD) && !nodes.is_paused(NOW + FIRST_PAUSE * 2, GROUP, BAD));
+        for job in [10, 11] {
+            nodes.handle_claim(NOW + FIRST_PAUSE, GROUP, ObjectId(job), NodeId(2));
+        }
+        fail(&mut nodes, BAD, 12);
+        assert!(nodes.is_paused(NOW + MAX_PAUSE / 2, GROUP, BAD));
     }
 
     #[test]

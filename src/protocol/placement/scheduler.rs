@@ -27,7 +27,7 @@ use flockwork_model::time::{CoarseMoment, Moment, Now, Timestamp};
 
 use self::avoiding::Avoidance;
 pub use self::avoiding::PATIENCE;
-pub(crate) use self::avoiding::tries_another_node;
+pub(crate) use self::avoiding::{UNTRIED_NODE_TIMEOUT, tries_another_node};
 use self::lanes::{Heads, hash_of};
 pub use self::offers::Answer;
 use self::offers::Offer;

@@ -8,8 +8,10 @@ use flockwork_model::spec::Spec;
 use flockwork_protocol::sabotage::Bug;
 
 use flockwork_model::array::Array;
+use flockwork_model::attempt::Exit;
 use flockwork_model::gpu::WithheldGpus;
 use flockwork_model::job::{JobState, Update};
+use flockwork_model::pod::PodEnd;
 use flockwork_simulation::pods::work;
 use flockwork_simulation::workloads::report::Figures;
 use flockwork_simulation::workloads::{self, HOUR, Row, central};
@@ -239,4 +241,43 @@ fn hold_outlasts_restarts() {
         }
         assert_eq!(jobs.map(|job| world.pods(job)), [1, 0, 0, 0], "seed {seed}");
     }
+}
+
+#[test]
+fn array_whose_program_cannot_start_waits_a_while_for_a_busy_node() {
+    for (busy_minutes, lacking, end) in
+        [(5, 1..2, JobState::Succeeded), (5, 0..2, JobState::Failed), (60, 1..2, JobState::Failed)]
+    {
+        let mut world = leisurely(1, 2, 1);
+        settle(&mut world, on_first_node(work(busy_minutes * 60_000, 0)));
+        world.ledger.nodes_without_program.extend(lacking);
+        let tasks = settle(&mut world, array(20, work(100, 0)));
+        assert!(world.explanation(tasks).contains("until n0 has tried a task"));
+        world.run_for(SECOND * 60 * (busy_minutes.min(10) + 2) as u32);
+        assert_eq!(world.state(tasks), Some(end), "after {busy_minutes} minutes");
+    }
+}
+
+#[test]
+fn bad_rows_pause_a_sound_node_only_briefly() {
+    let mut world = cluster_of(Options { slots: 1, ..Options::new(1, 2) });
+    let lines = ["900000 0"].into_iter().chain(["10 1"; 20]).chain(["10 0"]).map(str::to_owned).collect();
+    let array = Some(Box::new(Array { lines, ..Array::default() }));
+    settle(&mut world, Spec { array, command: vec!["work".into(), "{}".into()], ..Spec::default() });
+    assert_eq!(world.ledger.runs.len(), 22);
+}
+
+#[test]
+fn broken_node_beside_tasks_of_hours_gets_few() {
+    let mut world = leisurely(1, 3, 4);
+    let tasks = world.submit(0, array(200, long(2)));
+    for _ in 0..HOUR {
+        world.run_for(SECOND);
+        let process = world.process(2).unwrap().number;
+        for run in world.ledger.live_runs().filter(|run| world.ledger.runs[*run].node == 2).collect::<Vec<_>>() {
+            world.pod_ends(2, process, run, Some(PodEnd::Exited(Exit::Code(1))));
+        }
+    }
+    let failed = world.merged(tasks).unwrap().tasks.unwrap().tasks.failed;
+    assert!((4..=20).contains(&failed), "{failed}");
 }

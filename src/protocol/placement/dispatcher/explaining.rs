@@ -14,6 +14,7 @@ use flockwork_model::sharing::{Lane, PersonUse};
 
 use crate::placement::dispatcher::{Context, Dispatcher};
 use crate::placement::order::{Candidate, Source};
+use crate::placement::scheduler::UNTRIED_NODE_TIMEOUT;
 use crate::placement::shares::{score, sum_of_members};
 
 use flockwork_model::bid::{Bid, Outlook, latest_start};
@@ -51,6 +52,11 @@ impl Dispatcher {
             sentences.extend(
                 latest_start(view, job).map(|at| format!("by the time limits, it starts at {at} at the latest")),
             );
+        }
+        if let Some(node) = self.scheduler.awaited_node(cx.now.moment, job, view).map(name) {
+            let limit = humantime::format_duration(UNTRIED_NODE_TIMEOUT);
+            sentences
+                .push(format!("its program could not start, so it waits up to {limit} until {node} has tried a task"));
         }
         let avoided = names(self.scheduler.avoided_nodes(cx.now.moment, job, view));
         sentences.extend(

@@ -13,13 +13,15 @@ use flockwork_model::shape::Shape;
 use flockwork_model::time::Moment;
 
 use crate::placement::failing_nodes::{Group, has_failed};
-use crate::placement::scheduler::{JobClass, Scheduler};
+use crate::placement::scheduler::{JobClass, Scheduler, WaitingJob};
 
 /// How long a due job waits before it runs on a node where it has failed before.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 /// The same for a program that could not start, and that is not known to run anywhere. The command is probably wrong.
 const PATIENCE_AFTER_FAILED_START: Duration = Duration::from_secs(2);
-/// The same for a node that keeps crashing.
+/// How long such an array waits for a busy node that has tried none of its tasks. All of them would fail otherwise.
+pub(crate) const UNTRIED_NODE_TIMEOUT: Duration = Duration::from_mins(10);
+/// How long a job waits before it runs on a node that keeps crashing.
 const PATIENCE_AFTER_LOSSES: Duration = Duration::from_secs(3_600);
 /// On how many nodes a program may fail to start without using a retry.
 const MAX_FREE_STARTS: usize = 2;
@@ -28,7 +30,7 @@ const MAX_FREE_STARTS: usize = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Avoidance {
     Failures,
-    FailedStart,
+    FailedStart { is_task: bool },
     Losses,
 }
 
@@ -39,7 +41,7 @@ impl Avoidance {
         if !lost.map(|attempt| attempt.node_of_outcome()).all(|node| nodes.insert(node)) {
             Self::Losses
         } else if record.last_attempt().is_some_and(Attempt::has_failed_to_start) {
-            Self::FailedStart
+            Self::FailedStart { is_task: record.submission.task_of.is_some() }
         } else {
             Self::Failures
         }
@@ -76,8 +78,9 @@ impl Scheduler {
             }
             let patience = match class.avoidance {
                 _ if self.failing.is_bad(now, group, node) => Duration::MAX,
-                Avoidance::FailedStart if self.failing.works_beside(group, node) => Duration::MAX,
-                Avoidance::FailedStart => PATIENCE_AFTER_FAILED_START,
+                Avoidance::FailedStart { .. } if self.failing.works_beside(group, node) => Duration::MAX,
+                Avoidance::FailedStart { .. } if self.awaited_node(now, job, view).is_some() => Duration::MAX,
+                Avoidance::FailedStart { .. } => PATIENCE_AFTER_FAILED_START,
                 Avoidance::Failures => PATIENCE,
                 Avoidance::Losses => PATIENCE_AFTER_LOSSES,
             };
@@ -86,6 +89,20 @@ impl Scheduler {
         fits(&node)
             && (!avoids(node)
                 || view.keys().filter(|other| fits(other) && !avoids(**other)).nth(class.width() - 1).is_none())
+    }
+
+    /// For a task whose program could not start, returns a node for whose first try its array waits.
+    pub(crate) fn awaited_node(&self, now: Moment, job: ObjectId, view: &ClusterView) -> Option<NodeId> {
+        let WaitingJob { class, group, .. } = self.waiting.get(&job)?;
+        let failed_starts = self.failing.failed_starts(*group);
+        if class.avoidance != (Avoidance::FailedStart { is_task: true })
+            || failed_starts.clone().count() > MAX_FREE_STARTS
+            || now.since(failed_starts.min()?) >= UNTRIED_NODE_TIMEOUT
+        {
+            return None;
+        }
+        let mut fitting = view.values().filter(|member| class.shape.fits(member)).map(|member| member.info.node);
+        fitting.find(|node| !self.failing.has_tried(*group, *node))
     }
 
     /// The nodes that fit a waiting job, but on which it may not run now.
@@ -114,6 +131,9 @@ impl Scheduler {
 
     /// Handles the end of a job's attempt. Returns the jobs to enqueue again, because their class has changed.
     pub(crate) fn handle_end(&mut self, now: Moment, job: ObjectId, attempt: Option<&Attempt>) -> Vec<ObjectId> {
+        if attempt.is_some_and(Attempt::has_failed_to_start) {
+            self.failing.handle_failed_start(now, job);
+        }
         let Some(group) = self.failing.handle_end(now, job, attempt.and_then(has_failed)) else { return Vec::new() };
         self.waiting.iter().filter(|(_, waiting)| waiting.group == group).map(|(job, _)| *job).collect()
     }
