@@ -49,6 +49,9 @@ impl Bid {
         for number in [ticket.other_nodes, need.slots, need.cpus.millis, need.gpus.total().millis] {
             hasher.update(&number.to_le_bytes());
         }
+        if let Some(millis) = ticket.millis {
+            hasher.update(&millis.to_le_bytes());
+        }
         let [a, b, c, d, ..] = *hasher.finalize().as_bytes();
         u32::from_le_bytes([a, b, c, d])
     }

@@ -23,6 +23,8 @@ use crate::restart::{RestartStage, SavedClock};
 use crate::stored::Disk;
 use crate::time::Timestamp;
 
+/// The lowest feature level of nodes that compare ranks to the millisecond.
+pub const EXACT_RANKS_LEVEL: u16 = 4;
 /// The time after which past use counts half.
 pub const HALF_LIFE: Duration = Duration::from_secs(24 * 3_600);
 /// The time between SIGTERM and SIGKILL for a job without `stop_grace`.
@@ -61,6 +63,9 @@ pub struct Ticket {
     pub lane: Lane,
     /// Since when the job has waited, minus a minute for each step of its priority, in seconds since 1970.
     pub rank: i64,
+    /// The milliseconds beyond `rank`. Absent while a member is below [`EXACT_RANKS_LEVEL`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub millis: Option<u16>,
     /// The time limit of an attempt with its grace, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seconds: Option<u32>,
@@ -83,11 +88,16 @@ impl Ticket {
         Self {
             lane: record.lane(),
             rank,
+            millis: None,
             seconds: time.map(|time| time.as_secs_f64().ceil() as u32),
             other_nodes: spec.nodes.unwrap_or(1).saturating_sub(1),
             gpu_memory: spec.later().gpu_memory,
             submitter: spec.later().submitter_job,
         }
+    }
+
+    pub fn rank_ms(&self) -> i64 {
+        self.rank.saturating_mul(1_000).saturating_add(self.millis.unwrap_or(0).into())
     }
 
     /// The longest time for which an attempt has its capacity.
@@ -109,7 +119,7 @@ impl Ticket {
         if self.lane.preemptible != other.lane.preemptible {
             return other.lane.preemptible;
         }
-        (self.lane.urgent || self.lane.person == other.lane.person) && self.rank < other.rank
+        (self.lane.urgent || self.lane.person == other.lane.person) && self.rank_ms() < other.rank_ms()
     }
 }
 

@@ -104,7 +104,9 @@ impl Holds {
         forecast: Forecast,
     ) {
         if let Some((other, _, place)) = self.first().filter(|(other, ..)| *other != job) {
-            if (place.ticket.lane.preemptible, place.ticket.rank, other) < (ticket.lane.preemptible, ticket.rank, job) {
+            if (place.ticket.lane.preemptible, place.ticket.rank_ms(), other)
+                < (ticket.lane.preemptible, ticket.rank_ms(), job)
+            {
                 return;
             }
             self.remove(other);

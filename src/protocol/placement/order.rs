@@ -4,7 +4,8 @@
 //!
 //! 1. Preemptible jobs come after all others.
 //! 2. Between people, a priority of an administrator comes first, and then the person with the least [use](super::shares).
-//! 3. Otherwise the rank decides. A job that is at hand wins unless another is better by more than [`TOLERANCE`].
+//! 3. Otherwise the rank decides. While jobs start in [haste](Haste), a job that is at hand wins unless another is
+//!    better by more than [`TOLERANCE`].
 //!
 //! Each node decides only for its own capacity. So nodes with different gossip never wait for each other.
 
@@ -16,8 +17,8 @@ use flockwork_model::id::{Generation, NodeId, ObjectId};
 use flockwork_model::sharing::{Head, Lane};
 use flockwork_model::time::Moment;
 
-/// The difference of two ranks that counts as none, in seconds. It covers old gossip and clocks that differ. With a lower
-/// value, all nodes would ask one owner for the jobs of a large submit.
+/// The difference of two ranks that counts as none in haste, in seconds. With a lower value, all nodes would ask one owner for
+/// the jobs of a large submit.
 pub const TOLERANCE: i64 = 10;
 /// How long capacity stays idle for the answer of an owner.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -27,6 +28,33 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const SILENT_OWNER_DELAY: Duration = Duration::from_secs(5);
 /// How many jobs of one lane are searched for one that fits.
 const MAX_SEARCHED_HEADS: usize = 64;
+
+/// The mean time between two starts in the cluster below which it is in haste, and the time over which they count.
+const CALM_START_INTERVAL: Duration = Duration::from_millis(150);
+const HASTE_WINDOW: Duration = Duration::from_secs(10);
+
+/// Estimates from the starts on this node whether gossip is too slow for an exact order. It is a leaky bucket.
+#[derive(Debug, Default)]
+pub struct Haste {
+    empty_at: Moment,
+    is_on: bool,
+}
+
+impl Haste {
+    /// Each of the `members` is assumed to start as many jobs.
+    pub fn count_start(&mut self, now: Moment, members: usize) {
+        self.empty_at = (self.empty_at.max(now) + CALM_START_INTERVAL * members as u32).min(now + HASTE_WINDOW * 2);
+        self.update(now);
+    }
+
+    pub fn update(&mut self, now: Moment) {
+        self.is_on = self.empty_at > now + if self.is_on { Duration::ZERO } else { HASTE_WINDOW };
+    }
+
+    pub fn is_on(&self) -> bool {
+        self.is_on
+    }
+}
 
 /// The source of a waiting job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,11 +72,13 @@ pub enum Source<'a> {
 pub struct Candidate<'a> {
     pub source: Source<'a>,
     pub lane: &'a Lane,
+    /// In milliseconds.
     pub rank: i64,
 }
 
 /// Sorts the candidates, the best first. Of equal ones the earlier stays first. `score_of` returns the use by a person.
-pub fn sort(candidates: &mut [Candidate<'_>], score_of: impl Fn(&str) -> u64) {
+/// `tolerance` is in seconds.
+pub fn sort(candidates: &mut [Candidate<'_>], tolerance: i64, score_of: impl Fn(&str) -> u64) {
     let has_several_people = |preemptible: bool| {
         let mut people = candidates.iter().filter(|it| it.lane.preemptible == preemptible).map(|it| &it.lane.person);
         people.next().is_some_and(|first| people.any(|person| person != first))
@@ -62,7 +92,7 @@ pub fn sort(candidates: &mut [Candidate<'_>], score_of: impl Fn(&str) -> u64) {
             Source::Own(_) => !has_offer,
             Source::Owner(..) => false,
         };
-        (lane.preemptible, score, rank.saturating_sub(if is_at_hand { TOLERANCE } else { 0 }))
+        (lane.preemptible, score, rank.saturating_sub(if is_at_hand { tolerance * 1_000 } else { 0 }))
     });
 }
 
@@ -95,7 +125,7 @@ impl OtherOwners {
         }
         self.remove(owner);
         for (at, Head { ticket, .. }) in heads.iter().enumerate() {
-            self.lanes.entry(ticket.lane.clone()).or_default().insert((ticket.rank, owner, at));
+            self.lanes.entry(ticket.lane.clone()).or_default().insert((ticket.rank_ms(), owner, at));
         }
         self.owners.insert(owner, (version, heads.to_vec()));
         true
@@ -106,7 +136,7 @@ impl OtherOwners {
         let heads = self.owners.remove(&owner).map(|(_, heads)| heads).unwrap_or_default();
         for (at, Head { ticket, .. }) in heads.iter().enumerate() {
             if let Some(ranks) = self.lanes.get_mut(&ticket.lane) {
-                ranks.remove(&(ticket.rank, owner, at));
+                ranks.remove(&(ticket.rank_ms(), owner, at));
                 if ranks.is_empty() {
                     self.lanes.remove(&ticket.lane);
                 }
@@ -208,7 +238,7 @@ mod tests {
             rank: *rank,
         });
         let mut candidates: Vec<_> = own.collect();
-        sort(&mut candidates, |person| person.len() as u64);
+        sort(&mut candidates, 0, |person| person.len() as u64);
         candidates.iter().filter_map(|it| if let Source::Own(job) = it.source { Some(job.0) } else { None }).collect()
     }
 

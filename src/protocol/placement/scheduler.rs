@@ -16,13 +16,14 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
+use flockwork_model::features::lowest_level_of_all;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{Job, Version};
 use flockwork_model::member::ClusterView;
 use flockwork_model::queue::Queue;
 use flockwork_model::resources::Resources;
 use flockwork_model::shape::Shape;
-use flockwork_model::sharing::{Lane, Ticket};
+use flockwork_model::sharing::{EXACT_RANKS_LEVEL, Lane, Ticket};
 use flockwork_model::time::{CoarseMoment, Moment, Now, Timestamp};
 
 use self::avoiding::Avoidance;
@@ -152,6 +153,8 @@ pub struct Scheduler {
     offers: BTreeMap<ObjectId, Offer>,
     declined: BTreeMap<NodeId, Moment>,
     failing: FailingNodes,
+    /// Whether all members compare ranks to the millisecond. They must settle conflicts between holds in the same way.
+    pub(super) has_exact_ranks: bool,
     sabotage: Sabotage,
 }
 
@@ -312,6 +315,7 @@ impl Scheduler {
     /// Handles the passing of time. No request for work brings jobs for several nodes, and a job avoids a node only for a while.
     pub(super) fn review(&mut self, now: Moment, view: &ClusterView) {
         self.failing.forget_old(now);
+        self.has_exact_ranks = lowest_level_of_all(view) >= EXACT_RANKS_LEVEL;
         let is_special = |class: &JobClass| class.width() > 1 || class.may_avoid_nodes();
 
         let special: Vec<ObjectId> =
@@ -403,7 +407,7 @@ impl Scheduler {
             };
             let need = &class.shape.need;
             let is_wanted = until.is_none_or(|until| {
-                lanes::seconds(position) <= until.rank
+                position.rank <= until.rank_ms().saturating_add(if until.millis.is_some() { 0 } else { 999 })
                     && class.ticket.seconds.unwrap_or(u32::MAX) <= until.seconds.unwrap_or(u32::MAX)
                     && (until.submitter.is_none() || class.ticket.submitter == until.submitter)
             });

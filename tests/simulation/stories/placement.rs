@@ -55,7 +55,7 @@ fn settle(world: &mut World, spec: Spec) -> ObjectId {
 
 /// A sweep of tasks of about two hours, with a job of `user` for a whole node in it.
 fn large_among_small(user: &str) -> Vec<Row> {
-    // The checker expects the order of the submits, which holds only beyond `order::TOLERANCE` and the skew of the clocks.
+    // The checker expects the order of the submits, which holds only beyond the skew of the clocks.
     let task = |at: u64| row(if at < 32 { 0 } else { 120 + (at - 32) * 25 }, 5_400 + at * 997 % 3_600, 1, "ana");
     (0..32).map(task).chain([row(60, HOUR, 8, user)]).chain((32..160).map(task)).collect()
 }
@@ -280,4 +280,15 @@ fn broken_node_beside_tasks_of_hours_gets_few() {
     }
     let failed = world.merged(tasks).unwrap().tasks.unwrap().tasks.failed;
     assert!((4..=20).contains(&failed), "{failed}");
+}
+
+#[test]
+fn equal_jobs_start_in_the_order_of_their_submits() {
+    for (seed, nodes) in (1..=20).zip([2, 3, 5, 8].into_iter().cycle()) {
+        let mut world = cluster_of(Options { slots: 1, ..Options::new(seed, nodes) });
+        let submitted: Vec<ObjectId> =
+            (0..11).map(|_| world.submit(1, on_first_node(row(0, 3, 1, "ana").spec()))).collect();
+        world.wait_until("all have started", |world| world.ledger.runs.len() == submitted.len());
+        assert_eq!(world.ledger.runs.iter().map(|run| run.job).collect::<Vec<_>>(), submitted, "seed {seed}");
+    }
 }

@@ -124,6 +124,7 @@ impl Dispatcher {
 
     /// Handles the start of a pod.
     pub(crate) fn handle_start(&mut self, cx: &Context<'_>, record: &Job) {
+        self.haste.count_start(cx.now.moment, cx.view.len());
         self.count_use(cx, record.id, &record.need(), &Ticket::of(record, 0));
     }
 
@@ -288,19 +289,14 @@ impl Dispatcher {
         if self.is_contested() {
             self.refresh_shares(cx);
         }
+        let submitter = self.waiting_submitter();
         let bid = |holder, need: &Resources, ticket: &Ticket, wait| {
             let outlook = match wait {
                 Wait::None => Outlook::Now,
                 Wait::Until(end) => Outlook::Until((cx.now.wall + end.since(cx.now.moment)).to_secs()),
                 Wait::Since(start) => Outlook::Since(cx.now.wall_at(start).to_secs()),
             };
-            Bid {
-                key: Bid::key_of(ticket, need),
-                holder,
-                other_nodes: ticket.other_nodes,
-                outlook,
-                submitter: self.waiting_submitter(),
-            }
+            Bid { key: Bid::key_of(ticket, need), holder, other_nodes: ticket.other_nodes, outlook, submitter }
         };
         let first = self.first_head(cx).cloned();
         let key = first.as_ref().map(|head| Bid::key_of(&head.ticket, &head.need));
@@ -339,10 +335,10 @@ impl Dispatcher {
             all.push(Candidate {
                 source: Source::Owner(cx.me.node, head),
                 lane: &head.ticket.lane,
-                rank: head.ticket.rank,
+                rank: head.ticket.rank_ms(),
             });
         }
-        order::sort(&mut all, |person| self.score_of(cx, person));
+        order::sort(&mut all, self.tolerance(), |person| self.score_of(cx, person));
         if let Source::Owner(_, head) = all.first()?.source { Some(head) } else { None }
     }
 }

@@ -74,10 +74,10 @@ impl Dispatcher {
         });
         let others =
             own.into_iter().chain(of_others).map(|(lane, rank)| Candidate { source: Source::Own(job), lane, rank });
-        let it = Candidate { source: Source::Offer, lane: &ticket.lane, rank: ticket.rank };
+        let it = Candidate { source: Source::Offer, lane: &ticket.lane, rank: ticket.rank_ms() };
         let mut candidates: Vec<_> = [it].into_iter().chain(others).collect();
         let sums = sum_of_members(view, cx.now.wall, None);
-        order::sort(&mut candidates, |person| sums.get(person).map_or(0, score));
+        order::sort(&mut candidates, self.tolerance(), |person| sums.get(person).map_or(0, score));
         let mut named = BTreeSet::new();
         let ahead =
             candidates.iter().take_while(|other| other.source != Source::Offer).filter(|it| named.insert(it.lane));

@@ -130,7 +130,8 @@ impl Dispatcher {
         let (other, other_need) = own(bid.holder?).or_else(|| {
             heads.find(|it| Bid::key_of(&it.ticket, &it.need) == bid.key).map(|it| (it.ticket.clone(), &it.need))
         })?;
-        (other.lane == ticket.lane && other.rank > ticket.rank && other_need.fits(need)).then_some(bid.outlook)
+        (other.lane == ticket.lane && other.rank_ms() > ticket.rank_ms() && other_need.fits(need))
+            .then_some(bid.outlook)
     }
 
     /// Older nodes make no bids. They are asked for one job that has waited for long, and check the order themselves.

@@ -35,7 +35,7 @@ use flockwork_model::wire::Message;
 use crate::placement::failing_nodes::Streak;
 use crate::placement::forecast::Occupant;
 use crate::placement::holds::Holds;
-use crate::placement::order::OtherOwners;
+use crate::placement::order::{Haste, OtherOwners};
 use crate::placement::preemption::PreemptionRequests;
 use crate::placement::reservations::Reservations;
 use crate::placement::scheduler::Scheduler;
@@ -97,6 +97,7 @@ pub(crate) struct Dispatcher {
     first_since: (Option<u32>, Moment),
 
     other_owners: OtherOwners,
+    haste: Haste,
     /// Whether this node has declined a job for a better one of another owner, and must ask for that.
     has_yielded: bool,
     /// When this node last asked a random owner for work, and the number of idle slots that it had then.
@@ -126,6 +127,7 @@ impl Dispatcher {
             bid: None,
             first_since: (None, now.moment),
             other_owners: OtherOwners::default(),
+            haste: Haste::default(),
             has_yielded: false,
             asked_for_work: None,
             shares: Shares::new(now.moment, saved.into_iter().flat_map(|saved| saved.people_at(now.wall))),
@@ -267,6 +269,7 @@ impl Dispatcher {
             return;
         }
         self.reviewed_at = now;
+        self.haste.update(now);
         self.scheduler.is_due |= self.holds.expire(now);
         self.scheduler.review(now, cx.view);
         self.review_full_queues(cx);

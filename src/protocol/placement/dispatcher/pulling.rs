@@ -37,11 +37,17 @@ enum Turn {
 }
 
 impl Dispatcher {
+    /// The difference of two ranks that counts as none, in seconds.
+    pub(super) fn tolerance(&self) -> i64 {
+        if self.scheduler.has_exact_ranks && !self.haste.is_on() { 0 } else { TOLERANCE }
+    }
+
     /// Whether jobs of several lanes wait, or another owner has a job that is clearly better than one of this node.
     pub(super) fn is_contested(&self) -> bool {
         let own = self.scheduler.first_of_each_lane().map(|(_, lane, _)| lane);
         let mut lanes = self.other_owners.lanes().map(|(lane, _)| lane).chain(own);
-        let best_of_others = self.other_owners.lanes().next().map(|(_, rank)| rank.saturating_add(TOLERANCE));
+        let best_of_others =
+            self.other_owners.lanes().next().map(|(_, rank)| rank.saturating_add(self.tolerance() * 1_000));
         lanes.next().is_some_and(|first| lanes.any(|lane| lane != first))
             || best_of_others.zip(self.scheduler.last_rank()).is_some_and(|(others, own)| others < own)
     }
@@ -76,7 +82,7 @@ impl Dispatcher {
                 && self.scheduler.may_run_on(cx.now.moment, job, cx.me.node, cx.view)
         };
         let offered =
-            offer.map(|(_, ticket)| Candidate { source: Source::Offer, lane: &ticket.lane, rank: ticket.rank });
+            offer.map(|(_, ticket)| Candidate { source: Source::Offer, lane: &ticket.lane, rank: ticket.rank_ms() });
         let own = self.scheduler.best_of_each_lane(own_fits).map(|(job, lane, rank)| Candidate {
             source: Source::Own(job),
             lane,
@@ -84,7 +90,7 @@ impl Dispatcher {
         });
         let mut all: Vec<_> =
             offered.into_iter().chain(own).chain(self.other_owners.candidates(cx.now.moment, head_fits)).collect();
-        order::sort(&mut all, |person| self.score_of(cx, person));
+        order::sort(&mut all, self.tolerance(), |person| self.score_of(cx, person));
         all
     }
 
@@ -136,7 +142,7 @@ impl Dispatcher {
                     let mut until = head.ticket.clone();
                     if self.holds.first().is_none() {
                         (until.rank, until.seconds, until.submitter) =
-                            (until.rank.saturating_add(TOLERANCE), None, None);
+                            (until.rank.saturating_add(self.tolerance()), None, None);
                     }
                     self.other_owners.ask(cx.now.moment, owner, *head);
                     self.send(cx, owner, Message::RequestTurn { free, until, jobs });

@@ -67,19 +67,17 @@ pub(super) fn hash_of(lane: &Lane) -> u32 {
     crc32fast::hash(lane.person.as_bytes()) ^ u32::from(lane.preemptible) ^ (u32::from(lane.urgent) << 1)
 }
 
-pub(super) fn seconds(position: Position) -> i64 {
-    position.rank.div_euclid(1_000)
-}
-
 impl Scheduler {
     fn entry(&self, position: Position) -> Option<(ObjectId, &Lane, i64)> {
-        Some((position.job, &self.waiting.get(&position.job)?.class.ticket.lane, seconds(position)))
+        Some((position.job, &self.waiting.get(&position.job)?.class.ticket.lane, position.rank))
     }
 
     /// The place of a waiting job. A hook has none.
     pub fn ticket_of(&self, job: ObjectId) -> Option<Ticket> {
         let waiting = self.waiting.get(&job).filter(|waiting| !waiting.class.is_of_hooks())?;
-        Some(Ticket { rank: seconds(waiting.position), ..waiting.class.ticket.clone() })
+        let rank = waiting.position.rank;
+        let millis = self.has_exact_ranks.then_some(rank.rem_euclid(1_000) as u16);
+        Some(Ticket { rank: rank.div_euclid(1_000), millis, ..waiting.class.ticket.clone() })
     }
 
     /// Whether the job waits, or is offered to a node.
@@ -102,7 +100,7 @@ impl Scheduler {
 
     /// The worst rank among the first jobs of the classes.
     pub fn last_rank(&self) -> Option<i64> {
-        self.heads.last().copied().map(seconds)
+        self.heads.last().map(|position| position.rank)
     }
 
     /// The best job of each lane that `fits`, with the lane and its rank.
