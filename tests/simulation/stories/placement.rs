@@ -292,3 +292,14 @@ fn equal_jobs_start_in_the_order_of_their_submits() {
         assert_eq!(world.ledger.runs.iter().map(|run| run.job).collect::<Vec<_>>(), submitted, "seed {seed}");
     }
 }
+
+#[test]
+fn mixed_day_of_a_lab_leaves_no_usable_slot_idle() {
+    let violations = |seed, planted| {
+        let mut world = World::new(Options { planted, ..workloads::options(seed) });
+        workloads::lab::run_day(&mut world);
+        world.findings.violations.iter().map(ToString::to_string).collect::<String>()
+    };
+    assert_eq!([1, 2, 3, 4].map(|seed| violations(seed, None)), [""; 4]);
+    assert!((1..=8).any(|seed| violations(seed, Some(Bug::NeverBackfill)).contains("idles")));
+}

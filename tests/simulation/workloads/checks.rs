@@ -11,7 +11,7 @@ use crate::network::short;
 use crate::world::World;
 
 /// The time for gossip, for a fault, and for the wait after a lost attempt, in seconds.
-const SLACK: u64 = 900;
+pub(super) const SLACK: u64 = 900;
 
 #[derive(Debug, Default)]
 pub(super) struct Checks {
@@ -80,6 +80,6 @@ impl Checks {
     }
 }
 
-fn bid_of(world: &World, node: usize) -> Option<Bid> {
+pub(super) fn bid_of(world: &World, node: usize) -> Option<Bid> {
     world.peer(node)?.membership().me().load.sharing.as_ref()?.bid
 }

@@ -2,6 +2,7 @@
 
 pub mod central;
 mod checks;
+pub mod lab;
 pub mod report;
 
 use std::time::Duration;
