@@ -161,7 +161,8 @@ class AsyncJob(JobInfo):
 
     async def _listed_files(self, params: Mapping[str, int]) -> dict[str, dict[str, Any]]:
         timeout = STORING_TIMEOUT if "running" in params else 2 * LONG_POLL
-        answer = await self._client._read("GET", f"/v1/jobs/{self.id}/files", params=params, timeout=timeout)
+        route, headers = f"/v1/jobs/{self.id}/files", {"Flockwork-Packs": "1"}
+        answer = await self._client._read("GET", route, params=params, headers=headers, timeout=timeout)
         return {file["path"]: file for file in answer["files"]}
 
     async def update(self, *, ttl: str | float) -> None:

@@ -80,6 +80,10 @@ pub struct LaterJob {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
+    /// For a directory: one pack for each of its [groups](crate::stored::fine_groups), if it was ever stored so.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub packs: Vec<FileRef>,
     /// For a stored file that all members have given up: its `kept_until` then, and the hour after which its tombstone expires.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]

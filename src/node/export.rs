@@ -258,18 +258,41 @@ impl Export {
                 let (handle, store) = (handle.clone(), store.clone());
                 async move { (job, patiently(|| read_part(&handle, &store, file)).await) }
             });
-            let mut read = reading.buffered(MAX_PARALLEL_PIECES);
+            let (mut read, mut directories) = (reading.buffered(MAX_PARALLEL_PIECES), Vec::new());
             while let Some((job, part)) = read.next().await {
-                let gap = |error: RequestError| format!("a file of job {job} cannot be read: {}", error.message);
-                let entry = part.map_err(gap).unwrap_or_else(Entry::Gap);
+                let entry = part.unwrap_or_else(|error| unreadable_file(job, &error));
+                self.send(&entry).await?;
                 if let Entry::Parts(content) = &entry {
                     files.extend(content.parts().map(|part| (job, part)));
+                    if matches!(content, FileContent::Directory(_)) {
+                        directories.push((job, content.reference()));
+                    }
                 }
-                self.send(&entry).await?;
+            }
+            for (job, directory) in directories {
+                self.add_packed_files(job, directory).await?;
             }
         }
         Ok(())
     }
+
+    /// An export has single files in place of fine packs, so that any version can import it.
+    async fn add_packed_files(&mut self, job: ObjectId, directory: FileRef) -> Result<(), Closed> {
+        let store = self.files.clone();
+        // After a failure, the reads of the single files name the gap.
+        let Ok(Some(contents)) = patiently(|| store.listed(directory)).await else { return Ok(()) };
+        let mut packed = contents.packed_files();
+        packed.retain(|file| self.stored_files.insert(file.id));
+        let mut blobs = store.read_small(packed, &contents.places);
+        while let Some(blob) = blobs.next().await {
+            self.send(&blob.map_or_else(|error| unreadable_file(job, &error), Entry::Piece)).await?;
+        }
+        Ok(())
+    }
+}
+
+fn unreadable_file(job: ObjectId, error: &RequestError) -> Entry {
+    Entry::Gap(format!("a file of job {job} cannot be read: {}", error.message))
 }
 
 async fn read_part(handle: &Handle, files: &ClusterFiles, file: FileRef) -> Result<Entry, RequestError> {

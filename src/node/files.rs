@@ -5,6 +5,7 @@
 
 mod directories;
 mod inputs;
+mod packs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,6 +26,7 @@ use super::handle::Handle;
 use flockwork_executor::{FileReader, FileStore, JobInputs};
 use flockwork_io::per_client::Semaphores;
 use flockwork_model::blob::Blob;
+use flockwork_model::features::lowest_level_of_all;
 use flockwork_model::file::{FileContent, FileRef, MAX_DIRECTORY_PATH_BYTES, MAX_PIECES, PIECE_BYTES};
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::job::Job;
@@ -32,7 +34,7 @@ use flockwork_model::member::{MemberState, majority_in_reach};
 use flockwork_model::part_time::full_time_members;
 use flockwork_model::report::STORED_CHECKPOINTS_LEVEL;
 use flockwork_model::request::{ErrorCode, JobSnapshot, Request, RequestError, Response};
-use flockwork_model::stored::{Contents, FileRequest, MAX_JOB_PATHS, Purpose, TimeOrder};
+use flockwork_model::stored::{Contents, FINE_PACKS_LEVEL, FileRequest, MAX_JOB_PATHS, Purpose, TimeOrder};
 
 /// The number of pieces of one file that are stored or read at the same time.
 #[doc(hidden)]
@@ -161,7 +163,7 @@ impl ClusterFiles {
 
     #[doc(hidden)]
     pub async fn store_part(&self, content: FileContent, blob: Option<Blob>) -> Result<FileRef, RequestError> {
-        self.store_record(content, blob, None).await
+        self.store_record(content, blob, None, Vec::new()).await
     }
 
     async fn store_record(
@@ -169,11 +171,12 @@ impl ClusterFiles {
         content: FileContent,
         blob: Option<Blob>,
         time_order: Option<TimeOrder>,
+        packs: Vec<FileRef>,
     ) -> Result<FileRef, RequestError> {
         let (stored, bytes, request) = (
             content.reference(),
             blob.as_ref().map_or(0, Blob::size),
-            FileRequest { purpose: self.purpose, time_order },
+            FileRequest { purpose: self.purpose, time_order, packs },
         );
         if self.outlasts_absence {
             self.store_when_in_reach(content, blob, request).await?;
@@ -251,7 +254,7 @@ impl ClusterFiles {
 
     /// Returns whether the use has as many copies as it should.
     async fn add_use(&self, record: &Job, holders: Vec<NodeId>, purpose: Purpose) -> Result<bool, RequestError> {
-        let request = FileRequest { purpose, time_order: None };
+        let request = FileRequest { purpose, ..FileRequest::default() };
         if let Some(content) = record.submission.file.as_deref().filter(|_| !self.handle.knows_uses()) {
             return self.handle.store_file(content.clone(), None, request).await.map(|()| true);
         }
@@ -272,14 +275,16 @@ impl ClusterFiles {
         for depth in 0..MAX_DEPTH {
             let hold = |file| async move {
                 let (record, holders) = self.record(file).await?;
-                Ok::<_, RequestError>((self.add_use(&record, holders, purpose).await?, record))
+                let is_copied = self.add_use(&record, holders, purpose).await?;
+                Ok::<_, RequestError>((is_copied, self.places_in(&record).await, record))
             };
             let mut held = stream::iter(std::mem::take(&mut level)).map(hold).buffer_unordered(MAX_PARALLEL_LOOKUPS);
-            while let Some((is_copied, record)) = held.try_next().await? {
+            while let Some((is_copied, places, record)) = held.try_next().await? {
                 has_copies &= is_copied;
                 let is_nested =
                     depth > 0 && matches!(record.submission.file.as_deref(), Some(FileContent::Directory(_)));
-                level.extend(record.files().filter(|_| !is_nested));
+                let parts = record.submission.file.iter().filter(|_| !is_nested).flat_map(|content| content.parts());
+                level.extend(parts.map(|part| places.get(&part.id).map_or(part, |place| place.pack)));
                 if level.len() > MAX_JOB_PATHS {
                     return Err(RequestError::new(ErrorCode::TooLarge, "the directory has too many pieces"));
                 }
@@ -400,6 +405,10 @@ impl FileStore for ClusterFiles {
 
     fn hold(&self, file: FileRef, purpose: Purpose) -> BoxFuture<'_, Result<bool, RequestError>> {
         Box::pin(self.hold_all(file, purpose))
+    }
+
+    fn allows_fine_packs(&self) -> bool {
+        lowest_level_of_all(&self.handle.snapshot().view) >= FINE_PACKS_LEVEL
     }
 
     fn retention(&self) -> Duration {

@@ -42,7 +42,7 @@ export const askForBytes = (path, limit) => send(path, {}, async (answer) => {
 });
 
 async function send(path, { method = "GET", body = undefined } = {}, read = (answer) => answer.text()) {
-  const headers = { accept: "application/json", ...(body ? { "content-type": "application/json" } : {}) };
+  const headers = { accept: "application/json", "flockwork-packs": "1", ...(body ? { "content-type": "application/json" } : {}) };
   let answer, content;
   try {
     answer = await fetch(path, { method, headers, cache: "no-store", body: body && JSON.stringify(body) });

@@ -26,7 +26,7 @@ use flockwork_model::blob::BlobRef;
 use flockwork_model::file::{Attributes, FileRef, MAX_FILE_BYTES, PIECE_BYTES};
 use flockwork_model::job::Job;
 use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError};
-use flockwork_model::stored::{DirectoryBody, PackPlace, TimeOrder};
+use flockwork_model::stored::{DirectoryBody, PACKS_HEADER, PackPlace, TimeOrder};
 
 /// A smaller upload counts with this size against the share of its token, in bytes.
 const MIN_UPLOAD_BYTES: u64 = 256 << 10;
@@ -138,6 +138,7 @@ pub(crate) async fn store_directory(
     params(("id" = String, Path, description = "ID of the job, or its first digits"),
         ("attempt" = Option<u32>, Query, description = "Only the files of the attempt with this number"),
         ("running" = Option<bool>, Query, description = "The files as they are now. The answer waits until they are stored"),
+        ("Flockwork-Packs" = Option<String>, Header, description = "With any value, files may have a `place` in a directory of any size. Without it, the node first stores up to 10,000 packed files singly"),
         ("checkpoint" = Option<bool>, Query, description = "The newest checkpoint, at the path `checkpoint`")),
     responses((status = 200, body = FilesView),
         (status = 409, description = "The job does not run, or its node is too old", body = ErrorBody)))]
@@ -145,6 +146,7 @@ pub(crate) async fn list(
     State(app): State<App>,
     JobPath(prefix): JobPath,
     mut query: Query,
+    headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let selection = Selection::of_any(&mut query)?;
     query.finish()?;
@@ -152,11 +154,13 @@ pub(crate) async fn list(
     super::flows::refuse_flow(&record, "files")?;
     let Selected { contents, replaced, notes, unstored } = selection.explained_files_of(&app, &record).await?;
     let is_large = contents.needs_shards();
+    // On a full disk the list still serves to read the files by their paths.
+    let shows_places = is_large || headers.contains_key(PACKS_HEADER) || app.files().unpack(&contents).await.is_err();
     let respond = move || {
         let view = |(path, file): (&String, &FileRef)| FileView {
             path: path.clone(),
             file: *file,
-            place: contents.places.get(&file.id).copied(),
+            place: contents.places.get(&file.id).copied().filter(|_| shows_places),
             unstored: unstored.contains(path),
         };
         let view = FilesView {

@@ -32,6 +32,7 @@ use flockwork_io::https::client_config;
 use flockwork_io::socket_user::user_of_listener;
 use flockwork_model::id::KeyId;
 use flockwork_model::invite::Token;
+use flockwork_model::stored::PACKS_HEADER;
 use flockwork_model::work::names::{JOB_HEADER, OS_USER_HEADER};
 use futures_util::future::LocalBoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
@@ -512,6 +513,9 @@ impl Client {
             if let Some(job) = enclosing_job() {
                 builder = builder.header(JOB_HEADER, job);
             }
+        }
+        if request.method == Method::GET && request.path.ends_with("/files") {
+            builder = builder.header(PACKS_HEADER, "1");
         }
         if let Some(key) = &request.idempotency_key {
             builder = builder.header("Idempotency-Key", key);

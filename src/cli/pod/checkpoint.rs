@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
 use flockwork_model::file::{FileRef, MAX_FILE_BYTES, TOP, Tree, check_path, link_destination};
 use flockwork_model::stored::REPLACEABLE_HEADER;
-use flockwork_model::stored::{Contents, MAX_TREE_FILES, shards};
+use flockwork_model::stored::{Contents, DirectoryBody, MAX_TREE_FILES, shards};
 use futures_util::TryStreamExt;
 use futures_util::{StreamExt, stream};
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -17,7 +17,6 @@ use tokio_util::io::ReaderStream;
 
 use super::{Answer, PodApi};
 use crate::output::error::{Failure, Kind};
-use crate::submit::input_files;
 use crate::submit::input_files::sources::{LocalFile, Packed, Source};
 
 /// The number of files of a directory that are sent at the same time.
@@ -49,14 +48,14 @@ pub(super) async fn save(api: &PodApi, path: &str) -> Result<Answer, Failure> {
 
 async fn save_directory(api: &PodApi, top: &Path) -> Result<Answer, Failure> {
     let Listing { files, directories, tree } = Listing::of(top)?;
-    let (mut contents, sources) = (Contents::from(tree), Source::all_of(&files));
+    let (mut contents, sources) = (Contents::from(tree), Source::all_of(&files, false));
     for (source, (stored, packed)) in sources.iter().zip(send_all(api, &sources).await?) {
         source.add_to(&mut contents, stored, &packed);
     }
     contents.tree.add_directories(directories);
     let shards = if contents.needs_shards() { shards::encode(&contents) } else { Vec::new() };
     let shards = send_all(api, &shards.into_iter().map(Source::Shard).collect::<Vec<_>>()).await?;
-    let mut body = input_files::body_of(&contents, shards.into_iter().map(|(shard, _)| shard).collect());
+    let mut body = DirectoryBody::of(&contents, shards.into_iter().map(|(shard, _)| shard).collect());
     loop {
         match api.answer_to(api.request("checkpoint-directory")?.body(serde_json::to_vec(&body)?)).await {
             // A job may have a newer program than its node.

@@ -101,6 +101,12 @@ pub trait FileStore: Debug + Send + Sync {
         Box::pin(async { Ok(true) })
     }
 
+    /// Whether all members read [fine](flockwork_model::stored::Packing::Fine) packs.
+    #[doc(hidden)]
+    fn allows_fine_packs(&self) -> bool {
+        false
+    }
+
     /// How long a file is kept after it was stored or held.
     #[doc(hidden)]
     fn retention(&self) -> Duration {
@@ -121,9 +127,7 @@ pub trait FileStore: Debug + Send + Sync {
             if !body.shards.is_empty() {
                 return self.store_shards(body.shards, TimeOrder::of(&body.times)).await;
             }
-            let mut contents = Contents::from(Tree { files: body.files, attributes: body.attributes });
-            contents.set_times(body.times.into_iter());
-            self.store_contents(&contents).await
+            self.store_contents(&body.into_contents()?).await
         })
     }
 

@@ -30,7 +30,7 @@ use flockwork_model::blob::MAX_RESULT_BYTES;
 use flockwork_model::file::{FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, listed, output_file};
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::Spec;
-use flockwork_model::stored::{Contents, Purpose, Save, needs_packs};
+use flockwork_model::stored::{Contents, Packing, Purpose, Save};
 use flockwork_model::time::Timestamp;
 use flockwork_model::tunnel::StoredFiles;
 use flockwork_model::wire::Stream;
@@ -209,8 +209,12 @@ impl Collected {
             reason => notes.extend(reason),
         }
         let (mut contents, mut files, mut behind) = (Contents::default(), found.files, Vec::new());
-        if needs_packs(files.iter().map(|(path, _)| path)) {
-            files = super::packing::store_small(store, pod, dir, files, occasion, &mut contents).await?;
+        // After a checkpoint, only the changed files are stored.
+        let is_only_save = occasion != Occasion::WhileRunning && pod.outputs.known.lock().is_empty();
+        if let Some(packing) =
+            Packing::of(files.iter().map(|(path, _)| path), is_only_save && store.allows_fine_packs())
+        {
+            files = super::packing::store_small(store, pod, dir, files, occasion, packing, &mut contents).await?;
         }
         let storing = files.into_iter().map(|(path, links)| async move {
             (store_file(store, pod, dir, (&path, links), occasion, purpose).await, path)

@@ -1,4 +1,4 @@
-//! Stores the small files that a pod has left in packs, if they are too many for one record.
+//! Stores the small files that a pod has left in packs.
 
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
@@ -12,7 +12,7 @@ use super::outputs::{NotStored, Occasion, Opener, Stamp, modified, version_of};
 use super::search::Links;
 use crate::pod::Pod;
 use flockwork_model::file::FileRef;
-use flockwork_model::stored::{Contents, MAX_PACKED_BYTES, Pack, PackCutter, PackPlace};
+use flockwork_model::stored::{Contents, Pack, PackCutter, PackPlace, Packing};
 
 const MAX_PARALLEL_PACKS: usize = 4;
 
@@ -43,6 +43,7 @@ pub(super) async fn store_small(
     dir: &Path,
     mut files: Vec<(String, Links)>,
     occasion: Occasion,
+    packing: Packing,
     contents: &mut Contents,
 ) -> Result<Vec<(String, Links)>, NotStored> {
     files.sort_unstable_by(|one, other| one.0.cmp(&other.0));
@@ -53,7 +54,8 @@ pub(super) async fn store_small(
     let unread = files.into_iter().map(with_stamp).collect::<Vec<_>>().into_iter();
     let batches = stream::try_unfold(unread, |mut unread: Unread| async move {
         let opener = Opener::new(pod, dir);
-        let read = move || Ok((unread.len() > 0).then(|| (Batch::read(&mut unread, &opener, occasion), unread)));
+        let read =
+            move || Ok((unread.len() > 0).then(|| (Batch::read(&mut unread, &opener, occasion, packing), unread)));
         Ok::<_, NotStored>(with_rights_of(pod.sandbox.rights(), read).await?)
     });
     let storing = batches.boxed().map_ok(|Batch { pack, packed, others }| async move {
@@ -63,7 +65,7 @@ pub(super) async fn store_small(
     while let Some((pack, packed, others)) = stored.try_next().await? {
         rest.extend(others);
         for PackedFile { path, file, offset, mode, modified } in packed {
-            contents.places.entry(file.id).or_insert(PackPlace { pack, offset });
+            contents.add_place(file.id, PackPlace { pack, offset }, packing);
             contents.times.insert(path.clone(), modified);
             contents.tree.add_file(path, file, mode);
         }
@@ -73,16 +75,17 @@ pub(super) async fn store_small(
 
 impl Batch {
     /// Reads the files of the next pack. Blocks.
-    fn read(unread: &mut Unread, opener: &Opener, occasion: Occasion) -> Self {
-        let (mut batch, mut cutter) = (Self::default(), PackCutter::default());
+    fn read(unread: &mut Unread, opener: &Opener, occasion: Occasion, packing: Packing) -> Self {
+        let (mut batch, mut cutter) = (Self::default(), PackCutter::new(packing));
         for (path, links, input) in unread {
             let Some(opened) = opener.open(&path, links, input).transpose() else { continue };
-            let read = opened.ok().filter(|(_, found)| found.len() <= MAX_PACKED_BYTES).and_then(|(file, found)| {
-                let mut content = vec![0; found.len() as usize];
-                (&file).read_exact(&mut content).ok()?;
-                (occasion != Occasion::WhileRunning || version_of(&file.metadata().ok()?) == version_of(&found))
-                    .then_some((content, found))
-            });
+            let read =
+                opened.ok().filter(|(_, found)| found.len() <= packing.max_file_bytes()).and_then(|(file, found)| {
+                    let mut content = vec![0; found.len() as usize];
+                    (&file).read_exact(&mut content).ok()?;
+                    (occasion != Occasion::WhileRunning || version_of(&file.metadata().ok()?) == version_of(&found))
+                        .then_some((content, found))
+                });
             let Some((content, found)) = read else {
                 batch.others.push((path, links));
                 continue;

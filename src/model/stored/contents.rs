@@ -12,7 +12,7 @@ use crate::file::{
 };
 use crate::id::ObjectId;
 use crate::spec::InvalidField;
-use crate::stored::PackPlace;
+use crate::stored::{PackPlace, Packing};
 
 /// The maximum number of files and links in a directory, with all its subdirectories.
 pub const MAX_TREE_FILES: usize = 1_000_000;
@@ -59,6 +59,8 @@ pub struct Contents {
     pub tree: Tree,
     /// The places of the files that are no stored files themselves.
     pub places: BTreeMap<ObjectId, PackPlace>,
+    /// Whether some of `places` come from a directory with shards. A part of such a directory has shards too.
+    pub has_coarse_packs: bool,
     /// For each path, a number that is greater for a later modification. Empty if the order is unknown.
     pub times: BTreeMap<String, i64>,
 }
@@ -77,9 +79,24 @@ impl Contents {
 
     /// Whether the directory is stored as [shards](super::shards).
     pub fn needs_shards(&self) -> bool {
-        !self.places.is_empty()
+        self.has_coarse_packs
             || needs_packs(self.tree.files.keys())
             || self.tree.entries() > MAX_INPUT_FILES + MAX_DIRECTORY_FILES
+    }
+
+    pub fn packed_files(&self) -> Vec<FileRef> {
+        self.named_files().map(|(_, file)| *file).filter(|file| self.places.contains_key(&file.id)).collect()
+    }
+
+    /// The first place of a content counts.
+    pub fn add_place(&mut self, file: ObjectId, place: PackPlace, packing: Packing) {
+        self.places.entry(file).or_insert(place);
+        self.has_coarse_packs |= packing == Packing::Coarse;
+    }
+
+    fn add_places_of(&mut self, other: &Self) {
+        self.places.extend(&other.places);
+        self.has_coarse_packs |= other.has_coarse_packs;
     }
 
     pub fn time_order(&self) -> Option<TimeOrder> {
@@ -97,7 +114,7 @@ impl Contents {
         let tree = self.tree.select(path)?;
         let places = tree.files.values().filter_map(|file| Some((file.id, *self.places.get(&file.id)?))).collect();
         let times = tree.files.keys().filter_map(|path| Some((path.clone(), *self.times.get(path)?))).collect();
-        Some(Self { tree, places, times })
+        Some(Self { tree, places, times, ..*self })
     }
 
     /// See [`Tree::overlay`]. The files of `newer` count as modified later.
@@ -105,7 +122,7 @@ impl Contents {
         let first = self.times.values().max().map_or(0, |last| last.saturating_add(1));
         let time_of = |path| first.saturating_add(newer.times.get(path).copied().unwrap_or_default());
         self.times.extend(newer.named_files().map(|(path, _)| (path.clone(), time_of(path))));
-        self.places.extend(&newer.places);
+        self.add_places_of(newer);
         self.tree.overlay(&newer.tree)
     }
 
@@ -114,7 +131,7 @@ impl Contents {
     /// # Errors
     /// The path at which both directories have different files.
     pub fn merge(&mut self, other: &Self, contested: &mut BTreeSet<String>) -> Result<(), String> {
-        self.places.extend(&other.places);
+        self.add_places_of(other);
         self.times.extend(other.times.clone());
         self.tree.merge(&other.tree, contested)
     }
@@ -122,17 +139,17 @@ impl Contents {
     /// See [`Tree::moved_below`].
     pub fn moved_below(&self, name: &str) -> Self {
         let times = self.times.iter().map(|(path, time)| (format!("{name}/{path}"), *time)).collect();
-        Self { tree: self.tree.moved_below(name), places: self.places.clone(), times }
+        Self { tree: self.tree.moved_below(name), places: self.places.clone(), times, ..*self }
     }
 
     /// Adds the entries of a further shard.
     pub fn extend(&mut self, shard: Self) {
+        self.add_places_of(&shard);
         let Tree { files, attributes } = shard.tree;
         self.tree.files.extend(files);
         self.tree.attributes.directories.extend(attributes.directories);
         self.tree.attributes.links.extend(attributes.links);
         self.tree.attributes.modes.extend(attributes.modes);
-        self.places.extend(shard.places);
     }
 }
 
@@ -148,17 +165,58 @@ pub struct DirectoryBody {
     /// Stored files that list a large directory, in the order of their paths. `files` and `attributes` must be empty then.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shards: Vec<FileRef>,
+    /// Stored files of up to 320 KiB that hold the contents of small files. These need not be stored themselves.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub packs: Vec<FileRef>,
+    /// With `packs`: for each file, in the order of the paths, the index of its pack and its offset there, or null.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<Option<Vec<u32>>>)]
+    pub places: Vec<Option<(usize, u32)>>,
     /// For each file, in the order of the paths, a number that is greater for a later modification. It is no part of the id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub times: Vec<i64>,
 }
 
 impl DirectoryBody {
+    /// Describes a directory. A large one is listed by its stored `shards`.
+    pub fn of(contents: &Contents, shards: Vec<FileRef>) -> Self {
+        let times = contents.time_order().iter().flat_map(TimeOrder::ranks).collect();
+        let Tree { files, attributes } = if shards.is_empty() { contents.tree.clone() } else { Tree::default() };
+        let places = || files.values().map(|file| contents.places.get(&file.id));
+        let packs = Vec::from_iter(places().flatten().map(|place| place.pack).collect::<BTreeSet<_>>());
+        let numbered = |place: &PackPlace| Some((packs.binary_search(&place.pack).ok()?, place.offset));
+        let places = if packs.is_empty() { Vec::new() } else { places().map(|place| numbered(place?)).collect() };
+        Self { files, attributes, shards, packs, places, times }
+    }
+
+    /// Returns the directory of a body without `shards`.
+    ///
+    /// # Errors
+    /// A place names no pack, or a file or a pack is too large for it.
+    pub fn into_contents(self) -> Result<Contents, InvalidField> {
+        let mut contents = Contents::default();
+        for ((path, file), place) in self.files.iter().zip(self.places) {
+            let Some((at, offset)) = place else { continue };
+            let is_small = !path.starts_with('/') && file.size <= Packing::Fine.max_file_bytes();
+            let pack = self.packs.get(at).filter(|pack| is_small && pack.size <= Packing::Fine.max_pack_bytes());
+            let invalid = || {
+                InvalidField::new("places", format!("`{path}` must have at most 64 KiB, in a pack of at most 320 KiB"))
+            };
+            contents.add_place(file.id, PackPlace { pack: *pack.ok_or_else(invalid)?, offset }, Packing::Fine);
+        }
+        contents.tree = Tree { files: self.files, attributes: self.attributes };
+        contents.set_times(self.times.into_iter());
+        Ok(contents)
+    }
+
     /// # Errors
     /// The fields contradict each other.
     pub fn validate(&self) -> Result<(), InvalidField> {
         if !self.shards.is_empty() && (!self.files.is_empty() || !self.attributes.is_empty()) {
             return Err(InvalidField::new("shards", "must be absent with files or attributes"));
+        }
+        if self.places.len() != if self.packs.is_empty() { 0 } else { self.files.len() } {
+            return Err(InvalidField::new("places", "must have one entry for each file with packs, and none without"));
         }
         if self.times.len() > MAX_TREE_FILES
             || self.shards.is_empty() && ![0, self.files.len()].contains(&self.times.len())

@@ -8,8 +8,11 @@ mod uses;
 
 pub use contents::{Contents, DirectoryBody, MAX_JOB_PATHS, MAX_TREE_FILES, TimeOrder, needs_packs};
 pub use disk::{Disk, Transfer, absent_holders, room_in};
-pub use packs::{MAX_PACKED_BYTES, Pack, PackCutter, PackPlace};
+pub use packs::{FINE_PACKS_LEVEL, Pack, PackCutter, PackPlace, Packing, fine_groups};
 pub use uses::{FileRequest, FileUses, Purpose, Save, SaveKind, Series};
 
 /// With this header, a job says that it needs a file of a checkpoint only until a checkpoint without that file is durable.
 pub const REPLACEABLE_HEADER: &str = "flockwork-replaceable";
+
+/// With this header, a client says that it does not take the id of a packed file for that of a stored one.
+pub const PACKS_HEADER: &str = "flockwork-packs";

@@ -16,7 +16,7 @@ use crate::blob::Blob;
 use crate::file::{Attributes, FileContent, FileRef, MAX_PIECES, PIECE_BYTES, TOP, Tree, check_path};
 use crate::id::ObjectId;
 use crate::spec::InvalidField;
-use crate::stored::{Contents, MAX_JOB_PATHS, MAX_TREE_FILES, PackCutter, PackPlace};
+use crate::stored::{Contents, MAX_JOB_PATHS, MAX_TREE_FILES, PackCutter, PackPlace, Packing};
 
 const SHARD_PREFIX: &str = "/shard/";
 const PARTS_PREFIX: &str = "/parts/";
@@ -58,7 +58,7 @@ fn paths_of(contents: &Contents) -> BTreeSet<&String> {
 
 /// Returns the contents of the shards of a directory.
 pub fn encode(contents: &Contents) -> Vec<Bytes> {
-    let (mut all, mut shard, mut cutter) = (Vec::new(), Shard::default(), PackCutter::default());
+    let (mut all, mut shard, mut cutter) = (Vec::new(), Shard::default(), PackCutter::new(Packing::Coarse));
     let (tree, mut paths) = (&contents.tree, paths_of(contents).into_iter().peekable());
     while let Some(path) = paths.next() {
         if let Some(file) = tree.files.get(path) {
@@ -97,7 +97,7 @@ pub fn decode(bytes: &[u8]) -> Result<Contents, InvalidField> {
             let fits = |pack: &&FileRef| size.saturating_add(offset.into()) <= pack.size.min(PIECE_BYTES as u64);
             let pack =
                 *packs.get(at).filter(fits).ok_or_else(|| invalid(format!("`{path}` must lie within a pack")))?;
-            contents.places.insert(id, PackPlace { pack, offset });
+            contents.add_place(id, PackPlace { pack, offset }, Packing::Coarse);
         }
         contents.tree.add_file(path, FileRef { id, size, executable: false }, mode);
     }
@@ -165,7 +165,7 @@ mod tests {
         for offset in 1..12_000_u32 {
             let file = FileRef { id: ObjectId(offset.into()), size: 1, executable: false };
             contents.tree.add_file(format!("{}/{offset}.png", offset % 12), file, 0o600);
-            contents.places.insert(file.id, PackPlace { pack, offset });
+            contents.add_place(file.id, PackPlace { pack, offset }, Packing::Coarse);
         }
         contents.tree.attributes.links.insert("latest".to_owned(), "1".to_owned());
         contents

@@ -14,6 +14,7 @@ use std::time::Duration;
 use crdts::{CmRDT, CvRDT};
 use serde::{Deserialize, Serialize};
 
+use crate::file::FileRef;
 use crate::id::{Clock, Dot};
 use crate::job::Job;
 use crate::stored::TimeOrder;
@@ -71,6 +72,8 @@ impl Purpose {
 pub struct FileRequest {
     pub purpose: Purpose,
     pub time_order: Option<TimeOrder>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub packs: Vec<FileRef>,
 }
 
 /// The uses of a file. Each field merges by a maximum, so the merge is commutative, associative and idempotent.
@@ -138,6 +141,9 @@ impl Job {
             Purpose::Read(seconds) => self.promise(dot, now + retention.min(Duration::from_secs(seconds.into()))),
         }
         self.kept_until = self.kept_until.max(Some(now + retention));
+        if !request.packs.is_empty() {
+            self.update_later(|later| later.packs.clone_from(&request.packs));
+        }
         if let Some(order) = &request.time_order {
             let after_known = self.later().time_order.as_ref().map_or(0, |(at, _)| at.saturating_add(1));
             self.update_later(|later| later.time_order = Some((after_known.max(now.unix_ms()), order.clone())));
@@ -197,7 +203,7 @@ mod tests {
         for (serial, step) in (1..).zip(steps) {
             let save = Purpose::Save(Save { series: (dot(9, u64::from(*step)), SaveKind::Checkpoint), serial });
             let request =
-                FileRequest { purpose: if *step == UPLOAD { Purpose::Upload } else { save }, time_order: None };
+                FileRequest { purpose: if *step == UPLOAD { Purpose::Upload } else { save }, ..FileRequest::default() };
             match *step {
                 REPLACE => record.end_saves(|_| true),
                 AGREE => record.end_shared_uses(),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -11,6 +11,7 @@ use super::{ClusterFiles, MAX_PARALLEL_PIECES};
 use flockwork_model::blob::Blob;
 use flockwork_model::file::{ATTRIBUTES_FILE, Attributes, FileContent, FileRef, RESULT_FILE, TOP, Tree};
 use flockwork_model::id::ObjectId;
+use flockwork_model::job::Job;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::stored::shards::{self, Assembly};
 use flockwork_model::stored::{Contents, MAX_JOB_PATHS, TimeOrder};
@@ -19,6 +20,9 @@ use flockwork_model::stored::{Contents, MAX_JOB_PATHS, TimeOrder};
 const MAX_RECENT: usize = 8;
 /// A smaller directory is quickly read again, and must not displace a large one from memory.
 const MIN_RECENT_ENTRIES: usize = 32;
+/// How long a directory in memory says which of its packs exist.
+const RECENT_TIME: Duration = Duration::from_secs(10);
+
 /// How long the list of a job's files stays in memory. A million files take some hundred MiB.
 const COMBINED_TIME: Duration = Duration::from_secs(120);
 
@@ -28,8 +32,8 @@ type Combined = (Arc<Contents>, Arc<BTreeSet<String>>);
 /// The lists that were read last. Clients and tasks ask for one file at a time, so reading a list for each would take quadratic time.
 #[derive(Debug, Default)]
 pub(super) struct Recent {
-    /// Newest first, each with the submit for which it was read. An id is a hash, so only the order of times gets out of date.
-    directories: VecDeque<(ObjectId, Option<ObjectId>, Directory)>,
+    /// Newest first, each with the submit for which it was read, and the time. Its order of times and its packs can change.
+    directories: VecDeque<(ObjectId, Option<ObjectId>, Instant, Directory)>,
     shards: VecDeque<(ObjectId, Arc<Contents>)>,
     combined: Option<(Vec<FileRef>, Combined)>,
 }
@@ -71,7 +75,8 @@ impl ClusterFiles {
                 self.store_piece(Blob::new(tree.attributes.encode()?), false).await?,
             );
         }
-        self.store_record(FileContent::Directory(files), None, contents.time_order()).await
+        let packs = self.store_packs(contents).await?;
+        self.store_record(FileContent::Directory(files), None, contents.time_order(), packs).await
     }
 
     /// Checks stored shards, and stores their directory with these further entries.
@@ -91,7 +96,7 @@ impl ClusterFiles {
             self.store_part(list, None).await?;
         }
         entries.extend(directory);
-        self.store_record(FileContent::Directory(entries), None, order).await
+        self.store_record(FileContent::Directory(entries), None, order, Vec::new()).await
     }
 
     /// Returns `None` for a stored file. The order of times is at least as new as `submit`.
@@ -105,22 +110,25 @@ impl ClusterFiles {
             .lock()
             .directories
             .iter()
-            .find(|(id, of, _)| *id == file.id && (submit.is_none() || *of == submit))
+            .find(|(id, of, read_at, _)| {
+                *id == file.id && read_at.elapsed() < RECENT_TIME && (submit.is_none() || *of == submit)
+            })
             .cloned();
-        let (_, submit, directory) = match known {
+        let (_, submit, read_at, directory) = match known {
             Some(known) => known,
             None => {
                 let record = self.record(file).await?.0;
                 let Some(FileContent::Directory(files)) = record.submission.file.as_deref().cloned() else {
                     return Ok(None);
                 };
-                (file.id, submit, self.read_directory(files, record.later().time_order.clone().unzip().1).await?)
+                let directory = self.read_directory(files, &record).await?;
+                (file.id, submit, Instant::now(), directory)
             }
         };
         if directory.has_entries(MIN_RECENT_ENTRIES) {
             let recent = &mut self.recent.lock().directories;
-            recent.retain(|(id, of, _)| (*id, *of) != (file.id, submit));
-            recent.push_front((file.id, submit, directory.clone()));
+            recent.retain(|(id, of, ..)| (*id, *of) != (file.id, submit));
+            recent.push_front((file.id, submit, read_at, directory.clone()));
             recent.truncate(MAX_RECENT);
         }
         Ok(Some(directory))
@@ -129,8 +137,9 @@ impl ClusterFiles {
     async fn read_directory(
         &self,
         mut files: BTreeMap<String, FileRef>,
-        order: Option<TimeOrder>,
+        record: &Job,
     ) -> Result<Directory, RequestError> {
+        let order = record.later().time_order.clone().unzip().1;
         if files.keys().any(|key| shards::is_key(key)) {
             return Ok(Directory::Sharded(Arc::new(files), order));
         }
@@ -139,6 +148,7 @@ impl ClusterFiles {
             None => Attributes::default(),
         };
         let mut contents = Contents::from(Tree { files, attributes });
+        contents.places = self.places_in(record).await;
         contents.set_times(order.iter().flat_map(TimeOrder::ranks));
         Ok(Directory::Listed(Arc::new(contents)))
     }
@@ -229,7 +239,11 @@ impl ClusterFiles {
     /// # Errors
     /// There is no such file, its attributes are invalid, or no node that has it can be reached.
     pub async fn tree(&self, directory: FileRef) -> Result<Option<Arc<Tree>>, RequestError> {
-        Ok(self.contents(directory).await?.map(|contents| Arc::new(Arc::unwrap_or_clone(contents).tree)))
+        let Some(contents) = self.contents(directory).await? else { return Ok(None) };
+        if !contents.has_coarse_packs {
+            self.unpack(&contents).await?;
+        }
+        Ok(Some(Arc::new(Arc::unwrap_or_clone(contents).tree)))
     }
 
     /// Lays stored directories over each other, the oldest first. Also returns the files that a later one has replaced.

@@ -40,6 +40,7 @@ struct Question {
 
 /// The next step for a job that waits.
 #[derive(Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "it is only returned, and never stored")]
 pub enum DependencyStep {
     /// All dependencies hold.
     Start,

@@ -1,5 +1,8 @@
 //! Tests directories that are too large for one record, and what all directories keep of times and identities.
 
+use reqwest::Method;
+use serde_json::json;
+
 use super::Desk;
 use crate::cluster::Cluster;
 
@@ -73,4 +76,60 @@ async fn equal_files_of_data_are_two_files() {
     let cluster = Cluster::of(1).await;
     let script = "mkdir d; echo 0 | tee d/a > d/b; flockwork run --data d -- stat -c %i d/a d/b | uniq | wc -l";
     assert_eq!(Desk::at(&cluster).shell(script).await.success(), "2\n");
+}
+
+/// Makes 1,000 files of about 1 KiB, two equal ones, an empty one and a large one.
+const MAKE_MEDIUM: &str =
+    "mkdir set; seq 200000 | split -l 200 -a 3 -d - set/; cp set/007 set/copy; touch set/empty; seq 90000 > set/large";
+
+#[tokio::test]
+async fn medium_directory_is_packed_under_its_plain_id() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let script = format!(
+        r#"{MAKE_MEDIUM}; flockwork submit --wait --project --out set -- sed -i 1d set/041 > ../job
+        flockwork job last -o json | grep -q $(flockwork submit --dry-run --project -- true | grep -Eo '[0-9a-f]{{32}}')
+        flockwork fetch last --to ../back > /dev/null; sed -i 1d set/041; diff -r set ../back/set
+        flockwork run --files-from a=last --data set -- diff -r set/ a/set
+        flockwork submit --wait --array 500-501 --in 'set/{{}}' -- test -s 'set/{{}}' >&2; cat ../job"#
+    );
+    let job = desk.shell(&script).await.success();
+    let again = desk.shell("echo new > set/500; flockwork submit --hold --project -- true").await.err;
+    assert!(again.contains("KiB: the pack of set/") && again.matches("the pack of").count() <= 2, "{again}");
+
+    // A released program uses the ids in the list.
+    let content = desk.shell("cat set/041").await.success().into_bytes();
+    let by_id = format!("/v1/files/{}", &blake3::hash(&content).to_hex()[..32]);
+    assert_eq!(super::read(&cluster, 0, &by_id).await.0, 404);
+    let (_, list) = super::read(&cluster, 0, &format!("/v1/jobs/{}/files", job.trim())).await;
+    assert!(!String::from_utf8(list).unwrap().contains("place"));
+    assert_eq!(super::read(&cluster, 0, &by_id).await, (200, content));
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn packed_directory_passes_a_changed_retry_and_an_export() {
+    crate::harness::admission::admit(2);
+    let (old, new) = (Cluster::of(1).await, Cluster::of(1).await);
+    let script = format!(
+        "{MAKE_MEDIUM}; flockwork submit --wait --project --out set -- true >&2
+        echo new > set/500; flockwork retry --wait --in set/500 last >&2
+        job=$(flockwork submit --hold --in set --files-from a=last -- diff -r set a/set); flockwork export ../backup >&2
+        export FLOCKWORK_ADDR={}; flockwork import ../backup >&2; flockwork resume $job >&2; flockwork wait $job",
+        new.node(0).http_addr()
+    );
+    assert!(Desk::at(&old).shell(&script).await.success().contains("succeeded"));
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn pack_with_another_content_is_refused() {
+    let cluster = Cluster::of(1).await;
+    Desk::at(&cluster).shell("printf abcd > pack; flockwork submit --in pack -- true").await.success();
+    let file = |content: &str| json!({"id": &blake3::hash(content.as_bytes()).to_hex()[..32], "size": content.len()});
+    for (place, status) in [([0, 2], 201), ([0, 1], 422), ([1, 2], 422)] {
+        let body = json!({"files": {"a": file("cd")}, "packs": [file("abcd")], "places": [place]});
+        let request = cluster.request(0, Method::POST, "/v1/directories").header("Content-Type", "application/json");
+        assert_eq!(request.body(body.to_string()).send().await.unwrap().status(), status, "{place:?}");
+    }
 }

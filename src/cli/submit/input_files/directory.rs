@@ -17,7 +17,7 @@ use flockwork_model::features::STORAGE_LEVEL;
 use flockwork_model::file::{Attributes, DIRECTORY_MODE, FileContent, FileRef, MAX_DIRECTORY_FILES, TOP, Tree, listed};
 use flockwork_model::spec::InvalidField;
 use flockwork_model::stored::shards::{self, Assembly};
-use flockwork_model::stored::{Contents, DirectoryBody, TimeOrder, needs_packs};
+use flockwork_model::stored::{Contents, DirectoryBody, FINE_PACKS_LEVEL, Packing};
 
 /// How long a node may take to check the list of a large directory.
 const LARGE_LIST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -27,13 +27,10 @@ pub(super) async fn store_files(
     client: Option<&Client>,
     listings: &[&Listing],
 ) -> Result<Vec<(Contents, BTreeMap<String, u64>)>, Failure> {
-    if let Some(client) = client.filter(|_| listings.iter().any(|listing| needs_packs(listing.files.keys()))) {
-        require_shards(client).await?;
-    }
-    let numbered = listings
-        .iter()
-        .enumerate()
-        .flat_map(|(at, listing)| Source::all_of(&listing.files).into_iter().map(move |it| (at, it)));
+    let allows_fine_packs = check_packs(client, listings).await?;
+    let numbered = listings.iter().enumerate().flat_map(|(at, listing)| {
+        Source::all_of(&listing.files, allows_fine_packs).into_iter().map(move |it| (at, it))
+    });
     let (positions, sources): (Vec<usize>, Vec<Source<'_>>) = numbered.unzip();
     let mut stored = vec![(Contents::default(), BTreeMap::new()); listings.len()];
     for ((at, source), uploaded) in positions.into_iter().zip(&sources).zip(upload(client, &sources).await?) {
@@ -49,21 +46,27 @@ pub(super) async fn store_files(
     Ok(stored)
 }
 
-async fn require_shards(client: &Client) -> Result<(), Failure> {
+/// Returns whether all nodes read fine packs.
+///
+/// # Errors
+/// A directory needs shards, and a node is too old for them.
+async fn check_packs(client: Option<&Client>, listings: &[&Listing]) -> Result<bool, Failure> {
+    let packings: Vec<Packing> =
+        listings.iter().filter_map(|listing| Packing::of(listing.files.keys(), true)).collect();
+    let Some(client) = client.filter(|_| !packings.is_empty()) else { return Ok(false) };
     let nodes = client.read::<NodeList>(&Request::get("/v1/nodes")).await?.nodes;
-    let old =
-        nodes.iter().find(|it| it["state"] != "left" && it["feature_level"].as_u64() < Some(STORAGE_LEVEL.into()));
-    old.and_then(|node| node["name"].as_str()).map_or(Ok(()), |name| {
-        Err(Failure::usage(format!("node {name} is too old for directories of more than {MAX_DIRECTORY_FILES} files"))
-            .with_hint("upgrade it first, or send an archive"))
-    })
-}
-
-/// Returns the request for a directory. A large one is listed by its stored `shards`.
-pub(crate) fn body_of(contents: &Contents, shards: Vec<FileRef>) -> DirectoryBody {
-    let times = contents.time_order().iter().flat_map(TimeOrder::ranks).collect();
-    let Tree { files, attributes } = if shards.is_empty() { contents.tree.clone() } else { Tree::default() };
-    DirectoryBody { files, attributes, shards, times }
+    let node_below = |level: u16| {
+        nodes.iter().find(|node| node["state"] != "left" && node["feature_level"].as_u64() < Some(level.into()))
+    };
+    if let Some(name) = node_below(STORAGE_LEVEL).and_then(|node| node["name"].as_str())
+        && packings.contains(&Packing::Coarse)
+    {
+        return Err(Failure::usage(format!(
+            "node {name} is too old for directories of more than {MAX_DIRECTORY_FILES} files"
+        ))
+        .with_hint("upgrade it first, or send an archive"));
+    }
+    Ok(node_below(FINE_PACKS_LEVEL).is_none())
 }
 
 /// Stores a directory. Older nodes get no times, and those of version 0.2.0 only the files, with a warning. These nodes
@@ -84,13 +87,16 @@ pub(super) async fn send_tree(
         |body: &DirectoryBody| Request::post("/v1/directories", RetrySafety::Freely).json(&serde_json::json!(body));
     if !shards.is_empty() {
         let stored = upload(Some(client), &shards.into_iter().map(Source::Shard).collect::<Vec<_>>()).await?;
-        let request = request(&body_of(&contents, stored.iter().map(|shard| shard.file).collect()));
+        let request = request(&DirectoryBody::of(&contents, stored.iter().map(|shard| shard.file).collect()));
         return with_spinner("storing the list of files", client.read(&request.answer_within(LARGE_LIST_TIMEOUT)))
             .await;
     }
-    let mut body = body_of(&contents, Vec::new());
+    let mut body = DirectoryBody::of(&contents, Vec::new());
     let stored = loop {
-        match client.read(&request(&body)).await {
+        // The node reads all packs.
+        let request =
+            if body.packs.is_empty() { request(&body) } else { request(&body).answer_within(LARGE_LIST_TIMEOUT) };
+        match with_spinner("storing the list of files", client.read(&request)).await {
             Err(failure) if !matches!(failure.kind, Kind::Refused | Kind::Usage) => return Err(failure),
             Err(_) if !body.times.is_empty() => body.times.clear(),
             // If the files alone are accepted, the attributes were the cause.

@@ -31,7 +31,6 @@ use super::job_options::check;
 use crate::client::Client;
 use crate::output::error::Failure;
 use crate::output::render::note;
-pub(crate) use directory::body_of;
 pub(crate) use places::Task;
 use places::{Place, has_placeholder, path_below, places_of};
 pub(crate) use project::{PROJECT, Project, StoredProject, TakenOut};

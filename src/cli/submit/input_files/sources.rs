@@ -11,7 +11,7 @@ use indicatif::ProgressBar;
 
 use flockwork_model::blob::Blob;
 use flockwork_model::file::{FileContent, FileRef, PIECE_BYTES};
-use flockwork_model::stored::{Contents, MAX_PACKED_BYTES, Pack, PackCutter, PackPlace, needs_packs};
+use flockwork_model::stored::{Contents, Pack, PackCutter, PackPlace, Packing};
 
 /// A local file that will be sent.
 #[derive(Debug)]
@@ -56,7 +56,7 @@ type Named<'a> = (&'a String, &'a LocalFile);
 #[derive(Debug)]
 pub(crate) enum Source<'a> {
     File(Named<'a>),
-    Pack(Vec<Named<'a>>),
+    Pack(Vec<Named<'a>>, Packing),
     Shard(Bytes),
 }
 
@@ -64,27 +64,29 @@ pub(crate) enum Source<'a> {
 pub(crate) type Packed = Vec<(FileRef, u32)>;
 
 impl<'a> Source<'a> {
-    pub(crate) fn all_of(files: &'a BTreeMap<String, LocalFile>) -> Vec<Self> {
-        let (mut all, mut pack, mut cutter, packs) =
-            (Vec::new(), Vec::new(), PackCutter::default(), needs_packs(files.keys()));
+    pub(crate) fn all_of(files: &'a BTreeMap<String, LocalFile>, allows_fine_packs: bool) -> Vec<Self> {
+        let Some(packing) = Packing::of(files.keys(), allows_fine_packs) else {
+            return files.iter().map(Self::File).collect();
+        };
+        let (mut all, mut pack, mut cutter) = (Vec::new(), Vec::new(), PackCutter::new(packing));
         for (name, file) in files {
-            if !packs || file.size > MAX_PACKED_BYTES || file.is_pipe {
+            if file.size > packing.max_file_bytes() || file.is_pipe {
                 all.push(Self::File((name, file)));
                 continue;
             }
             pack.push((name, file));
             if cutter.ends_with(name, file.size) {
-                all.push(Self::Pack(std::mem::take(&mut pack)));
+                all.push(Self::Pack(std::mem::take(&mut pack), packing));
             }
         }
-        all.extend((!pack.is_empty()).then_some(Self::Pack(pack)));
+        all.extend((!pack.is_empty()).then_some(Self::Pack(pack, packing)));
         all
     }
 
     pub(crate) fn files(&self) -> &[Named<'a>] {
         match self {
             Self::File(file) => std::slice::from_ref(file),
-            Self::Pack(files) => files,
+            Self::Pack(files, _) => files,
             Self::Shard(_) => &[],
         }
     }
@@ -101,7 +103,7 @@ impl<'a> Source<'a> {
     pub(crate) fn read(&self, offset: u64, size: u64) -> io::Result<Vec<u8>> {
         match self {
             Self::File((_, file)) => file.read_at(offset, size),
-            Self::Pack(files) => {
+            Self::Pack(files, _) => {
                 Ok(files.iter().map(|(_, file)| file.read_at(0, file.size)).collect::<io::Result<Vec<_>>>()?.concat())
             }
             Self::Shard(bytes) => Ok(bytes.to_vec()),
@@ -110,7 +112,7 @@ impl<'a> Source<'a> {
 
     /// Reads a pack or a shard.
     pub(crate) fn read_whole(&self) -> io::Result<(Vec<u8>, Packed)> {
-        let Self::Pack(files) = self else { return Ok((self.read(0, self.size())?, Vec::new())) };
+        let Self::Pack(files, _) = self else { return Ok((self.read(0, self.size())?, Vec::new())) };
         let mut pack = Pack::default();
         let add = |(_, file): &Named<'_>| match file.read_at(0, file.size + 1)? {
             content if content.len() as u64 == file.size => Ok(pack.add(content)),
@@ -133,10 +135,10 @@ impl<'a> Source<'a> {
     /// Adds the files to a directory, after this content was stored.
     pub(crate) fn add_to(&self, contents: &mut Contents, stored: FileRef, packed: &Packed) {
         for (at, (name, local)) in self.files().iter().enumerate() {
-            let file = packed.get(at).map_or(stored, |(file, offset)| {
-                contents.places.entry(file.id).or_insert(PackPlace { pack: stored, offset: *offset });
-                *file
-            });
+            let (file, offset) = packed.get(at).copied().unwrap_or((stored, 0));
+            if let Self::Pack(_, packing) = self {
+                contents.add_place(file.id, PackPlace { pack: stored, offset }, *packing);
+            }
             contents.tree.add_file((*name).clone(), file, local.mode);
             contents.times.insert((*name).clone(), local.modified);
         }

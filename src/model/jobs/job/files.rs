@@ -38,6 +38,7 @@ impl Job {
         let unmerged =
             self.attempts.values().filter(|attempt| attempt.is_live()).flat_map(|attempt| attempt.followers());
         parts
+            .chain(self.later().packs.iter().copied())
             .chain(inputs)
             .chain(resumed)
             .chain(checkpoint.map(|stored| stored.content))

@@ -185,9 +185,9 @@ impl Retention {
             heavy_bytes.map(|bytes| now.moment + Duration::from_secs_f64(bytes / HEAVY_BYTES_PER_SECOND));
         let record =
             base.replica.records().get(file).filter(|held| held.summary.names_files()).map(|held| held.record());
-        let content = record.as_ref().and_then(|record| record.submission.file.as_deref());
-        if let Some(content) = content.filter(|content| !(is_part && matches!(content, FileContent::Directory(_)))) {
-            self.keep_files(base, now, content.parts().map(|part| part.id).collect(), until, true);
+        let is_directory = |record: &Job| matches!(record.submission.file.as_deref(), Some(FileContent::Directory(_)));
+        if let Some(record) = record.filter(|record| !(is_part && is_directory(record))) {
+            self.keep_files(base, now, record.files().map(|part| part.id).collect(), until, true);
         }
         if base.replica.has_file(file) {
             base.replica.write(&base.cluster, now, file, |record, dot| record.keep_until(dot, until));
