@@ -141,6 +141,19 @@ impl World {
         }
     }
 
+    /// Gives each node the infos of all others at once. So a large cluster forms with few changes of its ring.
+    pub fn share_gossip(&mut self) {
+        let own = self
+            .nodes
+            .iter()
+            .filter_map(|node| Some((node.id, node.process.as_ref()?.gossip.known.get(&node.id)?.0.clone())));
+        let all = Vec::from_iter(own.collect::<BTreeMap<_, _>>());
+        for node in self.up() {
+            self.receive_gossip(self.local_now(node), node, node, &all, false);
+            self.pump(node);
+        }
+    }
+
     pub fn gossip_tick(&mut self, node: usize) {
         let (me, now) = (self.nodes[node].id, self.now);
         let Some(process) = self.nodes[node].process.as_mut() else {
@@ -169,6 +182,9 @@ impl World {
     }
 
     fn decide<T>(&mut self, node: usize, event: fn(&mut Spreading, &Others) -> T) -> Option<T> {
+        if self.network.mutes_gossip {
+            return None;
+        }
         let others = self.others_in_gossip(node);
         Some(event(&mut self.nodes[node].process.as_mut()?.gossip.spreading, &others))
     }
@@ -180,7 +196,7 @@ impl World {
 
     /// Begins comparisons of all gossip.
     pub fn compare_with(&mut self, node: usize, others: &[NodeId]) {
-        if let Some(process) = self.process(node).filter(|_| !others.is_empty()) {
+        if let Some(process) = self.process(node).filter(|_| !others.is_empty() && !self.network.mutes_gossip) {
             self.send_gossip(node, others, process.gossip.all(self.now), true);
         }
     }
@@ -238,10 +254,16 @@ impl World {
         }
         let Merged { changed, news, newer_here } = process.gossip.merge(at, me, known);
         if !changed.is_empty() {
-            process.peer.handle_node_infos(now, changed);
-            let reports =
-                process.gossip.known.iter().map(|(node, (known, _))| (*node, SyncReport::clone(&known.report)));
-            process.peer.handle_sync_reports(reports.collect());
+            let reports = process
+                .gossip
+                .known
+                .iter()
+                .map(|(node, (known, _))| (*node, SyncReport::clone(&known.report)))
+                .collect();
+            self.call(node, |peer| {
+                peer.handle_node_infos(now, changed);
+                peer.handle_sync_reports(reports);
+            });
             if news.is_empty() {
                 self.compare(node, Spreading::handle_change);
             } else {

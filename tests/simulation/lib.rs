@@ -19,6 +19,7 @@ pub mod hooks;
 pub mod lasting_faults;
 pub mod network;
 pub mod pods;
+pub mod processors;
 pub mod queues;
 pub mod relays;
 pub mod restarts;

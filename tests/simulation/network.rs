@@ -29,6 +29,8 @@ pub struct Network {
     pub relays: Relays,
     /// Whether no relay opens, as if all hubs were at their limit.
     pub refuses_relays: bool,
+    /// Whether gossip spreads only by [`World::share_gossip`].
+    pub mutes_gossip: bool,
     /// Percentage of packets that are lost. `duplicates` is the percentage that arrives twice.
     pub loss: f64,
     pub duplicates: f64,
@@ -50,6 +52,7 @@ impl Default for Network {
             without_connections: BTreeSet::new(),
             relays: Relays::default(),
             refuses_relays: false,
+            mutes_gossip: false,
             loss: 0.0,
             duplicates: 0.0,
             stragglers: 0.0,

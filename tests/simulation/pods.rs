@@ -208,7 +208,9 @@ impl World {
         );
         self.check("an attempt has one pod", is_first, text);
         self.check("a stopped attempt does not start", !is_stopped, text);
-        self.check_claim_is_safe(node, job, claim);
+        if !self.options.is_benchmark {
+            self.check_claim_is_safe(node, job, claim);
+        }
         self.check_not_sealed(node, job, claim, &submission);
         self.check_array_has_not_ended(node, &submission);
         self.check_steps_are_stored(node, &submission);
@@ -243,10 +245,12 @@ impl World {
         let run_of = Run { job, claim, number, node, slots, started, ended, depth, first_depth, rank, serial: 0, plan };
         self.ledger.runs.push(run_of);
         self.ledger.live.insert((key, node), run);
-        let (taken, has) = (self.ledger.slots_taken(node), self.nodes[node].slots);
-        self.check("no node uses more slots than it has", taken <= has, || {
-            format!("n{node} uses {taken} slots for its pods, but has only {has}")
-        });
+        if !self.options.is_benchmark {
+            let (taken, has) = (self.ledger.slots_taken(node), self.nodes[node].slots);
+            self.check("no node uses more slots than it has", taken <= has, || {
+                format!("n{node} uses {taken} slots for its pods, but has only {has}")
+            });
+        }
         let takes = self.rng.ms(1.0, 20.0);
         self.schedule(takes, SimEvent::PodStarts { node, process, run });
     }
@@ -326,13 +330,11 @@ impl World {
         self.note(node, || format!("pod: {} attempt {number} runs", short(job.0)));
         self.ledger.runs[run].started = Some(self.now);
         let key = AttemptKey { job, claim };
-        let beside: Vec<usize> = self
-            .ledger
-            .live
-            .range(..)
-            .filter(|((other, _), _)| other.job == job && *other != key)
-            .map(|(_, run)| *run)
-            .collect();
+        let is_of_job = |((other, _), _): &(&(AttemptKey, usize), &usize)| other.job == job;
+        let first =
+            self.ledger.live.range(..(key, 0)).rev().take_while(is_of_job).last().map_or((key, 0), |(at, _)| *at);
+        let of_job = self.ledger.live.range(first..).take_while(is_of_job);
+        let beside: Vec<usize> = of_job.filter(|((other, _), _)| *other != key).map(|(_, run)| *run).collect();
         let beside: Vec<usize> =
             beside.into_iter().filter(|other| self.ledger.runs[*other].started.is_some()).collect();
         self.ledger.overlaps.extend(beside.iter().map(|other| (*other, run)));

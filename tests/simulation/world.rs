@@ -45,6 +45,7 @@ use crate::clients::{ClientRequest, Clients};
 use crate::disk::{Disk, Write};
 use crate::network::{Network, Packet, describe};
 use crate::pods::Ledger;
+use crate::processors::Processors;
 use crate::rounds::Rounds;
 use crate::running_work::RunningWork;
 use crate::saved_work::SavedWork;
@@ -126,6 +127,8 @@ pub struct Options {
     pub planted: Option<Bug>,
     /// Whether nodes gossip and probe only every few seconds, so that days pass quickly. This is for runs without faults.
     pub is_leisurely: bool,
+    /// Whether nodes have the default timings, and the checkers that read all nodes or pods are off.
+    pub is_benchmark: bool,
 }
 
 impl Options {
@@ -145,6 +148,7 @@ impl Options {
             start_offset: Duration::ZERO,
             planted: None,
             is_leisurely: false,
+            is_benchmark: false,
         }
     }
 
@@ -153,7 +157,7 @@ impl Options {
         if self.is_leisurely {
             Timing { gossip_interval, probe_interval, compare_interval, ..Timing::of(Profile::Wan) }
         } else {
-            Timing::of(Profile::Local)
+            Timing::of(if self.is_benchmark { Profile::Lan } else { Profile::Local })
         }
     }
 
@@ -311,6 +315,10 @@ pub enum SimEvent {
         process: u64,
     },
     Restart(Order),
+    /// The [processor](Processors) of a node is free again.
+    TurnEnds {
+        node: usize,
+    },
     /// The clients send their next request.
     ClientStep,
     /// A client repeats a submit that was not acknowledged.
@@ -442,6 +450,9 @@ pub struct World {
     pub trace: Trace,
     /// The packets of each kind, and the commits. They are counted only while this is set.
     pub counts: Option<BTreeMap<String, u64>>,
+    /// Without them, computing takes no time.
+    pub processors: Option<Processors>,
+    places: BTreeMap<NodeId, usize>,
     queue: Queue,
     next_process: u64,
     next_request: u64,
@@ -479,6 +490,8 @@ impl World {
             trace: Trace::Off,
             queue: Queue::default(),
             counts: None,
+            processors: None,
+            places: BTreeMap::new(),
             next_process: 1,
             next_request: 1,
             steps: 0,
@@ -497,7 +510,7 @@ impl World {
         let around_zero = |rng: &mut SimRng, most: i64| rng.number(0..(2 * most as u64 + 1)) as i64 - most;
         let node = Node {
             id: NodeId(self.rng.bits() as u32),
-            addr: SocketAddr::from(([10, 0, 0, at as u8 + 1], 7_000)),
+            addr: SocketAddr::from(([10, 0, (at / 250) as u8, (at % 250) as u8 + 1], 7_000)),
             disk: Disk::default(),
             process: None,
             powered_off: false,
@@ -512,13 +525,14 @@ impl World {
             skew_ms: around_zero(&mut self.rng, skew),
             has_seeds: at > 0,
         };
+        self.places.insert(node.id, at);
         self.nodes.push(node);
         at
     }
 
     /// The index of a node's machine.
     pub fn place_of(&self, id: NodeId) -> Option<usize> {
-        self.nodes.iter().position(|node| node.id == id)
+        self.places.get(&id).copied()
     }
 
     /// Both clocks of `node` at this instant.
@@ -575,18 +589,22 @@ impl World {
 
     /// Runs all events of the next `duration`.
     pub fn run_for(&mut self, duration: Duration) {
-        let until = self.now + duration;
         self.note_real_state();
         self.note_nodes_without_majority();
+        self.run_unchecked_for(duration);
+        self.note_nodes_without_majority();
+        self.check_overdue_requests();
+        self.check_lost_attempts();
+    }
+
+    pub fn run_unchecked_for(&mut self, duration: Duration) {
+        let until = self.now + duration;
         while let Some((at, what)) = self.queue.pop(until) {
             self.now = at;
             self.steps += 1;
             self.process_event(what);
         }
         self.now = until;
-        self.note_nodes_without_majority();
-        self.check_overdue_requests();
-        self.check_lost_attempts();
     }
 
     /// Runs events until `done` returns true, for at most `limit`. Returns the last result of `done`.
@@ -647,6 +665,7 @@ impl World {
                 }
                 return;
             }
+            SimEvent::TurnEnds { node } => return self.take_turn(*node),
             SimEvent::ClientStep => return self.client_step(),
             SimEvent::RepeatSubmit { key } => {
                 let key = key.clone();
@@ -663,12 +682,15 @@ impl World {
             up.stalled.push(what);
             return;
         }
+        if self.processors.is_some() {
+            return self.queue_input(node, what);
+        }
         self.deliver(node, what);
         self.pump(node);
     }
 
     /// Passes an event to the Peer of `node`.
-    fn deliver(&mut self, node: usize, what: SimEvent) {
+    pub(crate) fn deliver(&mut self, node: usize, what: SimEvent) {
         let now = self.local_now(node);
         match what {
             SimEvent::Arrival { from, packet, .. } => self.receive(now, node, from, packet),
@@ -693,10 +715,13 @@ impl World {
                         process.last_call.1 < MAX_TIMEOUTS_AT_ONCE,
                         "the Peer of n{node} asks for more than {MAX_TIMEOUTS_AT_ONCE} timeouts at {now:?}"
                     );
-                    process.peer.handle_timeout(now);
+                    self.call(node, |peer| peer.handle_timeout(now));
                 }
             }
             SimEvent::GossipTick { .. } => {
+                if self.options.is_benchmark {
+                    return self.gossip_tick(node);
+                }
                 self.compare_clocks(node);
                 self.report_relays(node);
                 self.gossip_tick(node);
@@ -724,27 +749,30 @@ impl World {
             | SimEvent::Exit { .. }
             | SimEvent::ClientStep
             | SimEvent::Restart(_)
+            | SimEvent::TurnEnds { .. }
             | SimEvent::RepeatSubmit { .. } => unreachable!("`process_event` handles these events"),
         }
     }
 
     /// Calls the Peer of `node`, if the node is up.
     pub fn call(&mut self, node: usize, with: impl FnOnce(&mut Peer)) {
-        if let Some(process) = self.nodes[node].process.as_mut() {
-            with(&mut process.peer);
-        }
+        self.compute(node, with);
+    }
+
+    fn compute<T>(&mut self, node: usize, with: impl FnOnce(&mut Peer) -> T) -> Option<T> {
+        let peer = &mut self.nodes[node].process.as_mut()?.peer;
+        Some(match &mut self.processors {
+            Some(processors) => processors.measure(node, || with(peer)),
+            None => with(peer),
+        })
     }
 
     /// Carries out all effects that the Peer of `node` returns now, and schedules its next timeout.
     pub fn pump(&mut self, node: usize) {
         let now = self.local_now(node);
         for polled in 0.. {
-            let Some(process) = self.nodes[node].process.as_mut() else {
-                return;
-            };
-            let Some(effect) = process.peer.poll_effect(now) else {
-                break;
-            };
+            let Some(effect) = self.compute(node, |peer| peer.poll_effect(now)) else { return };
+            let Some(effect) = effect else { break };
             assert!(
                 polled < MAX_EFFECTS_AT_ONCE,
                 "the Peer of n{node} returns more than {MAX_EFFECTS_AT_ONCE} effects at one instant"
@@ -756,7 +784,7 @@ impl World {
         let Some(process) = self.nodes[node].process.as_ref() else {
             return;
         };
-        let (number, due) = (process.number, process.peer.poll_timeout());
+        let (number, due) = (process.number, self.compute(node, |peer| peer.poll_timeout()).flatten());
         if let Some(moment) = due {
             let at = self.world_time(node, moment);
             let process = self.nodes[node].process.as_mut().expect("it was found above");
