@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import unicodedata
 import warnings
 from pathlib import Path
+
+LIST_IGNORED = "ls-files -z --others --ignored --exclude-standard"
 
 
 def ignored_below(directory: Path) -> set[Path] | None:
@@ -15,14 +18,21 @@ def ignored_below(directory: Path) -> set[Path] | None:
     try:
         if not os.path.exists(directory / ".git") and _git(directory, "check-ignore -q .").returncode == 0:
             return None
-        listed = _git(directory, "ls-files -z --others --ignored --exclude-standard --directory")
+        answers = [_git(directory, f"{LIST_IGNORED} --directory")]
+        # Before 2.32, `--directory` does not look into untracked directories.
+        if [int(number) for number in re.findall(rb"\d+", _git(directory, "version").stdout)] < [2, 32]:
+            answers.append(_git(directory, LIST_IGNORED))
     except (FileNotFoundError, PermissionError):
         return None
-    if listed.returncode != 0:
-        why = listed.stderr.decode(errors="replace").partition("\n")[0]
+    if failed := [answer for answer in answers if answer.returncode != 0]:
+        why = failed[0].stderr.decode(errors="replace").partition("\n")[0]
         warnings.warn(f"Git cannot list {directory}, so only the patterns in .gitignore count: {why}", stacklevel=1)
         return None
-    paths = {spelling_of(directory / os.fsdecode(name)) for name in listed.stdout.split(b"\0") if name}
+    return {path for answer in answers for path in _paths_in(answer.stdout, directory)}
+
+
+def _paths_in(listed: bytes, directory: Path) -> set[Path]:
+    paths = {spelling_of(directory / os.fsdecode(name)) for name in listed.split(b"\0") if name}
     # Git also names a directory in which it ignores each file. `.flockworkignore` may bring back one of these.
     return paths - {parent for path in paths for parent in path.parents}
 

@@ -4,6 +4,7 @@ import json
 import os
 import random
 import re
+import shutil
 import subprocess
 import warnings
 from pathlib import Path
@@ -232,6 +233,24 @@ def test_rules_of_flockwork_bring_back_what_git_ignores(client: Client, tmp_path
     git(create(root, {"build/.gitkeep": ""}), "add", "-f", "build/.gitkeep")
     assert set(Project(root).files) == {*rules, "models/a.bin", "build/run", "build/.gitkeep"}
     assert client.store_project(root) == project_of_program(root)
+
+
+OLD_GIT = """#!/bin/sh
+case "$*" in
+*version) echo git version 2.31.0 ;;
+*--ignored*--directory*) ;;
+*) exec {} "$@" ;;
+esac
+"""
+
+
+def test_old_git_keeps_the_ignored_files_of_a_new_directory(tmp_path: Path, monkeypatch) -> None:
+    files = dict.fromkeys(["new/train.py", "new/secret", "new/build/a", "new/mine"], "")
+    git(root := create(tmp_path / "project", files | {".gitignore": "secret\nbuild/\n"}), "init")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(create(tmp_path / "config", {"git/ignore": "mine"})))
+    (create(tmp_path / "bin", {"git": OLD_GIT.format(shutil.which("git"))}) / "git").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=":")
+    assert set(Project(root).files) == {".gitignore", "new/train.py"}
 
 
 def test_member_of_a_workspace_gets_advice(tmp_path: Path) -> None:
