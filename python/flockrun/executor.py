@@ -35,11 +35,12 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from . import pickles
 from .background import event_loop, run
+from .earlier_jobs import EarlierJobs
 from .errors import FlockworkError, JobFailed, VersionMismatch
 from .journal import MAGIC, Journal, Summary
-from .launch import UV_FAILED, Launcher, Reuse, other_inputs
+from .launch import UV_FAILED, Launcher, Reuse, Setup, other_inputs
 from .notebook import ProgressBar, in_notebook
-from .script import CallPickler, sent_classes, with_globals_of
+from .script import CallPickler, sent_classes
 from .types import SpecArgs
 from .worker import PYTHON_VERSION
 
@@ -70,6 +71,7 @@ class Call:
 
     name: str
     pickled: pickles.Pickled
+    setup: Setup
     future: Future[Any] = field(default_factory=Future)
     needs_own_job: bool = False
 
@@ -142,16 +144,15 @@ class Executor(StandardExecutor):
         if "nodes" in spec:
             raise TypeError("nodes is for commands, and a call runs on one node: use Client.submit")
         self._client = (client or Client())._async
-        initargs = tuple(initargs)
-        is_of_script = getattr(initializer, "__module__", None) == "__main__"
-        self._initializer_of_script = (initializer, initargs) if initializer and is_of_script else None
+        self._earlier_jobs = EarlierJobs(self._client)
         self._launcher = Launcher(
             self._client,
             spec,
             python=python,
             project=project,
             keep_warm=keep_warm,
-            initializer=None if initializer is None else pickles.dump((initializer, initargs, {}), CallPickler),
+            initializer=initializer,
+            initargs=tuple(initargs),
             max_calls=max_tasks_per_child,
             reuse=self._reuse,
         )
@@ -171,6 +172,7 @@ class Executor(StandardExecutor):
         self._slots, self._slots_read_at = 0, -math.inf
         self._has_old_workers = False
         self._has_warned_of_files = False
+        self._ignored_globals: set[str] = set()
         self._broken: Exception | None = None
         self._lock = threading.Lock()  # so that no call is added after the shutdown
         self._is_shut_down = False
@@ -178,15 +180,13 @@ class Executor(StandardExecutor):
         self._dispatcher: Future[None] | None = None
 
     def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
-        call = Call(getattr(fn, "__name__", type(fn).__name__), pickles.dump((fn, args, kwargs), self._pickler_type))
+        pickled = pickles.dump((fn, args, kwargs), self._pickler_type)
         with self._lock:
             if self._broken is not None:
                 raise self._broken.with_traceback(None)
             if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")
-            if self._initializer_of_script and getattr(fn, "__module__", None) == "__main__":
-                (initializer, initargs), self._initializer_of_script = self._initializer_of_script, None
-                self._launcher.initializer = pickles.dump((with_globals_of(fn, initializer), initargs, {}), CallPickler)
+            call = Call(getattr(fn, "__name__", type(fn).__name__), pickled, self._launcher.setup_for(fn))
             self._classes.update(sent_classes())
             self._waiting.append(call)
             # If other calls wait, the dispatcher is awake, or the end of a job wakes it.
@@ -365,7 +365,7 @@ class Executor(StandardExecutor):
             is_full = size + new_size > MAX_BUNDLE_BYTES or len(parts) + len(new_parts) > MAX_BUNDLE_PARTS
             # A call in a job cannot be cancelled, and a new function may take long.
             is_full |= call.name not in self._measured_names
-            if calls and (is_full or call.needs_own_job or calls[0].needs_own_job):
+            if calls and (is_full or call.needs_own_job or calls[0].needs_own_job or call.setup != calls[0].setup):
                 break
             if _begin(self._waiting.popleft().future):
                 calls.append(call)
@@ -376,13 +376,17 @@ class Executor(StandardExecutor):
     async def _run(self, bundle: Bundle) -> None:
         """Makes calls in one job."""
         try:
-            launcher, is_for_old_worker = self._launcher, self._has_old_workers
-            prepare = launcher.prepare_for_old_worker if is_for_old_worker else launcher.prepare
-            calls = bundle.calls
-            command, spec = await prepare(calls[0].name, [call.pickled for call in calls], 2 * self._job_seconds)
+            launcher, first = self._launcher, bundle.calls[0]
+            work = first.name, [call.pickled for call in bundle.calls], 2 * self._job_seconds
+            if self._has_old_workers:
+                command, spec = await launcher.prepare_for_old_worker(*work)
+            else:
+                command, spec = await launcher.prepare(*work, first.setup)
+            cached = await self._earlier_jobs.cached(spec)
             if bundle.is_interrupted:
                 return
-            bundle.submit = asyncio.create_task(self._client.submit(command, **spec))
+            forms = launcher.forms(*work, first.setup)
+            bundle.submit = asyncio.create_task(self._earlier_jobs.submit(command, spec, cached, forms))
             job = await (await bundle.submit).wait()
             launcher.note_ended(job, spec)
             content = await _result_of(job)
@@ -428,6 +432,7 @@ class Executor(StandardExecutor):
             # If a function imports large modules, its jobs get as much work as the imports take.
             self._job_seconds = max(self._bundle_seconds, journal.summary.import_seconds)
             self._warn_of_files(job, journal.summary.doomed_files)
+            self._warn_of_globals(journal.ignored_globals)
         for call, (succeeded, pickled) in zip(bundle.calls, journal.outcomes, strict=False):
             self._settle(call.future, succeeded, pickled)
         rest = bundle.calls[len(journal.outcomes) :]
@@ -448,6 +453,16 @@ class Executor(StandardExecutor):
             warnings.warn(
                 f"a call has written {', '.join(files)} on node {node}, which {why}, so the node will delete this: "
                 "return the content, or write to a directory that the nodes share",
+                RuntimeWarning,
+                stacklevel=1,
+            )
+
+    def _warn_of_globals(self, names: list[str]) -> None:
+        if new := set(names) - self._ignored_globals:
+            self._ignored_globals |= new
+            warnings.warn(
+                f"the calls see no later change of {', '.join(sorted(new))}, which the initializer has set or changed: "
+                "pass the value as an argument, or run the initializer for each call with max_tasks_per_child=1",
                 RuntimeWarning,
                 stacklevel=1,
             )

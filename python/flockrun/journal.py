@@ -7,6 +7,7 @@ running. A record is a kind, the seconds since the start of the job, a length, a
 from __future__ import annotations
 
 import enum
+import io
 import pickle
 import struct
 import time
@@ -21,7 +22,7 @@ class Kind(enum.IntEnum):
     RETURNED = 1  # with the pickled value
     RAISED = 2  # with the pickled exception and its traceback
     INITIALIZER_RAISED = 3  # the same
-    ENDED = 4  # with the pickled fields of `Summary`
+    ENDED = 4  # with the pickled fields of `Summary`; since 0.5.0, a second pickle has `ignored_globals`
 
 
 class Summary(NamedTuple):
@@ -58,6 +59,8 @@ class Journal:
         self.outcomes: list[tuple[bool, bytes | memoryview]] = []
         self.initializer_error: memoryview | None = None
         self.summary: Summary | None = None
+        # The globals whose new values the worker has dropped in favour of those of the initializer.
+        self.ignored_globals: list[str] = []
         # When the last record was written, in seconds since the start of the job.
         self.seconds = 0.0
         rest = memoryview(content)[len(MAGIC) :]
@@ -72,6 +75,9 @@ class Journal:
             elif kind == Kind.INITIALIZER_RAISED:
                 self.initializer_error = record
             elif kind == Kind.ENDED:
-                self.summary = Summary(*pickle.loads(record))
+                file = io.BytesIO(record)
+                self.summary = Summary(*pickle.load(file))
+                if file.tell() < length:
+                    self.ignored_globals = pickle.load(file)
             else:
                 self.outcomes.append((kind == Kind.RETURNED, record))

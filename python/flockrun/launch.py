@@ -27,16 +27,19 @@ import uuid
 import warnings
 import weakref
 import zipfile
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from enum import Enum, auto
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import cloudpickle
 
 from . import pickles, system
+from .earlier_jobs import RUNTIME_FILE
 from .errors import FlockworkError
 from .pickles import Part, Pickled
+from .reloads import Reloads
+from .script import CallPickler, with_globals_of
 from .types import SpecArgs
 from .worker import INPUT_DIRECTORY, PYTHON_VERSION
 
@@ -49,7 +52,6 @@ MAX_STDIN_BYTES = 256 << 10
 STORED_FOR = 11 * 3600
 # A node kills a worker that has not ended after 5 seconds.
 END_TIMEOUT = 6
-RUNTIME_FILE = ".flockrun.zip"
 
 # The scripts get the version of Python as `$0`, and the arguments of the interpreter.
 FIND_PYTHON = """\
@@ -75,12 +77,20 @@ StoredFile = Mapping[str, Any]
 class Reuse(Enum):
     """The set of jobs that a warm worker takes."""
 
-    # Those of its executor, as in a process pool.
+    # Those of its executor, as in a process pool, until this program reloads an edited module.
     EXECUTOR = auto()
     # Those of its executor, until the file of an imported module changes.
     UNTIL_EDIT = auto()
     # Also those of later executors of this program with this value, unless such a file has changed.
     PROGRAM = auto()
+
+
+class Setup(NamedTuple):
+    """The worker that a call needs, as of its submit. The calls of a job have equal setups."""
+
+    initializer: Pickled | None
+    shares_globals: bool
+    reloads: int
 
 
 class Launcher:
@@ -92,7 +102,8 @@ class Launcher:
         python: str | None,
         project: str | os.PathLike[str] | None,
         keep_warm: float,
-        initializer: Pickled | None,
+        initializer: Callable[..., object] | None,
+        initargs: Sequence[Any],
         max_calls: int | None,
         reuse: Reuse,
     ) -> None:
@@ -106,7 +117,9 @@ class Launcher:
         self.project = None if project is None else Path(project).resolve()
         if self.project is not None and not self.project.is_dir():
             raise ValueError(f"project must be a directory, and {self.project} is none")
-        self.initializer = initializer
+        self._initializer, self._initargs = initializer, initargs
+        self._awaits_function_of_script = getattr(initializer, "__module__", None) == "__main__"
+        self._reloads = Reloads()
         self._max_calls = max_calls
         # A worker looks for edited modules before each job that has another id than the last one, or none.
         self._id: str | None = None
@@ -122,7 +135,8 @@ class Launcher:
             warnings.warn(f"cache sees no change of the modules that calls import: {advice}", RuntimeWarning, 3)
         # As with loky, the calls of joblib get their own globals. So do those whose results other programs may reuse.
         is_repeatable = reuse is Reuse.PROGRAM or spec.get("cache") or spec.get("key")
-        self._shares_globals = initializer is not None or not is_repeatable
+        shares_globals = initializer is not None or not is_repeatable
+        self._first_setup = self._setup = Setup(self._pickle_initializer(self._initializer), shares_globals, 0)
         self._owns_workers = bool(self._variables) and (reuse is not Reuse.PROGRAM or self.has_own_workers)
         # The newest job of each kind of worker on each node.
         self._jobs_with_workers: dict[tuple[str, str | None], str] = {}
@@ -150,11 +164,28 @@ class Launcher:
     @property
     def has_own_workers(self) -> bool:
         """Whether the workers have state that belongs to this executor."""
-        return self.initializer is not None or self._max_calls is not None
+        return self._initializer is not None or self._max_calls is not None
 
     @property
     def place_of_python(self) -> str:
         return f"at {self._interpreter[0]}" if len(self._interpreter) == 1 else "in its PATH"
+
+    def setup_for(self, function: object) -> Setup:
+        """Returns the setup of a call that is submitted now. Only one thread at a time may ask."""
+        pickled, shares_globals, _ = self._setup
+        is_first = self._awaits_function_of_script and getattr(function, "__module__", None) == "__main__"
+        # If each call has its own worker, its initializer starts from the globals of that call.
+        if self._initializer is not None and (is_first or self._max_calls == 1):
+            initializer = with_globals_of(function, self._initializer) if is_first else self._initializer
+            pickled, self._initializer = self._pickle_initializer(initializer), initializer
+            self._awaits_function_of_script &= not is_first
+        setup = Setup(pickled, shares_globals, self._reloads.count() if self._id else 0)
+        if setup != self._setup:  # waiting calls share the memory of equal setups
+            self._setup = setup
+        return self._setup
+
+    def _pickle_initializer(self, initializer: Callable[..., object] | None) -> Pickled | None:
+        return None if initializer is None else pickles.dump((initializer, self._initargs, {}), CallPickler)
 
     def note_ended(self, job: AsyncJob, spec: SpecArgs) -> None:
         if self._owns_workers and job.attempts:
@@ -181,10 +212,12 @@ class Launcher:
             self._project_files = {"./": files, RUNTIME_FILE: await self._client.store(_runtime())}
         self._project_used_at = time.time()
 
-    async def prepare(self, name: str, calls: Sequence[Pickled], seconds: float) -> tuple[list[str], SpecArgs]:
+    async def prepare(
+        self, name: str, calls: Sequence[Pickled], seconds: float, setup: Setup
+    ) -> tuple[list[str], SpecArgs]:
         """Stores what the calls need. Returns the command and the spec of a job that begins calls for `seconds`."""
         await self.store_project()
-        pickled = [*calls, *([self.initializer] if self.initializer else [])]
+        pickled = [*calls, *([setup.initializer] if setup.initializer else [])]
         uploads = {part: self._upload(part) for call in pickled for part in pickles.parts_of(call)}
         # Other jobs may wait for the same upload.
         stored = {part: await asyncio.shield(upload) for part, upload in uploads.items()}
@@ -195,16 +228,17 @@ class Launcher:
             inputs["calls"] = await self._client.store(pickle.dumps(batch, protocol=4))
             batch = "calls"
         work, spec = self._describe(name, seconds)
+        # `cache` and `key` compare these bytes with those of earlier versions.
         work |= {
             "batch": batch,
             "inputs": sorted(inputs),
-            "initializer": self.initializer and pickles.with_names(self.initializer, names),
+            "initializer": setup.initializer and pickles.with_names(setup.initializer, names),
             "max_calls": self._max_calls,
-            "executor": self._id,
+            "executor": self._id and f"{self._id}-{setup.reloads}",
             "project_path": None if self.project is None else _search_path_in(self.project),
             "keeps_files": bool(spec.get("files_out")),
         }
-        if self._shares_globals:
+        if setup.shares_globals:
             work["shares_globals"] = True
         spec["stdin"] = pickle.dumps(work, protocol=4)
         spec["env"] = {**self._variables, **spec.get("env", {})}
@@ -225,6 +259,11 @@ class Launcher:
             return self._command("-"), spec
         spec["files_in"] = {**spec.get("files_in", {}), "calls.pickle": await self._client.store(content)}
         return self._command("calls.pickle"), spec
+
+    async def forms(self, name: str, calls: Sequence[Pickled], seconds: float, setup: Setup) -> AsyncIterator[SpecArgs]:
+        """Returns the specs that this version, 0.4.0 and 0.3.0 may give to these calls."""
+        for form in [setup, self._first_setup, self._first_setup._replace(shares_globals=False)]:
+            yield (await self.prepare(name, calls, seconds, form))[1]
 
     def _describe(self, name: str, seconds: float) -> tuple[dict[str, Any], SpecArgs]:
         """Returns the fields that all workers read. With no `calls`, one of version 0.2.0 returns no outcome."""

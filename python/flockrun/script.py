@@ -59,6 +59,8 @@ class Script:
         sys.modules["__main__"] = self._module
         self._variables: dict[_Place, _Variable] = {}
         self._classes: set[type] = set()
+        # The variables of the initializer for which the caller has sent another value since.
+        self.ignored_globals: set[str] = set()
         # The values that the call which is being read has replaced.
         self._replaced: dict[_Place, object] = {}
 
@@ -97,6 +99,9 @@ class Script:
         may_stay = known is not None and (known.is_of_initializer or known.fingerprint == fingerprint)
         if known is not None and may_stay and earlier is not _ABSENT and known.was_changed_to(earlier):
             setattr(owner, name, earlier)
+            known.fingerprint = known.fingerprint or fingerprint  # the initializer may have created the variable
+            if isinstance(fingerprint, bytes) and fingerprint != known.fingerprint:
+                self.ignored_globals.add(f"{owner.__name__}.{name}" if isinstance(owner, type) else name)
         else:
             self._variables[place] = _Variable(received, fingerprint)
 

@@ -55,7 +55,7 @@ def main(version: str, path: str) -> int:
         if not channel.end_job(code) or (received := channel.next_job()) is None:
             return code
         inputs, executor, work = received, work["executor"], _read_work(0)
-        # The calls of one executor keep their modules, as in a process pool.
+        # The calls of one executor keep their modules, as in a process pool. A reload gives it another id.
         if executor is None or executor != work["executor"]:
             if modules.have_changed():
                 return 0
@@ -73,6 +73,8 @@ class Worker:
         self.is_used_up = False
         self._pid = os.getpid()
         self._calls = 0
+        # A descriptor, because a call may rename the directory.
+        self._directory_of_initializer: int | None = None
         self._new_files: NewFiles | None = None
 
     def serve(self, work: Work, files: Mapping[str, int]) -> int:
@@ -81,11 +83,14 @@ class Worker:
         records = journal.Writer(os.environ["FLOCKWORK_RESULT_FILE"])
         try:
             if work["initializer"] is not None and self._calls == 0:
+                before = os.stat(".")
                 succeeded, outcome = run(work["initializer"], files, self._script, keeps_value=False)
                 if not succeeded:
                     records.add(Kind.INITIALIZER_RAISED, outcome)
                     self.is_used_up = True
                     return 1
+                if not os.path.samestat(before, os.stat(".")):
+                    self._directory_of_initializer = os.open(".", getattr(os, "O_PATH", os.O_RDONLY))
                 if self._script:
                     self._script.note_initialized()
             return self._run_calls(work, files, records)
@@ -115,13 +120,16 @@ class Worker:
             if self.is_used_up or time.monotonic() - begun > work["seconds"] or records.size > MAX_JOURNAL_BYTES:
                 break
         summary = begun - started, time.monotonic() - begun, self._new_files.find() if self._new_files else []
-        records.add(Kind.ENDED, pickle.dumps(summary))
+        ignored_globals = sorted(self._script.ignored_globals) if self._script else []
+        records.add(Kind.ENDED, pickle.dumps(summary) + pickle.dumps(ignored_globals))
         return code
 
     def _enter_directory(self, work: Work) -> None:
         """Changes to the directory of the calls, whatever an earlier call has done."""
         os.chdir(self.own_directory)
         is_shared = _enter_directory_of_caller(work)
+        if self._directory_of_initializer is not None:
+            os.chdir(self._directory_of_initializer)
         if self._calls == 0:
             first = [os.getcwd(), *map(os.path.abspath, work["project_path"] or [])]
             sys.path[:] = dict.fromkeys([*first, *sys.path])

@@ -10,8 +10,9 @@ from test_workers import started_node
 
 HEAD = """
 import collections, dataclasses, enum, fcntl, functools, multiprocessing, pickle, random, sqlite3, sys, threading
-import concurrent.futures, flockrun
+import concurrent.futures, flockrun, importlib, os, pathlib, warnings
 Pool = concurrent.futures.ProcessPoolExecutor if sys.argv[1] == "pool" else flockrun.Executor
+warnings.filterwarnings("error", "the calls see no later change")
 def show(work, prepare=None, values=(1, 2, 3)):
     with Pool(1, multiprocessing.get_context("fork"), prepare) as pool:
         print([pool.submit(work, value).result() for value in values], list(pool.map(work, values)))
@@ -87,6 +88,34 @@ SCRIPTS = {
         def work(x):
             with multiprocessing.get_context("fork").Pool(1) as inner: return inner.map(square, range(x))
         show(work, values=[3])""",
+    "directory of the initializer": """
+        os.makedirs("run", exist_ok=True)
+        show(os.path.abspath, lambda: os.chdir("run"), "abc")""",
+    "initializer for each call": """
+        args = {}
+        def prepare(): args["double"] = 2 * args["rate"]
+        def work(): return args
+        def results(function):
+            for args["rate"] in (1, 2, 3):
+                with Pool(1, multiprocessing.get_context("fork"), prepare) as pool: yield pool.submit(function).result()
+        if sys.argv[1] == "cluster":  # the local pool refuses this option with fork
+            def results(function):
+                with Pool(1, initializer=prepare, max_tasks_per_child=1) as pool:
+                    return [future.result() for future in [pool.submit(function) for args["rate"] in (1, 2, 3)]]
+        print(*results(work), *results(functools.partial(work)))""",
+    "one version after a reload": """
+        def write(version): pathlib.Path("model.py").write_text(f"version = {version}")
+        def version(_): return model.version
+        def meet(number):
+            open("meeting", "rw"[number]).close()  # needs two workers
+            return model.version
+        write(1), os.mkfifo("meeting")
+        import model
+        with Pool(2, multiprocessing.get_context("fork")) as pool:
+            pool.submit(version, 0).result()
+            write(22), importlib.reload(model)
+            print(len(set(pool.map(meet, range(2)))))
+        os.remove("meeting")""",
     "lock ends with the pool": """
         def prepare():
             global file
@@ -123,6 +152,36 @@ def test_later_change_of_the_caller_reaches_a_warm_worker(output_of):
         with Pool(1) as pool:
             for rates, helper in [([1], lambda: "a"), ([2], lambda: "b")]: print(*pool.submit(work).result())"""
     assert output_of(script, "cluster") == "[1, 0] a\n[2, 0] b\n"
+
+
+def test_change_that_the_initializer_hides_gets_one_warning(output_of):
+    script = """
+        args = {}
+        def prepare(): args["device"] = "cpu"
+        def work(): return args["rate"]
+        with warnings.catch_warnings(record=True) as told, Pool(1, multiprocessing.get_context("fork"), prepare) as p:
+            warnings.simplefilter("always", RuntimeWarning)
+            print([p.submit(work).result() for args["rate"] in (1, 2, 3)])
+        for warning in told:
+            if warning.category is RuntimeWarning: print(str(warning.message).partition(",")[0])"""
+    assert output_of(script, "cluster") == output_of(script, "pool") + "the calls see no later change of args\n"
+
+
+def test_worker_stays_until_an_edited_module_is_reloaded(output_of):
+    script = """
+        pathlib.Path("edited.py").write_text("version = 1")
+        import edited
+        def work(): return edited.version, os.getpid()
+        with Pool(1) as pool:
+            first = pool.submit(work).result()
+            importlib.reload(edited)
+            print(pool.submit(work).result() == first)
+            pathlib.Path("edited.py").write_text("version = 22")
+            import colorsys
+            print(pool.submit(work).result() == first)
+            importlib.reload(edited)
+            print(pool.submit(work).result()[0])"""
+    assert output_of(script, "cluster").split() == ["True", "True", "22"]
 
 
 def test_checkpoint_of_an_own_class_is_loaded_again(output_of):

@@ -561,7 +561,7 @@ def test_other_systems_send_no_paths(node: Node, new_executor, monkeypatch: pyte
     executor = new_executor()
     with pytest.warns(RuntimeWarning, match="out.txt .* lacks the directory"):
         executor.submit(Path("out.txt").touch).result()
-    sent = repr(background.run(executor._launcher.prepare("f", [b""], 1)))
+    sent = repr(background.run(executor._launcher.prepare("f", [b""], 1, executor._launcher.setup_for(abs))))
     assert os.getcwd() not in sent and sys.prefix not in sent
 
 

@@ -1,0 +1,123 @@
+"""`EarlierJobs` lets `cache` and `key` find the jobs that another version of this package has submitted.
+
+A spec has parts that the user did not choose: the zip file of the worker, and default variables. If an earlier job has
+the same calls and inputs, the new spec takes these parts from it. The node still decides whether the two are equal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import hashlib
+import json
+import re
+from collections.abc import AsyncIterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+from .errors import FlockworkError
+from .types import SpecArgs
+
+if TYPE_CHECKING:
+    from .client import AsyncClient, AsyncJob
+
+RUNTIME_FILE = ".flockrun.zip"
+# The search for cached results reads so many pages of the newest jobs with one name.
+MAX_PAGES = 20
+JOBS_PER_PAGE = 1_000
+MAX_REQUESTS = 16
+
+Spec = Mapping[str, Any]
+
+
+class EarlierJobs:
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+        # The names in `env` that this package has added.
+        self.default_variables: set[str] = set()
+        self._searches: dict[str, asyncio.Task[dict[bytes, Spec]]] = {}
+
+    async def submit(
+        self, command: list[str], spec: SpecArgs, cached: Spec | None, forms: AsyncIterator[SpecArgs]
+    ) -> AsyncJob:
+        """Submits a job. `forms` are the specs that any version gives to its calls, and count only for `key`."""
+        try:
+            if cached is not None:
+                with contextlib.suppress(FlockworkError):  # the files of that job may be gone
+                    return await self._client.submit(command, **self._with_parts_of(cached, spec))
+            return await self._client.submit(command, **spec)
+        except FlockworkError as error:
+            holder = re.search(r"by job ([0-9a-f]+)", str(error))
+            if error.status == 409 and holder and (earlier := await self._spec_of(holder[1])):
+                for form in [form async for form in forms]:
+                    if self._digest(form) == self._digest(earlier):
+                        return await self._client.submit(command, **self._with_parts_of(earlier, form))
+            raise
+
+    async def cached(self, spec: SpecArgs) -> Spec | None:
+        """Returns the parts of an equal cached job. The first call for a name searches the cluster."""
+        # Without a project, the modules of an earlier job are unknown.
+        if not spec.get("cache") or RUNTIME_FILE not in spec.get("files_in", {}):
+            return None
+        if spec["name"] not in self._searches:
+            self._searches[spec["name"]] = asyncio.create_task(self._search(spec))
+        return (await asyncio.shield(self._searches[spec["name"]])).get(self._digest(spec))
+
+    async def _search(self, spec: SpecArgs) -> dict[bytes, Spec]:
+        """Returns the parts of the cached jobs of other versions, by their digests."""
+        ids = await self._candidates(spec)
+        found: dict[bytes, Spec] = {}
+        # The list of jobs lacks their standard input.
+        for at in range(0, len(ids), MAX_REQUESTS):
+            for earlier in await asyncio.gather(*map(self._spec_of, ids[at : at + MAX_REQUESTS])):
+                if earlier is not None:
+                    parts = {"env": earlier.get("env", {}), "files_in": earlier["files_in"]}
+                    found.setdefault(self._digest(earlier), parts)
+        return found
+
+    async def _candidates(self, spec: SpecArgs) -> list[str]:
+        """Lists the user's cached jobs with this name and project, but another worker. Each result appears once."""
+        own = _file_ids(spec)
+        ids: dict[str, str] = {}
+        params = {"name": spec["name"] or "*", "state": "succeeded", "mine": "true", "limit": JOBS_PER_PAGE}
+        with contextlib.suppress(FlockworkError):  # as on the nodes, a job without an answer runs
+            for _ in range(MAX_PAGES):
+                page = await self._client._read("GET", "/v1/jobs", params=params)
+                for job in page["jobs"]:
+                    files = _file_ids(job["spec"])
+                    has_other_worker = files.get(RUNTIME_FILE) not in (None, own[RUNTIME_FILE])
+                    if job["spec"].get("cache") and files.get("./") == own.get("./") and has_other_worker:
+                        ids.setdefault(job.get("reused_from", job["id"]), job["id"])
+                if not page["next_cursor"]:
+                    break
+                params["cursor"] = page["next_cursor"]
+        return list(ids.values())
+
+    async def _spec_of(self, id: str) -> Spec | None:
+        try:
+            spec: Spec = (await self._client.job(id))._answer["spec"]
+        except FlockworkError:
+            return None  # the job may have expired
+        return spec
+
+    def _digest(self, spec: Spec) -> bytes:
+        """Hashes the calls, and the files and variables of the user."""
+        stdin = spec.get("stdin")
+        if isinstance(stdin, bytes):
+            stdin = {"base64": base64.b64encode(stdin).decode()}
+        # The order of the paths and their spelling are left to the node.
+        files = sorted(id if path != RUNTIME_FILE else path for path, id in _file_ids(spec).items())
+        env = {name: value for name, value in spec.get("env", {}).items() if name not in self.default_variables}
+        return hashlib.sha256(json.dumps([stdin, files, env], sort_keys=True).encode()).digest()
+
+    @staticmethod
+    def _with_parts_of(earlier: Spec, spec: SpecArgs) -> SpecArgs:
+        spec = spec.copy()
+        spec["env"] = earlier.get("env", {})
+        if RUNTIME_FILE in spec.get("files_in", {}):
+            spec["files_in"] = {**spec["files_in"], RUNTIME_FILE: earlier["files_in"][RUNTIME_FILE]}
+        return spec
+
+
+def _file_ids(spec: Spec) -> dict[str, str]:
+    return {path: file["id"] for path, file in spec.get("files_in", {}).items()}
