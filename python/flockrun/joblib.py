@@ -8,9 +8,11 @@ with joblib.parallel_config("flockwork"):
 
 from __future__ import annotations
 
+import inspect
 import mmap
 import os
 import sys
+import warnings
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
@@ -19,8 +21,13 @@ import cloudpickle
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase, register_parallel_backend
 
 from .client import Client
-from .executor import Executor
+from .executor import MAX_KEEP_WARM, Executor
 from .launch import Reuse
+from .types import SpecArgs
+
+# joblib passes these to each backend, whether or not the user has named them.
+_OPTIONS_OF_JOBLIB = {"context", "max_nbytes", "mmap_mode", "prefer", "require", "temp_folder", "verbose"}
+_OPTIONS_OF_EXECUTOR = {*inspect.signature(Executor).parameters, *SpecArgs.__annotations__} - {"client", "spec"}
 
 
 class _MemmapPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no types
@@ -49,8 +56,20 @@ class _BatchExecutor(Executor):
     _reuse = Reuse.PROGRAM
 
 
+def _translated(options: dict[str, Any]) -> dict[str, Any]:
+    """Gives the options of the local backends the names that they have in `Executor`."""
+    options = options.copy()
+    if (seconds := options.pop("idle_worker_timeout", None)) is not None:
+        if not isinstance(seconds, (int, float)) or not seconds >= 0:
+            raise ValueError(f"idle_worker_timeout must be 0 or more seconds, not {seconds!r}")
+        options.setdefault("keep_warm", min(float(seconds), MAX_KEEP_WARM))
+    if "maxtasksperchild" in options:
+        options.setdefault("max_tasks_per_child", options.pop("maxtasksperchild"))
+    return options
+
+
 class FlockworkBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]  # joblib has no types
-    """Runs the batches of joblib with an `Executor`. Parameters of `parallel_config` are passed on to it."""
+    """Runs the batches of joblib with an `Executor`, which gets the options of `parallel_config` and `Parallel`."""
 
     supports_retrieve_callback = True
     supports_inner_max_num_threads = True
@@ -59,7 +78,7 @@ class FlockworkBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[
     def __init__(self, nesting_level: int | None = None, client: Client | None = None, **options: Any) -> None:
         super().__init__(nesting_level=nesting_level, inner_max_num_threads=options.pop("inner_max_num_threads", None))
         self._client = client or Client()
-        self._options = options
+        self._options = self._options_of_config = _translated(options)
         self._executor: Executor | None = None
         self._max_workers: int | None = None
         # A callback reads the input of the user, which must not block the thread of all clients.
@@ -74,7 +93,13 @@ class FlockworkBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[
         # With 1, joblib would make the calls in this process.
         return max(2, slots + 1 + (n_jobs or -1))
 
-    def configure(self, n_jobs: int | None = 1, parallel: Any = None, **_: Any) -> int:
+    def configure(self, n_jobs: int | None = 1, parallel: Any = None, **options: Any) -> int:
+        options = _translated(options)
+        if unknown := options.keys() - _OPTIONS_OF_EXECUTOR - _OPTIONS_OF_JOBLIB:
+            names = ", ".join(sorted(unknown))
+            warnings.warn(f"the backend flockwork ignores these options of Parallel: {names}", RuntimeWarning, 4)
+        known = {name: options[name] for name in options.keys() & _OPTIONS_OF_EXECUTOR - _OPTIONS_OF_JOBLIB}
+        self._options = self._options_of_config | known
         self.parallel = parallel
         count = self.effective_n_jobs(n_jobs)
         limits = [self._options.get("max_workers"), None if n_jobs in (None, -1) else count]
@@ -89,6 +114,8 @@ class FlockworkBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[
         if self.inner_max_num_threads or not options.get("cpus"):
             options["env"] = {"OMP_NUM_THREADS": str(self._threads()), **options.get("env", {})}
         self._executor = _BatchExecutor(self._client, **options)
+        if not self.inner_max_num_threads and "OMP_NUM_THREADS" not in self._options.get("env", {}):
+            self._executor._earlier_jobs.default_variables.add("OMP_NUM_THREADS")
 
     def _threads(self) -> object:
         """As loky does, divides the CPUs among the workers."""

@@ -52,6 +52,25 @@ def test_input_is_read_as_far_as_needed(backend: None, client: Client) -> None:
         results.close()
 
 
+def test_initializer_of_parallel_works_as_with_loky(backend: None, tmp_path: Path) -> None:
+    options = {"initializer": os.chdir, "initargs": (tmp_path,), "idle_worker_timeout": 5}
+    calls = [delayed(os.getcwd)()] * 8
+    assert Parallel(2, **options)(calls) == Parallel(2, "loky", **options)(calls) == [str(tmp_path)] * 8
+    assert Parallel(2)(calls[:1]) == [os.getcwd()]
+
+
+def test_maxtasksperchild_works_as_with_multiprocessing(backend: None) -> None:
+    for name in [None, "multiprocessing"]:
+        assert len(set(Parallel(2, name, batch_size=1, maxtasksperchild=1)([delayed(os.getpid)()] * 7))) == 7
+
+
+def test_unknown_option_of_parallel_gets_a_warning(backend: None) -> None:
+    with pytest.warns(RuntimeWarning, match="options of Parallel: initialiser$"):
+        assert Parallel(2, initialiser=print, env={"WORD": "a"})([delayed(os.getenv)("WORD")]) == ["a"]
+    with pytest.raises(ValueError, match="idle_worker_timeout"):
+        Parallel(2, idle_worker_timeout="1m")([])
+
+
 def test_n_jobs_limits_the_calls_at_a_time(backend: None) -> None:
     def span() -> tuple[float, float]:
         begin = time.monotonic()
