@@ -172,7 +172,7 @@ impl Replica {
         {
             // The record has expired by this node's clock. The returned version lets the sender count this node as a
             // replica that stored it. A copy whose expiry was postponed stays.
-            let is_postponed = |held: &Held<'_>| held.is_final() && held.counts_at(cluster.horizon(now));
+            let is_postponed = |held: &Held<'_>| held.summary.expires_hour() >= Some(cluster.horizon(now));
             if self.records.get(job).is_some_and(|held| !is_postponed(&held)) {
                 self.expire_record(job);
             }
