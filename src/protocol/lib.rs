@@ -24,7 +24,7 @@ pub use self::attempts::{pods, ranks, reported_outcomes};
 pub use self::clients::{
     client_requests, event_follower, event_log, heavy_requests, long_polls, pending_submits, unknown_job,
 };
-pub use self::cluster::{absences, failure_detector, membership, ownership, ring};
+pub use self::cluster::{absences, census, failure_detector, membership, ownership, ring};
 pub use self::copies::{agreement, blobs, comparison, convergence, handoff, old_copies, replication, unlisted_holders};
 pub(crate) use self::jobs::hooks;
 pub use self::jobs::state_reason;

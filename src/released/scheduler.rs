@@ -11,6 +11,7 @@ use flockwork_model::resources::Resources;
 use flockwork_model::time::{Moment, Now, Timestamp};
 
 use flockwork_protocol::autoscale::WaitingJobs;
+use flockwork_protocol::census::Census;
 use flockwork_protocol::placement::scheduler::Answer;
 
 use flockwork_protocol::placement::scheduler;
@@ -67,7 +68,6 @@ impl Scheduler {
         fn may_run_on(self: &Self, now: Moment, job: ObjectId, node: NodeId, view: &ClusterView) -> bool;
         fn need_of(self: &Self, job: ObjectId) -> Option<Resources>;
         fn offered_of_queue(self: &Self, name: &str) -> usize;
-        fn others_have_free_slots(self: &Self, me: NodeId, view: &ClusterView) -> bool;
         fn poll_candidate(self: &mut Self) -> Option<ObjectId>;
         fn poll_timeout(self: &Self) -> Option<Moment>;
         fn queue_of(self: &Self, job: ObjectId) -> Option<&Queue>;
@@ -96,7 +96,11 @@ impl Scheduler {
         me: NodeId,
         view: &ClusterView,
     ) -> Option<NodeId> {
-        self.inner.choose_among(now, job, walk.iter().copied(), me, view)
+        self.inner.choose_among(now, job, walk.iter().copied(), me, view, &Census::of(view))
+    }
+
+    pub fn others_have_free_slots(&self, me: NodeId, view: &ClusterView) -> bool {
+        self.inner.others_have_free_slots(me, &Census::of(view))
     }
 
     pub fn offer(&mut self, now: Moment, job: ObjectId, to: NodeId) {

@@ -1,6 +1,7 @@
 //! Decides which members are alive, and which of them stores and owns each partition.
 
 pub mod absences;
+pub mod census;
 pub(crate) mod clock;
 pub mod failure_detector;
 pub mod membership;

@@ -171,9 +171,13 @@ impl TaskRates {
         }
     }
 
+    fn with_short_tasks(&self, array: ObjectId) -> Option<&ArrayRates> {
+        self.groups.get(&array).filter(|rates| rates.short_in_a_row >= SHORT_TASKS_PER_CLAIM)
+    }
+
     /// Returns the executors whose next batch is due, with its size. `slots_of` returns the slots of a node.
     pub fn due_batches(&self, now: Moment, array: ObjectId, slots_of: impl Fn(NodeId) -> u32) -> Vec<(NodeId, usize)> {
-        let Some(rates) = self.groups.get(&array) else { return Vec::new() };
+        let Some(rates) = self.with_short_tasks(array) else { return Vec::new() };
         let batch = |(node, rate): (&NodeId, &ExecutorRate)| {
             let allowed = rates.allowed_claims(now, rate, slots_of(*node));
             let lead = (rate.recent_ends(now) as f64 * BATCH_LEAD.div_duration_f64(LOOKAHEAD)) as usize;
@@ -184,7 +188,7 @@ impl TaskRates {
 
     /// Returns how many early claims of the array all executors together may have.
     pub fn allowed_claims(&self, now: Moment, array: ObjectId, slots_of: impl Fn(NodeId) -> u32) -> usize {
-        let Some(rates) = self.groups.get(&array) else { return 0 };
+        let Some(rates) = self.with_short_tasks(array) else { return 0 };
         rates.executors.iter().map(|(node, rate)| rates.allowed_claims(now, rate, slots_of(*node))).sum()
     }
 }

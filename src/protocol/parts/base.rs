@@ -180,6 +180,7 @@ fn context_of<'a>(
         me: cluster.info(),
         takes_jobs: cluster.takes_jobs(),
         view: cluster.view(),
+        census: cluster.census(),
         ring: cluster.ring(),
         scale: cluster.scale(),
         gossip_interval: cluster.config().timing.gossip_interval,

@@ -10,20 +10,20 @@ mod avoiding;
 mod hooks;
 mod lanes;
 mod offers;
+mod open_offers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flockwork_model::features::lowest_level_of_all;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{Job, Version};
 use flockwork_model::member::ClusterView;
 use flockwork_model::queue::Queue;
 use flockwork_model::resources::Resources;
 use flockwork_model::shape::Shape;
-use flockwork_model::sharing::{EXACT_RANKS_LEVEL, Lane, Ticket};
+use flockwork_model::sharing::{Lane, Ticket};
 use flockwork_model::time::{CoarseMoment, Moment, Now, Timestamp};
 
 use self::avoiding::Avoidance;
@@ -31,7 +31,7 @@ pub use self::avoiding::PATIENCE;
 pub(crate) use self::avoiding::{UNTRIED_NODE_TIMEOUT, tries_another_node};
 use self::lanes::{Heads, hash_of};
 pub use self::offers::Answer;
-use self::offers::Offer;
+use self::open_offers::OpenOffers;
 use super::failing_nodes::{FailingNodes, Group};
 use crate::autoscale::{WaitingJobs, would_fit_new_node};
 use crate::sabotage::{Bug, Sabotage};
@@ -150,7 +150,7 @@ pub struct Scheduler {
     resumes: bool,
     /// Whether the pass began after the first class. It then continues with the first class when it reaches the end.
     wraps: bool,
-    offers: BTreeMap<ObjectId, Offer>,
+    offers: OpenOffers,
     declined: BTreeMap<NodeId, Moment>,
     failing: FailingNodes,
     /// Whether all members compare ranks to the millisecond. They must settle conflicts between holds in the same way.
@@ -171,7 +171,7 @@ impl Scheduler {
     pub fn enqueue(&mut self, record: &Job, waiting_since: Timestamp, due_since: Moment) {
         let job = record.id;
         self.is_due = true;
-        if self.offers.contains_key(&job) {
+        if self.offers.get(job).is_some() {
             return;
         }
         let shape = Shape::of_job(record);
@@ -246,7 +246,7 @@ impl Scheduler {
     /// Removes a job that no longer waits. Returns the nodes to which the job was offered.
     pub fn remove(&mut self, job: ObjectId) -> Vec<NodeId> {
         self.dequeue(job);
-        self.offers.remove(&job).map(|offer| offer.to).unwrap_or_default()
+        self.offers.remove(job).map(|offer| offer.to).unwrap_or_default()
     }
 
     /// Returns the job that starts next if a node has capacity for it.
@@ -315,7 +315,6 @@ impl Scheduler {
     /// Handles the passing of time. No request for work brings jobs for several nodes, and a job avoids a node only for a while.
     pub(super) fn review(&mut self, now: Moment, view: &ClusterView) {
         self.failing.forget_old(now);
-        self.has_exact_ranks = lowest_level_of_all(view) >= EXACT_RANKS_LEVEL;
         let is_special = |class: &JobClass| class.width() > 1 || class.may_avoid_nodes();
 
         let special: Vec<ObjectId> =
@@ -676,7 +675,14 @@ mod tests {
         let needs_gpu = |id| job(id, Spec { gpus: Gpus { millis: 1_000 }, ..Spec::default() });
         (1..=3).for_each(|id| enqueue(&mut scheduler, &needs_gpu(id)));
         let choose = |scheduler: &Scheduler, id| {
-            scheduler.choose_among(NOW, ObjectId(id), [NodeId(2)].into_iter(), NodeId(1), &view)
+            scheduler.choose_among(
+                NOW,
+                ObjectId(id),
+                [NodeId(2)].into_iter(),
+                NodeId(1),
+                &view,
+                &crate::census::Census::of(&view),
+            )
         };
         for id in 1..=2 {
             assert_eq!(choose(&scheduler, id), Some(NodeId(2)));

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use flockwork_model::features::{UNCREATED_TASKS_LEVEL, lowest_level, require_changes};
+use flockwork_model::features::{UNCREATED_TASKS_LEVEL, require_changes};
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::job::{Job, StopKind, Update};
 use flockwork_model::kind::Kind;
@@ -64,7 +64,7 @@ fn find_task(base: &Base, array: ObjectId, number: u32) -> Result<ObjectId, Resp
     let error = RequestError::new(ErrorCode::NotFound, format!("job {array} has no task {number}"));
     let creates_more =
         base.replica.records().get(array).is_some_and(|held| held.summary.is_array() && !held.state().is_terminal());
-    let has_older_node = lowest_level(base.cluster.view()) < UNCREATED_TASKS_LEVEL;
+    let has_older_node = base.cluster.census().lowest_level() < UNCREATED_TASKS_LEVEL;
     Err(Response::Refused(if creates_more && has_older_node {
         error.with_hint("until all nodes are upgraded, a task can be named only after its array has created it")
     } else {

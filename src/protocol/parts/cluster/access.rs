@@ -16,6 +16,7 @@ use flockwork_model::time::{Moment, Now};
 use super::{Cluster, ClusterEvent};
 use crate::absences::Absences;
 use crate::attempts::intake::Intake;
+use crate::census::Census;
 use crate::client_requests::Routing;
 use crate::cluster::clock::ClusterClock;
 use crate::copies::old_disk::OldDisk;
@@ -42,6 +43,10 @@ impl Cluster {
 
     pub(crate) fn membership(&self) -> &Membership {
         &self.membership
+    }
+
+    pub(crate) fn census(&self) -> &Census {
+        &self.census.1
     }
 
     pub(crate) fn ring(&self) -> &Ring {
@@ -121,7 +126,9 @@ impl Cluster {
     }
 
     pub(crate) fn handle_node_infos(&mut self, now: Now, node_infos: Vec<NodeInfo>) {
+        let nodes: Vec<NodeId> = node_infos.iter().map(|info| info.node).collect();
         self.membership.handle_node_infos(now, node_infos);
+        self.update_census(&nodes);
     }
 
     pub(crate) fn handle_refused(&mut self, now: Now, node: NodeId) {
@@ -155,6 +162,7 @@ impl Cluster {
 
     pub(crate) fn update_load(&mut self, node: NodeId, load: Load) {
         self.membership.update_load(node, load);
+        self.update_census(&[node]);
     }
 
     pub(crate) fn probe_soon(&mut self, now: Now, node: NodeId) {

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
 use flockwork_model::config::Config;
-use flockwork_model::features::{UNKNOWN_FIELDS_LEVEL, lowest_level};
+use flockwork_model::features::UNKNOWN_FIELDS_LEVEL;
 use flockwork_model::id::{Actor, KeyId, NodeId};
 use flockwork_model::member::{MemberState, NodeInfo, Status};
 use flockwork_model::request::{ErrorCode, EventKind, RequestError};
@@ -24,6 +24,7 @@ use flockwork_model::wire::Message;
 use self::clocks::at_start;
 use crate::absences::{Absences, Concerned};
 use crate::attempts::intake::Intake;
+use crate::census::Census;
 use crate::cluster::clock::ClusterClock;
 use crate::cluster::path_checks::PathChecks;
 use crate::copies::old_disk::OldDisk;
@@ -64,6 +65,8 @@ pub(crate) struct Cluster {
     started: Moment,
     has_seeds: bool,
     membership: Membership,
+    /// With the epoch of the view that it has counted.
+    census: (u64, Census),
     path_checks: PathChecks,
     /// The members in the last [`Effect::IgnoreGossip`].
     ignored_in_gossip: BTreeMap<NodeId, SocketAddr>,
@@ -117,6 +120,7 @@ impl Cluster {
             me,
             started: now.moment,
             has_seeds,
+            census: (membership.view_epoch(), Census::of(membership.view())),
             membership,
             path_checks: PathChecks::default(),
             ignored_in_gossip: BTreeMap::new(),
@@ -159,11 +163,23 @@ impl Cluster {
 
     /// Version 0.1.0 would drop later fields from its copy, and the copies would never become equal.
     pub(crate) fn may_write_later_fields(&self) -> bool {
-        lowest_level(self.membership.view()) >= UNKNOWN_FIELDS_LEVEL
+        self.census().lowest_level() >= UNKNOWN_FIELDS_LEVEL
+    }
+
+    /// Counts the new loads of these members, or all members again if they have changed otherwise.
+    fn update_census(&mut self, with_new_load: &[NodeId]) {
+        let (epoch, view) = (self.membership.view_epoch(), self.membership.view());
+        if self.census.0 != epoch {
+            self.census = (epoch, Census::of(view));
+        }
+        for member in with_new_load.iter().filter_map(|node| view.get(node)) {
+            self.census.1.handle_load(member);
+        }
     }
 
     /// Turns the outputs of the membership into events. Returns whether there were any.
     pub(crate) fn read_membership(&mut self) -> bool {
+        self.update_census(&[]);
         let mut progress = false;
         while let Some(output) = self.membership.poll_output() {
             progress = true;

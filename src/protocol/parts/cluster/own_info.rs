@@ -94,6 +94,7 @@ impl Cluster {
             info.held_partitions = workload.held_partitions;
             info.ring = ring;
         });
+        self.update_census(&[self.me.node]);
     }
 
     /// Begins the next gossip interval. Returns the effect that gossips the node info, if it or the report is new.

@@ -46,3 +46,15 @@ fn a_long_pause_ends_all_ownership() {
     assert!(!cluster.decides_for(Partition(0)));
     assert!(std::iter::from_fn(|| cluster.poll_event()).any(|event| matches!(event, ClusterEvent::PartitionsLost)));
 }
+
+#[test]
+fn census_follows_loads_and_members() {
+    let mut cluster = cluster_with(&[]);
+    let mut other = info(OTHER);
+    for (used, backlog) in [(0, 0), (other.capacity.slots, 3), (0, 0)] {
+        (other.load.used.slots, other.load.backlog) = (used, backlog);
+        cluster.handle_node_infos(NOW, vec![other.clone()]);
+        assert_eq!(*cluster.census(), crate::census::Census::of(cluster.view()));
+        assert_eq!(cluster.census().with_free_slot(OTHER).any(|node| node == OTHER), used == 0);
+    }
+}

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Changes, Job, JobState};
-use flockwork_model::member::{Member, majority_in_reach};
 use flockwork_model::time::Now;
 
 use super::Owner;
@@ -29,12 +28,10 @@ const BACKLOG_DELAY: Duration = Duration::from_millis(100);
 impl Owner {
     /// Runs an array whose first task is due.
     pub(super) fn run_array(&mut self, base: &mut Base, now: Now, array: ObjectId) {
-        let view = base.cluster.view();
-        let slots = view.values().filter(|member| Member::takes_work(member)).map(|member| member.info.capacity.slots);
         let early_claims = self.task_rates.allowed_claims(now.moment, array, |node| base.cluster.slots_of(node));
         let context = ArrayContext {
-            slots: slots.sum::<u32>().saturating_add(early_claims as u32),
-            has_majority: majority_in_reach(view),
+            slots: u32::try_from(base.cluster.census().slots().all + early_claims as u64).unwrap_or(u32::MAX),
+            has_majority: base.cluster.ring().majority_since().is_some(),
             hold_for: delay_of_new_tasks(base, array),
         };
         let (tasks, exists) =

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use flockwork_model::features::{PROTECTED_ATTEMPTS_LEVEL, lowest_level_of_all};
+use flockwork_model::features::PROTECTED_ATTEMPTS_LEVEL;
 use flockwork_model::id::{Actor, AttemptKey, Dot, NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::member::NodeInfo;
@@ -145,7 +145,7 @@ fn majority_for_claim(base: &Base, record: &Job) -> Option<bool> {
     let spec = record.spec();
     let is_protected = spec.on_partition == OnPartition::Run
         && spec.lost_after.is_none_or(|wait| !wait.is_zero())
-        && lowest_level_of_all(base.cluster.view()) >= PROTECTED_ATTEMPTS_LEVEL;
+        && base.cluster.census().lowest_level_of_all() >= PROTECTED_ATTEMPTS_LEVEL;
     let has_majority = base.cluster.absences().has_majority() && !record.has_provisional_loss();
     is_protected.then_some(has_majority || base.cluster.has_bug(Bug::TrustMinority))
 }

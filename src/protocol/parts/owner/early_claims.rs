@@ -2,7 +2,7 @@
 
 use flockwork_model::id::{Actor, Dot, NodeId, ObjectId};
 use flockwork_model::job::Job;
-use flockwork_model::member::{Member, MemberState};
+use flockwork_model::member::MemberState;
 use flockwork_model::time::{Moment, Now};
 
 use super::Owner;
@@ -19,9 +19,8 @@ impl Owner {
             self.task_rates.add_single_jobs(array);
         }
         // Early claims would take every slot that becomes free, and leave none for the jobs of other owners.
-        let has_backlog = |member: &Member| member.is_live() && member.info.load.backlog > 0;
         let me = base.cluster.id();
-        let others_wait = base.cluster.view().iter().any(|(node, member)| *node != me && has_backlog(member));
+        let others_wait = base.cluster.census().with_backlog().any(|node| node != me);
         let mut progress = false;
         for (node, size) in self.task_rates.due_batches(now.moment, array, |node| base.cluster.slots_of(node)) {
             if node == me || !others_wait {

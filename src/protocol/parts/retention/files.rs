@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flockwork_model::features::{STORAGE_LEVEL, lowest_level_of_all};
+use flockwork_model::features::STORAGE_LEVEL;
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::Job;
@@ -203,7 +203,7 @@ fn files_to_keep(base: &Base, now: Now, record: &Job) -> Vec<ObjectId> {
         now.wall.since(at).max(at.since(now.wall)) < base.cluster.config().file_retention / ROUNDS_PER_RETENTION
     };
     if let Some(checkpoint) = record.checkpoint().filter(|it| is_recent(it.saved_at) && !record.state().is_terminal())
-        && lowest_level_of_all(base.cluster.view()) >= STORAGE_LEVEL
+        && base.cluster.census().lowest_level_of_all() >= STORAGE_LEVEL
     {
         let beside =
             record.attempts.get(&checkpoint.claim).filter(|it| it.is_live()).and_then(|it| it.later().checkpoint_files);

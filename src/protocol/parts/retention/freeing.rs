@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flockwork_model::features::{SHORT_TOMBSTONES_LEVEL, STORAGE_LEVEL, lowest_level_of_all};
+use flockwork_model::features::{SHORT_TOMBSTONES_LEVEL, STORAGE_LEVEL};
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{Dot, NodeId, ObjectId};
 use flockwork_model::job::{Job, Version};
@@ -109,7 +109,7 @@ impl Retention {
     /// Frees what no member needs, and makes candidates of the files to which it referred.
     fn free(&mut self, base: &mut Base, now: Now, unused: Vec<(ObjectId, Version)>) {
         let (mut files, mut claims) = (BTreeSet::new(), Vec::new());
-        let has_short_tombstones = lowest_level_of_all(base.cluster.view()) >= SHORT_TOMBSTONES_LEVEL;
+        let has_short_tombstones = base.cluster.census().lowest_level_of_all() >= SHORT_TOMBSTONES_LEVEL;
         for (id, version) in unused {
             let Some(held) = base.replica.records().get(id).filter(|held| held.version == version) else {
                 self.sweep.add(now.moment, id);
@@ -161,7 +161,7 @@ fn members_that_must_agree(base: &Base) -> Option<BTreeSet<NodeId>> {
     let (view, ring) = (base.cluster.view(), base.cluster.ring().fingerprint());
     let is_ready = full_time_members(view).all(|it| it.info.ring == ring)
         && flockwork_model::stored::absent_holders(view).next().is_none()
-        && lowest_level_of_all(view) >= STORAGE_LEVEL
+        && base.cluster.census().lowest_level_of_all() >= STORAGE_LEVEL
         && !base.cluster.status().is_starting()
         && base.cluster.hold_back().is_none();
     let live = view.values().filter(|member| member.is_live()).map(|member| member.info.node);

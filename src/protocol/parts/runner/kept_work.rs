@@ -2,7 +2,7 @@
 
 use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
 use flockwork_model::end_cause::EndCause;
-use flockwork_model::features::{LEFTOVERS_LEVEL, STORAGE_LEVEL, lowest_level_of_all};
+use flockwork_model::features::{LEFTOVERS_LEVEL, STORAGE_LEVEL};
 use flockwork_model::file::FileRef;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::old_reasons::STOPPING_PREFIX;
@@ -73,7 +73,7 @@ pub(super) fn note_failed_ranks(base: &mut Base, now: Now, key: AttemptKey) {
 }
 
 fn note_interruption(base: &mut Base, now: Now, key: AttemptKey) {
-    if lowest_level_of_all(base.cluster.view()) >= LEFTOVERS_LEVEL {
+    if base.cluster.census().lowest_level_of_all() >= LEFTOVERS_LEVEL {
         base.replica.write(&base.cluster, now, key.job, |record, dot| {
             record.update_attempt(dot, key.claim, |later| later.was_interrupted = later.checkpoint_files.is_some());
         });
@@ -109,7 +109,7 @@ pub(super) fn note_checkpoint_files(
 /// Announces a durable save. It also replaces the checkpoints of the attempts that can save no more.
 pub(super) fn announce_save(base: &mut Base, key: AttemptKey, save: Save) {
     let Some(record) = base.replica.records().get(key.job).map(|held| held.record()) else { return };
-    if lowest_level_of_all(base.cluster.view()) < STORAGE_LEVEL {
+    if base.cluster.census().lowest_level_of_all() < STORAGE_LEVEL {
         return;
     }
     let is_newest =

@@ -9,7 +9,7 @@
 use flockwork_model::attempt::Phase;
 use flockwork_model::blob::Blob;
 use flockwork_model::end_cause::EndCause;
-use flockwork_model::features::{OUTPUT_ORDER_LEVEL, lowest_level};
+use flockwork_model::features::OUTPUT_ORDER_LEVEL;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::pod::PodEnd;
 use flockwork_model::report::{Checkpoint, LogTails, ResultRef, StoredCheckpoint};
@@ -232,6 +232,6 @@ fn save_result(base: &mut Base, now: Now, key: AttemptKey, answer: u64, serial: 
 /// Removes the order of the outputs while a node of version 0.1.0 is a member. That version would drop the field
 /// from its copy, and the copies would never become equal.
 fn without_new_fields(base: &Base, tails: LogTails) -> LogTails {
-    let is_known = lowest_level(base.cluster.view()) >= OUTPUT_ORDER_LEVEL;
+    let is_known = base.cluster.census().lowest_level() >= OUTPUT_ORDER_LEVEL;
     LogTails { order: tails.order.filter(|_| is_known), ..tails }
 }

@@ -27,11 +27,12 @@ use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::member::{ClusterView, NodeInfo};
 use flockwork_model::resources::Resources;
 use flockwork_model::ring::Placement;
-use flockwork_model::sharing::{Sharing, Ticket};
+use flockwork_model::sharing::{EXACT_RANKS_LEVEL, Sharing, Ticket};
 use flockwork_model::stored::Disk;
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::Message;
 
+use crate::census::Census;
 use crate::placement::failing_nodes::Streak;
 use crate::placement::forecast::Occupant;
 use crate::placement::holds::Holds;
@@ -59,6 +60,7 @@ pub(crate) struct Context<'a> {
     pub(crate) me: &'a NodeInfo,
     pub(crate) takes_jobs: bool,
     pub(crate) view: &'a ClusterView,
+    pub(crate) census: &'a Census,
     pub(crate) ring: &'a Placement,
     pub(crate) scale: Scale,
     pub(crate) gossip_interval: Duration,
@@ -270,6 +272,7 @@ impl Dispatcher {
         }
         self.reviewed_at = now;
         self.haste.update(now);
+        self.scheduler.has_exact_ranks = cx.census.lowest_level_of_all() >= EXACT_RANKS_LEVEL;
         self.scheduler.is_due |= self.holds.expire(now);
         self.scheduler.review(now, cx.view);
         self.review_full_queues(cx);

@@ -20,6 +20,9 @@ use crate::placement::scheduler::Answer;
 /// The start of the walk on the ring for all jobs with GPUs. So all owners fill the same one of several idle nodes first.
 const PACKING_ORIGIN: ObjectId = ObjectId(0);
 
+/// How many nodes of the ring a job tries, before it takes any with a free slot.
+const MAX_WALKED_NODES: usize = 8;
+
 impl Dispatcher {
     /// See [`Scheduler::enqueue`](crate::placement::scheduler::Scheduler::enqueue).
     pub(crate) fn enqueue(&mut self, record: &Job, waiting_since: Timestamp, due_since: Moment) {
@@ -86,7 +89,7 @@ impl Dispatcher {
     pub(super) fn offer_in_order(&mut self, cx: &Context<'_>, may_run_here: bool) {
         while let Some(job) = self.scheduler.poll_candidate() {
             let has_slot = may_run_here && cx.takes_jobs && self.reservations.used().slots < cx.me.capacity.slots;
-            if !has_slot && !self.scheduler.others_have_free_slots(cx.me.node, cx.view) {
+            if !has_slot && !self.scheduler.others_have_free_slots(cx.me.node, cx.census) {
                 break;
             }
             let nodes = self.has_place_in_queue(cx, job).then(|| self.choose_nodes(cx, job, has_slot)).flatten();
@@ -158,7 +161,9 @@ impl Dispatcher {
                 if class.is_of_hooks() {
                     walk.find(fits)
                 } else {
-                    self.scheduler.choose_among(cx.now.moment, job, walk, me, cx.view)
+                    let others = cx.census.with_free_slot(NodeId(crc32fast::hash(&job.0.to_le_bytes())));
+                    let walk = walk.take(MAX_WALKED_NODES).chain(others);
+                    self.scheduler.choose_among(cx.now.moment, job, walk, me, cx.view, cx.census)
                 }
             };
             return holding().chain([me]).find(fits).or_else(on_ring).map(|node| vec![node]);

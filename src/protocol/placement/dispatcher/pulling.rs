@@ -3,7 +3,7 @@
 //! While all known jobs are in one lane and about equally old, no [`order`] is computed, and any owner with jobs is asked.
 
 use flockwork_model::id::{NodeId, ObjectId};
-use flockwork_model::member::{Member, MemberState, NodeInfo};
+use flockwork_model::member::{MemberState, NodeInfo};
 use flockwork_model::resources::Resources;
 use flockwork_model::shape::has_label;
 use flockwork_model::sharing::{Head, Lane, Ticket, weight_of};
@@ -177,9 +177,7 @@ impl Dispatcher {
             self.asked_for_work = Some((now, idle.slots));
             self.wake();
         }
-        let is_busy =
-            |member: &&Member| member.is_live() && member.info.load.backlog > 0 && member.info.node != cx.me.node;
-        let busy: Vec<NodeId> = cx.view.values().filter(is_busy).map(|member| member.info.node).collect();
+        let busy: Vec<NodeId> = cx.census.with_backlog().filter(|node| *node != cx.me.node).collect();
         let Some(&owner) = busy.get(self.rng.next_u32() as usize % busy.len().max(1)) else { return };
         self.asked_for_work = Some((now, idle.slots));
         let free = self.room(cx, None, None);

@@ -82,7 +82,7 @@ impl Scheduler {
 
     /// Whether the job waits, or is offered to a node.
     pub fn contains(&self, job: ObjectId) -> bool {
-        self.waiting.contains_key(&job) || self.offers.contains_key(&job)
+        self.waiting.contains_key(&job) || self.offers.get(job).is_some()
     }
 
     /// The best job of each lane, with the lane and its rank.

@@ -11,7 +11,8 @@ use flockwork_model::member::{ClusterView, Member};
 use flockwork_model::resources::Resources;
 use flockwork_model::time::Moment;
 
-use crate::placement::scheduler::{JobClass, Scheduler};
+use crate::census::{Census, Slots};
+use crate::placement::scheduler::Scheduler;
 
 /// ε: how far above the mean load a node may be after it accepts another offer, in percent.
 const EPSILON_PERCENT: u64 = 25;
@@ -19,15 +20,6 @@ const EPSILON_PERCENT: u64 = 25;
 const OFFER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long a node that declined an offer gets no other one.
 const DECLINED_DELAY: Duration = Duration::from_millis(300);
-
-#[derive(Debug)]
-pub(super) struct Offer {
-    /// The nodes, in the order of their ranks.
-    pub(super) to: Vec<NodeId>,
-    awaited: Vec<NodeId>,
-    class: Arc<JobClass>,
-    until: Moment,
-}
 
 /// The state of an offer after an answer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,20 +41,22 @@ impl Scheduler {
         let (class, until) = (Arc::clone(&waiting.class), now + OFFER_TIMEOUT);
         to.iter().for_each(|node| self.failing.handle_offer(waiting.group, *node, until));
         self.dequeue(job);
-        self.offers.insert(job, Offer { awaited: to.clone(), to, class, until });
+        self.offers.insert(job, to, class, until);
     }
 
     /// Handles the answer of `from` to an offer.
     pub fn handle_answer(&mut self, now: Moment, job: ObjectId, from: NodeId, accepted: bool) -> Answer {
-        let Some(offer) = self.offers.get_mut(&job).filter(|offer| offer.to.contains(&from)) else {
+        let Some(offer) = self.offers.get(job).filter(|offer| offer.to.contains(&from)) else {
             return Answer::Unexpected;
         };
         if !accepted {
             self.declined.insert(from, now + DECLINED_DELAY);
             return Answer::Declined(self.remove(job).into_iter().filter(|node| *node != from).collect());
         }
-        offer.awaited.retain(|node| *node != from);
-        if offer.awaited.is_empty() { Answer::Accepted(offer.to.clone()) } else { Answer::Incomplete }
+        let is_last = offer.awaited.iter().all(|node| *node == from);
+        let answer = if is_last { Answer::Accepted(offer.to.clone()) } else { Answer::Incomplete };
+        self.offers.handle_answer(job, from);
+        answer
     }
 
     pub(crate) fn has_declined(&self, node: NodeId) -> bool {
@@ -71,14 +65,19 @@ impl Scheduler {
 
     /// Ends all offers to a node that is down or has left. Returns their jobs.
     pub fn handle_node_down(&mut self, node: NodeId) -> Vec<ObjectId> {
-        self.offers.extract_if(.., |_, offer| offer.to.contains(&node)).map(|(job, _)| job).collect()
+        let jobs =
+            Vec::from_iter(self.offers.iter().filter(|(_, offer)| offer.to.contains(&node)).map(|(job, _)| *job));
+        for job in &jobs {
+            self.offers.remove(*job);
+        }
+        jobs
     }
 
     /// Ends the offers that were not answered in time, as if they had been declined. Returns their jobs and nodes.
     pub fn handle_timeout(&mut self, now: Moment) -> Vec<(ObjectId, NodeId)> {
         self.is_due |= self.declined.extract_if(.., |_, until| *until <= now).count() > 0;
         let mut overdue = Vec::new();
-        for (job, offer) in self.offers.extract_if(.., |_, offer| offer.until <= now) {
+        while let Some((job, offer)) = self.offers.take_overdue(now) {
             self.declined.extend(offer.awaited.into_iter().map(|node| (node, now + DECLINED_DELAY)));
             overdue.extend(offer.to.into_iter().map(|node| (job, node)));
         }
@@ -87,13 +86,13 @@ impl Scheduler {
 
     /// The number of jobs of a queue that are offered to nodes.
     pub fn offered_of_queue(&self, name: &str) -> usize {
-        let queues = self.offers.values().filter_map(|offer| offer.class.queue.as_ref());
+        let queues = self.offers.iter().filter_map(|(_, offer)| offer.class.queue.as_ref());
         queues.filter(|queue| queue.name == name).count()
     }
 
     /// When the next offer is overdue, or a node that declined may get another offer.
     pub fn poll_timeout(&self) -> Option<Moment> {
-        let overdue = self.offers.values().map(|offer| offer.until).min();
+        let overdue = self.offers.poll_timeout();
         let again =
             self.declined.values().min().copied().filter(|_| !self.heads.is_empty() || !self.hook_heads.is_empty());
         [overdue, again].into_iter().flatten().min()
@@ -104,64 +103,39 @@ impl Scheduler {
         &self,
         now: Moment,
         job: ObjectId,
-        walk: impl Iterator<Item = NodeId>,
+        mut walk: impl Iterator<Item = NodeId>,
         me: NodeId,
         view: &ClusterView,
+        census: &Census,
     ) -> Option<NodeId> {
-        let need = self.need_of(job)?;
-        let bound = FairShare::of(view, need.slots);
-        walk.filter(|node| *node != me && !self.declined.contains_key(node)).find(|node| {
-            let Some(member) = view.get(node).filter(|member| has_free_slot(member)) else {
-                return false;
-            };
-            let free = self.free_on(member);
-            let used_slots = member.info.capacity.slots - free.slots;
-            free.fits(&need) && bound.allows(member, used_slots + need.slots) && self.may_run_on(now, job, *node, view)
+        let need = &self.class_of(job)?.shape.need;
+        let (cluster, more) = (census.slots(), u64::from(need.slots));
+        let load = cluster.used + self.offers.unanswered_slots() + more;
+        walk.find(|node| {
+            let Some(Slots { used, all }) = self.open_slots(*node, me, census) else { return false };
+            // Its part of (1+ε) of all load, rounded up.
+            let share = load.saturating_mul((100 + EPSILON_PERCENT) * all).div_ceil(cluster.all.max(1) * 100);
+            used + more <= share
+                && view.get(node).is_some_and(|member| self.free_on(member).fits(need))
+                && self.may_run_on(now, job, *node, view)
         })
     }
 
     /// Whether any other live node seems to have a free slot. If none has, a pass over the classes is useless.
-    pub fn others_have_free_slots(&self, me: NodeId, view: &ClusterView) -> bool {
-        view.values().any(|member| {
-            let node = member.info.node;
-            node != me
-                && has_free_slot(member)
-                && member.takes_work()
-                && !self.declined.contains_key(&node)
-                && self.free_on(member).slots > 0
-        })
+    pub fn others_have_free_slots(&self, me: NodeId, census: &Census) -> bool {
+        census.with_free_slot(me).any(|node| self.open_slots(node, me, census).is_some())
+    }
+
+    /// Returns the slots of another node with those of its offers, if it may get a further offer.
+    fn open_slots(&self, node: NodeId, me: NodeId, census: &Census) -> Option<Slots> {
+        let mut slots = Some(census.slots_of(node)).filter(|slots| slots.used < slots.all)?;
+        slots.used += self.offers.slots_unanswered_by(node);
+        (slots.used < slots.all && node != me && !self.has_declined(node)).then_some(slots)
     }
 
     /// The resources that a node reports as free, without those of offers that it may not have counted yet.
     pub fn free_on(&self, member: &Member) -> Resources {
-        let offered = self.offers.values().filter(|offer| offer.awaited.contains(&member.info.node));
-        offered.fold(member.info.free(), |free, offer| free.minus(&free.choose(&offer.class.shape.need)))
-    }
-}
-
-/// Whether a member reports a free slot. This is much quicker than [`Scheduler::free_on`].
-fn has_free_slot(member: &Member) -> bool {
-    member.info.load.used.slots < member.info.capacity.slots
-}
-
-/// The bound of consistent hashing with bounded loads, in slots.
-struct FairShare {
-    used: u64,
-    capacity: u64,
-}
-
-impl FairShare {
-    /// Computes the bound for placing `more` slots in addition to those that all nodes use now.
-    fn of(view: &ClusterView, more: u32) -> Self {
-        let workers = || view.values().filter(|member| member.takes_work());
-        let used: u64 = workers().map(|member| u64::from(member.info.load.used.slots)).sum();
-        let capacity = workers().map(|member| u64::from(member.info.capacity.slots)).sum();
-        Self { used: used + u64::from(more), capacity }
-    }
-
-    /// Whether `member` may use `slots`: at most its part of (1+ε) of all load, rounded up.
-    fn allows(&self, member: &Member, slots: u32) -> bool {
-        let factor = (100 + EPSILON_PERCENT).saturating_mul(member.info.capacity.slots.into());
-        u64::from(slots) <= self.used.saturating_mul(factor).div_ceil(self.capacity.max(1).saturating_mul(100))
+        let offered = self.offers.unanswered_by(member.info.node);
+        offered.fold(member.info.free(), |free, class| free.minus(&free.choose(&class.shape.need)))
     }
 }

@@ -1,0 +1,90 @@
+//! `Census` keeps sums over the members, so that the work for one job does not grow with the cluster.
+//!
+//! It follows each load at once, and other changes of the members before the next decision.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flockwork_model::features::{lowest_level, lowest_level_of_all};
+use flockwork_model::id::NodeId;
+use flockwork_model::member::{ClusterView, Member};
+
+#[derive(Debug, Default, PartialEq)]
+pub struct Census {
+    /// A member that takes no work has no slots here.
+    workers: BTreeMap<NodeId, Slots>,
+    slots: Slots,
+    with_free_slot: BTreeSet<NodeId>,
+    with_backlog: BTreeSet<NodeId>,
+    lowest_level: u16,
+    lowest_level_of_all: u16,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(crate) struct Slots {
+    pub(crate) used: u64,
+    pub(crate) all: u64,
+}
+
+impl Census {
+    pub fn of(view: &ClusterView) -> Self {
+        let mut census = Self {
+            lowest_level: lowest_level(view),
+            lowest_level_of_all: lowest_level_of_all(view),
+            ..Self::default()
+        };
+        for member in view.values() {
+            census.handle_load(member);
+        }
+        census
+    }
+
+    pub(crate) fn handle_load(&mut self, member: &Member) {
+        let (node, load) = (member.info.node, &member.info.load);
+        let mut slots = Slots::default();
+        if member.takes_work() {
+            slots = Slots { used: load.used.slots.into(), all: member.info.capacity.slots.into() };
+        }
+        let before = self.workers.insert(node, slots).unwrap_or_default();
+        self.slots =
+            Slots { used: self.slots.used - before.used + slots.used, all: self.slots.all - before.all + slots.all };
+        for (nodes, belongs) in [
+            (&mut self.with_free_slot, slots.used < slots.all),
+            (&mut self.with_backlog, member.is_live() && load.backlog > 0),
+        ] {
+            if belongs {
+                nodes.insert(node)
+            } else {
+                nodes.remove(&node)
+            };
+        }
+    }
+
+    /// The slots of all members that take work.
+    pub(crate) fn slots(&self) -> Slots {
+        self.slots
+    }
+
+    pub(crate) fn slots_of(&self, node: NodeId) -> Slots {
+        self.workers.get(&node).copied().unwrap_or_default()
+    }
+
+    /// The members that report a free slot, in the order of their ids from `first` on.
+    pub(crate) fn with_free_slot(&self, first: NodeId) -> impl Iterator<Item = NodeId> {
+        self.with_free_slot.range(first..).chain(self.with_free_slot.range(..first)).copied()
+    }
+
+    /// The live members on which jobs wait.
+    pub(crate) fn with_backlog(&self) -> impl Iterator<Item = NodeId> {
+        self.with_backlog.iter().copied()
+    }
+
+    /// See [`lowest_level`].
+    pub(crate) fn lowest_level(&self) -> u16 {
+        self.lowest_level
+    }
+
+    /// See [`lowest_level_of_all`].
+    pub(crate) fn lowest_level_of_all(&self) -> u16 {
+        self.lowest_level_of_all
+    }
+}

@@ -1,0 +1,97 @@
+//! `OpenOffers` finds the offers of a [`Scheduler`](super::Scheduler) by job, by node and by deadline.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::time::Moment;
+
+use super::JobClass;
+
+#[derive(Debug)]
+pub(super) struct Offer {
+    /// The nodes, in the order of their ranks.
+    pub(super) to: Vec<NodeId>,
+    pub(super) awaited: Vec<NodeId>,
+    pub(super) class: Arc<JobClass>,
+    until: Moment,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct OpenOffers {
+    by_job: BTreeMap<ObjectId, Offer>,
+    deadlines: BTreeSet<(Moment, ObjectId)>,
+    unanswered: BTreeMap<NodeId, Unanswered>,
+    unanswered_slots: u64,
+}
+
+/// The offers to one node, which its load may not count yet.
+#[derive(Debug, Default)]
+struct Unanswered {
+    jobs: BTreeMap<ObjectId, Arc<JobClass>>,
+    slots: u64,
+}
+
+impl OpenOffers {
+    pub(super) fn insert(&mut self, job: ObjectId, to: Vec<NodeId>, class: Arc<JobClass>, until: Moment) {
+        for node in &to {
+            let unanswered = self.unanswered.entry(*node).or_default();
+            unanswered.jobs.insert(job, Arc::clone(&class));
+            unanswered.slots += u64::from(class.shape.need.slots);
+            self.unanswered_slots += u64::from(class.shape.need.slots);
+        }
+        self.deadlines.insert((until, job));
+        self.by_job.insert(job, Offer { awaited: to.clone(), to, class, until });
+    }
+
+    pub(super) fn handle_answer(&mut self, job: ObjectId, from: NodeId) {
+        if let Some(offer) = self.by_job.get_mut(&job) {
+            offer.awaited.retain(|node| *node != from);
+        }
+        let Some(unanswered) = self.unanswered.get_mut(&from) else { return };
+        let slots = unanswered.jobs.remove(&job).map_or(0, |class| u64::from(class.shape.need.slots));
+        unanswered.slots -= slots;
+        self.unanswered_slots -= slots;
+        if unanswered.jobs.is_empty() {
+            self.unanswered.remove(&from);
+        }
+    }
+
+    pub(super) fn remove(&mut self, job: ObjectId) -> Option<Offer> {
+        let offer = self.by_job.remove(&job)?;
+        self.deadlines.remove(&(offer.until, job));
+        for node in &offer.awaited {
+            self.handle_answer(job, *node);
+        }
+        Some(offer)
+    }
+
+    pub(super) fn take_overdue(&mut self, now: Moment) -> Option<(ObjectId, Offer)> {
+        let &(_, job) = self.deadlines.first().filter(|(until, _)| *until <= now)?;
+        Some((job, self.remove(job)?))
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Moment> {
+        self.deadlines.first().map(|(until, _)| *until)
+    }
+
+    pub(super) fn get(&self, job: ObjectId) -> Option<&Offer> {
+        self.by_job.get(&job)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&ObjectId, &Offer)> {
+        self.by_job.iter()
+    }
+
+    pub(super) fn unanswered_by(&self, node: NodeId) -> impl Iterator<Item = &Arc<JobClass>> {
+        self.unanswered.get(&node).into_iter().flat_map(|unanswered| unanswered.jobs.values())
+    }
+
+    pub(super) fn slots_unanswered_by(&self, node: NodeId) -> u64 {
+        self.unanswered.get(&node).map_or(0, |unanswered| unanswered.slots)
+    }
+
+    pub(super) fn unanswered_slots(&self) -> u64 {
+        self.unanswered_slots
+    }
+}
