@@ -8,6 +8,7 @@ pub mod handoff;
 pub mod old_copies;
 pub(crate) mod old_disk;
 pub mod replication;
+mod send_queues;
 pub(crate) mod sweep;
 pub mod unlisted_holders;
 pub(crate) mod verification;

@@ -26,6 +26,7 @@ use flockwork_model::time::Moment;
 use flockwork_model::wire::{MAX_PUSH_RECORDS, Message};
 
 use super::blobs::Blobs;
+use super::send_queues::Outbox;
 use crate::records::Records;
 use flockwork_model::sequence_numbers::SequenceNumbers;
 
@@ -47,7 +48,7 @@ pub struct Replication<W> {
     resend_after: Duration,
     push_numbers: SequenceNumbers,
     spreads: BTreeMap<ObjectId, Spread<W>>,
-    queues: BTreeMap<NodeId, SendQueues>,
+    queues: Outbox,
     unconfirmed: BTreeMap<u64, Push>,
     /// Pushes that were not answered in time. Their records are queued again.
     late_pushes: BTreeMap<u64, Push>,
@@ -56,57 +57,6 @@ pub struct Replication<W> {
     deadlines: BTreeSet<(Moment, ObjectId)>,
     /// The job ID at which the next search for overdue records begins.
     search_from: ObjectId,
-}
-
-/// The records that wait to be pushed to one node.
-#[derive(Debug, Default)]
-struct SendQueues {
-    /// Records that this node has changed. Clients may wait for them.
-    urgent: BTreeSet<ObjectId>,
-    /// Some of the urgent records, for whose copies a client or a claim waits. They leave first, also behind a backlog.
-    with_waiters: BTreeSet<ObjectId>,
-    /// Changed records that wait for the next urgent one, or until `later_until`.
-    later: BTreeSet<ObjectId>,
-    later_until: Option<Moment>,
-    /// Records that the node lacks according to a comparison.
-    handoff: BTreeSet<ObjectId>,
-    /// The number of pushes that the node has not confirmed yet.
-    unconfirmed: usize,
-    /// Whether one of them is a handoff.
-    handoff_unconfirmed: bool,
-    /// When the next handoff may be sent.
-    next_handoff_at: Moment,
-}
-
-impl SendQueues {
-    fn is_idle(&self, now: Moment) -> bool {
-        !self.is_busy() && self.later.is_empty() && self.next_handoff_at <= now
-    }
-
-    fn is_busy(&self) -> bool {
-        !self.urgent.is_empty() || !self.handoff.is_empty() || self.unconfirmed > 0
-    }
-
-    fn is_ready(&self, now: Moment) -> bool {
-        self.unconfirmed < MAX_UNCONFIRMED_PUSHES
-            && (!self.urgent.is_empty() || (self.can_hand_off() && self.next_handoff_at <= now))
-    }
-
-    fn end_delay(&mut self) {
-        self.urgent.extend(std::mem::take(&mut self.later));
-        self.later_until = None;
-    }
-
-    /// Removes the next urgent record.
-    fn take_urgent(&mut self) -> Option<ObjectId> {
-        std::iter::from_fn(|| self.with_waiters.pop_first())
-            .find(|job| self.urgent.remove(job))
-            .or_else(|| self.urgent.pop_first())
-    }
-
-    fn can_hand_off(&self) -> bool {
-        !self.handoff.is_empty() && !self.handoff_unconfirmed
-    }
 }
 
 /// A record that is pushed or tracked.
@@ -193,7 +143,7 @@ impl<W> Replication<W> {
             resend_after,
             push_numbers: SequenceNumbers::of(start),
             spreads: BTreeMap::new(),
-            queues: BTreeMap::new(),
+            queues: Outbox::default(),
             unconfirmed: BTreeMap::new(),
             late_pushes: BTreeMap::new(),
             resend_timers: BTreeMap::new(),
@@ -235,12 +185,9 @@ impl<W> Replication<W> {
         spread.revision = revision;
         spread.set_targets(targets);
         for node in spread.missing() {
-            let queues = self.queues.entry(node).or_default();
-            if let Some((_, delay)) = first.filter(|(first, _)| *first != node) {
-                queues.later.insert(job);
-                queues.later_until = queues.later_until.into_iter().chain([now + delay]).min();
-            } else {
-                queues.urgent.insert(job);
+            match first.filter(|(first, _)| *first != node) {
+                Some((_, delay)) => self.queues.delay(node, job, now + delay),
+                None => _ = self.queues.of(node).urgent.insert(job),
             }
         }
     }
@@ -257,7 +204,7 @@ impl<W> Replication<W> {
             let before = spread.set_targets(targets);
             if spread.pushes_until_confirmed {
                 for node in spread.missing().filter(|node| !before.contains(node)) {
-                    self.queues.entry(node).or_default().urgent.insert(job);
+                    self.queues.of(node).urgent.insert(job);
                 }
             }
         }
@@ -268,7 +215,7 @@ impl<W> Replication<W> {
     pub fn recheck(&mut self, job: ObjectId, node: NodeId) {
         let had_it = |spread: &mut Spread<W>| spread.copies.remove(&node).is_some() && spread.pushes_until_confirmed;
         if self.spreads.get_mut(&job).is_some_and(had_it) {
-            self.queues.entry(node).or_default().urgent.insert(job);
+            self.queues.of(node).urgent.insert(job);
         }
     }
 
@@ -290,7 +237,7 @@ impl<W> Replication<W> {
         for job in jobs {
             let missing = self.spreads.get(job).into_iter().flat_map(Spread::missing);
             for node in missing.filter(|node| !busy.contains(node)) {
-                let queues = self.queues.entry(node).or_default();
+                let queues = self.queues.of(node);
                 if !queues.later.contains(job) {
                     queues.handoff.insert(*job);
                 }
@@ -301,7 +248,7 @@ impl<W> Replication<W> {
     /// Queues the record for a node that lacks it. An unanswered push is repeated only if the node is also a target of
     /// [`spread`](Self::spread) or [`track`](Self::track).
     pub fn push_once(&mut self, job: ObjectId, to: NodeId) {
-        let queues = self.queues.entry(to).or_default();
+        let queues = self.queues.of(to);
         if !queues.urgent.contains(&job) {
             queues.handoff.insert(job);
         }
@@ -309,7 +256,7 @@ impl<W> Replication<W> {
 
     /// Returns the number of changed records that wait for their push to `node`.
     pub fn unsent_to(&self, node: NodeId) -> usize {
-        self.queues.get(&node).map_or(0, |queues| queues.urgent.len())
+        self.queues.get(node).map_or(0, |queues| queues.urgent.len())
     }
 
     /// Returns the nodes that owe the answer to a push, each with the number of its answers.
@@ -320,7 +267,7 @@ impl<W> Replication<W> {
 
     /// Returns the number of records that wait for their handoff, counted once for each receiving node.
     pub fn handoffs_waiting(&self) -> u64 {
-        self.queues.values().map(|queues| queues.handoff.len() as u64).sum()
+        self.queues.iter().map(|(_, queues)| queues.handoff.len() as u64).sum()
     }
 
     /// Requests an answer when `wanted` nodes have this revision on disk, or at `deadline`.
@@ -330,9 +277,8 @@ impl<W> Replication<W> {
             spread.waiters.push(Waiter { revision, wanted, deadline, token });
             self.deadlines.insert((deadline, job));
             for node in spread.missing() {
-                let has_backlog = |queues: &&mut SendQueues| queues.unconfirmed >= MAX_UNCONFIRMED_PUSHES;
-                if let Some(queues) = self.queues.get_mut(&node).filter(has_backlog) {
-                    queues.with_waiters.insert(job);
+                if self.queues.get(node).is_some_and(|queues| queues.unconfirmed >= MAX_UNCONFIRMED_PUSHES) {
+                    self.queues.of(node).with_waiters.insert(job);
                 }
             }
         }
@@ -449,7 +395,7 @@ impl<W> Replication<W> {
     }
 
     pub fn handle_node_down(&mut self, node: NodeId) {
-        self.queues.remove(&node);
+        self.queues.remove(node);
         self.resend_timers.remove(&node);
         self.late_pushes.retain(|_, push| push.to != node);
         let lost: Vec<u64> = self.unconfirmed.iter().filter(|(_, push)| push.to == node).map(|(seq, _)| *seq).collect();
@@ -462,16 +408,12 @@ impl<W> Replication<W> {
     pub fn poll_timeout(&self) -> Option<Moment> {
         let resend = self.resends.first().map(|(at, _)| *at);
         let deadline = self.deadlines.first().map(|(at, _)| *at);
-        let waits = |queues: &&SendQueues| queues.can_hand_off() && queues.unconfirmed < MAX_UNCONFIRMED_PUSHES;
-        let handoff = self.queues.values().filter(waits).map(|queues| queues.next_handoff_at).min();
-        let later = self.queues.values().filter_map(|queues| queues.later_until).min();
-        [resend, deadline, handoff, later].into_iter().flatten().min()
+        [resend, deadline, self.queues.poll_timeout()].into_iter().flatten().min()
     }
 
     /// Queues the records of unanswered pushes again. Returns the jobs with a waiter whose deadline has passed.
     pub fn handle_timeout(&mut self, now: Moment) -> Vec<ObjectId> {
-        let is_due = |queues: &&mut SendQueues| queues.later_until.is_some_and(|until| until <= now);
-        self.queues.values_mut().filter(is_due).for_each(SendQueues::end_delay);
+        self.queues.handle_timeout(now);
         while let Some((at, seq)) = self.resends.first().copied().filter(|(at, _)| *at <= now) {
             self.resends.remove(&(at, seq));
             let Some(push) = self.take_unconfirmed(seq, |_| true) else { continue };
@@ -482,7 +424,7 @@ impl<W> Replication<W> {
                         && spread.copies.get(&push.to).is_none_or(|copy| copy.revision < *revision)
                 });
                 if still_missing {
-                    let queues = self.queues.entry(push.to).or_default();
+                    let queues = self.queues.of(push.to);
                     if push.urgent {
                         queues.urgent.insert(*job)
                     } else {
@@ -506,12 +448,8 @@ impl<W> Replication<W> {
     /// Returns the next push, if any node may be sent one now.
     pub fn poll_push(&mut self, now: Moment, records: &Records, blobs: &mut Blobs) -> Option<(NodeId, Message)> {
         loop {
-            let (to, queues) = self.queues.iter_mut().find(|(_, queues)| queues.is_ready(now))?;
-            let to = *to;
+            let (to, queues) = self.queues.poll_ready(now)?;
             let urgent = !queues.urgent.is_empty();
-            if urgent {
-                queues.end_delay();
-            }
             let mut batch: Vec<Arc<Job>> = Vec::new();
             let mut jobs = Vec::new();
             let mut inline_blobs = Vec::new();
@@ -538,7 +476,6 @@ impl<W> Replication<W> {
                 }
             }
             if batch.is_empty() {
-                self.remove_idle_queues(now, to);
                 continue;
             }
             queues.unconfirmed += 1;
@@ -559,17 +496,10 @@ impl<W> Replication<W> {
     fn take_unconfirmed(&mut self, seq: u64, accepts: impl Fn(&Push) -> bool) -> Option<Push> {
         let push = remove_if(&mut self.unconfirmed, seq, accepts)?;
         self.resends.remove(&(push.resend_at, seq));
-        if let Some(queues) = self.queues.get_mut(&push.to) {
-            queues.unconfirmed = queues.unconfirmed.saturating_sub(1);
-            queues.handoff_unconfirmed &= push.urgent;
-        }
+        let queues = self.queues.of(push.to);
+        queues.unconfirmed = queues.unconfirmed.saturating_sub(1);
+        queues.handoff_unconfirmed &= push.urgent;
         Some(push)
-    }
-
-    fn remove_idle_queues(&mut self, now: Moment, to: NodeId) {
-        if self.queues.get(&to).is_some_and(|queues| queues.is_idle(now)) {
-            self.queues.remove(&to);
-        }
     }
 }
 
