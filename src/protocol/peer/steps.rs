@@ -82,7 +82,7 @@ impl Peer {
             self.base.replica.resend_overdue_objects(&self.base.cluster, &mut self.base.agenda, moment);
             self.base.replica.review_unlisted_holders(&self.base.cluster, moment);
             self.retention.review(&mut self.base, self.owner.flows(), now);
-            self.base.replica.evict_idle();
+            self.base.replica.evict_idle(self.base.cluster.census().slots().all as usize);
         }
     }
 

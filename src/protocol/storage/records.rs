@@ -12,7 +12,7 @@
 //! - [`Held::record`] reads a record. If the record is packed, the caller gets an unpacked copy, and the cache does not
 //!   change.
 //! - [`Records::unpack_cached`] puts the record into the cache. Call it before changing a record.
-//! - The cache holds up to `MAX_UNPACKED_RECORDS`. [`Records::evict_idle`] packs those that were not used since its
+//! - The cache has room for the open tasks of an array. [`Records::evict_idle`] packs those that were not used since its
 //!   last call.
 //! - *Heavy* records are always packed. [`HeavyRecords`] keeps copies of a few.
 
@@ -40,8 +40,11 @@ use flockwork_model::packed::{PackedRecord, Packer, Summary, weight_of};
 use flockwork_model::request::ListCursor;
 use flockwork_model::time::{CoarseMoment, Moment, Timestamp};
 
-/// The maximum number of unpacked records in the cache. Each takes about 2 KiB of memory.
+/// The maximum number of unpacked records in the cache, and the same in the largest clusters. Each takes about 2 KiB of memory.
 const MAX_UNPACKED_RECORDS: usize = 8_192;
+const MAX_UNPACKED_IN_LARGE_CLUSTER: usize = 65_536;
+/// For each slot, one task of an array runs, one waits, and one has just ended.
+const UNPACKED_PER_SLOT: usize = 3;
 /// The number of records that stay unpacked even if they are idle. They take about half a megabyte. A node that stores
 /// few jobs thus never packs or unpacks.
 const MIN_UNPACKED_RECORDS: usize = 256;
@@ -75,6 +78,7 @@ pub struct Records {
     next_revision: u64,
     /// The cached records in the order of their last check. Some of them may have been deleted or packed since.
     cached: VecDeque<ObjectId>,
+    max_cached: usize,
     /// See [`Records::large_bytes`].
     large_bytes: u64,
     quotas: Quotas,
@@ -209,6 +213,7 @@ impl Records {
             non_empty,
             next_revision,
             cached: VecDeque::new(),
+            max_cached: MAX_UNPACKED_RECORDS,
             large_bytes,
             quotas,
             heavy: HeavyRecords::default(),
@@ -349,8 +354,14 @@ impl Records {
         }
     }
 
+    /// Adapts the cache to the number of slots in the cluster.
+    pub(crate) fn size_cache(&mut self, slots: usize) {
+        self.max_cached =
+            slots.saturating_mul(UNPACKED_PER_SLOT).clamp(MAX_UNPACKED_RECORDS, MAX_UNPACKED_IN_LARGE_CLUSTER);
+    }
+
     fn evict_excess(&mut self) {
-        while self.cached.len() > MAX_UNPACKED_RECORDS {
+        while self.cached.len() > self.max_cached {
             self.refresh_cache_entry();
         }
     }

@@ -89,7 +89,8 @@ impl Replica {
         self.records.unpack_cached(job)
     }
 
-    pub(crate) fn evict_idle(&mut self) {
+    pub(crate) fn evict_idle(&mut self, slots_of_cluster: usize) {
+        self.records.size_cache(slots_of_cluster);
         self.records.evict_idle();
     }
 
