@@ -73,7 +73,7 @@ const MAX_HELP_COLUMNS: usize = 110;
 /// A leaderless job cluster: submit a command to any node, and it finishes even if machines fail.
 #[derive(Debug, Parser)]
 #[command(name = "flockwork", version, after_help = help::TOP, max_term_width = MAX_HELP_COLUMNS)]
-struct Cli {
+struct Program<C: Subcommand> {
     /// Addresses of nodes, separated by commas. If the first does not answer, the others are tried
     /// [default: those of `flockwork login`, else 127.0.0.1:7070 and the nodes of a running `flockwork up`]
     #[arg(
@@ -101,7 +101,16 @@ struct Cli {
     #[arg(long, global = true, value_name = "FILE", env = "FLOCKWORK_CONFIG", help_heading = "Global options")]
     config: Option<PathBuf>,
     #[command(subcommand)]
-    command: Command,
+    command: C,
+}
+
+type Cli = Program<Command>;
+
+// Scripts call these in loops. Their options are built without those of all other commands.
+#[derive(Debug, Subcommand)]
+enum FrequentCommand {
+    Run(Box<run::RunArgs>),
+    Submit(Box<SubmitArgs>),
 }
 
 #[derive(Debug, Subcommand)]
@@ -358,7 +367,11 @@ fn start(node_commands: NodeCommands) -> Outcome {
         arguments.push(text);
     }
     let arguments = slurm::with_program_name(arguments);
-    let mut parsed = Cli::command().try_get_matches_from(&arguments);
+    let is_frequent = arguments.get(1).is_some_and(|name| FrequentCommand::has_subcommand(name));
+    let mut parsed = match is_frequent.then(|| Program::<FrequentCommand>::command().try_get_matches_from(&arguments)) {
+        Some(Ok(matches)) => Ok(matches),
+        Some(Err(_)) | None => Cli::command().try_get_matches_from(&arguments),
+    };
     if let Ok(matches) = &parsed
         && let Some(with_defaults) = parallel::with_defaults(matches, &arguments)?
     {

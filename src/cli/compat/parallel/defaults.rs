@@ -14,7 +14,8 @@ const GLOBAL_OPTIONS: [&str; 4] = ["--addr", "--config", "--output", "-o"];
 
 /// Returns the arguments of the program with the default options before those of the user, or `None` if there are none.
 pub(crate) fn with_defaults(matches: &ArgMatches, arguments: &[String]) -> Result<Option<Vec<String>>, Failure> {
-    let args = matches.subcommand_matches("parallel").and_then(|matches| ParallelArgs::from_arg_matches(matches).ok());
+    let Some(("parallel", matches)) = matches.subcommand() else { return Ok(None) };
+    let args = ParallelArgs::from_arg_matches(matches).ok();
     let Some(args) = args.filter(|args| !args.plain) else { return Ok(None) };
     let mut defaults = Vec::new();
     for file in profiles(&args.profile)? {
