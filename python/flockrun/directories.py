@@ -1,10 +1,10 @@
-"""Stores the files of a project and their list. A large project gets packs and shards, as in `src/model/stored`."""
+"""Stores the files of a project and their list. Packs and shards are as in `src/model/stored`."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from blake3 import blake3
 
@@ -14,15 +14,25 @@ from .project import Project
 from .types import StoredFile
 from .uploads import PIECE_BYTES, Uploader
 
-# The limits of a directory without packs.
+# The limits of a directory without shards.
 MAX_LISTED_FILES = 10_000
 MAX_LISTED_PATH_BYTES = 2 << 20
-MAX_PACKED_BYTES = 256 << 10
-MEAN_PACK_BYTES = 1 << 20
+MIN_PACKED_FILES = 64
 BYTES_PER_FILE = 512
 MAX_ESCAPE_BYTES = 6
 PACKS_IN_MEMORY = 32
 STORAGE_LEVEL = 3
+FINE_PACKS_LEVEL = 4
+
+
+class Packing(NamedTuple):
+    max_file_bytes: int
+    mean_pack_bytes: int
+    max_pack_bytes: int
+
+
+FINE = Packing(64 << 10, 128 << 10, 320 << 10)
+COARSE = Packing(256 << 10, 1 << 20, PIECE_BYTES)
 
 # The pack and the offset of each packed content, by its id.
 Places = dict[str, tuple[StoredFile, int]]
@@ -32,17 +42,26 @@ async def store_directory(project: Project, uploader: Uploader, read: Callable[.
     """`read` sends a request, and returns the JSON of its answer."""
     names = sorted(project.files)
     is_large = len(names) > MAX_LISTED_FILES or sum(len(name.encode()) for name in names) > MAX_LISTED_PATH_BYTES
-    for node in (await read("GET", "/v1/nodes"))["nodes"] if is_large else []:
-        if node["state"] != "left" and node.get("feature_level", 0) < STORAGE_LEVEL:
-            raise FlockworkError(f"node {node['name']} is too old for a project of {len(names)} files")
-    small = [name for name in names if is_large and project.files[name].size <= MAX_PACKED_BYTES]
-    files, places = await _store_packs(project, uploader, small)
+    packing, has_packs = COARSE if is_large else FINE, len(names) >= MIN_PACKED_FILES
+    for node in (await read("GET", "/v1/nodes"))["nodes"] if has_packs else []:
+        if node["state"] != "left" and node.get("feature_level", 0) < (STORAGE_LEVEL if is_large else FINE_PACKS_LEVEL):
+            if is_large:
+                raise FlockworkError(f"node {node['name']} is too old for a project of {len(names)} files")
+            has_packs = False
+    small = [name for name in names if has_packs and project.files[name].size <= packing.max_file_bytes]
+    files, places = await _store_packs(project, uploader, small, packing)
     others = [name for name in names if name not in files]
     files.update(zip(others, await uploader.store([project.files[name].path for name in others]), strict=True))
     body = project.tree([files[name] for name in project.files])
     if is_large:
         shards = _shards(project, files, places, body.get("attributes", {}))
         body = {"files": {}, "shards": await uploader.store(await in_thread(lambda: list(shards)))}
+    elif places:
+        packs = {pack["id"]: pack for pack, _ in places.values()}
+        positions = {pack: at for at, pack in enumerate(packs)}
+        in_order = (places.get(files[name]["id"]) for name in names)
+        body["packs"] = list(packs.values())
+        body["places"] = [place and (positions[place[0]["id"]], place[1]) for place in in_order]
     ranks = {time: rank for rank, time in enumerate(sorted({file.modified for file in project.files.values()}))}
     times = [ranks[project.files[name].modified] for name in names]
     try:
@@ -55,21 +74,23 @@ async def store_directory(project: Project, uploader: Uploader, read: Callable[.
     return stored
 
 
-def _groups(entries: Iterable[tuple[str, int]]) -> Iterator[list[str]]:
+def _groups(entries: Iterable[tuple[str, int]], packing: Packing) -> Iterator[list[str]]:
     """Divides paths with their sizes into groups that fit into a piece. The hash of a path decides where one ends."""
     group, total = [], 0
     for name, size in entries:
         group.append(name)
         total += size + BYTES_PER_FILE
-        drawn = int.from_bytes(blake3(name.encode()).digest()[:4], "little") % MEAN_PACK_BYTES
-        if drawn < size + BYTES_PER_FILE or total + MAX_PACKED_BYTES > PIECE_BYTES:
+        drawn = int.from_bytes(blake3(name.encode()).digest()[:4], "little") % packing.mean_pack_bytes
+        if drawn < size + BYTES_PER_FILE or total + packing.max_file_bytes > packing.max_pack_bytes:
             yield group
             group, total = [], 0
     if group:
         yield group
 
 
-async def _store_packs(project: Project, uploader: Uploader, names: list[str]) -> tuple[dict[str, StoredFile], Places]:
+async def _store_packs(
+    project: Project, uploader: Uploader, names: list[str], packing: Packing
+) -> tuple[dict[str, StoredFile], Places]:
     files: dict[str, StoredFile] = {}
     places: Places = {}
 
@@ -83,7 +104,7 @@ async def _store_packs(project: Project, uploader: Uploader, names: list[str]) -
             offset += len(content)
         return memoryview(pack)
 
-    groups = list(_groups((name, project.files[name].size) for name in names))
+    groups = list(_groups(((name, project.files[name].size) for name in names), packing))
     for at in range(0, len(groups), PACKS_IN_MEMORY):
         await uploader.store([await in_thread(read_pack, group) for group in groups[at : at + PACKS_IN_MEMORY]])
     return files, places
@@ -100,7 +121,7 @@ def _shards(
     kinds = {kind: rest.get(kind, {}) for kind in ["directories", "links"]}
     paths = sorted({*files, *kinds["directories"], *kinds["links"]})
     sizes = (MAX_ESCAPE_BYTES * len((path + kinds["links"].get(path, "")).encode()) for path in paths)
-    for group in _groups(zip(paths, sizes, strict=True)):
+    for group in _groups(zip(paths, sizes, strict=True), COARSE):
         packs: list[StoredFile] = []
         entries = {}
         for path in filter(files.__contains__, group):

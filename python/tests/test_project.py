@@ -19,6 +19,7 @@ from flockrun.project import Project
 PROJECTS = {
     "usual": {"main.py": "", "pkg/a.py": "a", "pkg/deep/b.py": "a", "run.sh": 0o755, "empty/": "", "größe €.txt": "x"},
     "nothing": {},
+    "packed": {**{f"é{number % 7}/{number}": str(number % 900) for number in range(1_000)}, "big": "x" * 70_000},
     "large": {**{f"é{it % 7}/{it}": str(it % 9000) for it in range(10_100)}, "big": "x" * 300_000, "l/l": "-> ../big"},
     "modes": {"private": 0o600, "shared": 0o664, "own.sh": 0o700, "setuid": 0o4755},
     "credentials": {
