@@ -8,6 +8,8 @@
 //! - A stored value counts as unknown if this version cannot read it, or would write other bytes for it. So the type of
 //!   a later field may get further fields and variants.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::end_cause::EndCause;
@@ -55,6 +57,11 @@ pub struct LaterSpec {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub submitter_os_user: Option<String>,
+    /// The texts of the scripts with which `on_failure` and `on_end` begin, by their relative paths. A hook runs this copy
+    /// if its node lacks the script. At most 64 KiB together. `key` and `cache` do not compare the field.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub hook_scripts: BTreeMap<String, String>,
 }
 
 /// The later fields of a [`Submission`]. An older node does not act on a job that has one.

@@ -132,7 +132,8 @@ pub(super) async fn frame_of_retried_flow(app: &App, step: Option<ObjectId>) -> 
         return Ok(empty);
     }
     let name = name.filter(|_| flow.spec().has_hooks());
-    let spec = Spec { name, env, on_end, on_failure, submitted_by, token_id, user, ..Spec::default() };
+    let mut spec = Spec { name, env, on_end, on_failure, submitted_by, token_id, user, ..Spec::default() };
+    spec.set_hook_scripts(flow.spec().later().hook_scripts.clone());
     Ok(JobDraft { spec, retry_of: Some(id) })
 }
 

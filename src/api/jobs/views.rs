@@ -591,6 +591,7 @@ fn is_hidden(spec: &Spec) -> bool {
         || !spec.submitter_env.is_empty()
         || !spec.files_in.is_empty()
         || !spec.later().resume.is_empty()
+        || !spec.later().hook_scripts.is_empty()
         || spec.payload.is_some()
         || spec.array.as_ref().is_some_and(|array| !array.lines.is_empty());
     has_input && !Requester::current().sees_input_of(spec)
@@ -610,6 +611,7 @@ fn hide_input(spec: &mut Spec) {
     // A client that knows the id of a stored file can use the file in a job.
     spec.files_in.values_mut().for_each(|file| file.id = ObjectId(0));
     spec.update_later(|later| {
+        later.hook_scripts.values_mut().for_each(|text| *text = HIDDEN.to_owned());
         for work in &mut later.resume {
             work.checkpoint.id = ObjectId(0);
             work.files.clear();

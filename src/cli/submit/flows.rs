@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::args::{SubmitArgs, file_defaults, schedule, with_limits};
 use super::file_defaults::FileDefaults;
 use super::flow_file::Flow;
+use super::input_files::hook_scripts;
 use super::job_options::check;
 use super::replace::Replaced;
 use super::report::report_many;
@@ -114,7 +115,7 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
         false => Some("a node is too old"),
     };
     let (id, steps, code) = match obstacle {
-        None => submit_whole(session, &client, &spec).await?,
+        None => submit_whole(session, &client, &spec, file).await?,
         Some(obstacle) => {
             if let Some((field, _)) = flow.hooks.or(&session.hooks).fields().next() {
                 let message = format!("{field} needs a flow with an id, and this one gets none, because {obstacle}");
@@ -161,11 +162,14 @@ async fn submit_whole(
     session: &Session,
     client: &Client,
     spec: &Spec,
+    file: &str,
 ) -> Result<(Option<String>, Vec<(String, String)>, u8), Failure> {
     check(spec)?;
+    let mut specs = vec![serde_json::to_value(spec)?];
+    hook_scripts::add_to(client, &mut specs, Some(file)).await?;
     let mut submits = 0;
     let (flow, code) = loop {
-        let outcomes = submit_all(session, client, vec![serde_json::to_value(spec)?], &|_| Ok(())).await?;
+        let outcomes = submit_all(session, client, specs.clone(), &|_| Ok(())).await?;
         let [outcome] = outcomes.as_slice() else {
             return Err(Failure::internal("the node did not answer with exactly one job"));
         };

@@ -137,6 +137,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
             earlier_specs::restore_array_fields(&client, args, spec).await;
         }
     }
+    input_files::hook_scripts::add_to(&client, &mut specs, args.file.as_deref()).await?;
     if args.wait {
         client = client.persistent();
     }

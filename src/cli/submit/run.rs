@@ -10,6 +10,7 @@ use flockwork_model::spec::Spec;
 
 use super::ctrl_c::CtrlC;
 use super::failure_summary::Failures;
+use super::input_files::hook_scripts;
 use super::job_options::{JobOptions, check};
 use super::report::report_end;
 use super::send::{SubmittedJob, accepted, dry_run, print_submitted, submit_all};
@@ -75,6 +76,7 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
     }
     let mut sent = serde_json::to_value(&spec)?;
     args.options.restore_earlier_inputs(&session.client()?, [&mut sent]).await?;
+    hook_scripts::add_to(&session.client()?, std::slice::from_mut(&mut sent), None).await?;
     let spec = spec_of(&sent)?;
     if args.detach {
         let client = session.client()?;
@@ -181,8 +183,10 @@ async fn run_on_each_node(session: &Session, spec: Spec) -> Outcome {
     spec.require.insert("node".to_owned(), "{}".to_owned());
     spec.queue_timeout.get_or_insert(EACH_NODE_TIMEOUT);
     check(&spec)?;
+    let mut specs = vec![serde_json::to_value(&spec)?];
+    hook_scripts::add_to(&client, &mut specs, None).await?;
     let mut ctrl_c = CtrlC::listen()?;
-    let submitted = submit_all(session, &client, vec![serde_json::to_value(&spec)?], &|_| Ok(()));
+    let submitted = submit_all(session, &client, specs, &|_| Ok(()));
     let Some(outcomes) = ctrl_c.defer(submitted).await else {
         return Ok(exit::CANCELLED);
     };

@@ -11,6 +11,7 @@ pub(super) mod environment;
 pub(super) mod failure;
 pub(super) mod gpu_access;
 pub(super) mod hook_output;
+mod hook_script;
 pub(super) mod name_service;
 pub(super) mod permits;
 pub(super) mod pod_access;
@@ -103,6 +104,14 @@ pub(super) fn spawn(
         private::write(&checkpoint_file, saved.bytes())
             .map_err(|error| node_cannot_start(&format!("the checkpoint cannot be written: {error}")))?;
         owned.push(checkpoint_file);
+    }
+    if let Some((path, text)) = hook_script::of(spec) {
+        hook_script::write(&own, path, text).map_err(|error| {
+            let why = format!("the script {path} cannot be written: {error}");
+            if error.kind() == ErrorKind::InvalidFilename { could_not_start(126, why) } else { node_cannot_start(&why) }
+        })?;
+        owned.extend(paths_below(&own));
+        pod.facts.input_files.get_or_init(|| 1);
     }
     let host_file = ranks::variables::write_files(start, &exchange);
     owned.extend(

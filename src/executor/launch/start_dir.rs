@@ -3,6 +3,7 @@
 //! - A job that names a directory starts there, or not at all.
 //! - A job that was submitted from a directory (`cwd_optional`) starts there if this node has the directory. Otherwise
 //!   the job starts in the attempt's own directory, and a failure names the reason.
+//! - A hook also starts in its own directory if only that one has its script.
 //! - Every other job starts in the attempt's own directory.
 //! - A directory that another person may have planted counts as missing (`planted_paths`).
 
@@ -13,6 +14,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use super::account::may_execute;
+use super::hook_script;
 use crate::sandbox::planted_paths::OtherUsers;
 use crate::sandbox::private_mounts::PrivateMounts;
 use flockwork_model::spec::Spec;
@@ -52,6 +54,11 @@ impl StartDir {
             }
             checked => checked,
         };
+        if let Some((script, _)) = hook_script::of(spec).filter(|_| spec.cwd_optional && checked.is_ok())
+            && !Path::new(cwd).join(script).exists()
+        {
+            return Ok(Self::instead_of(&format!("{cwd}/{script}"), own, DirError::Missing.in_words(), node));
+        }
         match checked {
             Ok(()) => Ok(Self { path: cwd.into(), instead_because: None }),
             // The job's user may be allowed to enter it even if root is not: network file systems can refuse root.

@@ -648,7 +648,8 @@ pub fn validate_tasks(spec: &Spec) -> Result<TaskMemory, InvalidField> {
 
 /// Returns the common part of all tasks: the spec of the array without the fields that concern the array as a whole.
 pub fn template(array: &Spec) -> Spec {
-    let without_lines = Spec { array: None, ..array.clone() };
+    let mut without_lines = Spec { array: None, ..array.clone() };
+    without_lines.set_hook_scripts(std::collections::BTreeMap::new());
     // The array waits for other jobs. Its tasks name only those whose files they get.
     let sources = array.after.iter().filter(|after| array.sources().any(|job| job == after.job));
     let after = sources.map(|after| Dependency { condition: Condition::Ended, ..*after }).collect();

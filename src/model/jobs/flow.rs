@@ -155,6 +155,7 @@ pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
         ..Spec::default()
     };
     allowed.set_submitter_os_user(spec.later().submitter_os_user.as_deref());
+    allowed.set_hook_scripts(spec.later().hook_scripts.clone());
     if allowed != (Spec { steps: Vec::new(), ..spec.clone() }) {
         let message = "allows only name, key, env, after, schedule, ttl, durability, on_failure and on_end beside it: \
                        set other fields in each step";

@@ -504,7 +504,7 @@ impl Spec {
     }
 
     /// The spec without the fields that depend on where and when the job was submitted: an optional `cwd`, `submitter_env`,
-    /// `submitter_job`, `submitter_os_user`, `token_id`, `secret_versions` and `renews_cache`.
+    /// `submitter_job`, `submitter_os_user`, `token_id`, `secret_versions`, `hook_scripts` and `renews_cache`.
     ///
     /// Idempotency keys compare specs in this form. So a script can repeat a submit from another directory.
     pub fn without_submitter_context(&self) -> Self {
@@ -514,6 +514,7 @@ impl Spec {
         spec.secret_versions.clear();
         spec.set_submitter_os_user(None);
         spec.set_submitter_job(None);
+        spec.set_hook_scripts(BTreeMap::new());
         if spec.later().renews_cache {
             spec.update_later(|later| later.renews_cache = false);
         }

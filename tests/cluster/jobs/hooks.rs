@@ -123,3 +123,36 @@ async fn imported_job_has_a_hook_only_if_it_ends_after_the_import() {
     let jobs = new.list(0, 100, "").await;
     assert!(jobs.contains_key(&ended) && jobs.values().all(|job| job["hook_of"] != *ended), "{jobs:?}");
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn hook_runs_a_copy_of_its_script_only_if_the_node_lacks_it() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let submit = "mkdir -p bin; printf '#!/bin/sh\necho told; ls' >bin/tell; chmod +x bin/tell
+        flockwork submit --on-failure bin/tell";
+    std::fs::write(desk.path("flow.toml"), "steps.a = { run = 'false', cwd = '/' }").unwrap();
+    std::fs::write(desk.path("job.json"), r#"{"command": ["false"]}"#).unwrap();
+    for (arguments, start) in [
+        ("--hold false", "resume last >&2; cat id"),
+        ("--hold --user isolated --array 1-2 false", "resume last >&2; cat id"),
+        ("--wait false || true", "retry last"),
+        ("--every 1day false", "trigger last"),
+        ("--every 1day -f flow.toml", "trigger last"),
+        ("--every 1day -f job.json", "trigger last"),
+        ("--every 1day --image a --require a=b --queue-timeout 1ms true", "trigger last"),
+    ] {
+        let id = printed_id(&desk, &format!("({submit} {arguments}) >id; rm -r bin; flockwork {start}")).await;
+        assert_eq!(hook_of(&cluster, 0, &id).await.1, "told\nbin\n", "{arguments}");
+    }
+    let id = printed_id(&desk, &format!("{submit} --key k ls job.json missing")).await;
+    assert!(hook_of(&cluster, 0, &id).await.1.contains("job.json"), "the hook stays in the user's directory");
+    assert!(cluster.output(0, &id).await.contains("job.json\n"));
+    let again =
+        desk.shell("seq 20000 >bin/tell; flockwork submit --on-failure bin/tell --key k ls job.json missing").await;
+    assert!(again.out.trim() == id && again.err.contains("every node needs the script bin/tell"), "{again:?}");
+    let of_other = format!("FLOCKWORK_TOKEN=$(flockwork token create bo -o id) flockwork job {id} -o json");
+    assert!(!desk.shell(&of_other).await.success().contains("echo told"));
+    let (status, answer) = cluster.post(0, &json!({"command": ["true"], "hook_scripts": {"../a": ""}})).await;
+    assert_eq!((status, &answer["error"]["field"]), (422, &json!("hook_scripts")));
+}

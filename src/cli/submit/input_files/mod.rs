@@ -5,6 +5,7 @@
 
 mod directory;
 mod git;
+pub(super) mod hook_scripts;
 mod ignore_rules;
 mod places;
 mod project;

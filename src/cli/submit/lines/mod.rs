@@ -17,7 +17,7 @@ use serde_json::Value;
 pub(super) use self::columns::{read_table, with_names_of_columns};
 use super::args::{SubmitArgs, with_limits};
 use super::earlier_specs::{EarlierField, exists_with, restore_mark};
-use super::input_files::Task;
+use super::input_files::{Task, hook_scripts};
 use super::job_options::{check, read_stdin};
 use super::{line_jobs, long_lists, task_dirs, warnings};
 use crate::output::error::Failure;
@@ -157,7 +157,10 @@ pub(super) async fn specs_of_lines(
             return Ok(with_blanks.into());
         }
     }
-    let mut specs = arrays_of(&template, numbered(lines.clone()), args.tasks_per_job, 0)?;
+    // A key must find the arrays into which an earlier version has divided the list.
+    let sends_scripts = template.key.is_none() && !options.hooks.or(&session.hooks).scripts().is_empty();
+    let spare = if sends_scripts { hook_scripts::RESERVED_BYTES } else { 0 };
+    let mut specs = arrays_of(&template, numbered(lines.clone()), args.tasks_per_job, spare)?;
     if may_exist {
         restore_earlier(session, &template, &earlier, &mut specs).await?;
     }
@@ -168,7 +171,7 @@ pub(super) async fn specs_of_lines(
     if may_exist && exists_with(&session.client()?, second, "after", &second["after"]).await {
         return Ok(specs.into());
     }
-    let specs = arrays_of(&template, numbered(lines), args.tasks_per_job, DEPENDENCY_BYTES)?;
+    let specs = arrays_of(&template, numbered(lines), args.tasks_per_job, spare + DEPENDENCY_BYTES)?;
     Ok(ListSpecs { condition: long_lists::condition(&template, specs.len())?, specs })
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::Trigger;
 use crate::array::{differs_between_tasks, fill_text, has_placeholder};
 use crate::attempt::Exit;
-use crate::file::plain_path;
+use crate::file::{check_path, plain_path};
 use crate::job::Job;
 use crate::jobs::spec::MAX_NAME_BYTES;
 use crate::spec::{Driver, InvalidField, SEARCH_PATH_VARIABLES, Spec};
@@ -27,13 +27,16 @@ const MAX_OUTPUT_BYTES: usize = 1 << 10;
 
 const MAX_COMMAND_BYTES: usize = 16 << 10;
 
+/// The size of all texts in `hook_scripts`. Each run of a schedule has a copy.
+pub const MAX_SCRIPT_BYTES: usize = 64 << 10;
+
 /// Words that can precede a script, beside the names of Python.
 const INTERPRETERS: [&str; 10] = ["exec", "sh", "bash", "zsh", "perl", "ruby", "node", "Rscript", "uv", "run"];
 
 /// The path of the project in `files_in`.
 const PROJECT: &str = "./";
 
-/// Checks the fields `on_failure` and `on_end`.
+/// Checks the fields `on_failure`, `on_end` and `hook_scripts`.
 pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
     for trigger in Trigger::ALL {
         let Some(command) = trigger.command(spec) else { continue };
@@ -48,7 +51,11 @@ pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
             return wrong("must be absent if each task has its own user, because one command runs for the whole array");
         }
     }
-    Ok(())
+    let scripts = &spec.later().hook_scripts;
+    if scripts.len() > Trigger::ALL.len() || scripts.values().map(String::len).sum::<usize>() > MAX_SCRIPT_BYTES {
+        return Err(InvalidField::new("hook_scripts", "must have at most two scripts, with 64 KiB together"));
+    }
+    scripts.keys().try_for_each(|path| check_path("hook_scripts", path))
 }
 
 /// Returns the spec of a hook. `source` is the job itself, or its failed task or step.
@@ -57,6 +64,9 @@ pub fn of(job: &Job, trigger: Trigger, source: &Job, reason: &str) -> Spec {
     let script = trigger.command(own).and_then(script_of);
     let context_of = if own.steps.is_empty() { context_of_job } else { context_of_flow };
     let mut spec = context_of(own, script.as_deref());
+    let mut scripts = own.later().hook_scripts.clone();
+    scripts.retain(|path, _| Some(path) == script.as_ref());
+    spec.set_hook_scripts(scripts);
     let exit_code = match source.representative_attempt().and_then(|attempt| attempt.outcome.exit) {
         Some(Exit::Code(code)) => code.to_string(),
         Some(Exit::Signal(_) | Exit::TimedOut) | None => String::new(),

@@ -170,6 +170,7 @@ classify! {
     user               0      YES      YES      YES      YES      YES      NO       YES;
     [later]
     gpu_memory         3      YES      YES      NO       YES      YES      YES      YES;
+    hook_scripts       4      NO       NO       NO       YES      YES      NO       YES;
     renews_cache       4      NO       NO       NO       YES      YES      YES      YES;
     resume             3      YES      YES      NO       YES      YES      NO       YES;
     source_groups      3      YES      YES      NO       YES      NO       NO       YES;
