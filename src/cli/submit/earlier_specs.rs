@@ -82,15 +82,24 @@ pub(super) async fn restore_array_fields(client: &Client, args: &SubmitArgs, spe
     }
 }
 
-/// Removes the scripts of its hooks and those `of_flow` from a spec, if the job with its key lacks them.
+/// Removes the scripts of its hooks and those `of_flow` from a spec and its steps, if the job with its key lacks them.
 pub(super) async fn restore_without_scripts(client: &Client, spec: &mut Value, of_flow: Vec<String>) {
-    let scripts: Vec<String> =
-        scripts_in(spec).chain(of_flow).filter(|path| !spec["files_in"][path].is_null()).collect();
-    if !scripts.is_empty()
+    let mut without_any = spec.clone();
+    remove_scripts(&mut without_any, &Value::Null, &of_flow);
+    if without_any != *spec
         && let Some(job) = existing_job(client, spec).await
-        && let Some(files) = spec["files_in"].as_object_mut()
     {
-        files.retain(|path, _| !scripts.contains(path) || !job.spec["files_in"][path].is_null());
+        remove_scripts(spec, &job.spec, &of_flow);
+    }
+}
+
+fn remove_scripts(spec: &mut Value, stored: &Value, of_flow: &[String]) {
+    let scripts: Vec<String> = scripts_in(spec).chain(of_flow.iter().cloned()).collect();
+    if let Some(Value::Object(files)) = spec.get_mut("files_in") {
+        files.retain(|path, _| !scripts.contains(path) || !stored["files_in"][path].is_null());
+    }
+    for (at, step) in spec.get_mut("steps").and_then(Value::as_array_mut).into_iter().flatten().enumerate() {
+        remove_scripts(&mut step["spec"], &stored["steps"][at]["spec"], &scripts);
     }
 }
 
