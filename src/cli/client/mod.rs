@@ -11,13 +11,13 @@
 //!   [`STALL_TIMEOUT`], the client asks it whether it is alive.
 
 pub(super) mod answers;
-mod deleted_files;
 pub(super) mod job_status;
 pub(super) mod jobs;
 mod known_nodes;
 mod race;
 mod reserved_port;
 pub(super) mod task_names;
+pub(crate) mod task_remarks;
 mod tunnel;
 pub(super) mod waiting;
 pub(super) mod work;

@@ -19,8 +19,8 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::answers::Job;
-use super::deleted_files::DeletedFilesWatch;
 use super::jobs::{LONG_POLL_TIMEOUT, wait_once};
+use super::task_remarks::TaskRemarks;
 use super::{Client, Request, Stream};
 use crate::output::error::Failure;
 use crate::output::render::{add_bar, span};
@@ -244,7 +244,7 @@ pub(crate) async fn wait_for_array(
 ) -> Result<(Job, Value), Failure> {
     let deadline = timeout.map(|timeout| Instant::now() + timeout);
     let (mut progress, mut poll) = (None, ARRAY_POLL_TIMEOUT);
-    let mut deleted_files = DeletedFilesWatch::default();
+    let mut task_remarks = TaskRemarks::default();
     loop {
         let left = deadline.map_or(poll, |at| at.saturating_duration_since(Instant::now()));
         let (job, raw) = wait_once(client, id, Some(left.min(poll))).await?;
@@ -253,7 +253,7 @@ pub(crate) async fn wait_for_array(
         if let Some(tasks) = &job.tasks {
             progress.get_or_insert_with(|| Progress::new(tasks.total() as usize)).show(tasks);
         }
-        deleted_files.check(client, &job).await;
+        task_remarks.check(client, &job).await;
         if job.state.is_terminal() || deadline.is_some_and(|at| at <= Instant::now()) {
             return Ok((job, raw));
         }

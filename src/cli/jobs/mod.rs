@@ -36,6 +36,7 @@ use self::flow_steps::{flows_of, is_skipped_within};
 use super::client::answers::{Attempt, Job, with_other_nodes};
 use super::client::job_status::show_status;
 use super::client::task_names::with_task_names;
+use super::client::task_remarks::TaskRemarks;
 use super::client::waiting::{EndedJobs, MAX_LONG_POLLS, Wanted, wait_for_all, wait_for_array};
 use super::client::work::newer_retry_text;
 use super::client::{Client, Request};
@@ -89,7 +90,9 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
             );
             let used = of_tasks.into_iter().map(|line| ("used", line));
             let uses: Vec<_> = used.chain(in_use.into_iter().map(|line| ("in use", line))).collect();
-            print_job(session, &Job { reason: Some(reason), ..job }, &answer.body, &uses)?;
+            let job = Job { reason: Some(reason), ..job };
+            print_job(session, &job, &answer.body, &uses)?;
+            TaskRemarks::default().check(&client, &job).await;
             if !output.is_empty() {
                 let heading = session.printer.paint("end of the output", Tone::Faint);
                 session.printer.line(&format!("\n{heading}\n  {}", output.join("\n  ")))?;

@@ -33,7 +33,7 @@ use self::lines::{
     ListSpecs, read_lines, read_table, specs_of_lines, specs_of_numbers, tasks_of, with_names_of_columns,
 };
 use self::replace::Replaced;
-use self::report::{report_arrays, report_end, report_many};
+use self::report::{report_arrays, report_end, report_many, report_schedule};
 use self::send::{accepted, dry_run, print_submitted, submit_all};
 use self::spec_file::SpecFile;
 use self::spec_sources::{prepare_replacement, spec_of_command, specs_of_file};
@@ -130,6 +130,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     }
     let is_single = specs.len() == 1;
     let is_array = specs.iter().any(|spec| spec.get("array").is_some());
+    let is_schedule = is_single && specs[0]["schedule"].is_object();
     let mut client = session.client()?;
     args.options.restore_earlier_inputs(&client, &mut specs).await?;
     if spec_file.is_some() {
@@ -180,6 +181,9 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     }
     if let (Some(old), [new]) = (replaced, ids.as_slice()) {
         old.end(&client, new).await?;
+    }
+    if let Some(id) = ids.first().filter(|_| is_schedule && session.printer.is_for_people()) {
+        report_schedule(&client, id).await;
     }
     if !args.wait {
         return Ok(code);

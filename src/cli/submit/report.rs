@@ -1,10 +1,11 @@
 //! Reports how submitted jobs have ended, and chooses the exit code of the command.
 
 use flockwork_model::job::JobState;
+use jiff::tz::TimeZoneDatabase;
 
 use super::failure_summary::Failures;
 use crate::client::answers::{Job, ListedJob};
-use crate::client::jobs::for_each_job;
+use crate::client::jobs::{for_each_job, read_job};
 use crate::client::waiting::{EndedJobs, Wanted, wait_for_all, wait_for_array};
 use crate::client::{Client, Request};
 use crate::jobs::fetch::show_notes_of_tasks;
@@ -30,6 +31,22 @@ pub(super) fn report_end(job: &Job) -> u8 {
         note(&format!("{} {}, but {remark}", job.id, job.state.as_str()));
     }
     code
+}
+
+/// Says when a new schedule runs next, and whether its runs depend on the current directory.
+pub(super) async fn report_schedule(client: &Client, id: &str) {
+    // The schedule is stored, whether or not this read succeeds.
+    let Ok(Job { spec, next_runs, .. }) = read_job(client, id).await else { return };
+    let name = spec["schedule"]["time_zone"].as_str().unwrap_or("UTC");
+    let next = next_runs.first().and_then(|next| jiff::Timestamp::from_second(next.to_secs().into()).ok());
+    if let (Some(next), Ok(zone)) = (next, TimeZoneDatabase::bundled().get(name)) {
+        note(&format!("the next run is at {} {name}", next.to_zoned_datetime(zone).strftime("%Y-%m-%d %H:%M:%S")));
+    }
+    if let Some(dir) =
+        spec["cwd"].as_str().filter(|_| spec["cwd_optional"] == true && spec["require"]["node"].is_null())
+    {
+        note(&format!("on a node without {dir}, a run starts in an empty directory; --require node=NAME chooses one"));
+    }
 }
 
 /// Waits until the arrays have ended, and reports how. `code` is the exit code if all of them succeed.

@@ -2,7 +2,7 @@
 //!
 //! - A job that names a directory starts there, or not at all.
 //! - A job that was submitted from a directory (`cwd_optional`) starts there if this node has the directory. Otherwise
-//!   the job starts in the attempt's own directory, and a failure names the reason.
+//!   the job starts in the attempt's own directory, and its remark names the reason.
 //! - A hook also starts in its own directory if only that one has its script.
 //! - Every other job starts in the attempt's own directory.
 //! - A directory that another person may have planted counts as missing (`planted_paths`).

@@ -8,7 +8,7 @@
 //! - If a pattern of `files_out` matched nothing, the note names the files that existed.
 //! - If a failed job wrote a checkpoint to a file that is not saved, the note says how to save it.
 
-use flockwork_model::attempt::{Exit, NOTE_PREFIX};
+use flockwork_model::attempt::{EMPTY_DIRECTORY_NOTE, Exit, NOTE_PREFIX};
 use flockwork_model::file_layers::DELETED_FILES_HINT;
 use flockwork_model::pod::PodEnd;
 
@@ -48,9 +48,8 @@ impl Circumstances {
         let is_lost = end == PodEnd::Exited(Exit::Code(0)) && is_spoiled;
         let end = if is_lost { PodEnd::ResultLost } else { end };
         let has_failed = end != PodEnd::Exited(Exit::Code(0));
-        let displaced = self.displaced.filter(|_| has_failed || self.deleted_files > 0);
         let prefix = if has_failed { NOTE_PREFIX } else { "" };
-        let displaced = displaced.map(|why| format!("{prefix}{why}, so the job ran in an empty directory"));
+        let displaced = self.displaced.map(|why| format!("{prefix}{why}, {EMPTY_DIRECTORY_NOTE}"));
         if let PodEnd::CouldNotStart { code, reason } = end {
             let reason = [Some(reason), displaced].into_iter().flatten().collect::<Vec<_>>().join("; ");
             return (PodEnd::CouldNotStart { code, reason }, String::new());
@@ -93,8 +92,11 @@ mod tests {
     }
 
     #[test]
-    fn missing_directory_is_named_if_the_job_fails_or_loses_files() {
-        assert_eq!(displaced().conclude(DONE), (DONE, String::new()));
+    fn missing_directory_is_named_at_any_end() {
+        assert_eq!(
+            displaced().conclude(DONE).1,
+            "/here does not exist on node b, so the job ran in an empty directory"
+        );
         let (end, remark) = displaced().conclude(FAILED);
         assert!(end == FAILED && remark.starts_with("note: /here does not exist on node b"), "{remark}");
         let (_, remark) = Circumstances { deleted_files: 2, ..displaced() }.conclude(DONE);

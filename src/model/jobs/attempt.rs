@@ -23,6 +23,10 @@ use crate::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 /// The beginning of a reason that names a circumstance of a failure, and not its cause.
 pub const NOTE_PREFIX: &str = "note: ";
 
+/// The end of the remark about an attempt whose node lacks the directory of the submit.
+#[doc(hidden)]
+pub const EMPTY_DIRECTORY_NOTE: &str = "so the job ran in an empty directory";
+
 /// The phase of an attempt.
 ///
 /// - `claimed`: a node was chosen to run the attempt.

@@ -112,7 +112,7 @@ async fn missing_working_directory_is_reported_if_the_job_fails() {
     };
     let because = "/no/such/project does not exist on node node-0";
     let job = end(spec("[ $(pwd) = $FLOCKWORK_TMPDIR ]")).await;
-    assert_eq!((&job["state"], &last_attempt(&job)["remark"]), (&json!("succeeded"), &Value::Null), "{job}");
+    assert!(job["state"] == "succeeded" && last_attempt(&job)["remark"].to_string().contains(because), "{job}");
     let job = end(spec("exit 3")).await;
     let reason = format!("exit code 3 on node-0; note: {because}");
     assert!(job["exit_code"] == 3 && job["reason"].as_str().unwrap().contains(&reason), "{job}");
@@ -307,4 +307,22 @@ async fn node_as_process_1_reaps_orphaned_processes() {
         if zombies.out == "0\n" { Ok(()) } else { Err(format!("{zombies:?}")) }
     })
     .await;
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn commands_name_an_empty_directory_also_after_a_success() {
+    let cluster = Cluster::of(1).await;
+    let desk = crate::files::Desk::at(&cluster);
+    let spec = json!({"command": ["find", "."], "cwd": "/no/such/project", "cwd_optional": true});
+    let mut array = spec.clone();
+    array["array"] = json!({"range": "1-3"});
+    for spec in [spec, array] {
+        for command in [&format!("echo '{spec}' | flockwork submit --wait -f -"), "flockwork job last"] {
+            let said = desk.shell(&format!("{command} 2>&1")).await.success();
+            assert!(said.contains("on node node-0, so the job ran in an empty directory"), "{command}: {said}");
+        }
+    }
+    let said = desk.shell("flockwork submit --cron '30 4 * * *' --time-zone Europe/Berlin true").await.err;
+    assert!(said.contains(" 04:30:00 Europe/Berlin") && said.contains("--require node=NAME"), "{said}");
 }

@@ -1,7 +1,8 @@
-//! `DeletedFilesWatch` warns a user who waits for an array whose tasks lose their files for lack of `--out`.
+//! `TaskRemarks` warns of tasks that succeed in an empty directory, or lose their files for lack of `--out`.
 
 use std::sync::Once;
 
+use flockwork_model::attempt::EMPTY_DIRECTORY_NOTE;
 use flockwork_model::file_layers::DELETED_FILES_HINT;
 
 use super::answers::{Job, JobsPage};
@@ -16,16 +17,17 @@ static WARNING: Once = Once::new();
 
 /// Checks at the first success, whenever the successes have doubled, and at the end. So a large array costs few requests.
 #[derive(Debug, Default)]
-pub(super) struct DeletedFilesWatch {
+pub(crate) struct TaskRemarks {
     checked_successes: u32,
 }
 
-impl DeletedFilesWatch {
-    pub(super) async fn check(&mut self, client: &Client, array: &Job) {
+impl TaskRemarks {
+    pub(crate) async fn check(&mut self, client: &Client, array: &Job) {
         let successes = array.tasks.as_ref().map_or(0, |tasks| tasks.succeeded);
         let is_due = successes > self.checked_successes
             && (successes / 2 >= self.checked_successes || array.state.is_terminal());
-        if !is_due || array.spec.get("files_out").is_some() || WARNING.is_completed() {
+        let may_have_remark = array.spec.get("files_out").is_none() || array.spec["cwd_optional"] == true;
+        if !is_due || !may_have_remark || WARNING.is_completed() {
             return;
         }
         self.checked_successes = successes;
@@ -35,7 +37,9 @@ impl DeletedFilesWatch {
         let Ok(page) = client.read::<JobsPage<Job>>(&list).await else { return };
         for task in &page.jobs {
             let remark = task.representative_attempt().and_then(|attempt| attempt.remark.as_deref());
-            if let Some(remark) = remark.filter(|remark| remark.contains(DELETED_FILES_HINT)) {
+            if let Some(remark) =
+                remark.filter(|remark| remark.contains(DELETED_FILES_HINT) || remark.contains(EMPTY_DIRECTORY_NOTE))
+            {
                 WARNING.call_once(|| note(&format!("warning: {}: {}", task.short_id(), printable(remark))));
             }
         }
