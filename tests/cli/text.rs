@@ -63,6 +63,8 @@ fn surprising_values_get_a_warning() {
         ("", "--mem 4096 -- true", "memory is 4KiB"),
         ("", "--array 1:10 -- true", "is the one task 1"),
         ("{\"command\": [\"a\"], \"delay\": \"5M\"}", "-f f", "delay is 5 months"),
+        ("a.wav", "-a f -- cp {} {.}.mp3", "{.} stays text; for its meaning in GNU parallel, write {#dir}/{#stem}"),
+        ("a;b.wav", "-a f -- sh -c echo\t{#stem}", "reads `a;b` as code"),
         ("a;b", "-a f -- bash -ec echo\t{}", "reads the line `a;b` as code"),
     ] {
         let (code, _, warning) = with_file("f", content.as_bytes(), &format!("submit --dry-run {arguments}"));
@@ -85,4 +87,14 @@ fn line_of_a_flow_is_no_shell_code() {
 fn tilde_in_the_data_directory_is_the_home_directory() {
     let (_, shown, _) = with_file("f", b"[node]\ndata_dir = '~/x'", "config show --config f");
     assert!(shown.contains("HOME/x"), "{shown}");
+}
+
+#[test]
+fn part_of_a_path_takes_the_place_of_the_line_and_is_refused_for_a_row() {
+    for (option, word) in [("-a", "{#stem}"), ("--job-per-line -a", "a")] {
+        let (_, spec, _) = with_file("f", b"in/a.wav", &format!("submit --dry-run {option} f -- echo {{#stem}}"));
+        assert_eq!(serde_json::from_str::<Value>(&spec).unwrap()["command"], json!(["echo", word]));
+    }
+    let (code, _, error) = with_file("f", b"file\na.wav", "submit --dry-run --table f -- echo {#stem}");
+    assert!(code == Some(2) && error.contains("the input is a row"), "{error}");
 }

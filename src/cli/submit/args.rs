@@ -24,8 +24,9 @@ pub(crate) struct SubmitArgs {
     #[arg(short = 'f', long, value_name = "FILE|-", conflicts_with_all = ["command", "arg_file", "array"])]
     pub(super) file: Option<String>,
     /// Run the command once for each line of this file (- for standard input), as the tasks of one job. In the command,
-    /// paths and texts, {} is replaced by the line, {#} by its number, and {braces} by {}. Without {} in the command, --env,
-    /// --cwd, --image or --user, the line becomes the last argument. With {} in --stdin, each line is a job of its own
+    /// paths and texts, {} is replaced by the line, {#} by its number, and {braces} by {}. For the line in/a.wav, {#dir} is in,
+    /// {#base} is a.wav, and {#stem} is a. Without the line or a part of it in the command, --env, --cwd, --image or --user,
+    /// the line becomes the last argument. With {} in --stdin, each line is a job of its own
     #[arg(short = 'a', long, value_name = "FILE|-", requires = "command")]
     pub(super) arg_file: Option<String>,
     /// With --arg-file: create a job for each line instead of one array, and print all their ids. {} and {#} are also

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use flockwork_model::array::{fill_text, task_spec};
+use flockwork_model::array::{fill_text, has_line, task_spec};
 use flockwork_model::spec::{Spec, Stdin};
 use futures_util::future::join_all;
 use serde_json::Value;
@@ -52,7 +52,7 @@ fn spec_of_line(template: &Spec, lines: &[String], at: usize) -> Spec {
         spec.stdin = Some(Stdin(fill(text).into_bytes()));
     }
     let texts = template.command.iter().chain(template.env.values()).map(String::as_str);
-    if !texts.chain(input_text(template)).any(|text| text.contains("{}")) && !has_line_in_option(template) {
+    if !texts.chain(input_text(template)).any(has_line) && !has_line_in_option(template) {
         spec.command.push(line.clone());
     }
     spec

@@ -1,8 +1,9 @@
 //! Refuses placeholders that a live node would pass to the tasks as text.
 //!
-//! A coordinator of this version refuses them itself. One of version 0.2.0 sees no new field, and accepts the array.
+//! A coordinator of this version refuses them itself. An older one sees no new field, and accepts the array.
 
-use flockwork_model::array::has_newer_placeholders;
+use flockwork_model::array::{has_newer_placeholders, has_path_parts};
+use flockwork_model::spec::Spec;
 use serde_json::Value;
 
 use crate::client::Client;
@@ -10,22 +11,37 @@ use crate::cluster::nodes::{Node, members};
 use crate::json::spec_of;
 use crate::output::error::{Failure, Kind};
 
-/// The beginnings of the versions that replace `{}` in fewer fields, and know no `{braces}`.
-const OLD_VERSIONS: [&str; 2] = ["0.1.", "0.2."];
+/// Placeholders that came with one release.
+struct Placeholders {
+    names: &'static str,
+    is_used: fn(&Spec) -> bool,
+    /// The beginnings of the versions before that release.
+    old_versions: &'static [&'static str],
+}
+
+const PLACEHOLDERS: [Placeholders; 2] = [
+    Placeholders {
+        names: "--table, {braces}, or {} in options such as --cwd and --image",
+        is_used: has_newer_placeholders,
+        old_versions: &["0.1.", "0.2."],
+    },
+    Placeholders {
+        names: "{#dir}, {#base} and {#stem}",
+        is_used: has_path_parts,
+        old_versions: &["0.1.", "0.2.", "0.3.", "0.4."],
+    },
+];
 
 /// Asks for the versions of the nodes only if one of the specs has such a placeholder.
 pub(super) async fn check_placeholders(client: &Client, specs: &[Value]) -> Result<(), Failure> {
-    let mut arrays = specs.iter().filter(|spec| spec["array"].is_object());
-    if !arrays.any(|spec| spec_of(spec).is_ok_and(|spec| has_newer_placeholders(&spec))) {
-        return Ok(());
+    let with_tasks = specs.iter().filter(|spec| spec["array"].is_object() || spec["steps"].is_array());
+    let specs: Vec<Spec> = with_tasks.flat_map(spec_of).collect();
+    for used in PLACEHOLDERS.iter().filter(|placeholders| specs.iter().any(placeholders.is_used)) {
+        let mut live = members(client).await?.into_iter().filter(Node::is_live);
+        if let Some(old) = live.find(|node| used.old_versions.iter().any(|old| node.version.starts_with(old))) {
+            let message = format!("node {} runs {}, which does not support {}", old.name, old.version, used.names);
+            return Err(Failure::new(Kind::Refused, message).with_hint("upgrade it first"));
+        }
     }
-    let mut live = members(client).await?.into_iter().filter(Node::is_live);
-    let Some(old) = live.find(|node| OLD_VERSIONS.iter().any(|old| node.version.starts_with(old))) else {
-        return Ok(());
-    };
-    let message = format!(
-        "node {} runs {}, which does not support --table, {{braces}}, or {{}} in options such as --cwd and --image",
-        old.name, old.version
-    );
-    Err(Failure::new(Kind::Refused, message).with_hint("upgrade it first"))
+    Ok(())
 }

@@ -30,7 +30,7 @@ pub(super) fn check_outputs(template: &Spec, is_strict: bool) -> Result<(), Fail
 pub(super) fn settle(template: &mut Spec, given: Option<&str>, lines: &[String]) -> Result<(), Failure> {
     let (Some(given), Some(dir)) = (given, &mut template.cwd) else { return Ok(()) };
     let lines = || lines.iter().filter(|line| !line.trim().is_empty());
-    let starts_with_input = given.starts_with("{}") || given.starts_with(COLUMN_PREFIX);
+    let starts_with_input = ["{}", "{#dir}", COLUMN_PREFIX].iter().any(|input| given.starts_with(input));
     let is_absolute = |line: &&String| fill_text(given, line, "").starts_with('/');
     if Path::new(dir).is_dir() {
         // A directory with `{}` in its name exists, so the user means this one.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::ArgMatches;
-use flockwork_model::array::{Row, columns_in};
+use flockwork_model::array::{Row, any_text_of_array, columns_in, fill_text, path_parts_in};
 use flockwork_model::resources::Memory;
 use flockwork_model::spec::Spec;
 use parking_lot::Mutex;
@@ -41,6 +41,16 @@ pub(super) fn of_spec(spec: &Spec) {
         warn(format!("array: `{first}:{step}` is the one task {first}; write {first}-{step} for a range"));
     }
     of_shell_command(&spec.command, &array.lines);
+    of_parallel_placeholders(spec);
+}
+
+/// Warns of the placeholders of GNU parallel in an array. They stay text, because other programs use them too.
+pub(super) fn of_parallel_placeholders(array: &Spec) {
+    for (theirs, ours) in [("{.}", "{#dir}/{#stem}"), ("{/.}", "{#stem}"), ("{/}", "{#base}"), ("{//}", "{#dir}")] {
+        if any_text_of_array(array, |text| text.contains(theirs)) {
+            warn(format!("{theirs} stays text; for its meaning in GNU parallel, write {ours}"));
+        }
+    }
 }
 
 /// Warns of the durations in the options of a command, also of those from the environment.
@@ -78,6 +88,15 @@ pub(super) fn of_shell_command(command: &[String], lines: &[String]) {
         warn(format!(
             "the shell reads the line `{line}` as code; for text, write \"$FLOCKWORK_INPUT\" instead of {{}}"
         ));
+    }
+    for (_, part) in script.into_iter().flat_map(|script| path_parts_in(script)) {
+        let mut values = lines.iter().map(|line| fill_text(part, line, ""));
+        if let Some(value) = values.find(|value| !value.trim().is_empty() && has_shell_characters(value)) {
+            warn(format!(
+                "the shell reads `{}` as code; for text, use -e 'X={part}' and \"$X\"",
+                shortened(&value, 40)
+            ));
+        }
     }
     for column in script.into_iter().flat_map(|script| columns_in(script)) {
         let mut cells = lines.iter().filter_map(|line| Row::parse(line)?.get(column));

@@ -136,6 +136,7 @@ const FEATURES: &[Feature] = &[
         is_used: crate::array::has_newer_placeholders,
         leave_out: None,
     },
+    Feature { level: 4, name: "{#dir}, {#base} and {#stem}", is_used: crate::array::has_path_parts, leave_out: None },
     // An older node ignores `cwd_optional` and would fail a job whose directory is missing.
     Feature { level: 1, name: "cwd_optional", is_used: |spec| spec.cwd_optional, leave_out: Some(leave_out_cwd) },
     Feature { level: 1, name: "submitter_env", is_used: uses_submitter_env, leave_out: Some(leave_out_submitter_env) },

@@ -33,6 +33,8 @@ pub use placeholders::{
     COLUMN_PREFIX, column_placeholder, columns_in, differs_between_tasks, fill_text, has_newer_placeholders,
     has_placeholder, task_spec, with_literal_braces,
 };
+#[doc(hidden)]
+pub use placeholders::{any_text_of_array, has_line, has_path_parts, path_parts_in};
 pub use row::Row;
 
 /// The maximum number of jobs of an array. Usually each job runs one task.
@@ -530,7 +532,8 @@ pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
         return wrong("name", "must have at most 256 bytes in each task");
     }
     let payload = spec.payload.as_ref().map(Value::to_string);
-    let of_columns = |text: &str| text.matches(COLUMN_PREFIX).count().saturating_mul(longest);
+    let of_columns =
+        |text: &str| (text.matches(COLUMN_PREFIX).count() + path_parts_in(text).count()).saturating_mul(longest);
     let bytes = texts_with_input(spec).chain(&payload).map(|text| largest(text).saturating_add(of_columns(text)));
     let bytes = bytes.fold(spec.name.as_deref().map_or(0, of_columns).saturating_add(longest), usize::saturating_add);
     if bytes > MAX_SPEC_BYTES {
@@ -556,7 +559,7 @@ pub fn repeated_cached_line<'a>(spec: &Spec, lines: impl IntoIterator<Item = &'a
 fn texts_with_input(spec: &Spec) -> impl Iterator<Item = &String> {
     let texts = spec.command.iter().chain(spec.env.values()).chain(spec.require.values());
     let newer = newer_texts(spec).map(|(_, text)| text);
-    let newer = newer.filter(|text| text.contains("{}") || text.contains(COLUMN_PREFIX));
+    let newer = newer.filter(|text| has_line(text) || text.contains(COLUMN_PREFIX));
     texts.chain(spec.files_in.keys()).chain(&spec.data).chain(&spec.files_out).chain(newer)
 }
 
@@ -629,7 +632,10 @@ pub fn validate_tasks(spec: &Spec) -> Result<TaskMemory, InvalidField> {
     let number = [last.to_string()];
     let inputs = if array.lines.is_empty() { &number[..] } else { &array.lines };
     validate_columns(spec, inputs)?;
-    let memory_with = |input_bytes: usize| task_spec(&template, last, &"x".repeat(input_bytes)).memory_bytes();
+    // Either part of a path can be as long as the line.
+    let parts = if has_path_parts(spec) { 2 } else { 1 };
+    let memory_with =
+        |input_bytes: usize| task_spec(&template, last, &vec!["x".repeat(input_bytes); parts].join("/")).memory_bytes();
     let lengths = || inputs.iter().map(String::len);
     let total = memory_with(lengths().sum::<usize>().div_ceil(inputs.len())) * jobs.numbers.len().max(inputs.len());
     if total > MAX_TASK_BYTES {

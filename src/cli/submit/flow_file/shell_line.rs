@@ -1,4 +1,4 @@
-//! Lets `{}` and each column in the field `run` of a step stand for one word of text.
+//! Lets `{}`, its parts and each column in the field `run` of a step stand for one word of text.
 //!
 //! The shell gets the line of a task from the environment, and so never reads it as code. The quotes around the variable
 //! depend on those around `{}`.
@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use crate::submit::warnings::{has_shell_characters, of_options_in_one_word};
-use flockwork_model::array::{Row, column_placeholder, columns_in};
+use flockwork_model::array::{Row, column_placeholder, columns_in, path_parts_in};
 
 /// Returns the command of a step. A step that is only one placeholder is meant to run its values.
 ///
@@ -33,6 +33,16 @@ pub(super) fn command_of(step: &str, run: &str, lines: &[&str]) -> Result<Vec<St
             assignments += &format!("{variable}=$1; shift; ");
             arguments.push(placeholder);
         }
+    }
+    let has_code = lines.iter().any(|line| has_shell_characters(line));
+    for (_, part) in path_parts_in(run).filter(|_| has_code) {
+        let Some((at, _)) = path_parts_in(&script).next() else { break };
+        // The mark tells the placeholder from the shell's own `${#dir}`.
+        let (mark, variable) = ("{\0}", format!("flockwork_part_{}", arguments.len()));
+        script.replace_range(at..at + part.len(), mark);
+        script = with_variable(&script, mark, &variable).map_err(|why| why.replace(mark, part))?;
+        assignments += &format!("{variable}=$1; shift; ");
+        arguments.push(part.to_owned());
     }
     let name = (!arguments.is_empty()).then(|| "sh".to_owned());
     Ok(["sh".to_owned(), "-c".to_owned(), assignments + &script].into_iter().chain(name).chain(arguments).collect())
@@ -183,5 +193,13 @@ mod tests {
             std::process::Command::new("sh").args(words).output().unwrap().stdout,
             b"Tom & Jerry (1940)|it's $HOME|0|"
         );
+    }
+
+    #[test]
+    fn parts_of_a_path_stay_text() {
+        let line = "a b/it's $HOME.wav";
+        let command = super::command_of("s", "dir=ab; printf '%s|' ${#dir} {#dir} '{#stem}'", &[line]).unwrap();
+        let words = command[1..].iter().map(|word| flockwork_model::array::fill_text(word, line, "1"));
+        assert_eq!(std::process::Command::new("sh").args(words).output().unwrap().stdout, b"2|a b|it's $HOME|");
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use flockwork_model::array::{COLUMN_PREFIX, column_placeholder, differs_between_tasks};
+use flockwork_model::array::{COLUMN_PREFIX, column_placeholder, differs_between_tasks, path_parts_in};
 use flockwork_model::spec::{MAX_ROW_VARIABLE_BYTES, MAX_SPEC_BYTES};
 
 use super::table::{SAMPLE_ROWS, Table};
@@ -52,6 +52,10 @@ pub(in crate::submit) fn read_table(args: &mut SubmitArgs, file: &str) -> Result
     }
     for text in &mut texts {
         **text = rewritten(text, &table)?;
+        if let Some((_, part)) = path_parts_in(text).next() {
+            return Err(Failure::usage(format!("--table {name}: {part} is a part of a path, but the input is a row"))
+                .with_hint("add a column with this value, or list the paths with --arg-file"));
+        }
     }
     table.doubts.iter().for_each(|doubt| note(&format!("warning: {name}, {doubt}")));
     if let Some(line) = table.header_below_title {

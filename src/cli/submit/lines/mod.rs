@@ -7,7 +7,7 @@ mod table;
 use std::path::Path;
 
 use flockwork_model::array::{
-    Array, MAX_TASKS, differs_between_tasks, fill_text, range_text, repeated_cached_line, task_spec,
+    Array, MAX_TASKS, differs_between_tasks, fill_text, has_line, range_text, repeated_cached_line, task_spec,
 };
 use flockwork_model::dependency::Condition;
 use flockwork_model::file::listed;
@@ -75,7 +75,7 @@ impl From<Vec<Value>> for ListSpecs {
 /// Whether `{}` says where, in what or as whom a task runs. The line is then no argument of the command.
 pub(super) fn has_line_in_option(template: &Spec) -> bool {
     let dir = template.cwd.iter().filter(|_| !template.cwd_optional);
-    dir.chain(&template.image).chain(&template.user).any(|text| text.contains("{}"))
+    dir.chain(&template.image).chain(&template.user).any(|text| has_line(text))
 }
 
 /// Creates an array with a task for each number of `range`, or one spec for each if their standard inputs differ.
@@ -124,6 +124,9 @@ pub(super) async fn specs_of_lines(
     task_dirs::settle(&mut template, options.cwd.as_deref(), &lines)?;
     check_repeats(&template, &lines)?;
     warnings::of_spec(&template);
+    if args.table.is_none() {
+        warnings::of_parallel_placeholders(&Spec { array: Some(Box::default()), ..template.clone() });
+    }
     warnings::of_shell_command(&template.command, &lines);
     task_dirs::check_outputs(&template, args.table.is_some())?;
     if args.job_per_line {
@@ -143,7 +146,7 @@ pub(super) async fn specs_of_lines(
         note("this --key already has a job for each line, so the submit continues with --job-per-line");
         return Ok(line_jobs::specs(&template, &lines)?.into());
     }
-    if args.table.is_none() && !template.command.iter().chain(template.env.values()).any(|text| text.contains("{}")) {
+    if args.table.is_none() && !template.command.iter().chain(template.env.values()).any(|text| has_line(text)) {
         earlier.command.push("{}".to_owned());
         if !has_line_in_option(&template) {
             template.command.push("{}".to_owned());

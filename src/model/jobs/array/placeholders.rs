@@ -4,11 +4,15 @@
 //! |---|---|
 //! | `{}` | the input of the task: its line, or its number |
 //! | `{#}` | the number of the task |
+//! | `{#dir}`, `{#base}`, `{#stem}` | for the input `in/a.wav`: `in`, `a.wav` and `a` |
 //! | `{braces}` | the text `{}` |
 //! | `{#column:NAME}` | the field NAME of the input, which is a [`Row`] |
 //!
 //! `{{}}` and `\{}` are no escapes, because commands use them for an input between braces or after a backslash.
 //! No common language has the form for columns, so it changes no script. The command line writes it for `{NAME}`.
+
+use std::ffi::OsStr;
+use std::path::Path;
 
 use serde_json::Value;
 
@@ -22,6 +26,52 @@ const BRACES: &str = "{braces}";
 
 /// The beginning of the placeholder for a column.
 pub const COLUMN_PREFIX: &str = "{#column:";
+
+/// The placeholders for the parts of an input that is a path.
+const PATH_PARTS: [&str; 3] = ["{#dir}", "{#base}", "{#stem}"];
+
+/// Returns the placeholder for a part of a path that begins at `at`. The shell's `${#dir}` and Mustache's `{{#dir}}` are none.
+fn path_part_at(text: &str, at: usize) -> Option<&'static str> {
+    PATH_PARTS.into_iter().find(|part| text[at..].starts_with(part) && !text[..at].ends_with(['$', '{']))
+}
+
+/// Returns the placeholders for parts of a path in the text, each with its position.
+pub fn path_parts_in(text: &str) -> impl Iterator<Item = (usize, &'static str)> {
+    text.match_indices("{#").filter_map(|(at, _)| Some((at, path_part_at(text, at)?)))
+}
+
+/// No part of a line is empty, because that would turn `rm -r {#dir}/tmp` into `rm -r /tmp`.
+fn path_part<'a>(placeholder: &str, input: &'a str) -> &'a str {
+    let path = Path::new(input);
+    let part = match placeholder {
+        "{#dir}" => path.parent().map(Path::as_os_str),
+        "{#base}" => path.file_name(),
+        _ => path.file_stem(),
+    };
+    part.and_then(OsStr::to_str).map_or(input, |part| if part.is_empty() { "." } else { part })
+}
+
+/// Whether the text has `{}`, or the placeholder for a part of that input.
+pub fn has_line(text: &str) -> bool {
+    text.contains("{}") || path_parts_in(text).next().is_some()
+}
+
+/// Whether the spec or one of its steps is an array with a part of a path. Nodes of version 0.4.0 do not replace these.
+pub fn has_path_parts(spec: &Spec) -> bool {
+    any_text_of_array(spec, |text| path_parts_in(text).next().is_some())
+        || spec.steps.iter().any(|step| has_path_parts(&step.spec))
+}
+
+/// Whether the spec is an array, and the condition holds for one of the texts in which placeholders work.
+pub fn any_text_of_array(spec: &Spec, holds: impl Fn(&str) -> bool) -> bool {
+    if spec.array.is_none() {
+        return false;
+    }
+    let payload = spec.payload.as_ref().map(Value::to_string);
+    let texts = spec.command.iter().chain(&spec.name).chain(spec.env.values()).chain(spec.require.values());
+    let texts = texts.chain(spec.files_in.keys()).chain(&spec.files_out).chain(&payload);
+    texts.chain(newer_texts(spec).map(|(_, text)| text)).any(|text| holds(text))
+}
 
 /// Returns the placeholder for the column with this name.
 pub fn column_placeholder(name: &str) -> String {
@@ -92,14 +142,8 @@ pub(super) fn newer_texts(spec: &Spec) -> impl Iterator<Item = (&'static str, &S
 
 /// Whether the spec is an array with a placeholder that nodes of version 0.2.0 do not replace.
 pub fn has_newer_placeholders(spec: &Spec) -> bool {
-    if spec.array.is_none() {
-        return false;
-    }
-    let payload = spec.payload.as_ref().map(Value::to_string);
-    let texts = spec.command.iter().chain(&spec.name).chain(spec.env.values()).chain(spec.require.values());
-    let mut texts = texts.chain(spec.files_in.keys()).chain(&spec.files_out).chain(&payload);
-    texts.any(|text| text.contains(BRACES) || text.contains(COLUMN_PREFIX))
-        || newer_texts(spec).any(|(_, text)| has_placeholder(text))
+    any_text_of_array(spec, |text| text.contains(BRACES) || text.contains(COLUMN_PREFIX))
+        || spec.array.is_some() && newer_texts(spec).any(|(_, text)| has_placeholder(text))
 }
 
 /// Whether a task gets another text than this one.
@@ -107,9 +151,9 @@ pub fn has_placeholder(text: &str) -> bool {
     differs_between_tasks(text) || text.contains(BRACES)
 }
 
-/// Whether the text has `{}`, `{#}` or the placeholder for a column.
+/// Whether the text has `{}`, `{#}`, or the placeholder for a column or a part of a path.
 pub fn differs_between_tasks(text: &str) -> bool {
-    text.contains("{}") || text.contains("{#}") || text.contains(COLUMN_PREFIX)
+    has_line(text) || text.contains("{#}") || text.contains(COLUMN_PREFIX)
 }
 
 /// Returns the text in which each `{}` reaches the tasks unchanged.
@@ -171,6 +215,8 @@ fn replace(text: &str, input: &str, number: &str, quote: fn(&str) -> String) -> 
             (number.to_owned(), after)
         } else if let Some(after) = rest.strip_prefix(BRACES) {
             (quote("{}"), after)
+        } else if let Some(part) = path_part_at(text, text.len() - rest.len()) {
+            (quote(path_part(part, input)), &rest[part.len()..])
         } else if let Some(column) = rest.strip_prefix(COLUMN_PREFIX) {
             let (name, after) = column.split_once('}').unwrap_or((column, ""));
             (row.as_ref().map_or_else(|| quote(input), |row| quote(&row.get(name).unwrap_or_default())), after)
@@ -263,5 +309,18 @@ mod tests {
         assert_eq!((field_with("a", 1, from()), field_with("../a", 1, from())), (None, Some("files_from".into())));
         assert_eq!(field_with("a", 2, json!({"cwd": "/{}"})).unwrap(), "cwd");
         assert_eq!(field_with("a", 2, json!({"cwd": "/{braces}"})), None);
+    }
+
+    #[test]
+    fn parts_of_a_path_are_filled_and_need_newer_nodes() {
+        for (line, parts) in
+            [("in/a.b.c", "in a.b.c a.b"), (".rc", ". .rc .rc"), ("/a.d/b/", "/a.d b b"), ("/", "/ / /")]
+        {
+            assert_eq!(fill_text("{#dir} {#base} {#stem}", line, "1"), parts);
+        }
+        let others = "${#dir} {{#base}} {.}";
+        assert_eq!(fill_text(others, "a", "1"), others);
+        let level = |name| crate::features::required_level(&array_with(json!({"name": name})));
+        assert_eq!([level("{#stem}"), level(others)], [4, 1]);
     }
 }
