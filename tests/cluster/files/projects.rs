@@ -240,3 +240,14 @@ async fn collected_results_do_not_change_the_project() {
         "./job.sh ./params.csv ./results.csv\n"
     );
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn ignored_file_in_a_new_directory_stays_at_home_with_an_old_git() {
+    let cluster = Cluster::of(1).await;
+    let script = r#"git init -q; echo secret >.gitignore; mkdir new ../bin; touch new/code new/secret
+        echo '#!/bin/sh
+            case $* in *version) echo git version 2.31.0;; *--directory) ;; *) exec $GIT "$@"; esac' >../bin/git
+        chmod +x ../bin/git; GIT=$(command -v git) PATH=$PWD/../bin:$PATH flockwork run --project ls new"#;
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "code\n");
+}

@@ -9,6 +9,8 @@ use std::process::{Command, Output};
 
 use crate::output::render::note;
 
+const LIST_IGNORED: &str = "ls-files -z --others --ignored --exclude-standard";
+
 /// The answer of Git, as absolute paths. It says nothing about the files of nested repositories.
 #[derive(Debug)]
 pub(super) struct IgnoredPaths(BTreeSet<PathBuf>);
@@ -19,10 +21,15 @@ impl IgnoredPaths {
         if !dir.join(".git").exists() && git(dir, "check-ignore -q .").is_ok_and(|it| it.status.success()) {
             return None;
         }
-        let why = match git(dir, "ls-files -z --others --ignored --exclude-standard --directory") {
+        let why = match git(dir, &format!("{LIST_IGNORED} --directory")) {
             Ok(listed) if listed.status.success() => {
-                let names = listed.stdout.split(|byte| *byte == 0).filter(|name| !name.is_empty());
-                return Some(Self(names.map(|name| dir.join(OsStr::from_bytes(name))).collect()));
+                let mut paths = paths_in(dir, &listed);
+                if skips_new_directories(dir) {
+                    let mut files = paths_in(dir, &git(dir, LIST_IGNORED).ok().filter(|all| all.status.success())?);
+                    files.retain(|file| !file.ancestors().any(|above| paths.contains(above)));
+                    paths.extend(files);
+                }
+                return Some(Self(paths));
             }
             Ok(failed) => String::from_utf8_lossy(&failed.stderr).lines().next().unwrap_or_default().to_owned(),
             Err(error) if error.kind() == ErrorKind::NotFound => return None,
@@ -37,6 +44,17 @@ impl IgnoredPaths {
     pub(super) fn has(&self, path: &Path) -> bool {
         self.0.contains(path) && !self.0.range(path.to_owned()..).nth(1).is_some_and(|next| next.starts_with(path))
     }
+}
+
+fn paths_in(dir: &Path, listed: &Output) -> BTreeSet<PathBuf> {
+    let names = listed.stdout.split(|byte| *byte == 0).filter(|name| !name.is_empty());
+    names.map(|name| dir.join(OsStr::from_bytes(name))).collect()
+}
+
+/// Before version 2.32, `--directory` hides the ignored files in untracked directories. An unknown version counts as old.
+fn skips_new_directories(dir: &Path) -> bool {
+    let printed = git(dir, "version").map(|version| version.stdout).unwrap_or_default();
+    String::from_utf8_lossy(&printed).split([' ', '.', '\n']).flat_map(str::parse::<u32>).lt([2, 32])
 }
 
 fn git(dir: &Path, arguments: &str) -> std::io::Result<Output> {
