@@ -3,6 +3,8 @@
 //! Valid CSV is read as RFC 4180 says. The crate `csv` repairs other text in silence, and then joins rows. Here, quotes count
 //! only if they enclose a whole cell, apart from spaces. Any other quote is text.
 
+use std::cmp::Ordering;
+
 /// A row of the file.
 #[derive(Debug, Default)]
 pub(super) struct Record {
@@ -21,6 +23,18 @@ impl Record {
     /// Whether the row reads like a title, such as `Sweep over lr, seed`.
     pub(super) fn is_prose(&self) -> bool {
         self.has_spaces && self.cells[0].trim().contains(' ')
+    }
+
+    pub(super) fn has_number_at(&self, at: usize) -> bool {
+        self.cells.get(at).is_some_and(|cell| cell.trim().parse::<f64>().is_ok())
+    }
+
+    /// Whether the separator divides a value in brackets, such as `[64,64]`.
+    pub(super) fn divides_brackets(&self) -> bool {
+        let plain = self.cells.iter().zip(&self.quoted).filter(|(_, is_quoted)| !**is_quoted);
+        let mut balances =
+            plain.map(|(cell, _)| cell.matches(['[', '(', '{']).count().cmp(&cell.matches([']', ')', '}']).count()));
+        balances.any(Ordering::is_gt) && balances.any(Ordering::is_lt)
     }
 
     pub(super) fn filled(&self) -> usize {

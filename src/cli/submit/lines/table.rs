@@ -2,6 +2,7 @@
 //!
 //! - The separator is a comma, a semicolon or a tab: the one that gives the best header.
 //! - The header is the row with the columns that the command names. The rows above it are a title.
+//! - If no name decides, the first row is the header, unless it looks like the title of a wider table.
 //! - Empty rows, and empty columns without a name, are left out. Values stay as they are written.
 
 use std::cmp::Reverse;
@@ -39,6 +40,8 @@ struct Reading {
     header: usize,
     /// How many of the wanted columns the header has.
     matches: usize,
+    /// The line of another row that may be the header.
+    rival: Option<usize>,
 }
 
 fn matches_in(record: &Record, wanted: &BTreeSet<String>) -> usize {
@@ -55,25 +58,55 @@ impl Reading {
     /// Returns `None` if all rows are empty.
     fn of(text: &str, separator: char, wanted: &BTreeSet<String>) -> Option<Self> {
         let records: Vec<Record> = records_of(text, separator).take(SAMPLE_ROWS).collect();
+        // pandas numbers the columns that have no names. Below a single name, `0,1` is rather a decimal number.
+        let has_names = |at: usize, record: &Record| match (at, records.get(at + 1)) {
+            _ if !record.has_number_at(0) => true,
+            (0, Some(next)) if next.filled() <= record.filled() => true,
+            (_, Some(next)) => {
+                !next.has_number_at(0) && (0..).zip(&record.cells).all(|(at, cell)| cell.parse() == Ok(at))
+            }
+            (_, None) => false,
+        };
         let rank = |(at, record): (usize, &Record)| {
             let matches = matches_in(record, wanted);
-            (
-                matches,
-                matches == 0 || !record.is_prose(),
-                record.filled() > 1 && record.cells[0].trim().parse::<f64>().is_err(),
-                Reverse(at),
-            )
+            (matches, matches == 0 || !record.is_prose(), record.filled() > 1 && has_names(at, record), Reverse(at))
         };
         // A later row with several cells is no header for a single named column: its values have commas.
         let (matches, .., Reverse(header)) = records.iter().take(MAX_TITLE_ROWS).enumerate().map(rank).max()?;
-        Some(Self { separator, records, header, matches })
+        let first = &records[0];
+        let may_be_one_column = header > 0 && first.cells.len() == 1 && matches_in(first, wanted) == matches;
+        let mut reading = Self { separator, records, header, matches, rival: None };
+        if may_be_one_column {
+            reading.choose_title_or_column();
+        }
+        Some(reading)
+    }
+
+    /// Decides whether a first row with one cell is a title, or the name of a column whose values contain the separator.
+    fn choose_title_or_column(&mut self) {
+        let (first, header, rows) = (&self.records[0], &self.records[self.header], &self.records[self.header + 1..]);
+        let wide = rows.iter().filter(|row| row.cells.len() > 1).count();
+        let is_table = 2 * wide >= rows.len();
+        let names_numbers = |at| !header.has_number_at(at) && rows.first().is_some_and(|row| row.has_number_at(at));
+        let is_set_apart = first.cells[0].starts_with('#') || self.records[self.header - 1].line + 1 < header.line;
+        if is_table && (is_set_apart || (0..header.cells.len()).any(names_numbers)) {
+            return;
+        }
+        // A title has several words, and a comma in a sentence has a space after it.
+        let looks_like_title =
+            first.cells[0].split_whitespace().count() > 2 || !header.has_spaces && wide == rows.len();
+        if self.matches == 0 && is_table && wide > 0 && looks_like_title {
+            self.rival = Some(first.line);
+        } else {
+            (self.rival, self.header) = ((is_table && self.matches == 0).then_some(header.line), 0);
+        }
     }
 
     fn rank(&self) -> impl Ord + use<> {
         let header = &self.records[self.header];
         let is_regular = self.records[self.header..].iter().all(|record| record.cells.len() == header.cells.len());
         // With a comma as the separator, a row that begins with `0,1` has several cells too.
-        let begins_with_name = header.cells[0].trim().parse::<f64>().is_err();
+        let begins_with_name = !header.has_number_at(0);
         (
             self.matches,
             self.matches == 0 || !header.is_prose(),
@@ -93,7 +126,8 @@ impl Table {
     /// The text says what is wrong, and in which line.
     pub(super) fn parse(text: &str, wanted: &BTreeSet<String>, max_rows: usize) -> Result<Self, String> {
         let readings = SEPARATORS.into_iter().filter_map(|separator| Reading::of(text, separator, wanted));
-        let reading = readings.max_by_key(Reading::rank).ok_or("it is empty")?;
+        let readings: Vec<Reading> = readings.collect();
+        let reading = readings.iter().max_by_key(|reading| reading.rank()).ok_or("it is empty")?;
         let (at, header) = (reading.header, &reading.records[reading.header]);
         let mut rows: Vec<Record> = records_of(text, reading.separator).skip(at + 1).take(max_rows).collect();
         // Programs that write tabs often know no quoting.
@@ -103,7 +137,14 @@ impl Table {
         if let Some(row) = [header].into_iter().chain(&rows).find(has_open_quote) {
             return Err(format!("line {}: a quote is not closed", row.line));
         }
-        let mut doubts = doubts_about(&reading, &rows, wanted);
+        let mut doubts = doubts_about(reading, &rows, wanted);
+        let of_others = readings.iter().find_map(|other| other.rival).filter(|_| header.cells.len() == 1);
+        if let Some(rival) = reading.rival.or(of_others).filter(|rival| *rival != header.line) {
+            let line = header.line;
+            doubts.push(format!(
+                "line {line}: it counts as the header; if line {rival} is, name one of its columns in the command"
+            ));
+        }
         // pandas writes a missing value in this way.
         let missing = text.lines().position(|line| line == "\"\"").filter(|_| header.cells.len() == 1);
         doubts.extend(missing.map(|at| format!("line {}: its only cell is empty, so it is no task", at + 1)));
@@ -154,7 +195,18 @@ fn doubts_about(reading: &Reading, rows: &[Record], wanted: &BTreeSet<String>) -
     };
     let is_like_header =
         |row: &&Record| row.cells == header.cells || reading.matches > 0 && matches_in(row, wanted) >= reading.matches;
+    // Some programs end each row with a separator.
+    let is_longer = |row: &&Record| row.cells.len() > header.cells.len();
+    let longer = rows.iter().find(is_longer).filter(|_| !rows.iter().all(|row| is_longer(&row)));
     let found = [
+        (
+            Some(header).filter(|header| reading.matches == 0 && header.has_number_at(0)),
+            "it begins with a number, but counts as the header",
+        ),
+        (
+            rows.iter().find(|row| row.divides_brackets()).or(longer),
+            "its cells may have shifted; put quotes around a value that contains the separator",
+        ),
         (
             Some(header).filter(|it| is_comment(it) && it.cells[0].len() > 1),
             "it begins with #, but counts as the header",
@@ -300,7 +352,7 @@ mod tests {
 
     #[test]
     fn doubtful_rows_run_with_a_warning() {
-        for row in ["#2,3", "b,a", "\"x\" y,1", "1,\"x\n2,y\""] {
+        for row in ["#2,3", "[64,64],", "[64,64]", "1,5,", "b,a", "\"x\" y,1", "1,\"x\n2,y\""] {
             let table = Table::parse(&format!("a,b\n0,1\n{row}\n"), &["a".to_owned()].into(), usize::MAX).unwrap();
             assert!(table.rows.len() == 2 && table.doubts.concat().starts_with("line 3: "), "{table:?}");
         }
@@ -313,5 +365,27 @@ mod tests {
         assert_eq!(error("a,b\n1,\"2\n3,4\n"), "line 2: a quote is not closed");
         assert_eq!(error("a,b,a\n1,2,3\n"), "line 1: two columns have the name `a`");
         assert_eq!(error("\n\n"), "it is empty");
+    }
+
+    #[test]
+    fn first_line_is_the_header_unless_it_looks_like_a_title() {
+        for (text, wanted, columns, count, has_doubt) in [
+            ("0,1\nadam,small\nsgd,large\n", "", "0 1", 2, true),
+            ("0,1\nadam,0\nsgd,1\n", "0", "0 1", 2, true),
+            ("Sweep\n\n0,1\nadam,small\n", "", "0 1", 1, true),
+            ("prompt\na cat, sitting\na dog\n", "", "prompt", 2, false),
+            ("prompt\na dog\nred,green\n", "", "prompt", 2, true),
+            ("name\nSmith, Jo\nDoe, Al\n", "", "name", 2, true),
+            ("tag\nday,tag\na,b\n", "tag", "tag", 2, false),
+            ("Sweep\nlr, seed\n1, 2\n", "", "lr seed", 1, false),
+            ("Sweep\nopt,size\nadam,small\n", "", "opt size", 1, true),
+            ("2026,May\na,b,c\nx,y,z\n", "", "a b c", 1, false),
+            ("a,b\n1,2,\n3,4,\n", "", "a b", 2, false),
+        ] {
+            let table =
+                Table::parse(text, &wanted.split_whitespace().map(str::to_owned).collect(), usize::MAX).unwrap();
+            let read = (&*table.columns.join(" "), table.rows.len(), !table.doubts.is_empty());
+            assert_eq!(read, (columns, count, has_doubt), "{text:?}");
+        }
     }
 }
