@@ -98,3 +98,13 @@ fn part_of_a_path_takes_the_place_of_the_line_and_is_refused_for_a_row() {
     let (code, _, error) = with_file("f", b"file\na.wav", "submit --dry-run --table f -- echo {#stem}");
     assert!(code == Some(2) && error.contains("the input is a row"), "{error}");
 }
+
+#[test]
+fn huge_or_endless_binary_is_refused_unread() {
+    let huge = tempfile::NamedTempFile::new().unwrap();
+    huge.as_file().set_len(70 << 30).unwrap();
+    for (path, expected) in [(huge.path().to_str().unwrap(), "may have 2 GiB"), ("/dev/zero", "no file")] {
+        let (code, _, error) = with_file("f", b"", &format!("upgrade --binary {path}"));
+        assert!(code == Some(2) && error.contains(expected), "{error}");
+    }
+}

@@ -19,7 +19,7 @@ mod login_shell;
 mod messages;
 mod node_options;
 pub(super) mod own_machine;
-mod program;
+pub(super) mod program;
 mod service_files;
 mod ssh;
 mod systemd;

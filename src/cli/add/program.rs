@@ -13,6 +13,21 @@ const ARCHITECTURES: [(u16, &str); 6] =
 /// Linkers put the names of dynamic symbols and of their versions at the beginning of a file, within this size.
 const SYMBOL_AREA_BYTES: usize = 1 << 20;
 
+/// A build with all debug information is smaller.
+const MAX_BINARY_BYTES: u64 = 2 << 30;
+
+/// Refuses a device or a data set in place of a binary, before its first byte is read.
+pub(crate) fn check_size(binary: &Path) -> Result<(), String> {
+    let found = binary.metadata().map_err(|error| error.to_string())?;
+    if !found.is_file() {
+        return Err("this is no file".to_owned());
+    }
+    if found.len() > MAX_BINARY_BYTES {
+        return Err(format!("it has {} bytes, and a binary may have {} GiB", found.len(), MAX_BINARY_BYTES >> 30));
+    }
+    Ok(())
+}
+
 /// A program file for Linux.
 pub(super) struct Program {
     pub(super) bytes: Vec<u8>,
@@ -49,9 +64,7 @@ impl Program {
         // This link also works if the file was replaced since the start.
         let path = named.unwrap_or(Path::new("/proc/self/exe"));
         let wrong = |why: String| Failure::usage(format!("--program {}: {why}", path.display()));
-        if !std::fs::metadata(path).map_err(|error| wrong(error.to_string()))?.is_file() {
-            return Err(wrong("this is no file".to_owned()));
-        }
+        check_size(path).map_err(wrong)?;
         let bytes = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
         Self::parse(bytes).ok_or_else(|| {
             wrong("this is no program for Linux".to_owned()).with_hint("name bin/flockwork of the unpacked archive")

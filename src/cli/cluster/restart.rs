@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::nodes::{Node, among, members};
+use crate::add::program::check_size;
 use crate::client::answers::ListedJob;
 use crate::client::jobs::for_each_job;
 use crate::client::jobs::read_job;
@@ -71,8 +72,9 @@ pub(crate) async fn restart(session: &Session, args: &RestartArgs) -> Outcome {
 
 pub(crate) async fn upgrade(session: &Session, args: &UpgradeArgs) -> Outcome {
     let path = args.binary.as_deref().unwrap_or(Path::new(binary::RUNNING));
-    let sha256 =
-        binary::sha256(path).map_err(|error| Failure::usage(format!("--binary {}: {error}", path.display())))?;
+    let wrong = |why: String| Failure::usage(format!("--binary {}: {why}", path.display()));
+    check_size(path).map_err(wrong)?;
+    let sha256 = binary::sha256(path).map_err(|error| wrong(error.to_string()))?;
     until_ctrl_c(run(session, &args.nodes, args.now, Some((path, sha256)))).await
 }
 

@@ -2,7 +2,7 @@
 //!
 //! - Text is UTF-8, or UTF-16 with a byte order mark. The mark is no part of the text.
 //! - Lines may end as on Unix, on Windows or on the old Mac OS.
-//! - A line that is too long is refused as soon as it passes its limit. The rest of the file is not read.
+//! - A line or list that is too long is refused as soon as it passes its limit. The rest of the file is not read.
 
 use std::io::{self, Read};
 
@@ -14,12 +14,16 @@ use crate::output::error::Failure;
 /// The size of the parts in which a file is read.
 const PART_BYTES: u64 = 64 << 10;
 
+/// The limits of any list, because commands keep it in memory.
+pub(crate) const MAX_LIST_BYTES: usize = 1 << 30;
+const MAX_LIST_LINES: usize = 10_000_000;
+
 /// How much of a file is read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SizeLimit {
-    /// Any number of lines with at most this many bytes.
+    /// A list of lines with at most this many bytes.
     Line(usize),
-    /// Any number of values with at most this many bytes, each ended by NUL.
+    /// A list of values with at most this many bytes, each ended by NUL.
     Value(usize),
     /// At most this many bytes in all.
     File(usize),
@@ -60,7 +64,7 @@ pub(crate) fn read_from(name: &str, mut source: impl Read, limit: SizeLimit) -> 
         SizeLimit::Value(most) => (most, b"\0"),
         SizeLimit::File(most) => (most, b""),
     };
-    let (mut bytes, mut line_start) = (Vec::new(), 0);
+    let (mut bytes, mut line_start, mut lines) = (Vec::new(), 0, 0);
     loop {
         let known = bytes.len();
         bytes.try_reserve(PART_BYTES as usize).map_err(|_| unreadable(&"it does not fit into memory"))?;
@@ -70,6 +74,14 @@ pub(crate) fn read_from(name: &str, mut source: impl Read, limit: SizeLimit) -> 
         }
         if let Some(end) = bytes[known..].iter().rposition(|byte| ends.contains(byte)) {
             line_start = known + end + 1;
+        }
+        if let Some(end) = ends.last() {
+            lines += bytes[known..].iter().filter(|byte| *byte == end).count();
+            if lines > MAX_LIST_LINES || bytes.len() >= MAX_LIST_BYTES {
+                let message =
+                    format!("{name}: a list may have {MAX_LIST_LINES} lines and {} GiB", MAX_LIST_BYTES >> 30);
+                return Err(Failure::usage(message).with_hint("split it"));
+            }
         }
         let is_utf16 = matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
         if bytes.len() - line_start > if is_utf16 { 2 * most } else { most } {
@@ -186,6 +198,7 @@ mod tests {
         let endless = || (&b"short\n"[..]).chain(io::repeat(b'x'));
         assert_eq!(read_from("f", endless(), LIST).unwrap_err().message, "f, line 2: it has more than 1MiB");
         assert_eq!(read_from("f", endless(), SMALL).unwrap_err().message, "f: it has more than 1MiB");
+        assert!(read_from("f", io::repeat(b'\n'), LIST).unwrap_err().message.contains("may have 10000000 lines"));
         assert!(text(&b"123456789\n".repeat(200_000)).is_ok());
     }
 

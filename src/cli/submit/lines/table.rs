@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use super::records::{Record, records_of};
+use crate::settings::text::MAX_LIST_BYTES;
 use flockwork_model::array::Row;
 
 /// If two separators fit equally well, the later one counts: a comma is more often a part of a value.
@@ -19,6 +20,10 @@ pub(super) const SAMPLE_ROWS: usize = 500;
 
 /// The header is among the first rows that are not empty.
 const MAX_TITLE_ROWS: usize = 20;
+
+/// All rows are in memory during a submit. So many take about 1 GiB.
+const MAX_ROWS: usize = 2_000_000;
+const MAX_CELLS: usize = 10_000_000;
 
 /// The content of a table file.
 #[derive(Debug)]
@@ -129,7 +134,9 @@ impl Table {
         let readings: Vec<Reading> = readings.collect();
         let reading = readings.iter().max_by_key(|reading| reading.rank()).ok_or("it is empty")?;
         let (at, header) = (reading.header, &reading.records[reading.header]);
-        let mut rows: Vec<Record> = records_of(text, reading.separator).skip(at + 1).take(max_rows).collect();
+        let below_header = || records_of(text, reading.separator).skip(at + 1).take(max_rows);
+        check_size(header, below_header())?;
+        let mut rows: Vec<Record> = below_header().collect();
         // Programs that write tabs often know no quoting.
         let has_open_quote = |row: &&Record| {
             reading.separator != '\t' && row.stray_quote.is_some_and(|at| row.cells[at].matches('"').count() % 2 == 1)
@@ -182,6 +189,21 @@ impl Table {
         let names = || self.columns.iter().map(String::as_str);
         self.rows.iter().map(|row| Row::line_of(names().zip(row.cells.iter().map(String::as_str)))).collect()
     }
+}
+
+/// Refuses a table before its rows fill the memory. The input of each task repeats the names of the columns.
+fn check_size(header: &Record, rows: impl Iterator<Item = Record>) -> Result<(), String> {
+    let bytes_of = |row: &Record| row.cells.iter().map(String::len).sum::<usize>();
+    let (mut cells, mut bytes, names) = (0, 0, bytes_of(header));
+    for (at, row) in rows.enumerate() {
+        cells += row.cells.len().max(header.cells.len());
+        bytes += names + bytes_of(&row);
+        if at >= MAX_ROWS || cells > MAX_CELLS || bytes > MAX_LIST_BYTES {
+            let limits = format!("{MAX_ROWS} rows, {MAX_CELLS} cells and {} GiB", MAX_LIST_BYTES >> 30);
+            return Err(format!("line {}: a table may have {limits}; split it before this line", row.line));
+        }
+    }
+    Ok(())
 }
 
 /// Names the first row of each kind that has a second reading.
@@ -386,6 +408,15 @@ mod tests {
                 Table::parse(text, &wanted.split_whitespace().map(str::to_owned).collect(), usize::MAX).unwrap();
             let read = (&*table.columns.join(" "), table.rows.len(), !table.doubts.is_empty());
             assert_eq!(read, (columns, count, has_doubt), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn endless_table_is_refused_at_each_limit() {
+        for (columns, name_bytes, line) in [(1, 1, 2_000_001), (100, 1, 100_001), (1, 1 << 20, 1_025)] {
+            let header = Record { cells: vec!["x".repeat(name_bytes); columns], ..Record::default() };
+            let error = check_size(&header, (1..).map(|line| Record { line, ..Record::default() })).unwrap_err();
+            assert!(error.starts_with(&format!("line {line}: a table may have")), "{error}");
         }
     }
 }
