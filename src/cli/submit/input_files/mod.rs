@@ -114,17 +114,20 @@ impl LocalInputs {
             return Err(Failure::usage(format!("--in: `{name}` is a path of --data, which is read-only"))
                 .with_hint("give one of them another name: --in NAME=PATH"));
         }
-        let mut listings =
-            data.iter().map(|place| list(place, &BTreeSet::new()).map_err(of_data)).collect::<Result<Vec<_>, _>>()?;
+        let mut listings = Vec::new();
+        for place in &data {
+            listings.push(list(place, &BTreeSet::new(), &listings).map_err(of_data)?);
+        }
         let keys = listings.iter().map(|(key, ..)| key.clone()).collect();
         for place in &inputs {
-            listings.push(list(place, &data_names)?);
+            listings.push(list(place, &data_names, &listings)?);
         }
         check_limits(&listings)?;
         // The source of `--data NAME=PATH` is large, and the job knows it by the other name.
         let renamed = data.iter().flat_map(Place::entries).filter(|(name, path)| !path.ends_with(name));
         let local = renamed.map(|(_, path)| path.clone()).collect();
-        let taken_out = TakenOut { inputs: &input_names | &data_names, local, as_before: false };
+        let taken_out =
+            TakenOut { inputs: &input_names | &data_names, local, files: files_in(&listings), as_before: false };
         Ok(Self { listings, data: keys, places: inputs.into_iter().chain(data).collect(), taken_out })
     }
 
@@ -143,7 +146,11 @@ impl LocalInputs {
             && !self.places.iter().any(|place| has_program(place, &name))
             && !project.is_some_and(|project| project.has(&name))
         {
-            self.listings.push(list(&Place::Shared { path: base.join(&name), name }, &BTreeSet::new())?);
+            self.listings.push(list(
+                &Place::Shared { path: base.join(&name), name },
+                &BTreeSet::new(),
+                &self.listings,
+            )?);
         }
         check_limits(&self.listings)
     }
@@ -235,8 +242,13 @@ fn has_program(place: &Place, program: &str) -> bool {
 }
 
 /// Returns the key of a place in `files_in`, and its local files. `skipped` are paths of the job that it leaves out.
-fn list(place: &Place, skipped: &BTreeSet<String>) -> Result<(String, Form, Listing), Failure> {
+fn list(
+    place: &Place,
+    skipped: &BTreeSet<String>,
+    earlier: &[(String, Form, Listing)],
+) -> Result<(String, Form, Listing), Failure> {
     let mut listing = Listing::default();
+    listing.earlier_files = files_in(earlier);
     let (key, form) = match place {
         Place::Shared { name, path } if path.is_dir() => {
             let below = skipped.iter().filter_map(|skipped| path_below(skipped, name)?.to_str());
@@ -256,6 +268,10 @@ fn list(place: &Place, skipped: &BTreeSet<String>) -> Result<(String, Form, List
     };
     listing.check_size()?;
     Ok((key, form, listing))
+}
+
+fn files_in(listings: &[(String, Form, Listing)]) -> usize {
+    listings.iter().map(|(.., listing)| listing.file_count()).sum()
 }
 
 /// Checks the limits for all inputs of a job together.

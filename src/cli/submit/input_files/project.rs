@@ -42,6 +42,8 @@ pub(crate) struct TakenOut {
     pub(crate) inputs: BTreeSet<String>,
     /// Local paths that the job does not need.
     pub(crate) local: Vec<PathBuf>,
+    /// The number of files in those inputs. For a flow, the highest number of one step.
+    pub(crate) files: usize,
     /// Whether the paths of the last submit from this directory are taken out again.
     pub(crate) as_before: bool,
 }
@@ -49,6 +51,7 @@ pub(crate) struct TakenOut {
 impl TakenOut {
     pub(crate) fn add(&mut self, other: &Self) {
         self.inputs.extend(other.inputs.iter().cloned());
+        self.files = self.files.max(other.files);
         self.local.extend(other.local.iter().cloned());
     }
 }
@@ -86,6 +89,7 @@ impl Project {
         let collected = written.filter(|name| !always.contains(name)).collect();
         let mut listing = Listing::of_project(IgnoreRules::new(root, always, collected)?);
         listing.skipped.clone_from(&options.inputs);
+        listing.earlier_files = options.files;
         listing.add(TOP, Path::new(TOP))?;
         listing.drop_empty_directories();
         check_limits(&listing)?;

@@ -13,7 +13,7 @@ use flockwork_model::file::{
     FileContent, MAX_DIRECTORY_FILES, MAX_FILE_BYTES, TOP, Tree, check_path, count_with_directories, is_within,
     link_destination,
 };
-use flockwork_model::stored::{Contents, MAX_TREE_FILES, needs_packs};
+use flockwork_model::stored::{Contents, MAX_JOB_PATHS, MAX_TREE_FILES, needs_packs};
 
 use super::ignore_rules::IgnoreRules;
 use super::sources::LocalFile;
@@ -38,6 +38,8 @@ pub(super) struct Listing {
     links_above: usize,
     /// The paths at which the job gets other inputs. They are not listed.
     pub(super) skipped: BTreeSet<String>,
+    /// The number of files in the inputs that were listed before this one.
+    pub(super) earlier_files: usize,
     /// Present for a project.
     rules: Option<IgnoreRules>,
     /// The paths that a project leaves out. Those of directories end with `/`.
@@ -186,6 +188,12 @@ impl Listing {
     }
 
     fn check_count(&self, at: &Path) -> Result<(), Failure> {
+        if self.earlier_files + self.file_count() > MAX_JOB_PATHS {
+            return Err(too_large(&format!(
+                "all inputs together have more than {MAX_JOB_PATHS} files, at {}",
+                at.display()
+            )));
+        }
         let too_many = match (self.file_count(), self.directories.len()) {
             (files, _) if files > MAX_TREE_FILES && self.rules.is_none() => format!("{MAX_TREE_FILES} files"),
             (_, directories) if directories > MAX_TREE_FILES => format!("{MAX_TREE_FILES} directories"),
@@ -285,6 +293,8 @@ mod tests {
         file.as_file().set_len(MAX_FILE_BYTES + 1).unwrap();
         assert!(listing.add("large", file.path()).unwrap_err().message.contains("may have 64 GiB"));
         file.as_file().set_len(MAX_FILE_BYTES).unwrap();
+        let mut third = Listing { earlier_files: MAX_JOB_PATHS, ..Listing::default() };
+        assert!(third.add("more", file.path()).unwrap_err().message.contains("more than 2000000 files"));
         listing.links = (0..MAX_TREE_FILES).map(|number| (format!("{number:07}"), String::new())).collect();
         assert!(listing.add("more", file.path()).unwrap_err().message.contains("more than 1000000 files"));
     }
