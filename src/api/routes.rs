@@ -41,7 +41,7 @@ pub fn openapi() -> utoipa::openapi::OpenApi {
                        - `{id}` of a job is its id, or its first digits: at least 4, and enough to be unique.\n\
                        - Clients on other machines need HTTPS and a token. On its own machine, a node answers the OS \
                        user who started it without a token.\n\
-                       - Every error has the form of `ErrorBody`. Unknown fields and parameters are errors.\n\
+                       - Every error has the form of `ErrorBody`, also within a list of results. Unknown fields and parameters are errors.\n\
                        - Each job is stored on several nodes, its replicas. One of them, its owner, decides when and \
                        where it runs.",
     ),

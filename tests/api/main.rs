@@ -9,16 +9,22 @@ mod bulk;
 mod cluster_state;
 mod connections;
 mod jobs;
+mod openapi;
 mod streams;
 
 use serde_json::Value;
 
-/// Sends a request. Returns the status and the JSON body of the answer.
+/// Sends a request. Returns the status and the JSON body of the answer, which the OpenAPI document must describe.
 async fn send(request: reqwest::RequestBuilder) -> (u16, Value) {
-    let response = request.send().await.unwrap();
+    let (client, request) = request.build_split();
+    let request = request.unwrap();
+    let (method, path) = (request.method().as_str().to_lowercase(), request.url().path().to_owned());
+    let response = client.execute(request).await.unwrap();
     let status = response.status().as_u16();
     let text = response.text().await.unwrap();
-    (status, serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}")))
+    let body = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
+    openapi::assert_described(&method, &path, status, &body);
+    (status, body)
 }
 
 impl fake::World {

@@ -4,6 +4,7 @@
 //!
 //! - the way in which clients send their token
 //! - the errors that any request can cause
+//! - the list of results that a request for many jobs can have instead of one error
 //! - a description for each answer that has none
 //! - the later fields of a spec
 //! - the schema names of version 0.1.0, which generated clients use for their types
@@ -13,16 +14,17 @@ use std::collections::BTreeMap;
 use flockwork_model::later::LaterSpec;
 use utoipa::ToSchema;
 use utoipa::openapi::path::{Operation, ParameterIn};
-use utoipa::openapi::schema::{ObjectBuilder, Type};
+use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Type};
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::openapi::{ContentBuilder, Deprecated, OpenApi, Ref, RefOr, Response, ResponseBuilder, Schema};
 
 /// Status, name of the answer in the document, and description.
 type CommonError = (&'static str, &'static str, &'static str);
 
-const ERRORS_OF_ALL: [CommonError; 4] = [
+const ERRORS_OF_ALL: [CommonError; 5] = [
     ("400", "Malformed", "The request cannot be read."),
     ("403", "Forbidden", "The role of the token is too low, or the node does not allow this `Host` or `Origin`."),
+    ("421", "Misdirected", "A browser has used another host name than that of the console."),
     ("422", "Invalid", "A field or parameter has an invalid value or an unknown name."),
     ("500", "Internal", "The node has an internal error."),
 ];
@@ -33,6 +35,11 @@ const ERRORS_UNLESS_HEALTH: [CommonError; 3] = [
     ("429", "SlowDown", "The node is too busy. Try again after the seconds in `Retry-After`, or ask another node."),
     ("503", "Unavailable", "The node cannot answer now. Ask another node, or try again later."),
 ];
+
+/// The parameters that name a job or a node.
+const ID_PARAMETERS: [&str; 3] = ["id", "array", "node"];
+
+const ERRORS_OF_CHANGES: [CommonError; 1] = [("507", "Full", "A disk or a quota is full.")];
 
 const ERRORS_WITH_ID: [CommonError; 2] =
     [("404", "NotFound", "No job or node has this `id`."), ("409", "Conflict", "Several jobs or nodes match `id`.")];
@@ -63,16 +70,17 @@ pub(crate) fn complete(document: &mut OpenApi) {
          who started the node needs no token on its machine.",
     ));
     components.security_schemes.insert("token".to_owned(), SecurityScheme::Http(scheme.build()).into());
-    let all = [ERRORS_OF_ALL.as_slice(), &ERRORS_UNLESS_HEALTH, &ERRORS_WITH_ID, &ERRORS_WITH_BODY].concat();
+    let all = [ERRORS_OF_ALL.as_slice(), &ERRORS_UNLESS_HEALTH, &ERRORS_WITH_ID, &ERRORS_WITH_BODY, &ERRORS_OF_CHANGES]
+        .concat();
     for (_, name, description) in all {
-        let body = ContentBuilder::new().schema(Some(Ref::from_schema_name("ErrorBody"))).build();
-        let response = ResponseBuilder::new().description(description).content("application/json", body).build();
-        components.responses.insert(name.to_owned(), response.into());
+        components.responses.insert(name.to_owned(), response(description, Ref::from_schema_name("ErrorBody").into()));
     }
-    for operation in
-        document.paths.paths.values_mut().flat_map(|item| [&mut item.get, &mut item.post, &mut item.delete]).flatten()
+    let paths = document.paths.paths.values_mut();
+    for (operation, is_change) in
+        paths.flat_map(|item| [(&mut item.get, false), (&mut item.post, true), (&mut item.delete, true)])
     {
-        add_errors(operation);
+        let Some(operation) = operation else { continue };
+        add_errors(operation, is_change);
         for parameter in operation.parameters.iter_mut().flatten() {
             // The generator marks an optional header as nullable. But a header is either a text or absent.
             if let RefOr::T(parameter) = parameter
@@ -114,16 +122,40 @@ fn add_old_names(schemas: &mut BTreeMap<String, RefOr<Schema>>) {
     }
 }
 
-fn add_errors(operation: &mut Operation) {
+fn response(description: &str, body: RefOr<Schema>) -> RefOr<Response> {
+    let content = ContentBuilder::new().schema(Some(body)).build();
+    ResponseBuilder::new().description(description).content("application/json", content).build().into()
+}
+
+/// Returns the schema of the results of a request for many jobs. If all jobs have one error, these come with its status.
+fn list_of_results(operation: &Operation) -> Option<RefOr<Schema>> {
+    let RefOr::T(mixed) = operation.responses.responses.get("207")? else { return None };
+    let RefOr::T(content) = mixed.content.values().next()? else { return None };
+    content.schema.clone()
+}
+
+fn add_errors(operation: &mut Operation, is_change: bool) {
+    let results = list_of_results(operation);
     let is_health = operation.tags.iter().flatten().any(|tag| tag == "health");
     let unless_health = ERRORS_UNLESS_HEALTH.iter().filter(|_| !is_health);
-    let has_id =
-        operation.parameters.iter().flatten().any(|parameter| matches!(parameter, RefOr::T(it) if it.name == "id"));
-    let with_id = ERRORS_WITH_ID.iter().filter(|_| has_id);
+    let has_id = operation
+        .parameters
+        .iter()
+        .flatten()
+        .any(|parameter| matches!(parameter, RefOr::T(named) if ID_PARAMETERS.contains(&&*named.name)));
+    let with_id = ERRORS_WITH_ID.iter().filter(|_| has_id || results.is_some());
+    let of_changes = ERRORS_OF_CHANGES.iter().filter(|_| is_change);
     let with_body = ERRORS_WITH_BODY.iter().filter(|_| operation.request_body.is_some());
-    for (status, name, _) in ERRORS_OF_ALL.iter().chain(unless_health).chain(with_id).chain(with_body) {
+    for (status, name, common) in
+        ERRORS_OF_ALL.iter().chain(unless_health).chain(with_id).chain(with_body).chain(of_changes)
+    {
         let responses = &mut operation.responses.responses;
-        responses.entry((*status).to_owned()).or_insert_with(|| Ref::from_response_name(*name).into());
+        let error = responses.entry((*status).to_owned()).or_insert_with(|| Ref::from_response_name(*name).into());
+        if let Some(results) = &results {
+            let description = if let RefOr::T(own) = &*error { own.description.as_str() } else { common };
+            let either = OneOfBuilder::new().item(Ref::from_schema_name("ErrorBody")).item(results.clone());
+            *error = response(description, Schema::OneOf(either.build()).into());
+        }
     }
 }
 

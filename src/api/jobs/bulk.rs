@@ -208,7 +208,10 @@ pub(crate) async fn cancel(State(app): State<App>, _: NoQuery, body: Bytes) -> R
     params(("Idempotency-Key" = Option<String>, Header, description = "The `key` of each new job is this text, `/` and the id of the old job")),
     request_body(content = RetryBody, description = "The jobs"),
     responses(
+        (status = 200, description = "The list is empty, or all new jobs existed before with the same `key`", body = BulkView),
         (status = 201, description = "New jobs", body = BulkView),
+        (status = 202, description = "New jobs, stored on fewer nodes than their `durability` requires", body = BulkView),
+        (status = 409, description = "The jobs have not ended, or cannot be retried in this way", body = ErrorBody),
         (status = 207, description = "Some jobs were refused, or are stored on fewer nodes than others", body = BulkView),
         (status = 413, description = "More than 10,000 jobs", body = ErrorBody),
         (status = 422, description = "An id is invalid. No job was submitted", body = ErrorBody),
