@@ -24,6 +24,7 @@ use regex::{Captures, Regex};
 use serde_json::Value;
 use tempfile::TempDir;
 
+use super::skip::skip;
 use super::{Block, Page, ShellCommand, calls, pages};
 
 /// Beginnings of the commands that the test does not run, and why.
@@ -50,6 +51,13 @@ const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Page whose nodes the pages without nodes of their own use.
 const MACHINES: &str = "docs/guide/several-machines.md";
+
+/// Pages whose nodes see neither the files of the user nor those of each other. This needs root.
+const WITHOUT_SHARED_DISK: [&str; 3] = ["docs/guide/files.md", "docs/guide/hooks.md", "docs/guide/schedules.md"];
+
+/// Runs a command in a mount namespace, in which its home directory covers the directory above it.
+const ON_OWN_DISK: &str =
+    r#"unshare --mount sh -c 'mount --bind ~ "${HOME%/*}" && HOME=${HOME%/*} && cd && exec "$@"' sh"#;
 
 /// Part of a path: the test runs only the pages with such paths, and prints their outputs. This helps to write a page:
 /// `DOCUMENTED_PAGE=first-job cargo test --test documentation -- --ignored`.
@@ -210,6 +218,7 @@ struct Session {
     /// Values in this run, by the documented ones.
     values: BTreeMap<String, String>,
     background: Vec<Background>,
+    shares_disk: bool,
 }
 
 impl Session {
@@ -229,6 +238,7 @@ impl Session {
             nodes: BTreeMap::new(),
             values: BTreeMap::new(),
             background: Vec::new(),
+            shares_disk: true,
         };
         for name in PROGRAMS {
             session.write_program(name, "#!/bin/sh\necho done\n");
@@ -288,8 +298,9 @@ impl Session {
             // The nodes must end with this test, so `up -d` runs like `up`. tests/cluster/operations/local_clusters.rs tests `-d`.
             let text = text.replace("flockwork up -d", "flockwork up");
             let (text, user_home) = text.strip_suffix(" &").map_or((&*text, &*home), |text| (text, self.home.path()));
+            let host = if self.shares_disk { "" } else { ON_OWN_DISK };
             // When standard input closes, the shell stops the nodes.
-            let text = format!("{text} </dev/null & exec >&-; read -r _; kill $!; wait");
+            let text = format!("{host} {text} </dev/null & exec >&-; read -r _; kill $!; wait");
             let mut shell = self.shell(user_home, PATIENCE * 4, &text);
             shell.env("FLOCKWORK_OUTPUT", "json").env("FLOCKWORK_DOCKER", "off");
             shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(File::create(home.join("log")).unwrap());
@@ -468,6 +479,13 @@ fn run_page(number: usize, page: &Page) -> Result<usize, String> {
         return Ok(0);
     }
     let mut session = Session::new(number);
+    if WITHOUT_SHARED_DISK.iter().any(|path| page.path == Path::new(path)) {
+        let (has_namespaces, why) = session.run("unshare --mount true");
+        session.shares_disk = !has_namespaces;
+        if session.shares_disk {
+            skip(format!("the nodes of {} share a disk: {why}", page.path.display()));
+        }
+    }
     if !texts.iter().any(|text| starts_nodes(text)) && texts.iter().any(|text| needs_nodes(text)) {
         let machines = Page::read(MACHINES);
         for block in machines.blocks().iter().filter(|block| block.language == "sh") {
@@ -478,6 +496,9 @@ fn run_page(number: usize, page: &Page) -> Result<usize, String> {
     for block in blocks {
         let place = format!("{}:{}", page.path.display(), block.first_line);
         count += session.run_block(&block).map_err(|error| format!("{place}: {error}"))?;
+    }
+    if !session.shares_disk && !session.run("flockwork run --each-node -- test ! -e $PWD").0 {
+        return Err(format!("{}: a node sees the directory of the user", page.path.display()));
     }
     Ok(count)
 }

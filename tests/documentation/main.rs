@@ -24,6 +24,8 @@ use std::process::{Command, Output, Stdio};
 use serde_json::Value;
 
 mod execution;
+#[path = "../common/skip.rs"]
+mod skip;
 
 /// Replaces variables and the output of commands.
 const ID: &str = "3f2a9c0417be5d6880aa10c2fe49b7d1";
