@@ -20,7 +20,7 @@ async fn printed_id(desk: &Desk<'_>, script: &str) -> String {
 }
 
 /// Starts a webhook on loopback. Returns its URL, and the bodies that it receives.
-async fn webhook() -> (String, mpsc::Receiver<String>) {
+pub async fn webhook() -> (String, mpsc::Receiver<String>) {
     let (listener, (sender, bodies)) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), mpsc::channel(8));
     let url = format!("http://{}", listener.local_addr().unwrap());
     let router = axum::Router::new().fallback(async move |body: String| sender.send(body).await.unwrap());

@@ -1,6 +1,7 @@
 //! Tests the kinds of jobs: arrays, schedules, flows, hooks, services and jobs on several nodes.
 
 mod arrays;
+mod examples;
 mod flows;
 mod hooks;
 mod mpi_and_torch;
