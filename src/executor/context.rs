@@ -105,6 +105,8 @@ pub(super) struct Launching {
     pub(super) dev_null: fs::File,
     /// Environment variables of the node that every pod inherits.
     pub(super) inherited_environment: Vec<(&'static str, OsString)>,
+    /// The variables of a login that the node lacks. The first launch looks them up, because that blocks.
+    pub(super) login_variables: OnceLock<Vec<(&'static str, String)>>,
     /// The further variables that the operator has named. Containers get them too.
     pub(super) chosen_environment: Vec<(&'static str, OsString)>,
     pub(super) names: NameService,
@@ -231,6 +233,7 @@ impl Core {
             launching: Launching {
                 dev_null: fs::File::open("/dev/null")?,
                 inherited_environment: inherited_environment(),
+                login_variables: OnceLock::new(),
                 chosen_environment: chosen_environment(&options.inherited_env),
                 names: NameService::new(runtime.clone(), Arc::clone(&children)),
                 permits: Semaphore::new(MAX_PARALLEL_SPAWNS),

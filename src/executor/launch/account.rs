@@ -131,6 +131,18 @@ impl Account {
     }
 }
 
+/// Returns the variables of a login that the node lacks, as a system unit does, from the account of the node. Blocks.
+pub(super) fn missing_login_variables(names: &NameService) -> Vec<(&'static str, String)> {
+    const VARIABLES: [&str; 4] = ["HOME", "USER", "LOGNAME", "SHELL"];
+    let is_missing = |variable: &str| std::env::var_os(variable).is_none();
+    if !VARIABLES.into_iter().any(is_missing) {
+        return Vec::new();
+    }
+    let Ok(Some(own)) = names.user_by_id(rustix::process::geteuid().as_raw()) else { return Vec::new() };
+    let values = [own.home, own.name.clone(), own.name, own.shell];
+    VARIABLES.into_iter().zip(values).filter(|(variable, _)| is_missing(variable)).collect()
+}
+
 /// Returns the ids of `user`, and its account if it has one. Numeric users need none.
 fn find_user(user: &str, names: &NameService) -> Result<(Identity, Option<PasswdEntry>), AccountError> {
     let with_ids = |entry: PasswdEntry| (Identity { uid: entry.uid, gid: entry.gid }, Some(entry));

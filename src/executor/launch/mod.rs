@@ -442,6 +442,9 @@ impl Launch<'_> {
     fn set_environment(&self, command: &mut Command, path: &OsStr) {
         let spec = &self.start.submission.spec;
         command.env_clear();
+        let launching = &self.core.launching;
+        let of_login = launching.login_variables.get_or_init(|| account::missing_login_variables(&launching.names));
+        command.envs(of_login.iter().cloned());
         command.envs(self.core.launching.inherited_environment.iter().map(|(name, value)| (name, value)));
         if let Some(account) = &self.account {
             account.set_user_variables(command);

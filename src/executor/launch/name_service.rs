@@ -34,6 +34,7 @@ pub(super) struct PasswdEntry {
     pub(super) uid: u32,
     pub(super) gid: u32,
     pub(super) home: String,
+    pub(super) shell: String,
 }
 
 /// The output of a program, or why it gave none. `None` if the program is not installed.
@@ -158,9 +159,12 @@ pub(super) fn parse_id(text: &str) -> Option<u32> {
 }
 
 fn parse_passwd(line: &str) -> Option<PasswdEntry> {
-    let [name, _, uid, gid, _, home, ..] = line.split(':').collect::<Vec<_>>()[..] else { return None };
+    let [name, _, uid, gid, _, home, ref rest @ ..] = line.split(':').collect::<Vec<_>>()[..] else { return None };
     let home = if home.is_empty() { "/" } else { home };
-    Some(PasswdEntry { name: name.to_owned(), uid: parse_id(uid)?, gid: parse_id(gid)?, home: home.to_owned() })
+    // Programs run commands with this shell, also for an account that may not log in.
+    let shell = rest.first().filter(|path| !matches!(path.rsplit('/').next(), Some("" | "nologin" | "false")));
+    let shell = shell.copied().unwrap_or("/bin/sh").to_owned();
+    Some(PasswdEntry { name: name.to_owned(), uid: parse_id(uid)?, gid: parse_id(gid)?, home: home.to_owned(), shell })
 }
 
 fn groups_in_file(groups: &str, user: &PasswdEntry) -> Vec<u32> {
@@ -177,8 +181,11 @@ mod tests {
 
     #[test]
     fn files_give_the_account_and_its_groups() {
-        let ann = parse_passwd("ann:x:12:13:::/bin/sh").unwrap();
-        assert_eq!(ann, PasswdEntry { name: "ann".to_owned(), uid: 12, gid: 13, home: "/".to_owned() });
+        let ann = parse_passwd("ann:x:12:13:::/sbin/nologin").unwrap();
+        assert_eq!(
+            ann,
+            PasswdEntry { name: "ann".to_owned(), uid: 12, gid: 13, home: "/".to_owned(), shell: "/bin/sh".to_owned() }
+        );
         assert_eq!([parse_passwd("broken:x"), parse_passwd("ann:x:4294967295:13::/:")], [None, None]);
         let groups = "own:x:13:ann\nrender:x:107:bob,ann\ndocker:x:999:anna\nbroken\n";
         assert_eq!(groups_in_file(groups, &ann), [13, 107]);
