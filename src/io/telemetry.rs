@@ -12,6 +12,7 @@ use std::io::IsTerminal;
 use std::panic::PanicHookInfo;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::journal::{Level, Stderr};
 use crate::log::error;
 use tracing::Subscriber;
 use tracing::field::Field;
@@ -67,7 +68,9 @@ pub fn panics() -> u64 {
 pub fn init(format: LogFormat) -> Result<(), TelemetryError> {
     let text = std::env::var(FILTER_VARIABLE).unwrap_or_default();
     let colour = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    subscriber(format, filter(&text)?, colour, std::io::stderr).try_init().map_err(|_| TelemetryError::AlreadySet)?;
+    subscriber(format, filter(&text)?, colour, Stderr(Level::INFO))
+        .try_init()
+        .map_err(|_| TelemetryError::AlreadySet)?;
     std::panic::set_hook(Box::new(log_panic));
     Ok(())
 }

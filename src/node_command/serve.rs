@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::restart::handover::{self, Purpose};
-use super::restart::{Restarter, Running, check};
+use super::restart::{Restarter, Running, check, link};
 use flockwork_api::ApiConfig;
 use flockwork_cli::{Failure, Interrupts, Kind, NodeArgs, NodePlan, Outcome, Session, docker_socket, exit, note};
 use flockwork_executor::GuardProgram;
@@ -23,7 +23,7 @@ use flockwork_io::faults::Faults;
 use flockwork_io::machine::Machine;
 use flockwork_io::node_options::NodeOptions;
 use flockwork_io::private::{self, Access};
-use flockwork_io::{gpus, telemetry};
+use flockwork_io::{gpus, open_files, telemetry};
 use flockwork_model::member::{Member, Status};
 use flockwork_node::handle::Handle;
 use flockwork_node::restarts::Inheritance;
@@ -49,6 +49,7 @@ pub(crate) async fn serve(session: &Session, plan: &NodePlan, args: &NodeArgs) -
 async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
     let inherited =
         handover::inherited().map_err(|error| failed(format!("the record of the restart cannot be read: {error}")))?;
+    link::remember(inherited.as_ref().and_then(|(carried, _)| carried.link.clone()));
     telemetry::init(args.log_format).map_err(|error| Failure::usage(error.to_string()))?;
     let mut interrupts = Interrupts::listen()?;
     if args.until_stdin_closes {
@@ -81,6 +82,8 @@ async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
     let faults = if args.enable_fault_injection { Faults::armed() } else { Faults::disarmed() };
     let mut options =
         NodeOptions { faults: faults.clone(), ..plan.options(machine.capacity(), found.gpus.clone(), bound)? };
+    let limit_of_jobs = inherited.as_ref().and_then(|(carried, _)| carried.open_files_of_jobs);
+    open_files::raise_for(options.config.capacity.slots, limit_of_jobs);
     if !options.insecure && options.invite.is_none() {
         options.invite = session.state.local_invite().unwrap_or_else(|error| {
             note(&format!("further nodes on this machine need an invite to join this one: {error}"));
@@ -142,6 +145,7 @@ async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
             frozen = restarter.until_frozen() => restarter.restart(frozen, &mut interrupts).await,
         }
     };
+    let _extension = systemd::TimeoutExtension::begin();
     restarter.give_up(None);
     drop((restarter, duties));
     if ended.is_ok() {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use console::{Term, measure_text_width, truncate_str};
 pub(crate) use flockwork_io::clock::wall as now;
+use flockwork_io::journal::{Level, Stderr};
 use flockwork_model::attempt::Phase;
 use flockwork_model::job::JobState;
 use flockwork_model::time::Timestamp;
@@ -384,7 +385,12 @@ pub fn note(text: &str) {
 pub(crate) fn write_stderr(lines: &str) {
     // The size of a terminal is unknown for a file or a pipe, so programs get whole lines.
     let lines = wrap_lines(lines, Term::stderr().size_checked().map(|(_, columns)| usize::from(columns)));
-    let _ = BARS.suspend(|| io::stderr().write_all(lines.as_bytes()));
+    let level = match lines.trim_start_matches("flockwork: ").split_once(':') {
+        Some(("error", _)) => Level::ERROR,
+        Some(("warning", _)) => Level::WARN,
+        Some(_) | None => Level::INFO,
+    };
+    let _ = BARS.suspend(|| Stderr(level).write_all(lines.as_bytes()));
 }
 
 /// Whether a character controls a terminal, or changes the direction of writing so that a text looks like another one.

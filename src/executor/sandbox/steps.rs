@@ -33,6 +33,7 @@ use super::starting::{IdReport, StartingProcess};
 use crate::cgroups::cgroup_entry::CgroupJoin;
 use crate::launch::account::Rights;
 use crate::pod::Pod;
+use flockwork_io::open_files;
 use flockwork_model::spec::{Limit, Spec};
 
 /// Error of a new process whose user may not enter the working directory. No other step between fork and exec fails
@@ -93,6 +94,8 @@ pub(crate) struct StartSteps {
     isolation: Isolation,
     leaves_terminal: bool,
     umask: Option<Mode>,
+    /// The soft limit of open files, if the node has raised its own.
+    open_files: Option<u64>,
     limits: Vec<(Resource, u64)>,
     /// The socket of a worker, which stays open in its program.
     socket: Option<RawFd>,
@@ -174,6 +177,11 @@ impl StartSteps {
         if let Some(umask) = self.umask {
             rustix::process::umask(umask);
         }
+        if let Some(soft) = self.open_files {
+            let maximum = rustix::process::getrlimit(Resource::Nofile).maximum;
+            let current = Some(soft.min(maximum.unwrap_or(soft)));
+            rustix::process::setrlimit(Resource::Nofile, Rlimit { current, maximum })?;
+        }
         for (resource, value) in &self.limits {
             rustix::process::setrlimit(*resource, Rlimit { current: Some(*value), maximum: Some(*value) })?;
         }
@@ -190,6 +198,7 @@ impl StartSteps {
             && *isolation == Isolation::Trusted
             && !leaves_terminal
             && umask.is_none()
+            && self.open_files.is_none()
             && limits.is_empty()
             && socket.is_none()
     }
@@ -249,6 +258,7 @@ impl StartSteps {
             other_user,
             isolation,
             umask: spec.umask_bits().map(Mode::from_bits_truncate),
+            open_files: open_files::limit_of_jobs(),
             limits: others.map(|(limit, value)| (resource(*limit), *value)).chain(processes).collect(),
             socket: pod.worker.far_end().filter(|_| is_first),
         };

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
+use crate::node_command::systemd;
 use flockwork_cli::{exit, note};
 use flockwork_io::binary;
 use flockwork_io::crash_points::pass_step;
@@ -30,6 +31,12 @@ pub(crate) struct Carried {
     pub(crate) purpose: Purpose,
     pub(super) had_company: bool,
     pub(super) installed: PathBuf,
+    /// The path that has started the node, with its links unresolved.
+    #[serde(default)]
+    pub(crate) link: Option<PathBuf>,
+    /// The soft limit before the node raised it.
+    #[serde(default)]
+    pub(crate) open_files_of_jobs: Option<u64>,
 }
 
 /// The reason for a restart.
@@ -95,6 +102,7 @@ pub(super) fn execute(mut next: Command, carried: &Carried, old_binary: Descript
 
 fn execute_old(envelope: Envelope, failure: String, files: &Descriptors) -> io::Result<std::convert::Infallible> {
     note(&format!("going back to the old binary, because {failure}"));
+    systemd::extend_timeouts();
     let mut command = Command::new(files.path(envelope.old_binary)?);
     if let Some((name, arguments)) = envelope.old_arguments.split_first() {
         command.arg0(name).args(arguments);
@@ -106,6 +114,7 @@ fn execute_old(envelope: Envelope, failure: String, files: &Descriptors) -> io::
 pub(crate) fn receive() -> io::Result<()> {
     let Some((record, files)) = handover::receive()? else { return Ok(()) };
     *lock() = Some((record.read()?, Arc::new(files)));
+    systemd::extend_timeouts();
     // The kernel has named the process after a hidden file or a descriptor.
     let _ = rustix::thread::set_name(c"flockwork");
     let report = std::panic::take_hook();

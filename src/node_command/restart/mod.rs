@@ -5,12 +5,13 @@
 
 pub(super) mod check;
 pub(crate) mod handover;
+pub(super) mod link;
 
 use std::fs::File;
 use std::future::pending;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -19,7 +20,9 @@ use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::handover::{Carried, Purpose};
+use self::link::installed;
 use super::announce::has_company;
+use super::systemd::TimeoutExtension;
 use flockwork_cli::{Interrupts, NodePlan, restart_command};
 use flockwork_executor::Frozen;
 use flockwork_io::binary;
@@ -69,6 +72,7 @@ struct Pending<'a> {
     /// The order with the end of its lease. The node's own restarts have none.
     order: Option<(RestartOrder, Instant)>,
     settling: LocalBoxFuture<'a, io::Result<Frozen>>,
+    _extension: TimeoutExtension,
 }
 
 impl<'a> Restarter<'a> {
@@ -104,7 +108,7 @@ impl<'a> Restarter<'a> {
     async fn return_to_address(&mut self) {
         let is_back = |lost: &mut _| has_address(*lost) && has_address(self.running.plan.listen.value);
         if let Some(address) = self.lost_address.take_if(is_back) {
-            match check::run(installed(), self.running.plan, true).await {
+            match check::run(&installed(), self.running.plan, true).await {
                 Ok(()) => self.begin(Purpose::Move, None),
                 Err(error) => warn!(%address, %error, "cannot return to the earlier address"),
             }
@@ -159,14 +163,14 @@ impl<'a> Restarter<'a> {
     async fn check(&self, order: &RestartOrder, has_binary: bool) -> Result<Purpose, RequestError> {
         let Running { plan, handle, .. } = &self.running;
         let new_file =
-            order.binary.as_ref().map(|new| binary::version_path(installed(), &new.sha256)).filter(|it| !it.exists());
+            order.binary.as_ref().map(|new| binary::version_path(&installed(), &new.sha256)).filter(|it| !it.exists());
         let purpose = match &order.binary {
             Some(_) if has_binary && order.generation.is_none() => return Ok(Purpose::Restart),
             Some(_) if plan.settings.insecure.value => {
                 return Err(refusal("it runs with --insecure, so it accepts no binary")
                     .with_hint("replace its binary, and run `flockwork restart`"));
             }
-            Some(new) => Purpose::Upgrade(check::fetch(&ClusterFiles::new(handle.clone()), new, installed()).await?),
+            Some(new) => Purpose::Upgrade(check::fetch(&ClusterFiles::new(handle.clone()), new, &installed()).await?),
             None => Purpose::Restart,
         };
         // A refused file must not displace a kept version.
@@ -177,14 +181,14 @@ impl<'a> Restarter<'a> {
     async fn check_program(&self, purpose: &Purpose) -> Result<(), RequestError> {
         let has_gpu_jobs =
             self.running.handle.fresh_snapshot().await?.node_info.load.used.gpus.positions().next().is_some();
-        check::run(program_for(purpose), self.running.plan, has_gpu_jobs).await
+        check::run(&program_for(purpose), self.running.plan, has_gpu_jobs).await
     }
 
     fn begin(&mut self, purpose: Purpose, order: Option<(RestartOrder, Instant)>) {
         let (restarts, awaited) = (self.running.restarts, self.awaited.clone());
         let returns_jobs = order.as_ref().is_some_and(|(order, _)| order.now);
         let settling = async move { restarts.settle(returns_jobs, &awaited).await }.boxed_local();
-        self.pending = Some(Pending { purpose, order, settling });
+        self.pending = Some(Pending { purpose, order, settling, _extension: TimeoutExtension::begin() });
     }
 
     /// Ends the restart that waits, so that the pods go on and the node takes jobs.
@@ -199,6 +203,7 @@ impl<'a> Restarter<'a> {
 
     /// Executes the next binary. Returns only if the node goes on. The future must not be dropped.
     pub(super) async fn restart(&mut self, mut frozen: Frozen, interrupts: &mut Interrupts) {
+        let _extension = TimeoutExtension::begin();
         let Some(Pending { purpose, order, .. }) = self.pending.take() else { return };
         let outcome = self.hand_over(&purpose, &mut frozen, interrupts).await;
         tokio::task::spawn_blocking(|| drop(frozen));
@@ -210,7 +215,7 @@ impl<'a> Restarter<'a> {
         let Running { plan, handle, restarts, listeners, owns_localhost, gpus } = &self.running;
         // The node may have waited for hours, and its settings or its binary may have changed.
         self.check_program(purpose).await.map_err(io::Error::other)?;
-        let next = restart_command(program_for(purpose)).map_err(|failure| io::Error::other(failure.message))?;
+        let next = restart_command(&program_for(purpose)).map_err(|failure| io::Error::other(failure.message))?;
         let old_binary = frozen.files.add(File::open(binary::RUNNING)?)?;
         let listeners = listeners.iter().map(|listener| frozen.files.add(listener)).collect::<io::Result<_>>()?;
         let Some(node) = restarts.hand_over(frozen).await? else { return Ok(()) };
@@ -226,7 +231,9 @@ impl<'a> Restarter<'a> {
             gpus: (plan.settings.gpus.value.clone(), gpus.clone()),
             purpose: purpose.clone(),
             had_company: has_company(&handle.snapshot()),
-            installed: installed().to_owned(),
+            installed: installed(),
+            link: link::path().map(Path::to_owned),
+            open_files_of_jobs: flockwork_io::open_files::limit_of_jobs(),
         };
         handover::execute(next, &carried, old_binary, &frozen.files)
     }
@@ -241,19 +248,15 @@ async fn judge_binary(handle: Handle, origin: Carried) -> Result<(), String> {
     if !timeout(TRIAL_TIME, meeting).await.is_ok_and(|met| met.is_ok()) {
         return Err("the new binary has not met the cluster".to_owned());
     }
-    let installing = tokio::task::spawn_blocking(move || binary::install(&new, installed())).await;
+    let installing = tokio::task::spawn_blocking(move || binary::install(&new, &installed())).await;
     installing
         .map_err(io::Error::from)
         .flatten()
         .map_err(|error| format!("{} cannot be replaced: {error}", installed().display()))
 }
 
-fn installed() -> &'static Path {
-    binary::installed().unwrap_or(Path::new(binary::RUNNING))
-}
-
-fn program_for(purpose: &Purpose) -> &Path {
-    if let Purpose::Upgrade(new) = purpose { new } else { installed() }
+fn program_for(purpose: &Purpose) -> PathBuf {
+    if let Purpose::Upgrade(new) = purpose { new.clone() } else { installed() }
 }
 
 /// Without a future, waits for ever.
