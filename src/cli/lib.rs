@@ -490,7 +490,11 @@ fn dispatch(cli: Cli, matches: &ArgMatches, node_commands: NodeCommands) -> Outc
             manual::write_pages(Cli::command(), &dir)?;
             Ok(exit::SUCCESS)
         }
-        Command::Local(LocalCommand::AddedNode(command)) => add::added_node(command),
+        Command::Local(LocalCommand::AddedNode(command)) => add::added_node(
+            command,
+            || Ok(session(&sources()?)?.0),
+            |flags| options::NodePlan::settle(flags, matches, &sources()?),
+        ),
         Command::Local(LocalCommand::PodGuard { .. }) => (node_commands.pod_guard)(),
     }
 }

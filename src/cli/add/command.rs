@@ -23,6 +23,7 @@ use super::program::{HostFacts, Program};
 use super::ssh::{self, Connection, Prompts};
 use crate::client::{Client, Request, RetrySafety};
 use crate::cluster::nodes::members;
+use crate::local::node_process::quoted;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, Printer, Tone, add_bar, note, printable};
 use crate::session::Session;
@@ -56,6 +57,16 @@ pub(crate) struct AddArgs {
     /// Options of `flockwork node` on each host [default: those of the host's last `add`]
     #[arg(last = true, value_name = "NODE_OPTIONS")]
     node_options: Vec<String>,
+}
+
+impl AddArgs {
+    /// Returns this command for one host, up to the options of the node.
+    fn command_for(&self, host: &str) -> String {
+        let program = self.program.iter().map(|file| format!("--program={}", file.display()));
+        let ssh_options = self.ssh_options.iter().map(|option| format!("--ssh-option={option}"));
+        let words: Vec<_> = program.chain(ssh_options).chain([host.to_owned()]).map(|word| quoted(&word)).collect();
+        format!("flockwork add {} --", words.join(" "))
+    }
 }
 
 pub(crate) async fn add(session: &Session, args: &AddArgs) -> Outcome {
@@ -164,6 +175,8 @@ async fn add_host(
         invite: cluster.invite().await?,
         cluster_options: cluster.options.clone(),
         options: args.node_options.clone(),
+        set_elsewhere: node_options::parse(&cluster.options).into_keys().collect(),
+        command: Some(args.command_for(host)),
     };
     let node = connection.install(&request).await?;
     cluster.wait_until_alive(&node).await?;

@@ -2,6 +2,7 @@
 //!
 //! - The checks come first, so a refused host keeps its program and its settings.
 //! - A running node is left alone. A new program or new options apply from its next start.
+//! - The data directory and the addresses stay until they are given again. A warning names each dropped option.
 //! - A node that is stopping starts again after its end.
 //! - If a new node cannot start, nothing stays that would start it again.
 //! - The installer finishes even if the connection breaks.
@@ -19,10 +20,12 @@ use flockwork_io::private;
 
 use super::launcher::{parse_invite, with_settings};
 use super::messages::{InstallAnswer, InstallRequest, MARKER, RunningNode, ServiceKind};
+use super::node_options::MergedOptions;
 use super::service_files::{ServiceFiles, ServiceSettings, cannot_write};
 use super::systemd::{self, Systemd};
 use super::{detached, node_options, tools};
 use crate::local::node_process::Announcement;
+use crate::node::remembered;
 use crate::output::error::{Failure, Kind, exit};
 use crate::output::render::now;
 
@@ -58,7 +61,7 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
 
     let earlier = files.read_settings()?;
     let (mut service, mut was_running) = Service::choose(&files)?;
-    let mut settings = new_settings(request, earlier.as_ref(), &files);
+    let (mut settings, dropped_options) = new_settings(request, earlier.as_ref(), &files);
     let of_login = std::mem::take(&mut settings.variables);
     if was_running
         && let Some(earlier) = &earlier
@@ -106,7 +109,8 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
     let at_boot = service.start_at_boot();
     let Some(Announcement { node, name, .. }) = announcement else {
         let time = humantime::format_duration(READY_TIMEOUT);
-        return Err(failed(format!("the node is not ready after {time}, and keeps trying"))
+        let dropped = dropped_options.map(|warning| format!("; {warning}")).unwrap_or_default();
+        return Err(failed(format!("the node is not ready after {time}, and keeps trying{dropped}"))
             .with_hint(format!("`{}` on the host shows why", service.log_command())));
     };
 
@@ -114,7 +118,9 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
     if let Err(reason) = &at_boot {
         warnings.push(format!("the node will not start after a reboot: {reason}"));
     }
-    let all_options = |settings: &ServiceSettings| node_options::with_defaults(&settings.defaults, &settings.options);
+    let all_options = |settings: &ServiceSettings| {
+        node_options::parse(&node_options::with_defaults(&settings.defaults, &settings.options))
+    };
     let has_new_options = earlier.is_some_and(|earlier| all_options(&earlier) != all_options(&settings));
     for (is_new, what) in [(has_new_program, "program"), (has_new_options, "options")] {
         if was_running && is_new {
@@ -125,13 +131,22 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
             ));
         }
     }
+    warnings.extend(dropped_options);
+    if service.kind() == ServiceKind::SystemdSystem
+        && let Err(failure) = systemd::exempt_from_needrestart()
+    {
+        warnings.push(format!("needrestart may stop the node's jobs after an update of the system: {failure}"));
+    }
     Ok(RunningNode { node, name, service: service.kind(), was_running, survives_reboot: at_boot.is_ok(), warnings })
 }
 
 /// Stops the node of this machine for good. Other machines with the same home directory keep theirs.
 pub(super) fn remove_service() -> Result<(), Failure> {
     let files = ServiceFiles::of_user()?;
-    if files.read_settings()?.is_none() {
+    let has_settings = files.read_settings()?.is_some();
+    let systemd = Systemd::find(&files).filter(|systemd| systemd.has_own_unit());
+    // A failed install leaves a unit without settings, and so did an uninstall of 0.4.0.
+    if !has_settings && (systemd.is_none() || files.is_unit_needed()) {
         return Err(Failure::new(
             Kind::NotFound,
             "this user has no service of `flockwork add` or `flockwork node --install` here",
@@ -140,22 +155,44 @@ pub(super) fn remove_service() -> Result<(), Failure> {
     note("stopping the node; its jobs continue elsewhere");
     detached::remove_from_crontab(&files).map_err(failed)?;
     detached::stop(&files).map_err(|error| failed(format!("cannot stop the node: {error}")))?;
-    let systemd = Systemd::find(&files).filter(|systemd| systemd.has_own_unit());
-    systemd.map(|systemd| systemd.control("stop")).transpose().map_err(failed)?;
-    files.write_settings(None)?;
-    systemd.filter(|_| !files.is_unit_needed()).map_or(Ok(()), |systemd| systemd.control("disable").map_err(failed))
+    match systemd {
+        Some(systemd) => systemd.control("stop").map_err(failed)?,
+        None if files.read_announcement().is_some_and(|node| systemd::is_in_unit(node.pid)) => {
+            return Err(failed("the node runs on, because this command cannot reach its unit of systemd")
+                .with_hint("repeat the command in a login of this user, for example over SSH"));
+        }
+        None => {}
+    }
+    if has_settings {
+        files.write_settings(None)?;
+    }
+    if !files.is_unit_needed() {
+        Systemd::remove_unit(&files)?;
+    }
+    Ok(())
 }
 
-fn new_settings(request: InstallRequest, earlier: Option<&ServiceSettings>, files: &ServiceFiles) -> ServiceSettings {
-    let InstallRequest { invite, cluster_options, options } = request;
-    let options = earlier.filter(|_| options.is_empty()).map_or(options, |earlier| earlier.options.clone());
+/// Returns the settings, and a warning if they lack earlier options.
+fn new_settings(
+    request: InstallRequest,
+    earlier: Option<&ServiceSettings>,
+    files: &ServiceFiles,
+) -> (ServiceSettings, Option<String>) {
+    let InstallRequest { invite, cluster_options, options, set_elsewhere, command } = request;
+    let merged = MergedOptions::of(earlier.map_or(&[], |earlier| &earlier.options), &options, &set_elsewhere);
     let variables = login_shell::variables();
     let path = login_shell::path(&variables, &files.program(), &files.home);
+    let data_dir = match earlier {
+        Some(earlier) => earlier.defaults.iter().find(|option| option.starts_with("--data-dir=")).cloned(),
+        None => files.data_dir_option(),
+    };
     let (invite, defaults) = match earlier.filter(|_| invite.is_empty()) {
         Some(earlier) => (earlier.invite.clone(), earlier.defaults.clone()),
-        None => (invite, cluster_options.into_iter().chain(files.data_dir_option()).collect()),
+        None => (invite, cluster_options.into_iter().chain(data_dir).collect()),
     };
-    ServiceSettings { invite, defaults, options, path, variables }
+    let options = remembered::words(&merged.options).collect();
+    let warning = merged.warning(command.as_deref().unwrap_or("flockwork node --install"));
+    (ServiceSettings { invite, defaults, options, path, variables }, warning)
 }
 
 /// Checks the settings as the node would. A running node would otherwise fail only at its next start. Returns the
@@ -267,8 +304,7 @@ impl<'a> Service<'a> {
                 let hint = format!("`{}` on the host shows why", self.log_command());
                 return Err(failed("the node has ended").with_hint(hint));
             }
-            let line = fs::read(self.files().announcement()).unwrap_or_default();
-            if let Ok(announcement) = serde_json::from_slice(&line) {
+            if let Some(announcement) = self.files().read_announcement() {
                 return Ok(Some(announcement));
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -302,9 +338,7 @@ impl<'a> Service<'a> {
     fn start_at_boot(&self) -> Result<(), String> {
         match self {
             // A line of an earlier `add` would start a second node at the boot.
-            Self::Systemd(systemd, files) => {
-                detached::remove_from_crontab(files).and_then(|()| systemd.control("enable"))
-            }
+            Self::Systemd(systemd, files) => detached::remove_from_crontab(files).and_then(|()| systemd.enable()),
             Self::Detached(_, files) => detached::start_at_boot(files),
         }
     }

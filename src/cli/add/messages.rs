@@ -2,6 +2,8 @@
 //!
 //! With `--program`, the two can have different versions. So new fields need defaults.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::output::error::{Failure, Kind};
@@ -17,6 +19,12 @@ pub(super) struct InstallRequest {
     pub(super) cluster_options: Vec<String>,
     /// The options of `flockwork node` that the user has written.
     pub(super) options: Vec<String>,
+    /// The names of the options that a settings file or the cluster sets. The service drops its earlier values of these.
+    #[serde(default)]
+    pub(super) set_elsewhere: BTreeSet<String>,
+    /// The user's command without `options`, unless it is `flockwork node --install`.
+    #[serde(default)]
+    pub(super) command: Option<String>,
 }
 
 /// The answer of the installer.

@@ -20,6 +20,7 @@ mod messages;
 mod node_options;
 pub(super) mod own_machine;
 pub(super) mod program;
+mod reload;
 mod service_files;
 mod ssh;
 mod systemd;
@@ -29,15 +30,20 @@ use clap::Subcommand;
 use futures_util::FutureExt;
 
 use self::service_files::ServiceFiles;
-use super::output::error::Outcome;
+use super::node::options::NodePlan;
+use super::node::settings::NodeFlags;
+use super::output::error::{Failure, Outcome};
+use super::session::Session;
 
 /// The commands that run on a host of `flockwork add`. Services on such hosts contain these names, so they must stay.
-#[derive(Debug, Clone, Copy, Subcommand)]
+#[derive(Debug, Clone, Subcommand)]
 pub(crate) enum AddedNodeCommand {
     /// Read a request from standard input, and start the node as a service
     Install,
     /// Become the node, with the stored settings
     Run,
+    /// Restart the node of this unit, and keep its jobs; for `systemctl reload`
+    Reload(Box<NodeFlags>),
     /// Run the node, and restart it after a failure; for machines without systemd
     Supervise {
         /// End if the node fails before it is ready
@@ -46,10 +52,18 @@ pub(crate) enum AddedNodeCommand {
     },
 }
 
-pub(crate) fn added_node(command: AddedNodeCommand) -> Outcome {
+pub(crate) fn added_node(
+    command: AddedNodeCommand,
+    session: impl FnOnce() -> Result<Session, Failure>,
+    plan: impl FnOnce(&NodeFlags) -> Result<NodePlan, Failure>,
+) -> Outcome {
     match command {
         AddedNodeCommand::Install => Ok(installer::install()),
         AddedNodeCommand::Run => Err(launcher::become_node(&ServiceFiles::of_user()?)),
+        AddedNodeCommand::Reload(flags) => {
+            let reload = reload::reload(session()?, || plan(&flags)).boxed_local();
+            super::block_on(tokio::runtime::Builder::new_current_thread(), reload)
+        }
         AddedNodeCommand::Supervise { first_start } => {
             let files = ServiceFiles::of_user()?;
             let supervisor = detached::supervise(&files, first_start).boxed_local();

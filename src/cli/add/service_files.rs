@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use flockwork_io::private::{self, Access};
 use serde::{Deserialize, Serialize};
 
+use crate::local::node_process::Announcement;
 use crate::output::error::{Failure, Kind};
 use crate::settings::shared_home;
 
@@ -87,6 +88,10 @@ impl ServiceFiles {
     /// The standard output of the node's newest start. It has a line of JSON when the node is ready.
     pub(super) fn announcement(&self) -> PathBuf {
         self.dir.join("ready.json")
+    }
+
+    pub(super) fn read_announcement(&self) -> Option<Announcement> {
+        serde_json::from_slice(&std::fs::read(self.announcement()).ok()?).ok()
     }
 
     /// The log of a node without systemd.

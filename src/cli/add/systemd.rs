@@ -3,17 +3,24 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use flockwork_io::private;
 
 use super::service_files::{SYSTEM_PROGRAM, ServiceFiles, USER_PROGRAM, cannot_write};
-use super::tools::run;
+use super::tools::{run, run_command};
 use crate::output::error::{Failure, Kind};
 
 const UNIT_NAME: &str = "flockwork.service";
 
 /// The first line of the unit. A unit without it belongs to someone else, and is never replaced.
 const HEADER: &str = "# Written by `flockwork add`, which may replace it. Make changes with `systemctl edit`.";
+
+/// The packages have the same rule in a file with another name: `packaging/needrestart.conf`.
+const NEEDRESTART_FILE: &str = "/etc/needrestart/conf.d/flockwork-service.conf";
+const NEEDRESTART_RULE: &str = r"# A restart would stop the jobs of the node. `systemctl reload flockwork` keeps them.
+$nrconf{override_rc}{qr(^flockwork\.service$)} = 0;
+";
 
 /// The service manager of root or of a user.
 #[derive(Debug, Clone, Copy)]
@@ -66,12 +73,38 @@ impl<'a> Systemd<'a> {
             return Ok(());
         }
         if !is_written {
-            path.parent()
-                .map_or(Ok(()), fs::create_dir_all)
-                .and_then(|()| private::replace(&path, text.as_bytes()))
-                .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(0o644)))
-                .map_err(cannot_write(&path))?;
+            write_public(&path, &text)?;
         }
+        self.reload_manager()
+    }
+
+    /// Lets the unit start at each boot. `systemctl enable` reloads the manager, also if it changes nothing.
+    pub(super) fn enable(self) -> Result<(), String> {
+        let is_enabled = self.systemctl(&["is-enabled", UNIT_NAME]).is_ok_and(|state| state == "enabled");
+        if is_enabled { Ok(()) } else { self.control("enable") }
+    }
+
+    /// Removes the files of a stopped unit, also if its manager does not run. Those of `systemctl edit` stay.
+    pub(super) fn remove_unit(files: &'a ServiceFiles) -> Result<(), Failure> {
+        if !Self(files).has_own_unit() {
+            return Ok(());
+        }
+        let unit = Self(files).unit_path();
+        let link = unit.with_file_name(format!("{}.wants", boot_target(files.is_root))).join(UNIT_NAME);
+        let mut paths = vec![link, unit];
+        if files.is_root {
+            paths.push(NEEDRESTART_FILE.into());
+        }
+        for path in paths.iter().filter(|path| path.symlink_metadata().is_ok()) {
+            fs::remove_file(path).map_err(cannot_write(path))?;
+        }
+        let Some(systemd) = Self::find(files) else { return Ok(()) };
+        // The manager keeps listing a unit that has failed. It may have forgotten any other.
+        let _ = systemd.control("reset-failed");
+        systemd.reload_manager()
+    }
+
+    fn reload_manager(self) -> Result<(), Failure> {
         self.systemctl(&["daemon-reload"]).map(drop).map_err(|message| Failure::new(Kind::Failed, message))
     }
 
@@ -87,13 +120,39 @@ impl<'a> Systemd<'a> {
 
     fn systemctl(self, arguments: &[&str]) -> Result<String, String> {
         let manager = if self.0.is_root { "--system" } else { "--user" };
-        run("systemctl", &[&[manager, "--no-ask-password"], arguments].concat())
+        let mut command = Command::new("systemctl");
+        // After `sudo` or `su`, these variables are missing, or lead to the manager of another user.
+        let runtime_dir = Path::new("/run/user").join(user_id());
+        if runtime_dir.join("systemd").is_dir() {
+            command.env("XDG_RUNTIME_DIR", runtime_dir).env_remove("DBUS_SESSION_BUS_ADDRESS");
+        }
+        run_command(command.args([manager, "--no-ask-password"]).args(arguments))
     }
 
     fn unit_path(self) -> PathBuf {
         let dir = if self.0.is_root { "/etc/systemd/system".into() } else { self.0.home.join(".config/systemd/user") };
         dir.join(UNIT_NAME)
     }
+}
+
+/// Keeps needrestart from restarting the system unit after an update of a library. It leaves the units of users alone.
+pub(super) fn exempt_from_needrestart() -> Result<(), Failure> {
+    let path = Path::new(NEEDRESTART_FILE);
+    if path.exists() { Ok(()) } else { write_public(path, NEEDRESTART_RULE) }
+}
+
+fn write_public(path: &Path, text: &str) -> Result<(), Failure> {
+    path.parent()
+        .map_or(Ok(()), fs::create_dir_all)
+        .and_then(|()| private::replace(path, text.as_bytes()))
+        .and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o644)))
+        .map_err(cannot_write(path))
+}
+
+/// Whether a process with this id runs in the unit of a node.
+pub(super) fn is_in_unit(pid: u32) -> bool {
+    let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    cgroups.split(['/', '\n']).any(|name| name == UNIT_NAME)
 }
 
 /// Returns the last lines that the node has logged since a time. Empty if this user cannot read the journal.
@@ -113,12 +172,17 @@ fn user_id() -> String {
     rustix::process::geteuid().as_raw().to_string()
 }
 
+fn boot_target(is_root: bool) -> &'static str {
+    if is_root { "multi-user.target" } else { "default.target" }
+}
+
 /// Returns the text of the unit. `packaging/flockwork.service` has the reasons for the settings that both share.
 fn unit(is_root: bool) -> String {
-    let (network, program, target) = if is_root {
-        ("Wants=network-online.target\nAfter=network-online.target\n", SYSTEM_PROGRAM.to_owned(), "multi-user")
+    let target = boot_target(is_root);
+    let (network, program) = if is_root {
+        ("Wants=network-online.target\nAfter=network-online.target\n", SYSTEM_PROGRAM.to_owned())
     } else {
-        ("", format!("%h/{USER_PROGRAM}"), "default")
+        ("", format!("%h/{USER_PROGRAM}"))
     };
     format!(
         "{HEADER}
@@ -129,6 +193,7 @@ Description=flockwork node
 [Service]
 Type=notify
 ExecStart={program} added-node run
+ExecReload={program} added-node reload
 Environment=\"HOME=%h\"
 SyslogIdentifier=flockwork
 Restart=on-failure
@@ -145,7 +210,7 @@ LimitNOFILE=65536
 LimitMEMLOCK=infinity
 
 [Install]
-WantedBy={target}.target
+WantedBy={target}
 "
     )
 }

@@ -88,7 +88,7 @@ async fn until_ctrl_c(command: impl Future<Output = Outcome>) -> Outcome {
     }
 }
 
-async fn run(session: &Session, names: &[String], now: bool, binary: Option<(&Path, String)>) -> Outcome {
+pub(crate) async fn run(session: &Session, names: &[String], now: bool, binary: Option<(&Path, String)>) -> Outcome {
     let client = session.client()?.persistent();
     let (nodes, absent): (Vec<_>, Vec<_>) = choose(&client, names).await?.into_iter().partition(Node::is_live);
     let mut order = RestartOrder { now, ..RestartOrder::default() };

@@ -2,7 +2,7 @@
 
 pub(super) mod addresses;
 pub(super) mod options;
-mod remembered;
+pub(super) mod remembered;
 pub(crate) mod settings;
 pub(super) mod show_config;
 mod start_hints;

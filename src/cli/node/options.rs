@@ -68,7 +68,7 @@ pub struct NodePlan {
     /// Their ports, if the user wrote no host.
     pub(super) ports_alone: [Option<u16>; 2],
     pub(super) findings: Findings,
-    pub(super) remembered: Remembered,
+    pub(crate) remembered: Remembered,
     timing: flockwork_model::config::Timing,
 }
 
@@ -137,11 +137,6 @@ impl NodePlan {
     /// Lets the next start try the invite again, instead of founding a cluster.
     pub fn remember_failed_join(&self) {
         self.join.iter().for_each(|invite| self.remembered.store_pending(invite));
-    }
-
-    /// The options of this start and those that it remembers, as words of a command line.
-    pub(crate) fn option_words(&self) -> Vec<String> {
-        self.remembered.words()
     }
 
     /// The settings that a node with running pods cannot change. An address counts only if it was given.

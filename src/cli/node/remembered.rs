@@ -32,10 +32,29 @@ const VERSION: u32 = 1;
 /// The options that tie a node to its cluster.
 const CLUSTER_TIES: [&str; 6] = ["listen", "advertise", "http", "seed", "name", "part-time"];
 /// The options that concern only one start. A start that has no others counts as a start without options.
-const NEVER_STORED: [&str; 4] = ["data-dir", "join", "insecure", "reset-options"];
+pub(crate) const NEVER_STORED: [&str; 4] = ["data-dir", "join", "insecure", "reset-options"];
 
 /// The values of options by their long names. A switch has no values.
-type Options = BTreeMap<String, Vec<String>>;
+pub(crate) type Options = BTreeMap<String, Vec<String>>;
+
+/// The difference between new options and the earlier ones, for a start or for the settings of a service.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct OptionChange {
+    pub(crate) has_options: bool,
+    /// True after `--reset-options`, and for the first `--insecure`.
+    pub(crate) starts_anew: bool,
+    /// True if `--listen` has another value.
+    pub(crate) has_moved: bool,
+}
+
+impl OptionChange {
+    /// Whether an earlier option stays, if it is not given again.
+    pub(crate) fn keeps(self, long: &str) -> bool {
+        // The advertised host belongs to the address on which the node listened.
+        let is_outdated = self.starts_anew || long == "advertise" && self.has_moved;
+        !is_outdated && (CLUSTER_TIES.contains(&long) || !self.has_options)
+    }
+}
 
 /// The content of the file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,7 +81,7 @@ pub(super) struct Start<'a> {
 
 /// The options of this start and of the last one.
 #[derive(Debug, Clone)]
-pub(super) struct Remembered {
+pub(crate) struct Remembered {
     path: PathBuf,
     last: Stored,
     next: Stored,
@@ -70,6 +89,8 @@ pub(super) struct Remembered {
     applied: Options,
     /// The stored options that this start neither uses nor replaces.
     dropped: Options,
+    /// The names of the options that a flag, a variable or the settings file sets.
+    pub(crate) replaced: BTreeSet<String>,
 }
 
 impl Remembered {
@@ -91,14 +112,11 @@ impl Remembered {
         }
         let has_options = !given.is_empty() || sources.has_named_node_settings();
         let starts_anew = start.resets || start.is_insecure && !last.was_insecure;
-        // The advertised host belongs to the address on which the node listened.
         let has_moved = replaced.contains("listen") && given.get("listen") != last.options.get("listen");
-        let applies = |long: &str| {
-            !starts_anew && (CLUSTER_TIES.contains(&long) || !has_options) && (long != "advertise" || !has_moved)
-        };
+        let change = OptionChange { has_options, starts_anew, has_moved };
         let earlier = last.options.clone().into_iter();
         let earlier = earlier.filter(|(long, _)| !replaced.contains(long) && !NEVER_STORED.contains(&long.as_str()));
-        let (applied, dropped): (Options, Options) = earlier.partition(|(long, _)| applies(long));
+        let (applied, dropped): (Options, Options) = earlier.partition(|(long, _)| change.keeps(long));
         let keeps_invite = start.invite_addresses.is_empty() && !starts_anew;
         let next = Stored {
             version: VERSION,
@@ -107,7 +125,7 @@ impl Remembered {
             was_insecure: start.is_insecure,
             found_listen: None,
         };
-        Ok(Self { path, last, next, applied, dropped })
+        Ok(Self { path, last, next, applied, dropped, replaced })
     }
 
     /// Returns the flags in `matches` together with the stored options that apply, and the ids of the latter.
@@ -155,13 +173,15 @@ impl Remembered {
     }
 
     /// Tells the user how this start differs from what its flags say, and from the last start.
-    pub(super) fn report(&self) {
-        let text = |options: &Options| words(options).map(|word| quoted(&word)).collect::<Vec<_>>().join(" ");
+    pub(crate) fn report(&self) {
         if !self.applied.is_empty() {
-            note(&format!("remembered from the last start (--reset-options drops this): {}", text(&self.applied)));
+            note(&format!(
+                "remembered from the last start (--reset-options drops this): {}",
+                shell_text(&self.applied)
+            ));
         }
         if !self.dropped.is_empty() {
-            note(&format!("no longer used from the last start: {}", text(&self.dropped)));
+            note(&format!("no longer used from the last start: {}", shell_text(&self.dropped)));
         }
         if self.last.was_insecure && !self.next.was_insecure {
             note("warning: the last start had --insecure, which is never remembered; insecure nodes refuse this one");
@@ -188,8 +208,16 @@ impl Remembered {
         }
     }
 
-    pub(super) fn words(&self) -> Vec<String> {
+    /// The options of this start and those that it remembers, as words of a command line.
+    pub(crate) fn words(&self) -> Vec<String> {
         words(&self.next.options).collect()
+    }
+
+    /// Like [`words`](Self::words), without the remembered options.
+    pub(crate) fn given_words(&self) -> Vec<String> {
+        let mut given = self.next.options.clone();
+        given.retain(|long, _| !self.applied.contains_key(long));
+        words(&given).collect()
     }
 }
 
@@ -222,7 +250,7 @@ fn unusable(path: &Path, why: &str) -> Failure {
 }
 
 /// A command that has only the settings of a node.
-fn flags_command() -> Command {
+pub(crate) fn flags_command() -> Command {
     NodeFlags::augment_args(Command::new("node").no_binary_name(true))
 }
 
@@ -240,8 +268,13 @@ fn values_of(argument: &Arg, matches: &ArgMatches) -> Option<Vec<String>> {
     Some(matches.get_raw(id)?.map(|value| value.to_string_lossy().into_owned()).collect())
 }
 
+/// Returns the options as a user types them.
+pub(crate) fn shell_text(options: &Options) -> String {
+    words(options).map(|word| quoted(&word)).collect::<Vec<_>>().join(" ")
+}
+
 /// Returns the options as words of a command line.
-fn words(options: &Options) -> impl Iterator<Item = String> {
+pub(crate) fn words(options: &Options) -> impl Iterator<Item = String> {
     options.iter().flat_map(|(long, values)| {
         let switch = values.is_empty().then(|| format!("--{long}"));
         switch.into_iter().chain(values.iter().map(move |value| format!("--{long}={value}")))

@@ -13,7 +13,10 @@ impl NodePlan {
     pub fn second_node_hint(&self) -> String {
         let mut words = vec![format!("--data-dir={}", unused_dir(&self.settings.data_dir.value).display())];
         words.extend(
-            self.option_words().into_iter().filter(|word| CLUSTER_OPTIONS.iter().any(|name| word.starts_with(name))),
+            self.remembered
+                .words()
+                .into_iter()
+                .filter(|word| CLUSTER_OPTIONS.iter().any(|name| word.starts_with(name))),
         );
         let start = if self.settings.insecure.value {
             let mut first = self.listen.value;

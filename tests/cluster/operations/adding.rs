@@ -101,6 +101,8 @@ async fn repeating_ends_no_job_and_cron_brings_the_node_back() {
     assert_eq!(same, format!("ana@h0: already runs as {name} (background process and crontab)\n"));
     let changed = added(&hosts, &["ana@h0", "--", "--label", "host=b"]).await;
     assert!(changed["warnings"][0].as_str().unwrap().contains("new options from its next start"), "{changed}");
+    let line = "flockwork add ana@h0 -- --label=host=b '--only-when=test ";
+    assert!(changed["warnings"][1].as_str().unwrap().contains(line), "{changed}");
     assert_fails(&hosts.flockwork(&["add", "ana@h0", "--", "--slots", "0"]).await, 1, &["slots"]);
 
     hosts.write("h0/tmp/end", "");

@@ -1,0 +1,42 @@
+//! Runs `flockwork restart` for the node of a unit, as its `systemctl reload`.
+//!
+//! A signal would be simpler. But it could not report a refusal, and it would end a node of 0.4.0 with its jobs.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use serde::Deserialize;
+
+use super::service_files::ServiceFiles;
+use crate::client::Request;
+use crate::cluster::restart;
+use crate::node::options::NodePlan;
+use crate::output::error::{Failure, Outcome};
+use crate::session::Session;
+use crate::settings::config::{Setting, Source};
+
+#[derive(Deserialize)]
+struct MemberList {
+    node: String,
+}
+
+/// `plan` reads the settings, from which the unit of a package takes its address.
+pub(super) async fn reload(session: Session, plan: impl FnOnce() -> Result<NodePlan, Failure>) -> Outcome {
+    let pid = std::env::var("MAINPID").map_err(|_| Failure::usage("MAINPID is not set: use `flockwork restart`"))?;
+    let announced = ServiceFiles::of_user()?.read_announcement().filter(|node| node.pid.to_string() == pid);
+    let mut address: SocketAddr = match announced.as_ref().and_then(|node| node.http_addr.parse().ok()) {
+        Some(address) => address,
+        None if std::env::var_os("FLOCKWORK_CONFIG").is_some() => plan()?.http.value,
+        None => return Err(Failure::usage("the node is not ready yet").with_hint("try again when it has started")),
+    };
+    // On loopback, the node's OS user needs no token. A stored one may belong to another cluster.
+    if !address.ip().is_loopback() {
+        address.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    let addresses = Setting { value: vec![address.to_string()], source: Source::Flag };
+    let session = Session { addresses, login: None, ..session };
+    let node = match announced {
+        Some(announced) => announced.node,
+        None => session.client()?.read::<MemberList>(&Request::get("/debug/members")).await?.node,
+    };
+    restart::run(&session, &[node], false, None).await
+}
