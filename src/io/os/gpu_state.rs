@@ -1,6 +1,7 @@
 //! Asks `nvidia-smi` which GPUs have an error, and which are used heavily by processes outside of flockwork.
 //!
 //! - Heavy use is a quarter of the memory, or half of the time in two samples in a row. A desktop stays below that.
+//! - The time counts only if the GPU has a process. Without persistence mode, `nvidia-smi` itself loads an idle GPU.
 //! - On a GPU that a job has, only the memory of processes counts that are neither below this node nor in a container.
 
 use std::collections::BTreeSet;
@@ -15,6 +16,8 @@ use tokio::time::timeout;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 const HEAVY_MEMORY_DIVISOR: u64 = 4;
 const HEAVY_BUSY_PERCENT: u8 = 50;
+/// More used memory than this reveals a process that `nvidia-smi` does not list, as in another container.
+const MAX_IDLE_MEMORY_BYTES: u64 = 100 << 20;
 pub(super) const GPU_QUERY: &str = "--query-gpu=index,uuid,utilization.gpu,memory.used";
 /// What `nvidia-smi` prints in the place of a value.
 const ERRORS: [&str; 4] = ["Unknown Error", "ERR!", "requires reset", "is lost"];
@@ -60,8 +63,9 @@ impl GpuState {
             let is_taken = taken.contains(&gpu.index);
             let foreign =
                 if is_taken { memory_of(is_foreign) } else { bytes_of(used).saturating_sub(memory_of(is_below_node)) };
-            self.were_busy |=
-                u64::from(!is_taken && busy.parse().is_ok_and(|busy: u8| busy >= HEAVY_BUSY_PERCENT)) << at;
+            let has_process = bytes_of(used) > MAX_IDLE_MEMORY_BYTES || rows(processes).any(|[on, _, _]| on == uuid);
+            let is_busy = has_process && busy.parse().is_ok_and(|busy: u8| busy >= HEAVY_BUSY_PERCENT);
+            self.were_busy |= u64::from(!is_taken && is_busy) << at;
             withheld.foreign |= u64::from(foreign > gpu.memory.unwrap_or_default().bytes / HEAVY_MEMORY_DIVISOR) << at;
         }
         withheld.foreign |= were_busy & self.were_busy;
@@ -119,5 +123,14 @@ mod tests {
             WithheldGpus { foreign: 0b10, faulty: 0b110_0000, unchecked: 0 }
         );
         assert_eq!(state.judge(lines, &processes, &taken).foreign, 0b1_0010);
+    }
+
+    #[test]
+    fn load_without_a_process_does_not_count() {
+        let gpu = |index: u32| Gpu { index: index.to_string(), model: None, memory: "24GiB".parse().ok() };
+        let mut state = GpuState::of(&[0, 1, 2].map(gpu)).unwrap();
+        let lines = "0, GPU-a, 97, 0\n1, GPU-b, 97, 4\n2, GPU-c, 97, [N/A]\n";
+        let mut sample = || state.judge(lines, "GPU-c, 1, [N/A]", &BTreeSet::new()).foreign;
+        assert_eq!([sample(), sample()], [0, 0b100]);
     }
 }
