@@ -17,7 +17,7 @@ pub use self::fault_injection::{crash_points, faults};
 pub use self::limits::{isolated_users, per_client, polling};
 pub use self::net::http_connection;
 pub use self::net::{blob_parts, calls, datagram, gossip, reserved_ports, transport, tunnel};
-pub use self::os::{binary, gpu_load, gpu_state, handover, procfs, routes};
+pub use self::os::{binary, gpu_load, gpu_state, handover, job_processes, procfs, routes};
 pub use self::os::{clock, gpus, machine};
 pub use self::os::{inherited, journal, open_files, private, socket_user};
 pub use self::security::tls::FIRST_TLS_BYTE;

@@ -14,11 +14,10 @@ use rustix::process::{Pid, PidfdFlags, Signal};
 use serde::{Deserialize, Serialize};
 
 use super::proc_environ::EnvironmentReader;
+use flockwork_io::job_processes::MARKER_VARIABLE;
 use flockwork_io::procfs::{self, ListedProcess, Stat};
 use flockwork_model::id::{Actor, AttemptKey, Dot, Generation, NodeId};
 
-/// Name of the environment variable.
-const VARIABLE: &str = "FLOCKWORK_POD";
 /// How many environments are read before the marked processes among them are killed.
 const PROCESSES_AT_ONCE: usize = 64;
 
@@ -41,7 +40,7 @@ pub(crate) struct PodMarker {
 impl PodMarker {
     /// Name and value of the environment variable for the pod.
     pub(crate) fn variable(&self) -> (&'static str, String) {
-        (VARIABLE, self.to_string())
+        (MARKER_VARIABLE, self.to_string())
     }
 
     /// Parses the text that [`Display`](fmt::Display) produces.
@@ -147,7 +146,7 @@ pub(super) fn mark_of(pid: Pid, environments: &mut EnvironmentReader) -> Option<
 fn mark_in(environment: &[u8]) -> Option<PodMarker> {
     environment
         .split(|byte| *byte == 0)
-        .filter_map(|variable| variable.strip_prefix(VARIABLE.as_bytes())?.strip_prefix(b"="))
+        .filter_map(|variable| variable.strip_prefix(MARKER_VARIABLE.as_bytes())?.strip_prefix(b"="))
         .find_map(|value| PodMarker::parse(std::str::from_utf8(value).ok()?))
 }
 

@@ -1,17 +1,15 @@
 //! Finds the processes of a pod beside its first one, signals them, and waits for their end.
-//!
-//! A process belongs to the pod if it is in the pod's process group, has the pod's marker, or descends from such a process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rustix::process::{Pid, PidfdFlags, Signal};
+use rustix::process::{Pid, Signal};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::pod_marker::{self, PodMarker};
 use super::proc_environ::EnvironmentReader;
-use flockwork_io::procfs::{self, Stat};
+use flockwork_io::job_processes::{self, Process, number, split_with_descendants};
 
 /// How long a search may take. A process can hold a lock that the search needs.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -22,25 +20,6 @@ const MAX_PAUSE: Duration = Duration::from_millis(250);
 
 /// How long a busy process may take to end by itself, or to connect its pipe, after the first process has exited.
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// A process that has not ended.
-#[derive(Debug)]
-struct Process {
-    id: Pid,
-    stat: Stat,
-    /// The file on its standard input, as `/proc` names it.
-    input: Option<PathBuf>,
-}
-
-impl Process {
-    /// Does nothing if the process has ended, also if another one has its id by now.
-    fn signal(&self, signals: &[Signal]) {
-        let Ok(pidfd) = rustix::process::pidfd_open(self.id, PidfdFlags::empty()) else { return };
-        if Stat::of(self.id).is_some_and(|now| now.start_ticks() == self.stat.start_ticks()) {
-            signals.iter().for_each(|signal| _ = rustix::process::pidfd_send_signal(&pidfd, *signal));
-        }
-    }
-}
 
 /// The processes of one pod.
 #[derive(Debug, Clone)]
@@ -128,36 +107,26 @@ impl PodProcesses {
     /// Blocks.
     fn search(&mut self) -> Vec<Process> {
         let key = |process: &Process| (number(process.id), process.stat.start_ticks());
-        let all = procfs::processes().filter_map(|(id, _)| Some(Process { id, stat: Stat::of(id)?, input: None }));
         let mut environments = EnvironmentReader::default();
-        let (mut own, _) = split_with_descendants(all.filter(|it| !it.stat.has_ended()).collect(), |process| {
+        let own = job_processes::find(self.group, |process| {
             let has_marker = || pod_marker::mark_of(process.id, &mut environments).as_ref() == Some(&self.marker);
-            process.id == self.group
-                || process.stat.group() == Some(number(self.group))
-                || *self.seen.entry(key(process)).or_insert_with(has_marker)
+            *self.seen.entry(key(process)).or_insert_with(has_marker)
         });
-        for process in &mut own {
-            self.seen.insert(key(process), true);
-            process.input = std::fs::read_link(format!("/proc/{}/fd/0", process.id)).ok();
-        }
+        self.seen.extend(own.iter().map(|process| (key(process), true)));
         own
     }
 }
 
-fn number(process: Pid) -> u32 {
-    process.as_raw_nonzero().get().cast_unsigned()
-}
-
-/// Returns the chosen processes with their descendants, and the others.
-fn split_with_descendants(all: Vec<Process>, is_chosen: impl FnMut(&Process) -> bool) -> (Vec<Process>, Vec<Process>) {
-    let (mut chosen, mut others): (Vec<_>, Vec<_>) = all.into_iter().partition(is_chosen);
-    let mut done = 0;
-    while done < chosen.len() {
-        let parents: BTreeSet<_> = chosen[done..].iter().map(|process| Some(number(process.id))).collect();
-        done = chosen.len();
-        chosen.extend(others.extract_if(.., |process| parents.contains(&process.stat.parent())));
-    }
-    (chosen, others)
+/// Sends a signal to the process group of a command, and to the descendants that have left the group.
+pub(crate) async fn signal_command(group: Pid, signal: Signal) {
+    let sending = tokio::task::spawn_blocking(move || {
+        for process in job_processes::find(group, |_| false).iter().filter(|process| !process.is_in_group(group)) {
+            process.signal(&[signal]);
+        }
+    });
+    let _ = timeout(SEARCH_TIMEOUT, sending).await;
+    // An error means that the group has ended.
+    let _ = rustix::process::kill_process_group(group, signal);
 }
 
 /// Returns the names of the processes.

@@ -21,6 +21,7 @@ use crate::context::Core;
 use crate::drivers::process::{kill, wait_for_exit};
 use crate::output::streams::{self, ThreadCount};
 use crate::pod::Pod;
+use crate::reaping::pod_processes::signal_command;
 use crate::sandbox::isolation::Isolation;
 use crate::sandbox::starting::StartingProcess;
 use crate::sandbox::steps::{self, Namespaces, Process, StartSteps};
@@ -172,8 +173,7 @@ impl Visitor {
                     is_killed = true;
                     kill(group);
                 }
-                // An error means that the group has ended.
-                Some(signal) = signals.recv() => kill_process_group(group, signal).unwrap_or_default(),
+                Some(signal) = signals.recv() => signal_command(group, signal).await,
                 () = hang_up.cancelled(), if !is_hung_up => {
                     is_hung_up = true;
                     // An error means that the group has ended.

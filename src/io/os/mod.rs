@@ -7,6 +7,7 @@ pub mod gpu_state;
 pub mod gpus;
 pub mod handover;
 pub mod inherited;
+pub mod job_processes;
 pub mod journal;
 pub mod machine;
 pub mod open_files;

@@ -5,4 +5,5 @@ mod older_nodes;
 mod parallel;
 mod recipes;
 pub mod slurm;
+mod slurm_resources;
 pub mod upgrades;

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use rustix::process::Signal;
+use rustix::process::{Signal, getpgrp};
 use tokio::process::Command;
 use tokio::signal::unix::{self, SignalKind};
 
@@ -26,6 +26,8 @@ use super::signals::{Receivers, relay};
 use super::step_nodes::JobNodes;
 use super::values::EarlySignal;
 use crate::output::error::{Failure, Outcome};
+use flockwork_io::job_processes::{self, MARKER_VARIABLE, Process, number, split_with_descendants};
+use flockwork_io::procfs;
 use flockwork_model::round::{HOST_FILE_VARIABLES, for_hydra};
 
 /// Signals that end this program by default, although the script may handle them.
@@ -249,7 +251,7 @@ pub(super) async fn run() -> Outcome {
     let status = tokio::select! {
         status = child.wait() => status?,
         never = send_early_signal(&job, script) => match never {},
-        never = relay(|signal, receivers| deliver(signal, receivers, script)) => match never {},
+        never = relay(|signal, receivers| _ = deliver(signal, receivers, script)) => match never {},
         never = record_signals(signals, &own_dir) => match never {},
     };
     await_pipe_readers(&earlier).await;
@@ -258,12 +260,11 @@ pub(super) async fn run() -> Outcome {
     Ok(exit_code(status))
 }
 
-/// Returns the processes of this job whose standard input is a pipe.
+/// Returns the processes of this job whose standard input is a pipe, except daemons.
 fn pipe_readers() -> Vec<u32> {
-    let reads_pipe = |id: &u32| {
-        std::fs::read_link(format!("/proc/{id}/fd/0")).is_ok_and(|input| input.to_string_lossy().starts_with("pipe:"))
-    };
-    running_processes().iter().map(|process| process.id).filter(reads_pipe).collect()
+    let reads_pipe =
+        |process: &&Process| process.input.as_ref().is_some_and(|input| input.to_string_lossy().starts_with("pipe:"));
+    job_processes::find(getpgrp(), |_| false).iter().filter(reads_pipe).map(|process| number(process.id)).collect()
 }
 
 /// Lets processes such as the `tee` of `exec > >(tee log)` write the rest of their input, before the node kills them.
@@ -327,110 +328,42 @@ async fn send_early_signal(job: &BatchJob, script: Option<u32>) -> std::convert:
     };
     let EarlySignal { signal, seconds_before, to_script } = early;
     tokio::time::sleep(Duration::from_secs(limit.saturating_sub(seconds_before))).await;
-    let receivers = if to_script { vec![script] } else { processes_of_steps(&running_processes()) };
-    println!("sent signal {signal} to {} processes, {seconds_before} s before the time limit", receivers.len());
-    if let Some(signal) = Signal::from_named_raw(signal) {
-        send(signal, receivers);
-    }
+    let count = deliver(signal, if to_script { Receivers::Script } else { Receivers::Steps }, Some(script));
+    println!("sent signal {signal} to {count} processes, {seconds_before} s before the time limit");
     std::future::pending().await
 }
 
-/// Sends a signal of `scancel`. `srun` itself gets none, because it would pass the signal on once more.
-fn deliver(signal: i32, receivers: Receivers, script: Option<u32>) {
-    let processes = running_processes();
-    let mut ids = match receivers {
-        Receivers::Steps => processes_of_steps(&processes),
-        Receivers::Script => Vec::from_iter(script),
-        Receivers::All => descendants(&processes, vec![std::process::id()], |_| true),
+/// Sends a signal, and returns the number of its receivers. `srun` itself gets none, because it would pass the signal on.
+fn deliver(signal: i32, receivers: Receivers, script: Option<u32>) -> usize {
+    let Some(signal) = Signal::from_named_raw(signal) else { return 0 };
+    let is_srun = |process: &Process| process.stat.name() == "srun";
+    let is_script = |process: &Process| Some(number(process.id)) == script;
+    let all = processes_of_job();
+    let mut chosen = match receivers {
+        Receivers::Steps => split_with_descendants(all, is_srun).0,
+        Receivers::Script => all.into_iter().filter(is_script).collect(),
+        Receivers::All => split_with_descendants(all, |process| is_script(process) || is_srun(process)).0,
     };
-    if receivers == Receivers::All {
-        ids.retain(|id| !processes.iter().any(|process| process.id == *id && process.name == "srun"));
+    chosen.retain(|process| receivers == Receivers::Script || !is_srun(process));
+    for process in &chosen {
+        process.signal(&[signal]);
     }
-    if let Some(signal) = Signal::from_named_raw(signal) {
-        send(signal, ids);
-    }
-}
-
-fn send(signal: Signal, receivers: Vec<u32>) {
-    for process in receivers.into_iter().filter_map(|id| rustix::process::Pid::from_raw(i32::try_from(id).ok()?)) {
-        // The process may have ended.
-        let _ = rustix::process::kill_process(process, signal);
-    }
+    chosen.len()
 }
 
 /// Sends a signal to the processes that this one has started, and to those that these have started.
 pub(super) fn signal_descendants(signal: Signal) {
-    send(signal, descendants(&running_processes(), vec![std::process::id()], |_| true));
+    let is_child = |process: &Process| process.stat.parent() == Some(std::process::id());
+    for process in split_with_descendants(job_processes::find(getpgrp(), |_| false), is_child).0 {
+        process.signal(&[signal]);
+    }
 }
 
-/// A process of this machine.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Process {
-    id: u32,
-    parent: u32,
-    group: u32,
-    name: String,
-}
-
-/// Returns the processes in the group of this job.
-fn running_processes() -> Vec<Process> {
-    let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    let processes = entries.filter_map(|entry| {
-        let id: u32 = entry.file_name().to_str()?.parse().ok()?;
-        process_of(id, &std::fs::read_to_string(entry.path().join("stat")).ok()?)
-    });
-    let processes: Vec<Process> = processes.collect();
-    let own_group = processes.iter().find(|process| process.id == std::process::id()).map(|process| process.group);
-    processes.into_iter().filter(|process| Some(process.group) == own_group).collect()
-}
-
-/// Reads `/proc/ID/stat`: the id, the name in parentheses, the state, the parent and the group.
-fn process_of(id: u32, stat: &str) -> Option<Process> {
-    // The name can contain parentheses and spaces.
-    let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
-    let mut fields = fields.split_whitespace().skip(1);
-    Some(Process {
-        id,
-        parent: fields.next()?.parse().ok()?,
-        group: fields.next()?.parse().ok()?,
-        name: name.to_owned(),
+fn processes_of_job() -> Vec<Process> {
+    let marker = format!("{MARKER_VARIABLE}={}", std::env::var(MARKER_VARIABLE).unwrap_or_default());
+    // Only `srun` is worth the read, which can block: the other receivers descend from it or from the script.
+    job_processes::find(getpgrp(), |process| {
+        process.stat.name() == "srun"
+            && procfs::read(process.id, "environ").is_some_and(|all| all.split('\0').any(|entry| entry == marker))
     })
-}
-
-/// Returns the processes that `srun` has started, and those that these have started.
-fn processes_of_steps(processes: &[Process]) -> Vec<u32> {
-    let steps = processes.iter().filter(|process| process.name == "srun").map(|step| step.id).collect();
-    descendants(processes, steps, |process| process.name != "srun")
-}
-
-/// Returns the wanted children of `parents`, the wanted children of these, and so on.
-fn descendants(processes: &[Process], mut parents: Vec<u32>, is_wanted: fn(&Process) -> bool) -> Vec<u32> {
-    let mut found = Vec::new();
-    while let Some(parent) = parents.pop() {
-        for child in processes.iter().filter(|process| process.parent == parent && is_wanted(process)) {
-            found.push(child.id);
-            parents.push(child.id);
-        }
-    }
-    found
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn early_signal_reaches_what_srun_has_started() {
-        let process = |stat: &str| process_of(stat.split(' ').next().unwrap().parse().unwrap(), stat).unwrap();
-        let processes = [
-            process("10 (flockwork) S 1 10 10 0"),
-            process("11 (slurm_script) S 10 10 10 0"),
-            process("12 (srun) S 11 10 10 0"),
-            process("13 (a (b) c) S 12 10 10 0"),
-            process("14 (python) R 13 10 10 0"),
-            process("15 (sleep) S 11 10 10 0"),
-        ];
-        assert_eq!(processes[3], Process { id: 13, parent: 12, group: 10, name: "a (b) c".into() });
-        assert_eq!(processes_of_steps(&processes), [13, 14]);
-    }
 }

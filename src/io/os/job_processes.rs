@@ -1,0 +1,77 @@
+//! Finds and signals the processes of a job, for the executor and for the commands of Slurm.
+//!
+//! A process belongs to a job if it is in the job's process group, has the job's marker, or descends from such a process.
+//! All functions block.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use rustix::process::{Pid, PidfdFlags, Signal};
+
+use super::procfs::{self, Stat};
+
+/// The environment variable with the marker of a pod.
+pub const MARKER_VARIABLE: &str = "FLOCKWORK_POD";
+
+/// A process that has not ended.
+#[derive(Debug)]
+pub struct Process {
+    pub id: Pid,
+    pub stat: Stat,
+    /// The file on its standard input, as `/proc` names it.
+    pub input: Option<PathBuf>,
+}
+
+impl Process {
+    /// Does nothing if the process has ended, also if another one has its id by now.
+    pub fn signal(&self, signals: &[Signal]) {
+        let pidfd = rustix::process::pidfd_open(self.id, PidfdFlags::empty());
+        if Stat::of(self.id).is_none_or(|now| now.start_ticks() != self.stat.start_ticks()) {
+            return;
+        }
+        for signal in signals {
+            // An error means that the process has ended. A seccomp filter may refuse pidfds.
+            let _ = match &pidfd {
+                Ok(pidfd) => rustix::process::pidfd_send_signal(pidfd, *signal),
+                Err(_) => rustix::process::kill_process(self.id, *signal),
+            };
+        }
+    }
+
+    pub fn is_in_group(&self, group: Pid) -> bool {
+        self.stat.group() == Some(number(group))
+    }
+}
+
+/// Returns the processes of the job whose first process is `group`.
+pub fn find(group: Pid, mut has_marker: impl FnMut(&Process) -> bool) -> Vec<Process> {
+    let all = procfs::processes().filter_map(|(id, _)| Some(Process { id, stat: Stat::of(id)?, input: None }));
+    let running = all.filter(|process| !process.stat.has_ended()).collect();
+    let (mut own, _) = split_with_descendants(running, |process| {
+        process.id == group || process.is_in_group(group) || has_marker(process)
+    });
+    for process in &mut own {
+        process.input = std::fs::read_link(format!("/proc/{}/fd/0", process.id)).ok();
+    }
+    own
+}
+
+/// Returns the id as the fields of [`Stat`] have it.
+pub fn number(process: Pid) -> u32 {
+    process.as_raw_nonzero().get().cast_unsigned()
+}
+
+/// Returns the chosen processes with their descendants, and the others.
+pub fn split_with_descendants(
+    all: Vec<Process>,
+    is_chosen: impl FnMut(&Process) -> bool,
+) -> (Vec<Process>, Vec<Process>) {
+    let (mut chosen, mut others): (Vec<_>, Vec<_>) = all.into_iter().partition(is_chosen);
+    let mut done = 0;
+    while done < chosen.len() {
+        let parents: BTreeSet<_> = chosen[done..].iter().map(|process| Some(number(process.id))).collect();
+        done = chosen.len();
+        chosen.extend(others.extract_if(.., |process| parents.contains(&process.stat.parent())));
+    }
+    (chosen, others)
+}
