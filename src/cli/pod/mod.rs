@@ -142,10 +142,18 @@ fn unreachable(error: reqwest::Error) -> Failure {
     Failure::new(Kind::Unreachable, format!("the node that runs this job does not answer: {error}"))
 }
 
+/// The time limit of a running job after `flockwork update`.
+#[derive(Debug, Deserialize)]
+pub(super) struct ChangedTimeLimit {
+    /// `None` if the limit was removed.
+    pub(super) seconds: Option<u64>,
+}
+
 /// The used fields of the node's answer.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Answer {
+    pub(super) time_limit: Option<ChangedTimeLimit>,
     stored: Option<u32>,
     wanted: Option<u32>,
     file: Option<FileRef>,

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use crate::ranks::mpi;
 use flockwork_io::binary;
+use flockwork_model::pod::PodStart;
 use flockwork_model::spec::{Spec, is_mpi_launcher};
 
 /// Variables of the node's environment that every pod inherits beside `PATH`: the user, the shell, the language and the
@@ -40,6 +41,18 @@ pub(crate) fn inherited_environment() -> Vec<(&'static str, OsString)> {
 /// Returns those of the operator's variables that the node has.
 pub(crate) fn chosen_environment(names: &[String]) -> Vec<(&'static str, OsString)> {
     names.iter().filter_map(|name| std::env::var_os(name).map(|value| (&*name.clone().leak(), value))).collect()
+}
+
+/// Tells `slurm batch` and `srun` the limits in the record of their job. `None` for other jobs.
+pub(super) fn slurm_limits(start: &PodStart) -> Option<(&'static str, String)> {
+    let spec = Some(&start.submission.spec).filter(|spec| spec.env.contains_key("SLURM_JOB_USER"))?;
+    let limits = serde_json::json!({
+        "cpus": spec.cpus.millis.div_ceil(1_000).max(1),
+        "memory_bytes": spec.memory.bytes,
+        "gpus": start.gpus.as_deref().unwrap_or_default(),
+        "timeout_seconds": spec.timeout.map(|limit| limit.as_secs()),
+    });
+    Some(("FLOCKWORK_JOB_LIMITS", limits.to_string()))
 }
 
 /// The variables that let common programs follow the options of a job. The job's own `env` replaces them.

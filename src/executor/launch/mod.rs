@@ -461,7 +461,7 @@ impl Launch<'_> {
             command.envs(ranks::variables::defaults(self.start, result.parent().unwrap_or(self.own)));
         }
         let gpus = GpuVariables::of_process(self.start);
-        command.envs(gpus.defaults).envs(spec.variables()).envs(gpus.fixed);
+        command.envs(gpus.defaults).envs(spec.variables()).envs(gpus.fixed).envs(environment::slurm_limits(self.start));
         for (name, list) in &self.safe_paths {
             // For some programs, an empty list means the working directory.
             if list.is_empty() {

@@ -821,7 +821,10 @@ async fn execute(session: &Arc<PodSession>, kind: Kind, body: ReceivedBody) -> R
         }
     };
     match kind {
-        Kind::Heartbeat => session.heartbeat()?,
+        Kind::Heartbeat => {
+            session.heartbeat()?;
+            return Ok(axum::Json(session.time_limit.as_json()).into_response());
+        }
         Kind::Requeue => session.requeue()?,
         Kind::Progress => {
             let ProgressBody { fraction, message } = serde_json::from_slice(&body.bytes).map_err(|error| {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use serde_json::{Value, json};
 use tokio::sync::Notify;
 
 /// The time limit of a pod, if it differs from that of its spec.
@@ -22,6 +23,14 @@ impl ChangedTimeLimit {
     /// Returns the limit that counts for a pod whose spec has `submitted`.
     pub(crate) fn or(&self, submitted: Option<Duration>) -> Option<Duration> {
         self.limit.lock().unwrap_or(submitted)
+    }
+
+    /// Returns the response to a heartbeat, from which `slurm batch` learns a change.
+    pub(super) fn as_json(&self) -> Value {
+        match *self.limit.lock() {
+            None => json!({}),
+            Some(limit) => json!({"time_limit": {"seconds": limit.map(|limit| limit.as_secs())}}),
+        }
     }
 
     /// Returns after the next change, or at once if there was one since the last call.

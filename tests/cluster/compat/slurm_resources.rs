@@ -8,3 +8,31 @@ async fn with_slurm(nodes: &[&str], script: &str) -> String {
     let cluster = Cluster::with(nodes.len(), |node| nodes[node].to_owned()).await;
     Desk::at(&cluster).shell(&format!("flockwork slurm install bin; PATH=$PWD/bin:$PATH\n{script}")).await.success()
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn steps_and_variables_follow_the_record() {
+    let script = r#"cat > job <<'END'
+#!/bin/bash
+#SBATCH -c1 --mem=200M -G1 -o out
+echo $SLURM_CPUS_PER_TASK $SLURM_MEM_PER_NODE $SLURM_GPUS
+for name in ${!SLURM_*}; do [ $name = SLURM_JOB_ID ] || unset $name; done
+srun -c2 --mem=300M -G2 printenv CUDA_VISIBLE_DEVICES 2>/dev/null
+END
+sbatch -WQ job || cat out
+flockwork retry job --cpus 2 --mem 400MiB --gpus 2 --wait >&2; cat out"#;
+    assert_eq!(with_slurm(&["--cpus 2 --gpus 3,5"], script).await, "1 200 1\n2 400 2\n3,5\n");
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn signal_follows_the_time_limit_and_reaches_tasks_below_timeout() {
+    let script = r#"echo 'trap "touch saved-$SLURM_PROCID; exit" TERM; touch up-$SLURM_PROCID; sleep 600 & wait' > task
+        job=$(sbatch --parsable -N2 --time=600 --signal=TERM@3600 --wrap 'srun sh -c "trap : TERM; timeout 1h sh task; true"')
+        until [ -e up-0 ] && [ -e up-1 ]; do sleep 0.1; done
+        scontrol update JobId=$job TimeLimit=60
+        flockwork wait wrap >&2; echo saved-*
+        sbatch -WQ -J late --signal=B:KILL@3600 --wrap 'mkdir first || exec sleep 600; false' || true
+        flockwork retry late --timeout 1h --wait >&2 || sacct -nP --name late -o ExitCode"#;
+    assert_eq!(with_slurm(&["--cpus 2"; 2], script).await, "saved-0 saved-1\n1:0\n137:0\n");
+}

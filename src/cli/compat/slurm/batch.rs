@@ -20,6 +20,7 @@ use tokio::signal::unix::{self, SignalKind};
 
 use super::batch_job::{BatchJob, DEVICE_VARIABLES};
 use super::file_names::FileNameValues;
+use super::job_limits::{JobLimits, until_before_time_limit};
 use super::links::install_links;
 use super::numbers::JobNumber;
 use super::signals::{Receivers, relay};
@@ -182,7 +183,11 @@ pub(super) async fn run() -> Outcome {
     let identity = JobIdentity::of_this_job().ok_or_else(missing)?;
     let mut description = Vec::new();
     std::io::stdin().read_to_end(&mut description)?;
-    let job: BatchJob = serde_json::from_slice(&description).map_err(|_| missing())?;
+    let mut job: BatchJob = serde_json::from_slice(&description).map_err(|_| missing())?;
+    if let Some(limits) = JobLimits::of_this_job() {
+        limits.correct(&mut job.environment, job.tasks_on_nodes.len().max(1));
+        job.time_limit_seconds = limits.timeout_seconds;
+    }
 
     let own_dir = identity.own_dir();
     let links = own_dir.join("bin");
@@ -323,12 +328,11 @@ pub(super) fn exit_code(status: ExitStatus) -> u8 {
 
 /// Sends the signal of `--signal` before the time limit. Never returns.
 async fn send_early_signal(job: &BatchJob, script: Option<u32>) -> std::convert::Infallible {
-    let (Some(early), Some(limit), Some(script)) = (job.signal, job.time_limit_seconds, script) else {
+    let Some(EarlySignal { signal, seconds_before, to_script }) = job.signal else {
         return std::future::pending().await;
     };
-    let EarlySignal { signal, seconds_before, to_script } = early;
-    tokio::time::sleep(Duration::from_secs(limit.saturating_sub(seconds_before))).await;
-    let count = deliver(signal, if to_script { Receivers::Script } else { Receivers::Steps }, Some(script));
+    until_before_time_limit(job.time_limit_seconds, seconds_before).await;
+    let count = deliver(signal, if to_script { Receivers::Script } else { Receivers::Steps }, script);
     println!("sent signal {signal} to {count} processes, {seconds_before} s before the time limit");
     std::future::pending().await
 }

@@ -13,6 +13,7 @@ mod cancel;
 mod dependencies;
 mod file_names;
 mod header;
+mod job_limits;
 mod links;
 mod multi_prog;
 mod names;

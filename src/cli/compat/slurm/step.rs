@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::allocation::{Allocation, gpus_of};
 use super::batch::{CaughtSignals, JobIdentity, exit_code, signal_descendants};
 use super::batch_job::{DEVICE_VARIABLES, Export};
+use super::job_limits::JobLimits;
 use super::options::{JobFlags, SrunArgs, TimeLimit};
 use super::step_nodes::{JobNodes, per_node_text, spread};
 use super::step_shares::{Need, Reservation, Share, Steps};
@@ -40,8 +41,8 @@ fn number(name: &str) -> Option<u32> {
     variable(name)?.parse().ok()
 }
 
-/// Returns all that the job has reserved. A job that reserved no memory sets no limit for its steps.
-fn share_of_job() -> Share {
+/// Returns the resources of an attempt that began before 0.5.0, and that an upgrade has carried over.
+fn share_of_older_job() -> Share {
     let of_each_node = variable("SLURM_JOB_CPUS_PER_NODE").and_then(|text| text.split('(').next()?.parse().ok());
     let cpus = of_each_node.or_else(|| number("SLURM_CPUS_ON_NODE")).unwrap_or(1);
     let gpus: Vec<String> =
@@ -111,7 +112,8 @@ pub(super) async fn run(identity: &JobIdentity, mut args: SrunArgs) -> Outcome {
     if args.pty {
         return Err(Failure::usage("--pty is not possible within a job").with_hint("run the command without srun"));
     }
-    let (job, job_nodes) = (share_of_job(), JobNodes::of_this_job());
+    let job = JobLimits::of_this_job().map_or_else(share_of_older_job, JobLimits::into_share);
+    let job_nodes = JobNodes::of_this_job();
     let ranks = choose_nodes(&mut args.flags, job_nodes.as_ref())?;
     inherit(&mut args, &job)?;
     let asked = Allocation::of(&args.flags)?;
