@@ -15,7 +15,7 @@ def square(number: int) -> int:
 
 
 if __name__ == "__main__":
-    provider = SlurmProvider(init_blocks=1, max_blocks=1, launcher=SrunLauncher(), exclusive=False, cmd_timeout=120)
+    provider = SlurmProvider(init_blocks=1, max_blocks=1, launcher=SrunLauncher(), cmd_timeout=120)
     executor = HighThroughputExecutor(address="127.0.0.1", max_workers_per_node=1, provider=provider)
     with parsl.load(Config(executors=[executor], strategy="none", strategy_period=0.5)):
         futures = [square(number) for number in range(10)]

@@ -36,3 +36,12 @@ async fn signal_follows_the_time_limit_and_reaches_tasks_below_timeout() {
         flockwork retry late --timeout 1h --wait >&2 || sacct -nP --name late -o ExitCode"#;
     assert_eq!(with_slurm(&["--cpus 2"; 2], script).await, "saved-0 saved-1\n1:0\n137:0\n");
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn exclusive_job_gets_its_node() {
+    let script = r#"sbatch -WQ --exclusive -n1 -o out --wrap 'echo $SLURM_CPUS_ON_NODE $SLURM_JOB_GPUS; srun -c8 echo ran'
+        cat out; flockwork job wrap -o jsonl | grep -o '"slots":[0-9]*'
+        srun --exclusive=user -i none printenv SLURM_JOB_CPUS_PER_NODE"#;
+    assert_eq!(with_slurm(&["--cpus 8 --slots 3 --gpus 0,1"], script).await, "8 0,1\nran\n\"slots\":3\n1\n");
+}

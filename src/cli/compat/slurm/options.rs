@@ -95,6 +95,9 @@ pub(super) struct JobFlags {
     pub(super) quiet: bool,
     #[arg(long, hide = true, action = clap::ArgAction::Help)]
     usage: Option<bool>,
+    /// Whether `--exclusive` is given without a value. With one, it has no effect.
+    #[arg(skip)]
+    pub(super) takes_whole_nodes: bool,
     /// The given options that have no effect, each with its value.
     #[arg(skip)]
     pub(super) ignored: Vec<(&'static str, Option<String>)>,
@@ -268,7 +271,9 @@ fn parse_job<T: FromArgMatches + CommandFactory>(
         return Err(Failure::usage(format!("--{name}={value} is not possible: {reason}")).into());
     }
     let mut args = T::from_arg_matches(&matches)?;
-    flags_of(&mut args).ignored = other_options::given(&matches, &groups)?.into_iter().map(with_value).collect();
+    let flags = flags_of(&mut args);
+    flags.ignored = other_options::given(&matches, &groups)?.into_iter().map(with_value).collect();
+    flags.takes_whole_nodes = flags.ignored.extract_if(.., |option| *option == ("exclusive", None)).count() > 0;
     Ok(args)
 }
 
@@ -379,7 +384,8 @@ mod tests {
     #[test]
     fn options_without_meaning_are_ignored_and_others_refused() {
         let args =
-            sbatch(words("-A team --qos=high --exclusive --mail-type=END --comment -x --nice=5 -c2 job.sh")).unwrap();
+            sbatch(words("-A team --qos=high --exclusive=user --mail-type=END --comment -x --nice=5 -c2 job.sh"))
+                .unwrap();
         assert_eq!((args.flags.cpus_per_task, args.script), (Some(2), vec!["job.sh".to_owned()]));
         assert!(args.flags.ignored.contains(&("account", Some("team".to_owned()))) && args.flags.ignored.len() == 6);
         assert!(sbatch(words("-H job.sh")).is_ok_and(|args| args.flags.hold));

@@ -1,6 +1,7 @@
 //! Turns the partitions, features and node of a job into the labels that its node must have.
 //!
 //! - A spec cannot require one of several labels. So `-p a,b` and `-C a|b` are decided at the submit.
+//! - A spec has fixed amounts. So the size of the nodes for `--exclusive` is decided at the submit too.
 //! - Nodes with the label `partition=*` stand in for each partition, feature and GPU model that no node has.
 //! - Otherwise a job with an unknown name waits, because an autoscaler may start such a node.
 
@@ -27,6 +28,8 @@ pub(super) struct Candidate {
     id: String,
     pub(super) name: String,
     state: String,
+    status: String,
+    gpus: Vec<serde_json::Value>,
     #[serde(default)]
     feature_level: u16,
     labels: Labels,
@@ -43,7 +46,36 @@ struct Capacity {
     resources: BTreeMap<String, u32>,
 }
 
+/// The amounts that a job with `--exclusive` reserves on each node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct NodeSize {
+    pub(super) cpus: u32,
+    pub(super) slots: u32,
+    pub(super) gpus: u32,
+}
+
+impl NodeSize {
+    fn common(self, other: Self) -> Self {
+        Self { cpus: self.cpus.min(other.cpus), slots: self.slots.min(other.slots), gpus: self.gpus.min(other.gpus) }
+    }
+}
+
+/// The nodes that were chosen for `--exclusive`.
+#[derive(Debug)]
+pub(super) struct WholeNodes {
+    pub(super) size: NodeSize,
+    /// The least memory of these nodes.
+    pub(super) memory_bytes: u64,
+    /// Whether the job may get a larger node, whose rest stays open for other jobs.
+    pub(super) may_share: bool,
+}
+
 impl Candidate {
+    fn size(&self) -> NodeSize {
+        let usable = self.gpus.iter().filter(|gpu| gpu["withheld"].is_null());
+        NodeSize { cpus: self.capacity.cpus as u32, slots: self.slots.total, gpus: usable.count() as u32 }
+    }
+
     fn has(&self, label: &str, value: &str) -> bool {
         if let Some(excluded) = label.strip_suffix('!') {
             return !value.split(',').any(|value| self.has(excluded, value));
@@ -87,6 +119,7 @@ impl Placement {
     /// Whether [`Self::choose`] needs the nodes for this job.
     pub(super) fn depends_on_nodes(flags: &JobFlags, need: &Allocation) -> bool {
         flags.partition.is_some()
+            || flags.takes_whole_nodes
             || flags.exclude.is_some()
             || flags.constraint.is_some()
             || need.gpu_model.is_some()
@@ -132,6 +165,31 @@ impl Placement {
             }
         }
         Ok(choices.into_iter().min_by_key(|(rank, _)| *rank).map(|(_, choice)| choice).unwrap_or_default())
+    }
+
+    /// Chooses the size that the most idle nodes have, and excludes larger nodes. `None` if no node fits the job.
+    pub(super) fn take_whole_nodes(&mut self, need: &Allocation, nodes: &[Candidate]) -> Option<WholeNodes> {
+        let can_work = |node: &&Candidate| node.status != "draining" && node.slots.total > 0 && node.size().cpus > 0;
+        let fitting: Vec<&Candidate> =
+            nodes.iter().filter(can_work).filter(|node| node.fits(&self.labels, need)).collect();
+        let of_size = |size: NodeSize| fitting.iter().copied().filter(|node| node.size() == size).collect::<Vec<_>>();
+        let sets = fitting.iter().map(|node| of_size(node.size())).filter(|set| set.len() >= need.nodes as usize);
+        let idle = |set: &[&Candidate]| set.iter().filter(|node| node.slots.used == 0).count();
+        let best =
+            sets.max_by_key(|set| (idle(set), set.len(), std::cmp::Reverse(set[0].size().gpus), set[0].size().cpus));
+        let chosen = best.as_ref().unwrap_or(&fitting);
+        let size = chosen.iter().map(|node| node.size()).reduce(NodeSize::common)?;
+        let memory_bytes = chosen.iter().map(|node| node.capacity.memory.bytes).min()?;
+
+        let larger = fitting.iter().filter(|node| node.size() != size && node.size().common(size) == size);
+        let mut excluded: Vec<String> = larger.map(|node| node.name.clone()).collect();
+        let can_exclude = nodes.iter().all(|node| node.feature_level >= EXCLUSION_LEVEL);
+        let may_share = !excluded.is_empty() && (best.is_none() || !can_exclude);
+        if !excluded.is_empty() && !may_share {
+            excluded.extend(self.labels.remove("node!"));
+            self.labels.insert("node!".to_owned(), excluded.join(","));
+        }
+        Some(WholeNodes { size, memory_bytes, may_share })
     }
 
     /// Replaces unknown labels by the stand-in, if there is one. The second value says whether all labels are known.
@@ -183,6 +241,25 @@ mod tests {
         for wrong in ["-L x", "-C a&b|c", "-w a,b"] {
             assert!(required(wrong, &[("a", 1)]).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn exclusive_job_gets_nodes_of_one_size() {
+        let node = |(name, cpus): (&str, u32)| {
+            json!({"name": name, "capacity": {"cpus": cpus}, "slots": {"total": cpus}, "feature_level": EXCLUSION_LEVEL,
+                   "gpus": [{}, {"withheld": "faulty"}]})
+        };
+        let nodes: Vec<Candidate> = serde_json::from_value([("a", 4), ("b", 4), ("c", 16)].map(node).into()).unwrap();
+        let taken = |options: &str| {
+            let flags = sbatch(vec![options.to_owned()]).unwrap().flags;
+            let mut placement = Placement::default();
+            let whole = placement.take_whole_nodes(&Allocation::of(&flags).unwrap(), &nodes)?;
+            Some((whole.size.cpus, whole.size.gpus, placement.labels.remove("node!"), whole.may_share))
+        };
+        assert_eq!(taken("-N2"), Some((4, 1, Some("c".to_owned()), false)));
+        assert_eq!(taken("-c5"), Some((16, 1, None, false)));
+        assert_eq!(taken("-N3"), Some((4, 1, None, true)));
+        assert_eq!(taken("-c17"), None);
     }
 
     #[test]

@@ -223,12 +223,23 @@ async fn spec_of(
     if total_timeout.is_some_and(|left| left <= delay.unwrap_or_default()) {
         return Err(Failure::usage("--deadline must be after the begin of the job"));
     }
-    let need = Allocation::of(flags)?;
+    let mut need = Allocation::of(flags)?;
     let nodes = match Placement::depends_on_nodes(flags, &need) {
         true => candidates(&session.client()?.persistent()).await?,
         false => Vec::new(),
     };
-    let placement = Placement::choose(flags, &need, &nodes)?;
+    let mut placement = Placement::choose(flags, &need, &nodes)?;
+    let whole = flags.takes_whole_nodes.then(|| placement.take_whole_nodes(&need, &nodes)).flatten();
+    if let Some(whole) = &whole {
+        let mut widened = flags.clone();
+        widened.mincpus = Some(whole.size.cpus);
+        need = Allocation::of(&widened)?;
+        need.memory_bytes = need.memory_bytes.min(whole.memory_bytes);
+        need.gpus = if need.gpus == 0 { whole.size.gpus } else { need.gpus };
+    }
+    if flags.takes_whole_nodes && whole.as_ref().is_none_or(|whole| whole.may_share) {
+        advise(program, flags, "--exclusive: too few nodes of one size fit the job now, so it may share a node");
+    }
     if !placement.unknown.is_empty() {
         let labels = placement.unknown.join(", ");
         advise(program, flags, &format!("no node has {labels}; a node with --label 'partition=*' accepts any name"));
@@ -265,6 +276,7 @@ async fn spec_of(
         submitter_env,
         umask: Some(format!("{:03o}", own_umask())),
         cpus: if need.reserves_cpus { Cpus::whole(need.cpus) } else { Cpus::default() },
+        slots: whole.map_or(1, |whole| whole.size.slots),
         memory: Memory { bytes: need.memory_bytes },
         gpus: Gpus { millis: need.gpus.saturating_mul(1_000) },
         resources: need.named,
