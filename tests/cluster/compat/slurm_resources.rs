@@ -45,3 +45,15 @@ async fn exclusive_job_gets_its_node() {
         srun --exclusive=user -i none printenv SLURM_JOB_CPUS_PER_NODE"#;
     assert_eq!(with_slurm(&["--cpus 8 --slots 3 --gpus 0,1"], script).await, "8 0,1\nran\n\"slots\":3\n1\n");
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn number_of_an_array_ends_with_all_tasks_and_command_is_a_path() {
+    let script = r#"printf '#!/bin/sh\nuntil [ $SLURM_ARRAY_TASK_ID = 2 -o -e go ]; do sleep 0.1; done\n' > job
+        array=$(sbatch --parsable --array=1-2 job --input data/day1)
+        states() { sacct -nP -j $1 -o JobIDRaw,State | sed "s/^$array|/array:/; s/^[0-9]*|//" | xargs; }
+        until [ "$(states ${array}_1,${array}_2)" = 'RUNNING COMPLETED' ]; do sleep 0.1; done
+        states $array; touch go; flockwork wait job >&2; states $array
+        scontrol show job ${array}_1 | sed -n "s|^ *Command=$PWD/||p""#;
+    assert_eq!(with_slurm(&["--slots 2"], script).await, "array:RUNNING COMPLETED\nCOMPLETED array:COMPLETED\njob\n");
+}

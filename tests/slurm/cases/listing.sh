@@ -4,7 +4,7 @@
 until_listed() { until squeue -h "$@" | grep -q .; do sleep 0.2; done; }
 printf '#!/bin/sh\necho $SLURM_JOB_ID >id-$SLURM_ARRAY_TASK_ID\nexec sleep 600\n' >nap.sh
 failed=$(sbatch --parsable -W -J list-failed --wrap 'exit 3')
-array=$(sbatch --parsable -J list-array -a 1-4%1 -t 90 --mem 200 -e 'err-%a' nap.sh x y)
+array=$(sbatch --parsable -J list-array -a 1-4%1 -t 90 --mem 200 -e 'err-%a' nap.sh)
 after=$(sbatch --parsable -J list-after -d "afterok:${array}_1" --wrap true)
 late=$(sbatch --parsable -J list-late --begin now+1hour --wrap true)
 until [ -s id-1 ]; do sleep 0.2; done

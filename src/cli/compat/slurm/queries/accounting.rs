@@ -247,7 +247,7 @@ fn columns(text: &str) -> Result<Vec<Column>, Failure> {
 /// The fields. A name comes before the names that begin with it. A value is empty if flockwork has none.
 const FIELDS: &[Field] = &[
     ("JobID", 12, JobRow::id),
-    ("JobIDRaw", 12, JobRow::plain_id),
+    ("JobIDRaw", 12, JobRow::raw_id),
     ("JobName", 10, |row| row.name.clone()),
     ("State", 10, |row| row.state.names().0.to_owned()),
     ("ExitCode", 8, |row| format!("{}:{}", row.exit_code, row.signal)),

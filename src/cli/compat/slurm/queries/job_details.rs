@@ -18,7 +18,7 @@ use crate::output::error::Failure;
 /// Values of a job that need further requests. A text is empty if the job has no such value, or if the node hides it.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct JobDetails {
-    /// The path of the script, and its arguments.
+    /// The path of the script, or the command of `srun`.
     pub(crate) command: String,
     /// The names of the output files, with placeholders.
     output: String,
@@ -35,10 +35,9 @@ impl JobDetails {
         let whole = if is_shortened { find(client, &job.id).await? } else { None };
         let stdin = Stdin::deserialize(&whole.as_ref().unwrap_or(job).spec["stdin"]).ok();
         let batch: BatchJob = stdin.and_then(|stdin| serde_json::from_slice(&stdin.0).ok()).unwrap_or_default();
-        let words = batch.command.iter().chain(&batch.arguments).cloned();
         let output = batch.output.clone().unwrap_or_default();
         Ok(Self {
-            command: words.collect::<Vec<_>>().join(" "),
+            command: batch.command.clone().unwrap_or_else(|| batch.arguments.join(" ")),
             error: batch.error.clone().unwrap_or_else(|| output.clone()),
             output,
             processes: batch.environment.get("SLURM_NTASKS").and_then(|tasks| tasks.parse().ok()),

@@ -46,6 +46,8 @@ pub(crate) struct JobRow {
     pub(crate) job_id: String,
     pub(crate) number: JobNumber,
     pub(crate) tasks: Tasks,
+    /// Whether [`Self::raw_id`] is the number of the array.
+    stands_for_array: bool,
     pub(crate) state: SlurmState,
     pub(crate) name: String,
     /// Empty if no command of Slurm has submitted the job.
@@ -101,6 +103,7 @@ impl JobRow {
             job_id: job.id.clone(),
             number,
             tasks: job.array.as_ref().and(job.number).map_or(Tasks::None, Tasks::One),
+            stands_for_array: false,
             state,
             name: job.title(),
             user: text(&spec["env"]["SLURM_JOB_USER"]).unwrap_or_default(),
@@ -144,6 +147,11 @@ impl JobRow {
         self.task().map_or_else(|| self.number.to_string(), |task| self.number.of_task(task).to_string())
     }
 
+    /// Returns `JobIDRaw`. As in Slurm, one task has the number of its array.
+    pub(super) fn raw_id(&self) -> String {
+        if self.stands_for_array { self.number.to_string() } else { self.plain_id() }
+    }
+
     /// Returns the number of the task, if the row is a single one.
     pub(crate) fn task(&self) -> Option<u32> {
         match self.tasks {
@@ -165,7 +173,9 @@ impl JobRow {
     pub(crate) fn split(mut self) -> Vec<Self> {
         match std::mem::replace(&mut self.tasks, Tasks::None) {
             Tasks::Several { numbers, .. } => {
-                numbers.into_iter().map(|task| Self { tasks: Tasks::One(task), ..self.clone() }).collect()
+                let last = numbers.last().copied().filter(|_| self.stands_for_array);
+                let row = |task| Self { tasks: Tasks::One(task), stands_for_array: Some(task) == last, ..self.clone() };
+                numbers.into_iter().map(row).collect()
             }
             tasks @ (Tasks::None | Tasks::One(_)) => vec![Self { tasks, ..self }],
         }
@@ -325,6 +335,10 @@ async fn rows_of(client: &Client, job: &Job, selection: &Selection) -> Result<Ve
         let is_at_limit = state.is_open() && job.spec["parallel"].as_u64().is_some_and(|limit| running >= limit);
         let reason = if is_at_limit { "JobArrayTaskLimit" } else { state.reason(job) };
         rows.push(JobRow { tasks: waiting, state, reason, nodes: String::new(), started_at: None, ..whole });
+    }
+    // Snakemake takes the state under the number of the array for all tasks. So a task that has not ended goes first.
+    if let Some(last) = rows.iter_mut().max_by_key(|row| row.state.is_open()) {
+        last.stands_for_array = selection.names_task(number, None);
     }
     Ok(rows)
 }
