@@ -13,6 +13,10 @@ def square(number: int) -> int:
     return number * number
 
 
+def rank_for_torch() -> int:
+    return submitit.helpers.TorchDistributedEnvironment().export(set_cuda_visible_devices=False).rank
+
+
 class Resumable(submitit.helpers.Checkpointable):
     """Needs longer than its time limit. submitit saves it when the limit is near, and lets its job begin again."""
 
@@ -34,6 +38,10 @@ if __name__ == "__main__":
     # submitit asks for the state only every 10 minutes by default.
     submitit.SlurmJob.watcher.delay_s = 1
     assert executor.submit(square, 7).result() == 49
+
+    on_two_nodes = submitit.AutoExecutor(folder="logs/%j")
+    on_two_nodes.update_parameters(nodes=2, tasks_per_node=1, slurm_setup=["unset MASTER_ADDR MASTER_PORT"])
+    assert on_two_nodes.submit(rank_for_torch).results() == [0, 1]
 
     executor.update_parameters(time=1, signal_delay_s=55)
     assert executor.submit(Resumable()).result() == 42

@@ -1,6 +1,7 @@
 //! `Inheritance` gives a command in another rank what a child of this process would inherit.
 //!
 //! - Variables that describe this node stay here. The other rank has its own.
+//! - A variable that the script has removed is removed there too. Only `PATH` stays, to find the program.
 //! - Each rank has its files in another directory, so a shell there puts its own paths into the values.
 
 use std::collections::BTreeMap;
@@ -74,8 +75,14 @@ impl Inheritance {
             env: BTreeMap::new(),
             setup: String::new(),
             dir: translated(dir, &paths),
-            exec: "exec /usr/bin/env --".to_owned(),
+            exec: "exec /usr/bin/env".to_owned(),
         };
+        for name in variables.get("FLOCKWORK_INITIAL_VARIABLES").into_iter().flat_map(|names| names.split('=')) {
+            if !variables.contains_key(name) && !describes_node(name) && name != "PATH" {
+                all.exec += &format!(" -u {}", translated(name, &[]));
+            }
+        }
+        all.exec += " --";
         for (name, value) in variables {
             if describes_node(&name) || INTERFACE_VARIABLES.contains(&&*name) && interface.as_ref() == Some(&value) {
                 continue;

@@ -473,6 +473,11 @@ impl Launch<'_> {
         command.env("PATH", path);
         command.envs(self.access.iter().map(|(name, value)| (name, value)));
         command.envs(self.variables.iter().map(|(name, value)| (name, value)));
+        if self.start.rank.as_ref().is_some_and(|rank| rank.number == 0) {
+            // With this list, `flockwork pod rsh` and `srun` see which variables a script has removed.
+            let names = command.get_envs().map(|(name, _)| name).collect::<Vec<_>>().join(OsStr::new("="));
+            command.env("FLOCKWORK_INITIAL_VARIABLES", names);
+        }
     }
 }
 

@@ -57,3 +57,11 @@ async fn number_of_an_array_ends_with_all_tasks_and_command_is_a_path() {
         scontrol show job ${array}_1 | sed -n "s|^ *Command=$PWD/||p""#;
     assert_eq!(with_slurm(&["--slots 2"], script).await, "array:RUNNING COMPLETED\nCOMPLETED array:COMPLETED\njob\n");
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn unset_reaches_other_nodes() {
+    let script = r#"echo 'echo $FLOCKWORK_RANK ${MASTER_ADDR-none} ${MASTER_PORT+port}' > task
+        sbatch -WQ -N2 -o out --wrap 'unset MASTER_ADDR; srun sh task; srun --export=NONE sh task'; sort out"#;
+    assert_eq!(with_slurm(&["--cpus 2"; 2], script).await, "0 none\n0 none port\n1 none\n1 none port\n");
+}
