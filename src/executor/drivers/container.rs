@@ -554,7 +554,7 @@ fn container_request<'a>(
     let gpus = GpuVariables::of_container(start);
     let text = |(name, value): (&str, String)| format!("{name}={value}");
     let of_rank = ranks::variables::defaults(start, &std::path::Path::new(MOUNT_DIR).join("exchange"));
-    let env = environment::defaults_for_programs(spec).chain(gpus.defaults).chain(of_rank).map(text);
+    let env = environment::defaults_for_programs(start).chain(gpus.defaults).chain(of_rank).map(text);
     let env = env.chain(spec.variables().map(|(name, value)| format!("{name}={value}")));
     let env = env.chain(gpus.fixed.into_iter().map(text));
     let has_files = spec.has_input_files() || !spec.files_out.is_empty();

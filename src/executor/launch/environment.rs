@@ -56,13 +56,14 @@ pub(super) fn slurm_limits(start: &PodStart) -> Option<(&'static str, String)> {
 }
 
 /// The variables that let common programs follow the options of a job. The job's own `env` replaces them.
-pub(crate) fn defaults_for_programs(spec: &Spec) -> impl Iterator<Item = (&'static str, String)> {
+pub(crate) fn defaults_for_programs(start: &PodStart) -> impl Iterator<Item = (&'static str, String)> {
+    let spec = &start.submission.spec;
     // Python would collect its output until the end, and users could not follow a running job.
     let unbuffered = ("PYTHONUNBUFFERED", "1".to_owned());
     // torchrun would kill its workers 30 s after SIGTERM.
     let grace = spec.stop_grace.map(|grace| ("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", grace.as_secs().max(30).to_string()));
     let threads = threads_of_process(spec).map(|threads| ("OMP_NUM_THREADS", threads.to_string()));
-    [unbuffered].into_iter().chain(grace).chain(threads).chain(mpi::without_binding(spec))
+    [unbuffered].into_iter().chain(grace).chain(threads).chain(mpi::without_binding(start))
 }
 
 /// Divides the reserved CPUs among the processes of a job. `None` if a script decides their number, as with `sbatch`.

@@ -455,7 +455,7 @@ impl Launch<'_> {
         }
         self.cache
             .set_tool_variables(command, self.account.is_none() || self.pod.sandbox.isolation() < Isolation::OwnUser);
-        command.env("TMPDIR", &self.tmp).envs(environment::defaults_for_programs(spec)).envs(&spec.submitter_env);
+        command.env("TMPDIR", &self.tmp).envs(environment::defaults_for_programs(self.start)).envs(&spec.submitter_env);
         if self.start.rank.is_some() {
             let result = self.pod.result_file().unwrap_or_default();
             command.envs(ranks::variables::defaults(self.start, result.parent().unwrap_or(self.own)));

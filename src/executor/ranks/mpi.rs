@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use super::variables::HOST_FILE;
-use flockwork_model::pod::RankStart;
+use flockwork_model::pod::{PodStart, RankStart};
 use flockwork_model::round::HOST_FILE_VARIABLES;
 use flockwork_model::spec::{Spec, is_mpi_launcher};
 
@@ -14,7 +14,7 @@ pub(super) const HYDRA_HOST_FILE: &str = "hydra-hosts";
 pub(super) const RSH_FILE: &str = "rsh";
 pub(super) const RSH_SCRIPT: &str = "#!/bin/sh\nexec flockwork pod rsh \"$@\"\n";
 
-const LAUNCHER_SETTINGS: [(&str, &str); 12] = [
+const LAUNCHER_SETTINGS: [(&str, &str); 13] = [
     // In a script of sbatch, the launchers would ask Slurm.
     ("OMPI_MCA_ras", "^slurm"),
     ("PRTE_MCA_ras", "^slurm"),
@@ -24,6 +24,8 @@ const LAUNCHER_SETTINGS: [(&str, &str); 12] = [
     ("HYDRA_LAUNCHER", "rsh"),
     ("OMPI_MCA_plm_rsh_agent", "flockwork pod rsh"),
     ("PRTE_MCA_plm_ssh_agent", "flockwork pod rsh"),
+    // `flockwork pod rsh` passes the variables on. MPICH would add those that describe rank 0, such as its GPUs.
+    ("HYDRA_ENV", "none"),
     // The daemons stay in their tunnels, and end with them.
     ("OMPI_MCA_orte_leave_session_attached", "1"),
     ("PRTE_MCA_prte_leave_session_attached", "1"),
@@ -39,8 +41,8 @@ pub(super) fn variables(spec: &Spec, rank: &RankStart, exchange: &Path) -> Vec<(
     variables.extend(HOST_FILE_VARIABLES.map(|name| (name, path(HOST_FILE))));
     variables.extend(LAUNCHER_SETTINGS.map(|(name, value)| (name, value.to_owned())));
     // Open MPI would try `docker0`, which has the same address on all machines. It refuses a list of exclusions beside this one.
-    let network =
-        common_network(rank.hosts.iter().map(|host| &*host.address)).filter(|_| !mentions(spec, "btl_tcp_if_exclude"));
+    let network = common_network(rank.hosts.iter().map(|host| &*host.address))
+        .filter(|_| !inherits_settings(spec, rank) && !mentions(spec, "btl_tcp_if_exclude"));
     variables.extend(network.map(|network| ("OMPI_MCA_btl_tcp_if_include", network)));
     // `mpirun` sends this path to the other nodes, where the job has its files in another directory.
     variables.extend(is_mpi_launcher(&spec.command).then(|| ("PWD", "/proc/self/cwd".to_owned())));
@@ -48,11 +50,19 @@ pub(super) fn variables(spec: &Spec, rank: &RankStart, exchange: &Path) -> Vec<(
 }
 
 /// Open MPI would pin the first process of each job to CPU 0. A mapping with `PE=` needs a binding.
-pub(crate) fn without_binding(spec: &Spec) -> impl Iterator<Item = (&'static str, String)> {
+pub(crate) fn without_binding(start: &PodStart) -> impl Iterator<Item = (&'static str, String)> {
+    let spec = &start.submission.spec;
+    let inherits = start.rank.as_ref().is_some_and(|rank| inherits_settings(spec, rank));
     let may_use_mpi = spec.nodes.is_some() || is_mpi_launcher(&spec.command) || spec.env.contains_key("SLURM_JOB_USER");
-    let is_wanted = may_use_mpi && ![":pe=", "rankfile", "bind-to"].iter().any(|word| mentions(spec, word));
+    let is_wanted =
+        may_use_mpi && !inherits && ![":pe=", "rankfile", "bind-to"].iter().any(|word| mentions(spec, word));
     let names = ["OMPI_MCA_hwloc_base_binding_policy", "PRTE_MCA_hwloc_default_binding_policy"];
     names.into_iter().filter(move |_| is_wanted).map(|name| (name, "none".to_owned()))
+}
+
+/// Whether the commands of this rank get their settings from rank 0. Its own spec lacks the user's command and script.
+fn inherits_settings(spec: &Spec, rank: &RankStart) -> bool {
+    spec.launcher && rank.number > 0
 }
 
 /// Whether the job has a setting of its own. The script of `sbatch` is in the standard input.

@@ -50,6 +50,17 @@ async fn mpi_program_sums_over_two_nodes() {
     assert!(!sent.err.contains("started nothing"), "{sent:?}");
     assert_eq!(sent.success(), "4 processes on 2 hosts have the sum 10\n");
 
+    // Each process has the variables of its own node, as for its GPUs, and those of the script.
+    let script = format!("{variables} WORD=rank mpirun sh -c 'echo $WORD $FLOCKWORK_RANK' | sort");
+    let shown = network.begin(0, &["run", "--nodes=2", "--launcher", "--", "sh", "-c", &script]).finish().await;
+    assert_eq!(shown.success(), "rank 0\nrank 1\n");
+
+    if compiler.with_file_name("ompi_info").exists() {
+        let command = "mpirun --mca btl_tcp_if_exclude lo,docker0 ./sum";
+        let excluding = network.run(0, &format!("run -e {env} --nodes 2 --in sum -- {command}")).await;
+        assert_eq!(excluding.success(), "2 processes on 2 hosts have the sum 3\n");
+    }
+
     let options = "slurm call sbatch -- -W -N2 -n3 -o out -e errors --wrap".split(' ');
     network.begin(0, &options.chain([mpirun]).collect::<Vec<_>>()).finish().await.success();
     assert_eq!(std::fs::read_to_string(home.join("out")).unwrap(), "3 processes on 2 hosts have the sum 6\n");
