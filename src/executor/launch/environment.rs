@@ -74,8 +74,42 @@ fn threads_of_process(spec: &Spec) -> Option<u32> {
         (true, 0) => cpus,
         (true, _) => gpus,
         (false, _) if spec.launcher => return None,
-        (false, 1..) if spec.nodes.is_some() => gpus,
-        (false, _) => 1,
+        (false, _) => match workers_of_torchrun(spec) {
+            Some("gpu" | "auto") if gpus > 0 => gpus,
+            // If only a shell knows the number, each worker gets one thread. That is the default of torchrun.
+            Some(workers) => workers.parse().unwrap_or(cpus),
+            None if spec.nodes.is_some() => gpus,
+            None => 1,
+        },
     };
-    Some((cpus / processes).max(1))
+    Some((cpus / processes.max(1)).max(1))
+}
+
+/// Returns the value of `--nproc-per-node`, also behind `uv run` or in the text of `sh -c`.
+fn workers_of_torchrun(spec: &Spec) -> Option<&str> {
+    let words = spec.command.iter().flat_map(|text| text.split([' ', '\t', '\n', '=', '"', '\'']));
+    let mut from_option = words
+        .filter(|word| !word.is_empty())
+        .skip_while(|word| !["--nproc-per-node", "--nproc_per_node"].contains(word));
+    from_option.nth(1).or_else(|| spec.env.get("PET_NPROC_PER_NODE").map(String::as_str))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn workers_of_torchrun_divide_the_cpus() {
+        for (command, threads) in [
+            (&["torchrun", "--standalone", "--nproc-per-node", "4", "train.py"][..], 2),
+            (&["uv", "run", "torchrun", "--nproc_per_node=gpu", "train.py"], 2),
+            (&["sh", "-c", "cd src && torchrun --nproc-per-node '2' train.py"], 4),
+            (&["sh", "-c", "torchrun --nproc-per-node=$N train.py"], 1),
+            (&["torchrun", "--nproc-per-node=0", "train.py"], 8),
+            (&["python", "train.py"], 8),
+        ] {
+            let spec = serde_json::from_value(serde_json::json!({"command": command, "cpus": 8, "gpus": 4})).unwrap();
+            assert_eq!(threads_of_process(&spec), Some(threads), "{command:?}");
+        }
+    }
 }
