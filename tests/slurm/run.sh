@@ -29,7 +29,7 @@ unset "${!FLOCKWORK_@}" "${!SLURM_@}" "${!XDG_@}"
 "$flockwork" slurm install "$dir/commands"
 export PATH=$dir/commands:$PATH
 for program in "${programs[@]}"; do
-    start_cluster --slots 4
+    start_cluster --slots 4 --gpus 7
     # A program may kill this node. The first two nodes stay, so that commands always reach one.
     victim=$(grep -o '"pid":[0-9]*' "$dir/cluster.json" | tail -1 | cut -d: -f2)
     mkdir "$dir/$program"
