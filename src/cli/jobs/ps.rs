@@ -339,8 +339,8 @@ fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Ent
     let tasks = job.tasks.as_ref().map(|tasks| (tasks.ended(), tasks.failed));
     let state =
         state_hash(&(job.state.as_str(), job.attempt, tasks, job.paused, job.next_run, job.silent_node.is_some()));
-    let shown =
-        |text: &str| if printer.form == OutputForm::Wide { printable(text).into_owned() } else { shortened(text, 48) };
+    let is_whole = printer.form == OutputForm::Wide || printer.has_width();
+    let shown = |text: &str| if is_whole { printable(text).into_owned() } else { shortened(text, 48) };
     let mut row = vec![
         job.short_id(),
         printer.paint(job.state.as_str(), Tone::of_job(job.state)),

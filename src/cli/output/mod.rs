@@ -1,5 +1,6 @@
 //! Prints the results and errors of all commands.
 
+mod columns;
 pub(super) mod error;
 pub(super) mod json_array;
 pub(super) mod json_tables;

@@ -9,7 +9,7 @@ use std::io::{self, IsTerminal, Write};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use console::{Term, measure_text_width, truncate_str};
+use console::{Term, measure_text_width};
 pub(crate) use flockwork_io::clock::wall as now;
 use flockwork_io::journal::{Level, Stderr};
 use flockwork_model::attempt::Phase;
@@ -19,6 +19,8 @@ use flockwork_model::verdict::ClusterState;
 use indicatif::{MultiProgress, ProgressBar};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+use super::columns::{Column, GAP, MIN_TEXT_WIDTH, fit_columns, push_row, split_columns, text_width};
 
 /// The format of the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Serialize, Deserialize)]
@@ -48,12 +50,6 @@ pub struct Printer {
     /// The width of the terminal. `None`: unlimited, for pipes.
     columns: Option<usize>,
 }
-
-/// The number of spaces between two columns of a table.
-const GAP: usize = 2;
-
-/// The minimum width of a column with free text. Other columns are left out before it gets narrower.
-const MIN_TEXT_WIDTH: usize = 16;
 
 /// A colour, named by its meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -147,6 +143,11 @@ impl Printer {
         }
     }
 
+    /// True if tables are fitted into a terminal.
+    pub(crate) fn has_width(self) -> bool {
+        self.columns.is_some()
+    }
+
     /// Prints one or several lines. Progress bars are hidden meanwhile.
     pub fn line(self, text: &str) -> io::Result<()> {
         BARS.suspend(|| {
@@ -198,8 +199,7 @@ impl Printer {
         texts: &[&str],
         rows: impl ExactSizeIterator<Item = impl Iterator<Item = &'a str>> + Clone,
     ) -> String {
-        let column =
-            |(at, title): (usize, &&str)| Column { at, width: text_width(title), is_text: texts.contains(title) };
+        let column = |(at, title): (usize, &&str)| Column::new(at, title, texts.contains(title));
         let mut columns: Vec<Column> = header.iter().enumerate().map(column).collect();
         for row in rows.clone() {
             for (column, cell) in columns.iter_mut().zip(row) {
@@ -250,80 +250,6 @@ impl Printer {
         let name = self.paint(&format!("{name:<name_width$}"), Tone::Faint);
         format!("{name}  {}", value.join(&format!("\n{:indent$}", "")))
     }
-}
-
-/// A column of a table.
-#[derive(Debug, Clone, Copy)]
-struct Column {
-    /// Index of the column in a row.
-    at: usize,
-    width: usize,
-    is_text: bool,
-}
-
-/// Spreads the columns over tables that fit into `total_width`. Each begins with the first column.
-fn split_columns(columns: &[Column], total_width: usize) -> Vec<Vec<Column>> {
-    let mut tables = vec![Vec::<Column>::new()];
-    for column in columns {
-        let has_room = |table: &&mut Vec<Column>| {
-            table.len() < 2 || table.iter().map(|it| it.width + GAP).sum::<usize>() + column.width <= total_width
-        };
-        match tables.last_mut().filter(has_room) {
-            Some(table) => table.push(*column),
-            None => tables.push(vec![columns[0], *column]),
-        }
-    }
-    tables
-}
-
-/// Returns the columns that fit into `total_width`, with their new widths.
-fn fit_columns(mut columns: Vec<Column>, total_width: usize) -> Vec<Column> {
-    let needed = |columns: &[Column], width: &dyn Fn(&Column) -> usize| {
-        columns.iter().map(width).sum::<usize>() + GAP * columns.len().saturating_sub(1)
-    };
-    let shortest = |column: &Column| if column.is_text { column.width.min(MIN_TEXT_WIDTH) } else { column.width };
-    while columns.len() > 1 && needed(&columns, &shortest) > total_width {
-        let least = columns.iter().skip(1).rposition(|column| !column.is_text).map_or(columns.len() - 1, |at| at + 1);
-        columns.remove(least);
-    }
-    let mut excess = needed(&columns, &|column| column.width).saturating_sub(total_width);
-    while excess > 0 {
-        // The widest text column is cut first, so that all get about the same width.
-        let texts = columns.iter_mut().filter(|column| column.is_text && column.width > MIN_TEXT_WIDTH);
-        match texts.max_by_key(|column| column.width) {
-            Some(text) => text.width -= 1,
-            None => break,
-        }
-        excess -= 1;
-    }
-    if let [only] = columns.as_mut_slice() {
-        only.width = only.width.min(total_width);
-    }
-    columns
-}
-
-/// The number of columns that `text` takes on a terminal.
-fn text_width(text: &str) -> usize {
-    // Most texts are simple, and long lists have many of them.
-    if text.bytes().all(|byte| matches!(byte, b' '..=b'~')) { text.len() } else { measure_text_width(text) }
-}
-
-fn push_row(table: &mut String, columns: &[Column], row: impl Iterator<Item = impl AsRef<str>>) {
-    let mut cells = row.enumerate();
-    for column in columns {
-        let Some((_, cell)) = cells.find(|(at, _)| *at == column.at) else { break };
-        let cell = cell.as_ref();
-        let mut width = text_width(cell);
-        if width <= column.width {
-            table.push_str(cell);
-        } else {
-            let cut = truncate_str(cell, column.width, "…");
-            width = text_width(&cut);
-            table.push_str(&cut);
-        }
-        table.extend(std::iter::repeat_n(' ', column.width.saturating_sub(width) + GAP));
-    }
-    table.truncate(table.trim_end_matches(' ').len());
 }
 
 /// Splits `text` into lines of at most `width` columns. A longer word gets its own line.
@@ -509,8 +435,8 @@ mod tests {
     #[test]
     fn narrow_terminal_cuts_text_then_leaves_out_columns() {
         assert!(on_terminal(80).ends_with("3f2a9c0417be  succeeded  1.5GiB  sh -c 'exit 0' and more"));
-        assert!(on_terminal(50).ends_with("3f2a9c0417be  succeeded  1.5GiB  sh -c 'exit 0' a…"), "{}", on_terminal(50));
-        assert!(on_terminal(45).ends_with("3f2a9c0417be  succeeded  sh -c 'exit 0' and …"), "{}", on_terminal(45));
+        assert!(on_terminal(50).ends_with("3f2a9c0417be  succeeded  1.5GiB  sh -c 'e…and more"), "{}", on_terminal(50));
+        assert!(on_terminal(45).ends_with("3f2a9c0417be  succeeded  sh -c 'ex…' and more"), "{}", on_terminal(45));
         assert_eq!(on_terminal(20), "ID  …\n3f2a9c0417be");
         assert_eq!(on_terminal(5), "ID  …\n3f2a…");
         for columns in 1..80 {

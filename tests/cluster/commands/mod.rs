@@ -4,6 +4,7 @@ mod clients;
 mod console;
 mod finding;
 pub mod options;
+mod screens;
 mod task_names;
 pub mod top;
 mod tunnels;

@@ -52,6 +52,10 @@ impl Terminal {
         }
     }
 
+    pub fn text(&self) -> String {
+        self.screen.screen().contents()
+    }
+
     pub fn resize(&self, rows: u16, columns: u16) {
         tcsetwinsize(&self.keyboard, Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 }).unwrap();
     }

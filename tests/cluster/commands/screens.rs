@@ -1,0 +1,24 @@
+//! Tests what everyday commands show on a terminal with 80 columns.
+
+use crate::cluster::Cluster;
+use crate::files::Desk;
+use crate::terminal::Terminal;
+
+/// Returns the lines that a script leaves on the screen.
+async fn screen_of(desk: &Desk<'_>, script: &str) -> Vec<String> {
+    let mut terminal = Terminal::start(desk, &format!("{script}; echo THE END"));
+    terminal.answers("", "THE END").await;
+    terminal.text().lines().take_while(|line| *line != "THE END").map(str::to_owned).collect()
+}
+
+#[tokio::test]
+async fn ps_keeps_the_time_and_tells_similar_sweeps_apart() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let sweep = "flockwork submit --array 1-2 --wait -- true train.py --epochs 100 --batch-size 64 --model";
+    desk.shell(&format!("{sweep} small; {sweep} large")).await.success();
+    let lines = screen_of(&desk, "flockwork ps").await;
+    assert!(lines[0].contains("TIME") && lines.iter().all(|line| line.chars().count() <= 80), "{lines:#?}");
+    assert!(lines[1].contains("true train.py") && lines[1].ends_with("--model large"), "{lines:#?}");
+    assert!(lines[2].ends_with("--model small"), "{lines:#?}");
+}
