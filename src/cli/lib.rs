@@ -175,7 +175,7 @@ enum ClusterCommand {
     /// Copy the files that a job has left into a local directory
     #[command(after_help = help::FETCH)]
     Fetch(fetch::FetchArgs),
-    /// Print the inputs and results of an array's tasks as CSV
+    /// Print the inputs and results of an array's tasks
     #[command(after_help = help::RESULTS)]
     Results(results::ResultsArgs),
     /// Wait until jobs have ended

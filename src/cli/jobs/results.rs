@@ -106,9 +106,12 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
     match session.printer.form {
         OutputForm::Json => session.printer.line(&format!("[\n  {}\n]", sheet.json_rows().join(",\n  ")))?,
         OutputForm::Jsonl => session.printer.line(&sheet.json_rows().join("\n"))?,
+        OutputForm::Table | OutputForm::Wide if std::io::stdout().is_terminal() => {
+            session.printer.line(&sheet.aligned())?;
+        }
         OutputForm::Table | OutputForm::Wide | OutputForm::Id => {
             let mut out = std::io::stdout().lock();
-            out.write_all(&sheet.csv(out.is_terminal())?)?;
+            out.write_all(&sheet.csv()?)?;
             out.flush()?;
         }
     }

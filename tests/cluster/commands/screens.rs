@@ -22,3 +22,14 @@ async fn ps_keeps_the_time_and_tells_similar_sweeps_apart() {
     assert!(lines[1].contains("true train.py") && lines[1].ends_with("--model large"), "{lines:#?}");
     assert!(lines[2].ends_with("--model small"), "{lines:#?}");
 }
+
+#[tokio::test]
+async fn results_are_aligned_on_a_terminal_and_csv_in_a_pipe() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    desk.shell("flockwork submit --array 9-10 --wait -- sh -c 'echo loss-{} >$FLOCKWORK_RESULT_FILE'").await.success();
+    let lines = screen_of(&desk, "flockwork results last; flockwork results last | cat").await;
+    let column = lines[0].find("  result").unwrap();
+    assert_eq!([&lines[1][column..], &lines[2][column..]], ["  loss-9", "  loss-10"]);
+    assert!(lines[3].ends_with(",seconds,result"), "{lines:#?}");
+}

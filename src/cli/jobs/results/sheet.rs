@@ -1,4 +1,4 @@
-//! `Sheet` arranges the inputs, states and results of tasks in columns, and writes them as CSV or JSON.
+//! `Sheet` arranges the inputs, states and results of tasks in columns, and writes them as a table, CSV or JSON.
 //!
 //! - Columns keep the order in which they first occur, and numbers keep their digits.
 //! - The fields of an inner object get names such as `test.loss`.
@@ -12,7 +12,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::tasks::Task;
-use crate::output::render::printable;
+use crate::output::render::{OutputForm, Printer, printable};
 
 /// The columns that every table has. The inputs follow the first one.
 const OWN_COLUMNS: [&str; 4] = ["task", "state", "reused", "seconds"];
@@ -125,16 +125,25 @@ impl Sheet {
         fields.map(|fields| format!("{{{}}}", fields.collect::<Vec<_>>().join(", "))).collect()
     }
 
-    /// Returns the table as CSV. For a terminal, control characters are escaped.
-    pub(super) fn csv(&self, is_for_terminal: bool) -> io::Result<Vec<u8>> {
-        let safe = |text: String| without_formula(if is_for_terminal { printable(&text).into_owned() } else { text });
-        let text_of =
-            |json: &str| serde_json::from_str::<Option<String>>(json).map_or(json.into(), Option::unwrap_or_default);
+    /// Returns the table for a terminal. Columns that do not fit continue below, because the results come last.
+    pub(super) fn aligned(&self) -> String {
+        let shown = |text: String| printable(&text).into_owned();
+        let header: Vec<String> = self.header().into_iter().map(shown).collect();
+        let rows = self.rows().map(|row| row.map(text_of).map(shown).collect()).collect();
+        Printer::new(OutputForm::Wide).format_table(&Vec::from_iter(header.iter().map(String::as_str)), &[], rows)
+    }
+
+    pub(super) fn csv(&self) -> io::Result<Vec<u8>> {
         let mut writer = csv::Writer::from_writer(Vec::new());
-        writer.write_record(self.header().into_iter().map(safe))?;
-        self.rows().try_for_each(|row| writer.write_record(row.map(text_of).map(safe)))?;
+        writer.write_record(self.header().into_iter().map(without_formula))?;
+        self.rows().try_for_each(|row| writer.write_record(row.map(text_of).map(without_formula)))?;
         writer.into_inner().map_err(csv::IntoInnerError::into_error)
     }
+}
+
+/// Returns a string without its quotes, nothing for `null`, and other JSON as it is.
+fn text_of(json: &str) -> String {
+    serde_json::from_str::<Option<String>>(json).map_or(json.into(), Option::unwrap_or_default)
 }
 
 /// Puts `'` before a text that a spreadsheet would run as a formula. A number with a sign stays a number.
@@ -180,7 +189,7 @@ mod tests {
     }
 
     fn csv(rows: &[(&str, Option<&str>)]) -> String {
-        String::from_utf8(sheet(rows).csv(false).unwrap()).unwrap()
+        String::from_utf8(sheet(rows).csv().unwrap()).unwrap()
     }
 
     #[test]
