@@ -178,8 +178,10 @@ pub(super) fn print_submitted(session: &Session, is_single: bool, outcomes: &[Su
     } else if !lines.is_empty() {
         session.printer.line(&lines.join("\n"))?;
     }
+    // Scripts may read the receipt. A terminal gets it only as a warning.
+    let wants_receipt = is_single && session.printer.is_for_people() && !std::io::stderr().is_terminal();
     for (outcome, _) in accepted() {
-        if outcome.is_below_durability || (is_single && session.printer.is_for_people()) {
+        if outcome.is_below_durability || wants_receipt {
             note(&outcome.durability());
         }
     }

@@ -33,3 +33,10 @@ async fn results_are_aligned_on_a_terminal_and_csv_in_a_pipe() {
     assert_eq!([&lines[1][column..], &lines[2][column..]], ["  loss-9", "  loss-10"]);
     assert!(lines[3].ends_with(",seconds,result"), "{lines:#?}");
 }
+
+#[tokio::test]
+async fn submit_with_enough_copies_shows_only_the_id() {
+    let cluster = Cluster::of(1).await;
+    let lines = screen_of(&Desk::at(&cluster), "flockwork submit -- true").await;
+    assert!(matches!(lines.as_slice(), [id] if id.len() == 32), "{lines:#?}");
+}
