@@ -10,6 +10,7 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::cluster::{Cluster, last_attempt};
+use crate::files::Desk;
 use crate::processes::signal;
 use crate::program::{CommandResult, Running, program};
 use crate::skip::skip;
@@ -325,4 +326,16 @@ async fn commands_name_an_empty_directory_also_after_a_success() {
     }
     let said = desk.shell("flockwork submit --cron '30 4 * * *' --time-zone Europe/Berlin true").await.err;
     assert!(said.contains(" 04:30:00 Europe/Berlin") && said.contains("--require node=NAME"), "{said}");
+}
+
+/// By this field, a step passes a hold that waits for its submitter.
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn step_names_the_job_that_has_submitted_it() {
+    let cluster = Cluster::of(1).await;
+    let script = r#"id=$(flockwork submit -- "$(command -v flockwork)" submit --addr $FLOCKWORK_ADDR -o id -- true)
+        flockwork wait $id >&2; echo $id; flockwork logs $id"#;
+    let ids = Desk::at(&cluster).shell(script).await.success();
+    let (driver, step) = ids.trim().split_once('\n').unwrap();
+    assert_eq!(cluster.job(0, step).await["spec"]["submitter_job"], driver);
 }
