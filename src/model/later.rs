@@ -46,12 +46,12 @@ pub struct LaterSpec {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub renews_cache: bool,
-    /// The job that has submitted this one. The node copies it from the header `Flockwork-Job`. While that job is in the way
-    /// of a hold, this one may use the held capacity.
+    /// The job that has submitted this one, then the submitter of that job, and so on. The node reads the first from the
+    /// header `Flockwork-Job`. While one of them is in the way of a hold, this job may use the held capacity.
     #[doc(hidden)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
-    pub submitter_job: Option<ObjectId>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub submitter_jobs: Vec<ObjectId>,
     /// The OS user who has submitted a named job without a token. The node copies it from the header `Flockwork-Os-User`.
     /// It decides which job a name means, and gives no permissions.
     #[doc(hidden)]

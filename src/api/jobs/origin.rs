@@ -16,13 +16,16 @@ use crate::auth::requester::Requester;
 /// The limit of Linux for the name of an OS user.
 const MAX_OS_USER_BYTES: usize = 32;
 
+/// A job that submits its successor makes an endless chain, and gossip carries it.
+const MAX_SUBMITTERS: usize = 3;
+
 /// How long the check of the submitting job may delay a submit.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Origin<'a> {
     /// Only for a client without a token.
     os_user: Option<&'a str>,
-    job: Option<ObjectId>,
+    jobs: Vec<ObjectId>,
 }
 
 impl<'a> Origin<'a> {
@@ -31,8 +34,8 @@ impl<'a> Origin<'a> {
         let os_user = header(OS_USER_HEADER)
             .filter(|user| (1..=MAX_OS_USER_BYTES).contains(&user.len()) && Requester::current().name().is_empty());
         match header(JOB_HEADER).and_then(|id| id.parse().ok()) {
-            Some(job) if is_of_sender(app, job).await => Self { os_user, job: Some(job) },
-            Some(_) | None => Self { os_user, job: None },
+            Some(job) => Self { os_user, jobs: with_submitters(app, job).await },
+            None => Self { os_user, jobs: Vec::new() },
         }
     }
 
@@ -40,21 +43,22 @@ impl<'a> Origin<'a> {
         // Only names need the OS user, so other jobs do without its bytes.
         spec.set_submitter_os_user(self.os_user.filter(|_| spec.name.is_some() || !spec.steps.is_empty()));
         // No job waits for the runs of a schedule.
-        let job = self.job.filter(|_| spec.schedule.is_none());
-        spec.set_submitter_job(job.filter(|_| spec.steps.is_empty()));
+        let jobs = if spec.schedule.is_none() { self.jobs.as_slice() } else { &[] };
+        spec.set_submitter_jobs(if spec.steps.is_empty() { jobs } else { &[] });
         for step in &mut spec.steps {
-            step.spec.set_submitter_job(job);
+            step.spec.set_submitter_jobs(jobs);
         }
         JobDraft { spec, retry_of: None }
     }
 }
 
-/// With the id of a colleague's job, a user could pass any hold.
-async fn is_of_sender(app: &App, job: ObjectId) -> bool {
-    let sender = Requester::current();
-    if sender.owns_jobs_of(None) {
-        return true;
+/// Returns the job and its submitters, if it is the sender's. With the id of a colleague's job, a user could pass any hold.
+async fn with_submitters(app: &App, job: ObjectId) -> Vec<ObjectId> {
+    let found = tokio::time::timeout(LOOKUP_TIMEOUT, app.job(job.into())).await.ok().and_then(Result::ok);
+    let spec = found.as_ref().map(|found| found.record.spec());
+    if !Requester::current().owns_jobs_of(spec.and_then(|spec| spec.submitted_by.as_ref())) {
+        return Vec::new();
     }
-    let found = tokio::time::timeout(LOOKUP_TIMEOUT, app.job(job.into())).await;
-    matches!(found, Ok(Ok(found)) if sender.owns_jobs_of(found.record.spec().submitted_by.as_ref()))
+    let earlier = spec.map(|spec| spec.later().submitter_jobs.clone()).unwrap_or_default();
+    std::iter::once(job).chain(earlier).take(MAX_SUBMITTERS).collect()
 }

@@ -89,7 +89,7 @@ pub(crate) enum OutcomeView {
 /// The answer to one flow waits up to 15 seconds until its steps are stored. Its state is `pending` until then.
 #[utoipa::path(post, path = "/v1/jobs", tag = "jobs", operation_id = "submit_jobs", security(("token" = ["submit"])),
     params(("Idempotency-Key" = Option<String>, Header, description = "The `key` of the job, if the body is a single spec"),
-        ("Flockwork-Job" = Option<String>, Header, description = "The ID of the job in which the client runs, for `submitter_job`"),
+        ("Flockwork-Job" = Option<String>, Header, description = "The ID of the job in which the client runs, for `submitter_jobs`"),
         ("Flockwork-Os-User" = Option<String>, Header, description = "The OS user of a client without a token, for `submitter_os_user`")),
     request_body(content = SubmitBody, description = "One spec, or an array of specs"),
     responses(

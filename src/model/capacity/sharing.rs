@@ -75,9 +75,9 @@ pub struct Ticket {
     /// The memory that each GPU of the job must have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpu_memory: Option<Memory>,
-    /// The job that has submitted this one, and may wait for it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub submitter: Option<ObjectId>,
+    /// The jobs that have submitted this one, also through others, and may wait for it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub submitters: Vec<ObjectId>,
 }
 
 impl Ticket {
@@ -92,7 +92,7 @@ impl Ticket {
             seconds: time.map(|time| time.as_secs_f64().ceil() as u32),
             other_nodes: spec.nodes.unwrap_or(1).saturating_sub(1),
             gpu_memory: spec.later().gpu_memory,
-            submitter: spec.later().submitter_job,
+            submitters: spec.later().submitter_jobs.clone(),
         }
     }
 

@@ -148,9 +148,9 @@ const FEATURES: &[Feature] = &[
     },
     Feature {
         level: WORK_LEVEL,
-        name: "submitter_job",
-        is_used: |spec| spec.later().submitter_job.is_some(),
-        leave_out: Some(|spec| spec.set_submitter_job(None)),
+        name: "submitter_jobs",
+        is_used: |spec| !spec.later().submitter_jobs.is_empty(),
+        leave_out: Some(|spec| spec.set_submitter_jobs(&[])),
     },
 ];
 

@@ -504,7 +504,7 @@ impl Spec {
     }
 
     /// The spec without the fields that depend on where and when the job was submitted: an optional `cwd`, `submitter_env`,
-    /// `submitter_job`, `submitter_os_user`, `token_id`, `secret_versions`, `hook_scripts` and `renews_cache`.
+    /// `submitter_jobs`, `submitter_os_user`, `token_id`, `secret_versions`, `hook_scripts` and `renews_cache`.
     ///
     /// Idempotency keys compare specs in this form. So a script can repeat a submit from another directory.
     pub fn without_submitter_context(&self) -> Self {
@@ -513,7 +513,7 @@ impl Spec {
             Self { cwd, cwd_optional: false, submitter_env: BTreeMap::new(), token_id: None, ..self.clone() };
         spec.secret_versions.clear();
         spec.set_submitter_os_user(None);
-        spec.set_submitter_job(None);
+        spec.set_submitter_jobs(&[]);
         spec.set_hook_scripts(BTreeMap::new());
         if spec.later().renews_cache {
             spec.update_later(|later| later.renews_cache = false);
@@ -523,9 +523,9 @@ impl Spec {
     }
 
     #[doc(hidden)]
-    pub fn set_submitter_job(&mut self, job: Option<ObjectId>) {
-        if self.later().submitter_job != job {
-            self.update_later(|later| later.submitter_job = job);
+    pub fn set_submitter_jobs(&mut self, jobs: &[ObjectId]) {
+        if self.later().submitter_jobs != jobs {
+            self.update_later(|later| later.submitter_jobs = jobs.to_vec());
         }
     }
 

@@ -191,7 +191,7 @@ impl Holds {
         let gives_way = other.lane.preemptible && !place.ticket.lane.preemptible && !is_about_to_start;
         let ends_in_time = other.time().is_some_and(|time| Some(now + time) <= place.backfill_until);
         other.outranks(&place.ticket)
-            || other.submitter.is_some_and(|job| place.submitters.contains(&job))
+            || other.submitters.iter().any(|job| place.submitters.contains(job))
             || (gives_way || ends_in_time) && !self.sabotage.has(Bug::NeverBackfill)
             || self.sabotage.has(Bug::IgnoreHolds)
     }

@@ -384,7 +384,7 @@ impl Scheduler {
     }
 
     /// The waiting jobs that `node` could run alone and together in its `free` resources, best first. With `until`, only jobs of
-    /// its lane count whose rank and time limit are no worse, and that have its submitter.
+    /// its lane count whose rank and time limit are no worse, and that have its submitters.
     pub fn jobs_for(
         &self,
         now: Moment,
@@ -408,7 +408,7 @@ impl Scheduler {
             let is_wanted = until.is_none_or(|until| {
                 position.rank <= until.rank_ms().saturating_add(if until.millis.is_some() { 0 } else { 999 })
                     && class.ticket.seconds.unwrap_or(u32::MAX) <= until.seconds.unwrap_or(u32::MAX)
-                    && (until.submitter.is_none() || class.ticket.submitter == until.submitter)
+                    && until.submitters.iter().all(|job| class.ticket.submitters.contains(job))
             });
             let usable = class.ticket.usable(free.clone(), &member.info);
             if is_wanted && class.width() == 1 && usable.fits(need) && self.may_run_on(now, job, node, view) {

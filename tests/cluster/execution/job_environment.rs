@@ -328,14 +328,15 @@ async fn commands_name_an_empty_directory_also_after_a_success() {
     assert!(said.contains(" 04:30:00 Europe/Berlin") && said.contains("--require node=NAME"), "{said}");
 }
 
-/// By this field, a step passes a hold that waits for its submitter.
 #[tokio::test]
 #[ignore = "CI runs it"]
-async fn step_names_the_job_that_has_submitted_it() {
-    let cluster = Cluster::of(1).await;
-    let script = r#"id=$(flockwork submit -- "$(command -v flockwork)" submit --addr $FLOCKWORK_ADDR -o id -- true)
-        flockwork wait $id >&2; echo $id; flockwork logs $id"#;
-    let ids = Desk::at(&cluster).shell(script).await.success();
-    let (driver, step) = ids.trim().split_once('\n').unwrap();
-    assert_eq!(cluster.job(0, step).await["spec"]["submitter_job"], driver);
+async fn step_of_a_step_passes_a_hold_that_waits_for_their_driver() {
+    let cluster = Cluster::of(2).await;
+    let script = r#"run="$(command -v flockwork) run --addr $FLOCKWORK_ADDR"; here='--require node=node-0'; mkfifo up go
+        driver=$(flockwork submit $here -- sh -c "echo >up; cat go; $run --require node=node-1 -- $run $here -- true")
+        cat up; slots=$(flockwork nodes -o jsonl | grep -o '"slots":{[^}]*' | grep -o '"total":[0-9]*' | sed 's/.*://;q')
+        large=$(flockwork submit $here --slots $slots -- true)
+        until small=$(flockwork submit $here -- true); sleep 1; flockwork explain $small | grep 'holds idle'; do :; done
+        echo >go; flockwork wait $driver $large $small"#;
+    Desk::at(&cluster).shell(script).await.success();
 }

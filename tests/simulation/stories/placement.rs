@@ -199,7 +199,7 @@ fn packing_leaves_a_node_on_which_single_jobs_keep_failing() {
 }
 
 fn submitted_by(job: ObjectId, mut spec: Spec) -> Spec {
-    spec.set_submitter_job(Some(job));
+    spec.set_submitter_jobs(&[job]);
     spec
 }
 

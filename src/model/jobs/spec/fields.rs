@@ -174,7 +174,7 @@ classify! {
     renews_cache       4      NO       NO       NO       YES      YES      YES      YES;
     resume             3      YES      YES      NO       YES      YES      NO       YES;
     source_groups      3      YES      YES      NO       YES      NO       NO       YES;
-    submitter_job      0      NO       NO       NO       YES      YES      YES      YES;
+    submitter_jobs     0      NO       NO       NO       YES      YES      YES      YES;
     submitter_os_user  0      NO       NO       NO       YES      YES      YES      YES;
 }
 

@@ -323,7 +323,7 @@ impl Dispatcher {
     fn waiting_submitter(&self) -> Option<ObjectId> {
         let (.., place) = self.holds.first().filter(|(.., place)| place.ticket.other_nodes > 0)?;
         let heads = self.report.heads.iter().chain(self.other_owners.all_heads());
-        heads.filter_map(|head| head.ticket.submitter).find(|job| place.forecast.in_the_way.contains(job))
+        heads.flat_map(|head| &head.ticket.submitters).copied().find(|job| place.forecast.in_the_way.contains(job))
     }
 
     /// The first job of the cluster for which this node could hold capacity.

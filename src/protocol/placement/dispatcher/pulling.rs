@@ -141,8 +141,8 @@ impl Dispatcher {
                     // Held capacity is only for jobs that are no worse than this one.
                     let mut until = head.ticket.clone();
                     if self.holds.first().is_none() {
-                        (until.rank, until.seconds, until.submitter) =
-                            (until.rank.saturating_add(self.tolerance()), None, None);
+                        (until.rank, until.seconds, until.submitters) =
+                            (until.rank.saturating_add(self.tolerance()), None, Vec::new());
                     }
                     self.other_owners.ask(cx.now.moment, owner, *head);
                     self.send(cx, owner, Message::RequestTurn { free, until, jobs });
@@ -199,7 +199,13 @@ impl Dispatcher {
         let submitter =
             place.submitters.get(self.rng.next_u32() as usize % (2 * place.submitters.len()).max(1)).copied();
         let seconds = seconds.filter(|_| submitter.is_none());
-        Some(Ticket { lane: lane.clone(), rank: i64::MAX, seconds, submitter, ..Ticket::default() })
+        Some(Ticket {
+            lane: lane.clone(),
+            rank: i64::MAX,
+            seconds,
+            submitters: Vec::from_iter(submitter),
+            ..Ticket::default()
+        })
     }
 
     /// Offers a node the jobs that it has chosen, and tells it which jobs still wait.
