@@ -88,11 +88,11 @@ impl Named {
         (parts.len() < planned).then(|| format!("the list has only {} of its {planned} arrays", parts.len()))
     }
 
-    /// Returns the task with this number. For reading, a task that a retry lacks comes from the rest of its work.
+    /// Returns the task with this number. Except for `rm`, a task that a retry lacks comes from the rest of its work.
     async fn row(self, client: &Client, number: Option<u32>, intent: Intent) -> Result<Self, Failure> {
         let Some(number) = number else { return Ok(self) };
         let task = self.task(number);
-        if intent.changes() || is_known(client, &task).await? {
+        if intent == Intent::Remove || is_known(client, &task).await? {
             return Ok(Self::Job(task));
         }
         let mut works = Works::new(client);
@@ -139,11 +139,11 @@ impl Session {
         if let Some(group) = find_group(client, whole).await? {
             return with_task(group).await;
         }
-        if let Some(named) = find_name(client, text, intent).await? {
+        if let Some(named) = find_name(client, text, intent, false).await? {
             return Ok(named);
         }
         if task.is_some()
-            && let Some(named) = find_name(client, whole, intent).await?
+            && let Some(named) = find_name(client, whole, intent, true).await?
         {
             return with_task(named).await;
         }
@@ -223,8 +223,15 @@ fn part_of(array: &Job) -> Option<ListPart> {
 }
 
 /// Returns the meaning of a name, after it has reported the doubts.
-async fn find_name(client: &Client, name: &str, intent: Intent) -> Result<Option<Named>, Failure> {
-    let Some(pick) = pick_name(client, name, intent).await? else { return Ok(None) };
+async fn find_name(client: &Client, name: &str, intent: Intent, for_task: bool) -> Result<Option<Named>, Failure> {
+    let candidates = candidates_of(client, name, intent).await?;
+    let wants_all_rows = for_task && intent == Intent::Change || matches!(intent, Intent::Results | Intent::Keep);
+    let whole = pick(candidates.clone(), &user(), true);
+    let Some(pick) = pick(candidates, &user(), wants_all_rows) else { return Ok(None) };
+    if let Some(whole) = whole.filter(|whole| !for_task && whole.target != pick.target) {
+        let (retry, array) = (shown(&pick.target), shown(&whole.target));
+        note(&format!("warning: `{name}` means only {retry} here, the retry of one task. Its array is {array}"));
+    }
     report_doubts(&pick, name, intent)?;
     match pick.target {
         Target::Group(id) => find_group(client, &id).await,
@@ -234,7 +241,7 @@ async fn find_name(client: &Client, name: &str, intent: Intent) -> Result<Option
     }
 }
 
-async fn pick_name(client: &Client, name: &str, intent: Intent) -> Result<Option<Pick>, Failure> {
+async fn candidates_of(client: &Client, name: &str, intent: Intent) -> Result<Vec<Candidate>, Failure> {
     let (mine, prefix) = (Request::get("/v1/jobs").query("mine", true), format!("{name}/"));
     let (mut jobs, mut steps) = (Vec::new(), Vec::new());
     let of_jobs = for_each_job(client, mine.clone().query("name", name).query("exact", true), |job: Job| {
@@ -252,11 +259,7 @@ async fn pick_name(client: &Client, name: &str, intent: Intent) -> Result<Option
         check_complete(&missing)?;
     }
     note_missing_jobs(&missing);
-    Ok(pick(
-        jobs.into_iter().chain(steps).collect::<Result<_, _>>()?,
-        &user(),
-        matches!(intent, Intent::Results | Intent::Keep),
-    ))
+    jobs.into_iter().chain(steps).collect()
 }
 
 fn candidate_of(job: &Job, flow: Option<&str>) -> Result<Candidate, Failure> {
@@ -313,7 +316,9 @@ fn report_doubts(
 
 /// Refuses the beginning of an id that is also the name of a job.
 async fn refuse_if_name(client: &Client, id: &str, name: &str) -> Result<(), Failure> {
-    let Some(Pick { target, .. }) = pick_name(client, name, Intent::Remove).await? else { return Ok(()) };
+    let Some(Pick { target, .. }) = pick(candidates_of(client, name, Intent::Remove).await?, &user(), false) else {
+        return Ok(());
+    };
     let job = read_job(client, id).await?.short_id();
     Err(needs_id(format!("`{name}` is the name of job {}, and begins the id of job {job}", shown(&target))))
 }

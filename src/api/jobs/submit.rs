@@ -336,7 +336,7 @@ async fn check_dependencies<'a>(app: &App, specs: impl Iterator<Item = &'a Spec>
         }
         Some(Ok((_, Some(part)))) => {
             Err(ApiError::invalid("files_from", format!("the files of {part} were removed by `flockwork rm`"))
-                .with_hint("submit that job or its flow again"))
+                .with_hint("name a retry that has the files, or submit that job or its flow again"))
         }
         _ => Ok(()),
     };

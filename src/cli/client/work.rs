@@ -134,12 +134,10 @@ pub(crate) async fn newer_retry_text(client: &Client, job: &Job) -> Option<Strin
     }
     let work = tokio::time::timeout(NOTE_TIMEOUT, Works::new(client).members(job, Reach::Retries)).await.ok()?.ok()?;
     let retry = work.newer_retry(job.id.parse().ok()?)?;
-    Some(format!(
-        "{} has a newer retry: {} ({})",
-        job.short_id(),
-        short_id(&retry.id.to_string()),
-        retry.state.as_str()
-    ))
+    // The state of an array says little about one of its tasks.
+    let whole = if matches!(retry.parts, Parts::Tasks(_)) && !job.is_array() { "the whole array: " } else { "" };
+    let id = short_id(&retry.id.to_string());
+    Some(format!("{} has a newer retry: {id} ({whole}{})", job.short_id(), retry.state.as_str()))
 }
 
 pub(crate) async fn note_newer_retry(client: &Client, job: &Job) {

@@ -126,6 +126,10 @@ pub(super) async fn counted_jobs(works: &mut Works<'_>, array: &Job) -> Result<V
     if let Some(numbers) = listed(retried.iter().cloned(), retried.len()) {
         note(&format!("the files of these tasks come from retries: {numbers}"));
     }
+    let failed: Vec<&Task> = tasks.iter().filter(|task| task.state == JobState::Failed).collect();
+    if let Some(numbers) = listed(failed.iter().map(|task| task.number.to_string()), failed.len()) {
+        note(&format!("warning: these tasks have failed, so their files may be incomplete: {numbers}"));
+    }
     Ok(tasks.into_iter().filter_map(|task| Some((task.number, task.job?))).collect())
 }
 

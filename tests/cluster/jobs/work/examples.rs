@@ -32,6 +32,18 @@ async fn all_commands_take_the_task_that_was_retried_alone() {
 
 #[tokio::test]
 #[ignore = "CI runs it"]
+async fn retry_of_one_task_does_not_hide_the_other_failures() {
+    let script = format!(
+        "{SWEEP}; echo two > ok2; echo three > ok3; flockwork retry --wait sweep.2 >&2
+        flockwork wait sweep 2>&1 | grep -c 'the retry of one task'
+        flockwork fetch sweep --to early 2>&1 | grep -c 'may be incomplete: 3'
+        flockwork retry --wait sweep.3 >&2; cat $(flockwork fetch sweep)"
+    );
+    assert_eq!(output_of(&script).await, "1\n1\nold\ntwo\nthree\n");
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
 async fn repeated_request_finds_its_retry_although_tasks_have_succeeded_since() {
     let cluster = Cluster::of(2).await;
     let desk = Desk::at(&cluster);
