@@ -312,8 +312,8 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     if !is_selection {
         samples = retry_inputs::read_samples(&client, &ids).await;
     }
-    if let ([Job { flow: Some(flow), .. }], false) = (samples.as_slice(), is_flow) {
-        note(&format!("this is one step: `flockwork retry {}` continues its whole flow", short_id(flow)));
+    if !is_flow {
+        flow_steps::note_single_steps(&samples);
     }
     if let ([old], false) = (samples.as_slice(), is_flow || is_selection) {
         note_newer_retry(&client, old).await;

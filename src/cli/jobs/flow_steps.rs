@@ -224,6 +224,19 @@ fn in_order(flow: &BTreeMap<String, Job>) -> Vec<&Job> {
     sorted
 }
 
+/// Points to the flow, if some of its steps are retried without it.
+pub(super) fn note_single_steps(jobs: &[Job]) {
+    let Some(flow) = jobs.iter().find_map(|job| job.flow.as_deref()) else { return };
+    let subject = match jobs {
+        [step] if step.attempts.is_empty() && !step.is_array() && step.spec["after"].is_array() => {
+            "warning: this is one step, and it runs now although it did not in its flow"
+        }
+        [_] => "this is one step",
+        _ => "single steps run without the hooks of their flow",
+    };
+    note(&format!("{subject}: `flockwork retry {}` continues its whole flow", short_id(flow)));
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
