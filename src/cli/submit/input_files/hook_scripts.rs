@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use flockwork_model::features::WORK_LEVEL;
 use flockwork_model::file::check_path;
+use flockwork_model::hook::Trigger;
 use flockwork_model::hook::spec::MAX_SCRIPT_BYTES;
 use flockwork_model::spec::MAX_SPEC_BYTES;
 use serde_json::{Map, Value};
@@ -62,7 +63,12 @@ fn read_missing(spec: &Value, base: &Path) -> Map<String, Value> {
         if check_path(FIELD, &script).is_err() || scripts.contains_key(&script) {
             continue;
         }
-        let Some(file) = find(spec, base, &script) else { continue };
+        let Some(file) = find(spec, base, &script) else {
+            if is_named_as_local(spec, &script) {
+                warn_of(&script, "there is no such file here");
+            }
+            continue;
+        };
         match text::read(&file.to_string_lossy(), SizeLimit::File(space)).and_then(Content::exact_text) {
             Ok(text) if text.len() <= space => {
                 space -= text.len();
@@ -77,6 +83,12 @@ fn read_missing(spec: &Value, base: &Path) -> Map<String, Value> {
 fn find(spec: &Value, base: &Path, script: &str) -> Option<PathBuf> {
     let cwd = spec["cwd"].as_str().filter(|_| spec["image"].is_null()).map(Path::new);
     cwd.into_iter().chain([base, Path::new(".")]).map(|dir| dir.join(script)).find(|file| file.is_file())
+}
+
+/// Whether a hook has `./` before the script. Another word may be no file, as after `sh -c`.
+fn is_named_as_local(spec: &Value, script: &str) -> bool {
+    let mut hooks = [Trigger::Failure, Trigger::End].into_iter().filter_map(|trigger| spec[trigger.field()].as_str());
+    hooks.any(|command| command.contains(&format!("./{script}")))
 }
 
 /// Whether the path names a file of this user, and not a program that nodes usually have.
