@@ -11,5 +11,6 @@ code=0
 # shellcheck disable=SC2016 # the shell of the task expands the arguments
 array=$(printf '%s\n' "$new" | flockwork submit -a - --name 'convert {}' --in '{}' --out '{#stem}' --wait \
     -- sh -c 'gunzip -c "./$1" > .part && mv .part "./$2"' sh '{}' '{#stem}') || code=$?
-flockwork fetch "$array" --to converted
+# There is nothing to fetch if all tasks have failed.
+flockwork fetch "$array" --to converted || [ $code != 0 ]
 exit $code
