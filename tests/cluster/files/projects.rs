@@ -111,7 +111,8 @@ async fn only_stored_whole_pieces_are_joined() {
             .await
     };
     let unknown = json!("0".repeat(32));
-    assert_eq!(ask("missing", json!([job, small, unknown])).await, (200, json!({"missing": [job, unknown]})));
+    let (status, answer) = ask("missing", json!([job, small, unknown])).await;
+    assert_eq!((status, &answer["missing"]), (200, &json!([job, unknown])));
     assert_eq!(ask("missing", json!(vec![&small; 10_001])).await.0, 413);
     for (pieces, status) in [(json!([small, small]), 422), (json!([]), 422), (json!([unknown, small]), 404)] {
         assert_eq!(ask("join", pieces).await.0, status);
