@@ -46,6 +46,8 @@ use crate::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 pub use self::changes::{Changes, Update};
 pub use self::reuse::{CacheKey, EqualJob, Reuse};
 pub use super::state::JobState;
+#[doc(hidden)]
+pub use super::state::WaitingFor;
 pub use crate::version::Version;
 
 /// The part of a record that never changes after the submit.

@@ -1,4 +1,4 @@
-//! Defines the five states of a job. `job/status.rs` computes the state from a record.
+//! Defines the five states of a job, and what a pending job waits for. `job/status.rs` computes the state from a record.
 
 use serde::{Deserialize, Serialize};
 
@@ -43,4 +43,24 @@ impl JobState {
             Self::Cancelled => "cancelled",
         }
     }
+}
+
+/// The condition that a pending job waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum WaitingFor {
+    /// The end of the job's delay, or of the pause before a retry.
+    Time,
+    /// Free resources: every node that can run the job is busy.
+    Resources,
+    /// A node that can run the job: no live node can.
+    FittingNode,
+    /// The end of other jobs, as the field `after` says.
+    Jobs,
+    /// A place in its queue: as many jobs of the queue run as its limit allows.
+    Queue,
+    /// The majority of the members. An exclusive job needs it to start, and a job with a silent node needs it to fail.
+    Majority,
+    /// A request to resume it: the job was paused, or submitted with `hold`.
+    Resume,
 }

@@ -6,8 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde::Serialize;
-
 use flockwork_model::attempt::{Attempt, Phase};
 use flockwork_model::id::NodeId;
 use flockwork_model::job::{Job, JobState};
@@ -21,25 +19,7 @@ use crate::absences::Absence;
 use crate::old_copies::HoldBack;
 use crate::queues::Queues;
 
-/// The condition that a pending job waits for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum WaitingFor {
-    /// The end of the job's delay, or of the pause before a retry.
-    Time,
-    /// Free resources: every node that can run the job is busy.
-    Resources,
-    /// A node that can run the job: no live node can.
-    FittingNode,
-    /// The end of other jobs, as the field `after` says.
-    Jobs,
-    /// A place in its queue: as many jobs of the queue run as its limit allows.
-    Queue,
-    /// The majority of the members. An exclusive job needs it to start, and a job with a silent node needs it to fail.
-    Majority,
-    /// A request to resume it: the job was paused, or submitted with `hold`.
-    Resume,
-}
+pub use flockwork_model::job::WaitingFor;
 
 /// Why a job is pending.
 #[derive(Debug, Clone, PartialEq, Eq)]
