@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use serde::Serialize;
 
 use crate::app::App;
 use crate::http::errors::ApiError;
@@ -12,31 +11,10 @@ use crate::http::json::Json;
 use crate::jobs::reason::Names;
 use flockwork_model::time::duration;
 use flockwork_protocol::autoscale::ScalingPlan;
+use flockwork_views::AutoscaleView;
 
 /// Default time after which an idle node can be removed.
 const DEFAULT_IDLE: Duration = Duration::from_secs(600);
-
-/// How many nodes the cluster has and needs.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct AutoscaleView {
-    /// Number of nodes that run jobs or could.
-    #[schema(example = 3)]
-    nodes: usize,
-    /// Number of nodes that are starting.
-    #[schema(example = 1)]
-    joining: usize,
-    /// Number of nodes that the jobs need, at least 1. Nodes that are starting are included.
-    #[schema(example = 6)]
-    needed: usize,
-    /// False if the answering node reaches no majority of the members. The number of nodes must then stay as it is, and
-    /// `needed` is the number of members.
-    has_majority: bool,
-    /// Why so many are needed, in a sentence.
-    #[schema(example = "12 jobs wait for up to 52s; that is work for 3 more nodes")]
-    reason: String,
-    /// Names of the nodes that can be removed, in the order in which to remove them. Drain a node before you stop it.
-    removable: Vec<String>,
-}
 
 /// Show how many nodes the jobs need
 ///

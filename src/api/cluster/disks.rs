@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use axum::extract::State;
-use serde::Serialize;
 
 use crate::app::App;
 use crate::http::errors::ApiError;
@@ -19,97 +18,23 @@ use flockwork_model::member::Member;
 use flockwork_model::part_time::full_time_members;
 use flockwork_model::request::JobFilter;
 use flockwork_model::stored::{Disk, room_in};
-use flockwork_model::time::Timestamp;
+use flockwork_views::{DiskView, JobSpaceView, NodeSpaceView, SpaceView, UserSpaceView};
 
 const MAX_LISTED_JOBS: usize = 20;
 
-/// The disk of a node's data directory. Each figure can be a hundredth off.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct DiskView {
-    /// The size of the file system.
-    size_bytes: u64,
-    /// Its free space.
-    free_bytes: u64,
-    /// The node's copies of files, checkpoints, results and log tails.
-    stored_bytes: u64,
-    /// Cached inputs, which give way to stored files.
-    cached_bytes: u64,
-    /// Says that the node refuses files, or soon will.
-    warning: Option<String>,
-}
-
-impl DiskView {
-    pub(crate) fn of(member: &Member) -> Option<Self> {
-        let disk = Disk::of(member)?;
-        Some(Self {
-            size_bytes: disk.size,
-            free_bytes: disk.free,
-            stored_bytes: disk.stored,
-            cached_bytes: disk.cached,
-            warning: warning(member),
-        })
-    }
+pub(crate) fn disk_view(member: &Member) -> Option<DiskView> {
+    let disk = Disk::of(member)?;
+    Some(DiskView {
+        size_bytes: disk.size,
+        free_bytes: disk.free,
+        stored_bytes: disk.stored,
+        cached_bytes: disk.cached,
+        warning: warning(member),
+    })
 }
 
 pub(crate) fn warning(member: &Member) -> Option<String> {
     Disk::of(member).filter(|_| member.is_live())?.warning(&member.info.name)
-}
-
-/// The use of the disks. Sizes of users and jobs count one copy, and equal directories once.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct SpaceView {
-    /// The members, by name.
-    nodes: Vec<NodeSpaceView>,
-    /// The users, the largest first.
-    users: Vec<UserSpaceView>,
-    /// The 20 largest jobs. An array includes its tasks.
-    jobs: Vec<JobSpaceView>,
-    /// The part of the live nodes' `stored_bytes` that jobs keep, with all copies. Too high if different directories share files.
-    job_bytes: u64,
-    /// The rest, which goes within a day: uploads, live files, open saves, and the files of removed and expired jobs.
-    leased_bytes: u64,
-    /// Up to 20 jobs or tasks whose files could not be stored, and stay in a directory on their node.
-    unstored: Vec<String>,
-    /// False if jobs are missing, because nodes have not answered.
-    is_complete: bool,
-}
-
-/// A node and its disk.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct NodeSpaceView {
-    /// The name of the node.
-    name: String,
-    /// False if the figures are the last ones before it went away.
-    is_live: bool,
-    /// Null for a node of version 0.3.0 or older.
-    disk: Option<DiskView>,
-}
-
-/// The space that the jobs of one user take.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct UserSpaceView {
-    /// The name of the token. Null for jobs without one.
-    user: Option<String>,
-    /// The size of the inputs.
-    input_bytes: u64,
-    /// The size of the files, logs and checkpoints that the jobs have left.
-    left_bytes: u64,
-}
-
-/// The space that one job takes.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct JobSpaceView {
-    /// ID of the job.
-    #[schema(value_type = String)]
-    id: ObjectId,
-    /// Its name or command.
-    title: String,
-    /// Its user and its sizes.
-    #[serde(flatten)]
-    space: UserSpaceView,
-    /// When it is deleted. Null before its end.
-    #[schema(value_type = Option<String>, format = DateTime)]
-    kept_until: Option<Timestamp>,
 }
 
 /// The sizes of the inputs of jobs, and of all else that they keep, by their hashes.
@@ -129,15 +54,9 @@ pub(crate) fn stored_by(job: &Job) -> Stored {
     stored
 }
 
-impl UserSpaceView {
-    fn new(user: Option<String>, stored: Stored) -> Self {
-        let [input_bytes, left_bytes] = stored.map(|files| files.into_values().fold(0, u64::saturating_add));
-        Self { user, input_bytes, left_bytes }
-    }
-
-    fn bytes(&self) -> u64 {
-        self.input_bytes.saturating_add(self.left_bytes)
-    }
+fn user_space(user: Option<String>, stored: Stored) -> UserSpaceView {
+    let [input_bytes, left_bytes] = stored.map(|files| files.into_values().fold(0, u64::saturating_add));
+    UserSpaceView { user, input_bytes, left_bytes }
 }
 
 /// Show the use of the disks
@@ -155,8 +74,7 @@ pub(crate) async fn usage(State(app): State<App>, _: NoQuery) -> Result<Json<Spa
         stored_by(job)
     };
     let note = |job: &Job| {
-        let (space, title) =
-            (UserSpaceView::new(job.spec().submitted_by.clone(), Stored::default()), job.spec().title());
+        let (space, title) = (user_space(job.spec().submitted_by.clone(), Stored::default()), job.spec().title());
         found.push((
             JobSpaceView { id: job.id, title, space, kept_until: kept_until(job, retention) },
             visit(job),
@@ -172,20 +90,27 @@ pub(crate) async fn usage(State(app): State<App>, _: NoQuery) -> Result<Json<Spa
             is_complete &= app.for_each_job(filter, |task| add(&mut stored, visit(task))).await.unwrap_or(false);
         }
         add(users.entry(job.space.user.clone()).or_default(), stored.clone());
-        jobs.push(JobSpaceView { space: UserSpaceView::new(job.space.user, stored), ..job });
+        jobs.push(JobSpaceView { space: user_space(job.space.user, stored), ..job });
     }
     jobs.retain(|job| job.space.bytes() > 0);
     jobs.sort_by_key(|job| Reverse(job.space.bytes()));
     jobs.truncate(MAX_LISTED_JOBS);
     let named: BTreeMap<&ObjectId, &u64> = users.values().flatten().flatten().collect();
     let (job_bytes, leased_bytes) = split_stored(&app, named.into_values().copied().fold(0, u64::saturating_add));
-    let mut users: Vec<_> = users.into_iter().map(|(user, stored)| UserSpaceView::new(user, stored)).collect();
+    let mut users: Vec<_> = users.into_iter().map(|(user, stored)| user_space(user, stored)).collect();
     users.sort_by_key(|user| Reverse(user.bytes()));
-    let node =
-        |it: &Member| NodeSpaceView { name: it.info.name.clone(), is_live: it.is_live(), disk: DiskView::of(it) };
+    let node = |it: &Member| NodeSpaceView { name: it.info.name.clone(), is_live: it.is_live(), disk: disk_view(it) };
     let mut nodes: Vec<_> = app.handle().snapshot().view.values().map(node).collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(Json(SpaceView { nodes, users, jobs, job_bytes, leased_bytes, unstored, is_complete }))
+    Ok(Json(SpaceView {
+        nodes,
+        users,
+        jobs,
+        job_bytes: Some(job_bytes),
+        leased_bytes: Some(leased_bytes),
+        unstored,
+        is_complete,
+    }))
 }
 
 /// Splits the bytes that the live nodes store into the copies of `named_bytes`, and the rest.

@@ -3,40 +3,18 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use serde::Serialize;
 
 use super::nodes::find_node;
 use super::secrets;
 use crate::app::App;
-use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::errors::ApiError;
 use crate::http::input::{NoQuery, NodePath, Query};
 use crate::http::json::Json;
-use crate::jobs::views::NodeRef;
-use flockwork_model::time::{Timestamp, duration};
+use flockwork_model::time::duration;
+use flockwork_views::{ErrorBody, InviteView, NodeRef, RevokedView};
 
 /// The time for which an invite is valid if the request names none.
 const DEFAULT_VALIDITY: Duration = Duration::from_secs(24 * 3_600);
-
-/// A text with which machines join the cluster.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct InviteView {
-    /// The text for `flockwork node --join`. Everyone who has it can admit nodes, which then control the cluster.
-    invite: String,
-    /// The addresses of members in the text.
-    addresses: Vec<String>,
-    /// The end of the invite. Nodes that have joined stay.
-    #[schema(value_type = String, format = DateTime)]
-    ends_at: Timestamp,
-}
-
-/// A node that was removed for ever.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct RevokedView {
-    #[serde(flatten)]
-    node: NodeRef,
-    /// The names of all secrets. The node knows their values, so they must be replaced.
-    secrets: Vec<String>,
-}
 
 /// Create an invite
 ///

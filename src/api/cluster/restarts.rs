@@ -6,11 +6,12 @@ use axum::extract::State;
 use super::nodes::find_node;
 use crate::app::App;
 use crate::auth::requester::Requester;
-use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::errors::ApiError;
 use crate::http::input::{NoQuery, NodePath, read_json};
 use crate::http::json::Json;
 use flockwork_io::log::info;
 use flockwork_model::restart::{RestartOrder, RestartState};
+use flockwork_views::ErrorBody;
 
 /// Restart or upgrade a node
 ///

@@ -5,14 +5,15 @@ use std::collections::BTreeSet;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use crate::app::App;
-use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::errors::ApiError;
 use crate::http::input::{NamePath, NoQuery, read_json};
 use crate::http::json::Json;
 use flockwork_model::roster::{MAX_SECRET_BYTES, check_secret_name};
 use flockwork_model::time::Timestamp;
+use flockwork_views::{ErrorBody, SecretView, SecretsView};
 
 /// A new value of a secret.
 #[derive(Deserialize, utoipa::ToSchema)]
@@ -23,24 +24,6 @@ pub(crate) struct SecretBody {
     name: String,
     /// The value: at most 64 KiB, without NUL characters.
     value: String,
-}
-
-/// A secret without its value. No route returns the value.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct SecretView {
-    /// Name of the secret.
-    #[schema(example = "DB_PASSWORD")]
-    name: String,
-    /// Time of its last change.
-    #[schema(value_type = String, format = DateTime)]
-    set_at: Timestamp,
-}
-
-/// All secrets of the cluster.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct SecretsView {
-    /// The secrets, sorted by name.
-    secrets: Vec<SecretView>,
 }
 
 /// Set a secret

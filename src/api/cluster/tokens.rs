@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use serde::Serialize;
 
 use crate::app::App;
-use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::errors::ApiError;
 use crate::http::input::{NoQuery, NodePath, Query};
 use crate::http::json::Json;
 use flockwork_io::clock;
@@ -19,6 +18,7 @@ use flockwork_model::spec::check_user;
 use flockwork_model::time::{Timestamp, duration};
 use flockwork_protocol::schedules::clock_lead;
 use flockwork_protocol::snapshot::Snapshot;
+use flockwork_views::{ErrorBody, NewTokenView, TokenView, TokensView};
 
 /// The time for which a token is valid if the request names none.
 const DEFAULT_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3_600);
@@ -28,48 +28,6 @@ const MAX_NAME_BYTES: usize = 64;
 
 /// Most addresses in a token. A client with one address that answers finds all others.
 const MAX_ADDRESSES: usize = 3;
-
-/// A new token.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct NewTokenView {
-    /// The text for `flockwork login`: the token, and after the `@` the addresses of nodes. No node can show it again.
-    login: String,
-    /// The token alone, for the header `Authorization: Bearer`.
-    token: String,
-    /// Whether this node runs jobs of the token as another OS user than its own. If not, its owner can control the cluster.
-    is_isolated: bool,
-    #[serde(flatten)]
-    permission: TokenView,
-}
-
-/// A token without its secret.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct TokenView {
-    /// Name of the person or program.
-    #[schema(example = "alice")]
-    name: String,
-    /// The role of its owner.
-    role: Role,
-    /// The end of the token.
-    #[schema(value_type = String, format = DateTime)]
-    ends_at: Timestamp,
-    /// The OS user of jobs that were submitted with the token. Null gives each attempt a user of its own. The jobs of an
-    /// administrator then run as the user of their node.
-    os_user: Option<String>,
-}
-
-/// All tokens that are not revoked.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct TokensView {
-    /// The tokens, sorted by name. Their secrets are stored nowhere.
-    tokens: Vec<TokenView>,
-}
-
-impl From<Permission> for TokenView {
-    fn from(Permission { name, role, ends_at, os_user, .. }: Permission) -> Self {
-        Self { name, role, ends_at, os_user }
-    }
-}
 
 /// Create a token
 ///

@@ -6,89 +6,21 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use futures_util::future::join_all;
-use serde::Serialize;
 
 use crate::app::App;
-use crate::http::errors::{ApiError, ErrorView};
+use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery};
 use crate::http::json::Json;
 use crate::jobs::reason::Names;
-use crate::jobs::views::{JobView, NodeRef, clock_as_text};
+use crate::jobs::views::{clock_as_text, node_ref, view_of_copy};
 use crate::limits::turns::Work;
 use flockwork_model::id::{Actor, NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::member::MemberState;
 use flockwork_model::request::{ErrorCode, Request, RequestError, Response};
-use flockwork_model::verdict::ClusterVerdict;
 use flockwork_protocol::snapshot::Snapshot;
 use flockwork_protocol::unknown_job::unknown_job;
-
-/// The copies of a job on its replicas.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct CopiesView {
-    /// The state of the whole cluster. If it is `split`, the nodes out of reach may have other copies.
-    verdict: ClusterVerdict,
-    /// ID of the job.
-    #[schema(value_type = String)]
-    id: ObjectId,
-    /// True if all nodes that answered have the same copy.
-    agree: bool,
-    /// The nodes that should store the job, each with its copy.
-    replicas: Vec<CopyView>,
-    /// For each pair of copies, which one is newer.
-    comparisons: Vec<ComparisonView>,
-}
-
-/// The copy of a job on one node.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct CopyView {
-    /// The node.
-    #[serde(flatten)]
-    node: NodeRef,
-    /// How the copy relates to the other copies. Null if the node has no copy, and needs none.
-    relation: Option<CopyRelation>,
-    /// True if the node has the job. Null if the node did not answer.
-    present: Option<bool>,
-    /// Why the node did not answer. Null if it did.
-    error: Option<ErrorView>,
-    /// Fingerprint of the copy. Equal copies have equal versions.
-    version: Option<String>,
-    /// The writes that the copy contains: a counter for each `node@generation`.
-    clock: Option<BTreeMap<String, u64>>,
-    /// The same vector clock by the names of the nodes. `NAME#2` is the second start of a node that wrote to the job. A
-    /// final record has an empty clock.
-    clock_by_name: Option<BTreeMap<String, u64>>,
-    /// The job according to this copy.
-    record: Option<JobView>,
-}
-
-/// `equal`: the copy has all writes of the other copies. `behind`: another copy has all its writes, and more.
-/// `concurrent`: it and another copy each have a write that the other lacks. `missing`: the replica has no copy yet.
-/// `unknown`: the node did not answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum CopyRelation {
-    Equal,
-    Behind,
-    Concurrent,
-    Missing,
-    Unknown,
-}
-
-/// Which one of two copies is newer.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct ComparisonView {
-    /// ID of the node with the first copy.
-    #[schema(value_type = String)]
-    a: NodeId,
-    /// ID of the node with the second copy.
-    #[schema(value_type = String)]
-    b: NodeId,
-    /// `BEFORE`: the second copy is newer. `AFTER`: the first copy is newer. `CONCURRENT`: each has changes that the
-    /// other lacks. `EQUAL`: both are the same.
-    #[schema(value_type = String, example = "EQUAL")]
-    order: &'static str,
-}
+use flockwork_views::{ComparisonView, CopiesView, CopyRelation, CopyView};
 
 /// Compare the copies of a job
 ///
@@ -114,13 +46,14 @@ pub(crate) async fn copies(
     let mut comparisons = Vec::new();
     for (at, (a, first)) in held.iter().enumerate() {
         for (b, second) in &held[at + 1..] {
-            comparisons.push(ComparisonView { a: *a, b: *b, order: clock_order(first, second) });
+            comparisons.push(ComparisonView { a: *a, b: *b, order: clock_order(first, second).to_owned() });
         }
     }
     let is_missing_on_a_node = copies.iter().any(|(_, copy)| matches!(copy, Ok(None)));
     let agree = !is_missing_on_a_node && held.windows(2).all(|pair| pair[0].1 == pair[1].1);
     let replicas = copies.iter().map(|(node, copy)| copy_view(id, *node, copy, &held, &snapshot)).collect();
-    Ok(Json(CopiesView { verdict: app.handle().assessment().verdict.clone(), id, agree, replicas, comparisons }))
+    let verdict = Some(app.handle().assessment().verdict.clone());
+    Ok(Json(CopiesView { verdict, id, agree, replicas, comparisons }))
 }
 
 /// The copy of a job on one node: `Ok(None)` if the node has none, or the reason why it is unknown.
@@ -189,7 +122,7 @@ fn copy_view(
     let names = Names(&snapshot.view);
     let is_replica = snapshot.placement.preference_list(snapshot.placement.partition_of(job)).contains(&node);
     let has_left = snapshot.view.get(&node).is_none_or(|member| member.state == MemberState::Left);
-    let node = NodeRef::new(node, names);
+    let node = node_ref(node, names);
     let mut view = CopyView {
         node,
         relation: None,
@@ -202,20 +135,20 @@ fn copy_view(
     };
     match copy {
         Err(error) => {
-            view.relation = if has_left { None } else { Some(CopyRelation::Unknown) };
+            view.relation = if has_left { None } else { Some(CopyRelation::Unknown.into()) };
             view.error = Some(ApiError::from(error.clone()).view);
         }
         Ok(None) => {
-            view.relation = if is_replica { Some(CopyRelation::Missing) } else { None };
+            view.relation = if is_replica { Some(CopyRelation::Missing.into()) } else { None };
             view.present = Some(false);
         }
         Ok(Some(record)) => {
-            view.relation = Some(relation(record, held));
+            view.relation = Some(relation(record, held).into());
             view.present = Some(true);
             view.version = Some(format!("{:?}", record.version()));
             view.clock = Some(clock_as_text(&record.clock));
             view.clock_by_name = Some(clock_by_name(record, held, names));
-            view.record = Some(JobView::of_copy(record, snapshot));
+            view.record = Some(view_of_copy(record, snapshot));
         }
     }
     view

@@ -6,10 +6,11 @@ use axum::body::Bytes;
 use axum::extract::State;
 
 use crate::app::App;
-use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::errors::ApiError;
 use crate::http::input::NoQuery;
 use crate::http::json::Json;
 use flockwork_io::faults::FaultPlan;
+use flockwork_views::ErrorBody;
 
 /// Show the simulated faults
 ///

@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use crate::app::App;
 use crate::cluster::nodes::state_word;
-use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::errors::ApiError;
 use crate::http::input::NoQuery;
 use crate::http::json::Json;
 use flockwork_io::machine::ProcessUsage;
@@ -29,6 +29,7 @@ use flockwork_node::counters;
 use flockwork_protocol::histogram::Histogram;
 use flockwork_protocol::job_statistics::JobStatistics;
 use flockwork_protocol::snapshot::{Convergence, JobCounts, Snapshot};
+use flockwork_views::ErrorBody;
 
 /// Counts each answered request by its method, route and status.
 pub(crate) async fn count(State(app): State<App>, request: Request, next: Next) -> Response {

@@ -3,45 +3,20 @@
 //! The body is always `{"error":{"code","message","hint","field"}}`. Errors of the node are [`RequestError`]s with an
 //! [`ErrorCode`]. A few codes exist only here, for HTTP methods, content types, origins and timeouts.
 
-use std::borrow::Cow;
-
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde::Serialize;
 
 use super::json::Json;
 use flockwork_model::flow::Step;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::InvalidField;
+use flockwork_views::{ErrorBody, ErrorView};
 
 /// An error answer. The request changed nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ApiError {
     pub(crate) status: StatusCode,
     pub(crate) view: ErrorView,
-}
-
-/// The body of every error answer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub(crate) struct ErrorBody {
-    /// The error.
-    pub(crate) error: ErrorView,
-}
-
-/// The error in a request, with advice. The request changed nothing.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub(crate) struct ErrorView {
-    /// The kind of error, for programs: `malformed`, `unauthorized`, `forbidden`, `not_found`, `method_not_allowed`,
-    /// `timeout`, `conflict`, `too_large`, `unsupported_media_type`, `invalid`, `slow_down`, `internal`, `unavailable`
-    /// or `full`.
-    #[schema(value_type = String, example = "invalid")]
-    pub(crate) code: Cow<'static, str>,
-    /// The error, in a sentence.
-    pub(crate) message: String,
-    /// Advice on how to correct the error. Null if there is none.
-    pub(crate) hint: Option<String>,
-    /// Name of the wrong field, header or parameter. Null if the error is about none.
-    pub(crate) field: Option<String>,
 }
 
 impl ApiError {

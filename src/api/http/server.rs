@@ -13,6 +13,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::Request;
 use flockwork_io::log::{debug, warn};
+use flockwork_views::ErrorBody;
 use futures_util::FutureExt;
 use futures_util::future::select_all;
 use socket2::{SockRef, TcpKeepalive};
@@ -24,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
 use super::address_moves::AddressMoves;
-use super::errors::{ApiError, ErrorBody};
+use super::errors::ApiError;
 use super::timeout_stream::TimeoutStream;
 use crate::app::App;
 use crate::auth::access::{Client, Connection};

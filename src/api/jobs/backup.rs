@@ -11,11 +11,11 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::submit::{BulkView, JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, check_secrets};
+use super::submit::{JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, check_secrets};
 use crate::app::App;
 use crate::auth::requester::Requester;
 use crate::cluster::tokens::time_of_cluster;
-use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::errors::ApiError;
 use crate::http::input::{self, NoQuery};
 use flockwork_io::clock;
 use flockwork_io::log::info;
@@ -29,6 +29,7 @@ use flockwork_model::request::{Receipt, Submitted};
 use flockwork_model::roster::{Permission, Role};
 use flockwork_model::spec::{ISOLATED_USER, Spec};
 use flockwork_model::wire::MAX_SUBMIT_JOBS;
+use flockwork_views::{BulkView, ErrorBody};
 
 /// The path to which clients send parts of an export.
 pub(crate) const IMPORT_PATH: &str = "/v1/import";

@@ -13,19 +13,19 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::{self, StreamExt};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::flows::widen_later_arrays;
 use super::new_inputs::NewInputs;
 use super::read::{DEFAULT_REASON, check_reason};
 use super::submit::{
-    BulkView, JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, common_status, key_of, retry_draft, submit_as_flow,
-    submit_drafts, with_new_dependencies,
+    JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, common_status, key_of, retry_draft, submit_as_flow, submit_drafts,
+    with_new_dependencies,
 };
 use super::work::Works;
 use crate::app::App;
 use crate::auth::requester::checked_for_change;
-use crate::http::errors::{ApiError, ErrorBody, ErrorView};
+use crate::http::errors::ApiError;
 use crate::http::input::{MAX_JOBS_PER_REQUEST, NoQuery, read_json};
 use crate::http::json::Json;
 use crate::limits::spec_limits::SpecBudget;
@@ -38,6 +38,7 @@ use flockwork_model::request::JobDraft;
 use flockwork_model::resources::{Cpus, Gpus, Memory};
 use flockwork_model::time::duration;
 use flockwork_protocol::cancel_order::{self, JobToCancel};
+use flockwork_views::{BulkView, CancelOutcomeView, CancelledJob, CancelledView, ErrorBody};
 
 /// A valid body, which errors show.
 const JOBS_EXAMPLE: &str = "{\"jobs\": [\"ID\", \"ID\"]}";
@@ -103,46 +104,9 @@ pub(crate) struct RetryBody {
     total_timeout: Option<Duration>,
 }
 
-/// The answer to a request that cancels many jobs.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct CancelledView {
-    /// One entry for each job of the request, in the same order.
-    jobs: Vec<CancelOutcomeView>,
-}
-
-/// The result for one job: its state or an error.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-#[serde(untagged)]
-pub(crate) enum CancelOutcomeView {
-    /// The job is cancelled, or had ended before.
-    Cancelled {
-        /// ID of the job.
-        #[schema(value_type = String)]
-        id: ObjectId,
-        /// State of the job. It is `running` until the attempt of the job has stopped.
-        state: JobState,
-        /// ID of the array, if the job is a task.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        #[schema(value_type = Option<String>)]
-        array: Option<ObjectId>,
-        /// Number of the task, if the job is one.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        number: Option<u32>,
-    },
-    /// The job was not cancelled.
-    Refused {
-        /// ID of the job, as in the request.
-        id: String,
-        /// The reason.
-        error: ErrorView,
-    },
-}
-
-impl CancelOutcomeView {
-    fn of(record: &Job) -> Self {
-        let (array, number) = record.submission.task_of.map(|task| (task.array, task.number)).unzip();
-        Self::Cancelled { id: record.id, state: record.state(), array, number }
-    }
+fn cancel_outcome(record: &Job) -> CancelOutcomeView {
+    let (array, number) = record.submission.task_of.map(|task| (task.array, task.number)).unzip();
+    CancelOutcomeView::Cancelled(CancelledJob { id: record.id, state: record.state(), array, number })
 }
 
 /// Cancel many jobs
@@ -166,13 +130,15 @@ pub(crate) async fn cancel(State(app): State<App>, _: NoQuery, body: Bytes) -> R
     let reading = prefixes_of(&jobs)?.into_iter().map(async |prefix| {
         let record = app.job(prefix).await?.record;
         // Records can be large, so they are not collected.
-        Ok((checked_for_change(&record, prefix)?, JobToCancel::of(&record), CancelOutcomeView::of(&record)))
+        Ok((checked_for_change(&record, prefix)?, JobToCancel::of(&record), cancel_outcome(&record)))
     });
     let read: Vec<Result<_, ApiError>> = stream::iter(reading).buffered(MAX_CONCURRENT_JOBS).collect().await;
     let (mut answers, mut targets, mut open) = (Vec::new(), Vec::new(), Vec::new());
     for (at, read) in read.into_iter().enumerate() {
         answers.push(read.map(|(prefix, job, present)| {
-            if !(skip_running && matches!(present, CancelOutcomeView::Cancelled { state: JobState::Running, .. })) {
+            if !(skip_running
+                && matches!(present, CancelOutcomeView::Cancelled(CancelledJob { state: JobState::Running, .. })))
+            {
                 targets.push((at, prefix));
                 open.push(job);
             }
@@ -183,7 +149,7 @@ pub(crate) async fn cancel(State(app): State<App>, _: NoQuery, body: Bytes) -> R
         let requests = round.into_iter().map(async |position| {
             let (at, prefix) = targets[position];
             let answer = app.answer(app.handle().cancel(prefix, reason.clone())).await;
-            (at, answer.map(|answer| CancelOutcomeView::of(&answer.record)))
+            (at, answer.map(|answer| cancel_outcome(&answer.record)))
         });
         for (at, answer) in stream::iter(requests).buffered(MAX_CONCURRENT_JOBS).collect::<Vec<_>>().await {
             answers[at] = answer;

@@ -18,185 +18,41 @@ use tokio::sync::broadcast::error::RecvError;
 
 use super::event_summary::SummaryStream;
 use super::reason::Names;
-use super::views::JobView;
 use crate::app::{App, RequestSlot};
 use crate::auth::requester::Requester;
-use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery, Query};
-use flockwork_model::id::{NodeId, ObjectId};
+use crate::jobs::views::whole_job_view;
+use flockwork_model::id::NodeId;
 use flockwork_model::job::JobState;
-use flockwork_model::member::{MemberState, Status};
 use flockwork_model::request::{Event, EventKind, JobSnapshot};
-use flockwork_model::time::Timestamp;
+use flockwork_views::{ErrorBody, EventView, JobView, OverlappingAttemptView};
 
 /// Interval of the comments on a stream without events.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 const LAST_EVENT_ID: &str = "last-event-id";
 
-/// An event in the cluster. `kind` says which one.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-#[serde(tag = "kind", rename_all = "lowercase")]
-pub(crate) enum EventView {
-    /// The state of a node changed.
-    Member {
-        /// ID of the node that reports the event.
-        #[schema(value_type = String)]
-        told_by: NodeId,
-        /// Time of the event.
-        #[schema(value_type = String, format = DateTime)]
-        at: Timestamp,
-        /// ID of the node that changed.
-        #[schema(value_type = String)]
-        node: NodeId,
-        /// Name of the node that changed.
-        name: String,
-        /// New state: `alive`, `suspect`, `down` or `left`.
-        #[schema(value_type = String)]
-        state: MemberState,
-        /// State of the node, as it reports itself.
-        #[schema(value_type = String)]
-        status: Status,
-        /// Previous state. Null for a new node.
-        #[schema(value_type = Option<String>)]
-        was: Option<MemberState>,
-        /// The reason, in a sentence.
-        reason: String,
-    },
-    /// The state of a job or of its latest attempt changed.
-    Job {
-        /// ID of the node that reports the event: the owner of the job.
-        #[schema(value_type = String)]
-        told_by: NodeId,
-        /// Time of the event.
-        #[schema(value_type = String, format = DateTime)]
-        at: Timestamp,
-        /// ID of the job.
-        #[schema(value_type = String)]
-        id: ObjectId,
-        /// ID of the array, if the job is a task.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        #[schema(value_type = Option<String>)]
-        array: Option<ObjectId>,
-        /// Number of the task, if the job is one.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        number: Option<u32>,
-        /// Name of the job, or its command.
-        title: String,
-        /// New state of the job.
-        state: JobState,
-        /// Number of the latest attempt. Null if there is none.
-        attempt: Option<u32>,
-        /// ID of the node that runs or ran the latest attempt.
-        #[schema(value_type = Option<String>)]
-        node: Option<NodeId>,
-        /// Name of the node that runs or ran the latest attempt.
-        node_name: Option<String>,
-        /// The reason, in a few words.
-        reason: String,
-    },
-    /// A node was removed from the cluster, because it was away for too long or by request.
-    Forgotten {
-        /// ID of the node that reports the event.
-        #[schema(value_type = String)]
-        told_by: NodeId,
-        /// Time of the event.
-        #[schema(value_type = String, format = DateTime)]
-        at: Timestamp,
-        /// ID of the removed node.
-        #[schema(value_type = String)]
-        node: NodeId,
-        /// Name of the removed node.
-        name: String,
-    },
-    /// Two attempts of a job ran, or may have run, at the same time.
-    Overlap {
-        /// ID of the node that reports the event: the owner of the job.
-        #[schema(value_type = String)]
-        told_by: NodeId,
-        /// Time of the event.
-        #[schema(value_type = String, format = DateTime)]
-        at: Timestamp,
-        /// ID of the job.
-        #[schema(value_type = String)]
-        id: ObjectId,
-        /// ID of the array, if the job is a task.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        #[schema(value_type = Option<String>)]
-        array: Option<ObjectId>,
-        /// Number of the task, if the job is one.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        number: Option<u32>,
-        /// Name of the job, or its command.
-        title: String,
-        /// The two attempts.
-        attempts: Vec<OverlappingAttemptView>,
-        /// True if both attempts certainly ran at the same time. False if one may have ended before the other started.
-        certain: bool,
-    },
-    /// A node rejected an invalid job record from another node.
-    Rejected {
-        /// ID of the node that rejected the record.
-        #[schema(value_type = String)]
-        told_by: NodeId,
-        /// Time of the event.
-        #[schema(value_type = String, format = DateTime)]
-        at: Timestamp,
-        /// ID of the job.
-        #[schema(value_type = String)]
-        id: ObjectId,
-        /// ID of the node that sent the record.
-        #[schema(value_type = String)]
-        from: NodeId,
-        /// The error in the record.
-        reason: String,
-    },
-}
-
-impl EventView {
-    fn new(told_by: NodeId, event: Event, names: Names<'_>) -> Self {
-        let at = event.at;
-        match event.kind {
-            EventKind::Member { node, name, state, status, was, reason } => {
-                Self::Member { told_by, at, node, name, state, status, was, reason }
-            }
-            EventKind::Forgotten { node, name } => Self::Forgotten { told_by, at, node, name },
-            EventKind::Job { job, task_of, title, state, attempt, node, reason } => {
-                let (array, number) = task_of.map(|task| (task.array, task.number)).unzip();
-                let node_name = node.map(|node| names.of(node));
-                Self::Job { told_by, at, id: job, array, number, title, state, attempt, node, node_name, reason }
-            }
-            EventKind::Overlap { job, task_of, title, attempts, certain } => {
-                let (array, number) = task_of.map(|task| (task.array, task.number)).unzip();
-                let attempts =
-                    attempts.map(|(number, node)| OverlappingAttemptView { number, node, node_name: names.of(node) });
-                Self::Overlap { told_by, at, id: job, array, number, title, attempts: attempts.into(), certain }
-            }
-            EventKind::Rejected { job, from, reason } => Self::Rejected { told_by, at, id: job, from, reason },
+fn event_view(told_by: NodeId, event: Event, names: Names<'_>) -> EventView {
+    let at = event.at;
+    match event.kind {
+        EventKind::Member { node, name, state, status, was, reason } => {
+            EventView::Member { told_by, at, node, name, state, status, was, reason }
         }
-    }
-
-    fn name(&self) -> &'static str {
-        match self {
-            Self::Member { .. } => "member",
-            Self::Forgotten { .. } => "forgotten",
-            Self::Job { .. } => "job",
-            Self::Overlap { .. } => "overlap",
-            Self::Rejected { .. } => "rejected",
+        EventKind::Forgotten { node, name } => EventView::Forgotten { told_by, at, node, name },
+        EventKind::Job { job, task_of, title, state, attempt, node, reason } => {
+            let (array, number) = task_of.map(|task| (task.array, task.number)).unzip();
+            let node_name = node.map(|node| names.of(node));
+            EventView::Job { told_by, at, id: job, array, number, title, state, attempt, node, node_name, reason }
         }
+        EventKind::Overlap { job, task_of, title, attempts, certain } => {
+            let (array, number) = task_of.map(|task| (task.array, task.number)).unzip();
+            let attempts =
+                attempts.map(|(number, node)| OverlappingAttemptView { number, node, node_name: names.of(node) });
+            EventView::Overlap { told_by, at, id: job, array, number, title, attempts: attempts.into(), certain }
+        }
+        EventKind::Rejected { job, from, reason } => EventView::Rejected { told_by, at, id: job, from, reason },
     }
-}
-
-/// An attempt that ran at the same time as another one.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct OverlappingAttemptView {
-    /// Number of the attempt.
-    number: u32,
-    /// ID of the node that ran the attempt.
-    #[schema(value_type = String)]
-    node: NodeId,
-    /// Name of the node that ran the attempt.
-    node_name: String,
 }
 
 /// Data of the event `lagged`.
@@ -258,7 +114,7 @@ impl ClusterEventStream {
         match received {
             Ok((told_by, event)) => {
                 let id = format!("{told_by}-{}", event.seq);
-                let view = EventView::new(told_by, event, Names(&self.app.handle().snapshot().view));
+                let view = event_view(told_by, event, Names(&self.app.handle().snapshot().view));
                 Some(with_json(SseEvent::default().id(id).event(view.name()), &view))
             }
             Err(RecvError::Lagged(missed)) => Some(lagged(Some(missed))),
@@ -319,7 +175,7 @@ impl JobEventStream {
                 Stage::Show => {
                     let ended = self.known.record.state().is_terminal();
                     self.stage = if ended { Stage::End } else { Stage::AwaitChange };
-                    let view = JobView::of_answer(&self.known, &self.app.handle().snapshot());
+                    let view = whole_job_view(&self.known, &self.app.handle().snapshot());
                     return Some(with_json(SseEvent::default().id(id_of(&self.known)).event("job"), &view));
                 }
                 Stage::AwaitChange => {

@@ -10,61 +10,26 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use serde::Serialize;
 use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
 use super::file_selection::{CheckpointContent, Selected, Selection, check_access};
 use super::unstored::Unstored;
 use crate::app::App;
-use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::errors::ApiError;
 use crate::http::input::{self, JobPath, NoQuery, Query};
 use crate::http::json::Json;
 use crate::limits::turns::Work;
 use flockwork_executor::FileStore;
 use flockwork_model::blob::BlobRef;
-use flockwork_model::file::{Attributes, FileRef, MAX_FILE_BYTES, PIECE_BYTES};
+use flockwork_model::file::{FileRef, MAX_FILE_BYTES, PIECE_BYTES};
 use flockwork_model::job::Job;
 use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError};
 use flockwork_model::stored::{DirectoryBody, PACKS_HEADER, PackPlace, TimeOrder};
+use flockwork_views::{ErrorBody, FileView, FilesView};
 
 /// A smaller upload counts with this size against the share of its token, in bytes.
 const MIN_UPLOAD_BYTES: u64 = 256 << 10;
-
-/// The files of a job.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct FilesView {
-    /// The files, in the order of their paths.
-    files: Vec<FileView>,
-    /// For each file, a number that is greater for a later modification. Left out if the order is unknown.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    times: Vec<i64>,
-    /// Links, empty directories and modes. Left out if the files alone describe what the job has left.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    attributes: Option<Attributes>,
-    /// The paths at which a later attempt has replaced the file of an earlier one.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    replaced: Vec<String>,
-    /// Notes for people about files that are missing or old.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    notes: Vec<String>,
-}
-
-/// A file of a job.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct FileView {
-    /// The path below the working directory of the job.
-    path: String,
-    /// The stored file.
-    #[serde(flatten)]
-    file: FileRef,
-    /// Present if the file shares a stored file with others, as in a directory of more than 10,000. Its own id then names no stored file.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    place: Option<PackPlace>,
-    /// True if no node has space for the file. Read it by its path, with the parameter `unstored`.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    unstored: bool,
-}
 
 /// Store a file
 ///

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use futures_util::stream::{self, StreamExt};
-use serde::Serialize;
 use tokio::time::Instant;
 
 use super::submit::{MAX_CONCURRENT_JOBS, with_new_dependencies};
@@ -24,26 +23,15 @@ use flockwork_model::shape::Shape;
 use flockwork_model::spec::Spec;
 use flockwork_model::work::Reach;
 use flockwork_protocol::lifecycle::waits_for_jobs;
+use flockwork_views::StepView;
 
 /// How long the answer to the submit of a flow waits until its steps are stored.
 const STEPS_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A step of a flow.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub(crate) struct StepView {
-    /// Name of the step in its flow.
-    name: String,
-    /// ID of the step's job. The job exists as soon as the flow runs.
-    #[schema(value_type = String)]
-    id: ObjectId,
-}
-
-impl StepView {
-    /// Returns the steps of a flow, and none for other jobs.
-    pub(crate) fn all(record: &Job) -> Vec<Self> {
-        let steps = record.spec().steps.iter().zip(record.steps());
-        steps.map(|(step, (id, _))| Self { name: step.name.clone(), id }).collect()
-    }
+/// Returns the steps of a flow, and none for other jobs.
+pub(crate) fn step_views(record: &Job) -> Vec<StepView> {
+    let steps = record.spec().steps.iter().zip(record.steps());
+    steps.map(|(step, (id, _))| StepView { name: step.name.clone(), id }).collect()
 }
 
 /// Returns why no live node can run the job, or one of its steps.

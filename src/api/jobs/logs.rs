@@ -22,12 +22,11 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::{self, BoxStream, StreamExt};
-use serde::Serialize;
 use tokio::time::{Instant, timeout};
 
 use super::reason::Names;
 use crate::app::{App, RequestSlot};
-use crate::http::errors::{ApiError, ErrorBody, ErrorView};
+use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, Query};
 use crate::limits::turns::Turn;
 use flockwork_model::attempt::{Attempt, Phase};
@@ -39,6 +38,7 @@ use flockwork_model::output_order::{Lengths, OutputOrder, Run};
 use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError};
 use flockwork_model::time::Timestamp;
 use flockwork_model::wire::{LogChunk, LogRequest, Stream};
+use flockwork_views::{ErrorBody, LogLine, MissingOutput};
 
 /// Highest number of bytes in one chunk.
 const MAX_CHUNK_BYTES: u32 = 64 << 10;
@@ -109,78 +109,6 @@ enum LogPart {
     End(JobState),
     /// The end after an error: some output was not read.
     Broken(ApiError),
-}
-
-/// A line of the output in the format `application/x-ndjson`. The last line has `end` or `error`.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-#[serde(untagged)]
-pub(crate) enum LogLine {
-    /// A part of an output that is valid UTF-8.
-    Text {
-        /// The output: `stdout` or `stderr`.
-        stream: Stream,
-        /// Number of the attempt.
-        attempt: u32,
-        /// Offset of the first byte in this output.
-        offset: u64,
-        /// When the job wrote this part, to 10 ms. Absent if it is not known.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        #[schema(value_type = Option<String>, format = DateTime)]
-        at: Option<Timestamp>,
-        /// The text.
-        text: String,
-    },
-    /// A part of an output that is not valid UTF-8.
-    Bytes {
-        /// The output: `stdout` or `stderr`.
-        stream: Stream,
-        /// Number of the attempt.
-        attempt: u32,
-        /// Offset of the first byte in this output.
-        offset: u64,
-        /// When the job wrote this part, to 10 ms. Absent if it is not known.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        #[schema(value_type = Option<String>, format = DateTime)]
-        at: Option<Timestamp>,
-        /// The bytes in Base64.
-        base64: String,
-    },
-    /// A part of an output that is missing.
-    Missing {
-        /// The output: `stdout` or `stderr`.
-        stream: Stream,
-        /// Number of the attempt.
-        attempt: u32,
-        /// Name of the node that ran the attempt.
-        node_name: String,
-        /// Why this part is missing.
-        missing: String,
-        /// Offset of the first missing byte.
-        offset: u64,
-        /// Number of missing bytes. Absent if the number is unknown.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        bytes: Option<u64>,
-        /// True if later bytes of this output are available. They come next.
-        tail: bool,
-        /// Time at which the later bytes were stored, if the attempt may have written more since then.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        #[schema(value_type = Option<String>, format = DateTime)]
-        as_of: Option<Timestamp>,
-        /// True if the missing part may still be on a node that cannot be reached now.
-        unreachable: bool,
-    },
-    /// The last line if all output was read.
-    End {
-        /// Always true.
-        end: bool,
-        /// State of the job.
-        state: JobState,
-    },
-    /// The last line after an error. Some output was not read: try again, or ask another node.
-    Error {
-        /// The error.
-        error: ErrorView,
-    },
 }
 
 /// Read the output of a job
@@ -345,9 +273,19 @@ fn line_of(part: LogPart) -> serde_json::Result<Bytes> {
         },
         LogPart::Missing(Missing { attempt, stream, node_name, reason, offset, bytes, continues, as_of }) => {
             let (missing, tail, unreachable) = (reason.message, continues, reason.code == ErrorCode::Unavailable);
-            LogLine::Missing { stream, attempt, node_name, missing, offset, bytes, tail, as_of, unreachable }
+            LogLine::Missing(MissingOutput {
+                stream,
+                attempt,
+                node_name,
+                missing,
+                offset: Some(offset),
+                bytes,
+                tail,
+                as_of,
+                unreachable,
+            })
         }
-        LogPart::End(state) => LogLine::End { end: true, state },
+        LogPart::End(state) => LogLine::End { end: true, state: state.into() },
         LogPart::Broken(error) => LogLine::Error { error: error.view },
     };
     let mut bytes = serde_json::to_vec(&line)?;

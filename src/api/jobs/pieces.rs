@@ -10,11 +10,11 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use tokio::sync::Semaphore;
 
 use crate::app::App;
-use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::errors::ApiError;
 use crate::http::input::{NoQuery, read_json};
 use crate::http::json::Json;
 use crate::limits::turns::Work;
@@ -23,6 +23,7 @@ use flockwork_model::file::{FileContent, FileRef, MAX_ASKED_PIECES, MAX_PIECES, 
 use flockwork_model::id::ObjectId;
 use flockwork_model::request::JobSnapshot;
 use flockwork_model::stored::Purpose;
+use flockwork_views::{ErrorBody, MissingView};
 
 /// A piece that expires earlier is renewed. This time must suffice for the rest of the upload, and the submit.
 const MIN_TIME_LEFT: Duration = Duration::from_secs(12 * 3_600);
@@ -46,17 +47,6 @@ pub(crate) struct PiecesBody {
     /// IDs of the pieces. An id is the first 32 hexadecimal digits of the BLAKE3 hash of the content.
     #[schema(value_type = Vec<String>)]
     pieces: Vec<ObjectId>,
-}
-
-/// The pieces that a client must upload.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct MissingView {
-    /// IDs of the pieces, in the order of the request.
-    #[schema(value_type = Vec<String>)]
-    missing: Vec<ObjectId>,
-    /// The most bytes of new pieces for which the disks of the cluster may have space. Left out if a node does not tell.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    room_bytes: Option<u64>,
 }
 
 /// Find the pieces that are not stored

@@ -16,13 +16,15 @@ use tokio::time::Instant;
 
 use super::flows;
 use super::reason::Names;
-use super::views::{Content, JobView, ListedJobView, NodeRef, ShortJobView};
 use crate::app::App;
 use crate::auth::requester::Requester;
 use crate::cluster::nodes::find_node;
 use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery, Query};
 use crate::http::json::Json;
+use crate::jobs::views::{
+    job_row, listed_job_view, node_ref, node_refs, row_with_usage, short_job_view, whole_job_view,
+};
 use crate::limits::turns::Work;
 use flockwork_model::array::group::is_group_id;
 use flockwork_model::features::{WORK_LEVEL, lowest_level_of_all};
@@ -31,10 +33,12 @@ use flockwork_model::job::{JobState, MAX_REASON_BYTES};
 use flockwork_model::request::{
     EncodedJob, Explanation, JobFilter, JobPage, JobSnapshot, ListCursor, Listed, MAX_PATTERN_BYTES,
 };
+use flockwork_model::spec::Stdin;
 use flockwork_model::time::{Timestamp, duration};
 use flockwork_model::wire::TYPICAL_RECORD_BYTES;
 use flockwork_protocol::pending_reason::WaitingFor;
 use flockwork_protocol::snapshot::Snapshot;
+use flockwork_views::{ExplanationView, FitView, JobView, ListView, ListedJobView, NodeRef};
 
 /// The reason of a cancel or a retirement, if the client gives none.
 pub(super) const DEFAULT_REASON: &str = "a client requested it";
@@ -59,21 +63,6 @@ const MIN_JOBS_FOR_TWO_THREADS: usize = 200;
 
 const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(3_600);
-
-/// A page of the list of jobs.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct ListView {
-    /// The `cursor` of the next page. Null on the last page. This field comes first, so that a client can request the next
-    /// page while it reads the jobs.
-    next_cursor: Option<String>,
-    /// True if some nodes did not answer. The list may then lack jobs.
-    partial: bool,
-    /// IDs of the nodes that did not answer.
-    #[schema(value_type = Vec<String>)]
-    missing: Vec<NodeId>,
-    /// The jobs, newest first.
-    jobs: Vec<ListedJobView>,
-}
 
 /// The values of the parameter `fields`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -221,7 +210,7 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         }
     };
     let missing = Vec::from_iter(missing);
-    let empty =
+    let empty: ListView =
         ListView { next_cursor: next.map(cursor_text), partial: !missing.is_empty(), missing, jobs: Vec::new() };
     let empty = serde_json::to_vec(&empty).map_err(cannot_write)?;
     let (head, tail) = empty.split_at(empty.len() - "]}".len());
@@ -277,10 +266,10 @@ fn write_jobs(
             continue;
         }
         let view = match fields {
-            Fields::Row => ListedJobView::Short(Box::new(ShortJobView::without_reason(&record, snapshot))),
-            Fields::Usage => ListedJobView::Short(Box::new(ShortJobView::with_usage(&record, snapshot))),
-            Fields::Short => ListedJobView::Short(Box::new(ShortJobView::new(&record, snapshot))),
-            Fields::All => ListedJobView::Full(Box::new(JobView::of_listed(&record, snapshot))),
+            Fields::Row => ListedJobView::Short(Box::new(job_row(&record, snapshot))),
+            Fields::Usage => ListedJobView::Short(Box::new(row_with_usage(&record, snapshot))),
+            Fields::Short => ListedJobView::Short(Box::new(short_job_view(&record, snapshot))),
+            Fields::All => ListedJobView::Full(Box::new(listed_job_view(&record, snapshot))),
         };
         serde_json::to_writer(&mut written.json, &view).map_err(cannot_write)?;
         written.json.push(b',');
@@ -443,53 +432,16 @@ pub(crate) async fn locate(
     Ok(Json(WhereView {
         id: record.id,
         partition,
-        owner: placement.owner(partition).map(|owner| NodeRef::new(owner, names)),
-        preference_list: NodeRef::all(placement.preference_list(partition), names),
-        home: NodeRef::all(placement.preference_list(partition), names),
-        active_replicas: NodeRef::all(placement.active_replicas(partition), names),
-        acting: NodeRef::all(placement.active_replicas(partition), names),
+        owner: placement.owner(partition).map(|owner| node_ref(owner, names)),
+        preference_list: node_refs(placement.preference_list(partition), names),
+        home: node_refs(placement.preference_list(partition), names),
+        active_replicas: node_refs(placement.active_replicas(partition), names),
+        acting: node_refs(placement.active_replicas(partition), names),
         replicas: replicas.into_iter().map(replica).collect(),
-        coordinator: NodeRef::new(record.submission.coordinator, names),
-        gateway: NodeRef::new(record.submission.coordinator, names),
-        executor: record.current_attempt().map(|(_, attempt)| NodeRef::new(attempt.claim.executor.node, names)),
+        coordinator: node_ref(record.submission.coordinator, names),
+        gateway: node_ref(record.submission.coordinator, names),
+        executor: record.current_attempt().map(|(_, attempt)| node_ref(attempt.claim.executor.node, names)),
     }))
-}
-
-/// Why a job runs or waits.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct ExplanationView {
-    /// ID of the job.
-    #[schema(value_type = String)]
-    id: ObjectId,
-    /// State of the job.
-    state: JobState,
-    /// The reason, in a sentence.
-    reason: String,
-    /// The node that decides when and where the job runs. This answer is from that node.
-    owner: NodeRef,
-    /// Time at which the job can start, if it waits for a time.
-    #[schema(value_type = Option<String>, format = DateTime)]
-    due_at: Option<Timestamp>,
-    /// Number of jobs before this one in the queue of the owner, if the job waits for free capacity.
-    ahead: Option<u32>,
-    /// All live nodes. Each entry says whether the node can run the job.
-    nodes: Vec<FitView>,
-}
-
-/// Whether a node can run a job.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct FitView {
-    /// ID of the node.
-    #[schema(value_type = String)]
-    node: NodeId,
-    /// Name of the node.
-    name: String,
-    /// True if the node can run the job when it has free capacity.
-    fits: bool,
-    /// True if the node fits, and has enough free capacity now.
-    free: bool,
-    /// Why the node cannot run the job. Null if it can.
-    obstacle: Option<String>,
 }
 
 /// Explain why a job runs or waits
@@ -516,19 +468,19 @@ pub(crate) async fn explain(
         free: obstacle.is_none() && snapshot.view.get(&node).is_some_and(|member| member.info.free().fits(&need)),
         obstacle,
     };
-    let (owner, nodes) = (NodeRef::new(owner, names), nodes.into_iter().map(fit).collect());
+    let (owner, nodes) = (node_ref(owner, names), nodes.into_iter().map(fit).collect());
     Ok(Json(ExplanationView { id, state, reason, owner, due_at, ahead, nodes }))
 }
 
 pub(super) fn view(app: &App, answer: &JobSnapshot) -> JobView {
     let snapshot: &Snapshot = &app.handle().snapshot();
     let kept_until = super::keeping::kept_until(&answer.record, app.handle().retention());
-    JobView { kept_until, ..JobView::of_answer(answer, snapshot) }
+    JobView { kept_until, ..whole_job_view(answer, snapshot) }
 }
 
 /// Asks the owner for the reason if the job waits for its queue. The job's record lacks the queue's pause and set limit.
 async fn with_queue_setting(app: &App, view: JobView) -> JobView {
-    if view.waiting_for != Some(WaitingFor::Queue) {
+    if view.waiting_for != Some(WaitingFor::Queue.into()) {
         return view;
     }
     match tokio::time::timeout(OWNER_REASON_TIMEOUT, app.answer(app.handle().explain(view.id.into()))).await {
@@ -547,7 +499,7 @@ async fn view_with_result(app: &App, answer: &JobSnapshot) -> JobView {
         return JobView { result_bytes: Some(large.size), result_attempt, ..view };
     };
     match app.answer(app.handle().read_blob(result.blob(), answer.holders())).await {
-        Ok(blob) => JobView { result: Some(Content(blob.bytes().clone())), ..view },
+        Ok(blob) => JobView { result: Some(Stdin(blob.bytes().to_vec())), ..view },
         Err(_) => view,
     }
 }

@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::State;
-use serde::Serialize;
 
 use super::work::Works;
 use crate::app::App;
 use crate::auth::requester::Requester;
 use crate::cluster::disks::{absent_nodes, stored_by};
-use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery};
 use crate::http::json::Json;
 use flockwork_model::features::{STORAGE_LEVEL, require_of_all};
@@ -19,20 +18,7 @@ use flockwork_model::kind::Kind;
 use flockwork_model::request::{ErrorCode, JobFilter};
 use flockwork_model::work::{Reach, Row, Run};
 use flockwork_node::work::MAX_JOBS_PER_CALL;
-
-/// The result of a removal.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct RemovalView {
-    /// ID of the job.
-    #[schema(value_type = String)]
-    id: ObjectId,
-    /// The size of the files, logs and checkpoints that it had left. Those that another job uses stay.
-    left_bytes: u64,
-    /// The size of its inputs. Each also stays for a day after its last upload.
-    input_bytes: u64,
-    /// The nodes that are away. The space becomes free when they are back or forgotten, and else after a day.
-    waits_for: Vec<String>,
-}
+use flockwork_views::{ErrorBody, RemovalView};
 
 /// Remove the files of a job
 ///

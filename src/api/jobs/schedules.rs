@@ -3,14 +3,14 @@
 use axum::extract::State;
 
 use super::read::{reason_in, view};
-use super::views::JobView;
 use crate::app::App;
-use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery, Query};
 use crate::http::json::Json;
 use flockwork_model::features::require_schedule_actions;
 use flockwork_model::id::JobIdPrefix;
 use flockwork_model::schedule::ScheduleAction;
+use flockwork_views::{ErrorBody, JobView};
 
 /// Run a schedule now
 ///

@@ -9,62 +9,34 @@ use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
-use serde::Serialize;
 use tokio::sync::watch;
 
 use crate::app::{App, RequestSlot};
 use crate::http::errors::ApiError;
 use crate::http::input::{NamePath, NoQuery, Query};
 use crate::http::json::Json;
-use flockwork_model::id::ObjectId;
 use flockwork_model::member::Member;
 use flockwork_protocol::snapshot::Snapshot;
+use flockwork_views::{ServiceView, ServicesView};
 
-/// Network services that running jobs offer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub(crate) struct ServicesView {
-    /// The services in the order of their names and addresses.
-    services: Vec<ServiceView>,
-}
-
-/// A network service of a running job.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, utoipa::ToSchema)]
-pub(crate) struct ServiceView {
-    /// Name of the service.
-    #[schema(example = "web")]
-    name: String,
-    /// Address for clients.
-    #[schema(value_type = String, example = "10.0.0.2:8080")]
-    address: SocketAddr,
-    /// Name of the node that runs the job.
-    node: String,
-    /// ID of the job.
-    #[schema(value_type = String)]
-    job: ObjectId,
-    /// True if the last check of the service succeeded.
-    healthy: bool,
-}
-
-impl ServicesView {
-    /// Returns the services of all live nodes, or those with this name.
-    fn new(snapshot: &Snapshot, name: Option<&str>) -> Self {
-        let of_member = |member: &Member| {
-            let (address, node) = (member.info.cluster_addr.ip(), member.info.name.clone());
-            let services = member.info.services.clone().into_iter();
-            services.map(move |service| ServiceView {
-                name: service.name,
-                address: SocketAddr::new(address, service.port),
-                node: node.clone(),
-                job: service.job,
-                healthy: service.is_healthy,
-            })
-        };
-        let live = snapshot.view.values().filter(|member| member.is_live());
-        let is_wanted = |service: &ServiceView| name.is_none_or(|name| service.name == name);
-        let mut services: Vec<ServiceView> = live.flat_map(of_member).filter(is_wanted).collect();
-        services.sort_unstable();
-        Self { services }
-    }
+/// Returns the services of all live nodes, or those with this name.
+fn services_view(snapshot: &Snapshot, name: Option<&str>) -> ServicesView {
+    let of_member = |member: &Member| {
+        let (address, node) = (member.info.cluster_addr.ip(), member.info.name.clone());
+        let services = member.info.services.clone().into_iter();
+        services.map(move |service| ServiceView {
+            name: service.name,
+            address: SocketAddr::new(address, service.port),
+            node: node.clone(),
+            job: service.job,
+            healthy: service.is_healthy,
+        })
+    };
+    let live = snapshot.view.values().filter(|member| member.is_live());
+    let is_wanted = |service: &ServiceView| name.is_none_or(|name| service.name == name);
+    let mut services: Vec<ServiceView> = live.flat_map(of_member).filter(is_wanted).collect();
+    services.sort_unstable();
+    ServicesView { services }
 }
 
 /// List network services
@@ -73,7 +45,7 @@ impl ServicesView {
 #[utoipa::path(get, path = "/v1/services", tag = "jobs", operation_id = "list_services", security(("token" = ["read"])), responses((status = 200, body = ServicesView)))]
 pub(crate) async fn list(State(app): State<App>, _: NoQuery) -> Result<Json<ServicesView>, ApiError> {
     let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
-    Ok(Json(ServicesView::new(&snapshot, None)))
+    Ok(Json(services_view(&snapshot, None)))
 }
 
 /// List the instances of a network service
@@ -93,7 +65,7 @@ pub(crate) async fn read(
     query.finish()?;
     if !follow {
         let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
-        return Ok(Json(ServicesView::new(&snapshot, Some(&name))).into_response());
+        return Ok(Json(services_view(&snapshot, Some(&name))).into_response());
     }
     let slot = app.long_slot()?;
     let changes = ServiceChanges { snapshots: app.handle().snapshots(), app, name, sent: None, _slot: slot };
@@ -117,7 +89,7 @@ impl ServiceChanges {
     /// Returns the next line. `None` if the node stops.
     async fn next(&mut self) -> Option<io::Result<Bytes>> {
         loop {
-            let services = ServicesView::new(&self.snapshots.borrow_and_update(), Some(&self.name));
+            let services = services_view(&self.snapshots.borrow_and_update(), Some(&self.name));
             if self.sent.as_ref() != Some(&services) {
                 let line = serde_json::to_vec(&services).map(|mut line| {
                     line.push(b'\n');

@@ -13,14 +13,14 @@ use serde::{Deserialize, Serialize};
 use super::flows;
 use super::named_inputs;
 use super::origin::Origin;
-use super::views::SubmittedView;
 use super::work::Works;
 use crate::app::App;
 use crate::auth::requester::Requester;
 use crate::cluster::secrets;
-use crate::http::errors::{self, ApiError, ErrorBody, ErrorView};
+use crate::http::errors::{self, ApiError};
 use crate::http::input::{JobPath, NoQuery, format_of, is_list, read_many, read_one};
 use crate::http::json::Json;
+use crate::jobs::views::submitted_view;
 use crate::limits::turns::Work;
 use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::features::{WORK_LEVEL, lowest_level_of_all};
@@ -33,6 +33,7 @@ use flockwork_model::request::{ErrorCode, JobDraft, RequestError, Submitted};
 use flockwork_model::schedule::{Overlap, PLANNED_AT};
 use flockwork_model::shape::Shape;
 use flockwork_model::spec::Spec;
+use flockwork_views::{BulkView, ErrorBody, OutcomeView, SubmittedView};
 
 const KEY_HEADER: &str = "Idempotency-Key";
 
@@ -56,26 +57,6 @@ pub(crate) enum SubmitBody {
 pub(crate) enum SubmitAnswer {
     One(SubmittedView),
     Several(BulkView),
-}
-
-/// The answer to a submit of several specs.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct BulkView {
-    /// One entry for each spec, in the order of the request.
-    jobs: Vec<OutcomeView>,
-}
-
-/// The result for one of several specs: a job or an error.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-#[serde(untagged)]
-pub(crate) enum OutcomeView {
-    /// A new job, or the job that existed before with the same `key`.
-    Submitted(SubmittedView),
-    /// The node refused this spec. The other specs are not affected.
-    Refused {
-        /// The reason.
-        error: ErrorView,
-    },
 }
 
 /// Submit jobs
@@ -422,7 +403,7 @@ pub(super) async fn submit_as_flow(
     let outcome = |(id, step): (ObjectId, JobDraft)| {
         let submitted = Submitted { id, state: JobState::Pending, ..submitted.clone() };
         let (status, warning) = (status_of(&submitted), flows::warning(&step.spec, &snapshot.view));
-        let view = OutcomeView::Submitted(SubmittedView::new(submitted, step.retry_of, warning));
+        let view = OutcomeView::Submitted(submitted_view(submitted, step.retry_of, warning));
         (step.retry_of, JobOutcome { status, job: Some(id), view })
     };
     let mut outcomes: BTreeMap<Option<ObjectId>, JobOutcome> = flow.steps().into_iter().map(outcome).collect();
@@ -456,7 +437,7 @@ async fn submit_one(app: &App, draft: JobDraft) -> Result<Response, ApiError> {
     if is_flow && let Ok(flow) = flows::await_steps(app, submitted.id).await {
         submitted.state = flow.state();
     }
-    let mut response = (status, Json(SubmittedView::new(submitted, retry_of, warning))).into_response();
+    let mut response = (status, Json(submitted_view(submitted, retry_of, warning))).into_response();
     if let Ok(location) = HeaderValue::from_str(&location) {
         response.headers_mut().insert(header::LOCATION, location);
     }
@@ -482,7 +463,7 @@ impl JobOutcome {
             Ok(submitted) => Self {
                 status: status_of(&submitted),
                 job: Some(submitted.id),
-                view: OutcomeView::Submitted(SubmittedView::new(submitted, retry_of, warning)),
+                view: OutcomeView::Submitted(submitted_view(submitted, retry_of, warning)),
             },
             Err(error) => Self { status: error.status, job: None, view: OutcomeView::Refused { error: error.view } },
         }

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use crate::app::App;
 use crate::auth::access::TokenWatch;
 use crate::auth::requester::Requester;
-use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery, Query, read_json};
 use flockwork_io::log::info;
 use flockwork_io::tunnel::upgrade::Upgrade;
@@ -21,6 +21,7 @@ use flockwork_model::kind::Kind;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::{Driver, Spec};
 use flockwork_model::tunnel::{Target, Terminal, TunnelRequest};
+use flockwork_views::ErrorBody;
 
 /// The largest body of a request.
 const MAX_BODY_BYTES: usize = 256 << 10;

@@ -10,10 +10,9 @@ use serde::{Deserialize, Deserializer};
 
 use super::read::view;
 use super::submit::MAX_CONCURRENT_JOBS;
-use super::views::JobView;
 use crate::app::App;
 use crate::auth::requester::{Requester, checked_for_change};
-use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery, read_json};
 use crate::http::json::Json;
 use flockwork_model::features::require_changes;
@@ -23,6 +22,7 @@ use flockwork_model::kind::Kind;
 use flockwork_model::request::JobSnapshot;
 use flockwork_model::roster::Role;
 use flockwork_model::time::duration;
+use flockwork_views::{ErrorBody, JobView};
 
 /// New values for a job. A field that is left out stays as it is, and null removes a limit.
 #[derive(Debug, Default, PartialEq, Deserialize, utoipa::ToSchema)]

@@ -13,9 +13,10 @@ use flockwork_model::schedule::id_of_retry;
 use flockwork_model::spec::Spec;
 use flockwork_model::work::{Reach, Row, Work};
 use flockwork_node::work::WorkReader;
+use flockwork_views::ErrorBody;
 
 use crate::app::App;
-use crate::http::errors::{ApiError, ErrorBody};
+use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery};
 use crate::http::json::Json;
 use crate::limits::turns;

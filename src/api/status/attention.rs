@@ -7,14 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde::Serialize;
-
-use super::attention_kind::AttentionKind;
 use super::headline::{grouped, span};
 use super::job_index::{IndexedJob, Jobs, Overlapping};
 use crate::cluster::nodes::since;
 use crate::jobs::reason::Names;
-use crate::jobs::views::NodeRef;
+use crate::jobs::views::node_ref;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::{MemberState, Status, majority_in_reach};
 use flockwork_model::sync_report::DiskPace;
@@ -22,35 +19,13 @@ use flockwork_model::verdict::ClusterState;
 use flockwork_protocol::absences::Evidence;
 use flockwork_protocol::snapshot::Snapshot;
 use flockwork_protocol::verdict::Assessment;
+use flockwork_views::{AttentionKind, AttentionView, Word};
 
 /// Most entries in the list.
 pub(super) const MAX_ENTRIES: usize = 20;
 
 /// Clocks that differ by more than this are listed.
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 5_000;
-
-/// Something that a person should look at.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub(crate) struct AttentionView {
-    /// The kind of the problem.
-    pub(crate) kind: AttentionKind,
-    /// The problem, in a sentence.
-    #[schema(example = "3 jobs wait: no live node can run this job: 3 of 3 have no label gpu=yes")]
-    pub(crate) text: String,
-    /// Number of jobs or records with this problem. Null for a problem of a node.
-    pub(crate) count: Option<usize>,
-    /// ID of the newest job with this problem.
-    #[schema(value_type = Option<String>)]
-    pub(crate) job: Option<ObjectId>,
-    /// ID of the array, if the entry is about its tasks.
-    #[schema(value_type = Option<String>)]
-    pub(crate) array: Option<ObjectId>,
-    /// The node with this problem.
-    pub(crate) node: Option<NodeRef>,
-    /// A command that shows more, or that solves the problem.
-    #[schema(example = "flockwork explain 3f2a9c04")]
-    pub(crate) command: String,
-}
 
 /// Returns the entries in the order of [`AttentionKind`], and the number of further ones.
 pub(crate) fn list(jobs: &Jobs, snapshot: &Snapshot, assessment: &Assessment) -> (Vec<AttentionView>, usize) {
@@ -100,11 +75,19 @@ fn of_jobs(jobs: &Jobs) -> Vec<AttentionView> {
                 (format!("{jobs} failed: {problem}"), format!("flockwork logs {}", newest.short_id()))
             };
             let array = array.map(|array| array.id);
-            AttentionView { kind, text, count: Some(count), job: Some(newest.id), array, node: None, command }
+            AttentionView {
+                kind: Word::Known(kind),
+                text,
+                count: Some(count),
+                job: Some(newest.id),
+                array,
+                node: None,
+                command,
+            }
         })
         .collect();
     // The problems that affect most jobs come first.
-    entries.sort_by_key(|entry| (entry.kind, std::cmp::Reverse(entry.count)));
+    entries.sort_by_key(|entry| (entry.kind.known(), std::cmp::Reverse(entry.count)));
     entries
 }
 
@@ -118,7 +101,7 @@ fn of_nodes(snapshot: &Snapshot, assessment: &Assessment) -> Vec<AttentionView> 
     let (names, Assessment { verdict, reports, .. }) = (Names(&snapshot.view), assessment);
     let is_stalled = |node| reports.get(node).is_some_and(|report| report.defects.disk == DiskPace::Stalled);
     let about = |kind, node, text, command: &str| AttentionView {
-        kind,
+        kind: Word::Known(kind),
         text,
         count: None,
         job: None,
@@ -128,7 +111,7 @@ fn of_nodes(snapshot: &Snapshot, assessment: &Assessment) -> Vec<AttentionView> 
     };
     let mut entries = Vec::new();
     for member in snapshot.view.values() {
-        let (name, node) = (&member.info.name, Some(NodeRef::new(member.info.node, names)));
+        let (name, node) = (&member.info.name, Some(node_ref(member.info.node, names)));
         if snapshot.hold_back.as_ref().is_some_and(|hold| hold.awaited.contains(&member.info.node)) {
             continue;
         }
@@ -175,7 +158,7 @@ fn of_nodes(snapshot: &Snapshot, assessment: &Assessment) -> Vec<AttentionView> 
             text.push_str(" If it runs at a new address, restart this node with --seed and that address.");
             "flockwork nodes".clone_into(&mut command);
         }
-        entries.push(about(AttentionKind::NodeDown, Some(NodeRef::new(*first, names)), text, &command));
+        entries.push(about(AttentionKind::NodeDown, Some(node_ref(*first, names)), text, &command));
     }
     let wrong = snapshot.clock_skews_ms.iter().filter(|(_, skew_ms)| skew_ms.unsigned_abs() > MAX_CLOCK_DIFFERENCE_MS);
     let mut clocks: Vec<_> = wrong.map(|(node, skew_ms)| (*node, *skew_ms, snapshot.node)).collect();
@@ -190,7 +173,7 @@ fn of_nodes(snapshot: &Snapshot, assessment: &Assessment) -> Vec<AttentionView> 
         let by = span(Duration::from_millis(skew_ms.unsigned_abs()));
         let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
         let text = format!("The clock of {} is {by} {direction} that of {}", names.of(node), names.of(other));
-        entries.push(about(AttentionKind::ClockDiffers, Some(NodeRef::new(node, names)), text, "flockwork debug"));
+        entries.push(about(AttentionKind::ClockDiffers, Some(node_ref(node, names)), text, "flockwork debug"));
     }
     if let Some(first) = snapshot.quarantined.first() {
         let count = snapshot.quarantined.len();
@@ -212,7 +195,7 @@ fn of_nodes(snapshot: &Snapshot, assessment: &Assessment) -> Vec<AttentionView> 
     }
     let warning = |text: &String| about(AttentionKind::Warning, None, text.clone(), "flockwork nodes");
     entries.extend(snapshot.complaints.iter().map(warning));
-    entries.sort_by_key(|entry| entry.kind);
+    entries.sort_by_key(|entry| entry.kind.known());
     entries
 }
 

@@ -7,37 +7,17 @@ use std::time::Duration;
 
 use flockwork_model::member::ClusterView;
 use flockwork_model::verdict::ClusterVerdict;
-use serde::Serialize;
+use flockwork_views::Condition;
 
-/// The condition of the cluster that the sentence describes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Condition {
-    /// The answering node reaches no majority of the members. Jobs may run on both sides of a network partition.
-    NoMajority,
-    /// A member is down.
-    MemberDown,
-    /// A member does not answer. It may be declared down soon.
-    MemberSuspect,
-    /// The nodes do not agree, for instance because one has just joined. The verdict has the reason.
-    Differing,
-    /// All nodes agree, but some jobs have too few copies, or are being moved to other nodes.
-    Copying,
-    /// All nodes agree.
-    Agreed,
-}
-
-impl Condition {
-    /// Returns the lines with which `status` and the console begin: the verdict, and what it means for jobs.
-    pub(super) fn headline(self, verdict: &ClusterVerdict, sentence: &str) -> Vec<String> {
-        let state = verdict.state.as_str();
-        match self {
-            Self::NoMajority | Self::MemberDown | Self::MemberSuspect => {
-                vec![format!("{state}: {}", verdict.reason), sentence.to_owned()]
-            }
-            // These sentences begin with the reason.
-            Self::Differing | Self::Copying | Self::Agreed => vec![format!("{state}: {sentence}")],
+/// Returns the lines with which `status` and the console begin: the verdict, and what it means for jobs.
+pub(super) fn headline(condition: Condition, verdict: &ClusterVerdict, sentence: &str) -> Vec<String> {
+    let state = verdict.state.as_str();
+    match condition {
+        Condition::NoMajority | Condition::MemberDown | Condition::MemberSuspect => {
+            vec![format!("{state}: {}", verdict.reason), sentence.to_owned()]
         }
+        // These sentences begin with the reason.
+        Condition::Differing | Condition::Copying | Condition::Agreed => vec![format!("{state}: {sentence}")],
     }
 }
 

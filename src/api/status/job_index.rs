@@ -23,7 +23,6 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, broadcast, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::attention_kind::AttentionKind;
 use crate::app::App;
 use crate::limits::turns::Work;
 use flockwork_model::array::{ArrayProgress, TaskOf};
@@ -34,6 +33,7 @@ use flockwork_model::member::ClusterView;
 use flockwork_model::request::{Event, EventKind, JobFilter, ListCursor};
 use flockwork_model::time::Timestamp;
 use flockwork_protocol::pending_reason::{PendingReason, WaitingFor, obstacle_of_tasks, pending_reason};
+use flockwork_views::AttentionKind;
 
 /// Number of jobs that one request of the task reads.
 const PAGE: u32 = 1_000;

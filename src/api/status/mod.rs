@@ -1,7 +1,6 @@
 //! Summarises the whole cluster, for the console and `flockwork status`.
 
 mod attention;
-mod attention_kind;
 mod headline;
 pub(super) mod job_index;
 pub(super) mod merges;

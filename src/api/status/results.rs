@@ -7,8 +7,8 @@ use flockwork_model::attempt::Phase;
 use flockwork_model::id::JobIdPrefix;
 use flockwork_model::job::JobState;
 use flockwork_model::request::JobSnapshot;
+use flockwork_views::{Gap, ResultView, ResultsView};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use serde::Serialize;
 
 use crate::app::App;
 use crate::http::errors::ApiError;
@@ -26,42 +26,6 @@ const MAX_RESULT_BYTES: u64 = 1 << 20;
 
 /// A response ends with the result that exceeds this size.
 const MAX_RESPONSE_BYTES: usize = 2 << 20;
-
-/// The results of jobs.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct ResultsView {
-    /// One entry for each job, in the order of the request. After 2 MiB, the further jobs are left out.
-    results: Vec<ResultView>,
-}
-
-/// The result of a job.
-#[derive(Debug, Default, Serialize, utoipa::ToSchema)]
-pub(crate) struct ResultView {
-    /// The result, or else the job's only JSON file.
-    text: Option<String>,
-    /// True if `text` is from a file.
-    from_file: bool,
-    /// Why `text` is null.
-    gap: Option<Gap>,
-    /// Run time of the attempt that counts, if it has ended.
-    seconds: Option<f64>,
-    /// Why the job is in its state.
-    reason: String,
-    /// Why the result cannot be read now.
-    error: Option<String>,
-}
-
-/// Why a job has no result as text.
-#[derive(Debug, Clone, Copy, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Gap {
-    NoResult,
-    Expired,
-    Removed,
-    SeveralFiles,
-    TooLarge,
-    NoText,
-}
 
 /// Read the results of many jobs
 ///
@@ -88,7 +52,7 @@ pub(crate) async fn results(State(app): State<App>, mut query: Query) -> Result<
         && let Some(result) = reading.next().await
     {
         let result = result.unwrap_or_else(|error| match error.status {
-            StatusCode::NOT_FOUND => ResultView::without(Gap::Expired),
+            StatusCode::NOT_FOUND => no_text(Gap::Expired),
             _ => ResultView { error: Some(error.view.message), ..ResultView::default() },
         });
         bytes += result.text.as_ref().map_or(0, String::len);
@@ -97,18 +61,16 @@ pub(crate) async fn results(State(app): State<App>, mut query: Query) -> Result<
     Ok(Json(ResultsView { results }))
 }
 
-impl ResultView {
-    fn without(gap: Gap) -> Self {
-        Self { gap: Some(gap), ..Self::default() }
-    }
+fn no_text(gap: Gap) -> ResultView {
+    ResultView { gap: Some(gap.into()), ..ResultView::default() }
+}
 
-    fn of(bytes: Vec<u8>, from_file: bool) -> Self {
-        String::from_utf8(bytes).map_or(Self::without(Gap::NoText), |text| Self {
-            text: Some(text),
-            from_file,
-            ..Self::default()
-        })
-    }
+fn result_view(bytes: Vec<u8>, from_file: bool) -> ResultView {
+    String::from_utf8(bytes).map_or(no_text(Gap::NoText), |text| ResultView {
+        text: Some(text),
+        from_file,
+        ..ResultView::default()
+    })
 }
 
 async fn read(app: &App, job: JobIdPrefix) -> Result<ResultView, ApiError> {
@@ -125,25 +87,25 @@ async fn find(app: &App, answer: &JobSnapshot) -> Result<ResultView, ApiError> {
         && (job.state(), attempt.phase()) != (JobState::Succeeded, Phase::Failed)
     {
         let blob = app.answer(app.handle().read_blob(result.blob(), answer.holders())).await?;
-        return Ok(ResultView::of(blob.bytes().to_vec(), false));
+        return Ok(result_view(blob.bytes().to_vec(), false));
     }
     let large = large_result(app, job).await?;
     let (file, place) = match large {
         Some(file) => (file, None),
-        None if job.spec().files_out.is_empty() => return Ok(ResultView::without(Gap::NoResult)),
-        None if job.is_removed() => return Ok(ResultView::without(Gap::Removed)),
+        None if job.spec().files_out.is_empty() => return Ok(no_text(Gap::NoResult)),
+        None if job.is_removed() => return Ok(no_text(Gap::Removed)),
         None => {
             let contents = Selection::Left.files_of(app, job).await?.contents;
             let mut files = contents.named_files().filter(|(path, _)| path.to_lowercase().ends_with(".json"));
             match (files.next(), files.next()) {
                 (Some((_, file)), None) => (*file, contents.places.get(&file.id).copied()),
-                (first, _) => return Ok(ResultView::without(first.map_or(Gap::NoResult, |_| Gap::SeveralFiles))),
+                (first, _) => return Ok(no_text(first.map_or(Gap::NoResult, |_| Gap::SeveralFiles))),
             }
         }
     };
     if file.size > MAX_RESULT_BYTES {
-        return Ok(ResultView::without(Gap::TooLarge));
+        return Ok(no_text(Gap::TooLarge));
     }
     let parts: Vec<Bytes> = app.answer(content_of(app, file, place, 0).await?.try_collect()).await?;
-    Ok(ResultView::of(parts.concat(), large.is_none()))
+    Ok(result_view(parts.concat(), large.is_none()))
 }

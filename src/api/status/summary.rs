@@ -1,34 +1,30 @@
 //! Answers with the state of the whole cluster in one sentence, a few numbers, and a list of problems.
 
-use std::collections::BTreeMap;
-
 use axum::extract::State;
-use serde::Serialize;
 
-use super::attention::{self, AttentionView};
-use super::attention_kind::AttentionKind;
-use super::headline::{Condition, DownNode, Health, MovedJobs, as_sentence};
+use super::attention;
+use super::headline::{DownNode, Health, MovedJobs, as_sentence, headline};
 use super::job_index::{Jobs, Overlapping};
 use crate::app::App;
 use crate::auth::requester::Requester;
 use crate::cluster::nodes::since;
-use crate::diagnostics::debug::VerdictView;
+use crate::diagnostics::debug::verdict_view;
 use crate::http::errors::ApiError;
 use crate::http::input::NoQuery;
 use crate::http::json::Json;
 use crate::jobs::reason::Names;
-use crate::jobs::views::NodeRef;
+use crate::jobs::views::node_ref;
 use flockwork_model::attempt::Phase;
 use flockwork_model::id::NodeId;
 use flockwork_model::job::JobState;
 use flockwork_model::member::{Member, MemberState, majority_in_reach};
-use flockwork_model::roster::Role;
 use flockwork_model::time::Timestamp;
 use flockwork_model::verdict::{ClusterState, ClusterVerdict};
 use flockwork_protocol::absences::Evidence;
 use flockwork_protocol::membership::MembershipReport;
 use flockwork_protocol::pending_reason::WaitingFor;
 use flockwork_protocol::snapshot::Snapshot;
+use flockwork_views::{AttentionKind, JobNumbersView, SummaryView, TaskNumbersView, ViewerView, Word};
 
 /// Number of the latest changes of members in the answer.
 const MAX_CHANGES: usize = 10;
@@ -37,160 +33,50 @@ const MAX_CHANGES: usize = 10;
 /// Another node can notice the absence earlier.
 const MAX_EARLIER_LOSS_MS: u64 = 30_000;
 
-/// The state of the cluster, as the answering node sees it.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct SummaryView {
-    /// The state of the whole cluster.
-    verdict: ClusterVerdict,
-    /// `verdict` and `sentence` together, as one or two lines for users.
-    headline: Vec<String>,
-    /// The node that answers.
-    node: NodeRef,
-    /// Time of the answer.
-    #[schema(value_type = String, format = DateTime)]
-    as_of: Timestamp,
-    /// The most important condition of the cluster.
-    condition: Condition,
-    /// The condition of the cluster, in a sentence.
-    #[schema(example = "All 3 nodes agree.")]
-    sentence: String,
-    /// Number of members that have not left.
-    members: usize,
-    /// Number of members that are alive.
-    members_alive: usize,
-    /// Numbers of jobs.
-    jobs: JobNumbersView,
-    /// The same numbers, with the tasks of each array and the runs of each schedule in its place.
-    tasks: TaskNumbersView,
-    /// The sender of the request.
-    viewer: ViewerView,
-    /// The problems that a person should look at, at most 20.
-    attention: Vec<AttentionView>,
-    /// Number of further entries that are left out.
-    attention_omitted: usize,
-    /// The latest changes of members that the answering node saw, newest first.
-    member_changes: Vec<VerdictView>,
-}
-
-/// Numbers of jobs. An array counts as one job, whatever the number of its tasks.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub(crate) struct JobNumbersView {
-    /// True if the numbers include all jobs. False while the node still counts them, or if there are too many jobs.
-    complete: bool,
-    /// True while the node still counts the jobs. The next answer has higher numbers.
-    counting: bool,
-    /// Number of all jobs.
-    total: usize,
-    /// Number of jobs in each state. States without jobs are left out.
-    #[schema(value_type = BTreeMap<String, usize>)]
-    by_state: BTreeMap<JobState, usize>,
-    /// Number of pending jobs for each condition that they wait for.
-    waiting_for: WaitingNumbersView,
-    /// Number of jobs and tasks whose attempts certainly ran at the same time.
-    ran_twice: usize,
-    /// Number of other jobs and tasks whose attempts may have run at the same time.
-    may_have_run_twice: usize,
-}
-
-/// Numbers of single jobs and tasks. An array counts as one job until its owner has counted its tasks.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub(crate) struct TaskNumbersView {
-    /// Number in each state. States without jobs and tasks are left out.
-    #[schema(value_type = BTreeMap<String, usize>)]
-    by_state: BTreeMap<JobState, usize>,
-    /// Number of pending ones for each condition. The other pending tasks wait for their turn in a running array.
-    waiting_for: WaitingNumbersView,
-}
-
-/// The sender of a request.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct ViewerView {
-    /// Name of the token. Null without a token.
-    name: Option<String>,
-    /// `read`, `submit` or `admin`.
-    #[schema(value_type = Option<String>)]
-    role: Option<Role>,
-}
-
-impl ViewerView {
-    fn current() -> Self {
-        let requester = Requester::current();
-        Self { name: Some(requester.name().to_owned()).filter(|name| !name.is_empty()), role: requester.role() }
+fn current_viewer() -> ViewerView {
+    let requester = Requester::current();
+    ViewerView {
+        name: Some(requester.name().to_owned()).filter(|name| !name.is_empty()),
+        role: requester.role().map(Word::Known),
     }
 }
 
-/// Number of pending jobs for each condition that they wait for.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-pub(crate) struct WaitingNumbersView {
-    /// They wait for a time: the end of their delay, or of the pause before a retry. Paused jobs count here too.
-    time: usize,
-    /// They wait for free resources.
-    resources: usize,
-    /// They wait for a node that can run them: no live node can.
-    fitting_node: usize,
-    /// They wait for the end of other jobs.
-    jobs: usize,
-    /// They wait for a place in their queue.
-    queue: usize,
-    /// They wait for a majority of the members.
-    majority: usize,
-}
-
-impl JobNumbersView {
-    fn new(jobs: &Jobs) -> Self {
-        let mut numbers = Self { complete: jobs.complete, counting: jobs.counting, ..Self::default() };
-        for job in jobs.iter() {
-            match job.overlapping() {
-                Overlapping::Certainly => numbers.ran_twice += 1,
-                Overlapping::Perhaps => numbers.may_have_run_twice += 1,
-                Overlapping::No => {}
-            }
-            if job.task_of.is_some() {
-                continue;
-            }
-            numbers.total += 1;
-            *numbers.by_state.entry(job.state).or_default() += 1;
-            numbers.waiting_for.add(job.waiting_for, 1);
+fn job_numbers(jobs: &Jobs) -> JobNumbersView {
+    let mut numbers = JobNumbersView { complete: jobs.complete, counting: jobs.counting, ..JobNumbersView::default() };
+    for job in jobs.iter() {
+        match job.overlapping() {
+            Overlapping::Certainly => numbers.ran_twice += 1,
+            Overlapping::Perhaps => numbers.may_have_run_twice += 1,
+            Overlapping::No => {}
         }
-        numbers
+        if job.task_of.is_some() {
+            continue;
+        }
+        numbers.total += 1;
+        *numbers.by_state.entry(job.state).or_default() += 1;
+        numbers.waiting_for.add(job.waiting_for, 1);
     }
+    numbers
 }
 
-impl TaskNumbersView {
-    fn new(jobs: &Jobs) -> Self {
-        let mut numbers = Self::default();
-        for job in jobs.iter().filter(|job| job.task_of.is_none()) {
-            let mut counts = job.tasks.map(|progress| progress.tasks).unwrap_or_default();
-            if job.tasks.is_none() {
-                *counts.of(job.state) = 1;
-            }
-            for state in
-                [JobState::Pending, JobState::Running, JobState::Succeeded, JobState::Failed, JobState::Cancelled]
-            {
-                if *counts.of(state) > 0 {
-                    *numbers.by_state.entry(state).or_default() += *counts.of(state) as usize;
-                }
-            }
-            let is_impossible = job.problem.as_ref().is_some_and(|it| it.kind == AttentionKind::NoFittingNode);
-            let condition = if is_impossible { Some(WaitingFor::FittingNode) } else { job.waiting_for };
-            numbers.waiting_for.add(condition, counts.pending as usize);
+fn task_numbers(jobs: &Jobs) -> TaskNumbersView {
+    let mut numbers = TaskNumbersView::default();
+    for job in jobs.iter().filter(|job| job.task_of.is_none()) {
+        let mut counts = job.tasks.map(|progress| progress.tasks).unwrap_or_default();
+        if job.tasks.is_none() {
+            *counts.of(job.state) = 1;
         }
-        numbers
-    }
-}
-
-impl WaitingNumbersView {
-    fn add(&mut self, condition: Option<WaitingFor>, count: usize) {
-        match condition {
-            Some(WaitingFor::Time | WaitingFor::Resume) => self.time += count,
-            Some(WaitingFor::Resources) => self.resources += count,
-            Some(WaitingFor::FittingNode) => self.fitting_node += count,
-            Some(WaitingFor::Jobs) => self.jobs += count,
-            Some(WaitingFor::Queue) => self.queue += count,
-            Some(WaitingFor::Majority) => self.majority += count,
-            None => {}
+        for state in [JobState::Pending, JobState::Running, JobState::Succeeded, JobState::Failed, JobState::Cancelled]
+        {
+            if *counts.of(state) > 0 {
+                *numbers.by_state.entry(state).or_default() += *counts.of(state) as usize;
+            }
         }
+        let is_impossible = job.problem.as_ref().is_some_and(|it| it.kind == AttentionKind::NoFittingNode);
+        let condition = if is_impossible { Some(WaitingFor::FittingNode) } else { job.waiting_for };
+        numbers.waiting_for.add(condition, counts.pending as usize);
     }
+    numbers
 }
 
 /// Summarize the state of the cluster
@@ -207,28 +93,22 @@ pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<S
     let names = Names(&snapshot.view);
     let compute = |jobs: &Jobs| {
         let (attention, omitted) = attention::list(jobs, &snapshot, &assessment);
-        (
-            health(jobs, &snapshot, &report, &verdict),
-            JobNumbersView::new(jobs),
-            TaskNumbersView::new(jobs),
-            attention,
-            omitted,
-        )
+        (health(jobs, &snapshot, &report, &verdict), job_numbers(jobs), task_numbers(jobs), attention, omitted)
     };
     let (health, jobs, tasks, attention, attention_omitted) = app.index().read(&app, compute).await;
     let (condition, sentence) = health.describe();
     Ok(Json(SummaryView {
-        headline: condition.headline(&verdict, &sentence),
-        verdict,
-        node: NodeRef::new(snapshot.node, names),
+        headline: headline(condition, &verdict, &sentence),
+        verdict: Some(verdict),
+        node: node_ref(snapshot.node, names),
         as_of: snapshot.now.wall,
-        condition,
+        condition: condition.into(),
         sentence,
         members: health.members,
         members_alive: health.alive,
         jobs,
         tasks,
-        viewer: ViewerView::current(),
+        viewer: current_viewer(),
         attention,
         attention_omitted,
         member_changes: report
@@ -237,7 +117,7 @@ pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<S
             .rev()
             .filter(|verdict| verdict.was != verdict.is)
             .take(MAX_CHANGES)
-            .map(|verdict| VerdictView::new(verdict, names))
+            .map(|verdict| verdict_view(verdict, names))
             .collect(),
     }))
 }

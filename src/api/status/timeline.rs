@@ -10,7 +10,7 @@ use axum::extract::State;
 use serde::Serialize;
 
 use super::job_index::{IndexedAttempt, IndexedJob, Jobs, Overlapping};
-use super::merges::{AbsenceView, absences};
+use super::merges::absences;
 use crate::app::App;
 use crate::http::errors::ApiError;
 use crate::http::input::Query;
@@ -19,6 +19,7 @@ use crate::jobs::reason::Names;
 use flockwork_model::attempt::Phase;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::time::Timestamp;
+use flockwork_views::AbsenceView;
 
 const DEFAULT_PERIOD: Duration = Duration::from_secs(600);
 const DEFAULT_LIMIT: usize = 500;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use axum::extract::State;
 use futures_util::future::join_all;
-use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::app::App;
@@ -13,11 +12,12 @@ use crate::http::errors::ApiError;
 use crate::http::input::Query;
 use crate::http::json::Json;
 use crate::jobs::reason::Names;
-use crate::jobs::views::NodeRef;
+use crate::jobs::views::node_ref;
 use flockwork_model::activity::{AttemptActivity, GpuSample, NodeActivity, Sample};
 use flockwork_model::features::ACTIVITY_LEVEL;
 use flockwork_model::id::ObjectId;
 use flockwork_model::member::{Member, MemberState};
+use flockwork_views::{GpuUseView, NodeRef, RunningView, SampleView, TopView, UnansweredNodeView};
 
 /// How long a node may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -25,107 +25,31 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The most attempts in an answer.
 const MAX_ATTEMPTS: usize = 5_000;
 
-/// The running attempts.
-#[derive(Debug, Default, Serialize, utoipa::ToSchema)]
-pub(crate) struct TopView {
-    /// The attempts that use most processors come first.
-    attempts: Vec<RunningView>,
-    /// Number of further attempts that are left out.
-    omitted: usize,
-    /// The nodes whose attempts are unknown.
-    missing: Vec<SilentNodeView>,
-}
-
-/// A node whose attempts are unknown.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct SilentNodeView {
-    /// The node.
-    node: NodeRef,
-    /// Why its attempts are unknown.
-    #[schema(example = "it has not answered in time")]
-    reason: String,
-}
-
-/// A running attempt, and what it uses.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct RunningView {
-    /// ID of the job.
-    #[schema(value_type = String)]
-    id: ObjectId,
-    /// ID of the array or schedule to which the job belongs.
-    #[schema(value_type = Option<String>)]
-    array: Option<ObjectId>,
-    /// Number of the task in its array, or of the run in its schedule.
-    number: Option<u32>,
-    /// Number of the attempt.
-    attempt: u32,
-    /// Beginning of the job's name or command.
-    title: String,
-    /// Name of the token with which the job was submitted.
-    submitted_by: Option<String>,
-    /// The node that runs the attempt.
-    node: NodeRef,
-    /// Time since the start of the attempt.
-    running_seconds: f64,
-    /// Mean number of busy processors in the last seconds. Null for a handler, and in the first second.
-    cpus: Option<f64>,
-    /// Memory in use. Null if `cpus` is.
-    memory_bytes: Option<u64>,
-    /// The GPUs of the attempt.
-    gpus: Vec<GpuUseView>,
-    /// The use since the start, oldest first. Empty unless the parameter `job` names this job.
-    history: Vec<SampleView>,
-}
-
-/// The use of an attempt since the previous sample.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct SampleView {
-    /// End of the period, counted from the start of the attempt.
-    seconds: f64,
-    /// Mean number of busy processors.
-    cpus: f64,
-    /// Most memory that was seen in the period.
-    memory_bytes: u64,
-}
-
-/// The use of a whole GPU, including that of other jobs which share it.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct GpuUseView {
-    /// The GPU, as `CUDA_VISIBLE_DEVICES` names it.
-    index: String,
-    /// Part of the time in which the GPU works, from 0 to 1. Null if `nvidia-smi` does not tell.
-    busy: Option<f64>,
-    /// Memory in use. Null if `nvidia-smi` does not tell.
-    memory_bytes: Option<u64>,
-}
-
-impl RunningView {
-    fn new(activity: AttemptActivity, node: NodeRef) -> Self {
-        let whole = |thousandths: u64| thousandths as f64 / 1_000.0;
-        let sample = |Sample { at_ms, cpu_millis, memory_bytes }| SampleView {
-            seconds: whole(at_ms),
-            cpus: whole(cpu_millis),
-            memory_bytes,
-        };
-        let gpu = |GpuSample { index, busy_percent, memory_bytes }| GpuUseView {
-            index,
-            busy: busy_percent.map(|percent| f64::from(percent) / 100.0),
-            memory_bytes,
-        };
-        Self {
-            id: activity.job,
-            array: activity.task_of.map(|task| task.array),
-            number: activity.task_of.map(|task| task.number),
-            attempt: activity.number,
-            title: activity.title,
-            submitted_by: activity.submitted_by,
-            node,
-            running_seconds: whole(activity.running_ms),
-            cpus: activity.latest.map(|sample| whole(sample.cpu_millis)),
-            memory_bytes: activity.latest.map(|sample| sample.memory_bytes),
-            gpus: activity.gpus.into_iter().map(gpu).collect(),
-            history: activity.history.into_iter().map(sample).collect(),
-        }
+fn running_view(activity: AttemptActivity, node: NodeRef) -> RunningView {
+    let whole = |thousandths: u64| thousandths as f64 / 1_000.0;
+    let sample = |Sample { at_ms, cpu_millis, memory_bytes }| SampleView {
+        seconds: whole(at_ms),
+        cpus: whole(cpu_millis),
+        memory_bytes,
+    };
+    let gpu = |GpuSample { index, busy_percent, memory_bytes }| GpuUseView {
+        index,
+        busy: busy_percent.map(|percent| f64::from(percent) / 100.0),
+        memory_bytes,
+    };
+    RunningView {
+        id: activity.job,
+        array: activity.task_of.map(|task| task.array),
+        number: activity.task_of.map(|task| task.number),
+        attempt: activity.number,
+        title: activity.title,
+        submitted_by: activity.submitted_by,
+        node,
+        running_seconds: whole(activity.running_ms),
+        cpus: activity.latest.map(|sample| whole(sample.cpu_millis)),
+        memory_bytes: activity.latest.map(|sample| sample.memory_bytes),
+        gpus: activity.gpus.into_iter().map(gpu).collect(),
+        history: activity.history.into_iter().map(sample).collect(),
     }
 }
 
@@ -155,13 +79,13 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Jso
     let answers = join_all(members.iter().map(|member| ask(&app, member, job))).await;
     let mut view = TopView::default();
     for (member, answer) in members.into_iter().zip(answers) {
-        let node = NodeRef::new(member.info.node, Names(&snapshot.view));
+        let node = node_ref(member.info.node, Names(&snapshot.view));
         match answer {
             Ok(NodeActivity { attempts, omitted, .. }) => {
-                view.attempts.extend(attempts.into_iter().map(|attempt| RunningView::new(attempt, node.clone())));
+                view.attempts.extend(attempts.into_iter().map(|attempt| running_view(attempt, node.clone())));
                 view.omitted = view.omitted.saturating_add(omitted);
             }
-            Err(reason) => view.missing.push(SilentNodeView { node, reason }),
+            Err(reason) => view.missing.push(UnansweredNodeView { node, reason }),
         }
     }
     view.attempts.sort_by(|one, other| other.cpus.unwrap_or(0.0).total_cmp(&one.cpus.unwrap_or(0.0)));

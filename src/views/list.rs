@@ -1,0 +1,150 @@
+//! Lists of jobs, and the short form of a job in them.
+
+use flockwork_model::array::TaskCounts;
+use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::job::{JobState, WaitingFor};
+use flockwork_model::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::{JobView, NodeRef, ProgressView, SilentNodeView, Word};
+
+/// A page of the list of jobs.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[schema(bound = "")]
+pub struct ListView<J = ListedJobView> {
+    /// The `cursor` of the next page. Null on the last page. This field comes first, so that a client can request the next
+    /// page while it reads the jobs.
+    pub next_cursor: Option<String>,
+    /// True if some nodes did not answer. The list may then lack jobs.
+    #[serde(default)]
+    #[schema(required)]
+    pub partial: bool,
+    /// IDs of the nodes that did not answer.
+    #[serde(default)]
+    #[schema(required, value_type = Vec<String>)]
+    pub missing: Vec<NodeId>,
+    /// The jobs, newest first.
+    #[schema(value_type = Vec<ListedJobView>)]
+    pub jobs: Vec<J>,
+}
+
+/// A job in a list, either complete or with its most important fields.
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(untagged)]
+pub enum ListedJobView {
+    /// The default.
+    Full(Box<JobView>),
+    /// With `fields=short` or `fields=row`.
+    Short(Box<ShortJobView>),
+}
+
+/// The most important fields of a job, for long lists. Fields without a value are left out.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct ShortJobView {
+    /// ID of the job.
+    #[schema(value_type = String, example = "3f2a9c0417be5d6880aa10c2fe49b7d1")]
+    pub id: ObjectId,
+    /// Name of the job, or its command.
+    pub title: String,
+    /// State of the job.
+    pub state: JobState,
+    /// Why the job is in this state, in a sentence. `fields=row` leaves it out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(example = "attempt 2 runs on node-b")]
+    pub reason: Option<String>,
+    /// The condition that a pending job waits for. `fields=row` leaves it out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<WaitingFor>)]
+    pub waiting_for: Option<Word<WaitingFor>>,
+    /// The node of the latest attempt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<NodeRef>,
+    /// The number of nodes, if the job asks for one. `node` is then that of rank 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nodes: Option<u32>,
+    /// Present while the node of the running attempt does not answer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub silent_node: Option<SilentNodeView>,
+    /// Number of attempts.
+    #[serde(default)]
+    #[schema(required)]
+    pub attempts: usize,
+    /// Number of the attempt on `node`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attempt: Option<u32>,
+    /// The progress that the job last reported.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub progress: Option<ProgressView>,
+    /// The tasks of an array, by state.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tasks: Option<TaskCounts>,
+    /// How many tasks each job of the array runs. If it is more than 1, `tasks` counts the jobs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tasks_per_job: Option<u32>,
+    /// ID of the group, if this array holds a part of a long list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
+    /// ID of the array, if this job is a task of it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub array: Option<ObjectId>,
+    /// Number of the task in its array.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub number: Option<u32>,
+    /// The line or the row of a task, for people. Absent if the input is its number, or is hidden.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(example = "lr=0.1 seed=7")]
+    pub input: Option<String>,
+    /// ID of the equal job that ran, if this job has `cache` and did not run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reused_from: Option<String>,
+    /// ID of the old job, if this job is a retry.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub retry_of: Option<ObjectId>,
+    /// True if the job starts no attempt, task or run until it is resumed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
+    /// The next planned time of a schedule.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = DateTime)]
+    pub next_run: Option<Timestamp>,
+    /// Time of the submit.
+    #[serde(default)]
+    #[schema(required, value_type = String, format = DateTime)]
+    pub submitted_at: Timestamp,
+    /// Start of the first attempt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = DateTime)]
+    pub started_at: Option<Timestamp>,
+    /// End of the job.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = DateTime)]
+    pub ended_at: Option<Timestamp>,
+    /// Name of the token with which the job was submitted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub submitted_by: Option<String>,
+    /// With `fields=usage`: the attempts that have started for this job.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub used: Vec<UsedView>,
+}
+
+/// The resources that one attempt has reserved and used.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct UsedView {
+    /// Start of the attempt.
+    #[schema(value_type = String, format = DateTime)]
+    pub started_at: Timestamp,
+    /// End of the attempt. Null while it runs.
+    #[schema(value_type = Option<String>, format = DateTime)]
+    pub ended_at: Option<Timestamp>,
+    /// The slots that it has reserved.
+    pub slots: u32,
+    /// The GPUs that it has reserved.
+    pub gpus: f64,
+    /// Processor time in milliseconds, if it was measured.
+    pub cpu_ms: Option<u64>,
+    /// Largest amount of memory at one time in bytes, if it was measured.
+    pub peak_memory_bytes: Option<u64>,
+}

@@ -1,0 +1,170 @@
+//! What jobs have written: logs, files and results.
+
+use flockwork_model::file::{Attributes, FileRef};
+use flockwork_model::job::JobState;
+use flockwork_model::stored::PackPlace;
+use flockwork_model::time::Timestamp;
+use flockwork_model::wire::Stream;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::{ErrorView, Word};
+
+/// A line of the output in the format `application/x-ndjson`. The last line has `end` or `error`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(untagged)]
+pub enum LogLine {
+    /// A part of an output that is valid UTF-8.
+    Text {
+        /// The output: `stdout` or `stderr`.
+        stream: Stream,
+        /// Number of the attempt.
+        attempt: u32,
+        /// Offset of the first byte in this output.
+        offset: u64,
+        /// When the job wrote this part, to 10 ms. Absent if it is not known.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(value_type = Option<String>, format = DateTime)]
+        at: Option<Timestamp>,
+        /// The text.
+        text: String,
+    },
+    /// A part of an output that is not valid UTF-8.
+    Bytes {
+        /// The output: `stdout` or `stderr`.
+        stream: Stream,
+        /// Number of the attempt.
+        attempt: u32,
+        /// Offset of the first byte in this output.
+        offset: u64,
+        /// When the job wrote this part, to 10 ms. Absent if it is not known.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(value_type = Option<String>, format = DateTime)]
+        at: Option<Timestamp>,
+        /// The bytes in Base64.
+        base64: String,
+    },
+    Missing(#[schema(inline)] MissingOutput),
+    /// The last line if all output was read.
+    End {
+        /// Always true.
+        end: bool,
+        /// State of the job.
+        #[serde(default)]
+        #[schema(required, value_type = JobState)]
+        state: Word<JobState>,
+    },
+    /// The last line after an error. Some output was not read: try again, or ask another node.
+    Error {
+        /// The error.
+        error: ErrorView,
+    },
+}
+
+/// A part of an output that is missing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MissingOutput {
+    /// The output: `stdout` or `stderr`.
+    pub stream: Stream,
+    /// Number of the attempt.
+    pub attempt: u32,
+    /// Name of the node that ran the attempt.
+    pub node_name: String,
+    /// Why this part is missing.
+    pub missing: String,
+    /// Offset of the first missing byte.
+    #[schema(value_type = u64)]
+    pub offset: Option<u64>,
+    /// Number of missing bytes. Absent if the number is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bytes: Option<u64>,
+    /// True if later bytes of this output are available. They come next.
+    #[serde(default)]
+    #[schema(required)]
+    pub tail: bool,
+    /// Time at which the later bytes were stored, if the attempt may have written more since then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, format = DateTime)]
+    pub as_of: Option<Timestamp>,
+    /// True if the missing part may still be on a node that cannot be reached now.
+    #[serde(default = "may_be_unreachable")]
+    #[schema(required)]
+    pub unreachable: bool,
+}
+
+/// Nodes of version 0.1.0 do not say why output is missing.
+fn may_be_unreachable() -> bool {
+    true
+}
+
+/// The files of a job.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct FilesView {
+    /// The files, in the order of their paths.
+    pub files: Vec<FileView>,
+    /// For each file, a number that is greater for a later modification. Left out if the order is unknown.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub times: Vec<i64>,
+    /// Links, empty directories and modes. Left out if the files alone describe what the job has left.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub attributes: Option<Attributes>,
+    /// The paths at which a later attempt has replaced the file of an earlier one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replaced: Vec<String>,
+    /// Notes for people about files that are missing or old.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+/// A file of a job.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct FileView {
+    /// The path below the working directory of the job.
+    pub path: String,
+    /// The stored file.
+    #[serde(flatten)]
+    pub file: FileRef,
+    /// Present if the file shares a stored file with others, as in a directory of more than 10,000. Its own id then names no stored file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub place: Option<PackPlace>,
+    /// True if no node has space for the file. Read it by its path, with the parameter `unstored`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unstored: bool,
+}
+
+/// The results of jobs.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct ResultsView {
+    /// One entry for each job, in the order of the request. After 2 MiB, the further jobs are left out.
+    pub results: Vec<ResultView>,
+}
+
+/// The result of a job.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct ResultView {
+    /// The result, or else the job's only JSON file.
+    pub text: Option<String>,
+    /// True if `text` is from a file.
+    pub from_file: bool,
+    /// Why `text` is null.
+    #[schema(value_type = Option<Gap>)]
+    pub gap: Option<Word<Gap>>,
+    /// Run time of the attempt that counts, if it has ended.
+    pub seconds: Option<f64>,
+    /// Why the job is in its state.
+    pub reason: String,
+    /// Why the result cannot be read now.
+    pub error: Option<String>,
+}
+
+/// Why a job has no result as text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Gap {
+    NoResult,
+    Expired,
+    Removed,
+    SeveralFiles,
+    TooLarge,
+    NoText,
+}
