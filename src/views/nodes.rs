@@ -125,6 +125,22 @@ pub struct NodeView {
     pub disk: Option<DiskView>,
 }
 
+impl NodeView {
+    /// True if the node is in the cluster now. Suspect nodes are.
+    pub fn is_live(&self) -> bool {
+        !matches!(self.state.as_str(), "down" | "left")
+    }
+
+    /// True while the command of `--only-when` fails. The node then names no driver.
+    pub fn is_closed(&self) -> bool {
+        self.drivers.is_empty()
+    }
+
+    pub fn has_left(&self) -> bool {
+        self.state == "left"
+    }
+}
+
 /// The addresses of a node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 pub struct AddressesView {

@@ -8,10 +8,9 @@ use std::time::Duration;
 
 use clap::Args;
 use flockwork_io::keys::found_cluster;
-use flockwork_model::time::{Timestamp, duration};
-use serde::Deserialize;
+use flockwork_model::time::duration;
+use flockwork_views::RevokedView;
 
-use crate::client::{Request, RetrySafety};
 use crate::cluster::nodes::{among, members};
 use crate::output::error::{Failure, Outcome, exit};
 use crate::output::render::{OutputForm, note, printable};
@@ -38,20 +37,6 @@ pub(crate) struct RevokeArgs {
     node: Option<String>,
 }
 
-#[derive(Debug, Deserialize)]
-struct Invited {
-    invite: String,
-    ends_at: Timestamp,
-    #[serde(default)]
-    addresses: Vec<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Revoked {
-    #[serde(default)]
-    secrets: Vec<String>,
-}
-
 pub(crate) async fn invite(session: &Session, args: &InviteArgs) -> Outcome {
     if let Some(addresses) = &args.new_cluster {
         let invite = found_cluster(addresses.clone()).to_string();
@@ -61,12 +46,8 @@ pub(crate) async fn invite(session: &Session, args: &InviteArgs) -> Outcome {
         session.printer.line(&invite)?;
         return Ok(exit::SUCCESS);
     }
-    let mut request = Request::post("/v1/invites", RetrySafety::OnlyIfUnsent);
-    if let Some(valid_for) = args.valid_for {
-        request = request.query("valid_for", humantime::format_duration(valid_for));
-    }
-    let answer = session.client()?.ask(&request).await?;
-    let invited: Invited = answer.read()?;
+    let answer = session.client()?.create_invite(args.valid_for).raw().await?;
+    let invited = answer.read()?;
     match session.printer.form {
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
         OutputForm::Id => session.printer.line(&invited.invite)?,
@@ -88,27 +69,26 @@ pub(crate) async fn invite(session: &Session, args: &InviteArgs) -> Outcome {
 pub(crate) async fn revoke(session: &Session, args: &RevokeArgs) -> Outcome {
     let client = session.client()?;
     let Some(name) = &args.node else {
-        client.ask(&Request::delete("/v1/invites", RetrySafety::Freely)).await?;
+        client.end_invites().await?;
         note("no invite is valid any more; nodes that have joined stay");
         return Ok(exit::SUCCESS);
     };
     let nodes = members(&client).await?;
     let node = among(&nodes, name)?;
-    let request = Request::delete(format!("/v1/nodes/{}/key", node.id), RetrySafety::Freely);
-    let answer = client.ask(&request).await?;
+    let answer = client.revoke_node(node.id).raw().await?;
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
             session.printer.message(&format!(
                 "{} is removed: no node accepts its key any more. All invites and tokens have ended, too",
                 printable(&node.name)
             ))?;
-            let Revoked { secrets } = answer.read()?;
+            let RevokedView { secrets, .. } = answer.read()?;
             if !secrets.is_empty() {
                 session.printer.message(&format!("it knows these secrets, so replace them: {}", secrets.join(", ")))?;
             }
         }
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
-        OutputForm::Id => session.printer.line(&node.id)?,
+        OutputForm::Id => session.printer.line(&node.id.to_string())?,
     }
     Ok(exit::SUCCESS)
 }

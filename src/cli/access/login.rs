@@ -12,11 +12,11 @@ use clap::{Args, Subcommand};
 use flockwork_io::https::key_hash;
 use flockwork_model::invite::Token;
 use flockwork_model::roster::Role;
-use flockwork_model::time::{Timestamp, duration};
-use serde::Deserialize;
+use flockwork_model::time::duration;
+use flockwork_views::{TokenView, TokensView};
 use serde_json::json;
 
-use crate::client::{Client, Request, RetrySafety};
+use crate::client::Client;
 use crate::cluster::nodes::members;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, note, printable};
@@ -41,7 +41,7 @@ pub(crate) async fn login(session: &Session, args: &LoginArgs) -> Outcome {
     }
     let login = Login { token, is_from_environment: true };
     let client = Client::new(&login.token.addresses, Some(&login))?;
-    client.ask(&Request::get("/v1/summary")).await?;
+    client.summary().raw().await?;
     let stored = session.state.write_login(&login.token);
     stored.map_err(|error| Failure::internal(format!("cannot store the token: {error}")))?;
     note(&format!(
@@ -94,40 +94,12 @@ pub(crate) enum TokenCommand {
     },
 }
 
-#[derive(Debug, Deserialize)]
-struct NewToken {
-    login: String,
-    ends_at: Timestamp,
-    #[serde(default)]
-    is_isolated: bool,
-}
-
-#[derive(Debug, Deserialize)]
-struct Tokens {
-    tokens: Vec<TokenEntry>,
-}
-
-#[derive(Debug, Deserialize)]
-struct TokenEntry {
-    name: String,
-    role: String,
-    ends_at: Timestamp,
-}
-
 pub(crate) async fn token(session: &Session, command: &TokenCommand) -> Outcome {
     let (client, printer) = (session.client()?, session.printer);
     match command {
         TokenCommand::Create { name, role, valid_for, os_user } => {
-            let mut request =
-                Request::post("/v1/tokens", RetrySafety::OnlyIfUnsent).query("name", name).query("role", role);
-            if let Some(valid_for) = valid_for {
-                request = request.query("valid_for", humantime::format_duration(*valid_for));
-            }
-            if let Some(os_user) = os_user {
-                request = request.query("os_user", os_user);
-            }
-            let answer = client.ask(&request).await?;
-            let created: NewToken = answer.read()?;
+            let answer = client.create_token(name, *role, *valid_for, os_user.as_deref()).raw().await?;
+            let created = answer.read()?;
             match printer.form {
                 OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
                 OutputForm::Id => printer.line(&created.login)?,
@@ -135,7 +107,7 @@ pub(crate) async fn token(session: &Session, command: &TokenCommand) -> Outcome 
                     note(&format!(
                         "{} has the role {role} until {}. This is shown only once:",
                         printable(name),
-                        created.ends_at
+                        created.permission.ends_at
                     ));
                     // Other users of a machine can see the arguments of a program, but not those of the shell's `echo`.
                     printer.line(&format!("echo {} | flockwork login", created.login))?;
@@ -156,23 +128,21 @@ pub(crate) async fn token(session: &Session, command: &TokenCommand) -> Outcome 
             }
         }
         TokenCommand::Ls => {
-            let answer = client.ask(&Request::get("/v1/tokens")).await?;
-            let Tokens { tokens } = answer.read()?;
+            let answer = client.tokens().raw().await?;
+            let TokensView { tokens } = answer.read()?;
             match printer.form {
                 OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
                 OutputForm::Id => tokens.iter().try_for_each(|token| printer.line(&token.name))?,
                 OutputForm::Table | OutputForm::Wide => {
-                    let row = |token: TokenEntry| vec![token.name, token.role, token.ends_at.to_string()];
+                    let row = |token: TokenView| vec![token.name, token.role.to_string(), token.ends_at.to_string()];
                     printer.table(&["NAME", "ROLE", "ENDS"], &["NAME"], tokens.into_iter().map(row).collect())?;
                 }
             }
         }
         TokenCommand::Revoke { name, keep_jobs } => {
-            let Tokens { tokens } = client.read(&Request::get("/v1/tokens")).await?;
-            let has_role = |role: Role| tokens.iter().any(|token| token.name == *name && token.role == role.name());
-            let request =
-                Request::delete(format!("/v1/tokens/{}", crate::jobs::fetch::encoded(name)), RetrySafety::Freely);
-            client.ask(&if *keep_jobs { request.query("keep_jobs", true) } else { request }).await?;
+            let TokensView { tokens } = client.tokens().await?;
+            let has_role = |role: Role| tokens.iter().any(|token| token.name == *name && token.role == role);
+            client.revoke_token(name, *keep_jobs).await?;
             note(&format!("the token of {} is not valid any more", printable(name)));
             // A token that was revoked earlier is not in the list. The node accepts its name only to cancel its jobs.
             let was_revoked = tokens.iter().all(|token| token.name != *name);

@@ -3,11 +3,8 @@
 use std::io::IsTerminal;
 
 use clap::Subcommand;
-use flockwork_model::time::Timestamp;
-use serde::Deserialize;
-use serde_json::json;
+use flockwork_views::{SecretView, SecretsView};
 
-use crate::client::{Request, RetrySafety};
 use crate::output::error::{Failure, Outcome, exit};
 use crate::output::render::{OutputForm, note, printable};
 use crate::session::Session;
@@ -32,39 +29,27 @@ pub(crate) enum SecretCommand {
     },
 }
 
-#[derive(Debug, Deserialize)]
-struct Secrets {
-    secrets: Vec<Secret>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Secret {
-    name: String,
-    set_at: Timestamp,
-}
-
 pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Outcome {
     let (client, printer) = (session.client()?, session.printer);
     match command {
         SecretCommand::Set { name } => {
-            let body = json!({"name": name, "value": read_value(name)?});
-            client.ask(&Request::post("/v1/secrets", RetrySafety::Freely).json(&body)).await?;
+            client.set_secret(name, &read_value(name)?).await?;
             note(&format!("{} is set; jobs get it with --secret {0}", printable(name)));
         }
         SecretCommand::Ls => {
-            let answer = client.ask(&Request::get("/v1/secrets")).await?;
-            let Secrets { secrets } = answer.read()?;
+            let answer = client.secrets().raw().await?;
+            let SecretsView { secrets } = answer.read()?;
             match printer.form {
                 OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
                 OutputForm::Id => secrets.iter().try_for_each(|secret| printer.line(&secret.name))?,
                 OutputForm::Table | OutputForm::Wide => {
-                    let row = |secret: Secret| vec![secret.name, secret.set_at.to_string()];
+                    let row = |secret: SecretView| vec![secret.name, secret.set_at.to_string()];
                     printer.table(&["NAME", "SET"], &["NAME"], secrets.into_iter().map(row).collect())?;
                 }
             }
         }
         SecretCommand::Rm { name } => {
-            client.ask(&Request::delete(format!("/v1/secrets/{name}"), RetrySafety::Freely)).await?;
+            client.remove_secret(name).await?;
             note(&format!("{} is removed", printable(name)));
         }
     }

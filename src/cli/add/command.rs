@@ -4,15 +4,14 @@
 //! - All logins come before the first progress bar, and only one `ssh` at a time may prompt.
 
 use std::io::IsTerminal;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_views::{ClusterSettingsView, InviteView};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
@@ -21,7 +20,7 @@ use super::messages::{InstallRequest, RunningNode, ServiceKind};
 use super::node_options;
 use super::program::{HostFacts, Program};
 use super::ssh::{self, Connection, Prompts};
-use crate::client::{Client, Request, RetrySafety};
+use crate::client::Client;
 use crate::cluster::nodes::members;
 use crate::local::node_process::quoted;
 use crate::output::error::{Failure, Kind, Outcome, exit};
@@ -241,38 +240,12 @@ struct Cluster {
     invite: Mutex<(Instant, String)>,
 }
 
-#[derive(Debug, Deserialize)]
-struct MemberList {
-    node: String,
-    members: Vec<Member>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Member {
-    id: String,
-    cluster_addr: SocketAddr,
-    cluster: SharedSettings,
-}
-
-#[derive(Debug, Deserialize)]
-struct SharedSettings {
-    name: String,
-    partitions: u32,
-    replicas: u32,
-    forget_after_seconds: f64,
-}
-
-#[derive(Deserialize)]
-struct Invited {
-    invite: String,
-}
-
 impl Cluster {
     /// Reads the settings of the cluster, and checks that other machines can join it.
     async fn inspect(client: Client) -> Result<Self, Failure> {
         const START: &str =
             "`flockwork node --install --listen ADDRESS:7071`, with an address that the hosts can reach";
-        let list: MemberList = client.read(&Request::get("/debug/members")).await.map_err(|failure| {
+        let list = client.membership().await.map_err(|failure| {
             let is_unreachable = failure.kind == Kind::Unreachable;
             if is_unreachable { failure.with_hint(format!("start the first node: {START}")) } else { failure }
         })?;
@@ -285,7 +258,7 @@ impl Cluster {
             return Err(Failure::new(Kind::Refused, message)
                 .with_hint(format!("stop it (a service: `flockwork node --uninstall`), and start it as {START}")));
         }
-        let SharedSettings { name, partitions, replicas, forget_after_seconds } = &own.cluster;
+        let ClusterSettingsView { name, partitions, replicas, forget_after_seconds } = &own.cluster;
         let options = vec![
             format!("--cluster={name}"),
             format!("--partitions={partitions}"),
@@ -306,7 +279,7 @@ impl Cluster {
     async fn wait_until_alive(&self, node: &RunningNode) -> Result<(), Failure> {
         let deadline = Instant::now() + ALIVE_TIMEOUT;
         loop {
-            let member = members(&self.client).await?.into_iter().find(|member| member.id == node.node);
+            let member = members(&self.client).await?.into_iter().find(|member| member.id.to_string() == node.node);
             let seen = match member.as_ref().map(|member| member.state.as_str()) {
                 Some("alive" | "draining") => return Ok(()),
                 Some(state) => format!("sees it as {state}"),
@@ -323,9 +296,8 @@ impl Cluster {
 }
 
 async fn new_invite(client: &Client) -> Result<String, Failure> {
-    let request = Request::post("/v1/invites", RetrySafety::OnlyIfUnsent);
-    match client.read(&request.query("valid_for", humantime::format_duration(INVITE_VALIDITY))).await {
-        Ok(Invited { invite }) => Ok(invite),
+    match client.create_invite(Some(INVITE_VALIDITY)).await {
+        Ok(InviteView { invite, .. }) => Ok(invite),
         Err(failure) if failure.message.contains("--insecure") => Err(failure.with_hint(
             "`flockwork add` needs invites: start the nodes without --insecure, or run \
              `flockwork node --insecure --seed MEMBER:7071` on each new machine",

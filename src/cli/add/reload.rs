@@ -4,20 +4,12 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
-use serde::Deserialize;
-
 use super::service_files::ServiceFiles;
-use crate::client::Request;
 use crate::cluster::restart;
 use crate::node::options::NodePlan;
 use crate::output::error::{Failure, Outcome};
 use crate::session::Session;
 use crate::settings::config::{Setting, Source};
-
-#[derive(Deserialize)]
-struct MemberList {
-    node: String,
-}
 
 /// `plan` reads the settings, from which the unit of a package takes its address.
 pub(super) async fn reload(session: Session, plan: impl FnOnce() -> Result<NodePlan, Failure>) -> Outcome {
@@ -36,7 +28,7 @@ pub(super) async fn reload(session: Session, plan: impl FnOnce() -> Result<NodeP
     let session = Session { addresses, login: None, ..session };
     let node = match announced {
         Some(announced) => announced.node,
-        None => session.client()?.read::<MemberList>(&Request::get("/debug/members")).await?.node,
+        None => session.client()?.membership().await?.node.to_string(),
     };
     restart::run(&session, &[node], false, None).await
 }

@@ -9,11 +9,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use flockwork_model::invite::Token;
+use flockwork_views::{NodeView, NodesView};
 use rand::seq::SliceRandom;
-use serde::Deserialize;
 
 use super::{Client, Request, address_in, read_body};
-use crate::cluster::nodes::Node;
 use crate::settings::state::StateFolder;
 
 /// The most addresses in a login, unless its token named more.
@@ -28,11 +27,6 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct StoredLogin {
     pub(super) token: Token,
     pub(super) state: StateFolder,
-}
-
-#[derive(Debug, Deserialize)]
-struct Nodes {
-    nodes: Vec<Node>,
 }
 
 impl Client {
@@ -55,8 +49,8 @@ impl Client {
 
     async fn live_addresses(&self, base: &str) -> Option<Vec<SocketAddr>> {
         let response = self.send(base, &Request::get("/v1/nodes"), Some(LIST_TIMEOUT)).await.ok()?;
-        let Nodes { nodes } = serde_json::from_slice(&read_body(response).await.ok()?).ok()?;
-        let address = |node: &Node| {
+        let NodesView { nodes, .. } = serde_json::from_slice(&read_body(response).await.ok()?).ok()?;
+        let address = |node: &NodeView| {
             let http: SocketAddr = node.addresses.http.parse().ok()?;
             // A node on another machine has a loopback address if only that machine can use it.
             (!http.ip().is_loopback() || is_loopback(&node.addresses.cluster)).then_some(http)

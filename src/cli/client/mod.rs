@@ -11,6 +11,8 @@
 //!   [`STALL_TIMEOUT`], the client asks it whether it is alive.
 
 pub(super) mod answers;
+pub(super) mod call;
+pub(super) mod endpoints;
 pub(super) mod job_status;
 pub(super) mod jobs;
 mod known_nodes;
@@ -51,8 +53,7 @@ use super::output::error::{Failure, Kind};
 use super::output::render::{note, span};
 use super::settings::login::Login;
 use super::settings::os_user;
-use super::settings::state::StateFolder;
-use super::settings::state::enclosing_job;
+use super::settings::state::{StateFolder, enclosing_job};
 
 /// How long a node may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -145,6 +146,21 @@ impl Request {
     pub(crate) fn query(mut self, name: &'static str, value: impl ToString) -> Self {
         self.query.push((name, value.to_string()));
         self
+    }
+
+    /// Adds a parameter if it has a value.
+    #[must_use]
+    fn optional(self, name: &'static str, value: Option<impl ToString>) -> Self {
+        match value {
+            Some(value) => self.query(name, value),
+            None => self,
+        }
+    }
+
+    /// Adds a parameter if it is true. Older nodes refuse an unknown parameter, whatever its value.
+    #[must_use]
+    fn flag(self, name: &'static str, is_set: bool) -> Self {
+        self.optional(name, is_set.then_some(true))
     }
 
     #[must_use]
@@ -667,8 +683,7 @@ fn parse_answer(status: StatusCode, body: &[u8]) -> Result<(StatusCode, Value), 
         if body.is_empty() {
             return Ok((status, Value::Null));
         }
-        let body = serde_json::from_slice(body)
-            .map_err(|_| Failure::internal("the answer is not JSON").with_hint("does --addr name a flockwork node?"))?;
+        let body = serde_json::from_slice(body).map_err(|error| call::unreadable_answer(&error))?;
         return Ok((status, body));
     }
     // If all jobs of a request were refused for the same reason, the status is an error, but each job has an entry.

@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_model::id::NodeId;
 use flockwork_model::time::duration;
-use serde::Deserialize;
+use flockwork_views::{AutoscaleView, NodeView};
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use super::nodes::{DrainProgress, Node, members};
-use crate::client::{Client, Request, RetrySafety};
+use super::nodes::members;
+use crate::client::Client;
 use crate::local::signals::Interrupts;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, note, printable};
@@ -54,40 +55,17 @@ pub(crate) struct AutoscaleArgs {
     idle: Duration,
 }
 
-/// The answer to `GET /v1/autoscale`.
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct ScalingPlan {
-    pub(crate) nodes: usize,
-    pub(crate) joining: usize,
-    needed: usize,
-    /// Without a majority, the number of nodes must not change.
-    has_majority: bool,
-    pub(crate) reason: String,
-    #[serde(default)]
-    removable: Vec<String>,
-}
-
-impl ScalingPlan {
-    fn request(idle: Duration) -> Request {
-        Request::get("/v1/autoscale").query("idle", humantime::format_duration(idle))
-    }
-
-    pub(crate) async fn read(client: &Client, idle: Duration, new_nodes_have_gpus: bool) -> Result<Self, Failure> {
-        client.read(&Self::request(idle).query("without_gpus", !new_nodes_have_gpus)).await
-    }
-
-    /// Returns the node to remove next: one that is already draining, or the first removable one if `has_surplus`.
-    pub(crate) fn next_removal<'a>(
-        &self,
-        nodes: &'a [Node],
-        has_surplus: bool,
-        may_be_removed: impl Fn(&Node) -> bool,
-    ) -> Option<&'a Node> {
-        let removable = self.removable.iter().filter_map(|name| {
-            nodes.iter().find(|node| node.is_live() && node.name == *name).filter(|node| may_be_removed(node))
-        });
-        removable.into_iter().find(|node| has_surplus || node.state == "draining")
-    }
+/// Returns the node to remove next: one that is already draining, or the first removable one if `has_surplus`.
+pub(crate) fn next_removal<'a>(
+    plan: &AutoscaleView,
+    nodes: &'a [NodeView],
+    has_surplus: bool,
+    may_be_removed: impl Fn(&NodeView) -> bool,
+) -> Option<&'a NodeView> {
+    let removable = plan.removable.iter().filter_map(|name| {
+        nodes.iter().find(|node| node.is_live() && node.name == *name).filter(|node| may_be_removed(node))
+    });
+    removable.into_iter().find(|node| has_surplus || node.state == "draining")
 }
 
 /// The next change to the number of nodes.
@@ -118,7 +96,7 @@ impl ScalingRule {
         Ok(Self { min: min as usize, max: max as usize, lacking_since: None })
     }
 
-    pub(crate) fn next_step(&mut self, now: Instant, plan: &ScalingPlan) -> ScalingStep {
+    pub(crate) fn next_step(&mut self, now: Instant, plan: &AutoscaleView) -> ScalingStep {
         if !plan.has_majority {
             self.lacking_since = None;
             return ScalingStep::Nothing;
@@ -138,12 +116,11 @@ impl ScalingRule {
 }
 
 /// Drains a node. Returns whether it has drained.
-pub(crate) async fn drain(itself: &Client, node: &Node) -> Result<bool, Failure> {
-    let path = format!("/v1/nodes/{}/drain", node.id);
+pub(crate) async fn drain(itself: &Client, node: &NodeView) -> Result<bool, Failure> {
     if node.state != "draining" {
-        itself.ask(&Request::post(path.clone(), RetrySafety::Freely)).await?;
+        itself.drain(node.id, false).await?;
     }
-    Ok(itself.read::<DrainProgress>(&Request::get(path)).await?.done)
+    Ok(itself.drain_progress(node.id).await?.done)
 }
 
 /// Prints an error when it differs from the last one, since the same request is repeated every second.
@@ -195,8 +172,8 @@ pub(crate) async fn autoscale(session: &Session, args: &AutoscaleArgs) -> Outcom
 }
 
 async fn show(session: &Session, args: &AutoscaleArgs) -> Outcome {
-    let answer = session.client()?.ask(&ScalingPlan::request(args.idle)).await?;
-    let plan: ScalingPlan = answer.read()?;
+    let answer = session.client()?.autoscale(args.idle, true).raw().await?;
+    let plan = answer.read()?;
     let printer = session.printer;
     match printer.form {
         OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
@@ -231,12 +208,12 @@ struct HookProvider<'a> {
     rule: ScalingRule,
     hook: Hook<'a>,
     /// The nodes whose machines the hook has stopped, by id.
-    stopped: BTreeMap<String, Instant>,
+    stopped: BTreeMap<NodeId, Instant>,
 }
 
 impl HookProvider<'_> {
     async fn act(&mut self) -> Result<(), Failure> {
-        let plan = ScalingPlan::read(&self.client, self.idle, true).await?;
+        let plan = self.client.autoscale(self.idle, true).await?;
         let step = self.rule.next_step(Instant::now(), &plan);
         if let ScalingStep::GrowTo(target) = step {
             return self.hook.call(&[target.to_string()], &plan.reason).await.map(drop);
@@ -246,8 +223,8 @@ impl HookProvider<'_> {
         }
         let nodes = members(&self.client).await?;
         self.forget_stopped(&nodes).await?;
-        let is_new = |node: &Node| !self.stopped.contains_key(&node.id);
-        let Some(node) = plan.next_removal(&nodes, step == ScalingStep::Shrink, is_new) else { return Ok(()) };
+        let is_new = |node: &NodeView| !self.stopped.contains_key(&node.id);
+        let Some(node) = next_removal(&plan, &nodes, step == ScalingStep::Shrink, is_new) else { return Ok(()) };
         let itself = self.session.client_of(std::slice::from_ref(&node.addresses.http))?;
         if !drain(&itself, node).await? {
             return Ok(());
@@ -255,20 +232,20 @@ impl HookProvider<'_> {
         // This node no longer counts as soon as it drains, but `plan` may be older.
         let left = plan.nodes + plan.joining - usize::from(node.state != "draining");
         if self.hook.call(&[left.to_string(), node.name.clone()], "it has been idle, and has drained").await? {
-            self.stopped.insert(node.id.clone(), Instant::now());
+            self.stopped.insert(node.id, Instant::now());
         }
         Ok(())
     }
 
     /// Lets the cluster forget nodes whose machines were switched off without a shutdown. They would count as missing.
-    async fn forget_stopped(&mut self, nodes: &[Node]) -> Result<(), Failure> {
+    async fn forget_stopped(&mut self, nodes: &[NodeView]) -> Result<(), Failure> {
         // The hook is called again for a node that still runs after some time.
         self.stopped.retain(|id, at| {
             at.elapsed() < REPEAT_DELAY
                 || nodes.iter().any(|node| node.id == *id && matches!(node.state.as_str(), "suspect" | "down"))
         });
         for node in nodes.iter().filter(|node| node.state == "down" && self.stopped.contains_key(&node.id)) {
-            self.client.ask(&Request::delete(format!("/v1/nodes/{}", node.id), RetrySafety::OnlyIfUnsent)).await?;
+            self.client.forget(node.id).await?;
         }
         Ok(())
     }
@@ -324,8 +301,8 @@ async fn run(program: &Path, arguments: &[String]) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn plan(nodes: usize, joining: usize, needed: usize) -> ScalingPlan {
-        ScalingPlan { nodes, joining, needed, has_majority: true, reason: String::new(), removable: Vec::new() }
+    fn plan(nodes: usize, joining: usize, needed: usize) -> AutoscaleView {
+        AutoscaleView { nodes, joining, needed, has_majority: true, reason: String::new(), removable: Vec::new() }
     }
 
     #[test]
@@ -338,7 +315,7 @@ mod tests {
         assert_eq!(rule.next_step(now + GROWTH_DELAY, &plan(3, 0, 9)), ScalingStep::Nothing, "the delay begins again");
         assert_eq!(rule.next_step(now, &plan(4, 0, 1)), ScalingStep::Shrink);
         assert_eq!(rule.next_step(now, &plan(1, 0, 1)), ScalingStep::Nothing);
-        let cut_off = ScalingPlan { has_majority: false, ..plan(1, 0, 4) };
+        let cut_off = AutoscaleView { has_majority: false, ..plan(1, 0, 4) };
         assert_eq!(rule.next_step(now, &cut_off), ScalingStep::Nothing);
         assert_eq!(rule.next_step(now + GROWTH_DELAY, &cut_off), ScalingStep::Nothing);
         assert!(ScalingRule::new(5, 4).is_err());

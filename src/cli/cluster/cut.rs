@@ -8,17 +8,16 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
+use flockwork_model::id::NodeId;
+use flockwork_views::NodeView;
 use futures_util::future::{join_all, try_join_all};
 use serde_json::{Value, json};
 
-use super::nodes::{Node, among, members};
-use crate::client::{Client, Request, RetrySafety};
+use super::nodes::{among, members};
+use crate::client::Client;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, printable};
 use crate::session::Session;
-
-/// The path at which a node reads and changes its simulated faults.
-const FAULTS_PATH: &str = "/debug/faults";
 
 /// `flockwork cut`.
 #[derive(Debug, Clone, Args)]
@@ -34,16 +33,16 @@ pub(crate) struct HealArgs {}
 
 pub(crate) async fn cut(session: &Session, args: &CutArgs) -> Outcome {
     let targets = fault_targets(session).await?;
-    let nodes: Vec<Node> = targets.iter().map(|target| target.node.clone()).collect();
-    let named: BTreeSet<&str> =
-        args.nodes.iter().map(|text| Ok(among(&nodes, text)?.id.as_str())).collect::<Result<_, Failure>>()?;
-    let (here, there): (Vec<&Node>, Vec<&Node>) = nodes.iter().partition(|node| named.contains(node.id.as_str()));
+    let nodes: Vec<NodeView> = targets.iter().map(|target| target.node.clone()).collect();
+    let named: BTreeSet<NodeId> =
+        args.nodes.iter().map(|text| Ok(among(&nodes, text)?.id)).collect::<Result<_, Failure>>()?;
+    let (here, there): (Vec<&NodeView>, Vec<&NodeView>) = nodes.iter().partition(|node| named.contains(&node.id));
     if there.is_empty() {
         return Err(Failure::usage("these are all nodes: a network partition needs nodes on both sides")
             .with_hint("name only the nodes of one side"));
     }
     let requests = targets.iter().map(|target| {
-        let is_here = named.contains(target.node.id.as_str());
+        let is_here = named.contains(&target.node.id);
         target.drop_messages_of(if is_here { &there } else { &here })
     });
     try_join_all(requests).await.map_err(partial_failure)?;
@@ -62,7 +61,7 @@ pub(crate) async fn cut(session: &Session, args: &CutArgs) -> Outcome {
             addresses(&there),
         ))?,
         OutputForm::Json | OutputForm::Jsonl => printer.json(&json!({"sides": [brief(&here), brief(&there)]}))?,
-        OutputForm::Id => here.iter().try_for_each(|node| printer.line(&node.id))?,
+        OutputForm::Id => here.iter().try_for_each(|node| printer.line(&node.id.to_string()))?,
     }
     Ok(exit::SUCCESS)
 }
@@ -71,7 +70,7 @@ pub(crate) async fn heal(session: &Session, _: HealArgs) -> Outcome {
     let targets = fault_targets(session).await?;
     try_join_all(targets.iter().map(|target| target.drop_messages_of(&[]))).await.map_err(partial_failure)?;
     let printer = session.printer;
-    let nodes: Vec<&Node> = targets.iter().map(|target| &target.node).collect();
+    let nodes: Vec<&NodeView> = targets.iter().map(|target| &target.node).collect();
     match printer.form {
         OutputForm::Table | OutputForm::Wide => printer.message(&format!(
             "no simulated network partition is left between {}\n\n\
@@ -80,7 +79,7 @@ pub(crate) async fn heal(session: &Session, _: HealArgs) -> Outcome {
             names(&nodes)
         ))?,
         OutputForm::Json | OutputForm::Jsonl => printer.json(&json!({"healed": brief(&nodes)}))?,
-        OutputForm::Id => nodes.iter().try_for_each(|node| printer.line(&node.id))?,
+        OutputForm::Id => nodes.iter().try_for_each(|node| printer.line(&node.id.to_string()))?,
     }
     Ok(exit::SUCCESS)
 }
@@ -88,7 +87,7 @@ pub(crate) async fn heal(session: &Session, _: HealArgs) -> Outcome {
 /// A node that can simulate faults.
 #[derive(Debug)]
 struct FaultTarget {
-    node: Node,
+    node: NodeView,
     /// A client of this node only.
     client: Client,
     /// The faults that the node simulates now, as its JSON answer.
@@ -97,10 +96,10 @@ struct FaultTarget {
 
 impl FaultTarget {
     /// Reads the faults of `node`. Returns `None` if the node is reported as down and does not answer.
-    async fn find(session: &Session, node: Node) -> Result<Option<Self>, Failure> {
+    async fn find(session: &Session, node: NodeView) -> Result<Option<Self>, Failure> {
         let client = session.client_of(std::slice::from_ref(&node.addresses.http))?;
-        match client.ask(&Request::get(FAULTS_PATH)).await {
-            Ok(answer) => Ok(Some(Self { node, client, plan: answer.body })),
+        match client.faults().await {
+            Ok(plan) => Ok(Some(Self { node, client, plan })),
             Err(failure) if failure.kind == Kind::Unreachable && node.state == "down" => Ok(None),
             Err(failure) => {
                 Err(Failure { message: format!("{}: {}", printable(&node.name), failure.message), ..failure })
@@ -110,7 +109,7 @@ impl FaultTarget {
 
     /// Makes the node drop all messages to and from `others`, and from no other node. Its other faults stay as they
     /// are.
-    async fn drop_messages_of(&self, others: &[&Node]) -> Result<(), Failure> {
+    async fn drop_messages_of(&self, others: &[&NodeView]) -> Result<(), Failure> {
         let others: Vec<&str> = others.iter().map(|node| node.addresses.cluster.as_str()).collect();
         drop_messages(&self.client, self.plan.clone(), &others).await
     }
@@ -120,13 +119,13 @@ impl FaultTarget {
 pub(crate) async fn drop_messages(client: &Client, mut plan: Value, others: &[&str]) -> Result<(), Failure> {
     plan["drop_to"] = json!(others);
     plan["drop_from"] = json!(others);
-    client.ask(&Request::post(FAULTS_PATH, RetrySafety::Freely).json(&plan)).await.map(drop)
+    client.set_faults(&plan).await.map(drop)
 }
 
 /// Returns all nodes that answer, sorted by name. Fails if one of them does not simulate faults.
 async fn fault_targets(session: &Session) -> Result<Vec<FaultTarget>, Failure> {
     let mut nodes = members(&session.client()?).await?;
-    nodes.retain(|node| node.state != "left");
+    nodes.retain(|node| !node.has_left());
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
     let found = join_all(nodes.into_iter().map(|node| FaultTarget::find(session, node)))
         .await
@@ -139,15 +138,15 @@ fn partial_failure(failure: Failure) -> Failure {
     failure.with_hint("some nodes may have changed: `flockwork heal` resets all of them")
 }
 
-fn names(nodes: &[&Node]) -> String {
+fn names(nodes: &[&NodeView]) -> String {
     nodes.iter().map(|node| printable(&node.name)).collect::<Vec<_>>().join(", ")
 }
 
-fn addresses(nodes: &[&Node]) -> String {
+fn addresses(nodes: &[&NodeView]) -> String {
     nodes.iter().map(|node| node.addresses.http.as_str()).collect::<Vec<_>>().join(",")
 }
 
-fn brief(nodes: &[&Node]) -> Value {
-    let one = |node: &&Node| json!({"id": node.id, "name": node.name, "http": node.addresses.http});
+fn brief(nodes: &[&NodeView]) -> Value {
+    let one = |node: &&NodeView| json!({"id": node.id, "name": node.name, "http": node.addresses.http});
     nodes.iter().map(one).collect()
 }

@@ -3,107 +3,27 @@
 use std::time::Duration;
 
 use clap::Args;
-use flockwork_model::job::JobState;
+use flockwork_model::id::ObjectId;
 use flockwork_model::time::Timestamp;
-use serde::Deserialize;
+use flockwork_views::{MergedJobView, MergesView, PairView, QueueExcessView, RunView};
 
-use crate::client::Request;
 use crate::output::error::{Outcome, exit};
-use crate::output::render::{OutputForm, Printer, Tone, now, printable, shortened, span};
+use crate::output::render::{OutputForm, Printer, Tone, joined, now, printable, shortened, span};
 use crate::session::Session;
 
 /// `flockwork merges`.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct MergesArgs {}
 
-#[derive(Debug, Deserialize)]
-struct Report {
-    node: Name,
-    #[serde(default)]
-    absences: Vec<DownPeriod>,
-    #[serde(default)]
-    queues: Vec<QueueExcess>,
-    #[serde(default)]
-    jobs: Vec<Job>,
-    #[serde(default)]
-    certain: usize,
-    #[serde(default)]
-    possible: usize,
-    #[serde(default)]
-    more: bool,
-    #[serde(default)]
-    missing: Vec<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Name {
-    #[serde(default)]
-    name: String,
-}
-
-#[derive(Debug, Deserialize)]
-struct DownPeriod {
-    #[serde(default)]
-    name: String,
-    from: Timestamp,
-    #[serde(default)]
-    until: Option<Timestamp>,
-    #[serde(default)]
-    reason: String,
-}
-
-#[derive(Debug, Deserialize)]
-struct QueueExcess {
-    queue: String,
-    running: u32,
-    limit: u32,
-    from: Timestamp,
-    #[serde(default)]
-    until: Option<Timestamp>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Job {
-    id: String,
-    #[serde(default)]
-    array: Option<String>,
-    #[serde(default)]
-    number: Option<u32>,
-    #[serde(default)]
-    title: String,
-    state: JobState,
-    #[serde(default)]
-    overlaps: Vec<Pair>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Pair {
-    certain: bool,
-    first: Run,
-    second: Run,
-    #[serde(default)]
-    from: Option<Timestamp>,
-    #[serde(default)]
-    seconds: Option<f64>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Run {
-    number: u32,
-    #[serde(default)]
-    name: String,
-    phase: String,
-}
-
 pub(crate) async fn merges(session: &Session, _: MergesArgs) -> Outcome {
-    let answer = session.client()?.ask(&Request::get("/debug/merges")).await?;
-    let report: Report = answer.read()?;
+    let answer = session.client()?.merges().raw().await?;
+    let report = answer.read()?;
     let printer = session.printer;
     match printer.form {
         OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
         OutputForm::Id => {
             for job in &report.jobs {
-                printer.line(&job.id)?;
+                printer.line(&job.id.to_string())?;
             }
         }
         OutputForm::Table | OutputForm::Wide => printer.message(&format_report(printer, &report, now()))?,
@@ -111,7 +31,7 @@ pub(crate) async fn merges(session: &Session, _: MergesArgs) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-fn format_report(printer: Printer, report: &Report, now: Timestamp) -> String {
+fn format_report(printer: Printer, report: &MergesView, now: Timestamp) -> String {
     let mut text = format!("as seen by {}\n\n", printable(&report.node.name));
     if report.absences.is_empty() {
         text.push_str("no node was away, as far as this node remembers");
@@ -122,7 +42,7 @@ fn format_report(printer: Printer, report: &Report, now: Timestamp) -> String {
                 None => (span(now.since(absence.from)), printer.paint("is away", Tone::Bad)),
             };
             vec![
-                printable(&absence.name).into_owned(),
+                printable(&absence.node.name).into_owned(),
                 format!("{} ago", span(now.since(absence.from))),
                 length,
                 is_back,
@@ -145,7 +65,7 @@ fn format_report(printer: Printer, report: &Report, now: Timestamp) -> String {
             report.possible
         ));
     }
-    for QueueExcess { queue, running, limit, from, until } in &report.queues {
+    for QueueExcessView { queue, running, limit, from, until } in &report.queues {
         let (length, ago) = (span(until.unwrap_or(now).since(*from)), span(now.since(*from)));
         text.push_str(&format!("\n\nqueue {queue}: {running} at once for {length}, {limit} allowed ({ago} ago)"));
     }
@@ -153,13 +73,13 @@ fn format_report(printer: Printer, report: &Report, now: Timestamp) -> String {
         text.push_str("\nonly the newest are shown");
     }
     if !report.missing.is_empty() {
-        text.push_str(&format!("\nthese nodes did not answer, and may know of more: {}", report.missing.join(", ")));
+        text.push_str(&format!("\nthese nodes did not answer, and may know of more: {}", joined(&report.missing)));
     }
     text
 }
 
-fn row(printer: Printer, job: &Job, pair: &Pair, now: Timestamp) -> Vec<String> {
-    let run = |run: &Run| format!("{} on {}: {}", run.number, printable(&run.name), run.phase);
+fn row(printer: Printer, job: &MergedJobView, pair: &PairView, now: Timestamp) -> Vec<String> {
+    let run = |run: &RunView| format!("{} on {}: {}", run.number, printable(&run.node.name), run.phase);
     let overlap = match (pair.seconds, pair.certain) {
         (Some(0.0), false) => "none by their clocks".to_owned(),
         (Some(seconds), true) => seconds_text(seconds),
@@ -167,7 +87,7 @@ fn row(printer: Printer, job: &Job, pair: &Pair, now: Timestamp) -> Vec<String> 
         (None, true) => "ongoing".to_owned(),
         (None, false) => "possibly".to_owned(),
     };
-    let digits = |id: &str| id.chars().take(8).collect::<String>();
+    let digits = |id: &ObjectId| format!("{:.8}", id.to_string());
     let id = match (&job.array, job.number) {
         (Some(array), Some(number)) => format!("{}.{number}", digits(array)),
         _ => digits(&job.id),

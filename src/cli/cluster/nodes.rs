@@ -7,18 +7,16 @@ mod impact;
 mod membership;
 mod path;
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::Duration;
 
 use clap::Args;
-use flockwork_model::resources::Memory;
+use flockwork_model::member::Status;
 use flockwork_model::time::duration;
-use serde::Deserialize;
+use flockwork_views::{DrainView, GpuView, NodeView, NodesView};
 use serde_json::Value;
 
-use super::debug::cluster::{Convergence, convergence_request};
-use crate::client::{Client, Request, RetrySafety};
+use crate::client::Client;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::list::{Entry, List, state_hash, watch};
 use crate::output::render::{OutputForm, Printer, Tone, note, now, printable, shortened};
@@ -63,122 +61,30 @@ pub(crate) struct DrainArgs {
 /// How often `drain` reads the progress of the draining node.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// A node, as its peers see it.
-#[derive(Debug, Clone, Deserialize)]
-pub(crate) struct Node {
-    pub(crate) id: String,
-    #[serde(default)]
-    pub(crate) name: String,
-    #[serde(default)]
-    pub(crate) state: String,
-    #[serde(default)]
-    pub(crate) addresses: Addresses,
-    #[serde(default)]
-    path: path::Path,
-    #[serde(default)]
-    status: String,
-    #[serde(default)]
-    pub(crate) slots: Slots,
-    #[serde(default)]
-    backlog: u32,
-    #[serde(default)]
-    gpus: Vec<Gpu>,
-    #[serde(default)]
-    pub(crate) load: Load,
-    #[serde(default)]
-    pub(crate) capacity: Resources,
-    #[serde(default)]
-    pub(crate) labels: BTreeMap<String, String>,
-    #[serde(default)]
-    pub(crate) version: String,
-    #[serde(default)]
-    drivers: Option<Vec<String>>,
-    #[serde(default)]
-    part_time: bool,
+fn withheld_gpus(node: &NodeView) -> impl Iterator<Item = String> {
+    let sentence = |gpu: &GpuView| {
+        Some(format!("GPU {} of {} is not given out: {}", gpu.index, node.name, gpu.withheld.as_ref()?))
+    };
+    node.gpus.iter().filter(|_| node.is_live()).filter_map(sentence)
 }
 
-#[derive(Debug, Clone, Deserialize)]
-struct Gpu {
-    index: String,
-    withheld: Option<String>,
-}
-
-impl Node {
-    fn withheld_gpus(&self) -> impl Iterator<Item = String> {
-        let sentence = |gpu: &Gpu| {
-            Some(format!("GPU {} of {} is not given out: {}", gpu.index, self.name, gpu.withheld.as_ref()?))
-        };
-        self.gpus.iter().filter(|_| self.is_live()).filter_map(sentence)
-    }
-
-    /// True if the node is in the cluster now. Suspect nodes are.
-    pub(crate) fn is_live(&self) -> bool {
-        !matches!(self.state.as_str(), "down" | "left")
-    }
-
-    /// True while the command of `--only-when` fails. The node then names no driver.
-    fn is_closed(&self) -> bool {
-        self.drivers.as_ref().is_some_and(Vec::is_empty)
-    }
-
-    /// The named resources of the node, each with the number in use: `license=1/3`.
-    fn named_resources(&self) -> String {
-        let used = |name| self.load.used.resources.get(name).copied().unwrap_or(0);
-        let all = self.capacity.resources.iter().map(|(name, all)| format!("{}={}/{all}", printable(name), used(name)));
-        all.collect::<Vec<_>>().join(",")
-    }
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-pub(crate) struct Addresses {
-    #[serde(default)]
-    pub(crate) cluster: String,
-    #[serde(default)]
-    pub(crate) http: String,
-}
-
-#[derive(Debug, Clone, Copy, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Slots {
-    pub(crate) total: u32,
-    pub(crate) used: u32,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Load {
-    pub(crate) cpu: f64,
-    pub(crate) memory_available_bytes: u64,
-    pub(crate) used: Resources,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Resources {
-    pub(crate) cpus: f64,
-    pub(crate) memory: Memory,
-    pub(crate) gpus: f64,
-    resources: BTreeMap<String, u32>,
-}
-
-#[derive(Debug, Deserialize)]
-pub(crate) struct NodeList {
-    pub(crate) nodes: Vec<Value>,
-    #[serde(default)]
-    warnings: Vec<String>,
+/// The named resources of the node, each with the number in use: `license=1/3`.
+fn named_resources(node: &NodeView) -> String {
+    let used = |name| node.load.used.resources.get(name).copied().unwrap_or(0);
+    let all = node.capacity.resources.iter().map(|(name, all)| format!("{}={}/{all}", printable(name), used(name)));
+    all.collect::<Vec<_>>().join(",")
 }
 
 /// Returns all members as one node sees them, each with the JSON of the answer, and the warnings of that node.
-async fn list(client: &Client) -> Result<(Vec<(Node, Value)>, Vec<String>), Failure> {
-    let list: NodeList = client.read(&Request::get("/v1/nodes")).await?;
-    let read = |raw: Value| Ok((serde_json::from_value(raw.clone())?, raw));
-    let nodes: Result<_, Failure> = list.nodes.into_iter().map(read).collect();
-    Ok((nodes?, list.warnings))
+async fn list(client: &Client) -> Result<(Vec<(NodeView, Value)>, Vec<String>), Failure> {
+    let answer = client.nodes().raw().await?;
+    let NodesView { nodes, warnings } = answer.read()?;
+    Ok((nodes.into_iter().zip(answer.into_items("nodes")).collect(), warnings))
 }
 
 /// Returns all members as one node sees them.
-pub(crate) async fn members(client: &Client) -> Result<Vec<Node>, Failure> {
-    Ok(list(client).await?.0.into_iter().map(|(node, _)| node).collect())
+pub(crate) async fn members(client: &Client) -> Result<Vec<NodeView>, Failure> {
+    Ok(client.nodes().await?.nodes)
 }
 
 pub(crate) async fn nodes(session: &Session, args: NodesArgs) -> Outcome {
@@ -190,13 +96,13 @@ pub(crate) async fn nodes(session: &Session, args: NodesArgs) -> Outcome {
     }
     let (nodes, warnings) = list(&client).await?;
     let printer = session.printer;
-    let expected = nodes.iter().map(|(node, _)| node).filter(|node| node.state != "left");
-    let failures: Vec<String> = expected.filter_map(|node| node.path.failure(&node.name)).collect();
-    let withheld: Vec<String> = nodes.iter().flat_map(|(node, _)| node.withheld_gpus()).collect();
+    let expected = nodes.iter().map(|(node, _)| node).filter(|node| !node.has_left());
+    let failures: Vec<String> = expected.filter_map(|node| path::failure(&node.path, &node.name)).collect();
+    let withheld: Vec<String> = nodes.iter().flat_map(|(node, _)| withheld_gpus(node)).collect();
     table(printer, nodes).print(printer)?;
     if form == OutputForm::Wide {
         failures.iter().try_for_each(|failure| printer.line(failure))?;
-        let report: membership::MembersReport = client.read(&Request::get("/debug/members")).await?;
+        let report = client.membership().await?;
         printer.line(&format!("\n{}", membership::format_members(printer, &report, now())))?;
     }
     if printer.is_for_people() {
@@ -205,12 +111,12 @@ pub(crate) async fn nodes(session: &Session, args: NodesArgs) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-fn table(printer: Printer, nodes: Vec<(Node, Value)>) -> List {
+fn table(printer: Printer, nodes: Vec<(NodeView, Value)>) -> List {
     // Most clusters have neither GPUs nor named resources.
     let has_gpus = nodes.iter().any(|(node, _)| node.capacity.gpus > 0.0);
     let has_named_resources = nodes.iter().any(|(node, _)| !node.capacity.resources.is_empty());
     let has_part_time = nodes.iter().any(|(node, _)| node.part_time);
-    let entry = |(node, raw): (Node, Value)| {
+    let entry = |(node, raw): (NodeView, Value)| {
         let labels: Vec<String> = node.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
         let labels = labels.join(",");
         // The last report of a node that is gone says nothing about its use now.
@@ -219,21 +125,22 @@ fn table(printer: Printer, nodes: Vec<(Node, Value)>) -> List {
             false => format!("-/{all}"),
         };
         let slots = used_of(&node.slots.used, &node.slots.total);
-        let status = if node.status == "serving" && node.is_closed() { "closed" } else { node.status.as_str() };
+        let is_closed = node.status == Status::Serving && node.is_closed();
+        let status = if is_closed { "closed".to_owned() } else { node.status.to_string() };
         let state = format!("{} {status} {slots}", node.state);
         let gpus = has_gpus.then(|| used_of(&node.load.used.gpus, &node.capacity.gpus));
         let mut row = vec![
             printable(&node.name).into_owned(),
-            node.id.clone(),
+            node.id.to_string(),
             printer.paint(&node.state, Tone::of_node(&node.state)),
-            if status == "serving" && !node.is_live() { "-" } else { status }.to_owned(),
+            if status == "serving" && !node.is_live() { "-".to_owned() } else { status },
             slots,
             used_of(&node.load.used.cpus, &node.capacity.cpus),
             used_of(&node.load.used.memory.rounded(), &node.capacity.memory.rounded()),
         ];
         row.extend(has_part_time.then(|| if node.part_time { "yes" } else { "no" }.to_owned()));
         row.extend(gpus);
-        row.extend(has_named_resources.then(|| node.named_resources()));
+        row.extend(has_named_resources.then(|| named_resources(&node)));
         row.extend([
             node.addresses.http.clone(),
             node.backlog.to_string(),
@@ -241,8 +148,8 @@ fn table(printer: Printer, nodes: Vec<(Node, Value)>) -> List {
             if printer.form == OutputForm::Wide { printable(&labels).into_owned() } else { shortened(&labels, 40) },
             printable(&node.version).into_owned(),
         ]);
-        row.extend((printer.form == OutputForm::Wide).then(|| node.path.summary()));
-        Entry { id: node.id, raw, row: row.join("\t"), state: state_hash(&state) }
+        row.extend((printer.form == OutputForm::Wide).then(|| path::summary(&node.path)));
+        Entry { id: node.id.to_string(), raw, row: row.join("\t"), state: state_hash(&state) }
     };
     let entries = nodes.into_iter().map(entry).collect();
     let mut header = vec!["NAME", "ID", "STATE", "STATUS", "SLOTS", "CPUS", "MEMORY"];
@@ -264,7 +171,7 @@ pub(crate) async fn version(session: &Session) -> Outcome {
     };
     if !printer.is_for_people() {
         let versions =
-            |nodes: Vec<Node>| nodes.into_iter().map(|node| (node.name, Value::String(node.version))).collect();
+            |nodes: Vec<NodeView>| nodes.into_iter().map(|node| (node.name, Value::String(node.version))).collect();
         let nodes: serde_json::Map<String, Value> = nodes.map(versions).unwrap_or_default();
         printer.json(&serde_json::json!({"program": own, "nodes": nodes}))?;
         return Ok(exit::SUCCESS);
@@ -272,7 +179,7 @@ pub(crate) async fn version(session: &Session) -> Outcome {
     printer.line(&format!("flockwork {own}"))?;
     match nodes {
         Ok(nodes) => {
-            let row = |node: Node| vec![printable(&node.name).into_owned(), printable(&node.version).into_owned()];
+            let row = |node: NodeView| vec![printable(&node.name).into_owned(), printable(&node.version).into_owned()];
             printer.table(&["NODE", "VERSION"], &["NODE"], nodes.into_iter().map(row).collect())?;
         }
         Err(failure) => note(&failure.message),
@@ -280,32 +187,18 @@ pub(crate) async fn version(session: &Session) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-/// The remaining work before a node has drained.
-#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default)]
-pub(crate) struct DrainProgress {
-    pub(crate) done: bool,
-    running: u64,
-    /// Misplaced copies that the node still hands off.
-    to_hand_over: u64,
-    /// Partitions of which the node is still an active replica.
-    partitions: u64,
-}
-
-impl DrainProgress {
-    fn summary(&self) -> String {
-        let mut left = Vec::new();
-        if self.running > 0 {
-            left.push(format!("{} still running", self.running));
-        }
-        if self.to_hand_over > 0 {
-            left.push(format!("{} records to hand off", self.to_hand_over));
-        }
-        if self.partitions > 0 {
-            left.push(format!("{} partitions that no other node has taken over", self.partitions));
-        }
-        if left.is_empty() { "nothing is left to do".to_owned() } else { left.join(", ") }
+fn drain_summary(progress: &DrainView) -> String {
+    let mut left = Vec::new();
+    if progress.running > 0 {
+        left.push(format!("{} still running", progress.running));
     }
+    if progress.to_hand_over > 0 {
+        left.push(format!("{} records to hand off", progress.to_hand_over));
+    }
+    if progress.partitions > 0 {
+        left.push(format!("{} partitions that no other node has taken over", progress.partitions));
+    }
+    if left.is_empty() { "nothing is left to do".to_owned() } else { left.join(", ") }
 }
 
 /// Starts to drain a node, and waits until the node reports that it has drained.
@@ -314,24 +207,25 @@ pub(crate) async fn drain(session: &Session, args: &DrainArgs) -> Outcome {
         Some(name) => find(session, name).await?,
         None => find_local(session).await?,
     };
-    let path = format!("/v1/nodes/{}/drain", node.id);
-    let request = Request::post(path.clone(), RetrySafety::Freely);
-    let answer = itself.ask(&if args.now { request.query("now", true) } else { request }).await?;
+    let answer = itself.drain(node.id, args.now).await?;
     let name = printable(&node.name);
     if !args.no_wait {
         let until = args.deadline.map(|deadline| tokio::time::Instant::now() + deadline);
-        let mut shown = DrainProgress::default();
+        let mut shown = DrainView::default();
         loop {
-            let now: DrainProgress = itself.read(&Request::get(path.clone())).await?;
+            let now = itself.drain_progress(node.id).await?;
             if now.done {
                 break;
             }
             if now != shown {
-                note(&format!("{name} is draining: {}", now.summary()));
+                note(&format!("{name} is draining: {}", drain_summary(&now)));
             }
             if until.is_some_and(|until| until <= tokio::time::Instant::now()) {
-                return Err(Failure::new(Kind::Failed, format!("{name} has not drained in time: {}", now.summary()))
-                    .with_hint("the node continues to drain; `flockwork undrain` stops that"));
+                return Err(Failure::new(
+                    Kind::Failed,
+                    format!("{name} has not drained in time: {}", drain_summary(&now)),
+                )
+                .with_hint("the node continues to drain; `flockwork undrain` stops that"));
             }
             shown = now;
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
@@ -343,28 +237,27 @@ pub(crate) async fn drain(session: &Session, args: &DrainArgs) -> Outcome {
             session.printer.message(&format!("{name} is draining: it {verb} its jobs and takes no new ones"))?;
         }
         OutputForm::Table | OutputForm::Wide => {
-            let report =
-                itself.read::<impact::ImpactReport>(&Request::get(format!("/v1/nodes/{}/impact", node.id))).await;
-            let unstored = report.ok().and_then(|report| report.unstored_files());
+            let report = itself.impact(node.id).await;
+            let unstored = report.ok().and_then(|report| impact::unstored_files(&report));
             let data = unstored.map_or("and other nodes have its data".to_owned(), |files| format!("but {files}"));
             session.printer.message(&format!("{name} has drained: no job runs there, {data}"))?;
         }
-        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
-        OutputForm::Id => session.printer.line(&node.id)?,
+        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer)?,
+        OutputForm::Id => session.printer.line(&node.id.to_string())?,
     }
     Ok(exit::SUCCESS)
 }
 
 pub(crate) async fn undrain(session: &Session, args: &NodeNameArgs) -> Outcome {
     let (node, itself) = find(session, &args.node).await?;
-    let answer = itself.ask(&Request::delete(format!("/v1/nodes/{}/drain", node.id), RetrySafety::Freely)).await?;
+    let answer = itself.undrain(node.id).await?;
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
             let when = if node.is_closed() { "when the command of --only-when succeeds" } else { "again" };
             session.printer.message(&format!("{} takes jobs {when}", printable(&node.name)))?;
         }
-        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
-        OutputForm::Id => session.printer.line(&node.id)?,
+        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer)?,
+        OutputForm::Id => session.printer.line(&node.id.to_string())?,
     }
     Ok(exit::SUCCESS)
 }
@@ -373,11 +266,11 @@ pub(crate) async fn undrain(session: &Session, args: &NodeNameArgs) -> Outcome {
 pub(crate) async fn impact(session: &Session, args: &NodeNameArgs) -> Outcome {
     let client = session.client()?;
     let node = named(&client, &args.node).await?;
-    let answer = client.ask(&Request::get(format!("/v1/nodes/{}/impact", node.id))).await?;
+    let impact = client.impact(node.id).raw().await?;
     match session.printer.form {
-        OutputForm::Table | OutputForm::Wide => impact::print_impact(session.printer, &answer.read()?)?,
-        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
-        OutputForm::Id => session.printer.line(&node.id)?,
+        OutputForm::Table | OutputForm::Wide => impact::print_impact(session.printer, &impact.read()?)?,
+        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&impact.body)?,
+        OutputForm::Id => session.printer.line(&node.id.to_string())?,
     }
     Ok(exit::SUCCESS)
 }
@@ -387,23 +280,23 @@ pub(crate) async fn forget(session: &Session, args: &NodeNameArgs) -> Outcome {
     let client = session.client()?;
     // Only a node that is down can be forgotten. If several nodes share the name, that node is meant.
     let node = preferred(&members(&client).await?, &args.node, |node| !node.is_live()).cloned()?;
-    let answer = client.ask(&Request::delete(format!("/v1/nodes/{}", node.id), RetrySafety::OnlyIfUnsent)).await?;
+    let answer = client.forget(node.id).await?;
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
             let name = printable(&node.name);
             session.printer.message(&format!("{name} is forgotten; other nodes take its place"))?;
         }
-        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
-        OutputForm::Id => session.printer.line(&node.id)?,
+        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer)?,
+        OutputForm::Id => session.printer.line(&node.id.to_string())?,
     }
     Ok(exit::SUCCESS)
 }
 
 /// Returns the node that `text` names, and a client that reaches it. Older nodes accept `drain` only for themselves.
-async fn find(session: &Session, text: &str) -> Result<(Node, Client), Failure> {
+async fn find(session: &Session, text: &str) -> Result<(NodeView, Client), Failure> {
     let client = session.client()?;
     let node = named(&client, text).await?;
-    let asked = client.ask(&Request::get(format!("/v1/nodes/{}/drain", node.id))).await;
+    let asked = client.drain_progress(node.id).await;
     let is_refused = !node.path.is_indirect && asked.is_err_and(|failure| failure.kind == Kind::Refused);
     let client = if is_refused { session.client_of(std::slice::from_ref(&node.addresses.http))? } else { client };
     Ok((node, client))
@@ -411,30 +304,34 @@ async fn find(session: &Session, text: &str) -> Result<(Node, Client), Failure> 
 
 /// Returns the node at the first address of `--addr`, and a client of that node only. The client uses this address, which
 /// may need no token, instead of the one that the node advertises.
-async fn find_local(session: &Session) -> Result<(Node, Client), Failure> {
+async fn find_local(session: &Session) -> Result<(NodeView, Client), Failure> {
     let first = session.addresses.value.iter().take(1).cloned().collect::<Vec<_>>();
     let itself = session.client_of(&first)?;
-    let id = itself.read::<Convergence>(&convergence_request()).await?.node;
-    Ok((named(&itself, &id).await?, itself))
+    let id = itself.convergence().await?.node;
+    Ok((named(&itself, &id.to_string()).await?, itself))
 }
 
 /// Returns the node that `text` names, as an id or a name.
-async fn named(client: &Client, text: &str) -> Result<Node, Failure> {
+async fn named(client: &Client, text: &str) -> Result<NodeView, Failure> {
     among(&members(client).await?, text).cloned()
 }
 
 /// Returns the node that `text` names, from `nodes`. Live nodes have precedence over other nodes with the same name.
-pub(crate) fn among<'a>(nodes: &'a [Node], text: &str) -> Result<&'a Node, Failure> {
-    preferred(nodes, text, Node::is_live)
+pub(crate) fn among<'a>(nodes: &'a [NodeView], text: &str) -> Result<&'a NodeView, Failure> {
+    preferred(nodes, text, NodeView::is_live)
 }
 
 /// Returns the node with the id or name `text`. If several nodes have the name, the preferred one is meant.
-fn preferred<'a>(nodes: &'a [Node], text: &str, is_preferred: impl Fn(&Node) -> bool) -> Result<&'a Node, Failure> {
-    if let Some(node) = nodes.iter().find(|node| node.id == text) {
+fn preferred<'a>(
+    nodes: &'a [NodeView],
+    text: &str,
+    is_preferred: impl Fn(&NodeView) -> bool,
+) -> Result<&'a NodeView, Failure> {
+    if let Some(node) = nodes.iter().find(|node| node.id.to_string() == text) {
         return Ok(node);
     }
     let named = nodes.iter().filter(|node| node.name == text);
-    let (preferred, others): (Vec<&Node>, Vec<&Node>) = named.partition(|node| is_preferred(node));
+    let (preferred, others): (Vec<&NodeView>, Vec<&NodeView>) = named.partition(|node| is_preferred(node));
     match if preferred.is_empty() { others } else { preferred }.as_slice() {
         [only] => Ok(only),
         [] => Err(Failure::new(Kind::NotFound, format!("no node has the id or name `{text}`"))

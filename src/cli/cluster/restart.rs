@@ -11,21 +11,20 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::nodes::{Node, among, members};
+use super::nodes::{among, members};
 use crate::add::program::check_size;
 use crate::client::answers::ListedJob;
-use crate::client::jobs::for_each_job;
-use crate::client::jobs::read_job;
+use crate::client::jobs::{for_each_job, read_job};
 use crate::client::{Client, Request, RetrySafety};
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
-use crate::output::render::shortened;
-use crate::output::render::{OutputForm, add_bar, note, printable, short_id};
+use crate::output::render::{OutputForm, add_bar, note, printable, short_id, shortened};
 use crate::session::Session;
 use crate::submit::input_files::progress_bar;
 use flockwork_io::binary;
 use flockwork_model::attempt::Phase;
 use flockwork_model::restart::{NewBinary, ORDER_LEASE, RestartOrder, RestartState};
+use flockwork_views::NodeView;
 
 /// The shortest and the longest pause between two orders.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
@@ -90,7 +89,7 @@ async fn until_ctrl_c(command: impl Future<Output = Outcome>) -> Outcome {
 
 pub(crate) async fn run(session: &Session, names: &[String], now: bool, binary: Option<(&Path, String)>) -> Outcome {
     let client = session.client()?.persistent();
-    let (nodes, absent): (Vec<_>, Vec<_>) = choose(&client, names).await?.into_iter().partition(Node::is_live);
+    let (nodes, absent): (Vec<_>, Vec<_>) = choose(&client, names).await?.into_iter().partition(NodeView::is_live);
     let mut order = RestartOrder { now, ..RestartOrder::default() };
     if let Some((path, sha256)) = binary.filter(|_| !nodes.is_empty()) {
         let bar = progress_bar(path.metadata()?.len()).with_finish(ProgressFinish::AndClear);
@@ -112,7 +111,7 @@ pub(crate) async fn run(session: &Session, names: &[String], now: bool, binary: 
 }
 
 /// Returns the named nodes, or all that have not left. The idlest comes first, because a failure costs least there.
-async fn choose(client: &Client, names: &[String]) -> Result<Vec<Node>, Failure> {
+async fn choose(client: &Client, names: &[String]) -> Result<Vec<NodeView>, Failure> {
     let all = with_spinner("waiting for suspected nodes", settled_members(client)).await?;
     let hint = |failure: Failure| {
         if failure.kind == Kind::NotFound {
@@ -121,17 +120,15 @@ async fn choose(client: &Client, names: &[String]) -> Result<Vec<Node>, Failure>
             failure
         }
     };
-    let named = names
-        .iter()
-        .map(|name| Ok(among(&all, name).map_err(hint)?.id.clone()))
-        .collect::<Result<Vec<_>, Failure>>()?;
-    let is_chosen = |node: &Node| if names.is_empty() { node.state != "left" } else { named.contains(&node.id) };
-    let mut chosen: Vec<Node> = all.into_iter().filter(is_chosen).collect();
+    let named =
+        names.iter().map(|name| Ok(among(&all, name).map_err(hint)?.id)).collect::<Result<Vec<_>, Failure>>()?;
+    let is_chosen = |node: &NodeView| if names.is_empty() { !node.has_left() } else { named.contains(&node.id) };
+    let mut chosen: Vec<NodeView> = all.into_iter().filter(is_chosen).collect();
     chosen.sort_by_key(|node| (node.slots.used, node.name.clone()));
     Ok(chosen)
 }
 
-async fn settled_members(client: &Client) -> Result<Vec<Node>, Failure> {
+async fn settled_members(client: &Client) -> Result<Vec<NodeView>, Failure> {
     let deadline = Instant::now() + SUSPICION_TIMEOUT;
     loop {
         let all = members(client).await?;
@@ -143,14 +140,14 @@ async fn settled_members(client: &Client) -> Result<Vec<Node>, Failure> {
 }
 
 /// Returns the jobs that run on a node.
-async fn running_on(client: &Client, node: &Node) -> Result<Vec<ListedJob>, Failure> {
+async fn running_on(client: &Client, node: &NodeView) -> Result<Vec<ListedJob>, Failure> {
     let (mut jobs, list) = (Vec::new(), Request::get("/v1/jobs").query("node", &node.id).query("state", "running"));
     for_each_job(client, list.query("fields", "row"), |job| jobs.push(job)).await?;
     Ok(jobs)
 }
 
 /// Names those of the jobs whose attempt was returned since the list was read.
-async fn note_stopped(client: &Client, node: &Node, jobs: &[ListedJob]) {
+async fn note_stopped(client: &Client, node: &NodeView, jobs: &[ListedJob]) {
     for listed in jobs {
         let Ok(job) = read_job(client, &listed.id).await else { continue };
         if job.attempts.iter().any(|it| Some(it.number) == listed.attempt && it.phase == Phase::Returned) {
@@ -162,7 +159,7 @@ async fn note_stopped(client: &Client, node: &Node, jobs: &[ListedJob]) {
 async fn restart_all(
     session: &Session,
     client: &Client,
-    nodes: &[Node],
+    nodes: &[NodeView],
     order: &RestartOrder,
     results: &mut Vec<Value>,
 ) -> Result<(), Failure> {
@@ -203,7 +200,7 @@ async fn restart_all(
                 session.printer.message(&printable(&format!("{}: {result} ({}){kept}", node.name, state.version)))?;
             }
             OutputForm::Jsonl => session.printer.json(&row)?,
-            OutputForm::Id => session.printer.line(&node.id)?,
+            OutputForm::Id => session.printer.line(&node.id.to_string())?,
             OutputForm::Json => results.push(row),
         }
     }
@@ -211,7 +208,7 @@ async fn restart_all(
 }
 
 /// Repeats the order until the node has restarted, and is in its cluster again.
-async fn restart_one(client: &Client, node: &Node, order: &RestartOrder) -> Result<RestartState, Failure> {
+async fn restart_one(client: &Client, node: &NodeView, order: &RestartOrder) -> Result<RestartState, Failure> {
     let (mut named, mut pause) = (Vec::new(), POLL_INTERVALS.0);
     loop {
         let state = send(client, node, order).await?;
@@ -237,9 +234,8 @@ async fn restart_one(client: &Client, node: &Node, order: &RestartOrder) -> Resu
     }
 }
 
-async fn send(client: &Client, node: &Node, order: &RestartOrder) -> Result<RestartState, Failure> {
-    let request = Request::post(format!("/v1/nodes/{}/restart", node.id), RetrySafety::Freely);
-    client.read(&request.json(&json!(order)).answer_within(CHECK_TIMEOUT)).await.map_err(|failure| {
+async fn send(client: &Client, node: &NodeView, order: &RestartOrder) -> Result<RestartState, Failure> {
+    client.restart(node.id, order).within(CHECK_TIMEOUT).await.map_err(|failure| {
         if failure.kind == Kind::NotFound && failure.message.contains("/restart") {
             return Failure::new(Kind::Refused, "the node that answers is older than 0.4.0, and cannot restart a node")
                 .with_hint("once by hand: drain each node, then stop its service, replace its binary, and start it");

@@ -6,10 +6,8 @@ use std::time::Duration;
 
 use clap::Args;
 use flockwork_model::job::JobState;
-use flockwork_model::verdict::ClusterVerdict;
-use serde::Deserialize;
+use flockwork_views::{AttentionView, Condition, JobNumbersView, SummaryView};
 
-use crate::client::Request;
 use crate::output::error::{Outcome, exit};
 use crate::output::render::{OutputForm, Printer, Tone, printable};
 use crate::session::Session;
@@ -23,55 +21,17 @@ const REPEAT_DELAY: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct StatusArgs {}
 
-#[derive(Debug, Deserialize)]
-struct Summary {
-    /// Versions before 0.5.0 have neither a verdict nor a headline.
-    verdict: Option<ClusterVerdict>,
-    headline: Option<Vec<String>>,
-    condition: String,
-    sentence: String,
-    jobs: JobNumbers,
-    #[serde(default)]
-    tasks: Option<TaskNumbers>,
-    #[serde(default)]
-    attention: Vec<Attention>,
-    #[serde(default)]
-    attention_omitted: usize,
-}
-
-#[derive(Debug, Deserialize)]
-struct JobNumbers {
-    complete: bool,
-    #[serde(default)]
-    counting: bool,
-    #[serde(default)]
-    by_state: std::collections::BTreeMap<JobState, usize>,
-    #[serde(default)]
-    ran_twice: usize,
-}
-
-#[derive(Debug, Deserialize)]
-struct TaskNumbers {
-    by_state: std::collections::BTreeMap<JobState, usize>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Attention {
-    text: String,
-    command: String,
-}
-
 pub(crate) async fn status(session: &Session, _: StatusArgs) -> Outcome {
     let client = session.client()?;
-    let request = Request::get("/v1/summary");
-    let mut answer = client.ask(&request).await?;
-    let mut summary: Summary = answer.read()?;
+
+    let mut answer = client.summary().raw().await?;
+    let mut summary = answer.read()?;
     for _ in 0..MAX_REPEATS {
         if !summary.jobs.counting {
             break;
         }
         tokio::time::sleep(REPEAT_DELAY).await;
-        answer = client.ask(&request).await?;
+        answer = client.summary().raw().await?;
         summary = answer.read()?;
     }
     let printer = session.printer;
@@ -82,18 +42,19 @@ pub(crate) async fn status(session: &Session, _: StatusArgs) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-fn format_summary(printer: Printer, summary: &Summary) -> String {
-    let tone = match (summary.condition.as_str(), &summary.verdict) {
-        ("member_down" | "no_majority", _) => Tone::Bad,
+fn format_summary(printer: Printer, summary: &SummaryView) -> String {
+    let tone = match (summary.condition.known(), &summary.verdict) {
+        (Some(Condition::MemberDown | Condition::NoMajority), _) => Tone::Bad,
         (_, Some(verdict)) => Tone::of_cluster(verdict.state),
-        ("agreed" | "copying", None) => Tone::Good,
+        (Some(Condition::Agreed | Condition::Copying), None) => Tone::Good,
         (_, None) => Tone::Busy,
     };
-    let headline = summary.headline.as_deref().unwrap_or(std::slice::from_ref(&summary.sentence));
+    let headline =
+        if summary.headline.is_empty() { std::slice::from_ref(&summary.sentence) } else { &summary.headline };
     let lines: Vec<String> =
         headline.iter().map(|line| printer.paint(&printer.wrapped(&printable(line)), tone)).collect();
     let mut text = lines.join("\n");
-    let JobNumbers { complete, by_state, ran_twice, .. } = &summary.jobs;
+    let JobNumbersView { complete, by_state, ran_twice, .. } = &summary.jobs;
     let states =
         [JobState::Pending, JobState::Running, JobState::Succeeded, JobState::Failed, JobState::Cancelled].into_iter();
     let mut numbers: Vec<(&str, usize)> =
@@ -106,9 +67,8 @@ fn format_summary(printer: Printer, summary: &Summary) -> String {
     for (name, number) in numbers {
         text.push_str(&format!("\n{}", printer.format_field(name, 9, &format!("{number:>width$}"))));
     }
-    if let Some(tasks) =
-        summary.tasks.as_ref().filter(|tasks| tasks.by_state != *by_state && !tasks.by_state.is_empty())
-    {
+    let tasks = &summary.tasks;
+    if tasks.by_state != *by_state && !tasks.by_state.is_empty() {
         let counts: Vec<String> =
             tasks.by_state.iter().map(|(state, count)| format!("{count} {}", state.as_str())).collect();
         let line = format!("\nAn array counts as one job here. Counted by tasks: {}", counts.join(", "));
@@ -120,7 +80,7 @@ fn format_summary(printer: Printer, summary: &Summary) -> String {
     if !summary.attention.is_empty() {
         text.push_str(&format!("\n\n{}", printer.paint("needs attention", Tone::Strong)));
     }
-    for Attention { text: problem, command } in &summary.attention {
+    for AttentionView { text: problem, command, .. } in &summary.attention {
         text.push_str(&format!("\n{}", printer.format_field("-", 1, &printable(problem))));
         text.push_str(&format!("\n     {}", printer.paint(&printable(command), Tone::Faint)));
     }

@@ -12,16 +12,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::client::answers::Step;
-use crate::client::jobs::read_job;
+use crate::client::answers::{Job, Step};
+use crate::client::jobs::{for_each_job, read_job};
 use flockwork_model::dependency::Condition;
 use flockwork_model::features::FLOWS_LEVEL;
 use flockwork_model::job::JobState;
 use flockwork_model::work::{Reach, Work};
 use serde_json::Value;
 
-use crate::client::answers::Job;
-use crate::client::jobs::for_each_job;
 use crate::client::work::{Works, fact_of, parse_id};
 use crate::client::{Client, Request};
 use crate::output::error::{Failure, Kind};
@@ -48,9 +46,7 @@ pub(crate) async fn knows_flows(client: &Client) -> Result<bool, Failure> {
 
 /// Whether all members have this feature level. A member that is down may return with its old version.
 pub(crate) async fn have_all_level(client: &Client, level: u16) -> Result<bool, Failure> {
-    let listed: Value = client.read(&Request::get("/v1/nodes")).await?;
-    let mut members = listed["nodes"].as_array().into_iter().flatten().filter(|node| node["state"] != "left");
-    Ok(members.all(|node| node["feature_level"].as_u64() >= Some(level.into())))
+    Ok(client.nodes().await?.nodes.iter().all(|node| node.has_left() || node.feature_level >= level))
 }
 
 /// Returns the id of the flow that `text` names, or of which it names a step.

@@ -6,11 +6,12 @@ use std::time::Duration;
 use clap::Args;
 use console::Term;
 use flockwork_model::resources::Memory;
+use flockwork_views::NodeView;
 use serde::Deserialize;
 
 use crate::client::answers::Job;
 use crate::client::{Answer, Client, Request};
-use crate::cluster::nodes::{Node, members};
+use crate::cluster::nodes::members;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::list::fill_screen;
 use crate::output::render::{OutputForm, Printer, Tone, printable, short_id, span};
@@ -132,15 +133,16 @@ async fn ask(client: &Client, node: Option<&str>) -> Result<Answer, Failure> {
 }
 
 /// Returns the nodes that have not left, the busiest first.
-async fn chosen_nodes(client: &Client, args: &TopArgs) -> Result<Vec<Node>, Failure> {
+async fn chosen_nodes(client: &Client, args: &TopArgs) -> Result<Vec<NodeView>, Failure> {
     let mut nodes = members(client).await?;
-    let is_chosen = |node: &Node| args.node.as_ref().is_none_or(|it| *it == node.name || *it == node.id);
-    nodes.retain(|node| node.state != "left" && is_chosen(node));
+    let is_chosen =
+        |node: &NodeView| args.node.as_ref().is_none_or(|it| *it == node.name || *it == node.id.to_string());
+    nodes.retain(|node| !node.has_left() && is_chosen(node));
     nodes.sort_by(|one, other| other.slots.used.cmp(&one.slots.used).then_with(|| one.name.cmp(&other.name)));
     Ok(nodes)
 }
 
-fn format_top(printer: Printer, top: &Top, nodes: &[Node], max_nodes: usize) -> String {
+fn format_top(printer: Printer, top: &Top, nodes: &[NodeView], max_nodes: usize) -> String {
     let mut parts = vec![format_nodes(printer, &nodes[..nodes.len().min(max_nodes)])];
     if nodes.len() > max_nodes {
         parts.push(format!("and {} more", nodes.len() - max_nodes));
@@ -162,8 +164,8 @@ fn format_top(printer: Printer, top: &Top, nodes: &[Node], max_nodes: usize) -> 
     parts.join("\n")
 }
 
-fn format_nodes(printer: Printer, nodes: &[Node]) -> String {
-    let row = |node: &Node| {
+fn format_nodes(printer: Printer, nodes: &[NodeView]) -> String {
+    let row = |node: &NodeView| {
         let mut row = vec![printable(&node.name).into_owned(), printer.paint(&node.state, Tone::of_node(&node.state))];
         let (cpus, Memory { bytes }) = (node.capacity.cpus, node.capacity.memory);
         let figures = [

@@ -21,6 +21,7 @@ use clap::Args;
 use flockwork_io::gpus::GpuList;
 use flockwork_model::attempt::Phase;
 use flockwork_model::job::JobState;
+use flockwork_views::NodeView;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -34,7 +35,6 @@ use super::up::{start_cluster, stop_all};
 use crate::client::answers::{Job, Submitted};
 use crate::client::jobs::for_each_job;
 use crate::client::{Client, Request, RetrySafety, random_key};
-use crate::cluster::debug::cluster::{Convergence, convergence_request};
 use crate::cluster::nodes::members;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, Printer, Tone, note, span};
@@ -233,7 +233,7 @@ impl<'a> DemoRun<'a> {
         for node in &self.cluster.nodes {
             let client = Client::new(std::slice::from_ref(&node.announcement.http_addr), None)?;
             loop {
-                let seen: Convergence = client.read(&convergence_request()).await?;
+                let seen = client.convergence().await?;
                 let alive = seen.members.values().filter(|member| member.state == "alive").count();
                 if seen.converged && alive == NODES {
                     break;
@@ -339,7 +339,7 @@ impl<'a> DemoRun<'a> {
         while informed < others.len() {
             informed = 0;
             for other in &others {
-                let sees_it_down = |node: &crate::cluster::nodes::Node| node.name == name && node.state == "down";
+                let sees_it_down = |node: &NodeView| node.name == name && node.state == "down";
                 informed += usize::from(members(other).await?.iter().any(sees_it_down));
             }
             if killed.elapsed() > AGREEMENT_TIMEOUT {

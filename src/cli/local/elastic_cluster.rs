@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use flockwork_views::NodeView;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -15,8 +16,8 @@ use super::node_process::{Launch, NodeProcess};
 use super::signals::Interrupts;
 use super::up::LEAVE_TIMEOUT;
 use crate::client::Client;
-use crate::cluster::autoscale::{GROWTH_DELAY, INTERVAL, LastError, ScalingPlan, ScalingRule, ScalingStep, drain};
-use crate::cluster::nodes::{Node, members};
+use crate::cluster::autoscale::{GROWTH_DELAY, INTERVAL, LastError, ScalingRule, ScalingStep, drain, next_removal};
+use crate::cluster::nodes::members;
 use crate::output::error::{Failure, Outcome, exit};
 use crate::output::render::note;
 
@@ -67,15 +68,16 @@ impl ElasticCluster<'_> {
         let addresses: Vec<String> = self.nodes.iter().map(|node| node.announcement.http_addr.clone()).collect();
         // The nodes answer their own user without a token. A token of `flockwork login` may belong to another cluster.
         let client = Client::new(&addresses, None)?.with_guessed_addresses();
-        let plan = ScalingPlan::read(&client, self.idle, self.has_gpus_for_all).await?;
+        let plan = client.autoscale(self.idle, self.has_gpus_for_all).await?;
         let step = rule.next_step(Instant::now(), &plan);
         if let ScalingStep::GrowTo(target) = step {
             let missing = target.saturating_sub(plan.nodes + plan.joining + ended.len());
             return self.start(missing, ended, &plan.reason).await;
         }
-        let position = |node: &Node| self.nodes.iter().position(|process| process.announcement.node == node.id);
+        let position =
+            |node: &NodeView| self.nodes.iter().position(|process| process.announcement.node == node.id.to_string());
         let nodes = members(&client).await?;
-        let removal = plan.next_removal(&nodes, step == ScalingStep::Shrink, |node| position(node).is_some());
+        let removal = next_removal(&plan, &nodes, step == ScalingStep::Shrink, |node| position(node).is_some());
         let Some((node, at)) = removal.and_then(|node| Some((node, position(node)?))) else { return Ok(()) };
         if drain(&Client::new(std::slice::from_ref(&node.addresses.http), None)?.with_guessed_addresses(), node).await?
         {

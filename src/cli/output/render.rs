@@ -363,6 +363,11 @@ pub(crate) fn short_id(id: &str) -> String {
     id.get(..12).unwrap_or(id).to_owned()
 }
 
+/// Returns the items with commas between them.
+pub(crate) fn joined(items: &[impl ToString]) -> String {
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
 /// Returns a duration as short text: `0.4s`, `12s`, `3m05s`, `2h10m` or `4d`.
 pub(crate) fn span(duration: Duration) -> String {
     let seconds = duration.as_secs();

@@ -4,10 +4,11 @@
 
 use flockwork_model::array::{has_newer_placeholders, has_path_parts};
 use flockwork_model::spec::Spec;
+use flockwork_views::NodeView;
 use serde_json::Value;
 
 use crate::client::Client;
-use crate::cluster::nodes::{Node, members};
+use crate::cluster::nodes::members;
 use crate::json::spec_of;
 use crate::output::error::{Failure, Kind};
 
@@ -37,7 +38,7 @@ pub(super) async fn check_placeholders(client: &Client, specs: &[Value]) -> Resu
     let with_tasks = specs.iter().filter(|spec| spec["array"].is_object() || spec["steps"].is_array());
     let specs: Vec<Spec> = with_tasks.flat_map(spec_of).collect();
     for used in PLACEHOLDERS.iter().filter(|placeholders| specs.iter().any(placeholders.is_used)) {
-        let mut live = members(client).await?.into_iter().filter(Node::is_live);
+        let mut live = members(client).await?.into_iter().filter(NodeView::is_live);
         if let Some(old) = live.find(|node| used.old_versions.iter().any(|old| node.version.starts_with(old))) {
             let message = format!("node {} runs {}, which does not support {}", old.name, old.version, used.names);
             return Err(Failure::new(Kind::Refused, message).with_hint("upgrade it first"));

@@ -12,7 +12,6 @@ use flockwork_model::features::SCHEDULE_ACTIONS_LEVEL;
 use flockwork_model::id::ObjectId;
 use flockwork_model::schedule::Overlap;
 use flockwork_model::spec::Spec;
-use serde_json::Value;
 
 use crate::client::answers::{Job, JobsPage};
 use crate::client::jobs::cancel_request;
@@ -112,10 +111,7 @@ impl Replaced {
 
 /// Whether all live nodes can retire a schedule, and let one wait for another.
 async fn can_retire(client: &Client) -> Result<bool, Failure> {
-    let listed: Value = client.read(&Request::get("/v1/nodes")).await?;
-    let is_live = |node: &&Value| node["state"] == "alive" || node["state"] == "suspect";
-    let mut live = listed["nodes"].as_array().into_iter().flatten().filter(is_live);
-    Ok(live.all(|node| node["feature_level"].as_u64() >= Some(SCHEDULE_ACTIONS_LEVEL.into())))
+    Ok(client.nodes().await?.nodes.iter().all(|node| !node.is_live() || node.feature_level >= SCHEDULE_ACTIONS_LEVEL))
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use clap::Args;
 use flockwork_model::array::Array;
 use flockwork_model::job::JobState;
 use flockwork_model::spec::Spec;
+use flockwork_views::NodeView;
 
 use super::ctrl_c::CtrlC;
 use super::failure_summary::Failures;
@@ -15,11 +16,9 @@ use super::job_options::{JobOptions, check};
 use super::report::report_end;
 use super::send::{SubmittedJob, accepted, dry_run, print_submitted, submit_all};
 use super::{stdin_hint, task_dirs, terminal_job, warnings};
-use crate::client::Request;
 use crate::client::job_status::{show_status, spinner_text};
 use crate::client::jobs::wait_once;
 use crate::client::waiting::wait_for_array;
-use crate::cluster::nodes::{Node, NodeList};
 use crate::jobs::logs::{LogReader, show_output_with_tags};
 use crate::json::spec_of;
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
@@ -172,13 +171,13 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) ->
 /// Runs the command of `spec` as an array with one task for each live node. Returns 0 if all tasks succeeded.
 async fn run_on_each_node(session: &Session, spec: Spec) -> Outcome {
     let client = session.client()?.persistent();
-    let listed: NodeList = client.read(&Request::get("/v1/nodes")).await?;
-    let nodes = listed.nodes.into_iter().map(serde_json::from_value::<Node>).collect::<Result<Vec<Node>, _>>()?;
-    let mut live: Vec<&Node> = nodes.iter().filter(|node| node.state == "alive").collect();
+    let nodes = client.nodes().await?.nodes;
+    let mut live: Vec<&NodeView> = nodes.iter().filter(|node| node.state == "alive").collect();
     live.sort_by_key(|node| &node.name);
     // Two nodes can have the same name.
     let is_unique = |name: &str| live.iter().filter(|node| node.name == name).count() == 1;
-    let lines = live.iter().map(|node| if is_unique(&node.name) { &node.name } else { &node.id }).cloned().collect();
+    let lines =
+        live.iter().map(|node| if is_unique(&node.name) { node.name.clone() } else { node.id.to_string() }).collect();
     let mut spec = Spec { array: Some(Box::new(Array { lines, ..Array::default() })), lost_limit: 0, ..spec };
     spec.require.insert("node".to_owned(), "{}".to_owned());
     spec.queue_timeout.get_or_insert(EACH_NODE_TIMEOUT);

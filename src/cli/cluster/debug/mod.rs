@@ -11,11 +11,11 @@ use clap::Args;
 use flockwork_model::time::duration;
 use flockwork_model::verdict::ClusterVerdict;
 
-use self::cluster::{Convergence, convergence_request};
-use self::copies::Copies;
-use crate::client::Request;
+use self::cluster::format_convergence;
+use self::copies::format_copies;
+use crate::client::Client;
 use crate::job_names::Intent;
-use crate::output::error::{Outcome, exit};
+use crate::output::error::{Failure, Outcome, exit};
 use crate::output::render::{OutputForm, Printer, Tone, printable};
 use crate::session::Session;
 
@@ -41,33 +41,25 @@ pub(crate) struct DebugArgs {
 
 pub(crate) async fn debug(session: &Session, args: &DebugArgs) -> Outcome {
     let mut client = session.client()?;
-    let request = match &args.job {
-        Some(job) => Request::get(format!("/debug/jobs/{}", session.find_one(&client, job, Intent::Read).await?)),
-        None => convergence_request(),
+    let job = match &args.job {
+        Some(job) => Some(session.find_one(&client, job, Intent::Read).await?),
+        None => None,
     };
     if args.watch {
         client = client.persistent();
     }
     let (printer, is_terminal) = (session.printer, std::io::stdout().is_terminal());
     loop {
-        let mut asking = pin!(client.ask(&request));
-        let answer = tokio::select! {
+        let mut asking = pin!(read_screen(&client, printer, job.as_deref()));
+        let Screen { text, id, raw, code } = tokio::select! {
             answer = &mut asking => answer?,
             () = tokio::time::sleep(STALE_AFTER), if args.watch && is_terminal && printer.is_for_people() => {
                 printer.line(&format!("{CLEAR_SCREEN}{}", printer.paint("no verdict: the node does not answer", Tone::Bad)))?;
                 asking.await?
             }
         };
-        let (text, id, code) = if args.job.is_some() {
-            let copies: Copies = answer.read()?;
-            (copies.format(printer), copies.id, exit::SUCCESS)
-        } else {
-            let seen: Convergence = answer.read()?;
-            let is_compact = is_terminal && printer.form == OutputForm::Table;
-            (seen.format(printer, is_compact), seen.node, if seen.converged { exit::SUCCESS } else { exit::FAILED })
-        };
         match printer.form {
-            OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
+            OutputForm::Json | OutputForm::Jsonl => printer.json(&raw)?,
             OutputForm::Id => printer.line(&id)?,
             OutputForm::Table | OutputForm::Wide if !args.watch => printer.line(&text)?,
             OutputForm::Table | OutputForm::Wide if is_terminal => printer.line(&format!("{CLEAR_SCREEN}{text}"))?,
@@ -85,4 +77,30 @@ fn format_verdict(printer: Printer, verdict: Option<&ClusterVerdict>) -> String 
         return "no verdict: this node runs a version before 0.5.0".to_owned();
     };
     printer.paint(&printer.wrapped(&format!("{}: {}", state.as_str(), printable(reason))), Tone::of_cluster(*state))
+}
+
+/// One answer in each form of output, with the exit code.
+struct Screen {
+    text: String,
+    id: String,
+    raw: serde_json::Value,
+    code: u8,
+}
+
+async fn read_screen(client: &Client, printer: Printer, job: Option<&str>) -> Result<Screen, Failure> {
+    if let Some(job) = job {
+        let answer = client.copies(job).raw().await?;
+        let copies = answer.read()?;
+        let text = format_copies(&copies, printer);
+        return Ok(Screen { text, id: copies.id.to_string(), raw: answer.body, code: exit::SUCCESS });
+    }
+    let answer = client.convergence().raw().await?;
+    let seen = answer.read()?;
+    let is_compact = std::io::stdout().is_terminal() && printer.form == OutputForm::Table;
+    Ok(Screen {
+        text: format_convergence(&seen, printer, is_compact),
+        id: seen.node.to_string(),
+        raw: answer.body,
+        code: if seen.converged { exit::SUCCESS } else { exit::FAILED },
+    })
 }

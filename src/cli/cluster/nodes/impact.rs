@@ -3,76 +3,19 @@
 use std::io;
 use std::time::Duration;
 
-use serde::Deserialize;
+use flockwork_model::file::listed;
+use flockwork_views::ImpactView;
 
 use crate::output::render::{Printer, Tone, printable, shortened, span};
-use flockwork_model::file::listed;
 
-/// The answer to `GET /v1/nodes/{id}/impact`.
-#[derive(Debug, Deserialize)]
-pub(super) struct ImpactReport {
-    name: String,
-    node: String,
-    #[serde(default)]
-    state: String,
-    safe: bool,
-    jobs: Jobs,
-    partitions: Partitions,
-    records: Records,
-    members: Members,
-}
-
-#[derive(Debug, Deserialize)]
-struct Jobs {
-    running: u64,
-    stuck: u64,
-    #[serde(default)]
-    stuck_jobs: Vec<String>,
-    #[serde(default)]
-    unsaved: Vec<UnsavedWork>,
-    #[serde(default)]
-    unstored: Vec<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct UnsavedWork {
-    job: String,
-    title: String,
-    submitted_by: Option<String>,
-    seconds: u64,
-}
-
-#[derive(Debug, Deserialize)]
-struct Partitions {
-    total: u32,
-    owned: u32,
-    kept: u32,
-    unknown: u32,
-}
-
-#[derive(Debug, Deserialize)]
-struct Records {
-    kept: u64,
-    below_majority: u64,
-    only_here: u64,
-}
-
-#[derive(Debug, Deserialize)]
-struct Members {
-    alive: u32,
-    majority: bool,
-}
-
-impl ImpactReport {
-    /// Names the jobs whose files are only on the node. No drain moves these.
-    pub(super) fn unstored_files(&self) -> Option<String> {
-        let jobs = listed(self.jobs.unstored.iter().cloned(), self.jobs.unstored.len())?;
-        Some(format!("only it has the files of {jobs}; `flockwork fetch ID --running` copies them"))
-    }
+/// Names the jobs whose files are only on the node. No drain moves these.
+pub(super) fn unstored_files(report: &ImpactView) -> Option<String> {
+    let jobs = listed(report.jobs.unstored.iter().map(ToString::to_string), report.jobs.unstored.len())?;
+    Some(format!("only it has the files of {jobs}; `flockwork fetch ID --running` copies them"))
 }
 
 /// Prints one line for each kind of thing that depends on the node, with what would happen to it.
-pub(super) fn print_impact(printer: Printer, report: &ImpactReport) -> io::Result<()> {
+pub(super) fn print_impact(printer: Printer, report: &ImpactView) -> io::Result<()> {
     let (jobs, records, partitions) = (&report.jobs, &report.records, &report.partitions);
     let bad = |count: u64| if count > 0 { Tone::Bad } else { Tone::Good };
     let row =
@@ -82,7 +25,7 @@ pub(super) fn print_impact(printer: Printer, report: &ImpactReport) -> io::Resul
     } else if jobs.stuck_jobs.is_empty() {
         "other nodes can run all of its jobs".to_owned()
     } else {
-        let named: Vec<String> = jobs.stuck_jobs.iter().map(|id| id.chars().take(8).collect()).collect();
+        let named: Vec<String> = jobs.stuck_jobs.iter().map(|id| format!("{:.8}", id.to_string())).collect();
         format!("no other node can run them: {}", named.join(", "))
     };
     let mut rows = vec![
@@ -104,7 +47,7 @@ pub(super) fn print_impact(printer: Printer, report: &ImpactReport) -> io::Resul
         ("no majority: jobs with --on-partition pause stop", Tone::Bad)
     };
     rows.push(row("nodes left alive", u64::from(report.members.alive), left.0, left.1));
-    let verdict = if let Some(files) = report.unstored_files() {
+    let verdict = if let Some(files) = unstored_files(report) {
         printer.paint(&format!("not safe to remove: {files}"), Tone::Bad)
     } else if report.safe && jobs.running > 0 {
         printer.paint("its jobs would repeat unsaved work: `flockwork drain` waits for them", Tone::Bad)

@@ -9,113 +9,39 @@
 use std::time::Duration;
 
 use flockwork_model::time::Timestamp;
-use serde::Deserialize;
+use flockwork_views::{MembersView, SuspicionVoteView};
 
 use crate::output::render::{Printer, Tone, printable, shortened, span};
 
 /// How many state changes are shown.
 const MAX_CHANGES: usize = 10;
 
-/// The answer to `GET /debug/members`.
-#[derive(Debug, Deserialize)]
-pub(super) struct MembersReport {
-    node: String,
-    #[serde(default)]
-    local_health: u32,
-    #[serde(default)]
-    withheld_until: Option<Timestamp>,
-    #[serde(default)]
-    conflict: Option<String>,
-    #[serde(default)]
-    complaints: Vec<String>,
-    members: Vec<Member>,
-    #[serde(default)]
-    history: Vec<Change>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Member {
-    id: String,
-    #[serde(default)]
-    name: String,
-    #[serde(default)]
-    state: String,
-    #[serde(default)]
-    status: String,
-    #[serde(default)]
-    since: Option<Timestamp>,
-    #[serde(default)]
-    generation: u64,
-    #[serde(default)]
-    incarnation: u64,
-    #[serde(default)]
-    cluster_addr: String,
-    #[serde(default)]
-    round_trip_ms: Option<f64>,
-    #[serde(default)]
-    clock_skew_ms: Option<i64>,
-    #[serde(default)]
-    doubt: Option<Doubt>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Doubt {
-    since: Timestamp,
-    until: Timestamp,
-    #[serde(default)]
-    voters: Vec<Name>,
-    #[serde(default)]
-    silent: bool,
-    #[serde(default)]
-    refused: bool,
-    #[serde(default)]
-    remembered: bool,
-}
-
-#[derive(Debug, Deserialize)]
-struct Name {
-    #[serde(default)]
-    name: String,
-}
-
-#[derive(Debug, Deserialize)]
-struct Change {
-    at: Timestamp,
-    #[serde(default)]
-    name: String,
-    #[serde(default)]
-    was: Option<String>,
-    #[serde(default)]
-    is: Option<String>,
-    #[serde(default)]
-    reason: String,
-}
-
 /// Returns the report as text.
-pub(super) fn format_members(printer: Printer, report: &MembersReport, now: Timestamp) -> String {
-    let rows = report.members.iter().map(|member| {
+pub(super) fn format_members(printer: Printer, report: &MembersView, now: Timestamp) -> String {
+    let rows = report.members.iter().map(|details| {
+        let member = &details.member;
         vec![
             printable(&member.name).into_owned(),
-            member.id.clone(),
+            details.id.to_string(),
             printer.paint(&member.state, Tone::of_node(&member.state)),
-            member.status.clone(),
-            member.since.map(|since| span(now.since(since))).unwrap_or_default(),
-            member.generation.to_string(),
-            member.incarnation.to_string(),
-            member.round_trip_ms.map_or_else(String::new, |ms| format!("{ms:.2}ms")),
-            member.clock_skew_ms.map(ahead).unwrap_or_default(),
-            member.cluster_addr.clone(),
-            member.doubt.as_ref().map(|doubt| doubt.summary(now)).unwrap_or_default(),
+            member.status.to_string(),
+            span(now.since(member.since)),
+            member.generation.0.to_string(),
+            member.incarnation.0.to_string(),
+            details.round_trip_ms.map_or_else(String::new, |ms| format!("{ms:.2}ms")),
+            details.clock_skew_ms.map(ahead).unwrap_or_default(),
+            details.cluster_addr.to_string(),
+            details.doubt.as_ref().map(|doubt| suspicion_text(doubt, now)).unwrap_or_default(),
         ]
     });
     let header =
         ["NAME", "ID", "STATE", "STATUS", "FOR", "GENERATION", "INCARNATION", "RTT", "CLOCK", "CLUSTER", "SUSPICION"];
     let mut text = printer.format_table(&header, &[], rows.collect());
     let observer = report.members.iter().find(|member| member.id == report.node);
-    let observer = observer.map_or(report.node.as_str(), |member| member.name.as_str());
+    let observer = observer.map_or_else(|| report.node.to_string(), |details| details.member.name.clone());
     text.push_str(&format!(
         "\n\nas seen by {}; its local health is {} (0 is best)",
-        printable(observer),
+        printable(&observer),
         report.local_health
     ));
     if let Some(until) = report.withheld_until {
@@ -127,9 +53,9 @@ pub(super) fn format_members(printer: Printer, report: &MembersReport, now: Time
     let changes = report.history.iter().rev().take(MAX_CHANGES).map(|change| {
         vec![
             format!("{} ago", span(now.since(change.at))),
-            printable(&change.name).into_owned(),
-            change.was.clone().unwrap_or_else(|| "unknown".to_owned()),
-            change.is.clone().unwrap_or_else(|| "forgotten".to_owned()),
+            printable(&change.node.name).into_owned(),
+            change.was.as_ref().map_or_else(|| "unknown".to_owned(), ToString::to_string),
+            change.is.as_ref().map_or_else(|| "forgotten".to_owned(), ToString::to_string),
             shortened(&change.reason, 80),
         ]
     });
@@ -152,21 +78,19 @@ fn ahead(skew_ms: i64) -> String {
     }
 }
 
-impl Doubt {
-    fn summary(&self, now: Timestamp) -> String {
-        let voters: Vec<&str> = self.voters.iter().map(|voter| voter.name.as_str()).collect();
-        let by = match voters.as_slice() {
-            [] if self.remembered => "known from an earlier start".to_owned(),
-            [] => "no votes".to_owned(),
-            voters => format!("by {}", shortened(&voters.join(", "), 60)),
-        };
-        let probe = match (self.silent, self.refused) {
-            (_, true) => "refuses connections",
-            (true, false) => "does not answer this node",
-            (false, false) => "no failed probe of this node",
-        };
-        format!("for {}, {} left; {by}; {probe}", span(now.since(self.since)), span(self.until.since(now)))
-    }
+fn suspicion_text(doubt: &SuspicionVoteView, now: Timestamp) -> String {
+    let voters: Vec<&str> = doubt.voters.iter().map(|voter| voter.name.as_str()).collect();
+    let by = match voters.as_slice() {
+        [] if doubt.remembered => "known from an earlier start".to_owned(),
+        [] => "no votes".to_owned(),
+        voters => format!("by {}", shortened(&voters.join(", "), 60)),
+    };
+    let probe = match (doubt.silent, doubt.refused) {
+        (_, true) => "refuses connections",
+        (true, false) => "does not answer this node",
+        (false, false) => "no failed probe of this node",
+    };
+    format!("for {}, {} left; {by}; {probe}", span(now.since(doubt.since)), span(doubt.until.since(now)))
 }
 
 #[cfg(test)]
@@ -179,17 +103,23 @@ mod tests {
     #[test]
     fn suspicion_shows_its_voters_and_the_time_left() {
         let now = Timestamp(1_700_000_000_000);
+        let earlier = Timestamp(now.unix_ms() - 2_000);
+        let member = |id: &str, name: &str, doubt: serde_json::Value| {
+            json!({
+                "id": id, "name": name, "state": "alive", "status": "serving", "since": now, "generation": 1, "incarnation": 7,
+                "cluster_addr": "127.0.0.1:1", "http_addr": "127.0.0.1:2", "weight": 1, "partitions_held": 1, "ring": "",
+                "cluster": {"name": "", "partitions": 1, "replicas": 1, "forget_after_seconds": 1}, "wire_version": 1,
+                "version": "", "round_trip_ms": 0.514, "clock_skew_ms": -7_200_001, "doubt": doubt, "suspicions": [],
+            })
+        };
+        let doubt = json!({"since": earlier, "until": now + Duration::from_secs(3), "silent": true, "refused": false,
+                           "remembered": false, "voters": [{"node": "0000000a", "name": "here"}]});
         let report = json!({
             "node": "0000000a",
             "local_health": 2,
             "complaints": ["two processes run as one"],
-            "members": [
-                {"id": "0000000a", "name": "here", "state": "alive"},
-                {"id": "0000000b", "name": "there", "state": "suspect", "incarnation": 7, "round_trip_ms": 0.514, "clock_skew_ms": -7_200_001,
-                 "doubt": {"since": Timestamp(now.unix_ms() - 2_000), "until": now + Duration::from_secs(3),
-                           "voters": [{"node": "0000000a", "name": "here"}], "silent": true}},
-            ],
-            "history": [{"at": Timestamp(now.unix_ms() - 2_000), "name": "there", "was": "alive", "is": "suspect",
+            "members": [member("0000000a", "here", json!(null)), member("0000000b", "there", doubt)],
+            "history": [{"at": earlier, "node": "0000000b", "name": "there", "was": "alive", "is": "suspect",
                          "reason": "does not answer"}],
         });
         let text = format_members(Printer::plain(OutputForm::Wide), &serde_json::from_value(report).unwrap(), now);

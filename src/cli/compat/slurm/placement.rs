@@ -7,44 +7,22 @@
 
 use std::collections::BTreeMap;
 
+use flockwork_model::features::EXCLUSION_LEVEL;
+use flockwork_model::member::Status;
+use flockwork_views::NodeView;
+
 use super::allocation::Allocation;
 use super::names::DEFAULT_PARTITION;
 use super::options::JobFlags;
 use super::queries::host_lists::host_names;
-use crate::client::{Client, Request};
+use crate::client::Client;
 use crate::output::error::Failure;
 use crate::output::render::note;
-use flockwork_model::features::EXCLUSION_LEVEL;
 
 const PARTITION: &str = "partition";
 const ANY_PARTITION: &str = "*";
 
 type Labels = BTreeMap<String, String>;
-
-/// The fields of a node that decide whether it can run a job.
-#[derive(Debug, Clone, Default, serde::Deserialize)]
-#[serde(default)]
-pub(super) struct Candidate {
-    id: String,
-    pub(super) name: String,
-    state: String,
-    status: String,
-    gpus: Vec<serde_json::Value>,
-    #[serde(default)]
-    feature_level: u16,
-    labels: Labels,
-    slots: crate::cluster::nodes::Slots,
-    capacity: Capacity,
-}
-
-#[derive(Debug, Clone, Default, serde::Deserialize)]
-#[serde(default)]
-struct Capacity {
-    cpus: f64,
-    memory: flockwork_model::resources::Memory,
-    gpus: f64,
-    resources: BTreeMap<String, u32>,
-}
 
 /// The amounts that a job with `--exclusive` reserves on each node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,39 +48,35 @@ pub(super) struct WholeNodes {
     pub(super) may_share: bool,
 }
 
-impl Candidate {
-    fn size(&self) -> NodeSize {
-        let usable = self.gpus.iter().filter(|gpu| gpu["withheld"].is_null());
-        NodeSize { cpus: self.capacity.cpus as u32, slots: self.slots.total, gpus: usable.count() as u32 }
-    }
+fn size_of_node(node: &NodeView) -> NodeSize {
+    let usable = node.gpus.iter().filter(|gpu| gpu.withheld.is_none());
+    NodeSize { cpus: node.capacity.cpus as u32, slots: node.slots.total, gpus: usable.count() as u32 }
+}
 
-    fn has(&self, label: &str, value: &str) -> bool {
-        if let Some(excluded) = label.strip_suffix('!') {
-            return !value.split(',').any(|value| self.has(excluded, value));
-        }
-        let own = self.labels.get(label).map(String::as_str);
-        own == Some(value)
-            || label == "gpu.model" && own.is_some_and(|model| model.split('-').any(|word| word == value))
-            || label == "node" && (self.name == value || self.id == value)
+fn has_label(node: &NodeView, label: &str, value: &str) -> bool {
+    if let Some(excluded) = label.strip_suffix('!') {
+        return !value.split(',').any(|value| has_label(node, excluded, value));
     }
+    let own = node.labels.get(label).map(String::as_str);
+    own == Some(value)
+        || label == "gpu.model" && own.is_some_and(|model| model.split('-').any(|word| word == value))
+        || label == "node" && (node.name == value || node.id.to_string() == value)
+}
 
-    /// Whether the node could run the job if nothing else ran there.
-    pub(super) fn fits(&self, labels: &Labels, need: &Allocation) -> bool {
-        let has = &self.capacity;
-        self.state != "down"
-            && labels.iter().all(|(label, value)| self.has(label, value))
-            && (!need.reserves_cpus || f64::from(need.cpus) <= has.cpus)
-            && need.memory_bytes <= has.memory.bytes
-            && f64::from(need.gpus) <= has.gpus
-            && need.named.iter().all(|(name, count)| has.resources.get(name) >= Some(count))
-    }
+/// Whether the node could run the job if nothing else ran there.
+pub(super) fn fits(node: &NodeView, labels: &Labels, need: &Allocation) -> bool {
+    let has = &node.capacity;
+    node.state != "down"
+        && labels.iter().all(|(label, value)| has_label(node, label, value))
+        && (!need.reserves_cpus || f64::from(need.cpus) <= has.cpus)
+        && need.memory_bytes <= has.memory.bytes
+        && f64::from(need.gpus) <= has.gpus
+        && need.named.iter().all(|(name, count)| has.resources.get(name) >= Some(count))
 }
 
 /// Returns the nodes of the cluster. Nodes that are down count, so that their partitions stay known.
-pub(super) async fn candidates(client: &Client) -> Result<Vec<Candidate>, Failure> {
-    let mut listed: serde_json::Value = client.read(&Request::get("/v1/nodes")).await?;
-    let nodes: Vec<Candidate> = serde_json::from_value(listed["nodes"].take())?;
-    Ok(nodes.into_iter().filter(|node| node.state != "left").collect())
+pub(super) async fn candidates(client: &Client) -> Result<Vec<NodeView>, Failure> {
+    Ok(client.nodes().await?.nodes.into_iter().filter(|node| !node.has_left()).collect())
 }
 
 /// The nodes on which a job may run.
@@ -127,7 +101,7 @@ impl Placement {
     }
 
     /// Chooses the partition and features with the most free slots. Among equal ones, the first one wins.
-    pub(super) fn choose(flags: &JobFlags, need: &Allocation, nodes: &[Candidate]) -> Result<Self, Failure> {
+    pub(super) fn choose(flags: &JobFlags, need: &Allocation, nodes: &[NodeView]) -> Result<Self, Failure> {
         let is_offered = |name: &&String| nodes.iter().any(|node| node.capacity.resources.contains_key(*name));
         if let Some(name) = need.named.keys().find(|name| !is_offered(name)) {
             return Err(Failure::usage(format!("no node has the resource or license `{name}`"))
@@ -158,7 +132,7 @@ impl Placement {
                 wanted.extend((partition != DEFAULT_PARTITION).then(|| (PARTITION.to_owned(), partition.to_owned())));
                 let (mut choice, is_literal) = Self::resolve(partition, wanted, nodes);
                 choice.labels.extend(fixed.clone());
-                let fitting = || nodes.iter().filter(|node| node.fits(&choice.labels, need));
+                let fitting = || nodes.iter().filter(|node| fits(node, &choice.labels, need));
                 let free: u32 = fitting().map(|node| node.slots.total.saturating_sub(node.slots.used)).sum();
                 let rank = (fitting().count() >= need.nodes as usize, choice.unknown.is_empty(), is_literal, free);
                 choices.push((std::cmp::Reverse(rank), choice));
@@ -168,20 +142,25 @@ impl Placement {
     }
 
     /// Chooses the size that the most idle nodes have, and excludes larger nodes. `None` if no node fits the job.
-    pub(super) fn take_whole_nodes(&mut self, need: &Allocation, nodes: &[Candidate]) -> Option<WholeNodes> {
-        let can_work = |node: &&Candidate| node.status != "draining" && node.slots.total > 0 && node.size().cpus > 0;
-        let fitting: Vec<&Candidate> =
-            nodes.iter().filter(can_work).filter(|node| node.fits(&self.labels, need)).collect();
-        let of_size = |size: NodeSize| fitting.iter().copied().filter(|node| node.size() == size).collect::<Vec<_>>();
-        let sets = fitting.iter().map(|node| of_size(node.size())).filter(|set| set.len() >= need.nodes as usize);
-        let idle = |set: &[&Candidate]| set.iter().filter(|node| node.slots.used == 0).count();
-        let best =
-            sets.max_by_key(|set| (idle(set), set.len(), std::cmp::Reverse(set[0].size().gpus), set[0].size().cpus));
+    pub(super) fn take_whole_nodes(&mut self, need: &Allocation, nodes: &[NodeView]) -> Option<WholeNodes> {
+        let can_work =
+            |node: &&NodeView| node.status != Status::Draining && node.slots.total > 0 && size_of_node(node).cpus > 0;
+        let fitting: Vec<&NodeView> =
+            nodes.iter().filter(can_work).filter(|node| fits(node, &self.labels, need)).collect();
+        let of_size =
+            |size: NodeSize| fitting.iter().copied().filter(|node| size_of_node(node) == size).collect::<Vec<_>>();
+        let sets =
+            fitting.iter().map(|node| of_size(size_of_node(node))).filter(|set| set.len() >= need.nodes as usize);
+        let idle = |set: &[&NodeView]| set.iter().filter(|node| node.slots.used == 0).count();
+        let best = sets.max_by_key(|set| {
+            (idle(set), set.len(), std::cmp::Reverse(size_of_node(set[0]).gpus), size_of_node(set[0]).cpus)
+        });
         let chosen = best.as_ref().unwrap_or(&fitting);
-        let size = chosen.iter().map(|node| node.size()).reduce(NodeSize::common)?;
+        let size = chosen.iter().map(|node| size_of_node(node)).reduce(NodeSize::common)?;
         let memory_bytes = chosen.iter().map(|node| node.capacity.memory.bytes).min()?;
 
-        let larger = fitting.iter().filter(|node| node.size() != size && node.size().common(size) == size);
+        let larger =
+            fitting.iter().filter(|node| size_of_node(node) != size && size_of_node(node).common(size) == size);
         let mut excluded: Vec<String> = larger.map(|node| node.name.clone()).collect();
         let can_exclude = nodes.iter().all(|node| node.feature_level >= EXCLUSION_LEVEL);
         let may_share = !excluded.is_empty() && (best.is_none() || !can_exclude);
@@ -193,8 +172,8 @@ impl Placement {
     }
 
     /// Replaces unknown labels by the stand-in, if there is one. The second value says whether all labels are known.
-    fn resolve(partition: &str, wanted: Labels, nodes: &[Candidate]) -> (Self, bool) {
-        let is_known = |label: &str, value: &str| nodes.iter().any(|node| node.has(label, value));
+    fn resolve(partition: &str, wanted: Labels, nodes: &[NodeView]) -> (Self, bool) {
+        let is_known = |label: &str, value: &str| nodes.iter().any(|node| has_label(node, label, value));
         let (mut labels, mut unknown): (Labels, Labels) =
             wanted.into_iter().partition(|(label, value)| is_known(label, value));
         let is_literal = unknown.is_empty();
@@ -224,10 +203,14 @@ mod tests {
     use super::super::options::sbatch;
     use super::*;
 
+    fn slots(free: u32) -> serde_json::Value {
+        json!({"total": free, "used": 0, "free": free})
+    }
+
     /// Returns the required labels, in a cluster whose nodes have these partitions and free slots.
     fn required(options: &str, partitions: &[(&str, u32)]) -> Result<String, Failure> {
-        let node = |(name, free): &(&str, u32)| json!({"labels": {"partition": name}, "slots": {"total": free}});
-        let nodes: Vec<Candidate> = serde_json::from_value(partitions.iter().map(node).collect()).unwrap();
+        let node = |(name, free): &(&str, u32)| json!({"id": "0000000a", "labels": {"partition": name}, "slots": slots(*free)});
+        let nodes: Vec<NodeView> = serde_json::from_value(partitions.iter().map(node).collect()).unwrap();
         let flags = sbatch(options.split(' ').map(str::to_owned).collect()).unwrap().flags;
         let labels = Placement::choose(&flags, &Allocation::of(&flags)?, &nodes)?.labels;
         Ok(labels.iter().map(|(label, value)| format!("{label}={value}")).collect::<Vec<_>>().join(" "))
@@ -246,10 +229,11 @@ mod tests {
     #[test]
     fn exclusive_job_gets_nodes_of_one_size() {
         let node = |(name, cpus): (&str, u32)| {
-            json!({"name": name, "capacity": {"cpus": cpus}, "slots": {"total": cpus}, "feature_level": EXCLUSION_LEVEL,
-                   "gpus": [{}, {"withheld": "faulty"}]})
+            json!({"id": "0000000a", "name": name, "capacity": {"cpus": cpus, "memory": 0, "slots": cpus},
+                   "slots": slots(cpus), "feature_level": EXCLUSION_LEVEL,
+                   "gpus": [{"index": "0", "free": 1}, {"index": "1", "free": 0, "withheld": "faulty"}]})
         };
-        let nodes: Vec<Candidate> = serde_json::from_value([("a", 4), ("b", 4), ("c", 16)].map(node).into()).unwrap();
+        let nodes: Vec<NodeView> = serde_json::from_value([("a", 4), ("b", 4), ("c", 16)].map(node).into()).unwrap();
         let taken = |options: &str| {
             let flags = sbatch(vec![options.to_owned()]).unwrap().flags;
             let mut placement = Placement::default();

@@ -18,7 +18,7 @@ use super::dependencies::dependencies;
 use super::names::CLUSTER_NAME;
 use super::numbers::JobNumber;
 use super::options::{JobFlags, ParseError, SrunArgs, sbatch, sbatch_with_script};
-use super::placement::{Placement, candidates};
+use super::placement::{Placement, candidates, fits};
 use super::{advise, header, note_ignored, say};
 use crate::client::Request;
 use crate::client::answers::Job;
@@ -89,7 +89,7 @@ pub(super) async fn run_sbatch(session: &Session, arguments: Vec<String>) -> Res
     let client = session.client()?.persistent();
     if args.test_only {
         let need = Allocation::of(&args.flags)?;
-        let fitting = candidates(&client).await?.into_iter().filter(|node| node.fits(&spec.require, &need));
+        let fitting = candidates(&client).await?.into_iter().filter(|node| fits(node, &spec.require, &need));
         let names: Vec<String> = fitting.take(need.nodes as usize).map(|node| node.name).collect();
         if names.len() < need.nodes as usize {
             let too_few = if names.is_empty() { "no node has" } else { "too few nodes have" };

@@ -199,10 +199,9 @@ async fn check_secrets(client: &Client, needed: &BTreeSet<String>) -> Result<(),
     if needed.is_empty() {
         return Ok(());
     }
-    let listed: Value = client.read(&Request::get("/v1/secrets")).await?;
-    let known: Vec<&Value> = listed["secrets"].as_array().into_iter().flatten().map(|secret| &secret["name"]).collect();
+    let known = client.secrets().await?.secrets;
     let missing: Vec<&str> =
-        needed.iter().map(String::as_str).filter(|name| known.iter().all(|known| *known != name)).collect();
+        needed.iter().map(String::as_str).filter(|name| known.iter().all(|known| known.name != *name)).collect();
     let Some(first) = missing.first() else { return Ok(()) };
     let message =
         format!("nothing was imported, because jobs need secrets that this cluster lacks: {}", missing.join(", "));

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use flockwork_model::job::JobState;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{AGREEMENT_TIMEOUT, DemoRun, POLL_INTERVAL};
 use crate::client::answers::{Job, Submitted};
 use crate::client::{Client, Request, RetrySafety, random_key};
 use crate::cluster::cut::drop_messages;
-use crate::cluster::debug::cluster::convergence_request;
 use crate::local::node_process::Announcement;
 use crate::output::error::{Failure, Kind};
 
@@ -51,9 +50,10 @@ fn client_of(node: &Announcement) -> Result<Client, Failure> {
 async fn wait_for_verdict(node: &Announcement, state: &str) -> Result<String, Failure> {
     let (client, deadline) = (client_of(node)?, Instant::now() + AGREEMENT_TIMEOUT);
     loop {
-        let report: Value = client.read(&convergence_request()).await?;
-        let [found, reason] = ["state", "reason"].map(|field| report["verdict"][field].as_str().unwrap_or_default());
-        let line = format!("{} says {found}: {reason}", node.name);
+        let verdict =
+            client.convergence().await?.verdict.ok_or_else(|| Failure::internal("the node has no verdict"))?;
+        let found = verdict.state.as_str();
+        let line = format!("{} says {found}: {}", node.name, verdict.reason);
         if found == state {
             return Ok(line);
         }

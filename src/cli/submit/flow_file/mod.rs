@@ -9,7 +9,7 @@ mod shell_line;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use super::earlier_specs::restore_without_scripts;
+use super::earlier_specs::{EarlierField, restore_array_fields, restore_without_scripts};
 use flockwork_model::dependency::Condition;
 use flockwork_model::flow;
 use inputs::{Inputs, Store};
@@ -17,7 +17,6 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::args::SubmitArgs;
-use super::earlier_specs::{EarlierField, restore_array_fields};
 use super::file_defaults::FileDefaults;
 use super::hooks::Hooks;
 use super::job_options::JobOptions;
@@ -221,9 +220,8 @@ impl Flow {
         if used.peek().is_none() {
             return Ok(());
         }
-        let known: Value = client.read(&Request::get("/v1/secrets")).await?;
-        let exists =
-            |name: &str| known["secrets"].as_array().into_iter().flatten().any(|secret| secret["name"] == name);
+        let known = client.secrets().await?.secrets;
+        let exists = |name: &str| known.iter().any(|secret| secret.name == name);
         used.find(|(_, name)| !exists(name)).map_or(Ok(()), |(step, name)| {
             let message = format!("step {} was refused, and no step runs: there is no secret {name}", step.name);
             let hint = format!("an administrator can run `flockwork secret set {name}`");

@@ -9,7 +9,6 @@ use super::scan::Listing;
 use super::sources::Source;
 use super::upload::upload;
 use crate::client::{Client, Request, RetrySafety};
-use crate::cluster::nodes::NodeList;
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
@@ -54,11 +53,9 @@ async fn check_packs(client: Option<&Client>, listings: &[&Listing]) -> Result<b
     let packings: Vec<Packing> =
         listings.iter().filter_map(|listing| Packing::of(listing.files.keys(), true)).collect();
     let Some(client) = client.filter(|_| !packings.is_empty()) else { return Ok(false) };
-    let nodes = client.read::<NodeList>(&Request::get("/v1/nodes")).await?.nodes;
-    let node_below = |level: u16| {
-        nodes.iter().find(|node| node["state"] != "left" && node["feature_level"].as_u64() < Some(level.into()))
-    };
-    if let Some(name) = node_below(STORAGE_LEVEL).and_then(|node| node["name"].as_str())
+    let nodes = client.nodes().await?.nodes;
+    let node_below = |level: u16| nodes.iter().find(|node| !node.has_left() && node.feature_level < level);
+    if let Some(name) = node_below(STORAGE_LEVEL).map(|node| &node.name)
         && packings.contains(&Packing::Coarse)
     {
         return Err(Failure::usage(format!(

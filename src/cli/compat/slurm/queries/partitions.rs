@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 
 use clap::{CommandFactory, Parser};
+use flockwork_views::NodeView;
 
 use super::host_lists::{host_list, host_names};
 use super::table::FieldKind::Total;
 use super::table::{Field, TableFlags, accepts, compare, or_null, print};
 use crate::client::Client;
-use crate::cluster::nodes::{Node, members};
+use crate::cluster::nodes::members;
 use crate::compat::slurm::names::DEFAULT_PARTITION;
 use crate::compat::slurm::options::{ParseError, parse};
 use crate::output::error::Failure;
@@ -69,7 +70,7 @@ const DOWN: [&str; 2] = ["down", "down"];
 #[derive(Debug, Clone)]
 struct NodeGroup {
     partition: String,
-    nodes: Vec<Node>,
+    nodes: Vec<NodeView>,
 }
 
 pub(crate) async fn sinfo(session: &Session, arguments: Vec<String>) -> Result<u8, ParseError> {
@@ -96,7 +97,7 @@ pub(crate) async fn sinfo(session: &Session, arguments: Vec<String>) -> Result<u
     for (partition, nodes) in partitions(&nodes, args.table.partition.as_deref()) {
         for node in nodes {
             let single = NodeGroup { partition: partition.clone(), nodes: vec![node.clone()] };
-            let own_line = args.by_node.then(|| (partition.clone(), node.id.clone()));
+            let own_line = args.by_node.then(|| (partition.clone(), node.id));
             let at = *positions.entry((own_line, table.distinct_values(&single))).or_insert(groups.len());
             match groups.get_mut(at) {
                 None => groups.push(single),
@@ -124,16 +125,16 @@ fn read_states(text: &str) -> Result<Vec<[&'static str; 2]>, Failure> {
 }
 
 /// Returns the members that have not left, by name.
-pub(super) async fn present_nodes(client: &Client) -> Result<Vec<Node>, Failure> {
+pub(super) async fn present_nodes(client: &Client) -> Result<Vec<NodeView>, Failure> {
     let mut nodes = members(client).await?;
-    nodes.retain(|node| node.state != "left");
+    nodes.retain(|node| !node.has_left());
     nodes.sort_by(|one, other| compare(&one.name, &other.name));
     Ok(nodes)
 }
 
 /// Returns the nodes of each partition in the list `wanted`, or else of all.
-pub(crate) fn partitions(nodes: &[Node], wanted: Option<&str>) -> BTreeMap<String, Vec<Node>> {
-    let mut partitions: BTreeMap<String, Vec<Node>> = BTreeMap::new();
+pub(crate) fn partitions(nodes: &[NodeView], wanted: Option<&str>) -> BTreeMap<String, Vec<NodeView>> {
+    let mut partitions: BTreeMap<String, Vec<NodeView>> = BTreeMap::new();
     for node in nodes {
         let names = match wanted {
             Some(wanted) if node.labels.get("partition").is_some_and(|name| name == "*") => wanted.split(',').collect(),
@@ -146,12 +147,12 @@ pub(crate) fn partitions(nodes: &[Node], wanted: Option<&str>) -> BTreeMap<Strin
     partitions
 }
 
-fn partition_names(node: &Node) -> Vec<&str> {
+fn partition_names(node: &NodeView) -> Vec<&str> {
     let own = node.labels.get("partition").map(String::as_str).filter(|name| !["*", DEFAULT_PARTITION].contains(name));
     [DEFAULT_PARTITION].into_iter().chain(own).collect()
 }
 
-fn state_of(node: &Node) -> [&'static str; 2] {
+fn state_of(node: &NodeView) -> [&'static str; 2] {
     match node.state.as_str() {
         "down" => DOWN,
         "draining" => DRAINED,
@@ -161,16 +162,16 @@ fn state_of(node: &Node) -> [&'static str; 2] {
     }
 }
 
-fn cpus(node: &Node) -> u64 {
+fn cpus(node: &NodeView) -> u64 {
     node.capacity.cpus as u64
 }
 
-fn used_cpus(node: &Node) -> u64 {
+fn used_cpus(node: &NodeView) -> u64 {
     (node.load.used.cpus.ceil() as u64).min(cpus(node))
 }
 
 /// Returns the labels that `--constraint` can name.
-fn features(node: &Node) -> String {
+fn features(node: &NodeView) -> String {
     let names = node.labels.iter().filter(|(_, value)| *value == "yes").map(|(name, _)| name.as_str());
     or_null(&names.collect::<Vec<_>>().join(","))
 }
@@ -179,14 +180,14 @@ fn gres(gpus: f64) -> String {
     if gpus > 0.0 { format!("gpu:{}", gpus.ceil()) } else { or_null("") }
 }
 
-fn names(nodes: &[Node]) -> String {
+fn names(nodes: &[NodeView]) -> String {
     let mut names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
     names.sort_by(|one, other| compare(one, other));
     host_list(&names)
 }
 
 /// Returns `ALLOCATED/IDLE/OTHER/TOTAL`. `count` returns how many units of a node are in use, and how many it has.
-fn usage(nodes: &[Node], count: fn(&Node) -> (u64, u64)) -> String {
+fn usage(nodes: &[NodeView], count: fn(&NodeView) -> (u64, u64)) -> String {
     let (mut allocated, mut idle, mut other) = (0, 0, 0);
     for node in nodes {
         let (used, all) = count(node);
@@ -236,7 +237,7 @@ const FIELDS: &[Field<NodeGroup>] = &[
     field('m', "Memory", "MEMORY", |group| (group.nodes[0].capacity.memory.bytes >> 20).to_string()),
     field(' ', "AllocMem", "ALLOCMEM", |group| (group.nodes[0].load.used.memory.bytes >> 20).to_string()),
     field('e', "FreeMem", "FREE_MEM", |group| {
-        let Node { capacity, load, .. } = &group.nodes[0];
+        let NodeView { capacity, load, .. } = &group.nodes[0];
         (capacity.memory.bytes.saturating_sub(load.used.memory.bytes) >> 20).to_string()
     }),
     field('G', "Gres", "GRES", |group| gres(group.nodes[0].capacity.gpus)),
@@ -258,7 +259,7 @@ const FIELDS: &[Field<NodeGroup>] = &[
 ];
 
 /// Returns the lines of `scontrol show node`.
-pub(super) fn node_lines(node: &Node) -> Vec<String> {
+pub(super) fn node_lines(node: &NodeView) -> Vec<String> {
     vec![
         format!("NodeName={}", node.name),
         format!("CPUAlloc={} CPUTot={}", used_cpus(node), cpus(node)),
@@ -271,7 +272,7 @@ pub(super) fn node_lines(node: &Node) -> Vec<String> {
 }
 
 /// Returns the lines of `scontrol show partition`.
-pub(super) fn partition_lines(name: &str, nodes: &[Node]) -> Vec<String> {
+pub(super) fn partition_lines(name: &str, nodes: &[NodeView]) -> Vec<String> {
     vec![
         format!("PartitionName={name}"),
         format!("AllowGroups=ALL AllowAccounts=ALL Default={}", if name == DEFAULT_PARTITION { "YES" } else { "NO" }),
@@ -287,10 +288,12 @@ mod tests {
 
     use super::*;
 
-    fn node(name: &str, state: &str, partition: &str) -> Node {
-        let node = json!({"id": name, "name": name, "state": state, "labels": {"partition": partition},
-                          "capacity": {"cpus": 4}, "load": {"used": {"cpus": 1}}, "slots": {"total": 4, "used": 1}});
-        serde_json::from_value(node).unwrap()
+    fn node(name: &str, state: &str, partition: &str) -> NodeView {
+        let node =
+            json!({"id": format!("{name:0>8}"), "name": name, "state": state, "labels": {"partition": partition}});
+        let mut node: NodeView = serde_json::from_value(node).unwrap();
+        (node.capacity.cpus, node.load.used.cpus, node.slots.total, node.slots.used) = (4.0, 1.0, 4, 1);
+        node
     }
 
     #[test]

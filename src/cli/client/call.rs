@@ -1,0 +1,95 @@
+//! A call is a request together with its client and the type of its answer. It is sent when it is awaited.
+
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use reqwest::StatusCode;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::{Client, Request, parse_answer};
+use crate::json;
+use crate::output::error::Failure;
+
+/// A request whose answer is one JSON value. Await it for the `T`, or use [`raw`](Self::raw) for `-o json`.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct Call<'a, T> {
+    client: &'a Client,
+    request: Request,
+    answer: PhantomData<T>,
+}
+
+impl Client {
+    pub(super) fn call<T>(&self, request: Request) -> Call<'_, T> {
+        Call { client: self, request, answer: PhantomData }
+    }
+}
+
+impl<T> Call<'_, T> {
+    /// Sets how long the node may take to answer.
+    pub(crate) fn within(self, timeout: Duration) -> Self {
+        Self { request: self.request.answer_within(timeout), ..self }
+    }
+
+    /// Returns the answer with all fields that the node has sent.
+    pub(crate) async fn raw(self) -> Result<RawAnswer<T>, Failure> {
+        let (status, bytes) = self.client.ask_for_bytes(&self.request).await?;
+        let (status, body) = parse_answer(status, &bytes)?;
+        Ok(RawAnswer { status, body, bytes, view: PhantomData })
+    }
+
+    /// Returns the text of the answer, which [`read_answer`] converts.
+    pub(crate) async fn bytes(self) -> Result<Vec<u8>, Failure> {
+        let (status, bytes) = self.client.ask_for_bytes(&self.request).await?;
+        if !status.is_success() {
+            parse_answer(status, &bytes)?;
+        }
+        Ok(bytes)
+    }
+}
+
+impl<'a, T: DeserializeOwned + 'a> IntoFuture for Call<'a, T> {
+    type Output = Result<T, Failure>;
+    type IntoFuture = LocalBoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move { read_answer(&self.bytes().await?) })
+    }
+}
+
+/// A complete answer, with the fields that `T` does not know.
+#[derive(Debug)]
+pub(crate) struct RawAnswer<T> {
+    /// 2xx, or any status if the answer has one entry for each job of the request.
+    pub(crate) status: StatusCode,
+    /// Null if the body was empty.
+    pub(crate) body: Value,
+    bytes: Vec<u8>,
+    view: PhantomData<T>,
+}
+
+impl<T: DeserializeOwned> RawAnswer<T> {
+    pub(crate) fn read(&self) -> Result<T, Failure> {
+        read_answer(&self.bytes)
+    }
+
+    /// Returns the items of the list in this field, as the node has sent them.
+    pub(crate) fn into_items(mut self, field: &str) -> Vec<Value> {
+        self.body.get_mut(field).and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default()
+    }
+}
+
+/// Converts the text of an answer. All answers pass this deserializer, so the code for `T` exists once.
+pub(crate) fn read_answer<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
+    serde_json::from_slice(if bytes.is_empty() { b"null" } else { bytes }).map_err(|error| unreadable_answer(&error))
+}
+
+pub(super) fn unreadable_answer(error: &serde_json::Error) -> Failure {
+    if !error.is_data() {
+        return Failure::internal("the answer is not JSON").with_hint("does --addr name a flockwork node?");
+    }
+    Failure::internal(format!("unexpected answer from the node: {}", json::cause(error)))
+        .with_hint("the node may have another version: see `flockwork nodes -o wide`")
+}

@@ -1,0 +1,59 @@
+//! The endpoints for invites, tokens and secrets.
+
+use std::time::Duration;
+
+use flockwork_model::id::NodeId;
+use flockwork_model::roster::Role;
+use flockwork_views::{InviteView, NewTokenView, RevokedView, SecretsView, TokensView};
+use humantime::format_duration;
+use serde_json::{Value, json};
+
+use crate::client::RetrySafety::{Freely, OnlyIfUnsent};
+use crate::client::call::Call;
+use crate::client::{Client, Request};
+use crate::jobs::fetch::encoded;
+
+impl Client {
+    pub(crate) fn create_invite(&self, valid_for: Option<Duration>) -> Call<'_, InviteView> {
+        self.call(Request::post("/v1/invites", OnlyIfUnsent).optional("valid_for", valid_for.map(format_duration)))
+    }
+
+    pub(crate) fn end_invites(&self) -> Call<'_, Value> {
+        self.call(Request::delete("/v1/invites", Freely))
+    }
+
+    pub(crate) fn revoke_node(&self, node: NodeId) -> Call<'_, RevokedView> {
+        self.call(Request::delete(format!("/v1/nodes/{node}/key"), Freely))
+    }
+
+    pub(crate) fn create_token(
+        &self,
+        name: &str,
+        role: Role,
+        valid_for: Option<Duration>,
+        os_user: Option<&str>,
+    ) -> Call<'_, NewTokenView> {
+        let request = Request::post("/v1/tokens", OnlyIfUnsent).query("name", name).query("role", role);
+        self.call(request.optional("valid_for", valid_for.map(format_duration)).optional("os_user", os_user))
+    }
+
+    pub(crate) fn tokens(&self) -> Call<'_, TokensView> {
+        self.call(Request::get("/v1/tokens"))
+    }
+
+    pub(crate) fn revoke_token(&self, name: &str, keep_jobs: bool) -> Call<'_, Value> {
+        self.call(Request::delete(format!("/v1/tokens/{}", encoded(name)), Freely).flag("keep_jobs", keep_jobs))
+    }
+
+    pub(crate) fn set_secret(&self, name: &str, value: &str) -> Call<'_, Value> {
+        self.call(Request::post("/v1/secrets", Freely).json(&json!({"name": name, "value": value})))
+    }
+
+    pub(crate) fn secrets(&self) -> Call<'_, SecretsView> {
+        self.call(Request::get("/v1/secrets"))
+    }
+
+    pub(crate) fn remove_secret(&self, name: &str) -> Call<'_, Value> {
+        self.call(Request::delete(format!("/v1/secrets/{}", encoded(name)), Freely))
+    }
+}

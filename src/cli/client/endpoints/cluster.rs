@@ -1,0 +1,80 @@
+//! The endpoints for nodes, and for the state of the whole cluster.
+
+use std::time::Duration;
+
+use flockwork_model::id::NodeId;
+use flockwork_model::restart::{RestartOrder, RestartState};
+use flockwork_views::{
+    AutoscaleView, ConvergenceView, CopiesView, DrainView, ImpactView, MembersView, MergesView, NodesView, SummaryView,
+};
+use serde_json::{Value, json};
+
+use crate::client::RetrySafety::{Freely, OnlyIfUnsent};
+use crate::client::call::Call;
+use crate::client::{Client, Request};
+
+impl Client {
+    pub(crate) fn nodes(&self) -> Call<'_, NodesView> {
+        self.call(Request::get("/v1/nodes"))
+    }
+
+    /// With `now`, the node stops its jobs instead of finishing them.
+    pub(crate) fn drain(&self, node: NodeId, now: bool) -> Call<'_, Value> {
+        self.call(Request::post(format!("/v1/nodes/{node}/drain"), Freely).flag("now", now))
+    }
+
+    pub(crate) fn drain_progress(&self, node: NodeId) -> Call<'_, DrainView> {
+        self.call(Request::get(format!("/v1/nodes/{node}/drain")))
+    }
+
+    pub(crate) fn undrain(&self, node: NodeId) -> Call<'_, Value> {
+        self.call(Request::delete(format!("/v1/nodes/{node}/drain"), Freely))
+    }
+
+    pub(crate) fn impact(&self, node: NodeId) -> Call<'_, ImpactView> {
+        self.call(Request::get(format!("/v1/nodes/{node}/impact")))
+    }
+
+    pub(crate) fn forget(&self, node: NodeId) -> Call<'_, Value> {
+        self.call(Request::delete(format!("/v1/nodes/{node}"), OnlyIfUnsent))
+    }
+
+    pub(crate) fn restart(&self, node: NodeId, order: &RestartOrder) -> Call<'_, RestartState> {
+        self.call(Request::post(format!("/v1/nodes/{node}/restart"), Freely).json(&json!(order)))
+    }
+
+    /// A node counts as removable after it has been `idle` for so long.
+    pub(crate) fn autoscale(&self, idle: Duration, new_nodes_have_gpus: bool) -> Call<'_, AutoscaleView> {
+        let request = Request::get("/v1/autoscale").query("idle", humantime::format_duration(idle));
+        self.call(request.flag("without_gpus", !new_nodes_have_gpus))
+    }
+
+    pub(crate) fn summary(&self) -> Call<'_, SummaryView> {
+        self.call(Request::get("/v1/summary"))
+    }
+
+    pub(crate) fn convergence(&self) -> Call<'_, ConvergenceView> {
+        self.call(Request::get("/debug/convergence"))
+    }
+
+    pub(crate) fn copies(&self, job: &str) -> Call<'_, CopiesView> {
+        self.call(Request::get(format!("/debug/jobs/{job}")))
+    }
+
+    pub(crate) fn membership(&self) -> Call<'_, MembersView> {
+        self.call(Request::get("/debug/members"))
+    }
+
+    pub(crate) fn merges(&self) -> Call<'_, MergesView> {
+        self.call(Request::get("/debug/merges"))
+    }
+
+    /// The plan stays JSON, because it goes back to a node that refuses the fields of other versions.
+    pub(crate) fn faults(&self) -> Call<'_, Value> {
+        self.call(Request::get("/debug/faults"))
+    }
+
+    pub(crate) fn set_faults(&self, plan: &Value) -> Call<'_, Value> {
+        self.call(Request::post("/debug/faults", Freely).json(plan))
+    }
+}
