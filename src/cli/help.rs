@@ -4,6 +4,8 @@
 //! - Examples and tables have at most 80 columns.
 //! - All other text is one line for each paragraph, because `clap` wraps it to the width of the terminal.
 
+use crate::client::job_list::JOBS_PATH;
+
 pub(crate) const TOP: &str = "\
 Examples:
   flockwork up -d                           # start three nodes on this machine
@@ -398,12 +400,14 @@ Examples:
 
 The token is stored in ~/.local/state/flockwork/login, which only you can read. Programs can set FLOCKWORK_TOKEN instead. It is sent only over HTTPS, and only to nodes of its cluster.";
 
-pub(crate) const CURL_CONFIG: &str = "\
+pub(crate) fn curl_config() -> String {
+    format!("\
 Examples:
   flockwork curl-config > fw.curl
-  curl -K fw.curl https://10.0.0.1:7070/v1/jobs
+  curl -K fw.curl https://10.0.0.1:7070{JOBS_PATH}
 
-The output contains your token and the keys of all nodes that run now. Run the command again after new nodes have joined.";
+The output contains your token and the keys of all nodes that run now. Run the command again after new nodes have joined.")
+}
 
 pub(crate) const FORGET: &str = "\
 Examples:

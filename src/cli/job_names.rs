@@ -1,23 +1,23 @@
 //! Finds the jobs that an argument stands for: an id or its beginning, a group, a name, or `last`. `.N` selects a task of each.
 
-use crate::submit::long_lists::planned_arrays;
 use flockwork_model::array::group::{first_number, is_group_id};
 use flockwork_model::file::listed;
-use flockwork_model::id::{JobIdPrefix, ObjectId};
+use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::work::Reach;
 use flockwork_model::work::names::{Candidate, Pick, Target, pick};
+use flockwork_views::{JobView, short_id};
 
-use crate::client::answers::Job;
-use crate::client::jobs::{for_each_job, note_missing_jobs, read_job};
-use crate::client::work::{Works, fact_of, parse_id};
-use crate::client::{Client, Request};
+use crate::client::Client;
+use crate::client::job_list::note_missing_jobs;
+use crate::client::work::Works;
 use crate::cluster::debug::cluster::split_reason;
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind};
-use crate::output::render::{note, printable, short_id};
+use crate::output::render::{joined, note, printable};
 use crate::session::Session;
 use crate::settings::os_user::user;
 use crate::settings::state::ListPart;
+use crate::submit::long_lists::planned_arrays;
 
 /// Commands print ids with so many digits. Such a text is never a name, which saves a request for each id of a script.
 const PRINTED_DIGITS: [usize; 2] = [12, 32];
@@ -63,7 +63,7 @@ impl Named {
     pub(crate) fn single(&self, text: &str) -> String {
         let mut ids = self.ids();
         if ids.len() > 1 {
-            let all: Vec<String> = ids.iter().map(|id| short_id(id)).collect();
+            let all: Vec<String> = ids.iter().map(short_id).collect();
             note(&format!("warning: `{text}` is only the last array of its list here: {}", all.join(" ")));
         }
         ids.pop().unwrap_or_default()
@@ -72,7 +72,7 @@ impl Named {
     /// Returns the jobs that have all results. The retry of a group lacks the arrays that had succeeded, so they are added.
     pub(crate) async fn with_all_rows(&self, works: &mut Works<'_>) -> Result<Vec<String>, Failure> {
         let Self::Group(parts) = self else { return Ok(self.ids()) };
-        let first = read_job(works.client, &parts[0].id.to_string()).await?;
+        let first = works.client.job(parts[0].id).await?;
         if first.retry_of.is_none() || first.group.is_none() {
             return Ok(self.ids());
         }
@@ -97,7 +97,7 @@ impl Named {
         }
         let mut works = Works::new(client);
         for id in self.with_all_rows(&mut works).await? {
-            if let Some(row) = works.row(&read_job(client, &id).await?, number).await? {
+            if let Some(row) = works.row(&client.job(&id).await?, number).await? {
                 return Ok(Self::Job(row.counted().shown_id()));
             }
         }
@@ -177,8 +177,11 @@ impl Session {
 }
 
 /// Returns the full id for the beginning of one, or for a task.
-pub(crate) async fn full_id(client: &Client, id: &str) -> Result<String, Failure> {
-    if id.parse::<ObjectId>().is_ok() { Ok(id.to_owned()) } else { Ok(read_job(client, id).await?.id) }
+pub(crate) async fn full_id(client: &Client, id: &str) -> Result<ObjectId, Failure> {
+    match id.parse() {
+        Ok(id) => Ok(id),
+        Err(_) => Ok(client.job(id).await?.id),
+    }
 }
 
 async fn hint_for_unknown_name(client: &Client) -> String {
@@ -189,7 +192,7 @@ async fn hint_for_unknown_name(client: &Client) -> String {
 }
 
 async fn is_known(client: &Client, id: &str) -> Result<bool, Failure> {
-    match read_job(client, id).await {
+    match client.job(id).await {
         Err(failure) if failure.kind == Kind::Unreachable => Err(failure),
         answer => Ok(!answer.is_err_and(|failure| failure.kind == Kind::NotFound)),
     }
@@ -200,9 +203,9 @@ async fn find_group(client: &Client, id: &str) -> Result<Option<Named>, Failure>
         return Ok(None);
     }
     let (mut parts, mut planned) = (Vec::new(), 0);
-    let listing = for_each_job(client, Request::get("/v1/jobs").query("group", id), |array: Job| {
+    let listing = client.jobs().in_group(id).for_each(|array| {
         planned = planned_arrays(&array).unwrap_or_default();
-        parts.extend(part_of(&array));
+        parts.push(part_of(&array));
     });
     let missing =
         with_spinner("finding the arrays", listing).await.map_err(|failure| failure.if_node_lacks(&["group"]))?;
@@ -217,9 +220,9 @@ async fn find_group(client: &Client, id: &str) -> Result<Option<Named>, Failure>
     Ok((!parts.is_empty()).then_some(Named::Group(parts)))
 }
 
-fn part_of(array: &Job) -> Option<ListPart> {
-    let first_task = array.spec["array"]["range"].as_str().and_then(first_number).unwrap_or(1);
-    Some(ListPart { id: array.id.parse().ok()?, first_task, planned_arrays: planned_arrays(array).unwrap_or_default() })
+fn part_of(array: &JobView) -> ListPart {
+    let first_task = array.spec.array.as_ref().and_then(|array| first_number(array.range.as_ref()?)).unwrap_or(1);
+    ListPart { id: array.id, first_task, planned_arrays: planned_arrays(array).unwrap_or_default() }
 }
 
 /// Returns the meaning of a name, after it has reported the doubts.
@@ -242,15 +245,15 @@ async fn find_name(client: &Client, name: &str, intent: Intent, for_task: bool) 
 }
 
 async fn candidates_of(client: &Client, name: &str, intent: Intent) -> Result<Vec<Candidate>, Failure> {
-    let (mine, prefix) = (Request::get("/v1/jobs").query("mine", true), format!("{name}/"));
+    let (mine, prefix) = (client.jobs().mine(true), format!("{name}/"));
     let (mut jobs, mut steps) = (Vec::new(), Vec::new());
-    let of_jobs = for_each_job(client, mine.clone().query("name", name).query("exact", true), |job: Job| {
+    let of_jobs = mine.clone().named(Some(name)).exact(true).for_each(|job| {
         jobs.push(candidate_of(&job, None));
     });
     // Lists have no flows, but the names of their steps begin with theirs.
-    let of_steps = for_each_job(client, mine.query("name", format!("{prefix}*")), |step: Job| {
+    let of_steps = mine.named(Some(&format!("{prefix}*"))).for_each(|step| {
         if step.flow.is_some() && step.name.as_ref().is_some_and(|name| name.starts_with(&prefix)) {
-            steps.push(candidate_of(&step, step.flow.as_deref()));
+            steps.push(candidate_of(&step, step.flow));
         }
     });
     let missing = with_spinner("finding the job", async { tokio::try_join!(of_jobs, of_steps) }).await?;
@@ -259,26 +262,25 @@ async fn candidates_of(client: &Client, name: &str, intent: Intent) -> Result<Ve
         check_complete(&missing)?;
     }
     note_missing_jobs(&missing);
-    jobs.into_iter().chain(steps).collect()
+    Ok([jobs, steps].concat())
 }
 
-fn candidate_of(job: &Job, flow: Option<&str>) -> Result<Candidate, Failure> {
-    let fact = fact_of(job)?;
+fn candidate_of(job: &JobView, flow: Option<ObjectId>) -> Candidate {
     let target = match (flow, &job.group) {
-        (Some(flow), _) => Target::Flow(parse_id(flow)?),
+        (Some(flow), _) => Target::Flow(flow),
         (None, Some(group)) => Target::Group(group.clone()),
-        (None, None) if job.spec["schedule"].is_object() => Target::Schedule(fact.id),
-        (None, None) if job.is_array() => Target::Array(fact.id),
-        (None, None) => Target::Job(fact.id),
+        (None, None) if job.is_schedule() => Target::Schedule(job.id),
+        (None, None) if job.is_array() => Target::Array(job.id),
+        (None, None) => Target::Job(job.id),
     };
-    Ok(Candidate {
-        job: fact.id,
+    Candidate {
+        job: job.id,
         target,
-        submitted_at: fact.submitted_at,
+        submitted_at: job.submitted_at,
         is_unfinished: !job.state.is_terminal(),
-        retry_of: fact.retry_of,
-        os_user: job.spec["submitter_os_user"].as_str().map(str::to_owned),
-    })
+        retry_of: job.retry_of,
+        os_user: job.spec.later().submitter_os_user.clone(),
+    }
 }
 
 fn report_doubts(
@@ -319,7 +321,7 @@ async fn refuse_if_name(client: &Client, id: &str, name: &str) -> Result<(), Fai
     let Some(Pick { target, .. }) = pick(candidates_of(client, name, Intent::Remove).await?, &user(), false) else {
         return Ok(());
     };
-    let job = read_job(client, id).await?.short_id();
+    let job = client.job(id).await?.short_id();
     Err(needs_id(format!("`{name}` is the name of job {}, and begins the id of job {job}", shown(&target))))
 }
 
@@ -330,14 +332,14 @@ fn needs_id(doubt: String) -> Failure {
 fn shown(target: &Target) -> String {
     match target {
         Target::Group(id) => id.clone(),
-        Target::Job(id) | Target::Array(id) | Target::Schedule(id) | Target::Flow(id) => short_id(&id.to_string()),
+        Target::Job(id) | Target::Array(id) | Target::Schedule(id) | Target::Flow(id) => short_id(id),
     }
 }
 
-fn check_complete(missing: &[String]) -> Result<(), Failure> {
+fn check_complete(missing: &[NodeId]) -> Result<(), Failure> {
     if missing.is_empty() {
         return Ok(());
     }
-    let message = format!("no node answered for the jobs of {}", missing.join(", "));
+    let message = format!("no node answered for the jobs of {}", joined(missing));
     Err(Failure::new(Kind::Unreachable, message).with_hint("wait until these nodes are back, or use the id of a job"))
 }

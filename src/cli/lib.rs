@@ -266,7 +266,7 @@ enum ClusterCommand {
     #[command(after_help = help::LOGIN)]
     Logout,
     /// Print a configuration with which curl can use the cluster
-    #[command(after_help = help::CURL_CONFIG)]
+    #[command(after_help = help::curl_config())]
     CurlConfig,
     /// Print addresses, token and certificates as JSON; only the Python package needs this command
     #[command(hide = true)]

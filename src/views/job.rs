@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 
 use flockwork_model::array::TaskCounts;
+use flockwork_model::attempt::Phase;
+use flockwork_model::end_cause::EndCause;
+use flockwork_model::headline::representative_attempt;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{JobState, WaitingFor};
 use flockwork_model::spec::{Spec, Stdin, TextOrBytes};
@@ -10,7 +13,7 @@ use flockwork_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{AttemptView, SpecView, Word};
+use crate::{AttemptView, SpecView, Word, short_id_of, shown_id_of};
 
 /// A job: its spec, its state and its attempts.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
@@ -161,6 +164,48 @@ pub struct JobView {
     /// How many replicas have the same copy. Lists leave it out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replicas: Option<AgreementView>,
+}
+
+impl JobView {
+    pub fn short_id(&self) -> String {
+        short_id_of(self.id, self.array, self.number)
+    }
+
+    pub fn shown_id(&self) -> String {
+        shown_id_of(self.id, self.array, self.number)
+    }
+
+    /// False for a job of an array that runs several tasks itself.
+    pub fn is_array(&self) -> bool {
+        self.spec.array.is_some() && !self.is_schedule() && self.array.is_none()
+    }
+
+    pub fn is_schedule(&self) -> bool {
+        self.spec.schedule.is_some()
+    }
+
+    /// The line, row or number that a task got from its array.
+    pub fn input(&self) -> Option<&str> {
+        self.spec.env.get("FLOCKWORK_INPUT").map(String::as_str)
+    }
+
+    /// Whether the job has a checkpoint: its own, or the one with which it has begun.
+    pub fn can_resume(&self) -> bool {
+        self.checkpoint.is_some() || !self.spec.later().resume.is_empty()
+    }
+
+    /// Returns the attempt to show first. Answers do not say which of two rivals leads, so the newer one counts.
+    pub fn representative_attempt(&self) -> Option<&AttemptView> {
+        let number = |attempt: &&AttemptView| attempt.number;
+        let succeeded = self.attempts.iter().filter(|attempt| attempt.phase == Phase::Succeeded);
+        let current = || self.attempts.iter().filter(|attempt| attempt.phase.is_live()).max_by_key(number);
+        representative_attempt(succeeded, number, current, || self.attempts.iter().max_by_key(number))
+    }
+
+    /// Why the [representative attempt](Self::representative_attempt) has ended. Nodes up to version 0.4.0 do not say.
+    pub fn end_cause(&self) -> Option<EndCause> {
+        self.representative_attempt()?.cause.as_ref()?.known()
+    }
 }
 
 /// The wait for a node that does not answer. Its attempt may still run, and continues if the node returns in time.

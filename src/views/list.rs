@@ -130,6 +130,41 @@ pub struct ShortJobView {
     pub used: Vec<UsedView>,
 }
 
+/// Leaves out the input and the usage.
+impl From<JobView> for ShortJobView {
+    fn from(job: JobView) -> Self {
+        let attempt = job.representative_attempt();
+        Self {
+            id: job.id,
+            title: job.spec.title(),
+            state: job.state,
+            node: attempt.map(|attempt| NodeRef { node: attempt.node, name: attempt.node_name.clone() }),
+            nodes: job.spec.nodes,
+            attempt: attempt.map(|attempt| attempt.number),
+            attempts: job.attempts.len() + job.attempts_omitted.unwrap_or(0),
+            reason: Some(job.reason),
+            waiting_for: job.waiting_for,
+            silent_node: job.silent_node,
+            progress: job.progress,
+            tasks: job.tasks,
+            tasks_per_job: job.spec.array.as_ref().and_then(|array| array.tasks_per_job),
+            group: job.group,
+            array: job.array,
+            number: job.number,
+            input: None,
+            reused_from: job.reused_from,
+            retry_of: job.retry_of,
+            paused: job.paused,
+            next_run: job.next_runs.first().copied(),
+            submitted_at: job.submitted_at,
+            started_at: job.started_at,
+            ended_at: job.ended_at,
+            submitted_by: job.spec.submitted_by.clone(),
+            used: Vec::new(),
+        }
+    }
+}
+
 /// The resources that one attempt has reserved and used.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct UsedView {

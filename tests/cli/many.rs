@@ -234,7 +234,7 @@ fn invalid_values_are_named_with_the_allowed_ones() {
 fn old_nodes_get_the_steps_of_a_flow_after_those_that_they_name() {
     let node = FakeNode::new(|_, _, body| {
         if body.is_empty() {
-            return json_reply(200, &json!({"nodes": [{"state": "alive", "feature_level": 1}]}));
+            return json_reply(200, &json!({"nodes": [{"id": "0000000a", "state": "alive", "feature_level": 1}]}));
         }
         let body: Value = serde_json::from_slice(body).unwrap();
         let answer = |spec: &Value| {

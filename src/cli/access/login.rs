@@ -17,6 +17,7 @@ use flockwork_views::{TokenView, TokensView};
 use serde_json::json;
 
 use crate::client::Client;
+use crate::client::job_list::JOBS_PATH;
 use crate::cluster::nodes::members;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, note, printable};
@@ -163,10 +164,10 @@ fn is_loopback(address: &str) -> bool {
 
 pub(crate) async fn curl_config(session: &Session) -> Outcome {
     let Some(login) = &session.login else {
-        return Err(Failure::usage("there is no token for curl").with_hint(
+        return Err(Failure::usage("there is no token for curl").with_hint(format!(
             "log in with `flockwork login TOKEN`; on the machine of a node, its OS user needs neither: \
-             curl http://127.0.0.1:7070/v1/jobs",
-        ));
+             curl http://127.0.0.1:7070{JOBS_PATH}"
+        )));
     };
     let certificates = certificates(session, login).await?;
     let hashes = certificates.iter().map(|(_, certificate)| key_hash(certificate));
@@ -176,7 +177,7 @@ pub(crate) async fn curl_config(session: &Session) -> Outcome {
         hashes.iter().map(|hash| format!("sha256//{}", data_encoding::BASE64.encode(hash))).collect();
     keep_output_private();
     session.printer.message(&format!(
-        "# Use: curl -K THIS_FILE https://{}/v1/jobs\n\
+        "# Use: curl -K THIS_FILE https://{}{JOBS_PATH}\n\
          # `insecure` only means that no certificate authority is asked. curl accepts the keys below, and no others.\n\
          insecure\n\
          proto = \"=https\"\n\

@@ -8,7 +8,7 @@ use reqwest::StatusCode;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{Client, Request, parse_answer};
+use super::{Client, Request, Stream, parse_answer};
 use crate::json;
 use crate::output::error::Failure;
 
@@ -25,12 +25,21 @@ impl Client {
     pub(super) fn call<T>(&self, request: Request) -> Call<'_, T> {
         Call { client: self, request, answer: PhantomData }
     }
+
+    pub(super) fn download(&self, request: Request) -> Download<'_> {
+        Download { client: self, request }
+    }
 }
 
 impl<T> Call<'_, T> {
     /// Sets how long the node may take to answer.
     pub(crate) fn within(self, timeout: Duration) -> Self {
         Self { request: self.request.answer_within(timeout), ..self }
+    }
+
+    /// Adds an idempotency key.
+    pub(crate) fn with_key(self, key: &str) -> Self {
+        Self { request: self.request.with_key(key), ..self }
     }
 
     /// Returns the answer with all fields that the node has sent.
@@ -59,6 +68,29 @@ impl<'a, T: DeserializeOwned + 'a> IntoFuture for Call<'a, T> {
     }
 }
 
+/// A request whose answer is read piece by piece. It can be opened again after a broken connection.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct Download<'a> {
+    client: &'a Client,
+    request: Request,
+}
+
+impl<'a> Download<'a> {
+    pub(crate) async fn open(&self) -> Result<Stream<'a>, Failure> {
+        self.open_at(0).await
+    }
+
+    /// Asks for the end of a file, from this byte on.
+    pub(crate) async fn open_at(&self, offset: u64) -> Result<Stream<'a>, Failure> {
+        let mut request = self.request.clone();
+        if offset > 0 {
+            request = request.header("Range", format!("bytes={offset}-"));
+        }
+        Box::pin(self.client.open(&request)).await
+    }
+}
+
 /// A complete answer, with the fields that `T` does not know.
 #[derive(Debug)]
 pub(crate) struct RawAnswer<T> {
@@ -83,12 +115,23 @@ impl<T: DeserializeOwned> RawAnswer<T> {
 
 /// Converts the text of an answer. All answers pass this deserializer, so the code for `T` exists once.
 pub(crate) fn read_answer<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
-    serde_json::from_slice(if bytes.is_empty() { b"null" } else { bytes }).map_err(|error| unreadable_answer(&error))
+    // Checking the whole text once is faster than checking each string in it.
+    let text = str::from_utf8(bytes).map_err(|_| not_json())?;
+    serde_json::from_str(if text.is_empty() { "null" } else { text }).map_err(|error| unreadable_answer(&error))
 }
 
-pub(super) fn unreadable_answer(error: &serde_json::Error) -> Failure {
+/// Converts a part of a raw answer.
+pub(crate) fn read_item<T: DeserializeOwned>(item: &Value) -> Result<T, Failure> {
+    read_answer(item.to_string().as_bytes())
+}
+
+pub(super) fn not_json() -> Failure {
+    Failure::internal("the answer is not JSON").with_hint("does --addr name a flockwork node?")
+}
+
+fn unreadable_answer(error: &serde_json::Error) -> Failure {
     if !error.is_data() {
-        return Failure::internal("the answer is not JSON").with_hint("does --addr name a flockwork node?");
+        return not_json();
     }
     Failure::internal(format!("unexpected answer from the node: {}", json::cause(error)))
         .with_hint("the node may have another version: see `flockwork nodes -o wide`")

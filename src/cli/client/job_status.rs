@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use flockwork_model::attempt::Phase;
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_views::{JobView, short_id};
 
-use super::answers::{Explained, Job};
-use super::{Client, Request};
-use crate::output::render::{note, printable, short_id};
+use super::Client;
+use crate::output::render::{note, printable};
 
 /// How often `run` reads the state and progress of the job. Nodes forward progress once a second.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -19,7 +20,7 @@ const PROGRESS_PARTS: u64 = 1_000;
 /// pending reason that the user has seen already. After an error, the next request is sent one [`POLL_INTERVAL`] later.
 pub(crate) async fn show_status(
     client: &Client,
-    id: &str,
+    id: ObjectId,
     bar: Option<&indicatif::ProgressBar>,
     mut shown_reason: Option<String>,
 ) -> std::convert::Infallible {
@@ -27,13 +28,13 @@ pub(crate) async fn show_status(
     let mut shown_fault = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let Ok(job) = client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await else { continue };
+        let Ok(job) = client.job(id).await else { continue };
         if let Some(fault) = repeated_fault(&job).filter(|fault| shown_fault.as_ref() != Some(fault)) {
             note(&format!("{} cannot start yet, and tries again: {fault}", short_id(id)));
             shown_fault = Some(fault);
         }
         if job.state == JobState::Pending {
-            let asked = client.read::<Explained>(&Request::get(format!("/v1/jobs/{id}/explain"))).await;
+            let asked = client.explain(id).await;
             if let Ok(explained) = asked
                 && shown_reason.as_ref() != Some(&explained.reason)
             {
@@ -77,16 +78,16 @@ pub(crate) async fn show_status(
 
 /// The node and the reason of the last returned attempt, if the job has not started although nodes have tried twice.
 /// Returned attempts count against no limit, so such a job can wait for ever.
-fn repeated_fault(job: &Job) -> Option<String> {
+fn repeated_fault(job: &JobView) -> Option<String> {
     let returned = || job.attempts.iter().filter(|attempt| attempt.phase == Phase::Returned);
     let has_started = job.attempts.iter().any(|attempt| attempt.started_at.is_some());
     if returned().count() < 2 || has_started || job.state.is_terminal() {
         return None;
     }
     let last = returned().max_by_key(|attempt| attempt.number)?;
-    Some(format!("{}: {}", last.node_name.as_ref().unwrap_or(&last.node), last.reason.as_ref()?))
+    Some(format!("{}: {}", last.node_name, last.reason))
 }
 
-pub(crate) fn spinner_text(id: &str) -> String {
+pub(crate) fn spinner_text(id: ObjectId) -> String {
     format!("{}: waiting for output", short_id(id))
 }

@@ -10,13 +10,14 @@
 //! - Every wait has a timeout: for a connection, for an answer, and for any node at all. If a node sends nothing for
 //!   [`STALL_TIMEOUT`], the client asks it whether it is alive.
 
-pub(super) mod answers;
 pub(super) mod call;
 pub(super) mod endpoints;
+pub(super) mod events;
+pub(super) mod job_list;
 pub(super) mod job_status;
-pub(super) mod jobs;
 mod known_nodes;
 mod race;
+mod request;
 mod reserved_port;
 pub(super) mod task_names;
 pub(crate) mod task_remarks;
@@ -26,46 +27,35 @@ pub(super) mod work;
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bytes::BytesMut;
 use flockwork_io::https::client_config;
 use flockwork_io::socket_user::user_of_listener;
 use flockwork_model::id::KeyId;
 use flockwork_model::invite::Token;
-use flockwork_model::stored::PACKS_HEADER;
-use flockwork_model::work::names::{JOB_HEADER, OS_USER_HEADER};
+use flockwork_views::{ErrorBody, ErrorView};
 use futures_util::future::LocalBoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
-use indicatif::ProgressBar;
 use reqwest::tls::TlsInfo;
-use reqwest::{Body, Method, StatusCode, header};
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use reqwest::{Body, StatusCode, header};
 use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::io::ReaderStream;
 
 use self::known_nodes::StoredLogin;
-use super::json;
+use self::request::{Request, RetrySafety};
 use super::output::error::{Failure, Kind};
 use super::output::render::{note, span};
 use super::settings::login::Login;
-use super::settings::os_user;
-use super::settings::state::{StateFolder, enclosing_job};
+use super::settings::state::StateFolder;
 
 /// How long a node may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a node may send nothing, before or within an answer, until the client asks whether it is alive.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How long a node may take to answer, unless the request has its own timeout.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// How long the upload of a file may take.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// The size of the parts in which a file is read and sent.
 const FILE_PART_BYTES: usize = 256 << 10;
@@ -84,152 +74,6 @@ const MAX_ANSWER_BYTES: usize = 256 << 20;
 
 /// The first and the longest delay before the client tries all addresses again. The delay doubles each time.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-
-/// Whether a request may be sent again after its answer was lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RetrySafety {
-    /// Yes: carrying it out twice has the same effect as once.
-    Freely,
-    /// No: it may be sent again only if it certainly was not carried out.
-    OnlyIfUnsent,
-}
-
-/// One request.
-#[derive(Debug, Clone)]
-pub(crate) struct Request {
-    method: Method,
-    path: String,
-    query: Vec<(&'static str, String)>,
-    /// The content type and the bytes of the body.
-    body: Option<(&'static str, bytes::Bytes)>,
-    /// The file whose content is the body, and the bar that shows how much was sent.
-    file: Option<(PathBuf, ProgressBar)>,
-    from_byte: u64,
-    accept: &'static str,
-    idempotency_key: Option<String>,
-    answer_within: Duration,
-    repeat: RetrySafety,
-    opens_tunnel: bool,
-}
-
-impl Request {
-    fn new(method: Method, path: impl Into<String>, repeat: RetrySafety) -> Self {
-        let (path, accept) = (path.into(), "application/json");
-        Self {
-            method,
-            path,
-            query: Vec::new(),
-            body: None,
-            file: None,
-            from_byte: 0,
-            accept,
-            idempotency_key: None,
-            answer_within: ANSWER_TIMEOUT,
-            repeat,
-            opens_tunnel: false,
-        }
-    }
-
-    pub(crate) fn get(path: impl Into<String>) -> Self {
-        Self::new(Method::GET, path, RetrySafety::Freely)
-    }
-
-    pub(crate) fn post(path: impl Into<String>, repeat: RetrySafety) -> Self {
-        Self::new(Method::POST, path, repeat)
-    }
-
-    pub(crate) fn delete(path: impl Into<String>, repeat: RetrySafety) -> Self {
-        Self::new(Method::DELETE, path, repeat)
-    }
-
-    #[must_use]
-    pub(crate) fn query(mut self, name: &'static str, value: impl ToString) -> Self {
-        self.query.push((name, value.to_string()));
-        self
-    }
-
-    /// Adds a parameter if it has a value.
-    #[must_use]
-    fn optional(self, name: &'static str, value: Option<impl ToString>) -> Self {
-        match value {
-            Some(value) => self.query(name, value),
-            None => self,
-        }
-    }
-
-    /// Adds a parameter if it is true. Older nodes refuse an unknown parameter, whatever its value.
-    #[must_use]
-    fn flag(self, name: &'static str, is_set: bool) -> Self {
-        self.optional(name, is_set.then_some(true))
-    }
-
-    #[must_use]
-    pub(crate) fn json(mut self, body: &Value) -> Self {
-        self.body = Some(("application/json", body.to_string().into()));
-        self
-    }
-
-    #[must_use]
-    pub(crate) fn bytes(self, body: Vec<u8>) -> Self {
-        Self { body: Some(("application/octet-stream", body.into())), ..self }
-    }
-
-    /// Sends the content of a file. The answer may take a day.
-    #[must_use]
-    pub(crate) fn file(self, path: &Path, bar: ProgressBar) -> Self {
-        Self { file: Some((path.to_owned(), bar)), answer_within: UPLOAD_TIMEOUT, ..self }
-    }
-
-    /// Asks for the end of a file, from this byte on.
-    #[must_use]
-    pub(crate) fn starting_at(self, from_byte: u64) -> Self {
-        Self { from_byte, ..self }
-    }
-
-    #[must_use]
-    pub(crate) fn accept(self, accept: &'static str) -> Self {
-        Self { accept, ..self }
-    }
-
-    /// Adds a random idempotency key, so that the request can safely be sent again.
-    #[must_use]
-    pub(crate) fn with_random_key(self) -> Self {
-        Self { idempotency_key: Some(random_key()), repeat: RetrySafety::Freely, ..self }
-    }
-
-    /// Adds this idempotency key, so that the request can safely be sent again.
-    #[must_use]
-    pub(crate) fn with_key(self, key: &str) -> Self {
-        Self { idempotency_key: Some(key.to_owned()), repeat: RetrySafety::Freely, ..self }
-    }
-
-    #[must_use]
-    pub(crate) fn answer_within(self, answer_within: Duration) -> Self {
-        Self { answer_within, ..self }
-    }
-}
-
-/// A complete answer.
-#[derive(Debug)]
-pub(crate) struct Answer {
-    /// 2xx, or any status if the answer has one entry for each job of the request.
-    pub(crate) status: StatusCode,
-    /// Null if the body was empty.
-    pub(crate) body: Value,
-}
-
-impl Answer {
-    /// Converts the body to `T`.
-    pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, Failure> {
-        T::deserialize(&self.body).map_err(unexpected_answer)
-    }
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
-pub(crate) fn unexpected_answer(error: serde_json::Error) -> Failure {
-    Failure::internal(format!("unexpected answer from the node: {error}"))
-        .with_hint("the node may have another version: see `flockwork nodes -o wide`")
-}
 
 /// Why a connection fails with `EADDRNOTAVAIL`.
 const NO_FREE_PORT: &str = "this machine has no free port or no address for the connection";
@@ -272,29 +116,9 @@ enum AddressError {
     /// The request was not sent.
     Unsent(String),
     /// The node refused the request and did nothing, but may accept it later.
-    Busy(StatusCode, Option<Refused>),
+    Busy(StatusCode, Option<ErrorView>),
     /// The request was sent, and the answer was lost.
     Lost(String),
-}
-
-#[derive(Debug, Deserialize)]
-struct ErrorBody {
-    error: Refused,
-}
-
-#[derive(Debug, Clone, Deserialize)]
-struct Refused {
-    message: String,
-    #[serde(default)]
-    hint: Option<String>,
-    #[serde(default)]
-    field: Option<String>,
-}
-
-impl Refused {
-    fn into_failure(self, kind: Kind) -> Failure {
-        Failure { kind, message: self.message, hint: self.hint, field: self.field }
-    }
 }
 
 impl Client {
@@ -346,13 +170,6 @@ impl Client {
         Self { retry_timeout: FOLLOW_RETRY_TIMEOUT, ..self }
     }
 
-    /// Sends a request, and returns the complete answer.
-    pub(crate) async fn ask(&self, request: &Request) -> Result<Answer, Failure> {
-        let (status, body) = self.ask_for_bytes(request).await?;
-        let (status, body) = parse_answer(status, &body)?;
-        Ok(Answer { status, body })
-    }
-
     /// The future is boxed, because it is large and nearly every future of a command contains it.
     fn ask_for_bytes<'a>(&'a self, request: &'a Request) -> LocalBoxFuture<'a, Result<(StatusCode, Vec<u8>), Failure>> {
         Box::pin(self.try_addresses(request, async move |base| {
@@ -363,32 +180,8 @@ impl Client {
         }))
     }
 
-    /// Sends a request, and converts the answer to `T`.
-    pub(crate) async fn read<T: DeserializeOwned>(&self, request: &Request) -> Result<T, Failure> {
-        let (status, body) = self.ask_for_bytes(request).await?;
-        if status.is_success()
-            && let Ok(answer) = serde_json::from_slice(&body)
-        {
-            // Long lists are parsed only once.
-            return Ok(answer);
-        }
-        // The same deserializer reads the other answers, so that the code for `T` exists once.
-        let body = parse_answer(status, &body)?.1.to_string();
-        serde_json::from_slice(body.as_bytes())
-            .map_err(|error| unexpected_answer(serde::de::Error::custom(json::cause(&error))))
-    }
-
-    /// Sends a request, and returns the unparsed answer.
-    pub(crate) async fn read_body(&self, request: &Request) -> Result<Vec<u8>, Failure> {
-        let (status, body) = self.ask_for_bytes(request).await?;
-        if !status.is_success() {
-            parse_answer(status, &body)?;
-        }
-        Ok(body)
-    }
-
     /// Sends a request whose answer is read as a stream, which may never end.
-    pub(crate) async fn open(&self, request: &Request) -> Result<Stream<'_>, Failure> {
+    async fn open(&self, request: &Request) -> Result<Stream<'_>, Failure> {
         let (status, outcome) = self
             .try_addresses(request, async |base| {
                 let sent = self.send(base, request, None);
@@ -403,7 +196,7 @@ impl Client {
             })
             .await?;
         match outcome {
-            Ok((base, response)) => Ok(Stream { client: self, base, response, unread: Vec::new() }),
+            Ok((base, response)) => Ok(Stream { client: self, base, response, unread: BytesMut::new() }),
             Err(body) => match parse_answer(status, &body) {
                 Err(failure) => Err(failure),
                 Ok((status, _)) => {
@@ -522,19 +315,8 @@ impl Client {
         if !request.query.is_empty() {
             builder = builder.query(&request.query);
         }
-        if request.method == Method::POST && request.path == "/v1/jobs" {
-            if let Ok(user) = header::HeaderValue::from_str(&os_user::user()) {
-                builder = builder.header(OS_USER_HEADER, user);
-            }
-            if let Some(job) = enclosing_job() {
-                builder = builder.header(JOB_HEADER, job);
-            }
-        }
-        if request.method == Method::GET && request.path.ends_with("/files") {
-            builder = builder.header(PACKS_HEADER, "1");
-        }
-        if let Some(key) = &request.idempotency_key {
-            builder = builder.header("Idempotency-Key", key);
+        for (name, value) in &request.headers {
+            builder = builder.header(*name, value);
         }
         if let Some((content_type, body)) = &request.body {
             builder = builder.header(header::CONTENT_TYPE, *content_type).body(body.clone());
@@ -546,13 +328,6 @@ impl Client {
             let parts =
                 ReaderStream::with_capacity(file, FILE_PART_BYTES).inspect_ok(move |part| bar.inc(part.len() as u64));
             builder = builder.header(header::CONTENT_TYPE, "application/octet-stream").body(Body::wrap_stream(parts));
-        }
-        if request.opens_tunnel {
-            builder =
-                builder.header(header::CONNECTION, "upgrade").header(header::UPGRADE, flockwork_io::tunnel::PROTOCOL);
-        }
-        if request.from_byte > 0 {
-            builder = builder.header(header::RANGE, format!("bytes={}-", request.from_byte));
         }
         if let Some(within) = within {
             builder = builder.timeout(within);
@@ -623,7 +398,7 @@ pub(crate) struct Stream<'a> {
     base: String,
     response: reqwest::Response,
     /// Received bytes that `next_line` has not returned yet.
-    unread: Vec<u8>,
+    unread: BytesMut,
 }
 
 impl Stream<'_> {
@@ -642,11 +417,11 @@ impl Stream<'_> {
 
     /// Returns the next line without its end, or `None` at the end of the answer. Fails like [`next`](Self::next), and if
     /// a line is too long.
-    pub(crate) async fn next_line(&mut self) -> Result<Option<Vec<u8>>, String> {
+    pub(crate) async fn next_line(&mut self) -> Result<Option<BytesMut>, String> {
         loop {
             if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
-                let mut line: Vec<u8> = self.unread.drain(..=end).collect();
-                line.pop();
+                let mut line = self.unread.split_to(end + 1);
+                line.truncate(end);
                 return Ok(Some(line));
             }
             if self.unread.len() > MAX_LINE_BYTES {
@@ -683,7 +458,7 @@ fn parse_answer(status: StatusCode, body: &[u8]) -> Result<(StatusCode, Value), 
         if body.is_empty() {
             return Ok((status, Value::Null));
         }
-        let body = serde_json::from_slice(body).map_err(|error| call::unreadable_answer(&error))?;
+        let body = serde_json::from_slice(body).map_err(|_| call::not_json())?;
         return Ok((status, body));
     }
     // If all jobs of a request were refused for the same reason, the status is an error, but each job has an entry.
@@ -702,7 +477,7 @@ fn parse_answer(status: StatusCode, body: &[u8]) -> Result<(StatusCode, Value), 
         status if status.is_client_error() => Kind::Refused,
         _ => Kind::Internal,
     };
-    Err(error.into_failure(kind))
+    Err(Failure { kind, ..error.into() })
 }
 
 /// Returns the failure if no address gave an answer, with the reason for each address.
@@ -713,15 +488,12 @@ fn no_answer_failure(errors: Vec<(&str, AddressError)>, is_logged_in: bool) -> F
             AddressError::Busy(_, error) => error,
             AddressError::Unsent(_) | AddressError::Lost(_) => None,
         });
-        return error.map_or_else(
-            || Failure::new(Kind::Refused, "the node has too many requests"),
-            |error| error.into_failure(Kind::Refused),
-        );
+        return error.map_or_else(|| Failure::new(Kind::Refused, "the node has too many requests"), Failure::from);
     }
     // If all nodes gave a reason, the connections are not the cause.
     let has_reason = |(_, error): &(&str, AddressError)| matches!(error, AddressError::Busy(_, Some(_)));
     if let Some((_, AddressError::Busy(_, Some(refused)))) = errors.first().filter(|_| errors.iter().all(has_reason)) {
-        return refused.clone().into_failure(Kind::Unreachable);
+        return Failure { kind: Kind::Unreachable, ..refused.clone().into() };
     }
     let mut message = match errors.len() {
         1 => "no node answers: ".to_owned(),

@@ -1,17 +1,27 @@
 //! Opens a tunnel into a running job, through any node that answers.
 
+use std::fmt::Display;
+
 use flockwork_io::tunnel::Tunnel;
 use reqwest::StatusCode;
 use serde_json::Value;
 
+use super::call::Call;
 use super::{AddressError, Client, Request, RetrySafety, parse_answer, read_body, root_cause};
 use crate::output::error::Failure;
 
 impl Client {
+    /// Fails if [`tunnel`](Self::tunnel) would be refused.
+    pub(crate) fn check_tunnel(&self, job: impl Display, target: &Value) -> Call<'_, Value> {
+        self.call(
+            Request::post(format!("/v1/jobs/{job}/tunnel"), RetrySafety::Freely).flag("dry_run", true).json(target),
+        )
+    }
+
     /// `target` is the body of the request.
-    pub(crate) async fn tunnel(&self, job: &str, target: &Value) -> Result<Tunnel, Failure> {
+    pub(crate) async fn tunnel(&self, job: impl Display, target: &Value) -> Result<Tunnel, Failure> {
         let request = Request::post(format!("/v1/jobs/{job}/tunnel"), RetrySafety::OnlyIfUnsent).json(target);
-        let request = Request { opens_tunnel: true, ..request };
+        let request = request.header("Connection", "upgrade").header("Upgrade", flockwork_io::tunnel::PROTOCOL);
         let open = async |base: &str| {
             let sent = tokio::time::timeout(request.answer_within, self.send(base, &request, None)).await;
             let response = sent.map_err(|_| AddressError::Lost("no answer in time".to_owned()))??;

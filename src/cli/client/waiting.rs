@@ -11,18 +11,18 @@ use std::time::Duration;
 
 use flockwork_model::array::TaskCounts;
 use flockwork_model::array::group::refresh_interval;
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_views::JobView;
 use futures_util::stream::{FuturesUnordered, LocalBoxStream, StreamExt};
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
-use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::answers::Job;
-use super::jobs::{LONG_POLL_TIMEOUT, wait_once};
+use super::events::Event;
 use super::task_remarks::TaskRemarks;
-use super::{Client, Request, Stream};
-use crate::output::error::Failure;
+use super::{Client, Stream};
+use crate::output::error::{Failure, Kind};
 use crate::output::render::{add_bar, span};
 
 /// The maximum number of long polls at once. For so few jobs, no event stream is needed.
@@ -35,18 +35,13 @@ const SHARED_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before the event stream is opened again.
 const REOPEN_DELAY: Duration = Duration::from_secs(1);
 
-/// The longest line of the event stream. Events are far smaller.
-const MAX_EVENT_BYTES: usize = 1 << 20;
-
 /// An item from the event stream.
 #[derive(Debug)]
 pub(crate) enum EventItem {
     /// The stream begins here, or continues after a gap. Earlier events may be missing.
     Gap,
-    /// The stream could not be opened.
-    NotOpened,
     /// A job has ended.
-    Ended(String, JobState),
+    Ended(ObjectId, JobState),
 }
 
 /// Receives the ends of all jobs of the cluster from the event stream.
@@ -59,12 +54,7 @@ pub(crate) struct EndedJobs<'a> {
 impl<'a> EndedJobs<'a> {
     /// Returns when the stream is open. If it cannot be opened, the listener tries again later.
     pub(crate) async fn listen(client: &'a Client) -> Self {
-        let listener =
-            Listener { client, open: None, delay: Duration::ZERO, pending: Vec::new(), news: VecDeque::new() };
-        let next = |mut listener: Listener<'a>| async move { Some((listener.next().await, listener)) };
-        let mut news = futures_util::stream::unfold(listener, next).boxed_local();
-        // The first item is a `Gap` or `NotOpened`. It has no meaning here, because no job is waited for yet.
-        let _ = news.next().await;
+        let news = futures_util::stream::unfold((client.events().await.ok(), client), next_item).boxed_local();
         Self { news, early: VecDeque::new() }
     }
 
@@ -88,62 +78,61 @@ impl<'a> EndedJobs<'a> {
     }
 }
 
+type Listener<'a> = (Option<Stream<'a>>, &'a Client);
+
 /// Reads the event stream, and opens it again if the connection breaks.
-struct Listener<'a> {
-    client: &'a Client,
-    open: Option<Stream<'a>>,
-    /// The delay before the stream is opened.
-    delay: Duration,
-    /// The beginning of an incomplete line.
-    pending: Vec<u8>,
-    news: VecDeque<EventItem>,
-}
-
-impl Listener<'_> {
-    async fn next(&mut self) -> EventItem {
-        loop {
-            if let Some(news) = self.news.pop_front() {
-                return news;
+async fn next_item((mut open, client): Listener<'_>) -> Option<(EventItem, Listener<'_>)> {
+    let item = loop {
+        let Some(stream) = &mut open else {
+            tokio::time::sleep(REOPEN_DELAY).await;
+            open = client.events().await.ok();
+            if open.is_some() {
+                break EventItem::Gap;
             }
-            match &mut self.open {
-                None => {
-                    tokio::time::sleep(std::mem::replace(&mut self.delay, REOPEN_DELAY)).await;
-                    self.pending.clear();
-                    let request = Request::get("/v1/events").accept("text/event-stream");
-                    self.open = self.client.open(&request).await.ok();
-                    self.news.push_back(if self.open.is_some() { EventItem::Gap } else { EventItem::NotOpened });
+            continue;
+        };
+        match stream.next_event().await {
+            Ok(Event::Gap) => break EventItem::Gap,
+            Ok(event) => {
+                if let Some((id, state)) = event.ended_job() {
+                    break EventItem::Ended(id, state);
                 }
-                Some(stream) => match stream.next().await {
-                    Ok(Some(bytes)) if self.pending.len() < MAX_EVENT_BYTES => self.read(&bytes),
-                    Ok(_) | Err(_) => self.open = None,
-                },
             }
+            Err(_) => open = None,
         }
-    }
-
-    /// Parses the complete lines. The data of every event is one line.
-    fn read(&mut self, bytes: &[u8]) {
-        self.pending.extend_from_slice(bytes);
-        let end = self.pending.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-        let rest = self.pending.split_off(end);
-        for line in std::mem::replace(&mut self.pending, rest).split(|byte| *byte == b'\n') {
-            if line.starts_with(b"event: lagged") {
-                self.news.push_back(EventItem::Gap);
-            } else if let Some(data) = line.strip_prefix(b"data: ")
-                && let Ok(Changed { id, state }) = serde_json::from_slice(data)
-                && state.is_terminal()
-            {
-                self.news.push_back(EventItem::Ended(id, state));
-            }
-        }
-    }
+    };
+    Some((item, (open, client)))
 }
 
-/// The used fields of a `job` event. No other event has the state of a job.
-#[derive(Debug, Deserialize)]
-struct Changed {
-    id: String,
-    state: JobState,
+/// How long one `/wait` request waits for the end of a job before the next one.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How much longer than requested the answer to a long poll may take.
+const LONG_POLL_EXTRA_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns the job as soon as it has ended, or its present state after `timeout`.
+pub(crate) async fn wait_once(
+    client: &Client,
+    id: ObjectId,
+    timeout: Option<Duration>,
+) -> Result<(JobView, Value), Failure> {
+    let begun = Instant::now();
+    loop {
+        let left = timeout.map(|timeout| timeout.saturating_sub(begun.elapsed()));
+        let poll = left.unwrap_or(LONG_POLL_TIMEOUT).min(LONG_POLL_TIMEOUT);
+        let answer = match client.poll_job(id, poll).within(poll + LONG_POLL_EXTRA_TIMEOUT).raw().await {
+            // Restarts in a row can cut every long poll, although the node serves in between.
+            Err(failure) if failure.kind == Kind::Unreachable => {
+                let at_once = client.poll_job(id, Duration::ZERO).raw();
+                tokio::time::timeout(LONG_POLL_EXTRA_TIMEOUT, at_once).await.unwrap_or(Err(failure))?
+            }
+            answer => answer?,
+        };
+        let job = answer.read()?;
+        if job.state.is_terminal() || timeout.is_some_and(|timeout| begun.elapsed() >= timeout) {
+            return Ok((job, answer.body));
+        }
+    }
 }
 
 /// Which ended jobs the caller wants to read.
@@ -160,13 +149,13 @@ pub(crate) enum Wanted {
 /// After `timeout`, `take` gets the present state of the other jobs.
 pub(crate) async fn wait_for_all(
     client: &Client,
-    ids: &[String],
+    ids: &[ObjectId],
     timeout: Option<Duration>,
     wanted: Wanted,
     events: Option<&mut EndedJobs<'_>>,
-    mut take: impl FnMut(usize, Option<(Job, Value)>),
+    mut take: impl FnMut(usize, Option<(JobView, Value)>),
 ) -> Result<(), Failure> {
-    let places: HashMap<&str, usize> = ids.iter().enumerate().map(|(at, id)| (id.as_str(), at)).collect();
+    let places: HashMap<ObjectId, usize> = ids.iter().enumerate().map(|(at, id)| (*id, at)).collect();
     let deadline = timeout.map(|timeout| Instant::now() + timeout);
     let poll_timeout = if ids.len() > MAX_LONG_POLLS { SHARED_POLL_TIMEOUT } else { LONG_POLL_TIMEOUT };
     let mut progress = Progress::new(ids.len());
@@ -188,7 +177,7 @@ pub(crate) async fn wait_for_all(
                 .map_or(poll_timeout, |deadline| deadline.saturating_duration_since(Instant::now()).min(poll_timeout));
             let poll = if unconfirmed > 0 && ids.len() > MAX_LONG_POLLS { Duration::ZERO } else { until };
             unconfirmed = unconfirmed.saturating_sub(1);
-            asked.push(async move { (at, wait_once(client, &ids[at], Some(poll)).await) });
+            asked.push(async move { (at, wait_once(client, ids[at], Some(poll)).await) });
         }
         let heard = async {
             match &mut events {
@@ -215,9 +204,8 @@ pub(crate) async fn wait_for_all(
             }
             Some(news) = heard => match news {
                 EventItem::Gap => unconfirmed = left,
-                EventItem::NotOpened => {}
                 EventItem::Ended(id, state) => {
-                    let Some(at) = places.get(id.as_str()).copied().filter(|at| !is_taken[*at]) else { continue };
+                    let Some(at) = places.get(&id).copied().filter(|at| !is_taken[*at]) else { continue };
                     progress.count(at, state);
                     if state == JobState::Succeeded && wanted == Wanted::Unsuccessful {
                         is_taken[at] = true;
@@ -239,17 +227,17 @@ const ARRAY_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Waits until an array has ended, or until `timeout` has passed. Returns its present state.
 pub(crate) async fn wait_for_array(
     client: &Client,
-    id: &str,
+    id: ObjectId,
     timeout: Option<Duration>,
-) -> Result<(Job, Value), Failure> {
+) -> Result<(JobView, Value), Failure> {
     let deadline = timeout.map(|timeout| Instant::now() + timeout);
     let (mut progress, mut poll) = (None, ARRAY_POLL_TIMEOUT);
     let mut task_remarks = TaskRemarks::default();
     loop {
         let left = deadline.map_or(poll, |at| at.saturating_duration_since(Instant::now()));
         let (job, raw) = wait_once(client, id, Some(left.min(poll))).await?;
-        let lines = job.spec["array"]["lines"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        poll = poll.max(refresh_interval(lines.map(str::len).sum()));
+        let lines = job.spec.array.iter().flat_map(|array| &array.lines);
+        poll = poll.max(refresh_interval(lines.map(String::len).sum()));
         if let Some(tasks) = &job.tasks {
             progress.get_or_insert_with(|| Progress::new(tasks.total() as usize)).show(tasks);
         }

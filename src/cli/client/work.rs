@@ -3,18 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flockwork_model::array::Array;
 use flockwork_model::id::ObjectId;
 use flockwork_model::time::Timestamp;
 use flockwork_model::work::{Fact, Need, Parts, Reach, Row, Search, Tasks, Work};
+use flockwork_views::{JobView, ShortJobView, short_id};
 use futures_util::{StreamExt, stream};
-use serde::Deserialize;
 
-use super::answers::{Job, JobsPage};
-use super::jobs::{PAGE_SIZE, for_each_job, note_missing_jobs, read_job};
-use super::{Client, Request};
+use super::Client;
+use super::job_list::{JobList, PAGE_SIZE, note_missing_jobs};
 use crate::output::error::{Failure, Kind};
-use crate::output::render::{note, short_id};
+use crate::output::render::note;
 
 /// The number of jobs that are read at the same time.
 const MAX_PARALLEL_READS: usize = 8;
@@ -26,14 +24,7 @@ const NOTE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct Works<'a> {
     pub(crate) client: &'a Client,
     search: Search,
-    jobs: BTreeMap<ObjectId, Job>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Listed {
-    id: ObjectId,
-    retry_of: Option<ObjectId>,
-    submitted_at: Timestamp,
+    jobs: BTreeMap<ObjectId, JobView>,
 }
 
 impl<'a> Works<'a> {
@@ -42,36 +33,35 @@ impl<'a> Works<'a> {
     }
 
     /// Returns a member of a work that was read.
-    pub(crate) fn job(&self, id: ObjectId) -> Option<&Job> {
+    pub(crate) fn job(&self, id: ObjectId) -> Option<&JobView> {
         self.jobs.get(&id)
     }
 
     /// Reads the work of a job, without tasks.
-    pub(crate) async fn members(&mut self, job: &Job, reach: Reach) -> Result<Work, Failure> {
-        let (client, named) = (self.client, parse_id(&job.id)?);
-        self.add(job.clone())?;
+    pub(crate) async fn members(&mut self, job: &JobView, reach: Reach) -> Result<Work, Failure> {
+        let (client, named) = (self.client, job.id);
+        self.add(job.clone());
         loop {
             match self.search.work_of(&[named], reach) {
                 Ok(work) => return Ok(work),
                 Err(Need::Jobs(ids)) => {
-                    let reading = stream::iter(ids).map(async |id| (id, read_job(client, &id.to_string()).await));
+                    let reading = stream::iter(ids).map(async |id| (id, client.job(id).await));
                     let mut answers = reading.buffer_unordered(MAX_PARALLEL_READS);
                     while let Some((id, answer)) = answers.next().await {
                         match answer {
                             Err(failure) if failure.kind == Kind::NotFound => self.search.handle_job(id, None),
-                            job => self.add(job?)?,
+                            job => self.add(job?),
                         }
                     }
                 }
                 Err(Need::Group(group)) => {
-                    let arrays = list(client, Request::get("/v1/jobs").query("group", &group), Timestamp(0)).await?;
+                    let arrays = list(client.jobs().in_group(&group), Timestamp(0)).await?;
                     self.search.handle_group(group, arrays.iter().map(|array| array.id).collect());
                 }
                 Err(Need::Retries(since)) => {
-                    let all = Request::get("/v1/jobs");
-                    let jobs = match list(client, all.clone().query("retry", true), since).await {
+                    let jobs = match list(client.jobs().retries(), since).await {
                         // Nodes up to version 0.4.0 do not know the parameter.
-                        Err(failure) if failure.kind != Kind::Unreachable => list(client, all, since).await?,
+                        Err(failure) if failure.kind != Kind::Unreachable => list(client.jobs(), since).await?,
                         retries => retries?,
                     };
                     self.search.handle_retries(since, jobs.iter().filter_map(|job| Some((job.retry_of?, job.id))));
@@ -81,15 +71,15 @@ impl<'a> Works<'a> {
     }
 
     /// Adds all tasks to a work, and returns them.
-    pub(crate) async fn add_tasks(&self, work: &mut Work) -> Result<BTreeMap<ObjectId, Job>, Failure> {
+    pub(crate) async fn add_tasks(&self, work: &mut Work) -> Result<BTreeMap<ObjectId, JobView>, Failure> {
         let mut all = BTreeMap::new();
         for array in work.arrays() {
-            let (list, mut tasks) = (Request::get("/v1/jobs").query("array", array), Vec::new());
-            if !for_each_job(self.client, list, |task: Job| tasks.push(task)).await?.is_empty() {
+            let mut tasks = Vec::new();
+            if !self.client.tasks(array).for_each(|task| tasks.push(task)).await?.is_empty() {
                 return Err(Failure::new(Kind::Unreachable, format!("no node answered for some tasks of {array}")));
             }
             for task in tasks {
-                let fact = fact_of(&task)?;
+                let fact = fact_of(&task);
                 all.insert(fact.id, task);
                 work.add_task(fact);
             }
@@ -98,94 +88,87 @@ impl<'a> Works<'a> {
     }
 
     /// Reads the row with this number in the work of a job.
-    pub(crate) async fn row(&mut self, job: &Job, number: u32) -> Result<Option<Row>, Failure> {
+    pub(crate) async fn row(&mut self, job: &JobView, number: u32) -> Result<Option<Row>, Failure> {
         let mut work = self.members(job, Reach::Retries).await?;
         for array in work.arrays() {
-            match read_job(self.client, &format!("{array}.{number}")).await {
+            match self.client.job(format!("{array}.{number}")).await {
                 Err(failure) if failure.kind == Kind::NotFound => {}
-                task => work.add_task(fact_of(&task?)?),
+                task => work.add_task(fact_of(&task?)),
             }
         }
         Ok(work.row(Some(number)))
     }
 
     /// Whether retries have done all tasks that did not succeed in this ended array.
-    pub(crate) async fn is_repaired(&mut self, array: &Job) -> Result<bool, Failure> {
+    pub(crate) async fn is_repaired(&mut self, array: &JobView) -> Result<bool, Failure> {
         let mut work = self.members(array, Reach::Retries).await?;
         if work.members().len() < 2 {
             return Ok(false);
         }
         self.add_tasks(&mut work).await?;
-        Ok(work.open_tasks(parse_id(&array.id)?).is_empty())
+        Ok(work.open_tasks(array.id).is_empty())
     }
 
-    fn add(&mut self, job: Job) -> Result<(), Failure> {
-        let fact = fact_of(&job)?;
+    fn add(&mut self, job: JobView) {
+        let fact = fact_of(&job);
         self.jobs.insert(fact.id, job);
         self.search.handle_job(fact.id, Some(fact));
-        Ok(())
     }
 }
 
 /// Returns a sentence that names the newest retry of an ended job. It is only advice, so an error gives `None`.
-pub(crate) async fn newer_retry_text(client: &Client, job: &Job) -> Option<String> {
+pub(crate) async fn newer_retry_text(client: &Client, job: &JobView) -> Option<String> {
     if !job.state.is_terminal() || !job.steps.is_empty() {
         return None;
     }
     let work = tokio::time::timeout(NOTE_TIMEOUT, Works::new(client).members(job, Reach::Retries)).await.ok()?.ok()?;
-    let retry = work.newer_retry(job.id.parse().ok()?)?;
+    let retry = work.newer_retry(job.id)?;
     // The state of an array says little about one of its tasks.
     let whole = if matches!(retry.parts, Parts::Tasks(_)) && !job.is_array() { "the whole array: " } else { "" };
-    let id = short_id(&retry.id.to_string());
+    let id = short_id(retry.id);
     Some(format!("{} has a newer retry: {id} ({whole}{})", job.short_id(), retry.state.as_str()))
 }
 
-pub(crate) async fn note_newer_retry(client: &Client, job: &Job) {
+pub(crate) async fn note_newer_retry(client: &Client, job: &JobView) {
     if let Some(text) = newer_retry_text(client, job).await {
         note(&text);
     }
 }
 
 /// Leaves out dates and checkpoints, about which only nodes decide.
-pub(crate) fn fact_of(job: &Job) -> Result<Fact, Failure> {
-    let parts = if job.is_array() {
+pub(crate) fn fact_of(job: &JobView) -> Fact {
+    let parts = if let Some(array) = job.spec.array.as_ref().filter(|_| job.is_array()) {
         Parts::Tasks(Tasks {
-            numbers: Array::deserialize(&job.spec["array"])?.numbers().into_iter().flatten().collect(),
+            numbers: array.numbers().into_iter().flatten().collect(),
             have_all_succeeded: job.tasks.is_some_and(|counts| counts.succeeded == counts.total()),
             ..Tasks::default()
         })
     } else if job.steps.is_empty() {
         Parts::None
     } else {
-        Parts::Steps(job.steps.iter().map(|step| parse_id(&step.id)).collect::<Result<_, _>>()?)
+        Parts::Steps(job.steps.iter().map(|step| step.id).collect())
     };
-    let after = job.spec["after"].as_array().into_iter().flatten();
-    Ok(Fact {
-        retry_of: job.retry_of.as_deref().map(parse_id).transpose()?,
-        task_of: job.array.as_deref().map(parse_id).transpose()?,
-        flow: job.flow.as_deref().map(parse_id).transpose()?,
+    Fact {
+        retry_of: job.retry_of,
+        task_of: job.array,
+        flow: job.flow,
         group: job.group.clone().filter(|_| job.flow.is_none()),
-        after: after.filter_map(|after| after.as_str()?.split(':').next()?.parse().ok()).collect(),
+        after: job.spec.after.iter().map(|after| after.job).collect(),
         parts,
         is_removed: job.removed,
-        ..Fact::new(parse_id(&job.id)?, job.state, job.submitted_at.unwrap_or(Timestamp(0)))
-    })
-}
-
-pub(crate) fn parse_id(id: &str) -> Result<ObjectId, Failure> {
-    id.parse().map_err(|_| Failure::internal(format!("the node answered with an invalid job id: `{id}`")))
+        ..Fact::new(job.id, job.state, job.submitted_at)
+    }
 }
 
 /// Reads a list at least back to the time `since`.
-async fn list(client: &Client, list: Request, since: Timestamp) -> Result<Vec<Listed>, Failure> {
-    let list = list.query("fields", "row").query("limit", PAGE_SIZE);
-    let (mut jobs, mut request) = (Vec::<Listed>::new(), list.clone());
+async fn list(list: JobList<'_, JobView>, since: Timestamp) -> Result<Vec<ShortJobView>, Failure> {
+    let (list, mut jobs, mut cursor) = (list.rows(), Vec::new(), None);
     loop {
-        let page: JobsPage<Listed> = client.read(&request).await?;
+        let page = list.page(PAGE_SIZE, cursor.as_deref()).await?;
         note_missing_jobs(&page.missing);
         jobs.extend(page.jobs);
         match page.next_cursor.filter(|_| jobs.last().is_none_or(|job| job.submitted_at >= since)) {
-            Some(next) => request = list.clone().query("cursor", next),
+            Some(next) => cursor = Some(next),
             None => return Ok(jobs),
         }
     }

@@ -6,6 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_io::binary;
+use flockwork_model::attempt::Phase;
+use flockwork_model::job::JobState;
+use flockwork_model::restart::{NewBinary, ORDER_LEASE, RestartOrder, RestartState};
+use flockwork_views::{NodeView, ShortJobView, short_id};
 use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::{Value, json};
@@ -13,18 +18,12 @@ use tokio::time::Instant;
 
 use super::nodes::{among, members};
 use crate::add::program::check_size;
-use crate::client::answers::ListedJob;
-use crate::client::jobs::{for_each_job, read_job};
-use crate::client::{Client, Request, RetrySafety};
+use crate::client::Client;
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
-use crate::output::render::{OutputForm, add_bar, note, printable, short_id, shortened};
+use crate::output::render::{OutputForm, add_bar, note, printable, shortened};
 use crate::session::Session;
 use crate::submit::input_files::progress_bar;
-use flockwork_io::binary;
-use flockwork_model::attempt::Phase;
-use flockwork_model::restart::{NewBinary, ORDER_LEASE, RestartOrder, RestartState};
-use flockwork_views::NodeView;
 
 /// The shortest and the longest pause between two orders.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
@@ -93,8 +92,8 @@ pub(crate) async fn run(session: &Session, names: &[String], now: bool, binary: 
     let mut order = RestartOrder { now, ..RestartOrder::default() };
     if let Some((path, sha256)) = binary.filter(|_| !nodes.is_empty()) {
         let bar = progress_bar(path.metadata()?.len()).with_finish(ProgressFinish::AndClear);
-        let upload = Request::post("/v1/files", RetrySafety::Freely).file(path, bar).answer_within(CHECK_TIMEOUT);
-        order.binary = Some(NewBinary { file: client.read(&upload).await?, sha256 });
+        let upload = client.store_file(path, bar).within(CHECK_TIMEOUT);
+        order.binary = Some(NewBinary { file: upload.await?, sha256 });
     }
     let mut results = Vec::new();
     let outcome = restart_all(session, &client, &nodes, &order, &mut results).await;
@@ -140,16 +139,16 @@ async fn settled_members(client: &Client) -> Result<Vec<NodeView>, Failure> {
 }
 
 /// Returns the jobs that run on a node.
-async fn running_on(client: &Client, node: &NodeView) -> Result<Vec<ListedJob>, Failure> {
-    let (mut jobs, list) = (Vec::new(), Request::get("/v1/jobs").query("node", &node.id).query("state", "running"));
-    for_each_job(client, list.query("fields", "row"), |job| jobs.push(job)).await?;
+async fn running_on(client: &Client, node: &NodeView) -> Result<Vec<ShortJobView>, Failure> {
+    let mut jobs = Vec::new();
+    client.jobs().on_node(Some(node.id)).in_state(JobState::Running).rows().for_each(|job| jobs.push(job)).await?;
     Ok(jobs)
 }
 
 /// Names those of the jobs whose attempt was returned since the list was read.
-async fn note_stopped(client: &Client, node: &NodeView, jobs: &[ListedJob]) {
+async fn note_stopped(client: &Client, node: &NodeView, jobs: &[ShortJobView]) {
     for listed in jobs {
-        let Ok(job) = read_job(client, &listed.id).await else { continue };
+        let Ok(job) = client.job(listed.id).await else { continue };
         if job.attempts.iter().any(|it| Some(it.number) == listed.attempt && it.phase == Phase::Returned) {
             note(&format!("{} has stopped {} ({})", node.name, job.short_id(), shortened(&listed.title, 40)));
         }

@@ -23,7 +23,6 @@ pub(crate) struct StatusArgs {}
 
 pub(crate) async fn status(session: &Session, _: StatusArgs) -> Outcome {
     let client = session.client()?;
-
     let mut answer = client.summary().raw().await?;
     let mut summary = answer.read()?;
     for _ in 0..MAX_REPEATS {
@@ -98,11 +97,14 @@ mod tests {
 
     #[test]
     fn sentence_comes_first_and_each_problem_has_its_command() {
+        let by_state = [(JobState::Running, 3), (JobState::Succeeded, 198)].into();
         let summary = json!({
             "condition": "member_down",
             "sentence": "node-3 has been away for 12 s. Its 3 jobs run elsewhere.",
-            "jobs": {"complete": true, "by_state": {"running": 3, "succeeded": 198}, "ran_twice": 6},
-            "attention": [{"text": "6 jobs ran twice at the same time", "command": "flockwork merges"}],
+            "jobs": JobNumbersView { complete: true, by_state, ran_twice: 6, ..JobNumbersView::default() },
+            "node": {"node": "0000000a", "name": "node-1"}, "as_of": "2026-01-01T00:00:00Z",
+            "members": 3, "members_alive": 2, "member_changes": [],
+            "attention": [{"kind": "ran_twice", "text": "6 jobs ran twice at the same time", "command": "flockwork merges"}],
             "attention_omitted": 0,
         });
         let text =

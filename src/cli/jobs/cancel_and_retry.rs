@@ -10,34 +10,32 @@ mod retry_inputs;
 mod retry_limits;
 
 use std::collections::HashSet;
-use std::io::BufRead;
-use std::io::{IsTerminal, Write};
+use std::io::{BufRead, IsTerminal, Write};
 use std::time::Duration;
 
-use self::retry_group::GroupRetry;
-use crate::job_names::Intent;
-use crate::job_names::Named;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
-use futures_util::StreamExt;
-use futures_util::stream::{self};
+use flockwork_views::{CancelOutcomeView, CancelledJob, JobView, OutcomeView, SubmittedView, short_id, shown_id_of};
+use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
+use self::retry_group::GroupRetry;
 use self::retry_inputs::RetryInputs;
 use self::retry_limits::RetryLimits;
 pub(crate) use self::retry_limits::retry_command;
 use super::flow_steps;
 use super::with_spinner;
-use crate::client::answers::{Job, RefusedJob, Submitted, shown_id_of};
-use crate::client::jobs::{cancel_request, for_each_job, note_missing_jobs};
+use crate::client::job_list::note_missing_jobs;
 use crate::client::work::note_newer_retry;
-use crate::client::{Client, Request, RetrySafety};
+use crate::client::{Client, random_key};
+use crate::job_names::{Intent, Named};
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
+use crate::output::job::gap_in_resumed_files;
 use crate::output::json_array::JsonArrayOption;
-use crate::output::render::{OutputForm, Printer, add_bar, note, short_id};
+use crate::output::render::{OutputForm, Printer, add_bar, note};
 use crate::session::Session;
 
 /// The maximum number of jobs in one request.
@@ -46,10 +44,7 @@ const MAX_JOBS_PER_REQUEST: usize = 1_000;
 /// How many requests for single jobs are open at once.
 const MAX_CONCURRENT_REQUESTS: usize = 8;
 
-/// How long a node may take to answer a request about many jobs.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The same if the node copies the checkpoints of many tasks.
+/// How long a node may take to copy the checkpoints of many tasks.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The idempotency key of retries by `--state` or `--name`. Nodes add the id of each old job to it, so such a retry
@@ -136,11 +131,11 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
     let client = session.client()?;
     let mut ids = session.find_all(&client, &args.jobs, Intent::Change).await?;
     if args.flow {
-        ids = flow_steps::flows_of(&client, &ids).await?;
+        ids = flow_steps::flows_of(&client, &ids).await?.iter().map(ToString::to_string).collect();
     } else if ids.len() > args.jobs.len() {
         // The end of an array can start the next one of its list, so the later ones are cancelled first.
         for array in ids.iter().skip(1).rev() {
-            match client.ask(&cancel_request(array, args.reason.as_deref())).await {
+            match client.cancel(array, args.reason.as_deref()).await {
                 Err(failure) if failure.kind == Kind::Unreachable => return Err(failure),
                 // The requests below report a refusal.
                 Ok(_) | Err(_) => {}
@@ -148,11 +143,12 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
         }
     }
     if let [id] = ids.as_slice() {
-        let answer = client.ask(&cancel_request(id, args.reason.as_deref())).await?;
+        let answer = client.cancel(id, args.reason.as_deref()).raw().await?;
         match session.printer.form {
             OutputForm::Json | OutputForm::Jsonl => session.print_result(&answer.body)?,
             OutputForm::Table | OutputForm::Wide | OutputForm::Id => {
-                session.printer.line(&cancelled_text(session.printer, &answer.read()?))?;
+                let JobView { id, state, array, number, .. } = answer.read()?;
+                session.printer.line(&cancelled_text(session.printer, &CancelledJob { id, state, array, number }))?;
             }
         }
         return Ok(exit::SUCCESS);
@@ -178,8 +174,8 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
     let (mut code, mut cancelled) = (exit::SUCCESS, Vec::new());
     for outcome in outcomes.into_iter().flatten() {
         match outcome {
-            CancelOutcome::Cancelled(job) => cancelled.push(job),
-            CancelOutcome::Refused { error } => code = report_refusal(error.into_failure()),
+            CancelOutcomeView::Cancelled(job) => cancelled.push(job),
+            CancelOutcomeView::Refused { error, .. } => code = report_refusal(error.into()),
         }
     }
     if matches!(session.printer.form, OutputForm::Json | OutputForm::Jsonl) {
@@ -196,7 +192,7 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Outcome {
 
 /// Reads the jobs with a request for each, and prints all their fields.
 async fn print_whole_jobs(session: &Session, client: &Client, jobs: &[CancelledJob]) -> Result<(), Failure> {
-    let requests = stream::iter(jobs).map(async |job| client.ask(&Request::get(format!("/v1/jobs/{}", job.id))).await);
+    let requests = stream::iter(jobs).map(async |job| client.job(job.id).raw().await);
     let mut answers = requests.buffered(MAX_CONCURRENT_REQUESTS);
     while let Some(answer) = answers.next().await {
         session.print_result(&answer?.body)?;
@@ -209,8 +205,8 @@ pub(crate) async fn cancel_all(client: &Client, jobs: &[String], reason: &str) -
     let mut outcomes = Vec::new();
     cancel_waiting_first(client, jobs, Some(reason), &mut outcomes).await?;
     let refusal = |outcome| match outcome {
-        CancelOutcome::Refused { error } => Some(error.into_failure()),
-        CancelOutcome::Cancelled(_) => None,
+        CancelOutcomeView::Refused { error, .. } => Some(error.into()),
+        CancelOutcomeView::Cancelled(_) => None,
     };
     Ok(outcomes.into_iter().flatten().filter_map(refusal).collect())
 }
@@ -222,7 +218,7 @@ async fn cancel_waiting_first(
     client: &Client,
     ids: &[String],
     reason: Option<&str>,
-    outcomes: &mut Vec<Option<CancelOutcome>>,
+    outcomes: &mut Vec<Option<CancelOutcomeView>>,
 ) -> Result<(), Failure> {
     outcomes.resize_with(ids.len(), || None);
     let is_long = ids.len() > MAX_JOBS_PER_REQUEST;
@@ -230,19 +226,15 @@ async fn cancel_waiting_first(
     for skip_running in [true, false].into_iter().filter(|skips| is_long || !skips) {
         let left: Vec<usize> = (0..ids.len()).filter(|at| outcomes[*at].is_none()).collect();
         for positions in left.chunks(MAX_JOBS_PER_REQUEST) {
-            let mut body = json!({"jobs": positions.iter().map(|at| &ids[*at]).collect::<Vec<_>>(), "reason": reason});
-            if skip_running {
-                body["skip_running"] = true.into();
-            }
-            let request = Request::post("/v1/jobs/cancel", RetrySafety::Freely).json(&body);
-            let answers = match ask_for_many(client, request, ANSWER_TIMEOUT).await {
+            let jobs: Vec<String> = positions.iter().map(|at| ids[*at].clone()).collect();
+            let answers = match client.cancel_many(&jobs, reason, skip_running).await {
                 // Nodes of version 0.2.0 do not know the field.
                 Err(failure) if skip_running && failure.kind != Kind::Unreachable => break,
                 answers => answers?,
             };
-            for (at, raw) in positions.iter().zip(answers) {
-                let outcome = serde_json::from_value(raw)?;
-                let is_running = matches!(&outcome, CancelOutcome::Cancelled(job) if job.state == JobState::Running);
+            for (at, outcome) in positions.iter().zip(answers.jobs) {
+                let is_running =
+                    matches!(&outcome, CancelOutcomeView::Cancelled(job) if job.state == JobState::Running);
                 if !(skip_running && is_running) {
                     outcomes[*at] = Some(outcome);
                     bar.inc(1);
@@ -324,47 +316,51 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     if let Some(group) = group {
         new = group.submit(session, &client, body).await?;
     } else if let ([id], false, false, false) = (ids.as_slice(), is_selection, is_flow, body != json!({})) {
-        let request = Request::post(format!("/v1/jobs/{id}/retry"), RetrySafety::OnlyIfUnsent).with_random_key();
-        let answer = client.ask(&request).await?;
-        new.extend(print_retried(session, &answer.read()?, &answer.body)?);
+        let answer = client.retry(id).raw().await?;
+        new.push(print_retried(session, &answer.read()?, &answer.body)?);
     } else {
         // The node connects the new jobs of one request with each other.
         let chunk = if is_flow { ids.len() } else { MAX_JOBS_PER_REQUEST };
         for ids in ids.chunks(chunk) {
             body["jobs"] = ids.into();
-            let request = Request::post("/v1/jobs/retry", RetrySafety::OnlyIfUnsent).json(&body);
-            let request = if is_selection {
-                request.with_key(SELECTION_KEY)
+            let key = if is_selection {
+                SELECTION_KEY.to_owned()
             } else if is_flow {
                 // Two commands at the same time choose the same steps, and must not run them twice.
-                request.with_key(&format!("{SELECTION_KEY}-{:.32}", blake3::hash(ids.concat().as_bytes()).to_hex()))
+                format!("{SELECTION_KEY}-{:.32}", blake3::hash(ids.concat().as_bytes()).to_hex())
             } else {
-                request.with_random_key()
+                random_key()
             };
-            let asking = ask_for_many(&client, request, if args.resume { RESUME_TIMEOUT } else { ANSWER_TIMEOUT });
-            for raw in with_spinner("submitting the new jobs", asking).await.map_err(retry_inputs::explain_old_node)? {
-                let submitted = Submitted::deserialize(&raw)?;
-                match submitted.error.clone().map(RefusedJob::into_failure) {
+            let mut call = client.retry_many(&body, &key);
+            if args.resume {
+                call = call.within(RESUME_TIMEOUT);
+            }
+            let answer =
+                with_spinner("submitting the new jobs", call.raw()).await.map_err(retry_inputs::explain_old_node)?;
+            for (outcome, raw) in answer.read()?.jobs.into_iter().zip(answer.into_items("jobs")) {
+                match outcome {
                     // The earlier retry had other files.
-                    Some(error) if is_selection && error.field.as_deref() == Some("key") => retried_before += 1,
-                    Some(error) => code = report_refusal(error),
-                    None if is_selection && submitted.existed => retried_before += 1,
-                    None => new.extend(print_retried(session, &submitted, &raw)?),
+                    OutcomeView::Refused { error } if is_selection && error.field.as_deref() == Some("key") => {
+                        retried_before += 1;
+                    }
+                    OutcomeView::Refused { error } => code = report_refusal(error.into()),
+                    OutcomeView::Submitted(submitted) if is_selection && submitted.existed => retried_before += 1,
+                    OutcomeView::Submitted(submitted) => new.push(print_retried(session, &submitted, &raw)?),
                 }
             }
         }
     }
     if args.resume
-        && let Some(gap) = retry_inputs::read_samples(&client, &new).await.iter().find_map(Job::gap_in_resumed_files)
+        && let Some(gap) = retry_inputs::read_samples(&client, &new).await.iter().find_map(gap_in_resumed_files)
     {
         note(&format!("warning: {gap}"));
     }
-    let newest = new.last().cloned();
+    let newest = new.last().copied();
     remarks.iter().filter(|_| newest.is_some()).for_each(|remark| note(remark));
-    if let Some(step) = newest.as_deref().filter(|_| is_flow && session.printer.is_for_people())
+    if let Some(step) = newest.filter(|_| is_flow && session.printer.is_for_people())
         && let Ok(flow) = flow_steps::flow_of(&client, step).await
     {
-        note(&format!("the new flow is {0}: `flockwork wait {0}` waits for it", short_id(&flow)));
+        note(&format!("the new flow is {0}: `flockwork wait {0}` waits for it", short_id(flow)));
     }
     if retried_before > 0 {
         note(&format!(
@@ -372,7 +368,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
         ));
     }
     if let Some(newest) = newest
-        && let Err(error) = session.state.remember_last(&newest)
+        && let Err(error) = session.state.remember_last(newest)
     {
         note(&format!("cannot save the job's id for `last`: {error}"));
     }
@@ -382,55 +378,29 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     Ok(code)
 }
 
-/// The answer for one job of a request to cancel many.
-#[derive(Debug, Deserialize)]
-#[serde(untagged)]
-enum CancelOutcome {
-    Refused { error: RefusedJob },
-    Cancelled(CancelledJob),
-}
-
-#[derive(Debug, Deserialize)]
-struct CancelledJob {
-    id: String,
-    state: JobState,
-    array: Option<String>,
-    number: Option<u32>,
-}
-
 /// Returns the line for a job in the forms other than JSON.
 fn cancelled_text(printer: Printer, job: &CancelledJob) -> String {
     if !printer.is_for_people() {
-        return job.id.clone();
+        return job.id.to_string();
     }
     let state = if job.state.is_terminal() { job.state.as_str() } else { "is being cancelled" };
-    format!("{}  {state}", shown_id_of(&job.id, job.array.as_deref(), job.number))
+    format!("{}  {state}", shown_id_of(job.id, job.array, job.number))
 }
 
 /// Prints the new job, and returns its id.
-fn print_retried(session: &Session, new: &Submitted, raw: &Value) -> Result<Option<String>, Failure> {
-    let id = new.id.clone().unwrap_or_default();
+fn print_retried(session: &Session, new: &SubmittedView, raw: &Value) -> Result<ObjectId, Failure> {
     new.warning.iter().for_each(|warning| note(&format!("warning: {warning}")));
     match session.printer.form {
-        OutputForm::Table | OutputForm::Wide | OutputForm::Id => session.printer.line(&id)?,
+        OutputForm::Table | OutputForm::Wide | OutputForm::Id => session.printer.line(&new.id.to_string())?,
         OutputForm::Json | OutputForm::Jsonl => session.print_result(raw)?,
     }
-    Ok(Some(id))
+    Ok(new.id)
 }
 
 /// Prints why a node refused one of many jobs, and returns the exit code for it.
 fn report_refusal(failure: Failure) -> u8 {
     print_failure(&failure);
     failure.exit_code()
-}
-
-/// Sends a request about many jobs, and returns one answer for each.
-async fn ask_for_many(client: &Client, request: Request, timeout: Duration) -> Result<Vec<Value>, Failure> {
-    #[derive(Deserialize)]
-    struct Answers {
-        jobs: Vec<Value>,
-    }
-    Ok(client.read::<Answers>(&request.answer_within(timeout)).await?.jobs)
 }
 
 /// Returns the ids of all jobs that are in one of the states and whose name matches, the newest first for each
@@ -441,27 +411,21 @@ async fn matching(
     name: Option<&str>,
     is_exact: bool,
     with_schedules: bool,
-    seen: &mut dyn FnMut(Job),
+    seen: &mut dyn FnMut(JobView),
 ) -> Result<Vec<String>, Failure> {
     let (mut ids, mut schedules) = (Vec::new(), 0);
     for state in states {
-        let mut list = Request::get("/v1/jobs").query("state", state.as_str());
-        if let Some(name) = name {
-            list = list.query("name", name);
-        }
-        if is_exact {
-            list = list.query("exact", true);
-        }
-        let take = |job: Job| match &job.spec {
+        let list = client.jobs().in_state(*state).named(name).exact(is_exact);
+        let take = |job: JobView| match &job.spec {
             // Nodes of version 0.2.0 list the settings of queues.
-            spec if spec["queue"]["for_all"] == true => {}
-            spec if spec["schedule"].is_object() && !with_schedules => schedules += 1,
+            spec if spec.queue.as_ref().is_some_and(|queue| queue.for_all) => {}
+            spec if spec.schedule.is_some() && !with_schedules => schedules += 1,
             _ => {
-                ids.push(job.id.clone());
+                ids.push(job.id.to_string());
                 seen(job);
             }
         };
-        note_missing_jobs(&for_each_job(client, list, take).await?);
+        note_missing_jobs(&list.for_each(take).await?);
     }
     if schedules > 0 {
         note(&format!(

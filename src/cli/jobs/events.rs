@@ -1,48 +1,23 @@
 //! `flockwork events` prints changes of jobs and nodes as they happen.
 
-use flockwork_model::job::JobState;
-use serde::Deserialize;
+use flockwork_model::time::Timestamp;
+use flockwork_views::{EventView, Word, short_id, short_id_of};
 use serde_json::Value;
 
-use crate::client::Request;
-use crate::client::answers::short_id_of;
+use crate::client::call::read_answer;
+use crate::client::events::Event;
 use crate::output::error::{Failure, Outcome};
-use crate::output::render::{OutputForm, Printer, Tone, local_time, note, now, printable, shortened};
+use crate::output::render::{OutputForm, Printer, Tone, local_time, note, printable, shortened};
 use crate::session::Session;
-
-/// An event of the cluster. Each kind has only some of the fields.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Event {
-    kind: String,
-    at: Option<flockwork_model::time::Timestamp>,
-    id: String,
-    array: Option<String>,
-    number: Option<u32>,
-    title: String,
-    name: String,
-    state: String,
-    attempt: Option<u32>,
-    node_name: Option<String>,
-    reason: String,
-    certain: bool,
-}
 
 pub(crate) async fn events(session: &Session) -> Outcome {
     let client = session.client()?.persistent();
     loop {
-        let mut stream = client.open(&Request::get("/v1/events").accept("text/event-stream")).await?;
+        let mut stream = client.events().await?;
         let lost = loop {
-            match stream.next_line().await {
-                Ok(Some(line)) if line.starts_with(b"event: lagged") => {
-                    note("some events are missing here, because there were too many");
-                }
-                Ok(Some(line)) => {
-                    if let Some(data) = line.strip_prefix(b"data: ") {
-                        print(session.printer, &serde_json::from_slice(data)?)?;
-                    }
-                }
-                Ok(None) => break "the node stopped".to_owned(),
+            match stream.next_event().await {
+                Ok(Event::Gap) => note("some events are missing here, because there were too many"),
+                Ok(Event::Data(data)) => print(session.printer, &data)?,
                 Err(why) => break why,
             }
         };
@@ -50,45 +25,48 @@ pub(crate) async fn events(session: &Session) -> Outcome {
     }
 }
 
-fn print(printer: Printer, raw: &Value) -> Result<(), Failure> {
-    let event = Event::deserialize(raw)?;
-    // The data of `lagged` is no event.
-    if event.kind.is_empty() {
-        return Ok(());
-    }
-    match printer.form {
-        OutputForm::Json | OutputForm::Jsonl => printer.json(raw)?,
-        OutputForm::Id => printer.line(if event.id.is_empty() { &event.name } else { &event.id })?,
-        OutputForm::Table | OutputForm::Wide => printer.line(&format_event(printer, &event))?,
+fn print(printer: Printer, data: &[u8]) -> Result<(), Failure> {
+    let raw: Value = read_answer(data)?;
+    // The data that follows a gap has no kind.
+    let Some(kind) = raw.get("kind").and_then(Value::as_str) else { return Ok(()) };
+    match (printer.form, read_answer::<EventView>(data)) {
+        (OutputForm::Json | OutputForm::Jsonl, _) => printer.json(&raw)?,
+        (OutputForm::Id, Ok(event)) => printer.line(&id_of(event))?,
+        (OutputForm::Table | OutputForm::Wide, Ok(event)) => printer.line(&format_event(printer, event))?,
+        (_, Err(_)) => note(&format!("an event `{}` is from a newer version: `-o json` shows it", printable(kind))),
     }
     Ok(())
 }
 
-fn format_event(printer: Printer, event: &Event) -> String {
-    let subject = if event.id.is_empty() {
-        printable(&event.name).into_owned()
-    } else {
-        short_id_of(&event.id, event.array.as_deref(), event.number)
-    };
-    let (state, tone) = match event.kind.as_str() {
-        "job" => (event.state.as_str(), state_tone(&event.state)),
-        "member" => (event.state.as_str(), Tone::of_node(&event.state)),
-        "overlap" if event.certain => ("ran twice", Tone::Bad),
-        "overlap" => ("may have run twice", Tone::Busy),
-        other => (other, Tone::Bad),
-    };
-    let place = match (event.attempt, &event.node_name) {
-        (Some(attempt), Some(node)) => format!("attempt {attempt} on {}", printable(node)),
-        _ => String::new(),
-    };
-    let details = [place, shortened(&event.title, 48), printable(&event.reason).into_owned()];
-    let details: Vec<&str> = details.iter().map(String::as_str).filter(|text| !text.is_empty()).collect();
-    let time = printer.paint(&local_time(event.at.unwrap_or_else(now)), Tone::Faint);
-    format!("{time}  {subject:<12}  {}  {}", printer.paint(&format!("{state:<9}"), tone), details.join("  "))
-        .trim_end()
-        .to_owned()
+/// Returns the id of the job, or the name of the node.
+fn id_of(event: EventView) -> String {
+    match event {
+        EventView::Job { id, .. } | EventView::Overlap { id, .. } | EventView::Rejected { id, .. } => id.to_string(),
+        EventView::Member { name, .. } | EventView::Forgotten { name, .. } => name,
+    }
 }
 
-fn state_tone(state: &str) -> Tone {
-    JobState::deserialize(&Value::from(state)).map_or(Tone::Plain, Tone::of_job)
+fn format_event(printer: Printer, event: EventView) -> String {
+    let line = |at: Timestamp, subject: &str, state: &str, tone: Tone, details: &[&str]| {
+        let details: Vec<_> = details.iter().filter(|text| !text.is_empty()).map(|text| printable(text)).collect();
+        let (time, state) = (printer.paint(&local_time(at), Tone::Faint), printer.paint(&format!("{state:<9}"), tone));
+        format!("{time}  {:<12}  {state}  {}", printable(subject), details.join("  ")).trim_end().to_owned()
+    };
+    match event {
+        EventView::Job { at, id, array, number, title, state, attempt, node_name, reason, .. } => {
+            let place = attempt.zip(node_name).map(|(attempt, node)| format!("attempt {attempt} on {node}"));
+            let details = [place.as_deref().unwrap_or_default(), &shortened(&title, 48), &reason];
+            line(at, &short_id_of(id, array, number), state.as_str(), Tone::of_job(state), &details)
+        }
+        EventView::Member { at, name, state, reason, .. } => {
+            let state = Word::Known(state).to_string();
+            line(at, &name, &state, Tone::of_node(&state), &[&reason])
+        }
+        EventView::Overlap { at, id, array, number, title, certain, .. } => {
+            let (state, tone) = if certain { ("ran twice", Tone::Bad) } else { ("may have run twice", Tone::Busy) };
+            line(at, &short_id_of(id, array, number), state, tone, &[&shortened(&title, 48)])
+        }
+        EventView::Forgotten { at, name, .. } => line(at, &name, "forgotten", Tone::Bad, &[]),
+        EventView::Rejected { at, id, reason, .. } => line(at, &short_id(id), "rejected", Tone::Bad, &[&reason]),
+    }
 }

@@ -13,10 +13,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use self::copying::{Copier, Wanted};
-use self::version::Version;
-use crate::client::jobs::read_job;
-use crate::job_names::Intent;
 use clap::Args;
 use destination::Destination;
 use flockwork_model::array::{Row, differs_between_tasks};
@@ -24,17 +20,18 @@ use flockwork_model::file::{
     Attributes, FileRef, TOP, Tree, check_path, link_destination, listed, plain_path, plain_pattern, quoted_pattern,
 };
 use flockwork_model::id::ObjectId;
-use flockwork_model::stored::{Contents, PackPlace, TimeOrder};
+use flockwork_model::stored::{Contents, TimeOrder};
+use flockwork_views::{FileView, FilesView, JobView};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use globset::{GlobBuilder, GlobMatcher};
 use indicatif::{ProgressBar, ProgressStyle};
-use serde::Deserialize;
 
+use self::copying::{Copier, Wanted};
+use self::version::Version;
 use super::results::counted_jobs;
-use crate::client::answers::Job;
-use crate::client::jobs::for_each_job;
+use crate::client::Client;
 use crate::client::work::{Works, note_newer_retry};
-use crate::client::{Client, Request};
+use crate::job_names::Intent;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::json_array::JsonArrayOption;
 use crate::output::render::{add_bar, note, printable};
@@ -71,31 +68,6 @@ pub(crate) struct FetchArgs {
     json_array: JsonArrayOption,
 }
 
-#[derive(Debug, Deserialize)]
-struct Files {
-    files: Vec<File>,
-    #[serde(default)]
-    times: Vec<i64>,
-    #[serde(default)]
-    attributes: Attributes,
-    #[serde(default)]
-    replaced: Vec<String>,
-    #[serde(default)]
-    notes: Vec<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct File {
-    path: String,
-    id: ObjectId,
-    size: u64,
-    #[serde(default)]
-    executable: bool,
-    place: Option<PackPlace>,
-    #[serde(default)]
-    unstored: bool,
-}
-
 /// The files of one job.
 #[derive(Debug, Default)]
 struct FileList {
@@ -121,7 +93,7 @@ enum Layout {
 
 /// A job whose files are fetched.
 struct Source {
-    id: String,
+    id: ObjectId,
     /// The name of its own directory: the number of a task.
     directory: String,
     /// The note of its node, which names the files that were not kept.
@@ -134,14 +106,14 @@ struct Source {
 
 impl Source {
     /// Returns `None` if the task has no such files.
-    fn of_task(task: &Job, version: Version) -> Option<Self> {
+    fn of_task(task: &JobView, version: Version) -> Option<Self> {
         version.concerns(task).then(|| Self::of(task, version.of_task(task)))
     }
 
-    fn of(job: &Job, version: Version) -> Self {
+    fn of(job: &JobView, version: Version) -> Self {
         let remark = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref());
         Self {
-            id: job.id.clone(),
+            id: job.id,
             is_removed: job.removed,
             earlier_versions: if job.attempts.len() > 1 {
                 "`--attempt N` copies earlier versions"
@@ -159,12 +131,12 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     let client = session.client()?.persistent();
     let mut works = Works::new(&client);
     let ids = session.find(&client, &args.job, Intent::Results).await?.with_all_rows(&mut works).await?;
-    let job = read_job(&client, &ids[0]).await?;
-    if args.newest && job.spec["schedule"].is_null() {
+    let job = client.job(&ids[0]).await?;
+    if args.newest && !job.is_schedule() {
         return Err(Failure::usage(format!("--newest: {} is no schedule", job.short_id())));
     }
     let fetch = Fetch { session, client: &client, args };
-    let has_copied = if job.spec["schedule"].is_object() {
+    let has_copied = if job.is_schedule() {
         fetch.runs(&job).await?
     } else if args.flow || !job.steps.is_empty() {
         fetch.steps(&job).await?
@@ -174,7 +146,7 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
         }
         let mut sources = sources_of(&mut works, &job, args.version).await?;
         for id in &ids[1..] {
-            sources.extend(sources_of(&mut works, &read_job(&client, id).await?, args.version).await?);
+            sources.extend(sources_of(&mut works, &client.job(id).await?, args.version).await?);
         }
         copy(fetch, &job, &sources, &args.to).await?.is_some()
     };
@@ -184,7 +156,7 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
 /// Copies the files of `job`, which `sources` have. Returns `None` if there are none.
 async fn copy(
     Fetch { session, client, args }: Fetch<'_>,
-    job: &Job,
+    job: &JobView,
     sources: &[Source],
     to: &Path,
 ) -> Result<Option<Layout>, Failure> {
@@ -266,12 +238,12 @@ async fn copy(
     Ok(Some(if is_apart { Layout::Numbered } else { Layout::Merged }))
 }
 
-async fn sources_of(works: &mut Works<'_>, job: &Job, version: Version) -> Result<Vec<Source>, Failure> {
+async fn sources_of(works: &mut Works<'_>, job: &JobView, version: Version) -> Result<Vec<Source>, Failure> {
     if job.tasks.is_none() {
         return Ok(vec![Source::of(job, version)]);
     }
     if !job.is_array() {
-        return tasks_of(works.client, &job.id, version).await;
+        return tasks_of(works.client, job.id, version).await;
     }
     let jobs = counted_jobs(works, job).await?;
     Ok(jobs
@@ -299,10 +271,10 @@ fn warn_of_other_directories(to: &Path, fetched: &Tree, is_apart: bool) {
 }
 
 /// Whether the tasks are rows of a table, and may leave files with one name. Their contents then decide nothing.
-fn is_table_with_common_names(array: &Job) -> bool {
-    let mut patterns = array.spec["files_out"].as_array().into_iter().flatten().filter_map(|pattern| pattern.as_str());
-    array.spec["array"]["lines"][0].as_str().and_then(Row::parse).is_some()
-        && patterns.any(|pattern| !differs_between_tasks(pattern))
+fn is_table_with_common_names(array: &JobView) -> bool {
+    let first_line = array.spec.array.as_ref().and_then(|array| array.lines.first());
+    first_line.is_some_and(|line| Row::parse(line).is_some())
+        && array.spec.files_out.iter().any(|pattern| !differs_between_tasks(pattern))
 }
 
 /// Whether two of the trees have different files with one name.
@@ -334,7 +306,7 @@ fn has_content(path: &Path, file: FileRef) -> bool {
 }
 
 /// Shows the notes about files that the tasks of an array did not keep. The array has succeeded, so an error is a note too.
-pub(crate) async fn show_notes_of_tasks(client: &Client, array: &str) {
+pub(crate) async fn show_notes_of_tasks(client: &Client, array: ObjectId) {
     match tasks_of(client, array, Version::default()).await {
         Ok(tasks) => show_notes(tasks.iter().filter_map(|task| task.note.as_ref())),
         Err(failure) => note(&format!("cannot tell whether all tasks have left their files: {failure}")),
@@ -349,10 +321,9 @@ fn show_notes<'a>(mut notes: impl Iterator<Item = &'a String>) {
     }
 }
 
-async fn tasks_of(client: &Client, array: &str, version: Version) -> Result<Vec<Source>, Failure> {
+async fn tasks_of(client: &Client, array: ObjectId, version: Version) -> Result<Vec<Source>, Failure> {
     let mut tasks = Vec::new();
-    let list = Request::get("/v1/jobs").query("array", array);
-    if !for_each_job(client, list, |task: Job| tasks.extend(Source::of_task(&task, version))).await?.is_empty() {
+    if !client.tasks(array).for_each(|task| tasks.extend(Source::of_task(&task, version))).await?.is_empty() {
         return Err(Failure::new(Kind::Unreachable, format!("no node answered for some tasks of {array}")));
     }
     Ok(tasks)
@@ -366,28 +337,27 @@ async fn files_of(client: &Client, source: &Source, is_task: bool) -> Result<(Fi
             vec![format!("warning: the files of task {} were removed", source.directory)],
         ));
     }
-    let (mut list, mut all_notes) =
-        (client.read(&source.version.list(&source.id)).await, Vec::from_iter(source.note.clone()));
+    let (mut list, mut all_notes) = (source.version.list(client, source.id).await, Vec::from_iter(source.note.clone()));
     let who = if is_task { format!("task {}: ", source.directory) } else { String::new() };
     // A task may have ended meanwhile.
     if let Some(failure) =
         list.as_ref().err().filter(|failure| is_task && source.version.running && failure.kind == Kind::Refused)
     {
         all_notes.push(format!("warning: {who}{}", failure.message));
-        list = client.read(&Version::default().list(&source.id)).await;
+        list = Version::default().list(client, source.id).await;
     }
-    let Files { files, times, mut attributes, replaced, notes } =
+    let FilesView { files, times, attributes, replaced, notes } =
         list.map_err(|failure| failure.if_node_lacks(&["running", "checkpoint", "attempt"]))?;
     all_notes.extend(notes.iter().map(|note| format!("warning: {who}{note}")));
     let replaced = listed(replaced.iter().map(|path| format!("`{path}`")), replaced.len());
     all_notes.extend(
         replaced.map(|paths| format!("{who}replaced by a later attempt: {paths}; {}", source.earlier_versions)),
     );
+    let mut attributes = attributes.unwrap_or_default();
     attributes.directories.remove(TOP);
     let unstored = files.iter().filter(|file| file.unstored).map(|file| file.path.clone()).collect();
-    let places = files.iter().filter_map(|file| Some((file.id, file.place?))).collect();
-    let files =
-        files.into_iter().map(|File { path, id, size, executable, .. }| (path, FileRef { id, size, executable }));
+    let places = files.iter().filter_map(|listed| Some((listed.file.id, listed.place?))).collect();
+    let files = files.into_iter().map(|FileView { path, file, .. }| (path, file));
     let tree = Tree { files: files.collect(), attributes };
     let valid = paths_of(&tree).try_for_each(|path| check_path("path", path));
     valid.and_then(|()| tree.attributes.validate()).map_err(|invalid| Failure::internal(invalid.to_string()))?;
@@ -494,15 +464,6 @@ fn has_hidden_part(path: &Path) -> bool {
 
 fn cannot_write(path: &Path, error: &io::Error) -> Failure {
     Failure::new(Kind::Failed, format!("cannot write {}: {error}", path.display()))
-}
-
-/// Encodes a path as one segment of a URL.
-pub(crate) fn encoded(path: &str) -> String {
-    let encode = |byte: u8| match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    };
-    path.bytes().map(encode).collect()
 }
 
 #[cfg(test)]

@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_model::round::RankPhase;
+use flockwork_model::wire::Stream;
+use flockwork_views::JobView;
 
-use crate::client::answers::Job;
-use crate::client::{Client, Request};
+use crate::client::Client;
+use crate::client::endpoints::LogQuery;
 use crate::output::render::shortened;
 
 const MAX_LINES: usize = 10;
@@ -18,18 +22,18 @@ const REQUESTED_BYTES: usize = 4 << 10;
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the last lines of both outputs, safe for a terminal. There are none if the output cannot be read in time.
-pub(super) async fn last_lines(client: &Client, job: &Job) -> Vec<String> {
+pub(super) async fn last_lines(client: &Client, job: &JobView) -> Vec<String> {
     if job.attempts.iter().all(|attempt| attempt.started_at.is_none()) {
         return Vec::new();
     }
-    let request = || Request::get(format!("/v1/jobs/{}/logs", job.id)).query("last_bytes", REQUESTED_BYTES);
-    let output = read_end(client, request()).await;
+    let output = read_end(client, job.id, None).await;
     let ranks = job.representative_attempt().into_iter().flat_map(|attempt| attempt.ranks.iter().enumerate());
-    let failed: Vec<usize> = ranks.filter(|(_, rank)| rank.end.as_deref() == Some("failed")).map(|it| it.0).collect();
+    let failed: Vec<usize> =
+        ranks.filter(|(_, rank)| rank.end == Some(RankPhase::Failed.into())).map(|it| it.0).collect();
     let mut lines = lines_of(&of_ranks(&output, &failed).unwrap_or(output));
     if job.state == JobState::Failed && failed.is_empty() && lines.len() == MAX_LINES {
         // Standard output may still wait in a buffer when the error is written, and then follows it.
-        let error = lines_of(&read_end(client, request().query("stream", "stderr")).await).pop();
+        let error = lines_of(&read_end(client, job.id, Some(Stream::Stderr)).await).pop();
         if let Some(error) = error.filter(|error| !lines.contains(error)) {
             lines[0] = error;
         }
@@ -37,10 +41,11 @@ pub(super) async fn last_lines(client: &Client, job: &Job) -> Vec<String> {
     lines
 }
 
-async fn read_end(client: &Client, request: Request) -> String {
+async fn read_end(client: &Client, job: ObjectId, stream: Option<Stream>) -> String {
+    let query = LogQuery { stream, last_bytes: Some(REQUESTED_BYTES), ..LogQuery::default() };
     let mut bytes = Vec::new();
     let reading = async {
-        let Ok(mut stream) = client.open(&request).await else { return };
+        let Ok(mut stream) = client.log_text(job, query).open().await else { return };
         while let Ok(Some(part)) = stream.next().await {
             bytes.extend_from_slice(&part);
             bytes.drain(..bytes.len().saturating_sub(2 * REQUESTED_BYTES));

@@ -9,20 +9,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::client::jobs::read_job;
+use crate::client::endpoints::LogQuery;
+use crate::client::job_list::note_missing_jobs;
+use crate::client::waiting::wait_once;
 use crate::job_names::Intent;
-use clap::{Args, ValueEnum};
+use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use flockwork_model::array::{COLUMN_PREFIX, Row};
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::time::{Timestamp, duration};
-use serde::Deserialize;
-use serde::de::IgnoredAny;
+use flockwork_model::wire::Stream;
+use flockwork_views::{JobView, LogLine, MissingOutput, Word};
 use serde_json::json;
 
-use crate::client::answers::{Job, JobsPage, ListedJob, RefusedJob};
+use crate::client::Client;
 use crate::client::job_status::show_status;
-use crate::client::jobs::{for_each_job, note_missing_jobs, wait_once};
-use crate::client::{Client, Request};
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, note, now, printable};
 use crate::session::Session;
@@ -37,7 +39,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const UNKNOWN_TIME: &str = "------------------------";
 
 /// The number of tasks that are read at once.
-const TASKS_PER_PAGE: u32 = 1_000;
+const TASKS_PER_PAGE: usize = 1_000;
 
 /// How often the reader requests the rest of the output after the job has ended.
 const MAX_TRIES_AFTER_END: u32 = 4;
@@ -56,8 +58,8 @@ pub(crate) struct LogsArgs {
     #[arg(long, value_name = "N|all", value_parser = attempt)]
     attempt: Option<String>,
     /// Show only this stream
-    #[arg(long, value_enum)]
-    stream: Option<StreamName>,
+    #[arg(long, value_parser = PossibleValuesParser::new(["stdout", "stderr"]).map(|name| stream_named(&name)))]
+    stream: Option<Stream>,
     /// Show only the last N lines, and with --follow what comes after them
     #[arg(short = 'n', long, value_name = "N")]
     tail: Option<usize>,
@@ -75,29 +77,16 @@ pub(crate) struct LogsArgs {
     partial: bool,
 }
 
-/// One of a job's two outputs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum StreamName {
-    Stdout,
-    Stderr,
-}
-
-impl StreamName {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Stdout => "stdout",
-            Self::Stderr => "stderr",
-        }
-    }
+fn stream_named(name: &str) -> Stream {
+    if name == "stdout" { Stream::Stdout } else { Stream::Stderr }
 }
 
 pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
     let client = session.client()?.persistent();
     let mut code = exit::SUCCESS;
     for job in &session.find_all(&client, &args.jobs, Intent::Read).await? {
-        let job = read_job(&client, job).await?;
-        let id = job.id.clone();
+        let job = client.job(job).await?;
+        let id = job.id;
         if args.jobs.len() > 1 {
             match session.printer.form {
                 OutputForm::Table | OutputForm::Wide => note(&format!("output of {}", job.shown_id())),
@@ -107,9 +96,9 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
             }
         }
         let shown = match job.tasks {
-            _ if job.spec["schedule"].is_object() => logs_of_runs(session, args, &client, &id).await?,
-            _ if !job.steps.is_empty() => logs_of_steps(session, args, &client, &id, "").await?,
-            Some(_) => logs_of_tasks(session, args, &client, &id, "").await?,
+            _ if job.is_schedule() => logs_of_runs(session, args, &client, id).await?,
+            _ if !job.steps.is_empty() => logs_of_steps(session, args, &client, id, "").await?,
+            Some(_) => logs_of_tasks(session, args, &client, id, "").await?,
             None => logs_of(session, args, &client, id, None).await?,
         };
         code = match shown {
@@ -121,7 +110,7 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
 }
 
 /// Follows the output of all tasks of an array. Each line begins with the input of its task.
-pub(crate) async fn show_output_with_tags(session: &Session, client: &Client, array: &str) -> Result<(), Failure> {
+pub(crate) async fn show_output_with_tags(session: &Session, client: &Client, array: ObjectId) -> Result<(), Failure> {
     let (jobs, attempt, stream, tail, since) = (Vec::new(), None, None, None, None);
     let (follow, timestamps, tag, partial) = (true, false, true, true);
     let args = LogsArgs { jobs, follow, attempt, stream, tail, since, timestamps, tag, partial };
@@ -130,7 +119,7 @@ pub(crate) async fn show_output_with_tags(session: &Session, client: &Client, ar
 
 /// Shows the output of all tasks of an array, one after the other in the order of their numbers. Each tag begins with
 /// `outer`.
-async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, array: &str, outer: &str) -> Outcome {
+async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, array: ObjectId, outer: &str) -> Outcome {
     let mut code = exit::SUCCESS;
     let (mut cursor, mut shown): (Option<String>, _) = (None, BTreeSet::new());
     // The page with the last task that was created in its turn. A cancel creates tasks ahead of their turn.
@@ -139,21 +128,16 @@ async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, arra
     loop {
         // The owner creates tasks while others run. So the last pages are read again until the array has ended.
         if cursor == page_of_newest {
-            let array: Job = client.read(&Request::get(format!("/v1/jobs/{array}"))).await?;
+            let array = client.job(array).await?;
             has_ended = array.state.is_terminal();
             // Only the names of columns in the spec tell the rows of `--table` from lines of JSON.
-            is_table = args.tag && array.spec.to_string().contains(COLUMN_PREFIX);
+            is_table = args.tag && serde_json::to_value(&array.spec)?.to_string().contains(COLUMN_PREFIX);
         }
-        let mut request = Request::get("/v1/jobs").query("array", array).query("limit", TASKS_PER_PAGE);
-        if let Some(cursor) = &cursor {
-            request = request.query("cursor", cursor);
-        }
-        let page: JobsPage<serde_json::Value> = client.read(&request).await?;
+        let page = client.tasks(array).page(TASKS_PER_PAGE, cursor.as_deref()).await?;
         for task in page.jobs {
-            let input = task["spec"]["env"]["FLOCKWORK_INPUT"]
-                .as_str()
+            let input = task
+                .input()
                 .map(|input| printable(&if is_table { Row::shown(input) } else { input.to_owned() }).into_owned());
-            let task = Job::deserialize(&task)?;
             if task.state != JobState::Cancelled || !task.attempts.is_empty() {
                 page_of_newest.clone_from(&cursor);
             }
@@ -178,18 +162,18 @@ async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, arra
 }
 
 /// Shows the output of all steps of a flow, in their order. The tag of a step is `outer` and its name.
-async fn logs_of_steps(session: &Session, args: &LogsArgs, client: &Client, flow: &str, outer: &str) -> Outcome {
-    let read = async || client.read::<Job>(&Request::get(format!("/v1/jobs/{flow}"))).await;
+async fn logs_of_steps(session: &Session, args: &LogsArgs, client: &Client, flow: ObjectId, outer: &str) -> Outcome {
+    let read = async || client.job(flow).await;
     // The steps of a pending flow do not exist yet.
     while args.follow && read().await?.state == flockwork_model::job::JobState::Pending {
         tokio::time::sleep(RETRY_DELAY).await;
     }
     let (mut code, mut steps) = (exit::SUCCESS, Vec::new());
-    for_each_job(client, Request::get("/v1/jobs").query("array", flow), |step: Job| steps.push(step)).await?;
+    client.tasks(flow).for_each(|step| steps.push(step)).await?;
     for step in steps {
-        let tag = format!("{outer}{}\t", printable(&step.title()));
-        code = code.max(match step.spec["array"].is_object() {
-            true => logs_of_tasks(session, args, client, &step.id, &tag).await?,
+        let tag = format!("{outer}{}\t", printable(&step.spec.title()));
+        code = code.max(match step.spec.array.is_some() {
+            true => logs_of_tasks(session, args, client, step.id, &tag).await?,
             false => logs_of_part(session, args, client, step, args.tag.then_some(tag)).await?,
         });
     }
@@ -197,18 +181,17 @@ async fn logs_of_steps(session: &Session, args: &LogsArgs, client: &Client, flow
 }
 
 /// Shows the output of all runs of a schedule, the oldest first. The tag of a run is its planned time.
-async fn logs_of_runs(session: &Session, args: &LogsArgs, client: &Client, schedule: &str) -> Outcome {
+async fn logs_of_runs(session: &Session, args: &LogsArgs, client: &Client, schedule: ObjectId) -> Outcome {
     let (mut code, mut shown) = (exit::SUCCESS, BTreeSet::new());
-    let read = async || client.read::<Job>(&Request::get(format!("/v1/jobs/{schedule}"))).await;
+    let read = async || client.job(schedule).await;
     loop {
         let (before, mut runs) = (read().await?, Vec::new());
-        let list = Request::get("/v1/jobs").query("array", schedule).query("fields", "row");
-        note_missing_jobs(&for_each_job(client, list, |run: ListedJob| runs.push((run.number, run.id))).await?);
+        note_missing_jobs(&client.tasks(schedule).rows().for_each(|run| runs.push((run.number, run.id))).await?);
         runs.sort();
         for (number, id) in runs.into_iter().filter(|(number, _)| shown.insert(*number)) {
             let tag = args.tag.then(|| format!("{}\t", Timestamp::from_secs(number.unwrap_or_default().into())));
-            code = code.max(match before.spec["steps"].is_array() {
-                true => logs_of_steps(session, args, client, &id, &tag.unwrap_or_default()).await?,
+            code = code.max(match !before.spec.steps.is_empty() {
+                true => logs_of_steps(session, args, client, id, &tag.unwrap_or_default()).await?,
                 false => logs_of(session, args, client, id, tag).await?,
             });
         }
@@ -223,7 +206,13 @@ async fn logs_of_runs(session: &Session, args: &LogsArgs, client: &Client, sched
 }
 
 /// Shows the output of a task or step. One that was removed does not hide the others.
-async fn logs_of_part(session: &Session, args: &LogsArgs, client: &Client, part: Job, tag: Option<String>) -> Outcome {
+async fn logs_of_part(
+    session: &Session,
+    args: &LogsArgs,
+    client: &Client,
+    part: JobView,
+    tag: Option<String>,
+) -> Outcome {
     if !part.removed {
         return logs_of(session, args, client, part.id, tag).await;
     }
@@ -231,7 +220,7 @@ async fn logs_of_part(session: &Session, args: &LogsArgs, client: &Client, part:
     Ok(exit::SUCCESS)
 }
 
-async fn logs_of(session: &Session, args: &LogsArgs, client: &Client, id: String, tag: Option<String>) -> Outcome {
+async fn logs_of(session: &Session, args: &LogsArgs, client: &Client, id: ObjectId, tag: Option<String>) -> Outcome {
     let mut reader = LogReader::new(client, id.clone(), session.printer.form);
     reader.tag = tag;
     reader.stream = args.stream;
@@ -246,12 +235,12 @@ async fn logs_of(session: &Session, args: &LogsArgs, client: &Client, id: String
     reader.tail = args.tail.filter(|_| !args.follow);
     let incomplete = match session.printer.form {
         OutputForm::Id => {
-            session.printer.line(&id)?;
+            session.printer.line(&id.to_string())?;
             None
         }
         OutputForm::Table | OutputForm::Wide | OutputForm::Json | OutputForm::Jsonl if args.follow => {
             let job = tokio::select! {
-                never = show_status(client, &id, None, None) => match never {},
+                never = show_status(client, id, None, None) => match never {},
                 job = reader.follow() => job?,
             };
             reader.incomplete(job.representative_attempt().map(|attempt| attempt.number))
@@ -288,73 +277,21 @@ fn since(text: &str) -> Result<Timestamp, String> {
     time.map(Timestamp).ok_or_else(|| "write a time such as 2026-12-24T10:00, or a duration such as 10m".to_owned())
 }
 
-/// A line of the log stream.
-#[derive(Debug, Deserialize)]
-#[serde(untagged)]
-enum Line {
-    Missing(Missing),
-    Piece(Piece),
-    /// The node has sent all output.
-    End {
-        #[serde(rename = "end")]
-        _end: bool,
-    },
-    /// The node has not sent all output, and will not continue.
-    Error {
-        error: RefusedJob,
-    },
-    /// A line of a kind that only newer nodes know.
-    Other(IgnoredAny),
-}
-
-/// A piece of output.
-#[derive(Debug, Deserialize)]
+/// Consecutive bytes of one output.
+#[derive(Debug)]
 struct Piece {
-    stream: StreamName,
+    stream: Stream,
     attempt: u32,
     offset: u64,
-    /// When the job wrote it. Absent if it is not known.
-    #[serde(default)]
     at: Option<Timestamp>,
-    #[serde(default)]
-    text: Option<String>,
-    #[serde(default)]
-    base64: Option<String>,
-}
-
-/// Output that the node cannot send.
-#[derive(Debug, Deserialize)]
-struct Missing {
-    stream: StreamName,
-    attempt: u32,
-    node_name: String,
-    missing: String,
-    /// Offset of the first missing byte. Nodes of version 0.1.0 do not send it.
-    #[serde(default)]
-    offset: Option<u64>,
-    /// Number of missing bytes, if known.
-    #[serde(default)]
-    bytes: Option<u64>,
-    /// True if later bytes follow.
-    #[serde(default)]
-    tail: bool,
-    /// When the later bytes were read. The attempt may have written more since.
-    #[serde(default)]
-    as_of: Option<Timestamp>,
-    /// True if a node that cannot be reached may have the missing output.
-    #[serde(default = "yes")]
-    unreachable: bool,
-}
-
-fn yes() -> bool {
-    true
+    bytes: Vec<u8>,
 }
 
 /// The next item to print.
 #[derive(Debug)]
 enum Output {
     /// Output, and when it was written.
-    Bytes(StreamName, Option<Timestamp>, Vec<u8>),
+    Bytes(Stream, Option<Timestamp>, Vec<u8>),
     /// A note for people, printed to standard error.
     Note(String),
 }
@@ -380,18 +317,6 @@ struct MissingParts {
     is_unreachable: bool,
 }
 
-impl Piece {
-    fn bytes(&self) -> Result<Vec<u8>, Failure> {
-        match (&self.text, &self.base64) {
-            (Some(text), _) => Ok(text.as_bytes().to_vec()),
-            (None, Some(base64)) => data_encoding::BASE64
-                .decode(base64.as_bytes())
-                .map_err(|error| Failure::internal(format!("the node sent invalid base64: {error}"))),
-            (None, None) => Ok(Vec::new()),
-        }
-    }
-}
-
 /// How one request for output ended.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum LogEnd {
@@ -405,10 +330,10 @@ pub(crate) enum LogEnd {
 #[derive(Debug)]
 pub(crate) struct LogReader<'a> {
     client: &'a Client,
-    job: String,
+    job: ObjectId,
     form: OutputForm,
     /// Show only this stream.
-    pub(crate) stream: Option<StreamName>,
+    pub(crate) stream: Option<Stream>,
     /// Leave out what was written before.
     since: Option<Timestamp>,
     /// Whether each line begins with its time.
@@ -416,11 +341,11 @@ pub(crate) struct LogReader<'a> {
     /// Whether the user knows that some output has no time.
     has_reported_untimed: bool,
     /// The number of bytes shown so far, for each stream of each attempt.
-    shown_until: BTreeMap<(u32, StreamName), u64>,
+    shown_until: BTreeMap<(u32, Stream), u64>,
     /// The `attempt` parameter of requests: a number or `all`.
     pub(crate) attempts: Option<String>,
     /// The missing parts, which have been reported to the user.
-    missing: BTreeMap<(u32, StreamName), MissingParts>,
+    missing: BTreeMap<(u32, Stream), MissingParts>,
     /// Why no node has sent the output to its end.
     broken: Option<String>,
     /// The text before each line. With a tag, also an empty one, only complete lines are printed.
@@ -428,11 +353,11 @@ pub(crate) struct LogReader<'a> {
     /// Whether an incomplete last line gets a line end, if lines have tags or times.
     pub(crate) adds_last_line_end: bool,
     /// The incomplete last line of each stream, if lines have tags or times.
-    open_lines: BTreeMap<StreamName, OpenLine>,
+    open_lines: BTreeMap<Stream, OpenLine>,
     /// Received items that are not printed yet.
     queued: Vec<Output>,
     /// Gets the output, if it is not printed.
-    pub(crate) captured: Option<Vec<(StreamName, Vec<u8>)>>,
+    pub(crate) captured: Option<Vec<(Stream, Vec<u8>)>>,
     /// Print only this number of lines, when a node has sent all output.
     tail: Option<usize>,
     /// Whether [`follow`](Self::follow) continues after this output, and may complete its last line.
@@ -446,7 +371,7 @@ pub(crate) struct LogReader<'a> {
 }
 
 impl<'a> LogReader<'a> {
-    pub(crate) fn new(client: &'a Client, job: String, form: OutputForm) -> Self {
+    pub(crate) fn new(client: &'a Client, job: ObjectId, form: OutputForm) -> Self {
         Self {
             client,
             job,
@@ -473,7 +398,7 @@ impl<'a> LogReader<'a> {
     }
 
     /// Shows all output until the job has ended, and returns the ended job.
-    pub(crate) async fn follow(&mut self) -> Result<Job, Failure> {
+    pub(crate) async fn follow(&mut self) -> Result<JobView, Failure> {
         let mut tries_after_end = 0;
         loop {
             let error = match self.read(true).await {
@@ -483,7 +408,7 @@ impl<'a> LogReader<'a> {
                 // The job may be reachable even if its output is not. Another attempt may follow.
                 Err(failure) => Some(failure.message),
             };
-            let (job, _) = wait_once(self.client, &self.job, Some(RETRY_DELAY)).await?;
+            let (job, _) = wait_once(self.client, self.job, Some(RETRY_DELAY)).await?;
             if !job.state.is_terminal() {
                 continue;
             }
@@ -501,7 +426,7 @@ impl<'a> LogReader<'a> {
     }
 
     /// Shows the rest of the attempt that decided the job, if that attempt outlasted a later one whose output was shown.
-    async fn read_survivor(&mut self, job: &Job) -> Result<(), Failure> {
+    async fn read_survivor(&mut self, job: &JobView) -> Result<(), Failure> {
         let decisive = job.representative_attempt().map(|attempt| attempt.number);
         let Some(number) = decisive.filter(|number| Some(*number) < self.newest_attempt && self.broken.is_none())
         else {
@@ -531,24 +456,12 @@ impl<'a> LogReader<'a> {
 
     /// Shows the output that has not been shown yet. With `follow`, returns when the job has ended.
     pub(crate) async fn read(&mut self, follow: bool) -> Result<LogEnd, Failure> {
-        let mut request = Request::get(format!("/v1/jobs/{}/logs", self.job)).accept("application/x-ndjson");
-        if follow {
-            request = request.query("follow", true);
-        }
-        if let Some(stream) = self.stream {
-            request = request.query("stream", stream.as_str());
-        }
-        // After an interruption, the node may choose another attempt by default. All attempts are requested, so that
-        // the output continues with the attempt that was shown.
-        match (&self.attempts, self.first_attempt) {
-            (Some(attempts), _) => request = request.query("attempt", attempts),
-            (None, Some(_)) => request = request.query("attempt", "all"),
-            (None, None) => {}
-        }
-        let client = self.client;
-        let mut stream = client.open(&request).await?;
+        // After a broken connection, the attempt that was shown first may no longer be the newest.
+        let attempt = self.attempts.as_deref().or(self.first_attempt.map(|_| "all"));
+        let asks_for_all = attempt == Some("all");
+        let query = LogQuery { follow, stream: self.stream, attempt, last_bytes: None };
+        let mut stream = self.client.log_lines(self.job, query).open().await?;
         let (mut pending, mut cut_short) = (Vec::new(), BTreeSet::new());
-        let asks_for_all = self.attempts.as_deref().map_or(self.first_attempt.is_some(), |wanted| wanted == "all");
         loop {
             let bytes = match stream.next().await {
                 Ok(Some(bytes)) => bytes,
@@ -562,15 +475,27 @@ impl<'a> LogReader<'a> {
                 let lines = complete.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii().is_empty());
                 let mut end = None;
                 for line in lines {
-                    match serde_json::from_slice::<Line>(line)? {
-                        Line::Piece(piece) => self.show(&piece, line)?,
-                        Line::Missing(missing) => {
+                    let parsed = match serde_json::from_slice(line) {
+                        // A newer node can send further kinds of lines.
+                        Err(error) if error.is_data() => continue,
+                        parsed => parsed?,
+                    };
+                    match parsed {
+                        LogLine::Text { stream, attempt, offset, at, text } => {
+                            self.show(&Piece { stream, attempt, offset, at, bytes: text.into_bytes() }, line);
+                        }
+                        LogLine::Bytes { stream, attempt, offset, at, base64 } => {
+                            let bytes = data_encoding::BASE64
+                                .decode(base64.as_bytes())
+                                .map_err(|error| Failure::internal(format!("the node sent invalid base64: {error}")))?;
+                            self.show(&Piece { stream, attempt, offset, at, bytes }, line);
+                        }
+                        LogLine::Missing(missing) => {
                             cut_short.extend((!missing.tail).then_some((missing.attempt, missing.stream)));
                             self.report_missing(&missing);
                         }
-                        Line::End { .. } => end = Some(None),
-                        Line::Error { error } => end = Some(Some(error.message)),
-                        Line::Other(_) => {}
+                        LogLine::End { .. } => end = Some(None),
+                        LogLine::Error { error } => end = Some(Some(error.message)),
                     }
                 }
                 match self.tail {
@@ -612,22 +537,22 @@ impl<'a> LogReader<'a> {
         }
     }
 
-    fn show(&mut self, piece: &Piece, line: &[u8]) -> Result<(), Failure> {
+    fn show(&mut self, piece: &Piece, line: &[u8]) {
         if self.first_attempt.is_some_and(|first| piece.attempt < first) {
-            return Ok(());
+            return;
         }
-        let bytes = piece.bytes()?;
+        let bytes = &piece.bytes;
         let key = (piece.attempt, piece.stream);
         let shown_until = self.shown_until.entry(key).or_insert(0);
         let seen = usize::try_from(shown_until.saturating_sub(piece.offset)).unwrap_or(usize::MAX);
         if seen >= bytes.len() {
-            return Ok(());
+            return;
         }
         let gap = piece.offset.saturating_sub(*shown_until);
         *shown_until = piece.offset.saturating_add(bytes.len() as u64);
         if let Some(since) = self.since {
             if piece.at.is_some_and(|at| at < since) {
-                return Ok(());
+                return;
             }
             if piece.at.is_none() && !std::mem::replace(&mut self.has_reported_untimed, true) {
                 let text = "the time of some output is not known, so all of it is shown";
@@ -648,9 +573,8 @@ impl<'a> LogReader<'a> {
         self.queued.push(if matches!(self.form, OutputForm::Table | OutputForm::Wide) {
             Output::Bytes(piece.stream, piece.at, bytes[seen..].to_vec())
         } else {
-            Output::Bytes(StreamName::Stdout, None, [line, b"\n"].concat())
+            Output::Bytes(Stream::Stdout, None, [line, b"\n"].concat())
         });
-        Ok(())
     }
 
     /// Prints the queued items. This runs in a blocking thread, because the reader of a pipe may be slow.
@@ -705,7 +629,7 @@ impl<'a> LogReader<'a> {
     }
 
     /// Returns the lines that `bytes` complete, each after its tag and its time. Keeps the rest for the next call.
-    fn with_prefixes(&mut self, stream: StreamName, at: Option<Timestamp>, bytes: Vec<u8>) -> Vec<u8> {
+    fn with_prefixes(&mut self, stream: Stream, at: Option<Timestamp>, bytes: Vec<u8>) -> Vec<u8> {
         let has_times = self.has_times && matches!(self.form, OutputForm::Table | OutputForm::Wide);
         if self.tag.is_none() && !has_times {
             return bytes;
@@ -770,7 +694,7 @@ impl<'a> LogReader<'a> {
     }
 
     /// Queues a note about missing output, once for each missing part.
-    fn report_missing(&mut self, missing: &Missing) {
+    fn report_missing(&mut self, missing: &MissingOutput) {
         let key = (missing.attempt, missing.stream);
         let shown_until = self.shown_until.entry(key).or_insert(0);
         let (of, why) = (format!("{} on {}", name_of(key), missing.node_name), &missing.missing);
@@ -845,19 +769,19 @@ fn keep_last(queued: &mut Vec<Output>, count: usize) -> bool {
 }
 
 /// Writes to standard output or standard error, and flushes it, so that errors are returned here.
-pub(crate) fn write_now(stream: StreamName, bytes: &[u8]) -> std::io::Result<()> {
+pub(crate) fn write_now(stream: Stream, bytes: &[u8]) -> std::io::Result<()> {
     use std::io::Write;
     match stream {
-        StreamName::Stdout => {
+        Stream::Stdout => {
             let mut out = std::io::stdout().lock();
             out.write_all(bytes).and_then(|()| out.flush())
         }
-        StreamName::Stderr => std::io::stderr().lock().write_all(bytes),
+        Stream::Stderr => std::io::stderr().lock().write_all(bytes),
     }
 }
 
-fn name_of((attempt, stream): (u32, StreamName)) -> String {
-    format!("{} of attempt {attempt}", stream.as_str())
+fn name_of((attempt, stream): (u32, Stream)) -> String {
+    format!("{} of attempt {attempt}", Word::Known(stream))
 }
 
 fn bytes_of(count: u64) -> String {
@@ -871,7 +795,7 @@ mod tests {
     /// Returns what is left of the pieces.
     fn last(count: usize, pieces: &[&str]) -> String {
         let mut queued: Vec<Output> =
-            pieces.iter().map(|piece| Output::Bytes(StreamName::Stdout, None, piece.as_bytes().to_vec())).collect();
+            pieces.iter().map(|piece| Output::Bytes(Stream::Stdout, None, piece.as_bytes().to_vec())).collect();
         keep_last(&mut queued, count);
         let text = |output: &Output| match output {
             Output::Bytes(_, _, bytes) => String::from_utf8_lossy(bytes).into_owned(),

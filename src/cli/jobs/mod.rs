@@ -22,24 +22,27 @@ pub(super) mod usage;
 
 use std::time::Duration;
 
-use crate::job_names::Intent;
-use crate::job_names::full_id;
+use crate::client::call::Call;
+use crate::job_names::{Intent, full_id};
+use crate::output::job::{exit_code_for_shell, gap_in_resumed_files, with_other_nodes};
+use crate::output::render::joined;
 use crate::submit::failure_summary::Failures;
 use clap::Args;
 use flockwork_model::array::Row;
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::time::{Timestamp, duration};
+use flockwork_views::{AttemptView, JobView, ProgressView, UsageView, Word};
 use serde_json::Value;
 
 use self::cancel_and_retry::retry_command;
 use self::flow_steps::{flows_of, is_skipped_within};
-use super::client::answers::{Attempt, Job, with_other_nodes};
+use super::client::Client;
 use super::client::job_status::show_status;
 use super::client::task_names::with_task_names;
 use super::client::task_remarks::TaskRemarks;
 use super::client::waiting::{EndedJobs, MAX_LONG_POLLS, Wanted, wait_for_all, wait_for_array};
 use super::client::work::newer_retry_text;
-use super::client::{Client, Request};
 use super::output::error::{Failure, Outcome, exit};
 use super::output::json_array::JsonArrayOption;
 use super::output::json_tables;
@@ -77,11 +80,11 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
         return ps::show_arrays(session, &client, &named.ids()).await;
     }
     let id = named.single(&args.job);
-    let answer = client.ask(&Request::get(format!("/v1/jobs/{id}"))).await?;
-    let job: Job = answer.read()?;
+    let answer = client.job(id).raw().await?;
+    let job = answer.read()?;
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
-            let reason = with_task_names(&client, &job, job.reason.as_deref().unwrap_or_default()).await;
+            let reason = with_task_names(&client, &job, &job.reason).await;
             let (of_tasks, in_use, output, retry) = tokio::join!(
                 usage::of_tasks(&client, &job),
                 top::present_use(&client, &job),
@@ -90,7 +93,7 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
             );
             let used = of_tasks.into_iter().map(|line| ("used", line));
             let uses: Vec<_> = used.chain(in_use.into_iter().map(|line| ("in use", line))).collect();
-            let job = Job { reason: Some(reason), ..job };
+            let job = JobView { reason, ..job };
             print_job(session, &job, &answer.body, &uses)?;
             TaskRemarks::default().check(&client, &job).await;
             if !output.is_empty() {
@@ -102,7 +105,7 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
             }
         }
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
-        OutputForm::Id => session.printer.line(&job.id)?,
+        OutputForm::Id => session.printer.line(&job.id.to_string())?,
     }
     Ok(exit::SUCCESS)
 }
@@ -110,7 +113,7 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
 /// Prints all fields of a job as JSON.
 pub(crate) async fn inspect(session: &Session, args: &JobArgs) -> Outcome {
     let id = session.find_one(&session.client()?, &args.job, Intent::Read).await?;
-    let answer = session.client()?.ask(&Request::get(format!("/v1/jobs/{id}"))).await?;
+    let answer = session.client()?.job(id).raw().await?;
     Printer::new(OutputForm::Json).json(&answer.body)?;
     Ok(exit::SUCCESS)
 }
@@ -121,8 +124,9 @@ const MAX_RESULT_CHARS: usize = 200;
 /// The width of the longest field name that `job` prints.
 const NAME_WIDTH: usize = 10;
 
-fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)]) -> Result<(), Failure> {
+fn print_job(session: &Session, job: &JobView, raw: &Value, uses: &[(&str, String)]) -> Result<(), Failure> {
     let printer = session.printer;
+    let id = |id: Option<ObjectId>| id.map(|id| id.to_string()).unwrap_or_default();
     let time = |at: Option<Timestamp>| at.map(|at| at.to_string()).unwrap_or_default();
     let mut state = printer.paint(job.state.as_str(), Tone::of_job(job.state));
     if job.is_final {
@@ -136,18 +140,18 @@ fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)])
     let replicas = job.replicas.map(|r| format!("{} of {} agree", r.agree, r.of)).unwrap_or_default();
     // The reason of an array contains these numbers already.
     let progress = job.progress.as_ref().filter(|_| job.tasks.is_none());
-    let progress = progress.map(|progress| progress.text()).unwrap_or_default();
+    let progress = progress.map(progress_text).unwrap_or_default();
     // A job of an array may run several tasks.
-    let tasks = job.number.and(job.spec["array"]["range"].as_str());
+    let tasks = job.number.and(job.spec.array.as_ref().and_then(|array| array.range.as_deref()));
     let checkpoint = job
         .checkpoint
         .as_ref()
-        .map(|saved| format!("{} bytes, saved by attempt {} at {}", saved.size, saved.attempt, time(saved.saved_at)));
-    let result = match (&job.result, job.result_bytes) {
-        (Some(Value::String(text)), _) => shortened(text.trim_end(), MAX_RESULT_CHARS),
+        .map(|saved| format!("{} bytes, saved by attempt {} at {}", saved.size, saved.attempt, saved.saved_at));
+    let result = match (job.result.as_ref().map(|result| str::from_utf8(&result.0)), job.result_bytes) {
+        (Some(Ok(text)), _) => shortened(text.trim_end(), MAX_RESULT_CHARS),
         (Some(_), Some(bytes)) => format!("{bytes} bytes; -o json shows them"),
         (None, Some(bytes)) if bytes > flockwork_model::blob::MAX_RESULT_BYTES => {
-            format!("{bytes} bytes; GET /v1/jobs/{}/result reads them", job.short_id())
+            format!("{bytes} bytes; GET {} reads them", Client::result_path(job.short_id()))
         }
         (None, Some(bytes)) => format!("{bytes} bytes; no node that has them can be reached now"),
         (_, None) => String::new(),
@@ -155,26 +159,23 @@ fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)])
     // The attempt is shown only if the result is not that of the representative attempt.
     let representative = job.representative_attempt().map(|attempt| attempt.number);
     let result_of = job.result_attempt.filter(|number| Some(*number) != representative);
-    let input = job.spec["env"]["FLOCKWORK_INPUT"].as_str().filter(|input| input.parse().ok() != job.number);
+    let input = job.input().filter(|input| input.parse().ok() != job.number);
     let pairs = [
         ("id", job.shown_id()),
         ("tasks", tasks.unwrap_or_default().to_owned()),
-        ("job", printable(&job.title()).into_owned()),
+        ("job", printable(&job.spec.title()).into_owned()),
         ("input", input.map(|input| shortened(&Row::shown(input), MAX_RESULT_CHARS)).unwrap_or_default()),
         ("state", state),
-        ("reason", printable(job.reason.as_deref().unwrap_or_default()).into_owned()),
+        ("reason", printable(&job.reason).into_owned()),
         ("group", job.group.clone().unwrap_or_default()),
-        ("flow", job.flow.clone().unwrap_or_default()),
-        ("retry of", job.retry_of.clone().unwrap_or_default()),
-        ("hooks", job.hooks.join(", ")),
-        ("hook of", job.hook_of.clone().unwrap_or_default()),
-        ("next runs", job.next_runs.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
-        ("submitted", time(job.submitted_at)),
-        ("person", printable(job.spec["submitted_by"].as_str().unwrap_or_default()).into_owned()),
-        (
-            "changed",
-            raw["changed"].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>().join(", "),
-        ),
+        ("flow", id(job.flow)),
+        ("retry of", id(job.retry_of)),
+        ("hooks", joined(&job.hooks)),
+        ("hook of", id(job.hook_of)),
+        ("next runs", joined(&job.next_runs)),
+        ("submitted", job.submitted_at.to_string()),
+        ("person", printable(job.spec.submitted_by.as_deref().unwrap_or_default()).into_owned()),
+        ("changed", job.changed.join(", ")),
         ("started", time(job.started_at)),
         ("ended", time(job.ended_at)),
         ("ended with", ended),
@@ -182,7 +183,7 @@ fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)])
         ("checkpoint", checkpoint.unwrap_or_default()),
         ("result", printable(&result).into_owned()),
         ("result of", result_of.map(|number| format!("attempt {number}")).unwrap_or_default()),
-        ("warning", job.gap_in_resumed_files().unwrap_or_default().to_owned()),
+        ("warning", gap_in_resumed_files(job).unwrap_or_default().to_owned()),
         ("kept until", time(job.kept_until)),
         ("removed", if job.removed { "its files, logs and checkpoints".to_owned() } else { String::new() }),
         ("try", retry_command(job, &job.short_id()).unwrap_or_default()),
@@ -203,7 +204,7 @@ fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)])
         return Ok(());
     }
     for (attempt, usage) in job.attempts.iter().filter_map(|attempt| Some((attempt, attempt.usage.as_ref()?))) {
-        let used = format!("{} by attempt {}", usage.text(), attempt.number);
+        let used = format!("{} by attempt {}", usage_text(usage), attempt.number);
         printer.line(&printer.format_field("used", NAME_WIDTH, &used))?;
         let compared = usage::compared_with_spec(job, attempt);
         if !compared.is_empty() {
@@ -217,7 +218,8 @@ fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)])
             .iter()
             .map(|with| {
                 let other = job.attempts.iter().find(|other| (other.number, &other.node) == (with.number, &with.node));
-                let place = printable(other.map_or(with.node.as_str(), Attempt::node_label));
+                let place =
+                    other.map_or_else(|| with.node.to_string(), |other| printable(&other.node_name).into_owned());
                 (with.number, format!("{} on {place}{}", with.number, if with.certain { "" } else { " (possibly)" }))
             })
             .collect();
@@ -225,12 +227,12 @@ fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)])
         let overlaps: Vec<String> = overlaps.into_iter().map(|(_, text)| text).collect();
         vec![
             attempt.number.to_string(),
-            with_other_nodes(&printable(attempt.node_label()), attempt.ranks.len()),
-            printer.paint(&json_tables::lower_snake(&format!("{:?}", attempt.phase)), Tone::of_phase(attempt.phase)),
+            with_other_nodes(&printable(attempt.node_name.as_str()), attempt.ranks.len()),
+            printer.paint(&Word::Known(attempt.phase).to_string(), Tone::of_phase(attempt.phase)),
             span_between(attempt.started_at, until),
-            attempt.exit_text(),
+            exit_text(attempt),
             overlaps.join(", "),
-            printable(attempt.reason.as_deref().unwrap_or_default()).into_owned(),
+            printable(&attempt.reason).into_owned(),
         ]
     });
     printer.line("")?;
@@ -243,16 +245,38 @@ fn print_job(session: &Session, job: &Job, raw: &Value, uses: &[(&str, String)])
 }
 
 /// Prints the nodes of an attempt that runs on several.
-fn print_ranks(printer: Printer, attempt: &Attempt) -> Result<(), Failure> {
+fn print_ranks(printer: Printer, attempt: &AttemptView) -> Result<(), Failure> {
     if attempt.ranks.len() < 2 {
         return Ok(());
     }
     let rows = attempt.ranks.iter().enumerate().map(|(number, rank)| {
-        let texts = [&rank.node_name, &rank.address, rank.end.as_deref().unwrap_or("-"), &rank.reason];
+        let end = rank.end.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string);
+        let texts = [&rank.node_name, &rank.address, &end, &rank.reason];
         [number.to_string()].into_iter().chain(texts.map(|text| printable(text).into_owned())).collect()
     });
     printer.line("")?;
     Ok(printer.table(&["RANK", "NODE", "ADDRESS", "END", "REASON"], &["NODE", "REASON"], rows.collect())?)
+}
+
+/// Returns a text such as `40.0%, second pass`.
+fn progress_text(ProgressView { fraction, message }: &ProgressView) -> String {
+    let percent = format!("{:.1}%", fraction * 100.0);
+    if message.is_empty() { percent } else { format!("{percent}, {message}") }
+}
+
+fn usage_text(usage: &UsageView) -> String {
+    let cpu = usage.cpu_ms.map(|ms| format!("{:.1} s of processor time", ms as f64 / 1_000.0));
+    let memory =
+        usage.peak_memory_bytes.map(|bytes| format!("at most {:.1} MiB of memory", bytes as f64 / 1_048_576.0));
+    [cpu, memory].into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
+fn exit_text(attempt: &AttemptView) -> String {
+    match (attempt.exit_code, attempt.signal) {
+        (Some(code), _) => code.to_string(),
+        (None, Some(signal)) => format!("signal {signal}"),
+        (None, None) => String::new(),
+    }
 }
 
 /// Returns JSON on one line, with a space after each comma and colon so that the line can be wrapped.
@@ -296,7 +320,7 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
     } else if args.jobs.len() == 1 && ids.len() > 1 && args.timeout.is_none() {
         // This shows the progress of a group.
         for array in &ids {
-            wait_for_array(&client, array, None).await?;
+            wait_for_array(&client, *array, None).await?;
         }
     }
     let jobs = wait_for(&client, &ids, args.timeout).await?;
@@ -305,13 +329,13 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
         match session.printer.form {
             OutputForm::Table | OutputForm::Wide => {
                 let state = session.printer.paint(job.state.as_str(), Tone::of_job(job.state));
-                let reason = with_task_names(&client, job, job.reason.as_deref().unwrap_or_default()).await;
+                let reason = with_task_names(&client, job, &job.reason).await;
                 let reason = printable(&reason);
                 session.printer.message(format!("{}  {state}  {reason}", job.shown_id()).trim_end())?;
                 suggest_retry(job);
             }
             OutputForm::Json | OutputForm::Jsonl => session.print_result(raw)?,
-            OutputForm::Id => session.printer.line(&job.id)?,
+            OutputForm::Id => session.printer.line(&job.id.to_string())?,
         }
     }
     if unfinished > 0 {
@@ -325,33 +349,33 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
     Ok(exit_code_of(&jobs))
 }
 
-fn exit_code_of(jobs: &[(Job, Value)]) -> u8 {
+fn exit_code_of(jobs: &[(JobView, Value)]) -> u8 {
     match jobs {
-        [(job, _)] => job.exit_code_for_shell(),
+        [(job, _)] => exit_code_for_shell(&job),
         several => {
-            let judged = several.iter().map(|(job, _)| job.id.as_str()).collect();
-            let is_well = |job: &Job| job.state == JobState::Succeeded || is_skipped_within(job, &judged);
+            let judged = several.iter().map(|(job, _)| job.id).collect();
+            let is_well = |job: &JobView| job.state == JobState::Succeeded || is_skipped_within(job, &judged);
             if several.iter().all(|(job, _)| is_well(job)) { exit::SUCCESS } else { exit::FAILED }
         }
     }
 }
 
 /// Like `wait`, but writes only to standard error.
-async fn wait_and_report(client: &Client, ids: &[String]) -> Outcome {
+async fn wait_and_report(client: &Client, ids: &[ObjectId]) -> Outcome {
     let jobs = wait_for(client, ids, None).await?;
     for (job, _) in &jobs {
-        note(&format!("{} {}: {}", job.short_id(), job.state.as_str(), job.reason.as_deref().unwrap_or_default()));
+        note(&format!("{} {}: {}", job.short_id(), job.state.as_str(), &job.reason));
         suggest_retry(job);
         if job.state == JobState::Failed && job.tasks.is_some() {
-            Failures::of_array(client, &job.id).await?.explain(client, &job.short_id()).await;
+            Failures::of_array(client, job.id).await?.explain(client, &job.short_id()).await;
         }
     }
     Ok(exit_code_of(&jobs))
 }
 
 /// Shows a spinner on a terminal while `work` takes longer than a moment.
-pub(crate) async fn with_spinner<T>(message: &'static str, work: impl Future<Output = T>) -> T {
-    let mut work = std::pin::pin!(work);
+pub(crate) async fn with_spinner<T>(message: &'static str, work: impl IntoFuture<Output = T>) -> T {
+    let mut work = std::pin::pin!(work.into_future());
     if let Ok(done) = tokio::time::timeout(Duration::from_millis(500), &mut work).await {
         return done;
     }
@@ -363,32 +387,36 @@ pub(crate) async fn with_spinner<T>(message: &'static str, work: impl Future<Out
 }
 
 /// Prints the command that runs a job again, if it has run out of memory or time.
-pub(crate) fn suggest_retry(job: &Job) {
+pub(crate) fn suggest_retry(job: &JobView) {
     if let Some(command) = retry_command(job, &job.short_id()) {
         note(&format!("try: {command}"));
     }
 }
 
 /// Returns the jobs when all have ended, or their present states after `timeout`.
-async fn wait_for(client: &Client, ids: &[String], timeout: Option<Duration>) -> Result<Vec<(Job, Value)>, Failure> {
+async fn wait_for(
+    client: &Client,
+    ids: &[ObjectId],
+    timeout: Option<Duration>,
+) -> Result<Vec<(JobView, Value)>, Failure> {
     if let [only] = ids {
-        let job: Job = client.read(&Request::get(format!("/v1/jobs/{only}"))).await?;
+        let job = client.job(only).await?;
         if !job.next_runs.is_empty() {
             note(&format!("{} is a schedule, which ends when it is cancelled", job.short_id()));
         }
         if job.tasks.is_some() {
-            return Ok(vec![wait_for_array(client, only, timeout).await?]);
+            return Ok(vec![wait_for_array(client, *only, timeout).await?]);
         }
     }
     let mut events = match ids.len() {
         0..=MAX_LONG_POLLS => None,
         _ => Some(EndedJobs::listen(client).await),
     };
-    let mut jobs: Vec<Option<(Job, Value)>> = ids.iter().map(|_| None).collect();
+    let mut jobs: Vec<Option<(JobView, Value)>> = ids.iter().map(|_| None).collect();
     let waited = wait_for_all(client, ids, timeout, Wanted::All, events.as_mut(), |at, job| jobs[at] = job);
     match ids {
         [only] => tokio::select! {
-            never = show_status(client, only, None, None) => match never {},
+            never = show_status(client, *only, None, None) => match never {},
             waited = waited => waited?,
         },
         _ => waited.await?,
@@ -397,18 +425,18 @@ async fn wait_for(client: &Client, ids: &[String], timeout: Option<Duration>) ->
 }
 
 pub(crate) async fn locate(session: &Session, args: &JobArgs) -> Outcome {
-    show_answer(session, &args.job, "where").await
+    show_answer(session, &args.job, |client, id| client.locate(id)).await
 }
 
 pub(crate) async fn explain(session: &Session, args: &JobArgs) -> Outcome {
-    show_answer(session, &args.job, "explain").await
+    show_answer(session, &args.job, |client, id| client.explain(id)).await
 }
 
 /// Prints the answer of a node to a question about a job.
-async fn show_answer(session: &Session, job: &str, what: &str) -> Outcome {
+async fn show_answer<T>(session: &Session, job: &str, ask: for<'a> fn(&'a Client, &str) -> Call<'a, T>) -> Outcome {
     let client = session.client()?;
     let id = session.find_one(&client, job, Intent::Read).await?;
-    let mut answer = client.ask(&Request::get(format!("/v1/jobs/{id}/{what}"))).await?;
+    let mut answer = ask(&client, &id).raw().await?;
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
             // This release sends some fields under their old name, too.
@@ -421,7 +449,7 @@ async fn show_answer(session: &Session, job: &str, what: &str) -> Outcome {
                     }
                 }
             }
-            if let Ok(job) = client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await
+            if let Ok(job) = client.job(&id).await
                 && answer.body.is_object()
             {
                 answer.body["id"] = job.shown_id().into();

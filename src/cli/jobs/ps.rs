@@ -1,25 +1,29 @@
 //! `flockwork ps` lists jobs, tasks or steps.
 
-use super::flow_steps::flows_of;
-use crate::client::answers::{Job, JobsPage, ListedJob, with_other_nodes};
-use crate::client::jobs::read_job;
-use crate::client::jobs::{PAGE_SIZE, for_each_job, note_missing_jobs};
-use crate::client::{Client, Request, unexpected_answer};
-use crate::cluster::debug::cluster::split_reason;
-use crate::job_names::Intent;
-use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::list::{Entry, List, state_hash, watch};
-use crate::output::render::{OutputForm, Printer, Tone, note, now, printable, shortened, span, span_between};
-use crate::session::Session;
-use clap::{Args, ValueEnum};
-use flockwork_model::job::JobState;
-use flockwork_model::time::Timestamp;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
 use std::collections::HashSet;
 use std::io::IsTerminal;
 use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use flockwork_model::id::NodeId;
+use flockwork_model::job::JobState;
+use flockwork_model::time::Timestamp;
+use flockwork_views::{JobView, ListView, ShortJobView, short_id_of};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::flow_steps::flows_of;
+use crate::client::Client;
+use crate::client::call::{read_answer, read_item};
+use crate::client::job_list::{PAGE_SIZE, note_missing_jobs};
+use crate::cluster::debug::cluster::split_reason;
+use crate::job_names::Intent;
+use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::job::with_other_nodes;
+use crate::output::list::{Entry, List, state_hash, watch};
+use crate::output::render::{OutputForm, Printer, Tone, note, now, printable, shortened, span, span_between};
+use crate::session::Session;
 
 /// The number of jobs on a page with only the fields of a table.
 const ROWS_PAGE_SIZE: usize = 5_000;
@@ -84,14 +88,14 @@ enum StateName {
     Cancelled,
 }
 
-impl StateName {
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Pending => "pending",
-            Self::Running => "running",
-            Self::Succeeded => "succeeded",
-            Self::Failed => "failed",
-            Self::Cancelled => "cancelled",
+impl From<StateName> for JobState {
+    fn from(name: StateName) -> Self {
+        match name {
+            StateName::Pending => Self::Pending,
+            StateName::Running => Self::Running,
+            StateName::Succeeded => Self::Succeeded,
+            StateName::Failed => Self::Failed,
+            StateName::Cancelled => Self::Cancelled,
         }
     }
 }
@@ -100,7 +104,7 @@ pub(crate) async fn ps(session: &Session, args: &PsArgs) -> Outcome {
     let client = session.client()?;
     let mut arrays = session.find_all(&client, args.array.as_slice(), Intent::Read).await?;
     if args.flow {
-        arrays = flows_of(&client, &arrays).await?;
+        arrays = flows_of(&client, &arrays).await?.iter().map(ToString::to_string).collect();
     }
     let form = if args.quiet { OutputForm::Id } else { session.printer.form };
     if args.watch {
@@ -140,7 +144,7 @@ async fn note_cut(client: &Client, args: &PsArgs, arrays: &[String], shown: &Has
         let entries = list(client, &args, arrays, OutputForm::Id).await?.0.entries;
         let count = entries.iter().filter(|entry| !shown.contains(&entry.id)).count();
         let bound = if entries.len() < args.limit { "" } else { "at least " };
-        counts.extend((count > 0).then(|| format!("{bound}{count} {}", state.as_str())));
+        counts.extend((count > 0).then(|| format!("{bound}{count} {}", JobState::from(state).as_str())));
     }
     let among = if counts.is_empty() { String::new() } else { format!(", among them {}", counts.join(" and ")) };
     note(&format!("there are more jobs{among}; --all lists them"));
@@ -153,7 +157,7 @@ async fn list(
     args: &PsArgs,
     arrays: &[String],
     form: OutputForm,
-) -> Result<(List, Vec<String>), Failure> {
+) -> Result<(List, Vec<NodeId>), Failure> {
     let wanted = if args.all { usize::MAX } else { args.limit };
     let (entries, mut missing) = match args.tasks {
         true => read_all_tasks(client, args, wanted, form).await?,
@@ -181,10 +185,9 @@ async fn read_all_tasks(
     args: &PsArgs,
     wanted: usize,
     form: OutputForm,
-) -> Result<(Vec<Entry>, Vec<String>), Failure> {
+) -> Result<(Vec<Entry>, Vec<NodeId>), Failure> {
     let mut arrays = Vec::new();
-    let jobs = Request::get("/v1/jobs").query("fields", "row");
-    let missing = for_each_job(client, jobs, |job: ListedJob| arrays.extend(job.tasks.map(|_| job.id))).await?;
+    let missing = client.jobs().rows().for_each(|job| arrays.extend(job.tasks.map(|_| job.id.to_string()))).await?;
     let (entries, without_answer) = read_tasks(client, args, &arrays, wanted, form).await?;
     Ok((entries, [missing, without_answer].concat()))
 }
@@ -195,7 +198,7 @@ async fn read_tasks(
     arrays: &[String],
     wanted: usize,
     form: OutputForm,
-) -> Result<(Vec<Entry>, Vec<String>), Failure> {
+) -> Result<(Vec<Entry>, Vec<NodeId>), Failure> {
     let (mut entries, mut missing) = (Vec::new(), Vec::new());
     for array in arrays {
         if entries.len() >= wanted {
@@ -221,39 +224,36 @@ async fn read_entries(
     array: Option<&str>,
     wanted: usize,
     form: OutputForm,
-) -> Result<(Vec<Entry>, Vec<String>), Failure> {
+) -> Result<(Vec<Entry>, Vec<NodeId>), Failure> {
     let printer = Printer::new(form);
     // The short form of many jobs is read several times as fast.
     let is_short = matches!(form, OutputForm::Table | OutputForm::Wide | OutputForm::Id);
     let has_rows = args.watch || printer.is_for_people();
-    let page_size = if is_short { ROWS_PAGE_SIZE } else { PAGE_SIZE as usize };
-    let request = |cursor: Option<&str>, count: usize| {
-        let mut request = Request::get("/v1/jobs").query("limit", count.min(page_size));
-        for (name, value) in [
-            ("state", args.state.map(StateName::as_str)),
-            ("name", args.name.as_deref()),
-            ("exact", args.exact.then_some("true")),
-            ("node", args.node.as_deref()),
-            ("array", array),
-            ("queue", args.queue.as_deref()),
-            ("mine", args.mine.then_some("true")),
-            ("fields", is_short.then_some("row")),
-            ("cursor", cursor),
-        ] {
-            if let Some(value) = value {
-                request = request.query(name, value);
-            }
+    let page_size = if is_short { ROWS_PAGE_SIZE } else { PAGE_SIZE };
+    let list = array
+        .map_or_else(|| client.jobs(), |array| client.tasks(array))
+        .in_state(args.state.map(JobState::from))
+        .named(args.name.as_deref())
+        .exact(args.exact)
+        .on_node(args.node.as_deref())
+        .in_queue(args.queue.as_deref())
+        .mine(args.mine);
+    let read = async |cursor: Option<&str>, count: usize| {
+        let limit = count.min(page_size);
+        if is_short {
+            list.clone().rows().page(limit, cursor).bytes().await
+        } else {
+            list.page(limit, cursor).bytes().await
         }
-        request
     };
     let (mut entries, mut missing) = (Vec::with_capacity(wanted.min(MAX_RESERVED_ENTRIES)), Vec::new());
-    let mut body = client.read_body(&request(None, wanted)).await?;
+    let mut body = read(None, wanted).await?;
     loop {
         // The node writes the next page while this one is read.
         let early_cursor = leading_cursor(&body).filter(|_| wanted - entries.len() >= 2 * page_size);
         let following = async {
             let Some(cursor) = early_cursor else { return Ok(None) };
-            client.read_body(&request(Some(&cursor), wanted)).await.map(Some)
+            read(Some(&cursor), wanted).await.map(Some)
         };
         let reading = tokio::task::spawn_blocking(move || entries_of(printer, &body, is_short, has_rows));
         let (page, following) = tokio::join!(reading, following);
@@ -263,7 +263,7 @@ async fn read_entries(
         let Some(cursor) = page.next_cursor.filter(|_| entries.len() < wanted) else { break };
         body = match following? {
             Some(body) => body,
-            None => client.read_body(&request(Some(&cursor), wanted - entries.len())).await?,
+            None => read(Some(&cursor), wanted - entries.len()).await?,
         };
     }
     Ok((entries, missing))
@@ -273,7 +273,7 @@ async fn read_entries(
 pub(super) async fn show_arrays(session: &Session, client: &Client, arrays: &[String]) -> Outcome {
     let mut entries = Vec::new();
     for id in arrays {
-        entries.push(entry_of(session.printer, now(), read_job(client, id).await?.into(), Value::Null));
+        entries.push(entry_of(session.printer, now(), client.job(id).await?.into(), Value::Null));
     }
     table_of(entries, session.printer.form).print(session.printer)?;
     Ok(exit::SUCCESS)
@@ -286,14 +286,14 @@ fn leading_cursor(body: &[u8]) -> Option<String> {
 }
 
 /// Reads a page, and converts its jobs to entries of the list.
-fn entries_of(printer: Printer, body: &[u8], is_short: bool, has_rows: bool) -> Result<JobsPage<Entry>, Failure> {
+fn entries_of(printer: Printer, body: &[u8], is_short: bool, has_rows: bool) -> Result<ListView<Entry>, Failure> {
     let now = now();
     if is_short && has_rows {
         return read_page(body, |job| Ok(entry_of(printer, now, job, Value::Null)));
     }
     let entry = |raw: Value| {
         if has_rows {
-            return Ok(entry_of(printer, now, ListedJob::from(Job::deserialize(&raw)?), raw));
+            return Ok(entry_of(printer, now, ShortJobView::from(read_item::<JobView>(&raw)?), raw));
         }
         let id = raw["id"].as_str().unwrap_or_default().to_owned();
         Ok(Entry { id, raw, row: String::new(), state: 0 })
@@ -304,15 +304,13 @@ fn entries_of(printer: Printer, body: &[u8], is_short: bool, has_rows: bool) -> 
 fn read_page<T: DeserializeOwned>(
     body: &[u8],
     entry: impl Fn(T) -> Result<Entry, Failure>,
-) -> Result<JobsPage<Entry>, Failure> {
-    // Checking the whole text once is faster than checking each string in it.
-    let page = str::from_utf8(body).map_err(serde::de::Error::custom).and_then(serde_json::from_str);
-    let JobsPage { jobs, next_cursor, missing } = page.map_err(unexpected_answer)?;
-    Ok(JobsPage { jobs: jobs.into_iter().map(entry).collect::<Result<_, _>>()?, next_cursor, missing })
+) -> Result<ListView<Entry>, Failure> {
+    let ListView { jobs, next_cursor, partial, missing } = read_answer(body)?;
+    Ok(ListView { jobs: jobs.into_iter().map(entry).collect::<Result<_, _>>()?, next_cursor, partial, missing })
 }
 
 /// Returns a job as an entry of the list. `raw` is the answer that describes it.
-fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Entry {
+fn entry_of(printer: Printer, now: Timestamp, job: ShortJobView, raw: Value) -> Entry {
     let what = if job.tasks_per_job > Some(1) { "jobs" } else { "tasks" };
     let place = match (&job.tasks, &job.node, job.next_run) {
         (Some(tasks), _, _) if job.paused && job.started_at.is_some() => {
@@ -326,7 +324,7 @@ fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Ent
         }
         (Some(tasks), _, _) => format!("{}/{} {what}", tasks.ended(), tasks.total()),
         (None, Some(node), _) => {
-            let nodes = with_other_nodes(&printable(&node.name), job.nodes.unwrap_or(1));
+            let nodes = with_other_nodes(&printable(&node.name), job.nodes.unwrap_or(1) as usize);
             match job.silent_node.map(|silent| silent.lost_in_seconds) {
                 Some(Some(left)) => format!("{nodes} (lost in {})", span(Duration::from_secs(left))),
                 Some(None) => format!("{nodes} (down)"),
@@ -342,15 +340,15 @@ fn entry_of(printer: Printer, now: Timestamp, job: ListedJob, raw: Value) -> Ent
     let is_whole = printer.form == OutputForm::Wide || printer.has_width();
     let shown = |text: &str| if is_whole { printable(text).into_owned() } else { shortened(text, 48) };
     let mut row = vec![
-        job.short_id(),
+        short_id_of(job.id, job.array, job.number),
         printer.paint(job.state.as_str(), Tone::of_job(job.state)),
         place,
         job.attempt.map(|number| number.to_string()).unwrap_or_default(),
-        job.submitted_at.map(|at| span(now.since(at))).unwrap_or_default(),
+        span(now.since(job.submitted_at)),
         span_between(job.started_at, ran_until),
     ];
     row.extend((printer.form == OutputForm::Wide).then(|| shown(job.submitted_by.as_deref().unwrap_or("-"))));
     row.push(shown(&job.group.as_ref().map_or_else(|| job.title.clone(), |group| format!("{group}: {}", job.title))));
     row.extend(job.input.as_deref().map(shown));
-    Entry { id: job.id, raw, row: row.join("\t"), state }
+    Entry { id: job.id.to_string(), raw, row: row.join("\t"), state }
 }

@@ -6,14 +6,12 @@
 //! Each command first reads the queue, so repeating it has no further effect.
 
 use clap::Subcommand;
+use flockwork_model::id::ObjectId;
 use flockwork_model::queue::{self, Rate};
 use flockwork_model::spec::Spec;
-use flockwork_model::time::Timestamp;
-use serde::Deserialize;
+use flockwork_views::{QueueView, QueuesView};
 
-use crate::client::answers::Job;
-use crate::client::jobs::cancel_request;
-use crate::client::{Client, Request, RetrySafety};
+use crate::client::{Client, random_key};
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, note, now, span};
 use crate::session::Session;
@@ -64,25 +62,6 @@ pub(crate) enum QueueCommand {
     },
 }
 
-#[derive(Debug, Deserialize)]
-struct Queues {
-    queues: Vec<Queue>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Queue {
-    name: String,
-    limit: u32,
-    #[serde(default)]
-    set_by: Option<String>,
-    #[serde(default)]
-    rate: Option<Rate>,
-    running: u32,
-    waiting: u32,
-    #[serde(default)]
-    oldest_waiting_since: Option<Timestamp>,
-}
-
 pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Outcome {
     let client = session.client()?;
     match command {
@@ -125,7 +104,7 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Outcome 
 #[derive(Debug)]
 struct Setting {
     /// The id of its record.
-    id: String,
+    id: ObjectId,
     limit: u32,
     rate: Option<Rate>,
 }
@@ -137,9 +116,9 @@ impl Setting {
 }
 
 async fn setting_of(client: &Client, queue: &str) -> Result<Option<Setting>, Failure> {
-    let Queues { queues } = client.read(&Request::get("/v1/queues")).await?;
+    let QueuesView { queues } = client.queues().await?;
     let queue = queues.into_iter().find(|other| other.name == queue);
-    Ok(queue.and_then(|Queue { set_by, limit, rate, .. }| Some(Setting { id: set_by?, limit, rate })))
+    Ok(queue.and_then(|QueueView { set_by, limit, rate, .. }| Some(Setting { id: set_by?, limit, rate })))
 }
 
 async fn set(
@@ -165,8 +144,8 @@ async fn set(
     }
     let pause = previous.as_ref().filter(|setting| setting.is_pause());
     if let Some(pause) = pause {
-        let record: Job = client.read(&Request::get(format!("/v1/jobs/{}", pause.id))).await?;
-        if record.spec["priority"] != PAUSE_PRIORITY {
+        let record = client.job(pause.id).await?;
+        if record.spec.priority != PAUSE_PRIORITY {
             submit_setting(client, queue, 0, None, None).await?;
         }
     }
@@ -184,7 +163,7 @@ async fn set(
         note(&format!("queue {queue} stays paused: the limit counts after `flockwork queue resume {queue}`"));
     }
     if let Some(previous) = previous {
-        client.ask(&cancel_request(&previous.id, Some("a new limit was set"))).await?;
+        client.cancel(previous.id, Some("a new limit was set")).await?;
         if let Some(dropped) = previous.rate.filter(|_| rate.is_none()) {
             note(&format!("queue {queue} no longer has the rate {dropped}: --rate sets one"));
         }
@@ -205,7 +184,7 @@ async fn cancel_settings(
         if last.as_ref() == Some(&setting.id) {
             break;
         }
-        client.ask(&cancel_request(&setting.id, Some(reason))).await?;
+        client.cancel(setting.id, Some(reason)).await?;
         last = Some(setting.id);
     }
     Ok(last.is_some())
@@ -227,18 +206,13 @@ async fn submit_setting(
     let queue = Some(queue::Queue { name: name.to_owned(), limit, for_all: true, rate });
     let spec = Spec { command: vec!["true".to_owned()], name: Some(title), queue, priority, ..Spec::default() };
     check(&spec)?;
-    let request = Request::post("/v1/jobs", RetrySafety::OnlyIfUnsent).json(&serde_json::to_value(&spec)?);
-    let request = match key {
-        Some(key) => request.with_key(&key),
-        None => request.with_random_key(),
-    };
-    client.ask(&request).await?;
+    client.submit(&serde_json::to_value(&spec)?).with_key(&key.unwrap_or_else(random_key)).await?;
     Ok(())
 }
 
 async fn list(session: &Session, client: &Client) -> Outcome {
-    let answer = client.ask(&Request::get("/v1/queues")).await?;
-    let Queues { queues } = answer.read()?;
+    let answer = client.queues().raw().await?;
+    let QueuesView { queues } = answer.read()?;
     let printer = session.printer;
     match printer.form {
         OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
@@ -248,7 +222,7 @@ async fn list(session: &Session, client: &Client) -> Outcome {
             }
         }
         OutputForm::Table | OutputForm::Wide => {
-            let row = |queue: Queue| {
+            let row = |queue: QueueView| {
                 let rate = queue.rate.map(|rate| format!(", {rate}")).unwrap_or_default();
                 let limit = if queue.limit == 0 { "paused".to_owned() } else { format!("{}{rate}", queue.limit) };
                 let oldest = queue.oldest_waiting_since.map(|since| span(now().since(since))).unwrap_or_default();

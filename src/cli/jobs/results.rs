@@ -8,22 +8,23 @@ mod tasks;
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
 
-use crate::client::jobs::read_job;
-use crate::job_names::Intent;
 use clap::Args;
 use flockwork_model::array::TaskCounts;
 use flockwork_model::attempt::Phase;
 use flockwork_model::file::listed;
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_views::{Gap, JobView, ResultView, ResultsView, Word};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use serde::Deserialize;
 
 use self::sheet::{Sheet, read_json};
 use self::tasks::{Task, check_kind, tasks_of};
-use super::fetch::{MAX_PARALLEL_READS, encoded, tasks_bar};
-use crate::client::answers::Job;
+use super::fetch::{MAX_PARALLEL_READS, tasks_bar};
+use crate::client::Client;
+use crate::client::call::Download;
+use crate::client::endpoints::FileVersion;
 use crate::client::work::Works;
-use crate::client::{Client, Request};
+use crate::job_names::Intent;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, note, printable};
 use crate::session::Session;
@@ -32,7 +33,7 @@ use crate::submit::input_files::Written;
 /// A larger result is no row of a table.
 const MAX_RESULT_BYTES: u64 = 1 << 20;
 
-/// The limit of `GET /v1/results`.
+/// The most results that a node returns at once.
 const TASKS_PER_REQUEST: usize = 200;
 
 /// The node works on the next request while the command reads a response.
@@ -44,29 +45,6 @@ pub(crate) struct ResultsArgs {
     /// ID of the array, its beginning, its name, or `last`
     #[arg(value_name = "ID")]
     array: String,
-}
-
-#[derive(Debug, Deserialize)]
-struct Files {
-    files: Vec<File>,
-}
-
-#[derive(Debug, Deserialize)]
-struct File {
-    path: String,
-    size: u64,
-}
-
-#[derive(Debug, Deserialize)]
-struct Served {
-    results: Vec<ServedResult>,
-}
-
-#[derive(Debug, Deserialize)]
-struct ServedResult {
-    text: Option<String>,
-    from_file: bool,
-    gap: Option<String>,
 }
 
 /// The result of a task, as far as it was found.
@@ -86,7 +64,7 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
     let client = session.client()?.persistent();
     let (mut works, mut tasks) = (Works::new(&client), Vec::new());
     for id in session.find(&client, &args.array, Intent::Results).await?.with_all_rows(&mut works).await? {
-        let array = read_job(&client, &id).await?;
+        let array = client.job(&id).await?;
         check_kind(&array)?;
         tasks.extend(tasks_of(&mut works, &array).await?);
     }
@@ -120,7 +98,7 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
 }
 
 /// Returns the number of each task of an array, with the job that has its row.
-pub(super) async fn counted_jobs(works: &mut Works<'_>, array: &Job) -> Result<Vec<(u32, Job)>, Failure> {
+pub(super) async fn counted_jobs(works: &mut Works<'_>, array: &JobView) -> Result<Vec<(u32, JobView)>, Failure> {
     let tasks = tasks_of(works, array).await?;
     let retried: Vec<String> = tasks.iter().filter(|task| task.is_retry).map(|task| task.number.to_string()).collect();
     if let Some(numbers) = listed(retried.iter().cloned(), retried.len()) {
@@ -160,45 +138,43 @@ fn note_gaps(tasks: &[Task], found: &[Found]) {
 /// Reads the results of tasks with one request. The unusual ones, and all from nodes before 0.4.0, are read one by one.
 async fn results_of(client: &Client, tasks: &[Task]) -> Result<Vec<Found>, Failure> {
     let ended = tasks.iter().filter_map(|task| task.job.as_ref()).filter(|job| job.state.is_terminal());
-    let ids: Vec<&str> = ended.map(|job| job.id.as_str()).collect();
+    let ids: Vec<ObjectId> = ended.map(|job| job.id).collect();
     let mut served = BTreeMap::new();
     if !ids.is_empty() {
-        match client.read::<Served>(&Request::get("/v1/results").query("jobs", ids.join(","))).await {
-            Ok(Served { results }) => served.extend(ids.into_iter().zip(results)),
+        match client.results(&ids).await {
+            Ok(ResultsView { results }) => served.extend(ids.into_iter().zip(results)),
             Err(failure) if failure.kind == Kind::Unreachable => return Err(failure),
             Err(_) => {}
         }
     }
-    let reading = stream::iter(tasks).map(async |task| match task.job.as_ref().and_then(|job| served.get(&*job.id)) {
-        Some(ServedResult { text: Some(text), from_file, .. }) if !from_file || read_json(text).is_some() => {
+    let reading = stream::iter(tasks).map(async |task| match task.job.as_ref().and_then(|job| served.get(&job.id)) {
+        Some(ResultView { text: Some(text), from_file, .. }) if !from_file || read_json(text).is_some() => {
             Ok(Found::Text(text.clone()))
         }
-        Some(ServedResult { gap: Some(gap), .. }) if gap == "no_result" => Ok(NO_RESULT),
+        Some(ResultView { gap: Some(Word::Known(Gap::NoResult)), .. }) => Ok(NO_RESULT),
         Some(_) | None => result_of(client, task.job.as_ref()).await,
     });
     reading.buffered(MAX_PARALLEL_READS).try_collect().await
 }
 
 /// Reads the result of a task, or else its one JSON file.
-async fn result_of(client: &Client, job: Option<&Job>) -> Result<Found, Failure> {
+async fn result_of(client: &Client, job: Option<&JobView>) -> Result<Found, Failure> {
     let Some(job) = job.filter(|job| job.state.is_terminal()) else { return Ok(Found::Nothing("that have expired")) };
-    let result = format!("/v1/jobs/{}/result", job.id);
     // A list of jobs does not show a large result, which replaces a small one of an earlier attempt.
-    let is_stale =
-        has_stale_result(job) && has_stale_result(&client.read(&Request::get(format!("/v1/jobs/{}", job.id))).await?);
-    let found = if is_stale { NO_RESULT } else { read_text(client, result).await? };
-    if found != NO_RESULT || job.spec.get("files_out").is_none() {
+    let is_stale = has_stale_result(job) && has_stale_result(&client.job(job.id).await?);
+    let found = if is_stale { NO_RESULT } else { read_text(client.result(job.id)).await? };
+    if found != NO_RESULT || job.spec.files_out.is_empty() {
         return Ok(found);
     }
     if job.removed {
         return Ok(Found::Nothing("whose files were removed"));
     }
-    let Files { mut files } = client.read(&Request::get(format!("/v1/jobs/{}/files", job.id))).await?;
+    let mut files = client.files(job.id, FileVersion::Stored { attempt: None }).await?.files;
     files.retain(|file| file.path.to_lowercase().ends_with(".json"));
     Ok(match files.as_slice() {
         [] => NO_RESULT,
-        [file] if file.size > MAX_RESULT_BYTES => TOO_LARGE,
-        [file] => match read_text(client, format!("/v1/jobs/{}/files/{}", job.id, encoded(&file.path))).await? {
+        [only] if only.file.size > MAX_RESULT_BYTES => TOO_LARGE,
+        [only] => match read_text(client.file(job.id, &only.path, None)).await? {
             Found::Text(text) if read_json(&text).is_none() => Found::Nothing("with a JSON file that is invalid"),
             found @ (Found::Text(_) | Found::Nothing(_)) => found,
         },
@@ -207,14 +183,13 @@ async fn result_of(client: &Client, job: Option<&Job>) -> Result<Found, Failure>
 }
 
 /// Whether the job has succeeded, but its result is that of an attempt that failed.
-fn has_stale_result(job: &Job) -> bool {
+fn has_stale_result(job: &JobView) -> bool {
     let source = job.attempts.iter().find(|attempt| Some(attempt.number) == job.result_attempt);
     job.state == JobState::Succeeded && source.is_some_and(|attempt| attempt.phase == Phase::Failed)
 }
 
-async fn read_text(client: &Client, path: String) -> Result<Found, Failure> {
-    let request = Request::get(path);
-    let (mut content, mut bytes) = (client.open(&request).await, Vec::new());
+async fn read_text(download: Download<'_>) -> Result<Found, Failure> {
+    let (mut content, mut bytes) = (download.open().await, Vec::new());
     loop {
         let mut open = match content {
             Err(failure) if failure.kind == Kind::NotFound => return Ok(NO_RESULT),
@@ -235,7 +210,7 @@ async fn read_text(client: &Client, path: String) -> Result<Found, Failure> {
             Err(why) => {
                 drop(open.give_up(&why));
                 bytes.clear();
-                client.open(&request).await
+                download.open().await
             }
         };
     }

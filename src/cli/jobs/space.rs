@@ -3,21 +3,17 @@
 use std::time::Duration;
 
 use clap::Args;
-use serde::Deserialize;
-
-use super::with_spinner;
-use crate::client::answers::Job;
-use crate::client::jobs::read_job;
-use crate::client::work::Works;
-use crate::client::{Request, RetrySafety};
-use crate::job_names::Intent;
-use crate::output::error::{Outcome, exit};
-use crate::output::render::{OutputForm, local_date_and_time, note, printable, short_id};
-use crate::session::Session;
 use flockwork_model::file::listed;
 use flockwork_model::resources::Memory;
-use flockwork_model::time::Timestamp;
 use flockwork_model::work::Reach;
+use flockwork_views::{JobSpaceView, JobView, NodeSpaceView, RemovalView, SpaceView, UserSpaceView, short_id};
+
+use super::with_spinner;
+use crate::client::work::Works;
+use crate::job_names::Intent;
+use crate::output::error::{Outcome, exit};
+use crate::output::render::{OutputForm, local_date_and_time, note, printable};
+use crate::session::Session;
 
 /// Both requests read all tasks of their jobs.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(600);
@@ -29,52 +25,8 @@ pub(crate) struct RmArgs {
     jobs: Vec<String>,
 }
 
-#[derive(Deserialize)]
-struct Space {
-    nodes: Vec<Node>,
-    users: Vec<Kept>,
-    jobs: Vec<Kept>,
-    /// A node of version 0.4.0 lacks the next three fields.
-    job_bytes: Option<u64>,
-    leased_bytes: Option<u64>,
-    #[serde(default)]
-    unstored: Vec<String>,
-    is_complete: bool,
-}
-
-#[derive(Deserialize)]
-struct Node {
-    name: String,
-    is_live: bool,
-    disk: Option<Disk>,
-}
-
-#[derive(Deserialize)]
-struct Disk {
-    size_bytes: u64,
-    free_bytes: u64,
-    stored_bytes: u64,
-    cached_bytes: u64,
-    warning: Option<String>,
-}
-
-/// The space that a user or a job takes, or that a removed job took.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Kept {
-    id: String,
-    title: String,
-    user: Option<String>,
-    input_bytes: u64,
-    left_bytes: u64,
-    kept_until: Option<Timestamp>,
-    waits_for: Vec<String>,
-}
-
-impl Kept {
-    fn cells(&self) -> Vec<String> {
-        vec![printable(self.user.as_deref().unwrap_or("-")).into_owned(), size(self.input_bytes), size(self.left_bytes)]
-    }
+fn cells(space: &UserSpaceView) -> Vec<String> {
+    vec![printable(space.user.as_deref().unwrap_or("-")).into_owned(), size(space.input_bytes), size(space.left_bytes)]
 }
 
 fn size(bytes: u64) -> String {
@@ -82,23 +34,22 @@ fn size(bytes: u64) -> String {
 }
 
 pub(crate) async fn df(session: &Session) -> Outcome {
-    let request = Request::get("/v1/disks").answer_within(ANSWER_TIMEOUT);
-    let answer = with_spinner("reading all jobs", session.client()?.ask(&request)).await?;
-    let (Space { nodes, users, jobs, job_bytes, leased_bytes, unstored, is_complete }, printer) =
+    let answer = with_spinner("reading all jobs", session.client()?.disks().within(ANSWER_TIMEOUT).raw()).await?;
+    let (SpaceView { nodes, users, jobs, job_bytes, leased_bytes, unstored, is_complete }, printer) =
         (answer.read()?, session.printer);
     match printer.form {
         OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
-        OutputForm::Id => jobs.iter().try_for_each(|job| printer.line(&job.id))?,
+        OutputForm::Id => jobs.iter().try_for_each(|job| printer.line(&job.id.to_string()))?,
         OutputForm::Table | OutputForm::Wide => {
-            let node_row = |Node { name, is_live, disk }: &Node| {
+            let node_row = |NodeSpaceView { name, is_live, disk }: &NodeSpaceView| {
                 let sizes =
                     disk.as_ref().map(|it| [it.stored_bytes, it.cached_bytes, it.free_bytes, it.size_bytes].map(size));
                 let name = format!("{}{}", printable(name), if *is_live { "" } else { " (away)" });
                 [name].into_iter().chain(sizes.unwrap_or(["-"; 4].map(str::to_owned))).collect()
             };
-            let job_row = |job: &Kept| {
+            let job_row = |job: &JobSpaceView| {
                 let until = job.kept_until.map_or("-".to_owned(), local_date_and_time);
-                [vec![short_id(&job.id)], job.cells(), vec![until, printable(&job.title).into_owned()]].concat()
+                [vec![short_id(job.id)], cells(&job.space), vec![until, printable(&job.title).into_owned()]].concat()
             };
             let tables = [
                 printer.format_table(
@@ -106,11 +57,7 @@ pub(crate) async fn df(session: &Session) -> Outcome {
                     &["NODE"],
                     nodes.iter().map(node_row).collect(),
                 ),
-                printer.format_table(
-                    &["USER", "INPUTS", "OUTPUTS"],
-                    &["USER"],
-                    users.iter().map(Kept::cells).collect(),
-                ),
+                printer.format_table(&["USER", "INPUTS", "OUTPUTS"], &["USER"], users.iter().map(cells).collect()),
                 printer.format_table(
                     &["JOB", "USER", "INPUTS", "OUTPUTS", "KEPT UNTIL", "NAME"],
                     &["NAME"],
@@ -145,26 +92,24 @@ pub(crate) async fn rm(session: &Session, args: &RmArgs) -> Outcome {
     // A mistyped id must delete nothing.
     let (mut works, mut remarks) = (Works::new(&client), Vec::new());
     for name in &names {
-        remarks.push(remark_on_removal(&mut works, &read_job(&client, name).await?).await);
+        remarks.push(remark_on_removal(&mut works, &client.job(name).await?).await);
     }
     for (name, remark) in names.iter().zip(remarks) {
-        let request =
-            Request::delete(format!("/v1/jobs/{name}/files"), RetrySafety::Freely).answer_within(ANSWER_TIMEOUT);
-        let answer = with_spinner("removing", client.ask(&request)).await;
+        let answer = with_spinner("removing", client.remove_files(name).within(ANSWER_TIMEOUT).raw()).await;
         if answer.is_err() && Some(name) != names.last() {
             note(&format!("the jobs after {name} were not removed"));
         }
         let answer = answer?;
         note(&remark);
-        let Kept { id, input_bytes, left_bytes, waits_for, .. } = answer.read()?;
+        let RemovalView { id, input_bytes, left_bytes, waits_for } = answer.read()?;
         match printer.form {
             OutputForm::Json => answers.push(answer.body),
             OutputForm::Jsonl => printer.json(&answer.body)?,
-            OutputForm::Id => printer.line(&id)?,
+            OutputForm::Id => printer.line(&id.to_string())?,
             OutputForm::Table | OutputForm::Wide => {
                 let inputs = (input_bytes > 0)
                     .then(|| format!("; its {} of inputs go a day after their last upload", size(input_bytes)));
-                let shown = if name.contains('.') { name.clone() } else { short_id(&id) };
+                let shown = if name.contains('.') { name.clone() } else { short_id(id) };
                 printer.message(&format!(
                     "{shown}: removed {} of outputs{}",
                     size(left_bytes),
@@ -187,16 +132,16 @@ pub(crate) async fn rm(session: &Session, args: &RmArgs) -> Outcome {
 }
 
 /// Returns a sentence with the name and the user of a job, and with a retry that may need its files.
-async fn remark_on_removal(works: &mut Works<'_>, job: &Job) -> String {
-    let user = job.spec["submitted_by"].as_str().or(job.spec["submitter_os_user"].as_str());
+async fn remark_on_removal(works: &mut Works<'_>, job: &JobView) -> String {
+    let user = job.spec.submitted_by.as_ref().or(job.spec.later().submitter_os_user.as_ref());
     let of_user = user.map(|user| format!(" of {user}")).unwrap_or_default();
-    let mut remark = format!("{} is `{}`{of_user}", job.short_id(), job.title());
+    let mut remark = format!("{} is `{}`{of_user}", job.short_id(), job.spec.title());
     if job.is_array()
         && job.tasks.is_some_and(|tasks| (1..tasks.total()).contains(&tasks.succeeded))
         && let Ok(work) = works.members(job, Reach::Retries).await
-        && let Some(retry) = job.id.parse().ok().and_then(|id| work.newer_retry(id)).filter(|retry| !retry.is_removed)
+        && let Some(retry) = work.newer_retry(job.id).filter(|retry| !retry.is_removed)
     {
-        let retry = short_id(&retry.id.to_string());
+        let retry = short_id(retry.id);
         remark = format!("warning: {remark}; its retry {retry} has only the files of the tasks that ran again");
     }
     printable(&remark).into_owned()

@@ -6,15 +6,14 @@ use std::time::Duration;
 use clap::Args;
 use console::Term;
 use flockwork_model::resources::Memory;
-use flockwork_views::NodeView;
-use serde::Deserialize;
+use flockwork_views::{JobView, NodeView, RunningView, TopView, UnansweredNodeView, short_id_of};
 
-use crate::client::answers::Job;
-use crate::client::{Answer, Client, Request};
+use crate::client::Client;
+use crate::client::call::RawAnswer;
 use crate::cluster::nodes::members;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::list::fill_screen;
-use crate::output::render::{OutputForm, Printer, Tone, printable, short_id, span};
+use crate::output::render::{OutputForm, Printer, Tone, printable, span};
 use crate::session::Session;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -30,58 +29,11 @@ pub(crate) struct TopArgs {
     once: bool,
 }
 
-#[derive(Debug, Deserialize)]
-struct Top {
-    attempts: Vec<Running>,
-    omitted: usize,
-    missing: Vec<SilentNode>,
-}
-
-#[derive(Debug, Deserialize)]
-struct SilentNode {
-    node: NodeName,
-    reason: String,
-}
-
-#[derive(Debug, Deserialize)]
-struct NodeName {
-    node: String,
-    name: String,
-}
-
-#[derive(Debug, Deserialize)]
-struct Running {
-    id: String,
-    array: Option<String>,
-    number: Option<u32>,
-    attempt: u32,
-    title: String,
-    submitted_by: Option<String>,
-    node: NodeName,
-    running_seconds: f64,
-    cpus: Option<f64>,
-    memory_bytes: Option<u64>,
-    gpus: Vec<GpuUse>,
-}
-
-#[derive(Debug, Deserialize)]
-struct GpuUse {
-    busy: Option<f64>,
-    memory_bytes: Option<u64>,
-}
-
-impl Running {
-    fn name(&self) -> String {
-        let task = self.array.as_deref().zip(self.number);
-        task.map_or_else(|| short_id(&self.id), |(array, number)| format!("{}.{number}", short_id(array)))
-    }
-
-    /// Returns the sums over the GPUs, such as `87% 29.8GiB`. `None` if there are no figures.
-    fn gpu_text(&self) -> Option<String> {
-        let busy = self.gpus.iter().filter_map(|gpu| gpu.busy).reduce(|sum, busy| sum + busy)?;
-        let memory = self.gpus.iter().filter_map(|gpu| gpu.memory_bytes).reduce(u64::saturating_add);
-        Some(std::iter::once(percent(busy)).chain(memory.map(size)).collect::<Vec<_>>().join(" "))
-    }
+/// Returns the sums over the GPUs, such as `87% 29.8GiB`. `None` if there are no figures.
+fn gpu_text(attempt: &RunningView) -> Option<String> {
+    let busy = attempt.gpus.iter().filter_map(|gpu| gpu.busy).reduce(|sum, busy| sum + busy)?;
+    let memory = attempt.gpus.iter().filter_map(|gpu| gpu.memory_bytes).reduce(u64::saturating_add);
+    Some(std::iter::once(percent(busy)).chain(memory.map(size)).collect::<Vec<_>>().join(" "))
 }
 
 fn percent(part: f64) -> String {
@@ -100,7 +52,7 @@ pub(crate) async fn top(session: &Session, args: &TopArgs) -> Outcome {
     match form {
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
         OutputForm::Id => {
-            answer.read::<Top>()?.attempts.iter().try_for_each(|attempt| session.printer.line(&attempt.id))?;
+            answer.read()?.attempts.iter().try_for_each(|attempt| session.printer.line(&attempt.id.to_string()))?;
         }
         OutputForm::Table | OutputForm::Wide if !refreshes => {
             let nodes = chosen_nodes(&client, args).await?;
@@ -121,9 +73,8 @@ pub(crate) async fn top(session: &Session, args: &TopArgs) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-async fn ask(client: &Client, node: Option<&str>) -> Result<Answer, Failure> {
-    let request = node.iter().fold(Request::get("/v1/top"), |request, node| request.query("node", node));
-    client.ask(&request).await.map_err(|failure| {
+async fn ask(client: &Client, node: Option<&str>) -> Result<RawAnswer<TopView>, Failure> {
+    client.top(None, node).raw().await.map_err(|failure| {
         if failure.kind == Kind::NotFound && node.is_none() {
             failure.with_hint("`top` needs a node of version 0.3.0 or newer")
         } else {
@@ -142,12 +93,12 @@ async fn chosen_nodes(client: &Client, args: &TopArgs) -> Result<Vec<NodeView>, 
     Ok(nodes)
 }
 
-fn format_top(printer: Printer, top: &Top, nodes: &[NodeView], max_nodes: usize) -> String {
+fn format_top(printer: Printer, top: &TopView, nodes: &[NodeView], max_nodes: usize) -> String {
     let mut parts = vec![format_nodes(printer, &nodes[..nodes.len().min(max_nodes)])];
     if nodes.len() > max_nodes {
         parts.push(format!("and {} more", nodes.len() - max_nodes));
     }
-    for SilentNode { node, reason } in top.missing.iter().take(max_nodes) {
+    for UnansweredNodeView { node, reason } in top.missing.iter().take(max_nodes) {
         let text = format!("the jobs of {} are not shown: {}", printable(&node.name), printable(reason));
         parts.push(printer.paint(&printer.wrapped(&text), Tone::Bad));
     }
@@ -179,13 +130,14 @@ fn format_nodes(printer: Printer, nodes: &[NodeView]) -> String {
     printer.format_table(&["NODE", "STATE", "SLOTS", "CPU", "FREE-MEMORY"], &["NODE"], nodes.iter().map(row).collect())
 }
 
-fn format_attempts(printer: Printer, attempts: &[Running]) -> String {
+fn format_attempts(printer: Printer, attempts: &[RunningView]) -> String {
     let (has_gpus, is_wide) = (attempts.iter().any(|it| !it.gpus.is_empty()), printer.form == OutputForm::Wide);
     let known = |figure: Option<String>| figure.unwrap_or_else(|| "-".to_owned());
-    let row = |attempt: &Running| {
-        let mut row = vec![attempt.name(), printable(&attempt.node.name).into_owned()];
+    let row = |attempt: &RunningView| {
+        let mut row =
+            vec![short_id_of(attempt.id, attempt.array, attempt.number), printable(&attempt.node.name).into_owned()];
         row.extend([known(attempt.cpus.map(percent)), known(attempt.memory_bytes.map(size))]);
-        row.extend(has_gpus.then(|| known(attempt.gpu_text())));
+        row.extend(has_gpus.then(|| known(gpu_text(attempt))));
         row.push(span(Duration::try_from_secs_f64(attempt.running_seconds).unwrap_or_default()));
         row.extend(is_wide.then(|| known(attempt.submitted_by.as_deref().map(|name| printable(name).into_owned()))));
         row.push(printable(&attempt.title).into_owned());
@@ -200,14 +152,13 @@ fn format_attempts(printer: Printer, attempts: &[Running]) -> String {
 }
 
 /// Returns a line for each running attempt of `job` that says what it uses now. There is none if its node does not tell.
-pub(super) async fn present_use(client: &Client, job: &Job) -> Vec<String> {
+pub(super) async fn present_use(client: &Client, job: &JobView) -> Vec<String> {
     let mut lines = Vec::new();
     for attempt in job.attempts.iter().filter(|attempt| attempt.phase.is_live()) {
-        let request = Request::get("/v1/top").query("job", &job.id).query("node", &attempt.node);
-        let Ok(top) = client.read::<Top>(&request).await else { continue };
+        let Ok(top) = client.top(Some(job.id), Some(&attempt.node.to_string())).await else { continue };
         for running in top.attempts.iter().filter(|it| (it.attempt, &it.node.node) == (attempt.number, &attempt.node)) {
             let Some((cpus, memory)) = running.cpus.zip(running.memory_bytes) else { continue };
-            let gpus = running.gpu_text().map(|text| format!(", GPU {text}")).unwrap_or_default();
+            let gpus = gpu_text(running).map(|text| format!(", GPU {text}")).unwrap_or_default();
             lines.push(format!("{cpus:.1} processors, {} of memory{gpus} by attempt {}", size(memory), attempt.number));
         }
     }

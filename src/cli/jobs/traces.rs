@@ -11,22 +11,21 @@ mod collector;
 
 use clap::{ArgMatches, Args};
 use flockwork_model::attempt::Phase;
-use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::time::Timestamp;
 use flockwork_model::trace::Span;
-use serde::Deserialize;
+use flockwork_views::{AttemptView, JobView, Word};
 use serde_json::{Value, json};
 
 use self::collector::Collector;
-use crate::client::answers::{Attempt, Job, JobsPage};
-use crate::client::{Client, Request};
+use crate::client::Client;
+use crate::client::events::Event;
 use crate::output::error::{Failure, Outcome};
 use crate::output::render::note;
 use crate::session::Session;
 
 /// The number of the newest jobs that are sent when the command starts, and after a gap in the events.
-const NEWEST_JOBS: u32 = 1_000;
+const NEWEST_JOBS: usize = 1_000;
 
 /// The number of jobs in one request to the collector.
 const MAX_JOBS_PER_REQUEST: usize = 100;
@@ -54,33 +53,22 @@ pub(crate) struct TracesArgs {
     headers: Vec<String>,
 }
 
-/// The used fields of a `job` event.
-#[derive(Debug, Deserialize)]
-struct Changed {
-    id: String,
-    state: JobState,
-}
-
 pub(crate) async fn traces(session: &Session, args: &TracesArgs, matches: &ArgMatches) -> Outcome {
     let client = session.client()?.persistent();
     let collector = Collector::new(args, matches)?;
     loop {
-        let mut stream = client.open(&Request::get("/v1/events").accept("text/event-stream")).await?;
+        let mut stream = client.events().await?;
         send_newest(&collector, &client).await?;
         let lost = loop {
-            let line = match stream.next_line().await {
-                Ok(Some(line)) => line,
-                Ok(None) => break "the node stopped".to_owned(),
+            let event = match stream.next_event().await {
+                Ok(event) => event,
                 Err(why) => break why,
             };
-            if line.starts_with(b"event: lagged") {
+            if matches!(event, Event::Gap) {
                 send_newest(&collector, &client).await?;
             }
-            let changed = line.strip_prefix(b"data: ").and_then(|data| serde_json::from_slice::<Changed>(data).ok());
-            if let Some(Changed { id, state }) = changed
-                && state.is_terminal()
-            {
-                match client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await {
+            if let Some((id, _)) = event.ended_job() {
+                match client.job(id).await {
                     Ok(job) => send(&collector, &[job]).await?,
                     Err(failure) => note(&format!("no trace of {id}: {failure}")),
                 }
@@ -92,13 +80,13 @@ pub(crate) async fn traces(session: &Session, args: &TracesArgs, matches: &ArgMa
 
 /// Sends the newest jobs that have ended. Some of them may have been sent before.
 async fn send_newest(collector: &Collector, client: &Client) -> Result<(), Failure> {
-    let mut page: JobsPage<Job> = client.read(&Request::get("/v1/jobs").query("limit", NEWEST_JOBS)).await?;
+    let mut page = client.jobs().page(NEWEST_JOBS, None).await?;
     page.jobs.retain(|job| job.state.is_terminal());
     send(collector, &page.jobs).await
 }
 
 /// Sends the traces of these jobs.
-async fn send(collector: &Collector, jobs: &[Job]) -> Result<(), Failure> {
+async fn send(collector: &Collector, jobs: &[JobView]) -> Result<(), Failure> {
     for some in jobs.chunks(MAX_JOBS_PER_REQUEST) {
         let spans: Vec<Value> = some.iter().flat_map(spans_of).collect();
         let scope = json!({"scope": {"name": "flockwork", "version": env!("CARGO_PKG_VERSION")}, "spans": spans});
@@ -113,11 +101,9 @@ fn attribute(name: &str, value: &str) -> Value {
 }
 
 /// Returns the spans of a job that has ended. Empty if the answer of the node lacks the times of the job.
-fn spans_of(job: &Job) -> Vec<Value> {
-    let trace: Option<ObjectId> = job.array.as_ref().unwrap_or(&job.id).parse().ok();
-    let (Some(trace), Some(submitted), Some(ended)) = (trace, job.submitted_at, job.ended_at) else {
-        return Vec::new();
-    };
+fn spans_of(job: &JobView) -> Vec<Value> {
+    let Some(ended) = job.ended_at else { return Vec::new() };
+    let (trace, submitted) = (job.array.unwrap_or(job.id), job.submitted_at);
     let whole = Span::of_job(trace, job.number);
     let span = |span: Span, parent: Option<Span>, name: String, from: Timestamp, to: Timestamp| {
         json!({
@@ -132,8 +118,9 @@ fn spans_of(job: &Job) -> Vec<Value> {
     };
     // The tasks of an array are parts of its span.
     let parent = job.number.map(|_| Span::of_job(trace, None));
-    let mut root = span(whole, parent, job.title(), submitted, ended);
-    root["attributes"] = json!([attribute("flockwork.job", &job.id), attribute("flockwork.state", job.state.as_str())]);
+    let mut root = span(whole, parent, job.spec.title(), submitted, ended);
+    root["attributes"] =
+        json!([attribute("flockwork.job", &job.id.to_string()), attribute("flockwork.state", job.state.as_str())]);
     if job.state != JobState::Succeeded {
         root["status"] = json!({"code": ERROR, "message": job.reason});
     }
@@ -148,23 +135,19 @@ fn spans_of(job: &Job) -> Vec<Value> {
         ));
     }
     for attempt in &job.attempts {
-        let Attempt { number, phase, started_at: Some(started), .. } = attempt else { continue };
-        let node = attempt.node_label();
+        let AttemptView { number, phase, started_at: Some(started), .. } = attempt else { continue };
+        let node = attempt.node_name.as_str();
         let place = Span::of_attempt(trace, job.number, *number, node);
         let name = format!("attempt {number} on {node}");
         let mut span = span(place, Some(whole), name, *started, attempt.ended_at.unwrap_or(ended));
         span["attributes"] =
-            json!([attribute("flockwork.node", node), attribute("flockwork.outcome", &outcome(*phase))]);
+            json!([attribute("flockwork.node", node), attribute("flockwork.outcome", &Word::Known(phase).to_string())]);
         if *phase != Phase::Succeeded {
             span["status"] = json!({"code": ERROR, "message": attempt.reason});
         }
         spans.push(span);
     }
     spans
-}
-
-fn outcome(phase: Phase) -> String {
-    crate::output::json_tables::lower_snake(&format!("{phase:?}"))
 }
 
 /// Returns nanoseconds since 1970 as text, because JSON numbers are not exact enough.
@@ -181,11 +164,11 @@ mod tests {
         let id = "0123456789abcdef0123456789abcdef";
         let time = |seconds: u64| format!("2026-12-23T10:00:{seconds:02}.000Z");
         let job = json!({
-            "id": id, "state": "succeeded", "name": "train", "submitted_at": time(0), "started_at": time(1),
+            "id": id, "state": "succeeded", "spec": {"name": "train"}, "submitted_at": time(0), "started_at": time(1),
             "ended_at": time(9),
             "attempts": [
-                {"number": 1, "node": "aa", "node_name": "a", "phase": "lost", "started_at": time(1), "ended_at": time(4)},
-                {"number": 2, "node": "bb", "node_name": "b", "phase": "succeeded", "started_at": time(5), "ended_at": time(9)},
+                {"number": 1, "node_name": "a", "phase": "lost", "started_at": time(1), "ended_at": time(4)},
+                {"number": 2, "node_name": "b", "phase": "succeeded", "started_at": time(5), "ended_at": time(9)},
             ],
         });
         let spans = spans_of(&serde_json::from_value(job).unwrap());

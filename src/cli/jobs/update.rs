@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use crate::job_names::Intent;
 use clap::Args;
+use flockwork_model::job::WaitingFor;
 use flockwork_model::time::duration;
+use flockwork_views::{JobView, Word};
 use serde_json::{Map, Value};
 
 use super::JobArgs;
-use crate::client::answers::Job;
+use crate::client::Client;
+use crate::client::call::Call;
 use crate::client::work::Works;
-use crate::client::{Client, Request, RetrySafety};
+use crate::job_names::Intent;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, printable};
 use crate::session::Session;
@@ -72,9 +74,9 @@ pub(crate) async fn update(session: &Session, args: &UpdateArgs) -> Outcome {
     let NewValues { priority, timeout, total_timeout, parallel, ttl } = args.values.clone();
     if ttl.is_some() {
         let body = serde_json::json!({"ttl": limit_as_json(ttl)});
-        let date = |job: &Job| job.kept_until.map(|at| format!("kept until {at}")).unwrap_or_default();
+        let date = |job: &JobView| job.kept_until.map(|at| format!("kept until {at}")).unwrap_or_default();
         let keeping =
-            send(session, &args.job, Intent::Keep, date, |id| update_request(id, &body).answer_within(KEEP_TIMEOUT));
+            send(session, &args.job, Intent::Keep, date, |client, id| client.update(id, &body).within(KEEP_TIMEOUT));
         return keeping.await.map_err(|failure| failure.if_node_lacks(&["ttl"]));
     }
     let values = [
@@ -91,27 +93,17 @@ pub(crate) async fn update(session: &Session, args: &UpdateArgs) -> Outcome {
     };
     let changes = format!("{}; ", body.iter().map(text).collect::<Vec<_>>().join(", "));
     let body = Value::Object(body);
-    let describe = |job: &Job| format!("{changes}{}", job.reason.as_deref().unwrap_or_default());
-    send(session, &args.job, Intent::Change, describe, |id| update_request(id, &body)).await
-}
-
-/// Returns the request that changes a job. It can safely be sent twice.
-pub(crate) fn update_request(id: &str, body: &Value) -> Request {
-    Request::post(format!("/v1/jobs/{id}/update"), RetrySafety::Freely).json(body)
-}
-
-/// Returns the request that pauses or resumes a job. It can safely be sent twice.
-pub(crate) fn pause_request(id: &str, is_paused: bool) -> Request {
-    Request::post(format!("/v1/jobs/{id}/{}", if is_paused { "pause" } else { "resume" }), RetrySafety::Freely)
+    let describe = |job: &JobView| format!("{changes}{}", job.reason);
+    send(session, &args.job, Intent::Change, describe, |client, id| client.update(id, &body)).await
 }
 
 pub(crate) async fn pause(session: &Session, args: &JobArgs, is_paused: bool) -> Outcome {
     // The owner has not yet looked for a node, so it does not know whether the job must wait.
-    let describe = |job: &Job| match job.waiting_for.as_deref() {
-        Some("resources") => "resumed".to_owned(),
-        _ => job.reason.clone().unwrap_or_default(),
+    let describe = |job: &JobView| match job.waiting_for {
+        Some(Word::Known(WaitingFor::Resources)) => "resumed".to_owned(),
+        _ => job.reason.clone(),
     };
-    send(session, args, Intent::Change, describe, |id| pause_request(id, is_paused)).await
+    send(session, args, Intent::Change, describe, |client, id| client.set_paused(id, is_paused)).await
 }
 
 /// Returns the jobs that an argument names. `last` is all that was submitted last: a whole flow, or all arrays of a list.
@@ -121,9 +113,9 @@ async fn named_jobs(session: &Session, client: &Client, text: &str, intent: Inte
         if intent == Intent::Keep { named.with_all_rows(&mut Works::new(client)).await? } else { named.ids() };
     if text == "last"
         && let [id] = ids.as_mut_slice()
-        && let Some(flow) = client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await?.flow
+        && let Some(flow) = client.job(&id).await?.flow
     {
-        *id = flow;
+        *id = flow.to_string();
     }
     Ok(ids)
 }
@@ -133,13 +125,13 @@ async fn send(
     session: &Session,
     args: &JobArgs,
     intent: Intent,
-    describe: impl Fn(&Job) -> String,
-    request: impl Fn(&str) -> Request,
+    describe: impl Fn(&JobView) -> String,
+    request: impl for<'a> Fn(&'a Client, &str) -> Call<'a, JobView>,
 ) -> Outcome {
     let client = session.client()?;
     let (mut refusal, mut has_changed) = (None, false);
     for id in named_jobs(session, &client, &args.job, intent).await? {
-        let answer = match super::with_spinner("changing the job", client.ask(&request(&id))).await {
+        let answer = match super::with_spinner("changing the job", request(&client, &id).raw()).await {
             // The first arrays of a long list may have ended.
             Err(failure) if failure.kind == Kind::Refused => {
                 refusal = Some(failure);
@@ -148,13 +140,13 @@ async fn send(
             answer => answer?,
         };
         has_changed = true;
-        let job: Job = answer.read()?;
+        let job = answer.read()?;
         match session.printer.form {
             OutputForm::Table | OutputForm::Wide => {
                 session.printer.line(&format!("{}  {}", job.id, printable(&describe(&job))))?;
             }
             OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
-            OutputForm::Id => session.printer.line(&job.id)?,
+            OutputForm::Id => session.printer.line(&job.id.to_string())?,
         }
     }
     refusal.filter(|_| !has_changed).map_or(Ok(exit::SUCCESS), Err)

@@ -6,15 +6,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
-use flockwork_model::array::TaskCounts;
+use flockwork_model::id::NodeId;
 use flockwork_model::resources::Memory;
 use flockwork_model::time::{Timestamp, duration};
+use flockwork_views::{AttemptView, JobView, PersonShareView, SharesView, ShortJobView, UsedView};
 use indicatif::{ProgressBar, ProgressStyle};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use crate::client::answers::{Attempt, Job, JobsPage};
-use crate::client::jobs::{for_each_job, note_missing_jobs};
-use crate::client::{Client, Request};
+use crate::client::Client;
+use crate::client::job_list::note_missing_jobs;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, add_bar, now, printable, span};
 use crate::session::Session;
@@ -30,30 +30,8 @@ pub(crate) struct UsageArgs {
     since: Option<Duration>,
 }
 
-/// A job in a list with `fields=usage`.
-#[derive(Debug, Deserialize)]
-struct UsedJob {
-    id: String,
-    submitted_by: Option<String>,
-    ended_at: Option<Timestamp>,
-    tasks: Option<TaskCounts>,
-    #[serde(default)]
-    used: Vec<Used>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Used {
-    started_at: Timestamp,
-    ended_at: Option<Timestamp>,
-    slots: u32,
-    gpus: f64,
-    cpu_ms: Option<u64>,
-    peak_memory_bytes: Option<u64>,
-}
-
-/// The sums of one person. `GET /v1/shares` gives the name and the last two fields.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
+/// The sums of one person.
+#[derive(Debug, Default, Serialize)]
 struct Sums {
     person: Option<String>,
     jobs: u64,
@@ -62,11 +40,6 @@ struct Sums {
     gpu_seconds: f64,
     running_slots: f64,
     recent_slot_seconds: f64,
-}
-
-#[derive(Debug, Deserialize)]
-struct Shares {
-    people: Vec<Sums>,
 }
 
 #[derive(Debug)]
@@ -78,7 +51,7 @@ struct Report {
 }
 
 impl Report {
-    fn add(&mut self, job: &UsedJob) {
+    fn add(&mut self, job: &ShortJobView) {
         let mut is_counted = false;
         for used in &job.used {
             let (start, end) = (used.started_at, used.ended_at.unwrap_or(self.until));
@@ -98,22 +71,22 @@ impl Report {
     }
 
     /// Adds all jobs and tasks. Returns the nodes for whose jobs no node answered.
-    async fn read(&mut self, client: &Client, bar: &ProgressBar) -> Result<Vec<String>, Failure> {
-        let (list, mut arrays) = (Request::get("/v1/jobs").query("fields", "usage"), Vec::new());
-        let mut missing = for_each_job(client, list.clone(), |job: UsedJob| {
+    async fn read(&mut self, client: &Client, bar: &ProgressBar) -> Result<Vec<NodeId>, Failure> {
+        let mut arrays = Vec::new();
+        let listing = client.jobs().rows_with_usage().for_each(|job| {
             bar.inc(1);
             self.add(&job);
             if job.tasks.is_some() && job.ended_at.is_none_or(|end| Some(end) >= self.since) {
                 arrays.push(job.id);
             }
-        })
-        .await?;
+        });
+        let mut missing = listing.await?;
         for array in arrays {
-            let add = |task: UsedJob| {
+            let add = |task: ShortJobView| {
                 bar.inc(1);
                 self.add(&task);
             };
-            match for_each_job(client, list.clone().query("array", array), add).await {
+            match client.tasks(array).rows_with_usage().for_each(add).await {
                 Ok(without_answer) => missing.extend(without_answer),
                 // The array has expired meanwhile.
                 Err(failure) if failure.kind == Kind::NotFound => {}
@@ -128,7 +101,7 @@ impl Report {
 
 pub(crate) async fn usage(session: &Session, args: UsageArgs) -> Outcome {
     let client = session.client()?;
-    let Shares { people } = client.read(&Request::get("/v1/shares")).await.map_err(|failure| {
+    let SharesView { people } = client.shares().await.map_err(|failure| {
         if failure.kind == Kind::NotFound {
             failure.with_hint("`usage` needs a node of version 0.3.0 or newer")
         } else {
@@ -136,7 +109,10 @@ pub(crate) async fn usage(session: &Session, args: UsageArgs) -> Outcome {
         }
     })?;
     let until = now();
-    let people = people.into_iter().map(|sums| (sums.person.clone(), sums)).collect();
+    let sums_of = |PersonShareView { person, recent_slot_seconds, running_slots }| {
+        (person.clone(), Sums { person, recent_slot_seconds, running_slots, ..Sums::default() })
+    };
+    let people = people.into_iter().map(sums_of).collect();
     let mut report = Report { since: args.since.map(|time| until - time), until, first_start: until, people };
     let style = ProgressStyle::with_template("{spinner} {human_pos} jobs read, {elapsed}");
     let bar = add_bar(ProgressBar::no_length().with_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner())));
@@ -180,12 +156,12 @@ pub(crate) async fn usage(session: &Session, args: UsageArgs) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-fn reserved_cpus(job: &Job) -> String {
-    job.spec["cpus"].as_f64().map_or_else(|| "none reserved".to_owned(), |cpus| format!("{cpus} reserved"))
+fn reserved_cpus(job: &JobView) -> String {
+    if job.spec.cpus.millis == 0 { "none reserved".to_owned() } else { format!("{} reserved", job.spec.cpus) }
 }
 
-fn reserved_memory(job: &Job) -> Option<Memory> {
-    Memory::deserialize(&job.spec["memory"]).ok().filter(|memory| memory.bytes > 0)
+fn reserved_memory(job: &JobView) -> Option<Memory> {
+    Some(job.spec.memory).filter(|memory| memory.bytes > 0)
 }
 
 /// The mean number of processors that an attempt has kept busy. Very short attempts give no useful number.
@@ -195,7 +171,7 @@ fn mean_cpus(cpu_ms: Option<u64>, started_at: Option<Timestamp>, ended_at: Optio
 }
 
 /// Returns a line that says how much of the reserved resources an attempt has needed. It is empty if that is unknown.
-pub(super) fn compared_with_spec(job: &Job, attempt: &Attempt) -> String {
+pub(super) fn compared_with_spec(job: &JobView, attempt: &AttemptView) -> String {
     let Some(usage) = &attempt.usage else { return String::new() };
     let cpus = mean_cpus(usage.cpu_ms, attempt.started_at, attempt.ended_at);
     let cpus = cpus.map(|cpus| format!("{cpus:.1} processors on average, {}", reserved_cpus(job)));
@@ -206,22 +182,24 @@ pub(super) fn compared_with_spec(job: &Job, attempt: &Attempt) -> String {
 
 /// Returns lines with the median and the maximum of what the tasks of an array or the runs of a schedule have used. There are
 /// none if the tasks cannot be listed.
-pub(super) async fn of_tasks(client: &Client, job: &Job) -> Vec<String> {
+pub(super) async fn of_tasks(client: &Client, job: &JobView) -> Vec<String> {
     if job.tasks.as_ref().is_none_or(|tasks| tasks.ended() == 0) {
         return Vec::new();
     }
-    let list =
-        Request::get("/v1/jobs").query("array", &job.id).query("fields", "usage").query("limit", MAX_SAMPLED_TASKS);
-    let Ok(page) = client.read::<JobsPage<UsedJob>>(&list).await else { return Vec::new() };
-    let line =
-        |what: &str, value: &dyn Fn(&Used) -> Option<f64>, text: &dyn Fn(f64) -> String, reserved: Option<String>| {
-            let last_attempts = page.jobs.iter().filter_map(|task| task.used.iter().max_by_key(|used| used.started_at));
-            let mut values: Vec<f64> = last_attempts.filter_map(value).collect();
-            values.sort_by(f64::total_cmp);
-            let (median, most) = (text(*values.get(values.len() / 2)?), text(*values.last()?));
-            let reserved = reserved.map(|reserved| format!("; {reserved}")).unwrap_or_default();
-            Some(format!("{what} of {} tasks: median {median}, maximum {most}{reserved}", values.len()))
-        };
+    let Ok(page) = client.tasks(job.id).rows_with_usage().page(MAX_SAMPLED_TASKS, None).await else {
+        return Vec::new();
+    };
+    let line = |what: &str,
+                value: &dyn Fn(&UsedView) -> Option<f64>,
+                text: &dyn Fn(f64) -> String,
+                reserved: Option<String>| {
+        let last_attempts = page.jobs.iter().filter_map(|task| task.used.iter().max_by_key(|used| used.started_at));
+        let mut values: Vec<f64> = last_attempts.filter_map(value).collect();
+        values.sort_by(f64::total_cmp);
+        let (median, most) = (text(*values.get(values.len() / 2)?), text(*values.last()?));
+        let reserved = reserved.map(|reserved| format!("; {reserved}")).unwrap_or_default();
+        Some(format!("{what} of {} tasks: median {median}, maximum {most}{reserved}", values.len()))
+    };
     let time = |seconds| span(Duration::from_secs_f64(seconds));
     let memory = reserved_memory(job).map_or_else(|| "none reserved".to_owned(), |memory| format!("{memory} reserved"));
     let lines = [

@@ -20,9 +20,10 @@ use std::time::Duration;
 use clap::Args;
 use flockwork_io::gpus::GpuList;
 use flockwork_model::attempt::Phase;
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
-use flockwork_views::NodeView;
-use serde::Deserialize;
+use flockwork_model::wire::Stream;
+use flockwork_views::{JobView, LogLine, NodeView, SubmittedView};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -32,9 +33,9 @@ use super::cluster_dir::ClusterDir;
 use super::node_process::{Launch, NodeProcess};
 use super::signals::Interrupts;
 use super::up::{start_cluster, stop_all};
-use crate::client::answers::{Job, Submitted};
-use crate::client::jobs::for_each_job;
-use crate::client::{Client, Request, RetrySafety, random_key};
+use crate::client::call::read_answer;
+use crate::client::endpoints::LogQuery;
+use crate::client::{Client, random_key};
 use crate::cluster::nodes::members;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, Printer, Tone, note, span};
@@ -180,7 +181,7 @@ struct DemoRun<'a> {
     display: ProgressDisplay,
     names: Vec<String>,
     /// Every acknowledged job.
-    works: BTreeMap<String, Work>,
+    works: BTreeMap<ObjectId, Work>,
     begun: Instant,
 }
 
@@ -263,10 +264,8 @@ impl<'a> DemoRun<'a> {
             let work = Work::new(number, &ledgers);
             let mut spec = serde_json::to_value(work.spec())?;
             spec["key"] = Value::String(random_key());
-            let request = Request::post("/v1/jobs", RetrySafety::Freely).json(&spec);
-            let submitted: Submitted = client.read(&request).await?;
-            let id = submitted.id.ok_or_else(|| Failure::internal("the node answered without a job id"))?;
-            copies += submitted.receipt.map_or(0, |receipt| receipt.stored);
+            let SubmittedView { id, receipt, .. } = client.submit(&spec).await?;
+            copies += receipt.stored;
             self.works.insert(id, work);
         }
         let mean = f64::from(copies) / count as f64;
@@ -274,15 +273,15 @@ impl<'a> DemoRun<'a> {
     }
 
     /// Returns all jobs of the demo, as the node that answers sees them.
-    async fn jobs(&self) -> Result<Vec<Job>, Failure> {
-        let mut jobs: Vec<Job> = Vec::new();
-        for_each_job(&self.client, Request::get("/v1/jobs"), |job| jobs.push(job)).await?;
+    async fn jobs(&self) -> Result<Vec<JobView>, Failure> {
+        let mut jobs: Vec<JobView> = Vec::new();
+        self.client.jobs().for_each(|job| jobs.push(job)).await?;
         jobs.retain(|job| self.works.contains_key(&job.id));
         Ok(jobs)
     }
 
     /// Reads the jobs, and updates the display.
-    async fn update(&mut self) -> Result<Vec<Job>, Failure> {
+    async fn update(&mut self) -> Result<Vec<JobView>, Failure> {
         let jobs = self.jobs().await?;
         let states: BTreeMap<String, String> =
             members(&self.client).await?.into_iter().map(|node| (node.name, node.state)).collect();
@@ -292,7 +291,7 @@ impl<'a> DemoRun<'a> {
 
     /// Waits until a quarter of the jobs have succeeded, and kills the node that runs the most jobs. Returns the index
     /// of the node and the ids of the jobs that it was running.
-    async fn kill_one(&mut self) -> Result<(usize, BTreeSet<String>), Failure> {
+    async fn kill_one(&mut self) -> Result<(usize, BTreeSet<ObjectId>), Failure> {
         let deadline = Instant::now() + JOBS_TIMEOUT;
         loop {
             let jobs = self.update().await?;
@@ -307,12 +306,12 @@ impl<'a> DemoRun<'a> {
                 && enough
                 && counts.nodes.get(name).is_some_and(|(running, _)| *running > 0)
             {
-                let on_it = |job: &&Job| {
+                let on_it = |job: &&JobView| {
                     job.state == JobState::Running
-                        && job.representative_attempt().is_some_and(|attempt| attempt.node_label() == name)
+                        && job.representative_attempt().is_some_and(|attempt| attempt.node_name.as_str() == name)
                 };
-                let interrupted: BTreeSet<String> = jobs.iter().filter(on_it).map(|job| job.id.clone()).collect();
-                let titles: Vec<String> = jobs.iter().filter(on_it).map(Job::title).collect();
+                let interrupted: BTreeSet<ObjectId> = jobs.iter().filter(on_it).map(|job| job.id).collect();
+                let titles: Vec<String> = jobs.iter().filter(on_it).map(|job| job.spec.title()).collect();
                 let Some(node) = self.cluster.nodes.get_mut(at) else { continue };
                 let pid = node.announcement.pid;
                 node.kill().await.map_err(|error| Failure::internal(format!("cannot kill {name}: {error}")))?;
@@ -353,7 +352,7 @@ impl<'a> DemoRun<'a> {
     }
 
     /// Waits until every job has ended.
-    async fn finish_all(&mut self) -> Result<Vec<Job>, Failure> {
+    async fn finish_all(&mut self) -> Result<Vec<JobView>, Failure> {
         let deadline = Instant::now() + JOBS_TIMEOUT;
         let mut reported = BTreeSet::new();
         loop {
@@ -362,12 +361,12 @@ impl<'a> DemoRun<'a> {
                 let was_lost = job.attempts.iter().any(|attempt| attempt.phase == Phase::Lost);
                 if let Some(again) =
                     job.representative_attempt().filter(|attempt| was_lost && attempt.phase != Phase::Lost)
-                    && reported.insert(job.id.clone())
+                    && reported.insert(job.id)
                 {
                     self.say(&format!(
                         "{} runs again on {}, attempt {}",
-                        job.title(),
-                        again.node_label(),
+                        job.spec.title(),
+                        again.node_name.as_str(),
                         again.number
                     ))?;
                 }
@@ -401,32 +400,32 @@ impl<'a> DemoRun<'a> {
     /// Compares every output with the expected one, and the ledger with the results of flockwork.
     async fn check(
         &mut self,
-        jobs: &[Job],
+        jobs: &[JobView],
         interrupted: usize,
         victim: String,
         noticed_after: Duration,
         agreed_again_after: Duration,
         converged_after_heal: Duration,
     ) -> Result<Report, Failure> {
-        let known: BTreeMap<&str, &Job> = jobs.iter().map(|job| (job.id.as_str(), job)).collect();
+        let known: BTreeMap<ObjectId, &JobView> = jobs.iter().map(|job| (job.id, job)).collect();
         let (mut succeeded, mut lost, mut right, mut completed_twice) = (0, 0, 0, 0);
         for (id, work) in &self.works {
-            let Some(job) = known.get(id.as_str()) else {
+            let Some(job) = known.get(id) else {
                 lost += 1;
                 continue;
             };
             succeeded += usize::from(job.state == JobState::Succeeded);
             lost += usize::from(!job.state.is_terminal());
-            let ledger = work
-                .read_ledger()
-                .map_err(|error| Failure::internal(format!("cannot read the ledger of {}: {error}", job.title())))?;
+            let ledger = work.read_ledger().map_err(|error| {
+                Failure::internal(format!("cannot read the ledger of {}: {error}", job.spec.title()))
+            })?;
             completed_twice += usize::from(ledger.done > 1);
             let output = self.output_of(job).await;
             let is_right = output.as_deref().is_ok_and(|output| output == work.expected_output());
             right += usize::from(is_right && ledger.done > 0 && ledger.begun >= ledger.done);
             if !is_right {
                 let what = output.unwrap_or_else(|failure| failure.message);
-                self.say(&format!("the output of {} is wrong: {what:?}", job.title()))?;
+                self.say(&format!("the output of {} is wrong: {what:?}", job.spec.title()))?;
             }
         }
         let acknowledged = self.works.len();
@@ -448,26 +447,15 @@ impl<'a> DemoRun<'a> {
     }
 
     /// Returns the standard output of the successful attempt.
-    async fn output_of(&self, job: &Job) -> Result<String, Failure> {
-        #[derive(Deserialize)]
-        struct Piece {
-            #[serde(default)]
-            text: String,
+    async fn output_of(&self, job: &JobView) -> Result<String, Failure> {
+        let number = job.representative_attempt().map_or(1, |attempt| attempt.number).to_string();
+        let query = LogQuery { stream: Some(Stream::Stdout), attempt: Some(&number), ..LogQuery::default() };
+        let (mut lines, mut output) = (self.client.log_lines(job.id, query).open().await?, String::new());
+        while let Some(line) = lines.next_line().await.map_err(Failure::internal)? {
+            if let Ok(LogLine::Text { text, .. }) = read_answer(&line) {
+                output.push_str(&text);
+            }
         }
-        let number = job.representative_attempt().map_or(1, |attempt| attempt.number);
-        let request = Request::get(format!("/v1/jobs/{}/logs", job.id))
-            .accept("application/x-ndjson")
-            .query("stream", "stdout")
-            .query("attempt", number);
-        let mut stream = self.client.open(&request).await?;
-        let mut lines = Vec::new();
-        while let Some(bytes) = stream.next().await.map_err(Failure::internal)? {
-            lines.extend_from_slice(&bytes);
-        }
-        let mut text = String::new();
-        for line in lines.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii().is_empty()) {
-            text.push_str(&serde_json::from_slice::<Piece>(line)?.text);
-        }
-        Ok(text)
+        Ok(output)
     }
 }

@@ -6,6 +6,9 @@
 
 use std::{fmt, io};
 
+use flockwork_model::id::ObjectId;
+use flockwork_views::ErrorView;
+
 use super::render::{printable, write_stderr};
 
 /// The exit codes of the program. `run` and `wait` also return the exit code of the job.
@@ -93,7 +96,7 @@ impl Failure {
     }
 
     /// Says how to follow submitted jobs again, if the cluster has gone out of reach.
-    pub(crate) fn while_waiting_for(self, ids: &[String]) -> Self {
+    pub(crate) fn while_waiting_for(self, ids: &[ObjectId]) -> Self {
         match ids {
             _ if self.kind != Kind::Unreachable => self,
             [id] => self.with_hint(format!("the job is not affected: `flockwork wait {id}` waits again")),
@@ -130,6 +133,13 @@ impl From<io::Error> for Failure {
         } else {
             Self::new(Kind::OutputFailed, format!("cannot write the output: {error}"))
         }
+    }
+}
+
+/// For the refusal of one of many jobs, which has no status of its own.
+impl From<ErrorView> for Failure {
+    fn from(ErrorView { code, message, hint, field }: ErrorView) -> Self {
+        Self { kind: if code == "not_found" { Kind::NotFound } else { Kind::Refused }, message, hint, field }
     }
 }
 

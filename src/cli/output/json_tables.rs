@@ -37,18 +37,6 @@ pub(crate) fn format_answer(printer: Printer, value: &Value) -> String {
     parts.join("\n\n")
 }
 
-/// Converts `SomeName` to `some_name`.
-pub(crate) fn lower_snake(name: &str) -> String {
-    let mut text = String::with_capacity(name.len());
-    for (at, c) in name.char_indices() {
-        if c.is_ascii_uppercase() && at > 0 {
-            text.push('_');
-        }
-        text.push(c.to_ascii_lowercase());
-    }
-    text
-}
-
 fn is_table(value: &Value) -> bool {
     let table = |items: &Vec<Value>| !items.is_empty() && items.iter().all(Value::is_object);
     value.as_array().is_some_and(|items| table(items) && !items.iter().all(is_node))
@@ -140,11 +128,5 @@ mod tests {
             text,
             "behind     none\ncaught up  yes\nowner      n1 (0a)\n\nnodes\n  NAME  REASON\n  n1    no room\n  n2"
         );
-    }
-
-    #[test]
-    fn variant_names_become_snake_case() {
-        assert_eq!(lower_snake("Succeeded"), "succeeded");
-        assert_eq!(lower_snake("ReadOnly"), "read_only");
     }
 }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::error::{Failure, Outcome};
 use super::render::{OutputForm, Printer};
-use crate::client::{Client, Request};
+use crate::client::Client;
 
 /// How often a list on a terminal is printed again without any change, because the ages in it grow.
 const REDRAW_INTERVAL: Duration = Duration::from_secs(5);
@@ -91,8 +91,7 @@ pub(crate) async fn watch(
     }
     loop {
         // The stream is open before the list is read, so no change is missed.
-        let request = Request::get("/v1/events").query("summary", true).accept("text/event-stream");
-        let mut changes = client.open(&request).await?;
+        let mut changes = client.changes().await?;
         loop {
             let list = read().await?;
             // The terminal may have another size than before.

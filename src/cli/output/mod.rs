@@ -2,6 +2,7 @@
 
 mod columns;
 pub(super) mod error;
+pub(crate) mod job;
 pub(super) mod json_array;
 pub(super) mod json_tables;
 pub(super) mod list;

@@ -358,11 +358,6 @@ pub(crate) fn shortened(text: &str, width: usize) -> String {
     text.chars().take(width.saturating_sub(1)).chain(['…']).collect()
 }
 
-/// Returns the first 12 digits of an id, which are enough for people.
-pub(crate) fn short_id(id: &str) -> String {
-    id.get(..12).unwrap_or(id).to_owned()
-}
-
 /// Returns the items with commas between them.
 pub(crate) fn joined(items: &[impl ToString]) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")

@@ -96,11 +96,11 @@ impl StateFolder {
     }
 
     /// Stores the id of the newest submitted job. After an error, only `last` does not work.
-    pub(crate) fn remember_last(&self, job: &str) -> io::Result<()> {
+    pub(crate) fn remember_last(&self, job: ObjectId) -> io::Result<()> {
         if self.of_caller().0.is_some_and(|folder| !folder.exists()) {
             self.forget_old_jobs();
         }
-        self.of_caller().write(LAST_JOB, job.as_bytes())
+        self.of_caller().write(LAST_JOB, job.to_string().as_bytes())
     }
 
     /// Returns the newest submitted job.
@@ -287,7 +287,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let state = StateFolder(Some(folder.path().to_owned()));
         assert_eq!(state.last().unwrap_err().kind, Kind::NotFound);
-        state.remember_last(&ObjectId(7).to_string()).unwrap();
+        state.remember_last(ObjectId(7)).unwrap();
         assert_eq!(state.last().unwrap(), ObjectId(7));
         assert_eq!(StateFolder(None).last().unwrap_err().kind, Kind::NotFound);
     }

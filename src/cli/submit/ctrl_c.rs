@@ -1,13 +1,13 @@
 //! Ctrl-C cancels the jobs of a command that waits for them. A second Ctrl-C leaves them running.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::client::Client;
-use crate::client::jobs::cancel_request;
 use crate::output::error::Failure;
-use crate::output::render::note;
+use crate::output::render::{joined, note};
 
 /// How long `run` waits for a second Ctrl-C, which leaves the job running, before it cancels the job.
 const SECOND_CTRL_C_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,18 +54,18 @@ impl CtrlC {
 
     /// Waits for Ctrl-C, and cancels the jobs. Returns if Ctrl-C is pressed again; within [`SECOND_CTRL_C_TIMEOUT`], the
     /// jobs are not cancelled.
-    pub(crate) async fn cancels(mut self, client: &Client, jobs: &[String]) {
+    pub(crate) async fn cancels(mut self, client: &Client, jobs: &[impl Display]) {
         self.pressed().await;
         note("Ctrl-C: cancelling the job; press Ctrl-C again now to let it run");
         let second_ctrl_c = tokio::time::timeout(SECOND_CTRL_C_TIMEOUT, self.signals.recv()).await;
-        let ids = jobs.join(", ");
+        let ids = joined(jobs);
         if second_ctrl_c.is_ok() {
             note(&format!("not cancelled: {ids} continues to run"));
             return;
         }
         let cancelling = async {
             for id in jobs {
-                client.ask(&cancel_request(id, Some("Ctrl-C"))).await?;
+                client.cancel(id, Some("Ctrl-C")).await?;
             }
             Ok::<_, Failure>(())
         };

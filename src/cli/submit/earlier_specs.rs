@@ -12,22 +12,23 @@
 //!
 //! A field gets its earlier value only if the job with the key has exactly that value. So no new job gets one.
 
-use super::hooks::scripts_in;
 use flockwork_model::id::ObjectId;
-use serde_json::Value;
+use flockwork_model::spec::Spec;
+use flockwork_views::{JobView, short_id};
+use serde_json::{Value, json};
 
 use super::args::SubmitArgs;
-use crate::client::answers::Job;
-use crate::client::{Client, Request};
+use super::hooks::scripts_in;
+use crate::client::Client;
 use crate::output::error::{Failure, Kind};
-use crate::output::render::{note, short_id};
+use crate::output::render::note;
 
 /// Reads the job that has this key. The key and the queue decide the first digits of the job's id.
-pub(super) async fn job_with_key(client: &Client, key: &str, queue: Option<&str>) -> Result<Option<Job>, Failure> {
+pub(super) async fn job_with_key(client: &Client, key: &str, queue: Option<&str>) -> Result<Option<JobView>, Failure> {
     let id = ObjectId::from_key(blake3::hash(key.as_bytes()).as_bytes(), &[0; 32]);
     let (low, high) = queue.map_or(id, |queue| id.in_queue(queue)).key_range();
     let digits = (low.0 ^ high.0).leading_zeros() as usize / 4;
-    match client.read(&Request::get(format!("/v1/jobs/{}", &low.to_string()[..digits]))).await {
+    match client.job(&low.to_string()[..digits]).await {
         Ok(job) => Ok(Some(job)),
         Err(failure) if failure.kind == Kind::NotFound => Ok(None),
         Err(failure) => Err(failure),
@@ -35,13 +36,13 @@ pub(super) async fn job_with_key(client: &Client, key: &str, queue: Option<&str>
 }
 
 /// Reads the job that has the key of `spec`. If the cluster cannot tell, returns `None`, and the submit decides.
-async fn existing_job(client: &Client, spec: &Value) -> Option<Job> {
+async fn existing_job(client: &Client, spec: &Value) -> Option<JobView> {
     job_with_key(client, spec["key"].as_str()?, spec["queue"]["name"].as_str()).await.ok()?
 }
 
 /// Whether a job has the key of `spec`, and `value` in this field.
 pub(super) async fn exists_with(client: &Client, spec: &Value, field: &str, value: &Value) -> bool {
-    existing_job(client, spec).await.is_some_and(|job| job.spec[field] == *value)
+    existing_job(client, spec).await.is_some_and(|job| json!(job.spec)[field] == *value)
 }
 
 /// Puts the byte order mark back before the first line of a list, if the job with the key has it there.
@@ -49,8 +50,9 @@ pub(super) async fn restore_mark(client: &Client, key: &str, queue: Option<&str>
     let marked = format!("\u{feff}{first_line}");
     // If a list becomes several arrays or jobs, each key ends with the number of a line.
     for key in [key, &format!("{key}/1")] {
-        if let Ok(Some(Job { spec, .. })) = job_with_key(client, key, queue).await {
-            if spec["array"]["lines"][0] == marked || spec["env"]["FLOCKWORK_INPUT"] == marked {
+        if let Ok(Some(job)) = job_with_key(client, key, queue).await {
+            let stored_line = job.spec.array.as_ref().and_then(|array| array.lines.first());
+            if stored_line == Some(&marked) || job.input() == Some(&marked) {
                 *first_line = marked;
             }
             return;
@@ -69,14 +71,15 @@ pub(super) async fn restore_array_fields(client: &Client, args: &SubmitArgs, spe
         return;
     }
     let Some(job) = existing_job(client, spec).await else { return };
+    let stored = json!(job.spec);
     for (parent, name, value) in options {
-        if job.spec.pointer(parent).is_some_and(|stored| stored[name].is_null())
+        if stored.pointer(parent).is_some_and(|stored| stored[name].is_null())
             && let Some(Value::Object(fields)) = spec.pointer_mut(parent)
             && !value.is_null()
             && fields.get(name) == Some(&value)
         {
             fields.remove(name);
-            let (option, id) = (name.replace('_', "-"), short_id(&job.id));
+            let (option, id) = (name.replace('_', "-"), short_id(job.id));
             note(&format!("warning: --{option} has no effect: {id} has this key, and was submitted without it"));
         }
     }
@@ -85,21 +88,21 @@ pub(super) async fn restore_array_fields(client: &Client, args: &SubmitArgs, spe
 /// Removes the scripts of its hooks and those `of_flow` from a spec and its steps, if the job with its key lacks them.
 pub(super) async fn restore_without_scripts(client: &Client, spec: &mut Value, of_flow: Vec<String>) {
     let mut without_any = spec.clone();
-    remove_scripts(&mut without_any, &Value::Null, &of_flow);
+    remove_scripts(&mut without_any, None, &of_flow);
     if without_any != *spec
         && let Some(job) = existing_job(client, spec).await
     {
-        remove_scripts(spec, &job.spec, &of_flow);
+        remove_scripts(spec, Some(&job.spec), &of_flow);
     }
 }
 
-fn remove_scripts(spec: &mut Value, stored: &Value, of_flow: &[String]) {
+fn remove_scripts(spec: &mut Value, stored: Option<&Spec>, of_flow: &[String]) {
     let scripts: Vec<String> = scripts_in(spec).chain(of_flow.iter().cloned()).collect();
     if let Some(Value::Object(files)) = spec.get_mut("files_in") {
-        files.retain(|path, _| !scripts.contains(path) || !stored["files_in"][path].is_null());
+        files.retain(|path, _| !scripts.contains(path) || stored.is_some_and(|spec| spec.files_in.contains_key(path)));
     }
     for (at, step) in spec.get_mut("steps").and_then(Value::as_array_mut).into_iter().flatten().enumerate() {
-        remove_scripts(&mut step["spec"], &stored["steps"][at]["spec"], &scripts);
+        remove_scripts(&mut step["spec"], stored.and_then(|flow| Some(&flow.steps.get(at)?.spec)), &scripts);
     }
 }
 

@@ -6,12 +6,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::client::answers::Job;
-use crate::client::jobs::for_each_job;
-use crate::client::{Client, Request};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use flockwork_model::wire::Stream;
+use flockwork_views::{JobView, short_id};
+
+use crate::client::Client;
+use crate::client::endpoints::LogQuery;
 use crate::jobs::cancel_and_retry::retry_command;
 use crate::output::error::Failure;
-use crate::output::render::{printable, short_id, shortened, write_stderr};
+use crate::output::render::{printable, shortened, write_stderr};
 
 /// How many failed jobs the summary lists.
 const MAX_LISTED: usize = 10;
@@ -30,7 +34,7 @@ const OUTPUT_END_BYTES: usize = 4 << 10;
 pub(crate) struct Failures {
     pub(crate) count: usize,
     /// For each reason, the number of jobs, and the id and the short id of the first one.
-    reasons: BTreeMap<String, (usize, [String; 2])>,
+    reasons: BTreeMap<String, (usize, (ObjectId, String))>,
     /// The ids and titles of the first failed jobs.
     listed: Vec<(String, String)>,
     /// The command for the first job that has run out of memory or time.
@@ -40,35 +44,33 @@ pub(crate) struct Failures {
 }
 
 impl Failures {
-    pub(crate) fn add(&mut self, job: &Job) {
+    pub(crate) fn add(&mut self, job: &JobView) {
         self.count += 1;
         if let Some(attempt) = job.representative_attempt() {
-            *self.nodes.entry(attempt.node_name.as_ref().unwrap_or(&attempt.node).clone()).or_default() += 1;
+            *self.nodes.entry(attempt.node_name.clone()).or_default() += 1;
         }
         if self.retry.is_none() {
-            self.retry = retry_command(job, &short_id(job.array.as_deref().unwrap_or(&job.id)));
+            self.retry = retry_command(job, &short_id(job.array.unwrap_or(job.id)));
         }
         // The reason of an attempt contains neither a node nor a number, so equal reasons are counted together.
-        let of_attempt =
-            job.representative_attempt().filter(|_| !job.timed_out).and_then(|attempt| attempt.reason.as_deref());
-        let reason = of_attempt.filter(|reason| !reason.is_empty()).or(job.reason.as_deref()).unwrap_or_default();
-        self.reasons.entry(reason.to_owned()).or_insert_with(|| (0, [job.id.clone(), job.short_id()])).0 += 1;
+        let of_attempt = job.representative_attempt().filter(|_| !job.timed_out).map(|attempt| &attempt.reason);
+        let reason = of_attempt.filter(|reason| !reason.is_empty()).unwrap_or(&job.reason);
+        self.reasons.entry(reason.to_owned()).or_insert_with(|| (0, (job.id, job.short_id()))).0 += 1;
         if self.listed.len() < MAX_LISTED {
-            self.listed.push((job.short_id(), job.title()));
+            self.listed.push((job.short_id(), job.spec.title()));
         }
     }
 
     /// Reads the failed tasks of an array.
-    pub(crate) async fn of_array(client: &Client, array: &str) -> Result<Self, Failure> {
+    pub(crate) async fn of_array(client: &Client, array: ObjectId) -> Result<Self, Failure> {
         let mut failures = Self::default();
-        let list = Request::get("/v1/jobs").query("array", array).query("state", "failed");
-        for_each_job(client, list, |task: Job| failures.add(&task)).await?;
+        client.tasks(array).in_state(JobState::Failed).for_each(|task| failures.add(&task)).await?;
         Ok(failures)
     }
 
     /// Prints the summary to standard error. With `selection`, `flockwork ps --state failed` lists these jobs.
     pub(crate) async fn explain(&self, client: &Client, selection: &str) {
-        let Some((reason, (count, [example, short_example]))) =
+        let Some((reason, (count, (example, short_example)))) =
             self.reasons.iter().max_by_key(|(_, (count, _))| *count)
         else {
             return;
@@ -79,7 +81,7 @@ impl Failures {
             let share = if *there == self.count { "all".to_owned() } else { format!("{there} of them") };
             text.push_str(&format!("  {} failed, {share} on {}\n", self.count, printable(node)));
         }
-        if let Some(line) = last_line(client, example).await {
+        if let Some(line) = last_line(client, *example).await {
             text.push_str(&format!("  last output of {}: {}\n", short_example, shortened(&line, MAX_LINE_CHARS)));
         }
         for (id, title) in &self.listed {
@@ -92,11 +94,11 @@ impl Failures {
 }
 
 /// Returns the last line of a job's standard error that is not blank, or else of its standard output.
-async fn last_line(client: &Client, job: &str) -> Option<String> {
+async fn last_line(client: &Client, job: ObjectId) -> Option<String> {
     let read = async {
-        for stream in ["stderr", "stdout"] {
-            let request = Request::get(format!("/v1/jobs/{job}/logs")).query("stream", stream).accept("text/plain");
-            let Ok(mut output) = client.open(&request).await else { continue };
+        for stream in [Stream::Stderr, Stream::Stdout] {
+            let query = LogQuery { stream: Some(stream), ..LogQuery::default() };
+            let Ok(mut output) = client.log_text(job, query).open().await else { continue };
             let mut end = Vec::new();
             while let Ok(Some(bytes)) = output.next().await {
                 end.extend_from_slice(&bytes);

@@ -6,8 +6,10 @@ use std::io::IsTerminal;
 use std::path::Path;
 
 use flockwork_model::flow::fits_one_flow;
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::spec::Spec;
+use flockwork_views::short_id;
 use serde_json::Value;
 
 use super::args::{SubmitArgs, file_defaults, schedule, with_limits};
@@ -17,13 +19,12 @@ use super::input_files::hook_scripts;
 use super::job_options::check;
 use super::replace::Replaced;
 use super::report::report_many;
-use super::send::{accepted, dry_run, submit_all};
-use crate::client::answers::Job;
-use crate::client::jobs::wait_once;
-use crate::client::{Client, Request, random_key};
+use super::send::{dry_run, submit_all};
+use crate::client::waiting::wait_once;
+use crate::client::{Client, random_key};
 use crate::jobs::flow_steps::knows_flows;
 use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{note, printable, short_id};
+use crate::output::render::{note, printable};
 use crate::session::Session;
 use crate::settings::text;
 
@@ -132,9 +133,9 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
             session.print_result(&serde_json::json!({"id": step, "step": name, "flow": id}))?;
             continue;
         }
-        session.printer.line(&if is_for_people { format!("{step}  {}", printable(name)) } else { step.clone() })?;
+        session.printer.line(&if is_for_people { format!("{step}  {}", printable(name)) } else { step.to_string() })?;
     }
-    if let Some(id) = id.as_deref().filter(|_| session.printer.is_for_people()) {
+    if let Some(id) = id.filter(|_| session.printer.is_for_people()) {
         let id = short_id(id);
         let hint = if args.options.hold {
             format!(", and it is paused: `flockwork resume {id}` lets it run")
@@ -148,12 +149,12 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
     if !args.wait {
         return Ok(code);
     }
-    let ids: Vec<String> = steps.into_iter().map(|(_, id)| id).collect();
-    let of_steps = report_many(&client, id.as_deref().map(short_id), &ids, ids.len(), None, code).await;
+    let ids: Vec<ObjectId> = steps.into_iter().map(|(_, id)| id).collect();
+    let of_steps = report_many(&client, id.map(short_id), &ids, ids.len(), None, code).await;
     let of_steps = of_steps.map_err(|failure| failure.while_waiting_for(id.as_slice()))?;
     let Some(id) = id else { return Ok(of_steps) };
     // Only the flow knows why a step was skipped that also waits for a job outside of it.
-    let (flow, _) = wait_once(&client, &id, None).await?;
+    let (flow, _) = wait_once(&client, id, None).await?;
     Ok(if flow.state == JobState::Succeeded { code } else { exit::FAILED })
 }
 
@@ -163,7 +164,7 @@ async fn submit_whole(
     client: &Client,
     spec: &Spec,
     file: &str,
-) -> Result<(Option<String>, Vec<(String, String)>, u8), Failure> {
+) -> Result<(Option<ObjectId>, Vec<(String, ObjectId)>, u8), Failure> {
     check(spec)?;
     let mut specs = vec![serde_json::to_value(spec)?];
     hook_scripts::add_to(client, &mut specs, Some(file)).await?;
@@ -173,7 +174,7 @@ async fn submit_whole(
         let [outcome] = outcomes.as_slice() else {
             return Err(Failure::internal("the node did not answer with exactly one job"));
         };
-        let flow: Job = client.read(&Request::get(format!("/v1/jobs/{}", accepted(&outcome.answer)?))).await?;
+        let flow = client.job(outcome.id()?).await?;
         submits += 1;
         if flow.state != JobState::Pending || submits == MAX_SUBMITS {
             if outcome.is_below_durability {
@@ -188,9 +189,9 @@ async fn submit_whole(
         return Err(Failure::new(Kind::Unreachable, message).with_hint(hint));
     }
     if flow.started_at.is_none() {
-        return Err(Failure::new(Kind::Refused, flow.reason.unwrap_or_default()));
+        return Err(Failure::new(Kind::Refused, flow.reason));
     }
-    if let Some(Err(error)) = flow.steps.last().map(|step| session.state.remember_last(&step.id)) {
+    if let Some(Err(error)) = flow.steps.last().map(|step| session.state.remember_last(step.id)) {
         note(&format!("cannot save the job's id for `last`: {error}"));
     }
     Ok((Some(flow.id), flow.steps.into_iter().map(|step| (step.name, step.id)).collect(), code))

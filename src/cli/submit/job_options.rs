@@ -8,12 +8,6 @@ use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
-use super::earlier_specs::restore_without_scripts;
-use crate::client::jobs::read_job;
-use crate::client::work::Works;
-use crate::job_names::full_id;
-use crate::job_names::{Intent, Named};
-use crate::jobs::flow_steps::have_all_level;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use flockwork_model::dependency::Dependency;
@@ -31,10 +25,13 @@ use flockwork_model::time::duration;
 use serde_json::Value;
 
 use super::context::SubmitContext;
-use super::earlier_specs::EarlierField;
+use super::earlier_specs::{EarlierField, restore_without_scripts};
 use super::hooks::Hooks;
 use super::input_files::{self, InputFile, LocalInputs, Project, TakenOut, Task};
 use crate::client::Client;
+use crate::client::work::Works;
+use crate::job_names::{Intent, Named, full_id};
+use crate::jobs::flow_steps::have_all_level;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::shortened;
 use crate::session::Session;
@@ -243,7 +240,7 @@ async fn find_whole(session: &Session, text: &str, intent: Intent) -> Result<Nam
 
 /// Whether an array did not succeed, but gives a reader all files from its retries. The node reports an unknown job.
 async fn is_repaired(works: &mut Works<'_>, id: &str) -> Result<bool, Failure> {
-    let Ok(job) = read_job(works.client, id).await else { return Ok(false) };
+    let Ok(job) = works.client.job(id).await else { return Ok(false) };
     Ok(job.is_array()
         && matches!(job.state, JobState::Failed | JobState::Cancelled)
         && have_all_level(works.client, WORK_LEVEL).await?
@@ -270,7 +267,7 @@ impl JobOptions {
             let client = session.client()?;
             let mut works = Works::new(&client);
             let mut ids = find_whole(session, job, Intent::Results).await?.with_all_rows(&mut works).await?;
-            ids[0] = full_id(&client, &ids[0]).await?;
+            ids[0] = full_id(&client, &ids[0]).await?.to_string();
             (*name, *job) = (plain_path(name), ids[0].clone());
             if sources.insert(name.clone(), job.clone()).is_some_and(|other| other != *job) {
                 return Err(Failure::usage(format!("--files-from: two jobs have the NAME `{name}`")));

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use flockwork_model::array::{fill_text, has_line, task_spec};
 use flockwork_model::spec::{Spec, Stdin};
+use flockwork_views::JobView;
 use futures_util::future::join_all;
 use serde_json::Value;
 
 use super::lines::has_line_in_option;
 use crate::client::Client;
-use crate::client::answers::Job;
 use crate::output::error::Failure;
 use crate::output::render::note;
 use crate::submit::earlier_specs::job_with_key;
@@ -79,7 +79,7 @@ async fn search(client: &Client, template: &Spec, lines: &[String]) -> Result<bo
     let has_job = async |at: usize| {
         let spec = spec_of_line(template, lines, at);
         // Other forms of `submit` also create keys that end with a number.
-        let is_of_line = |job: Job| job.spec["array"].is_null() && job.spec["command"] == Value::from(&*spec.command);
+        let is_of_line = |job: JobView| job.spec.array.is_none() && job.spec.command == spec.command;
         Ok(job_with_key_of(client, &spec).await?.is_some_and(is_of_line))
     };
     let answers: Vec<Result<bool, Failure>> = join_all(searched_lines(lines.len()).map(has_job)).await;
@@ -95,7 +95,7 @@ fn searched_lines(lines: usize) -> impl Iterator<Item = usize> {
     (0..count).map(move |step| step * (lines - 1) / (count - 1).max(1))
 }
 
-async fn job_with_key_of(client: &Client, spec: &Spec) -> Result<Option<Job>, Failure> {
+async fn job_with_key_of(client: &Client, spec: &Spec) -> Result<Option<JobView>, Failure> {
     match &spec.key {
         Some(key) => job_with_key(client, key, spec.queue.as_ref().map(|queue| &*queue.name)).await,
         None => Ok(None),

@@ -2,16 +2,14 @@
 //!
 //! With `--parallel` or `--halt`, each array waits for the one before it. The nodes then keep the limits without the client.
 
-use crate::client::answers::Job;
-use crate::client::jobs::read_job;
 use flockwork_model::array::Halt;
 use flockwork_model::array::group::GROUP_KEY_PREFIX;
 use flockwork_model::dependency::{Condition, Dependency};
-use flockwork_model::id::ObjectId;
 use flockwork_model::spec::Spec;
+use flockwork_views::JobView;
 use serde_json::Value;
 
-use super::send::{SubmittedJob, accepted, print_submitted, submit_all};
+use super::send::{SubmittedJob, print_submitted, submit_all};
 use crate::client::Client;
 use crate::json::spec_of;
 use crate::output::error::Failure;
@@ -28,8 +26,8 @@ pub(crate) fn random_base(arrays: usize) -> String {
 }
 
 /// Returns how many arrays the group of this one should have, unless the user has chosen its key.
-pub(crate) fn planned_arrays(array: &Job) -> Option<usize> {
-    let (random, rest) = array.spec["key"].as_str()?.strip_prefix(GROUP_KEY_PREFIX)?.split_once('-')?;
+pub(crate) fn planned_arrays(array: &JobView) -> Option<usize> {
+    let (random, rest) = array.spec.key.as_ref()?.strip_prefix(GROUP_KEY_PREFIX)?.split_once('-')?;
     rest.split('/').next()?.parse().ok().filter(|_| random.len() == 16)
 }
 
@@ -37,7 +35,7 @@ pub(crate) fn planned_arrays(array: &Job) -> Option<usize> {
 pub(crate) async fn announce(session: &Session, client: &Client, parts: &[ListPart]) {
     remember(session, parts);
     if let Some(last) = parts.last()
-        && let Ok(Job { group: Some(group), .. }) = read_job(client, &last.id.to_string()).await
+        && let Ok(JobView { group: Some(group), .. }) = client.job(last.id).await
     {
         note(&format!("{group} stands for these arrays: `flockwork wait {group}`"));
     }
@@ -82,8 +80,7 @@ pub(super) async fn submit(
         let show = |outcomes: &[SubmittedJob]| print_submitted(session, false, outcomes);
         let submitted = submit_all(session, client, vec![serde_json::to_value(&spec)?], &show).await;
         for outcome in submitted.map_err(|failure| with_progress(failure, parts.len(), count, first_task))? {
-            let id = accepted(&outcome.answer)?.parse::<ObjectId>();
-            let id = id.map_err(|error| Failure::internal(error.to_string()))?;
+            let id = outcome.id()?;
             parts.push(ListPart { id, first_task, planned_arrays: count });
             outcomes.push(outcome);
         }

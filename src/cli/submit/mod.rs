@@ -34,11 +34,10 @@ use self::lines::{
 };
 use self::replace::Replaced;
 use self::report::{report_arrays, report_end, report_many, report_schedule};
-use self::send::{accepted, dry_run, print_submitted, submit_all};
+use self::send::{dry_run, print_submitted, submit_all};
 use self::spec_file::SpecFile;
 use self::spec_sources::{prepare_replacement, spec_of_command, specs_of_file};
-use super::client::jobs::wait_once;
-use super::client::waiting::{EndedJobs, MAX_LONG_POLLS};
+use super::client::waiting::{EndedJobs, MAX_LONG_POLLS, wait_once};
 use super::local::node_process::quoted;
 use super::output::error::{Failure, Outcome, exit, print_failure};
 use super::output::render::{note, now};
@@ -167,7 +166,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     let mut ids = Vec::new();
     let mut code = exit::SUCCESS;
     for outcome in &outcomes {
-        match accepted(&outcome.answer) {
+        match outcome.id() {
             Ok(id) => ids.push(id),
             Err(failure) if is_single => return Err(failure),
             Err(failure) => {
@@ -180,10 +179,10 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         }
     }
     if let (Some(old), [new]) = (replaced, ids.as_slice()) {
-        old.end(&client, new).await?;
+        old.end(&client, *new).await?;
     }
     if let Some(id) = ids.first().filter(|_| is_schedule && session.printer.is_for_people()) {
-        report_schedule(&client, id).await;
+        report_schedule(&client, *id).await;
     }
     if !args.wait {
         return Ok(code);
@@ -191,7 +190,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     let waited = match ids.as_slice() {
         [] => Ok(code),
         arrays if is_array => report_arrays(&client, arrays, code).await,
-        [id] if is_single => wait_once(&client, id, None).await.map(|ended| report_end(&ended.0)),
+        [id] if is_single => wait_once(&client, *id, None).await.map(|ended| report_end(&ended.0)),
         _ => report_many(&client, selection_by_name(args), &ids, outcomes.len(), events.as_mut(), code).await,
     };
     waited.map_err(|failure| failure.while_waiting_for(&ids))

@@ -6,24 +6,24 @@
 //! A new schedule waits for the end of the old one, which ends after its runs. So no runs of both overlap, and the old
 //! schedule continues if this command is interrupted.
 
-use crate::job_names::Intent;
 use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::features::SCHEDULE_ACTIONS_LEVEL;
 use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
 use flockwork_model::schedule::Overlap;
 use flockwork_model::spec::Spec;
+use flockwork_views::short_id;
 
-use crate::client::answers::{Job, JobsPage};
-use crate::client::jobs::cancel_request;
-use crate::client::{Client, Request, RetrySafety};
+use crate::client::Client;
+use crate::job_names::Intent;
 use crate::output::error::{Failure, Kind};
-use crate::output::render::{note, short_id};
+use crate::output::render::note;
 use crate::session::Session;
 
 /// A job that another one replaces.
 #[derive(Debug)]
 pub(crate) struct Replaced {
-    id: String,
+    id: ObjectId,
     is_schedule: bool,
     is_paused: bool,
     /// The old schedule, and those for which it still waits. Empty if a node is too old to let a schedule wait.
@@ -34,19 +34,17 @@ impl Replaced {
     /// Reads the job that `text` names. Fails if the job has ended.
     pub(crate) async fn find(session: &Session, text: &str) -> Result<Self, Failure> {
         let name = session.find_one(&session.client()?, text, Intent::Change).await?;
-        let answer = session.client()?.ask(&Request::get(format!("/v1/jobs/{name}"))).await?;
-        let job: Job = answer.read()?;
+        let job = session.client()?.job(name).await?;
         if job.state.is_terminal() {
-            let how = job.reason.as_deref().unwrap_or_else(|| job.state.as_str());
-            let message = format!("{} has ended, so it cannot be replaced: {how}", job.short_id());
+            let message = format!("{} has ended, so it cannot be replaced: {}", job.short_id(), job.reason);
             return Err(Failure::new(Kind::Refused, message).with_hint("`flockwork ps` lists the present jobs"));
         }
-        let (is_schedule, mut predecessors) = (job.spec["schedule"].is_object(), Vec::new());
+        let (is_schedule, mut predecessors) = (job.is_schedule(), Vec::new());
         if is_schedule && can_retire(&session.client()?).await? {
             // The owner counts the runs as soon as the schedule no longer waits.
-            let awaited = job.spec.get("after").filter(|_| job.tasks.is_none());
-            predecessors = awaited.cloned().map(serde_json::from_value).transpose()?.unwrap_or_default();
-            predecessors.retain(|after: &Dependency| after.condition == Condition::Ended);
+            if job.tasks.is_none() {
+                predecessors.extend(job.spec.after.iter().filter(|after| after.condition == Condition::Ended).cloned());
+            }
             predecessors.push(format!("{}:any", job.id).parse().map_err(Failure::internal)?);
         }
         Ok(Self { id: job.id, is_schedule, is_paused: job.paused, predecessors })
@@ -72,7 +70,7 @@ impl Replaced {
         let other = words.find_map(|word| word.parse::<ObjectId>().ok());
         match other.filter(|_| refused.field.as_deref() == Some("key")) {
             Some(other) => {
-                Failure::new(Kind::Refused, format!("{} was already replaced, by job {other}", short_id(&self.id)))
+                Failure::new(Kind::Refused, format!("{} was already replaced, by job {other}", short_id(self.id)))
                     .with_hint(format!("look at its spec first: `flockwork job {other}`"))
             }
             None => refused,
@@ -80,31 +78,27 @@ impl Replaced {
     }
 
     /// Ends the old job, after `new` was accepted. The running jobs of a schedule continue.
-    pub(crate) async fn end(self, client: &Client, new: &str) -> Result<(), Failure> {
+    pub(crate) async fn end(self, client: &Client, new: ObjectId) -> Result<(), Failure> {
         let Self { id, is_schedule, is_paused, predecessors } = self;
         let reason = format!("replaced by {new}");
         if is_paused {
-            client.ask(&Request::post(format!("/v1/jobs/{new}/pause"), RetrySafety::Freely)).await?;
-            note(&format!("{} is paused, as {} was: `flockwork resume {0}` lets it run", short_id(new), short_id(&id)));
+            client.set_paused(new, true).await?;
+            note(&format!("{} is paused, as {} was: `flockwork resume {0}` lets it run", short_id(new), short_id(id)));
         }
         if !predecessors.is_empty() {
-            client
-                .ask(&Request::post(format!("/v1/jobs/{id}/retire"), RetrySafety::Freely).query("reason", reason))
-                .await?;
+            client.retire(id, &reason).await?;
             return Ok(());
         }
         if is_schedule {
-            client.ask(&Request::post(format!("/v1/jobs/{id}/pause"), RetrySafety::Freely)).await?;
-            let unfinished = Request::get("/v1/jobs").query("array", &id).query("state", "running").query("limit", 1);
-            let JobsPage::<Job> { jobs, .. } = client.read(&unfinished).await?;
-            if !jobs.is_empty() {
-                let old = short_id(&id);
+            client.set_paused(id, true).await?;
+            if !client.tasks(id).in_state(JobState::Running).page(1, None).await?.jobs.is_empty() {
+                let old = short_id(id);
                 note(&format!("a run of {old} has not ended, so {old} is only paused: cancel it afterwards"));
                 note("warning: a node of this cluster is too old to let the new schedule wait for that run");
                 return Ok(());
             }
         }
-        client.ask(&cancel_request(&id, Some(&reason))).await?;
+        client.cancel(id, Some(&reason)).await?;
         Ok(())
     }
 }
@@ -120,7 +114,7 @@ mod tests {
 
     #[test]
     fn field_of_error_shows_that_job_was_already_replaced() {
-        let old = Replaced { id: "a".repeat(32), is_schedule: true, is_paused: false, predecessors: Vec::new() };
+        let old = Replaced { id: ObjectId(10), is_schedule: true, is_paused: false, predecessors: Vec::new() };
         let other = "b".repeat(32);
         let explained = |field: &str| {
             let refused = Failure::new(Kind::Refused, format!("job {other}, in any words"));

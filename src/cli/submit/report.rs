@@ -1,24 +1,25 @@
 //! Reports how submitted jobs have ended, and chooses the exit code of the command.
 
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_views::{JobView, short_id};
 use jiff::tz::TimeZoneDatabase;
 
 use super::failure_summary::Failures;
-use crate::client::answers::{Job, ListedJob};
-use crate::client::jobs::{for_each_job, read_job};
+use crate::client::Client;
 use crate::client::waiting::{EndedJobs, Wanted, wait_for_all, wait_for_array};
-use crate::client::{Client, Request};
 use crate::jobs::fetch::show_notes_of_tasks;
 use crate::jobs::flow_steps::is_skipped_within;
 use crate::output::error::{Outcome, exit};
-use crate::output::render::{note, short_id};
+use crate::output::job::exit_code_for_shell;
+use crate::output::render::note;
 
 /// Returns the exit code for a job that has ended. Prints the reason if the job did not succeed, and the note of the
 /// executor otherwise.
-pub(super) fn report_end(job: &Job) -> u8 {
-    let code = job.exit_code_for_shell();
+pub(super) fn report_end(job: &JobView) -> u8 {
+    let code = exit_code_for_shell(&job);
     if code != exit::SUCCESS {
-        let (state, reason) = (job.state.as_str(), job.reason.as_deref().unwrap_or_default());
+        let (state, reason) = (job.state.as_str(), job.reason.as_str());
         note(&match reason {
             "" => format!("{} {state}: no reason was given", job.id),
             _ if reason.starts_with(state) => format!("{} {reason}", job.id),
@@ -26,7 +27,7 @@ pub(super) fn report_end(job: &Job) -> u8 {
         });
         crate::jobs::suggest_retry(job);
     } else if job.reused_from.is_some() {
-        note(&format!("{} did not run: {}", job.short_id(), job.reason.as_deref().unwrap_or_default()));
+        note(&format!("{} did not run: {}", job.short_id(), &job.reason));
     } else if let Some(remark) = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref()) {
         note(&format!("{} {}, but {remark}", job.id, job.state.as_str()));
     }
@@ -34,46 +35,44 @@ pub(super) fn report_end(job: &Job) -> u8 {
 }
 
 /// Says when a new schedule runs next, and whether its runs depend on the current directory.
-pub(super) async fn report_schedule(client: &Client, id: &str) {
+pub(super) async fn report_schedule(client: &Client, id: ObjectId) {
     // The schedule is stored, whether or not this read succeeds.
-    let Ok(Job { spec, next_runs, .. }) = read_job(client, id).await else { return };
-    let name = spec["schedule"]["time_zone"].as_str().unwrap_or("UTC");
+    let Ok(JobView { spec, next_runs, .. }) = client.job(id).await else { return };
+    let name = spec.schedule.as_ref().and_then(|schedule| schedule.time_zone.as_deref()).unwrap_or("UTC");
     let next = next_runs.first().and_then(|next| jiff::Timestamp::from_second(next.to_secs().into()).ok());
     if let (Some(next), Ok(zone)) = (next, TimeZoneDatabase::bundled().get(name)) {
         note(&format!("the next run is at {} {name}", next.to_zoned_datetime(zone).strftime("%Y-%m-%d %H:%M:%S")));
     }
-    if let Some(dir) =
-        spec["cwd"].as_str().filter(|_| spec["cwd_optional"] == true && spec["require"]["node"].is_null())
-    {
+    if let Some(dir) = spec.cwd.as_ref().filter(|_| spec.cwd_optional && !spec.require.contains_key("node")) {
         note(&format!("on a node without {dir}, a run starts in an empty directory; --require node=NAME chooses one"));
     }
 }
 
 /// Waits until the arrays have ended, and reports how. `code` is the exit code if all of them succeed.
-pub(super) async fn report_arrays(client: &Client, arrays: &[String], code: u8) -> Outcome {
+pub(super) async fn report_arrays(client: &Client, arrays: &[ObjectId], code: u8) -> Outcome {
     // The first failure is the cause if later arrays were skipped.
     let mut first_failure = None;
-    for id in arrays {
+    for &id in arrays {
         let (job, _) = wait_for_array(client, id, None).await?;
-        let (state, reason) = (job.state.as_str(), job.reason.as_deref().unwrap_or_default());
-        let reused = if job.spec["cache"] == true { count_reused(client, id).await } else { None };
+        let (state, reason) = (job.state.as_str(), job.reason.as_str());
+        let reused = if job.spec.cache { count_reused(client, id).await } else { None };
         let reused = reused.map(|count| format!("; {count} reused")).unwrap_or_default();
         note(&format!("{} {state}: {reason}{reused}", short_id(id)));
-        if job.state == JobState::Succeeded && job.spec.get("files_out").is_some() {
+        if job.state == JobState::Succeeded && !job.spec.files_out.is_empty() {
             show_notes_of_tasks(client, id).await;
         }
         if job.state != JobState::Succeeded {
             Failures::of_array(client, id).await?.explain(client, &short_id(id)).await;
-            first_failure.get_or_insert(job.exit_code_for_shell());
+            first_failure.get_or_insert(exit_code_for_shell(&job));
         }
     }
     Ok(first_failure.unwrap_or(code))
 }
 
 /// Returns how many tasks of an array did not run because of `--cache`. `None` if the tasks cannot be listed.
-async fn count_reused(client: &Client, array: &str) -> Option<usize> {
-    let (list, mut reused) = (Request::get("/v1/jobs").query("array", array).query("fields", "row"), 0);
-    for_each_job(client, list, |task: ListedJob| reused += usize::from(task.reused_from.is_some())).await.ok()?;
+async fn count_reused(client: &Client, array: ObjectId) -> Option<usize> {
+    let mut reused = 0;
+    client.tasks(array).rows().for_each(|task| reused += usize::from(task.reused_from.is_some())).await.ok()?;
     Some(reused)
 }
 
@@ -82,13 +81,13 @@ async fn count_reused(client: &Client, array: &str) -> Option<usize> {
 pub(super) async fn report_many(
     client: &Client,
     selection: Option<String>,
-    ids: &[String],
+    ids: &[ObjectId],
     submitted: usize,
     events: Option<&mut EndedJobs<'_>>,
     code: u8,
 ) -> Outcome {
     let (mut succeeded, mut skipped, mut failures) = (0, 0, Failures::default());
-    let judged = ids.iter().map(String::as_str).collect();
+    let judged = ids.iter().copied().collect();
     wait_for_all(client, ids, None, Wanted::Unsuccessful, events, |_, ended| match ended {
         Some((job, _)) if job.state == JobState::Failed => failures.add(&job),
         Some((job, _)) if is_skipped_within(&job, &judged) => skipped += 1,

@@ -7,22 +7,22 @@ use clap::Args;
 use flockwork_model::array::Array;
 use flockwork_model::job::JobState;
 use flockwork_model::spec::Spec;
-use flockwork_views::NodeView;
+use flockwork_views::{NodeView, short_id};
 
 use super::ctrl_c::CtrlC;
 use super::failure_summary::Failures;
 use super::input_files::hook_scripts;
 use super::job_options::{JobOptions, check};
 use super::report::report_end;
-use super::send::{SubmittedJob, accepted, dry_run, print_submitted, submit_all};
+use super::send::{SubmittedJob, dry_run, print_submitted, submit_all};
 use super::{stdin_hint, task_dirs, terminal_job, warnings};
 use crate::client::job_status::{show_status, spinner_text};
-use crate::client::jobs::wait_once;
-use crate::client::waiting::wait_for_array;
+use crate::client::waiting::{wait_for_array, wait_once};
 use crate::jobs::logs::{LogReader, show_output_with_tags};
 use crate::json::spec_of;
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
-use crate::output::render::{OutputForm, add_bar, note, short_id};
+use crate::output::job::exit_code_for_shell;
+use crate::output::render::{OutputForm, add_bar, note};
 use crate::session::Session;
 
 /// How long a task of `run --each-node` waits for its node by default.
@@ -81,7 +81,7 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
         let client = session.client()?;
         let show = |outcomes: &[SubmittedJob]| print_submitted(session, true, outcomes);
         let outcomes = submit_all(session, &client, vec![serde_json::to_value(&spec)?], &show).await?;
-        outcomes.iter().try_for_each(|outcome| accepted(&outcome.answer).map(drop))?;
+        outcomes.iter().try_for_each(|outcome| outcome.id().map(drop))?;
         return Ok(if outcomes.iter().any(|job| job.is_below_durability) { exit::LESS_DURABLE } else { exit::SUCCESS });
     }
     run_spec(session, &spec, has_input).await
@@ -100,7 +100,7 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) ->
     let [outcome] = outcomes.as_slice() else {
         return Err(Failure::internal("the node did not answer with exactly one job"));
     };
-    let id = accepted(&outcome.answer)?;
+    let id = outcome.id()?;
     if outcome.is_below_durability {
         note(&outcome.durability());
     }
@@ -108,25 +108,25 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) ->
         note(&format!("{0} is paused: this command waits until `flockwork resume {0}` lets it run", short_id(&id)));
     }
     if has_terminal {
-        return Box::pin(terminal_job::attach(&client, &id, has_input, ctrl_c)).await;
+        return Box::pin(terminal_job::attach(&client, id, has_input, ctrl_c)).await;
     }
     if !session.printer.is_for_people() {
         let (job, raw) = tokio::select! {
-            ended = wait_once(&client, &id, None) => ended?,
+            ended = wait_once(&client, id, None) => ended?,
             () = ctrl_c.cancels(&client, std::slice::from_ref(&id)) => return Ok(exit::CANCELLED),
         };
         match session.printer.form {
-            OutputForm::Id => session.printer.line(&id)?,
+            OutputForm::Id => session.printer.line(&id.to_string())?,
             OutputForm::Table | OutputForm::Wide | OutputForm::Json | OutputForm::Jsonl => {
                 session.printer.json(&raw)?;
             }
         }
-        return Ok(job.exit_code_for_shell());
+        return Ok(exit_code_for_shell(&job));
     }
-    let mut reader = LogReader::new(&client, id.clone(), OutputForm::Table);
+    let mut reader = LogReader::new(&client, id, OutputForm::Table);
     reader.attempts = Some("all".to_owned());
     if std::io::stderr().is_terminal() {
-        let spinner = add_bar(indicatif::ProgressBar::new_spinner().with_message(spinner_text(&id)));
+        let spinner = add_bar(indicatif::ProgressBar::new_spinner().with_message(spinner_text(id)));
         spinner.enable_steady_tick(Duration::from_millis(120));
         reader.spinner = Some(spinner);
     }
@@ -138,7 +138,7 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) ->
         }
     };
     tokio::select! {
-        never = show_status(&client, &id, bar.as_ref(), outcome.answer.warning.clone()) => match never {},
+        never = show_status(&client, id, bar.as_ref(), outcome.warning().map(str::to_owned)) => match never {},
         never = unread_input => match never {},
         ended = reader.follow() => match ended {
             Ok(job) => {
@@ -189,17 +189,17 @@ async fn run_on_each_node(session: &Session, spec: Spec) -> Outcome {
     let Some(outcomes) = ctrl_c.defer(submitted).await else {
         return Ok(exit::CANCELLED);
     };
-    let Some(id) = outcomes?.first().map(|outcome| accepted(&outcome.answer)).transpose()? else {
+    let Some(id) = outcomes?.first().map(|outcome| outcome.id()).transpose()? else {
         return Err(Failure::internal("the node did not answer with a job"));
     };
     tokio::select! {
-        shown = show_output_with_tags(session, &client, &id) => shown?,
+        shown = show_output_with_tags(session, &client, id) => shown?,
         () = ctrl_c.cancels(&client, std::slice::from_ref(&id)) => return Ok(exit::CANCELLED),
     }
-    let (job, _) = wait_for_array(&client, &id, None).await?;
+    let (job, _) = wait_for_array(&client, id, None).await?;
     if job.state != JobState::Succeeded {
-        note(&format!("{} {}: {}", short_id(&id), job.state.as_str(), job.reason.as_deref().unwrap_or_default()));
-        Failures::of_array(&client, &id).await?.explain(&client, &short_id(&id)).await;
+        note(&format!("{} {}: {}", short_id(&id), job.state.as_str(), &job.reason));
+        Failures::of_array(&client, id).await?.explain(&client, &short_id(&id)).await;
     }
-    Ok(job.exit_code_for_shell())
+    Ok(exit_code_for_shell(&job))
 }

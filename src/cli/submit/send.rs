@@ -9,15 +9,14 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
+use flockwork_views::{OutcomeView, ReceiptView, SubmittedView, short_id};
 use indicatif::{ProgressBar, ProgressStyle};
-use serde::Deserialize;
 use serde_json::Value;
 
 use super::old_nodes;
-use crate::client::answers::{Receipt, Submitted};
-use crate::client::{Client, Request, RetrySafety, random_key};
+use crate::client::{Client, random_key};
 use crate::output::error::{Failure, Outcome, exit};
-use crate::output::render::{OutputForm, add_bar, note, short_id};
+use crate::output::render::{OutputForm, add_bar, joined, note};
 use crate::session::Session;
 
 /// The maximum number of jobs in one request. With so many, the cost of the request itself does not matter.
@@ -33,23 +32,28 @@ const MAX_SUBMITS_OF_JOB: usize = 4;
 #[derive(Debug)]
 pub(crate) struct SubmittedJob {
     raw: Value,
-    pub(crate) answer: Submitted,
+    answer: OutcomeView,
     pub(super) is_below_durability: bool,
 }
 
 impl SubmittedJob {
+    /// Fails with the reason if the node refused the job.
+    pub(crate) fn id(&self) -> Result<ObjectId, Failure> {
+        Ok(accepted(&self.answer)?.id)
+    }
+
+    /// Why no live node can run the job.
+    pub(super) fn warning(&self) -> Option<&str> {
+        accepted(&self.answer).ok()?.warning.as_deref()
+    }
+
     /// Returns a sentence that says on how many nodes the job is stored.
     pub(super) fn durability(&self) -> String {
         let sign = if self.is_below_durability { "warning: " } else { "" };
-        let id = short_id(self.answer.id.as_deref().unwrap_or_default());
-        match &self.answer.receipt {
-            Some(Receipt { stored, wanted, replicas }) => {
-                let nodes = if *stored == 1 { "node" } else { "nodes" };
-                format!("{sign}{id} is stored on {stored} {nodes} ({}), requested: {wanted}", replicas.join(", "))
-            }
-            None if self.is_below_durability => format!("{sign}{id} is stored on fewer nodes than requested"),
-            None => format!("{id} is stored"),
-        }
+        let Ok(job) = accepted(&self.answer) else { return "the job is not stored".to_owned() };
+        let (id, ReceiptView { stored, wanted, replicas }) = (short_id(job.id), &job.receipt);
+        let nodes = if *stored == 1 { "node" } else { "nodes" };
+        format!("{sign}{id} is stored on {stored} {nodes} ({}), requested: {wanted}", joined(replicas))
     }
 }
 
@@ -71,29 +75,22 @@ pub(crate) async fn submit_all(
     let is_single = specs.len() == 1;
     let mut outcomes: Vec<SubmittedJob> = Vec::with_capacity(specs.len());
     for batch in batches(specs) {
-        let (status, answers) =
-            submit_batch(client, batch, is_single).await.map_err(|failure| match outcomes.len() {
-                0 => failure,
-                count => {
-                    let message = format!("after {count} jobs were submitted: {}", failure.message);
-                    Failure { message, ..failure }
-                }
-            })?;
+        let answers = submit_batch(client, batch, is_single).await.map_err(|failure| match outcomes.len() {
+            0 => failure,
+            count => {
+                let message = format!("after {count} jobs were submitted: {}", failure.message);
+                Failure { message, ..failure }
+            }
+        })?;
         let shown = outcomes.len();
-        for raw in answers {
-            let answer = Submitted::deserialize(&raw)?;
-            // For a single job, the status 202 says the same. For many jobs, only the receipts do.
-            let is_below_durability = answer.receipt.as_ref().is_some_and(|r| r.stored < r.wanted)
-                || (is_single && status == reqwest::StatusCode::ACCEPTED);
-            outcomes.push(SubmittedJob { raw, answer, is_below_durability });
-        }
+        outcomes.extend(answers);
         show(&outcomes[shown..])?;
         bar.set_position(outcomes.len() as u64);
     }
     bar.finish_and_clear();
     print_warnings(&outcomes);
-    if let Some(newest) = outcomes.iter().rev().find_map(|outcome| accepted(&outcome.answer).ok())
-        && let Err(error) = session.state.remember_last(&newest)
+    if let Some(newest) = outcomes.iter().rev().find_map(|outcome| outcome.id().ok())
+        && let Err(error) = session.state.remember_last(newest)
     {
         note(&format!("cannot save the job's id for `last`: {error}"));
     }
@@ -102,44 +99,46 @@ pub(crate) async fn submit_all(
 
 /// Submits a batch, and returns the answer for each job. Submits those jobs again for which no node answered in time, for
 /// example because a node has just died. This is safe, because each job has a key.
-async fn submit_batch(
-    client: &Client,
-    batch: Vec<Value>,
-    is_single: bool,
-) -> Result<(reqwest::StatusCode, Vec<Value>), Failure> {
-    let ask = async |body: &Value| {
-        let request = Request::post("/v1/jobs", RetrySafety::Freely).json(body).answer_within(Duration::from_secs(60));
-        let sent = client.ask(&request).await?;
-        let answers = match sent.body.get("jobs") {
-            Some(Value::Array(answers)) => answers.clone(),
-            _ => vec![sent.body],
-        };
-        Ok::<_, Failure>((sent.status, answers))
-    };
+async fn submit_batch(client: &Client, batch: Vec<Value>, is_single: bool) -> Result<Vec<SubmittedJob>, Failure> {
+    let lacks_copies = |job: &SubmittedView| job.receipt.stored < job.receipt.wanted;
     if let ([only], true) = (batch.as_slice(), is_single) {
-        return ask(only).await;
+        let sent = client.submit(only).raw().await?;
+        let job = sent.read()?;
+        // The status 202 says the same as the receipt.
+        let is_below_durability = lacks_copies(&job) || sent.status == reqwest::StatusCode::ACCEPTED;
+        return Ok(vec![SubmittedJob { raw: sent.body, answer: OutcomeView::Submitted(job), is_below_durability }]);
     }
+    let ask = async |specs: &Value| -> Result<Vec<SubmittedJob>, Failure> {
+        let sent = client.submit_many(specs).raw().await?;
+        let job_of = |(answer, raw)| SubmittedJob {
+            raw,
+            is_below_durability: accepted(&answer).is_ok_and(lacks_copies),
+            answer,
+        };
+        Ok(sent.read()?.jobs.into_iter().zip(sent.into_items("jobs")).map(job_of).collect())
+    };
     let body = Value::Array(batch);
-    let (status, mut answers) = ask(&body).await?;
+    let mut answers = ask(&body).await?;
     for _ in 1..MAX_SUBMITS_OF_JOB {
-        let is_unanswered = |at: &usize| answers[*at]["error"]["code"] == "unavailable";
+        let is_unanswered =
+            |at: &usize| matches!(&answers[*at].answer, OutcomeView::Refused { error } if error.code == "unavailable");
         let unanswered: Vec<usize> = (0..answers.len()).filter(is_unanswered).collect();
         if unanswered.is_empty() {
             break;
         }
         let again = unanswered.iter().map(|at| body[*at].clone()).collect();
-        let Ok((_, new)) = ask(&again).await else { break };
+        let Ok(new) = ask(&again).await else { break };
         for (at, answer) in unanswered.into_iter().zip(new) {
             answers[at] = answer;
         }
     }
-    Ok((status, answers))
+    Ok(answers)
 }
 
 /// Prints how many jobs no live node can run, one line for each reason.
 fn print_warnings(outcomes: &[SubmittedJob]) {
     let mut jobs_by_warning: BTreeMap<&str, usize> = BTreeMap::new();
-    for warning in outcomes.iter().filter_map(|outcome| outcome.answer.warning.as_deref()) {
+    for warning in outcomes.iter().filter_map(SubmittedJob::warning) {
         *jobs_by_warning.entry(warning).or_default() += 1;
     }
     for (warning, jobs) in jobs_by_warning {
@@ -165,12 +164,12 @@ fn submit_progress(jobs: usize) -> ProgressBar {
 
 /// Prints the ids to standard output, and the durability to standard error.
 pub(super) fn print_submitted(session: &Session, is_single: bool, outcomes: &[SubmittedJob]) -> Result<(), Failure> {
-    let accepted = || outcomes.iter().filter_map(|outcome| Some((outcome, outcome.answer.id.as_deref()?)));
+    let accepted = || outcomes.iter().filter_map(|outcome| Some((outcome, outcome.id().ok()?)));
     let lines: Vec<String> = accepted()
         .map(|(outcome, id)| match session.printer.form {
             OutputForm::Json if is_single => format!("{:#}", outcome.raw),
             OutputForm::Json | OutputForm::Jsonl => outcome.raw.to_string(),
-            OutputForm::Table | OutputForm::Wide | OutputForm::Id => id.to_owned(),
+            OutputForm::Table | OutputForm::Wide | OutputForm::Id => id.to_string(),
         })
         .collect();
     if session.json_array.is_some() {
@@ -200,13 +199,11 @@ pub(super) fn dry_run(session: &Session, specs: &[Value]) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-/// Returns the id of an accepted job, or the reason why the node refused it.
-pub(crate) fn accepted(answer: &Submitted) -> Result<String, Failure> {
-    match (&answer.id, &answer.error) {
-        (Some(id), _) if id.parse::<ObjectId>().is_ok() => Ok(id.clone()),
-        (_, Some(refused)) => Err(refused.clone().into_failure()),
-        (Some(id), None) => Err(Failure::internal(format!("the node answered with an invalid job id: `{id}`"))),
-        (None, None) => Err(Failure::internal("the node answered without a job id")),
+/// Returns the accepted job, or the reason why the node refused it.
+pub(crate) fn accepted(answer: &OutcomeView) -> Result<&SubmittedView, Failure> {
+    match answer {
+        OutcomeView::Submitted(job) => Ok(job),
+        OutcomeView::Refused { error } => Err(error.clone().into()),
     }
 }
 

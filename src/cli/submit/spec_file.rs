@@ -1,11 +1,12 @@
 //! Recognizes the format of the file of `submit -f`, and reads its specs with errors that name line and field.
 
 use flockwork_model::spec::Spec;
+use flockwork_views::spec_and_unknown_fields;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::warnings;
-use crate::json::{cause, spec_and_unknown_fields};
+use crate::json::cause;
 use crate::output::error::Failure;
 use crate::settings::text::{self, SizeLimit};
 

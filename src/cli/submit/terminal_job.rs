@@ -3,16 +3,18 @@
 use std::time::Duration;
 
 use flockwork_io::tunnel::{Message, Tunnel};
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_views::short_id;
 use serde_json::json;
 
 use super::ctrl_c::CtrlC;
 use super::report::report_end;
 use crate::client::Client;
 use crate::client::job_status::show_status;
-use crate::client::jobs::{cancel_request, wait_once};
+use crate::client::waiting::wait_once;
 use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{add_bar, note, short_id};
+use crate::output::render::{add_bar, note};
 use crate::tunnels::remote_process::{Ending, Streams, connect, lost_connection};
 use crate::tunnels::terminal::own_terminal;
 
@@ -20,7 +22,7 @@ use crate::tunnels::terminal::own_terminal;
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
 /// Returns the exit code of the job.
-pub(super) async fn attach(client: &Client, id: &str, has_input: bool, mut ctrl_c: CtrlC) -> Outcome {
+pub(super) async fn attach(client: &Client, id: ObjectId, has_input: bool, mut ctrl_c: CtrlC) -> Outcome {
     let spinner = add_bar(indicatif::ProgressBar::new_spinner().with_message(format!("{}: starting", short_id(id))));
     spinner.enable_steady_tick(Duration::from_millis(120));
     let started = tokio::select! {
@@ -30,7 +32,7 @@ pub(super) async fn attach(client: &Client, id: &str, has_input: bool, mut ctrl_
     };
     spinner.finish_and_clear();
     let Some(started) = started else {
-        client.ask(&cancel_request(id, Some("Ctrl-C"))).await?;
+        client.cancel(id, Some("Ctrl-C")).await?;
         note(&format!("Ctrl-C: cancelled {}", short_id(id)));
         return Ok(exit::CANCELLED);
     };
@@ -46,7 +48,7 @@ pub(super) async fn attach(client: &Client, id: &str, has_input: bool, mut ctrl_
 }
 
 /// Returns the tunnel when the process runs, or `None` if the job has ended without one.
-async fn await_start(client: &Client, id: &str) -> Result<Option<Tunnel>, Failure> {
+async fn await_start(client: &Client, id: ObjectId) -> Result<Option<Tunnel>, Failure> {
     let (mut interval, mut refused) = (POLL_INTERVALS.0, None);
     loop {
         let job = wait_once(client, id, Some(interval)).await?.0;

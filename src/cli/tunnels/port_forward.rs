@@ -2,17 +2,18 @@
 
 use std::net::Ipv4Addr;
 
-use crate::client::jobs::read_job;
+use crate::client::waiting::wait_once;
 use crate::job_names::Intent;
+use crate::output::job::exit_code_for_shell;
 use clap::Args;
 use flockwork_io::socket_user::user_of_sender;
+use flockwork_model::id::ObjectId;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::client::jobs::wait_once;
-use crate::client::{Client, Request, RetrySafety};
+use crate::client::Client;
 use crate::output::error::{Failure, Kind, Outcome, print_failure};
 use crate::output::render::note;
 use crate::session::Session;
@@ -42,9 +43,8 @@ fn ports(text: &str) -> Result<(Option<u16>, u16), String> {
 /// Prints the local address, and forwards connections until the job has ended.
 pub(crate) async fn port_forward(session: &Session, args: &PortForwardArgs) -> Outcome {
     let (client, (local, port)) = (session.client()?.persistent(), args.ports);
-    let job = read_job(&client, &session.find_one(&client, &args.job, Intent::Read).await?).await?;
-    let check = Request::post(format!("/v1/jobs/{}/tunnel", job.id), RetrySafety::Freely).query("dry_run", true);
-    client.ask(&check.json(&json!({"port": port}))).await?;
+    let job = client.job(&session.find_one(&client, &args.job, Intent::Read).await?).await?;
+    client.check_tunnel(job.id, &json!({"port": port})).await?;
     // The job may run on this machine and not listen yet, so its own port is not the default.
     let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, local.unwrap_or(0))).await;
     let cannot_listen =
@@ -56,11 +56,11 @@ pub(crate) async fn port_forward(session: &Session, args: &PortForwardArgs) -> O
     } else {
         session.printer.json(&json!({"address": address, "job": job.id, "port": port}))?;
     }
-    let (mut connections, mut ended) = (FuturesUnordered::new(), Box::pin(wait_once(&client, &job.id, None)));
+    let (mut connections, mut ended) = (FuturesUnordered::new(), Box::pin(wait_once(&client, job.id, None)));
     let ended = loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => {
-                connections.push(forward(&client, &job.id, port, accepted.map_err(cannot_listen)?.0));
+                connections.push(forward(&client, job.id, port, accepted.map_err(cannot_listen)?.0));
             }
             Some(()) = connections.next() => {}
             ended = &mut ended => break ended?.0,
@@ -69,10 +69,10 @@ pub(crate) async fn port_forward(session: &Session, args: &PortForwardArgs) -> O
     drop(listener);
     note(&format!("job {} has ended: {}", ended.short_id(), ended.state.as_str()));
     connections.count().await;
-    Ok(ended.exit_code_for_shell())
+    Ok(exit_code_for_shell(&ended))
 }
 
-async fn forward(client: &Client, job: &str, port: u16, socket: TcpStream) {
+async fn forward(client: &Client, job: ObjectId, port: u16, socket: TcpStream) {
     // Other users of this machine would get the rights of this user's token.
     if !user_of_sender(&socket)
         .ok()

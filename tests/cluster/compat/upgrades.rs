@@ -260,7 +260,12 @@ async fn command_works_with_nodes_of_the_previous_release() {
         echo secret | f secret set WORD >&2; f run --secret WORD printenv WORD
         f token create ana >/dev/null
         for line in ps nodes status version merges autoscale services 'queue ls' 'token ls' 'secret ls' 'job last' \
-            'explain last' 'where last' 'impact node-1' 'drain node-1' 'undrain node-1'; do f $line >&2; done
+            'explain last' 'where last' 'impact node-1' 'drain node-1' 'undrain node-1' 'nodes -o wide' 'debug last' \
+            'ps --all -o wide' invite; do f $line >&2; done
+        for name in sinfo sacct; do ln -s "$0" $name; ./$name >&2; done
+        f debug | grep -q 'seen by'
+        if [ "$1" != 0.2.0 ]; then f top --once >&2; f usage >&2; fi
+        if [ "$1" = 0.4.0 ]; then f df >&2; fi
         if [ "$1" = 0.2.0 ]; then f submit --array 1 --cwd 's{}' true 2>&1 | grep -q 'runs 0.2.0, which does not support'; fi
     "#;
     let cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 8").await;

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::client::RetrySafety::{Freely, OnlyIfUnsent};
 use crate::client::call::Call;
+use crate::client::request::encoded;
 use crate::client::{Client, Request};
-use crate::jobs::fetch::encoded;
 
 impl Client {
     pub(crate) fn create_invite(&self, valid_for: Option<Duration>) -> Call<'_, InviteView> {

@@ -33,7 +33,7 @@ use crate::output::render::note;
 use crate::session::Session;
 use crate::submit::ctrl_c::CtrlC;
 use crate::submit::job_options::check;
-use crate::submit::send::{accepted, submit_all};
+use crate::submit::send::submit_all;
 
 /// How long the command may take to cancel its tasks after a signal of [`Termination`].
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -229,7 +229,7 @@ impl Dispatcher<'_> {
         let [outcome] = &self.follower.events.during(submitted).await?[..] else {
             return Err(Failure::internal("the node did not answer with exactly one job"));
         };
-        let id = accepted(&outcome.answer)?.parse().map_err(|error| Failure::internal(format!("{error}")))?;
+        let id = outcome.id()?;
         self.follower.add(id, after, tasks);
         self.running += tasks.len();
         self.progress.iter().for_each(|progress| progress.add(tasks.len()));

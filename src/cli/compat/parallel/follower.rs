@@ -11,17 +11,16 @@ use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_model::wire::Stream;
+use flockwork_views::{JobView, ShortJobView};
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use serde::Deserialize;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::task::Task;
-use crate::client::answers::Job;
-use crate::client::jobs::{for_each_job, wait_once};
-use crate::client::waiting::{EndedJobs, EventItem};
-use crate::client::{Client, Request};
-use crate::jobs::logs::{LogEnd, LogReader, StreamName};
+use crate::client::Client;
+use crate::client::waiting::{EndedJobs, EventItem, wait_once};
+use crate::jobs::logs::{LogEnd, LogReader};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::OutputForm;
 
@@ -69,7 +68,7 @@ impl Order {
 #[derive(Debug)]
 pub(super) struct EndedTask {
     pub(super) task: Rc<Task>,
-    pub(super) job: Job,
+    pub(super) job: JobView,
     /// The output, unless it was already printed.
     pub(super) stdout: Vec<u8>,
     pub(super) stderr: Vec<u8>,
@@ -104,14 +103,7 @@ struct OpenArray {
 struct Check {
     array: ObjectId,
     state: JobState,
-    tasks: Vec<ListedTask>,
-}
-
-/// The used fields of a task in a list.
-#[derive(Debug, Deserialize)]
-struct ListedTask {
-    number: Option<u32>,
-    state: JobState,
+    tasks: Vec<ShortJobView>,
 }
 
 type Requests<'a, T> = FuturesUnordered<LocalBoxFuture<'a, Result<T, Failure>>>;
@@ -232,9 +224,7 @@ impl<'a> Follower<'a> {
         } else if self.order == Order::Input {
             self.held.insert(ended.task.number, Some(ended));
         } else {
-            if let Ok(id) = ended.job.id.parse::<ObjectId>() {
-                self.end(id.without_task_number(), ended.task.number, ended.job.state);
-            }
+            self.end(ended.job.id.without_task_number(), ended.task.number, ended.job.state);
             self.news.push_back(News::Output(Box::new(ended)));
         }
         while let Some(first) = self.held.first_entry().filter(|first| first.get().is_some()) {
@@ -244,7 +234,6 @@ impl<'a> Follower<'a> {
 
     fn handle_event(&mut self, event: EventItem) {
         let EventItem::Ended(id, state) = event else { return };
-        let Ok(id) = id.parse::<ObjectId>() else { return };
         if self.arrays.contains_key(&key_of(id)) {
             self.to_check.push_front(id);
         } else if state != JobState::Cancelled {
@@ -295,19 +284,18 @@ fn key_of(array: ObjectId) -> u128 {
 
 /// Reads an array. Lists its tasks if it has ended, if more than `known` of them have ended, or if `is_live`.
 async fn check(client: &Client, array: ObjectId, known: usize, is_live: bool) -> Result<Check, Failure> {
-    let job: Job = client.read(&Request::get(format!("/v1/jobs/{array}"))).await?;
+    let job = client.job(array).await?;
     let mut tasks = Vec::new();
     if job.state.is_terminal() || is_live || job.tasks.is_some_and(|tasks| tasks.ended() as usize > known) {
-        let list = Request::get("/v1/jobs").query("array", array).query("fields", "row");
-        for_each_job(client, list, |task| tasks.push(task)).await?;
+        client.tasks(array).rows().for_each(|task| tasks.push(task)).await?;
     }
     Ok(Check { array, state: job.state, tasks })
 }
 
 /// Reads the output of a task. With a live order, prints it until the task has ended.
 async fn read_task(client: &Client, array: ObjectId, task: Rc<Task>, order: Order) -> Result<EndedTask, Failure> {
-    let id = array.of_task(task.number).to_string();
-    let mut reader = LogReader::new(client, id.clone(), OutputForm::Table);
+    let id = array.of_task(task.number);
+    let mut reader = LogReader::new(client, id, OutputForm::Table);
     if order.is_live() {
         task.announce()?;
         // An empty tag makes the reader print complete lines.
@@ -319,7 +307,7 @@ async fn read_task(client: &Client, array: ObjectId, task: Rc<Task>, order: Orde
     }
     reader.captured = Some(Vec::new());
     // After a node died, another one may answer that does not know yet how the task has ended, or what it has written.
-    let (job, _) = wait_once(client, &id, None).await?;
+    let (job, _) = wait_once(client, id, None).await?;
     let attempt = job.representative_attempt();
     let bytes = attempt.map_or(0, |of| of.stdout_bytes.unwrap_or(0) + of.stderr_bytes.unwrap_or(0));
     let mut missing = None;
@@ -342,7 +330,7 @@ async fn read_task(client: &Client, array: ObjectId, task: Rc<Task>, order: Orde
     }
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     for (stream, bytes) in reader.captured.take().unwrap_or_default() {
-        if stream == StreamName::Stdout { &mut stdout } else { &mut stderr }.extend(bytes);
+        if stream == Stream::Stdout { &mut stdout } else { &mut stderr }.extend(bytes);
     }
     Ok(EndedTask { task, job, stdout, stderr, missing })
 }

@@ -32,6 +32,8 @@ mod termination;
 use std::io::BufReader;
 use std::sync::Arc;
 
+use flockwork_model::wire::Stream;
+
 use self::blocks::Blocks;
 pub(crate) use self::defaults::with_defaults;
 use self::dispatcher::{Pace, Plan};
@@ -45,7 +47,7 @@ use self::sources::Items;
 use self::specs::Specs;
 use self::task::TaskBuilder;
 use crate::cluster::nodes::members;
-use crate::jobs::logs::{StreamName, write_now};
+use crate::jobs::logs::write_now;
 use crate::output::error::{Failure, Outcome, exit};
 use crate::output::render::note;
 use crate::session::Session;
@@ -135,7 +137,7 @@ async fn dry_run(session: &Session, args: &ParallelArgs, builder: &TaskBuilder, 
     let slots = if builder.has_slot() { limit(session, args, true).await? } else { None };
     for (input, slot) in inputs.zip((1..=slots.unwrap_or(u32::MAX)).cycle()) {
         let task = builder.build(&input?, slot)?;
-        write_now(StreamName::Stdout, &task.with_tag(task.echo()))?;
+        write_now(Stream::Stdout, &task.with_tag(task.echo()))?;
     }
     Ok(exit::SUCCESS)
 }

@@ -2,14 +2,17 @@
 
 use std::io;
 
+use flockwork_model::wire::Stream;
+use flockwork_views::JobView;
+
 use super::follower::{EndedTask, Order};
 use super::joblog::{Entry, JobLog};
 use super::options::ParallelArgs;
 use super::results::ResultTable;
 use super::task::Task;
-use crate::client::answers::Job;
-use crate::jobs::logs::{StreamName, write_now};
+use crate::jobs::logs::write_now;
 use crate::output::error::{Failure, print_failure};
+use crate::output::job::exit_code_for_shell;
 use crate::output::render::{beside_bars, note, now};
 
 /// The exit code if output is missing.
@@ -75,7 +78,7 @@ impl Report {
         if let Some(log) = &mut self.log {
             log.write(&entry).map_err(|error| unwritable("--joblog", &error))?;
         }
-        Ok(if job.timed_out { u8::MAX } else { job.exit_code_for_shell() })
+        Ok(if job.timed_out { u8::MAX } else { exit_code_for_shell(&job) })
     }
 
     async fn write_output(
@@ -85,17 +88,17 @@ impl Report {
         stdout: Vec<u8>,
         stderr: Vec<u8>,
     ) -> Result<(), Failure> {
-        let mut printed = vec![(StreamName::Stderr, task.verbose_line())];
+        let mut printed = vec![(Stream::Stderr, task.verbose_line())];
         if let Some(files) = &task.results {
             files.write(task.number, &stdout, &stderr).map_err(|error| unwritable(files.stdout.display(), &error))?;
             if self.prints_paths {
-                printed.push((StreamName::Stdout, task.with_tag(format!("{}\n", files.stdout.display()).into())));
+                printed.push((Stream::Stdout, task.with_tag(format!("{}\n", files.stdout.display()).into())));
             }
         } else if let Some(table) = &mut self.table {
             let written = table.write(entry, &task.inputs, [&task.with_tag(stdout), &task.with_tag(stderr)]);
             written.map_err(|error| unwritable("--results", &error))?;
         } else {
-            printed.extend([(StreamName::Stdout, task.with_tag(stdout)), (StreamName::Stderr, task.with_tag(stderr))]);
+            printed.extend([(Stream::Stdout, task.with_tag(stdout)), (Stream::Stderr, task.with_tag(stderr))]);
         }
         printed.retain(|(_, bytes)| !bytes.is_empty());
         // The reader of a pipe may be slow.
@@ -111,9 +114,9 @@ fn unwritable(name: impl std::fmt::Display, error: &io::Error) -> Failure {
 }
 
 /// Prints why a task has failed, if its output cannot say so.
-fn explain(task: &Task, job: &Job) {
+fn explain(task: &Task, job: &JobView) {
     let attempt = job.representative_attempt();
-    let reason = attempt.and_then(|attempt| attempt.reason.as_deref()).unwrap_or_default();
+    let reason = attempt.map_or("", |attempt| &attempt.reason);
     if attempt.is_none_or(|attempt| attempt.started_at.is_none()) && !reason.is_empty() {
         note(&format!("task {} did not start: {reason}", task.number));
     } else if job.timed_out {
@@ -121,19 +124,19 @@ fn explain(task: &Task, job: &Job) {
     }
 }
 
-fn entry_of(task: &Task, job: &Job) -> Entry {
+fn entry_of(task: &Task, job: &JobView) -> Entry {
     let attempt = job.representative_attempt();
     let started_at = attempt.and_then(|attempt| attempt.started_at).unwrap_or_else(now);
     let ended_at = attempt.and_then(|attempt| attempt.ended_at).unwrap_or(started_at);
     let (exit_code, signal) = match (job.timed_out, job.exit_code, job.signal) {
         (true, _, _) => (-1, 15),
         // The task has failed without an exit code, for instance because its nodes were lost.
-        (false, None, None) => (job.exit_code_for_shell().into(), 0),
+        (false, None, None) => (exit_code_for_shell(job).into(), 0),
         (false, code, signal) => (code.unwrap_or_default(), signal.unwrap_or_default()),
     };
     Entry {
         number: task.number,
-        node: attempt.map(|attempt| attempt.node_label().to_owned()).unwrap_or_default(),
+        node: attempt.map(|attempt| attempt.node_name.clone()).unwrap_or_default(),
         started_at,
         seconds: ended_at.since(started_at).as_secs_f64(),
         input_bytes: task.block_bytes,

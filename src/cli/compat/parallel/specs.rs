@@ -11,7 +11,7 @@ use super::environment::{Environment, may_hold_function, umask};
 use super::options::ParallelArgs;
 use super::task::Task;
 use super::template::quoted;
-use crate::client::{Client, Request, RetrySafety};
+use crate::client::Client;
 use crate::output::error::Failure;
 use crate::session::Session;
 use crate::submit::context::SubmitContext;
@@ -160,7 +160,7 @@ impl Specs {
             spec.stdin = Some(Stdin(block));
             return Ok(());
         }
-        let file = client.read(&Request::post("/v1/files", RetrySafety::Freely).bytes(block)).await?;
+        let file = client.store_bytes(block).await?;
         spec.files_in.insert(BLOCK_FILE.to_owned(), file);
         // A job with files starts beside them. Programs such as `wc` treat a file differently, so they get a pipe.
         let script = format!("exec <{BLOCK_FILE}; cd \"$1\" || exit 255; shift; cat | \"$@\"");

@@ -2,11 +2,13 @@
 
 use std::path::PathBuf;
 
+use flockwork_model::wire::Stream;
+
 use super::input::{CommandLength, Record, TaskInput};
 use super::options::{InputArgs, ParallelArgs};
 use super::results::{ResultFiles, ResultPaths};
 use super::template::{Quoting, Syntax, Template, Values};
-use crate::jobs::logs::{StreamName, write_now};
+use crate::jobs::logs::write_now;
 use crate::output::error::Failure;
 
 /// Linux refuses an argument or a variable of 128 KiB. The difference is for the name of the variable with the command.
@@ -42,8 +44,8 @@ impl Task {
 
     /// Prints the command for `-t` and `-v`, before output that is shown while the task runs.
     pub(super) fn announce(&self) -> std::io::Result<()> {
-        write_now(StreamName::Stderr, &self.verbose_line())?;
-        write_now(StreamName::Stdout, &self.with_tag(self.echo()))
+        write_now(Stream::Stderr, &self.verbose_line())?;
+        write_now(Stream::Stdout, &self.with_tag(self.echo()))
     }
 
     pub(super) fn verbose_line(&self) -> Vec<u8> {

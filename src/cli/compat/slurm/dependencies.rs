@@ -1,13 +1,13 @@
 //! Turns `--dependency` into the jobs for which a job waits.
 
-use crate::job_names::full_id;
 use flockwork_model::dependency::{Condition, Dependency, MAX_DEPENDENCIES};
+use flockwork_model::job::JobState;
 use flockwork_model::queue::Queue;
 
 use super::numbers::{JobName, with_numbers};
-use crate::client::answers::Job;
-use crate::client::jobs::{for_each_job, note_missing_jobs};
-use crate::client::{Client, Request};
+use crate::client::Client;
+use crate::client::job_list::note_missing_jobs;
+use crate::job_names::full_id;
 use crate::output::error::Failure;
 use crate::session::Session;
 use crate::settings::os_user::user;
@@ -86,11 +86,11 @@ pub(super) async fn dependencies(
 async fn open_namesakes(client: &Client, name: &str) -> Result<Vec<Dependency>, Failure> {
     let (user, mut jobs) = (user(), Vec::new());
     // In this order, a job that starts between the two requests is still found.
-    for state in ["pending", "running"] {
-        let request = Request::get("/v1/jobs").query("name", name).query("state", state);
-        note_missing_jobs(&for_each_job(client, request, |job: Job| jobs.push(job)).await?);
+    for state in [JobState::Pending, JobState::Running] {
+        let list = client.jobs().named(Some(name)).in_state(state);
+        note_missing_jobs(&list.for_each(|job| jobs.push(job)).await?);
     }
-    jobs.retain(|job| job.array.is_none() && job.spec["env"]["SLURM_JOB_USER"] == user.as_str());
+    jobs.retain(|job| job.array.is_none() && job.spec.env.get("SLURM_JOB_USER") == Some(&user));
     jobs.sort_by_key(|job| std::cmp::Reverse(job.submitted_at));
     let newest = jobs.iter().take(MAX_DEPENDENCIES);
     newest.map(|job| format!("{}:any", job.id).parse().map_err(Failure::internal)).collect()

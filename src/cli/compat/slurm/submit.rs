@@ -20,17 +20,16 @@ use super::numbers::JobNumber;
 use super::options::{JobFlags, ParseError, SrunArgs, sbatch, sbatch_with_script};
 use super::placement::{Placement, candidates, fits};
 use super::{advise, header, note_ignored, say};
-use crate::client::Request;
-use crate::client::answers::Job;
-use crate::client::jobs::{for_each_job, wait_once};
+use crate::client::waiting::wait_once;
 use crate::output::error::{Failure, Outcome, exit};
+use crate::output::job::exit_code_for_shell;
 use crate::session::Session;
 use crate::settings::os_user::user;
 use crate::settings::text;
 use crate::submit::context::SubmitContext;
 use crate::submit::job_options::{check, read_stdin};
 use crate::submit::run::run_spec;
-use crate::submit::send::{accepted, submit_all};
+use crate::submit::send::submit_all;
 
 /// How long `srun` waits for the first byte of a pipe. Many callers leave a pipe open and never write to it.
 const FIRST_INPUT_TIMEOUT: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
@@ -103,8 +102,9 @@ pub(super) async fn run_sbatch(session: &Session, arguments: Vec<String>) -> Res
     let [outcome] = outcomes.as_slice() else {
         return Err(Failure::internal("the node did not answer with exactly one job").into());
     };
-    let id = accepted(&outcome.answer)?;
-    let number = JobNumber::of_id(&id).ok_or_else(|| Failure::internal(format!("the job id {id} is invalid")))?;
+    let id = outcome.id()?;
+    let number =
+        JobNumber::of_id(&id.to_string()).ok_or_else(|| Failure::internal(format!("the job id {id} is invalid")))?;
     let answer = if args.parsable { number.to_string() } else { format!("Submitted batch job {number}") };
     if args.parsable || !args.flags.quiet {
         session.printer.line(&answer).map_err(Failure::from)?;
@@ -112,14 +112,14 @@ pub(super) async fn run_sbatch(session: &Session, arguments: Vec<String>) -> Res
     if !args.wait {
         return Ok(exit::SUCCESS);
     }
-    let ended = wait_once(&client, &id, None).await?.0;
+    let ended = wait_once(&client, id, None).await?.0;
     if ended.tasks.is_none() || ended.state != JobState::Failed {
-        return Ok(ended.exit_code_for_shell());
+        return Ok(exit_code_for_shell(&ended));
     }
     // An array ends with the highest exit code of its tasks.
     let mut highest = exit::FAILED;
-    let failed = Request::get("/v1/jobs").query("array", &id).query("state", "failed");
-    for_each_job(&client, failed, |task: Job| highest = highest.max(task.exit_code_for_shell())).await?;
+    let failed = client.tasks(id).in_state(JobState::Failed);
+    failed.for_each(|task| highest = highest.max(exit_code_for_shell(&task))).await?;
     Ok(highest)
 }
 

@@ -14,7 +14,6 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
 use super::{Counts, Heading};
-use crate::client::Request;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, add_bar, note, printable};
 use crate::session::Session;
@@ -35,8 +34,7 @@ pub(super) async fn export(session: &Session, args: &ExportArgs) -> Outcome {
         |error: io::Error| Failure::new(Kind::OutputFailed, format!("cannot write {}: {error}", args.file.display()));
     let mut file = NewFile::beside(&args.file).map_err(cannot_write)?;
     let client = session.client()?;
-    let mut stream =
-        client.open(&Request::get("/v1/export").accept("application/octet-stream")).await.map_err(too_old)?;
+    let mut stream = client.export().open().await.map_err(too_old)?;
     let style = ProgressStyle::with_template("{spinner} {bytes} exported, {bytes_per_sec}")
         .expect("the template is a valid constant");
     let bar = add_bar(ProgressBar::new_spinner().with_style(style));

@@ -17,16 +17,16 @@ use clap::Args;
 use flockwork_model::export::{Entry, ReadError, Reader, Writer};
 use flockwork_model::id::ObjectId;
 use flockwork_model::time::Timestamp;
+use flockwork_views::{OutcomeView, SubmittedView, short_id};
 use indicatif::ProgressBar;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::export::too_old;
 use super::order::{Item, Order, Stage};
 use super::{Counts, Heading};
-use crate::client::{Client, Request, RetrySafety};
+use crate::client::Client;
 use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, note, now, printable, short_id, span};
+use crate::output::render::{OutputForm, note, now, printable, span};
 use crate::session::Session;
 use crate::submit::input_files::progress_bar;
 
@@ -78,7 +78,7 @@ pub(super) async fn import(session: &Session, args: &ImportArgs) -> Outcome {
     bar.finish_and_clear();
     let Report { created, existed, new_jobs, refused, lacks_copies } = sent?;
     for (job, why) in refused.iter().take(MAX_NAMED) {
-        note(&format!("error: job {} was not imported: {}", short_id(&job.to_string()), printable(why)));
+        note(&format!("error: job {} was not imported: {}", short_id(job), printable(why)));
     }
     if refused.len() > MAX_NAMED {
         note(&format!("error: {} more jobs were not imported; `-o json` names all", refused.len() - MAX_NAMED));
@@ -221,25 +221,6 @@ struct Report {
     lacks_copies: bool,
 }
 
-/// The answer of a node about one job.
-#[derive(Debug, Deserialize)]
-#[serde(untagged)]
-enum JobAnswer {
-    Stored { existed: bool, receipt: Receipt },
-    Refused { error: Refusal },
-}
-
-#[derive(Debug, Deserialize)]
-struct Receipt {
-    stored: u32,
-    wanted: u32,
-}
-
-#[derive(Debug, Deserialize)]
-struct Refusal {
-    message: String,
-}
-
 async fn send_all(client: &Client, export: &Export, bar: &ProgressBar) -> Result<Report, Failure> {
     // The request without entries finds out whether this user may import, also if the export is empty.
     send(client, Vec::new()).await?;
@@ -277,7 +258,7 @@ impl Report {
     fn admits(&mut self, order: &Order<'_>, item: &Item) -> bool {
         let group = order.group_of(item.id);
         if let Some(needed) = order.needs_of(group).find(|needed| self.refused.contains_key(needed)) {
-            self.refuse(order, item, format!("it waits for {}", short_id(&needed.to_string())));
+            self.refuse(order, item, format!("it waits for {}", short_id(needed)));
         }
         !self.refused.contains_key(&group) && !self.refused.contains_key(&item.id)
     }
@@ -285,17 +266,15 @@ impl Report {
     fn refuse(&mut self, order: &Order<'_>, item: &Item, why: String) {
         self.refused.entry(order.group_of(item.id)).or_insert(why);
         if let Some(flow) = item.flow {
-            self.refused
-                .entry(flow)
-                .or_insert_with(|| format!("its step {} is missing", short_id(&item.id.to_string())));
+            self.refused.entry(flow).or_insert_with(|| format!("its step {} is missing", short_id(item.id)));
         }
     }
 
-    fn add(&mut self, order: &Order<'_>, item: &Item, stage: Stage, answer: JobAnswer) {
+    fn add(&mut self, order: &Order<'_>, item: &Item, stage: Stage, answer: OutcomeView) {
         match answer {
-            JobAnswer::Refused { error } => self.refuse(order, item, error.message),
-            JobAnswer::Stored { .. } if item.is_paused_in(stage) => {}
-            JobAnswer::Stored { existed, receipt } => {
+            OutcomeView::Refused { error } => self.refuse(order, item, error.message),
+            OutcomeView::Submitted(_) if item.is_paused_in(stage) => {}
+            OutcomeView::Submitted(SubmittedView { existed, receipt, .. }) => {
                 self.lacks_copies |= receipt.stored < receipt.wanted;
                 if existed { &mut self.existed } else { &mut self.created }.add(item.heading);
                 self.new_jobs.extend((!existed && item.heading == Heading::Job).then_some(item.id));
@@ -328,16 +307,11 @@ fn requests<T>(mut entries: &[T], at: impl Fn(&T) -> &Range<u64>) -> Vec<&[T]> {
 }
 
 /// Sends entries, and returns the answers about their jobs.
-async fn send(client: &Client, entries: Vec<Entry>) -> Result<Vec<JobAnswer>, Failure> {
-    #[derive(Deserialize)]
-    struct Answers {
-        jobs: Vec<JobAnswer>,
-    }
+async fn send(client: &Client, entries: Vec<Entry>) -> Result<Vec<OutcomeView>, Failure> {
     let (mut writer, mut body) = Writer::begin();
     for entry in entries {
         body.extend(writer.write(&entry));
     }
     body.extend(writer.finish());
-    let request = Request::post("/v1/import", RetrySafety::Freely).bytes(body).answer_within(ANSWER_TIMEOUT);
-    Ok(client.read::<Answers>(&request).await.map_err(too_old)?.jobs)
+    Ok(client.import(body).within(ANSWER_TIMEOUT).await.map_err(too_old)?.jobs)
 }

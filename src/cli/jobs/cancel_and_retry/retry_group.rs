@@ -1,21 +1,18 @@
 //! Retries the arrays of a long list as if they were one array. The new arrays are a group again.
 
-use crate::submit::send::accepted;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{RESUME_TIMEOUT, ask_for_many, print_retried};
-use crate::client::answers::Submitted;
-use crate::client::jobs::read_job;
+use super::{RESUME_TIMEOUT, print_retried};
+use crate::client::Client;
 use crate::client::work::Works;
-use crate::client::{Client, Request, RetrySafety};
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind};
 use crate::session::Session;
 use crate::settings::state::ListPart;
 use crate::submit::long_lists::{announce, random_base};
+use crate::submit::send::accepted;
 
 /// The arrays that run again.
 #[derive(Debug)]
@@ -35,14 +32,14 @@ impl GroupRetry {
     pub(super) async fn read(client: &Client, parts: &[ListPart]) -> Result<Self, Failure> {
         let (mut works, mut arrays) = (Works::new(client), Vec::<OldArray>::new());
         for &part in parts {
-            let job = read_job(client, &part.id.to_string()).await?;
+            let job = client.job(part.id).await?;
             if !job.state.is_terminal() {
                 let message = format!("array {} of the list is {}", job.short_id(), job.state.as_str());
                 return Err(
                     Failure::new(Kind::Refused, message).with_hint("cancel the list first, or wait until it ends")
                 );
             }
-            let is_chained = !job.spec["parallel"].is_null() || !job.spec["halt"].is_null();
+            let is_chained = job.spec.parallel.is_some() || job.spec.halt.is_some();
             let follows = arrays.last().filter(|_| is_chained).map(|before| before.part.id);
             let has_succeeded = job.state == JobState::Succeeded;
             let is_open = !has_succeeded && !works.is_repaired(&job).await?;
@@ -66,23 +63,22 @@ impl GroupRetry {
         session: &Session,
         client: &Client,
         mut body: Value,
-    ) -> Result<Vec<String>, Failure> {
+    ) -> Result<Vec<ObjectId>, Failure> {
         let (key, mut parts) = (random_base(self.0.len()), Vec::<ListPart>::new());
         for old in &self.0 {
             body["jobs"] = json!([old.part.id]);
             if let Some((followed, before)) = old.follows.zip(parts.last()) {
                 body["replaced"] = json!({followed.to_string(): before.id});
             }
-            let request = Request::post("/v1/jobs/retry", RetrySafety::OnlyIfUnsent).json(&body).with_key(&key);
-            let answers = with_spinner("submitting the new jobs", ask_for_many(client, request, RESUME_TIMEOUT)).await;
-            for raw in answers.map_err(|failure| failure.if_node_lacks(&["replaced"]))? {
-                let submitted = Submitted::deserialize(&raw)?;
-                let id = serde_json::from_value(accepted(&submitted)?.into())?;
-                print_retried(session, &submitted, &raw)?;
+            let retrying = client.retry_many(&body, &key).within(RESUME_TIMEOUT).raw();
+            let answer = with_spinner("submitting the new jobs", retrying).await;
+            let answer = answer.map_err(|failure| failure.if_node_lacks(&["replaced"]))?;
+            for (outcome, raw) in answer.read()?.jobs.iter().zip(answer.into_items("jobs")) {
+                let id = print_retried(session, accepted(outcome)?, &raw)?;
                 parts.push(ListPart { id, planned_arrays: self.0.len(), ..old.part });
             }
         }
         announce(session, client, &parts).await;
-        Ok(parts.iter().map(|part| part.id.to_string()).collect())
+        Ok(parts.iter().map(|part| part.id).collect())
     }
 }

@@ -3,16 +3,18 @@
 //! The node replaces the files in each job. The command reads only a few of the old jobs, for its messages.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::path::Path;
 
 use clap::Args;
 use flockwork_model::array::{fill_text, has_placeholder};
 use flockwork_model::file::{listed, plain_path};
+use flockwork_model::job::JobState;
+use flockwork_views::JobView;
 use futures_util::future::join_all;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-use crate::client::answers::Job;
-use crate::client::{Client, Request};
+use crate::client::Client;
 use crate::output::error::{Failure, Kind};
 use crate::submit::input_files::{InputFile, LocalInputs, PROJECT, Project, TakenOut, tasks_in};
 
@@ -37,11 +39,16 @@ impl RetryInputs {
     }
 
     /// Stores the new files, and names them in the body of the request. Returns the messages for a successful retry.
-    pub(super) async fn store(&self, client: &Client, old: &[Job], body: &mut Value) -> Result<Vec<String>, Failure> {
+    pub(super) async fn store(
+        &self,
+        client: &Client,
+        old: &[JobView],
+        body: &mut Value,
+    ) -> Result<Vec<String>, Failure> {
         let mut replaced = BTreeSet::new();
         if self.has_any() {
             let tasks = match old {
-                [only] if self.inputs.iter().any(InputFile::is_for_each_task) => tasks_in(&only.spec["array"])?,
+                [only] if self.inputs.iter().any(InputFile::is_for_each_task) => tasks_in(only.spec.array.as_deref())?,
                 _ => Vec::new(),
             };
             let inputs = LocalInputs::scan(Path::new(""), &self.inputs, &[], &tasks)?;
@@ -63,26 +70,26 @@ impl RetryInputs {
     }
 }
 
-fn input_names(job: &Job) -> impl Iterator<Item = &str> {
-    job.spec["files_in"].as_object().into_iter().flat_map(Map::keys).map(String::as_str)
+fn input_names(job: &JobView) -> impl Iterator<Item = &str> {
+    job.spec.files_in.keys().map(String::as_str)
 }
 
 /// Lists the project without the paths at which the jobs have other inputs. These may be too large for a project.
-fn scan_project(old: &[Job], new: &LocalInputs) -> Result<Project, Failure> {
+fn scan_project(old: &[JobView], new: &LocalInputs) -> Result<Project, Failure> {
     let mut taken_out = TakenOut { as_before: true, ..new.taken_out().clone() };
     for job in old {
         // One step of a flow may have an input that the other steps need from the project.
         let is_of_all = |name: &&str| old.iter().all(|other| input_names(other).any(|own| own == *name));
-        let is_data = |name: &&str| job.spec["data"].as_array().is_some_and(|data| data.iter().any(|it| it == name));
+        let is_data = |name: &&str| job.spec.data.contains(*name);
         for name in input_names(job).filter(|name| *name != PROJECT && (is_data(name) || is_of_all(name))) {
-            let tasks = if has_placeholder(name) { tasks_in(&job.spec["array"])? } else { Vec::new() };
+            let tasks = if has_placeholder(name) { tasks_in(job.spec.array.as_deref())? } else { Vec::new() };
             let of_tasks = tasks.iter().map(|(number, input)| fill_text(name, input, &number.to_string()));
             taken_out.inputs.extend(of_tasks.chain([name.to_owned()]).map(|name| plain_path(&name)));
         }
     }
     let project = Project::scan(&taken_out)?;
-    let patterns = old.iter().flat_map(|job| job.spec["files_out"].as_array().into_iter().flatten());
-    project.warn_of_outputs(patterns.filter_map(Value::as_str).collect::<BTreeSet<_>>());
+    let patterns = old.iter().flat_map(|job| &job.spec.files_out);
+    project.warn_of_outputs(patterns.map(String::as_str).collect::<BTreeSet<_>>());
     Ok(project)
 }
 
@@ -94,33 +101,29 @@ fn remark_of_old_files(kept: &BTreeSet<&str>) -> Option<String> {
 }
 
 /// Whether one of the jobs, or of the first failed or cancelled tasks of the first array, has saved a checkpoint.
-async fn has_checkpoint(client: &Client, old: &[Job]) -> bool {
+async fn has_checkpoint(client: &Client, old: &[JobView]) -> bool {
     if old.iter().any(|job| !job.removed && job.can_resume()) {
         return true;
     }
-    let Some(array) = old.iter().find(|job| !job.removed && job.spec["array"].is_object()) else { return false };
-    let has_one = async |state: &str| {
-        let list = Request::get("/v1/jobs").query("array", &array.id).query("state", state).query("limit", MAX_SAMPLES);
-        let page: Value = client.read(&list).await.unwrap_or_default();
-        page["jobs"]
-            .as_array()
-            .is_some_and(|tasks| tasks.iter().any(|task| task["checkpoint"].is_object() && task["removed"] != true))
+    let Some(array) = old.iter().find(|job| !job.removed && job.spec.array.is_some()) else { return false };
+    let has_one = async |state: JobState| {
+        let page = client.tasks(array.id).in_state(state).page(MAX_SAMPLES, None).await;
+        page.is_ok_and(|page| page.jobs.iter().any(|task| task.checkpoint.is_some() && !task.removed))
     };
-    has_one("failed").await || has_one("cancelled").await
+    has_one(JobState::Failed).await || has_one(JobState::Cancelled).await
 }
 
 /// Keeps a job if it has something to say, and there is room for it.
-pub(super) fn add_sample(samples: &mut Vec<Job>, job: Job) {
-    let is_plain = input_names(&job).next().is_none() && job.checkpoint.is_none() && job.spec["array"].is_null();
+pub(super) fn add_sample(samples: &mut Vec<JobView>, job: JobView) {
+    let is_plain = input_names(&job).next().is_none() && job.checkpoint.is_none() && job.spec.array.is_none();
     if samples.len() < MAX_SAMPLES && !is_plain {
         samples.push(job);
     }
 }
 
 /// Reads the first of the jobs. The retry itself reports a job that cannot be read.
-pub(super) async fn read_samples(client: &Client, ids: &[String]) -> Vec<Job> {
-    let reading =
-        ids.iter().take(MAX_SAMPLES).map(async |id| client.read(&Request::get(format!("/v1/jobs/{id}"))).await);
+pub(super) async fn read_samples(client: &Client, ids: &[impl Display]) -> Vec<JobView> {
+    let reading = ids.iter().take(MAX_SAMPLES).map(async |id| client.job(id).await);
     join_all(reading).await.into_iter().flatten().collect()
 }
 

@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 use clap::Args;
-use serde::Serialize;
-
-use crate::client::answers::Job;
-use crate::output::render::short_id;
-
+use flockwork_model::end_cause::EndCause;
 use flockwork_model::job::JobState;
 use flockwork_model::resources::{Cpus, Gpus, Memory};
 use flockwork_model::time::duration;
+use flockwork_views::{JobView, short_id};
+use serde::Serialize;
 
 /// The options of `retry` for new limits, with the names of the HTTP interface.
 #[derive(Debug, Clone, Args, Serialize)]
@@ -36,24 +34,20 @@ pub(super) struct RetryLimits {
 
 /// Returns the command that runs a job again with twice the memory or time, if it has run out of these. `id` names the job
 /// or its array. For a step the command names the flow, so that the later steps run too.
-pub(crate) fn retry_command(job: &Job, id: &str) -> Option<String> {
-    let attempt =
-        job.representative_attempt().filter(|_| job.state == JobState::Failed && job.spec["terminal"] != true)?;
-    let twice = |field: &str| {
-        let limit = duration::parse(job.spec[field].as_str()?).ok()?;
-        Some(humantime::format_duration(limit * 2).to_string().replace(' ', ""))
-    };
-    let option = match attempt.cause.as_deref()? {
-        "timeout" => format!("--timeout {}", twice("timeout")?),
-        "total_timeout" => format!("--total-timeout {}", twice("total_timeout")?),
-        "out_of_memory" => {
-            let limit = serde_json::from_value::<Memory>(job.spec["memory"].clone()).unwrap_or_default().bytes;
+pub(crate) fn retry_command(job: &JobView, id: &str) -> Option<String> {
+    let attempt = job.representative_attempt().filter(|_| job.state == JobState::Failed && !job.spec.terminal)?;
+    let twice = |limit: Duration| humantime::format_duration(limit * 2).to_string().replace(' ', "");
+    let option = match job.end_cause() {
+        Some(EndCause::Timeout) => format!("--timeout {}", twice(job.spec.timeout?)),
+        Some(EndCause::TotalTimeout) => format!("--total-timeout {}", twice(job.spec.total_timeout?)),
+        Some(EndCause::OutOfMemory) => {
+            let limit = job.spec.memory.bytes;
             let reached =
                 if limit > 0 { limit } else { attempt.usage.as_ref()?.peak_memory_bytes?.next_multiple_of(1 << 20) };
             format!("--mem {}", Memory { bytes: reached.saturating_mul(2) })
         }
         _ => return None,
     };
-    let id = job.flow.as_deref().map_or_else(|| id.to_owned(), short_id);
+    let id = job.flow.map_or_else(|| id.to_owned(), short_id);
     Some(format!("flockwork retry {id} {option}{}", if job.can_resume() { " --resume" } else { "" }))
 }

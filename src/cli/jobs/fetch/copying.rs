@@ -5,18 +5,18 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
+use flockwork_model::file::{FileRef, Tree};
+use flockwork_model::stored::PackPlace;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use tokio::io::{AsyncSeek, AsyncSeekExt, AsyncWrite, AsyncWriteExt};
 
 use super::destination::Destination;
-use super::version::unstored_content;
 use super::{MAX_PARALLEL_READS, Source, cannot_write};
-use crate::client::{Client, Request};
+use crate::client::Client;
+use crate::client::call::Download;
 use crate::output::error::Failure;
-use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
-use flockwork_model::file::{FileRef, Tree};
-use flockwork_model::stored::PackPlace;
 
 /// A file to copy.
 pub(super) struct Wanted<'a> {
@@ -52,8 +52,13 @@ impl Copier<'_> {
     async fn copy(&self, group: &[Wanted<'_>]) -> Result<(), Failure> {
         let (Wanted { source, name, path, place, .. }, mut pack) = (&group[0], Cursor::new(Vec::new()));
         if let Some(PackPlace { pack: stored, .. }) = *place {
-            self.download(&source.version.pack(&source.id, name, stored), stored, &mut pack, &self.dir.join(path))
-                .await?;
+            self.download(
+                &source.version.pack(self.client, source.id, name, stored),
+                stored,
+                &mut pack,
+                &self.dir.join(path),
+            )
+            .await?;
         }
         let pack = Bytes::from(pack.into_inner());
         for Wanted { path, place, is_unstored, modified, .. } in group {
@@ -68,9 +73,9 @@ impl Copier<'_> {
             } else {
                 let mut target = tokio::fs::File::from_std(written);
                 let route = if *is_unstored {
-                    unstored_content(&source.id, name)
+                    self.client.unstored_file(source.id, name)
                 } else {
-                    source.version.content(&source.id, name, file)
+                    source.version.content(self.client, source.id, name, file)
                 };
                 let length = self.download(&route, file, &mut target, &local).await?;
                 written = target.into_std().await;
@@ -86,15 +91,14 @@ impl Copier<'_> {
     /// Returns the length of the content. If a node stops answering, another one continues.
     async fn download(
         &self,
-        route: &Request,
+        route: &Download<'_>,
         file: FileRef,
         target: &mut (impl AsyncWrite + AsyncSeek + Unpin),
         path: &Path,
     ) -> Result<u64, Failure> {
         let (mut received, failed) = (0, |error: io::Error| cannot_write(path, &error));
         while received < file.size || file.size == 0 {
-            let request = route.clone().starting_at(received);
-            let mut content = self.client.open(&request).await?;
+            let mut content = route.open_at(received).await?;
             let broken = loop {
                 match content.next().await {
                     Ok(Some(bytes)) => {

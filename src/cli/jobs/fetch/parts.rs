@@ -2,10 +2,9 @@
 
 use flockwork_model::file::check_path;
 use flockwork_model::job::JobState;
+use flockwork_views::JobView;
 
 use super::{Fetch, Layout, copy, sources_of};
-use crate::client::Request;
-use crate::client::answers::{Job, JobsPage};
 use crate::client::work::Works;
 use crate::jobs::flow_steps::{flow_of, newest_steps};
 use crate::output::error::{Failure, Kind};
@@ -13,17 +12,17 @@ use crate::output::render::note;
 
 impl Fetch<'_> {
     /// Gives each step a directory. Returns whether there were files.
-    pub(super) async fn steps(self, job: &Job) -> Result<bool, Failure> {
+    pub(super) async fn steps(self, job: &JobView) -> Result<bool, Failure> {
         let (mut works, mut has_copied) = (Works::new(self.client), false);
-        for (name, step) in newest_steps(&mut works, &flow_of(self.client, &job.id).await?).await? {
+        for (name, step) in newest_steps(&mut works, flow_of(self.client, job.id).await?).await? {
             // Another user may have chosen the name.
             let is_plain = check_path("name", &name).is_ok() && !name.starts_with('.') && !name.contains('/');
-            let directory = self.args.to.join(if is_plain { &name } else { &step.id });
+            let directory = self.args.to.join(if is_plain { name.clone() } else { step.id.to_string() });
             if step.removed {
                 note(&format!("warning: the files of step {name} were removed"));
                 continue;
             }
-            if step.state != JobState::Succeeded && !step.spec["files_out"].is_null() {
+            if step.state != JobState::Succeeded && !step.spec.files_out.is_empty() {
                 note(&format!("warning: step {name} has the state {}", step.state.as_str()));
             }
             let sources = match step.tasks {
@@ -36,19 +35,19 @@ impl Fetch<'_> {
     }
 
     /// Copies the newest run that has succeeded, and without `--newest` also the others. Returns whether there were files.
-    pub(super) async fn runs(self, schedule: &Job) -> Result<bool, Failure> {
+    pub(super) async fn runs(self, schedule: &JobView) -> Result<bool, Failure> {
         let copy_job = async |job| {
             copy(self, job, &sources_of(&mut Works::new(self.client), job, self.args.version).await?, &self.args.to)
                 .await
         };
-        let is_flow = self.args.flow || !schedule.spec["steps"].is_null();
+        let is_flow = self.args.flow || !schedule.spec.steps.is_empty();
         let only_newest = self.args.newest || is_flow;
         let layout = if only_newest { None } else { copy_job(schedule).await? };
         if !only_newest && (layout != Some(Layout::Numbered) || self.args.version != super::Version::default()) {
             return Ok(layout.is_some());
         }
-        let list = Request::get("/v1/jobs").query("array", &schedule.id).query("state", "succeeded").query("limit", 1);
-        let Some(run) = self.client.read::<JobsPage<Job>>(&list).await?.jobs.pop().filter(|run| !run.removed) else {
+        let list = self.client.tasks(schedule.id).in_state(JobState::Succeeded);
+        let Some(run) = list.page(1, None).await?.jobs.pop().filter(|run| !run.removed) else {
             let message = format!("{} has no files of a run that has succeeded", schedule.short_id());
             return layout.map(|_| true).ok_or_else(|| Failure::new(Kind::NotFound, message));
         };

@@ -3,14 +3,17 @@
 use std::time::Duration;
 
 use clap::Args;
-
-use super::encoded;
-use crate::client::Request;
-use crate::client::answers::Job;
-use crate::output::error::{Failure, Kind};
 use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
+use flockwork_model::end_cause::EndCause;
 use flockwork_model::file::FileRef;
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_views::{FilesView, JobView};
+
+use crate::client::Client;
+use crate::client::call::{Call, Download};
+use crate::client::endpoints::FileVersion;
+use crate::output::error::{Failure, Kind};
 
 /// How long a node may take to store the files of a running job.
 const LIVE_FILES_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -35,59 +38,57 @@ pub(super) struct Version {
 
 impl Version {
     /// Whether a task has such files.
-    pub(super) fn concerns(self, task: &Job) -> bool {
+    pub(super) fn concerns(self, task: &JobView) -> bool {
         (!self.checkpoint || task.can_resume()) && self.attempt <= task.attempts.iter().map(|it| it.number).max()
     }
 
     /// The version for one task of an array. With `--running`, the other tasks give the files that they have left.
-    pub(super) fn of_task(self, task: &Job) -> Self {
+    pub(super) fn of_task(self, task: &JobView) -> Self {
         let has_started = task.representative_attempt().is_some_and(|attempt| attempt.started_at.is_some());
         Self { running: self.running && task.state == JobState::Running && has_started, ..self }
     }
 
-    pub(super) fn list(self, job: &str) -> Request {
-        let request = self.with_attempt(Request::get(format!("/v1/jobs/{job}/files")));
+    pub(super) fn list(self, client: &Client, job: ObjectId) -> Call<'_, FilesView> {
         match (self.running, self.checkpoint) {
-            (true, _) => request.query("running", true).answer_within(LIVE_FILES_TIMEOUT),
-            (_, true) => request.query("checkpoint", true).answer_within(LIST_TIMEOUT),
-            _ => request.answer_within(LIST_TIMEOUT),
+            (true, _) => client.files(job, FileVersion::Running).within(LIVE_FILES_TIMEOUT),
+            (_, true) => client.files(job, FileVersion::Checkpoint).within(LIST_TIMEOUT),
+            _ => client.files(job, FileVersion::Stored { attempt: self.attempt }).within(LIST_TIMEOUT),
         }
     }
 
     /// Files that can change are read by their ids. A small checkpoint is no stored file.
-    pub(super) fn content(self, job: &str, path: &str, file: FileRef) -> Request {
+    pub(super) fn content<'a>(self, client: &'a Client, job: ObjectId, path: &str, file: FileRef) -> Download<'a> {
         if self.checkpoint && !path.contains('/') && file.size <= MAX_CHECKPOINT_BYTES {
-            Request::get(format!("/v1/jobs/{job}/checkpoint"))
+            client.checkpoint(job)
         } else if self.running || self.checkpoint {
-            Request::get(format!("/v1/files/{}", file.id))
+            client.stored_file(file.id)
         } else {
-            self.with_attempt(Request::get(format!("/v1/jobs/{job}/files/{}", encoded(path))))
+            client.file(job, path, self.attempt)
         }
     }
 
     /// The pack that has the file at `path`.
-    pub(super) fn pack(self, job: &str, path: &str, pack: FileRef) -> Request {
-        let request = self.content(job, path, pack);
-        if self.running || self.checkpoint { request } else { request.query("pack", true) }
-    }
-
-    fn with_attempt(self, request: Request) -> Request {
-        self.attempt.into_iter().fold(request, |request, number| request.query("attempt", number))
+    pub(super) fn pack<'a>(self, client: &'a Client, job: ObjectId, path: &str, pack: FileRef) -> Download<'a> {
+        if self.running || self.checkpoint {
+            self.content(client, job, path, pack)
+        } else {
+            client.pack(job, path, self.attempt)
+        }
     }
 
     /// Says why there is nothing to copy.
-    pub(super) fn nothing_in(self, job: &Job) -> Failure {
+    pub(super) fn nothing_in(self, job: &JobView) -> Failure {
         let (id, short) = (job.shown_id(), job.short_id());
         let (what, hint) = if self.checkpoint {
             ("has no such files in a checkpoint", "a job saves one with `flockwork pod checkpoint FILE`".to_owned())
         } else if self.running {
             ("has written no such files yet", format!("`flockwork exec {short} -- ls` lists its directory"))
-        } else if job.spec["files_out"][0].is_null() {
+        } else if job.spec.files_out.is_empty() {
             let hint = "a job keeps the files that match its option --out: `flockwork run --out 'plots/*' -- CMD`";
             ("has left no such files", hint.to_owned())
         } else if job.state == JobState::Running && self.attempt.is_none() {
             ("still runs", format!("`flockwork fetch {short} --running` copies its files as they are now"))
-        } else if job.representative_attempt().is_some_and(|attempt| attempt.cause.as_deref() == Some("node_lost")) {
+        } else if job.end_cause() == Some(EndCause::NodeLost) {
             (
                 "has no such files stored",
                 "its node was lost, and stores the files that it has when it returns".to_owned(),
@@ -99,8 +100,4 @@ impl Version {
         };
         Failure::new(Kind::NotFound, format!("job {id} {what}")).with_hint(hint)
     }
-}
-
-pub(super) fn unstored_content(job: &str, path: &str) -> Request {
-    Request::get(format!("/v1/jobs/{job}/files/{}", encoded(path))).query("unstored", true)
 }

@@ -2,13 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use flockwork_model::array::Array;
 use flockwork_model::file::listed;
 use flockwork_model::job::JobState;
 use flockwork_model::work::{Reach, Row};
-use serde::Deserialize;
+use flockwork_views::JobView;
 
-use crate::client::answers::Job;
 use crate::client::work::Works;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
@@ -23,19 +21,18 @@ pub(super) struct Task {
     pub(super) input: Option<String>,
     pub(super) state: JobState,
     /// `None` if the task was not created, or has expired.
-    pub(super) job: Option<Job>,
+    pub(super) job: Option<JobView>,
     pub(super) is_retry: bool,
 }
 
 /// Returns all tasks of an array. If it is a retry, these are the tasks of the first array.
-pub(super) async fn tasks_of(works: &mut Works<'_>, named: &Job) -> Result<Vec<Task>, Failure> {
+pub(super) async fn tasks_of(works: &mut Works<'_>, named: &JobView) -> Result<Vec<Task>, Failure> {
     let mut work = works.members(named, Reach::Retries).await?;
     if let Some(earlier) = work.expired_source() {
         note(&format!("warning: the array retries some tasks of {earlier}, whose other tasks have expired"));
     }
     let mut inputs = BTreeMap::new();
-    for array in work.arrays().into_iter().filter_map(|array| works.job(array)) {
-        let planned = Array::deserialize(&array.spec["array"])?;
+    for planned in work.arrays().into_iter().filter_map(|array| works.job(array)?.spec.array.as_ref()) {
         if !planned.lines.is_empty() && planned.tasks_per_job() == 1 {
             let lines = planned.tasks().map_err(|invalid| Failure::internal(invalid.to_string()))?;
             inputs.extend(lines.into_iter().map(|(number, line)| (number, line.into_owned())));
@@ -70,15 +67,15 @@ fn note_rows(rows: &[Row], text: &str, is_meant: fn(&Row) -> bool) {
     }
 }
 
-pub(super) fn check_kind(job: &Job) -> Result<(), Failure> {
+pub(super) fn check_kind(job: &JobView) -> Result<(), Failure> {
     let id = job.short_id();
-    let (what, hint) = if job.spec.get("schedule").is_some() {
+    let (what, hint) = if job.is_schedule() {
         ("is a schedule", format!("`flockwork ps {id}` lists its runs, and `flockwork job RUN` shows a result"))
-    } else if job.spec.get("steps").is_some() {
+    } else if !job.spec.steps.is_empty() {
         ("is a flow", format!("name one of its steps that is an array; `flockwork ps {id}` lists them"))
-    } else if job.spec["array"]["tasks_per_job"].as_u64() > Some(1) {
+    } else if job.spec.array.as_ref().is_some_and(|array| array.tasks_per_job() > 1) {
         ("runs several tasks in each job", format!("such tasks have no results; try `flockwork logs {id}`"))
-    } else if job.spec.get("array").is_none() {
+    } else if job.spec.array.is_none() {
         (
             "is a single job",
             format!("`flockwork job {id}` shows its result, and `flockwork fetch {id}` copies its files"),

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{AGREEMENT_TIMEOUT, DemoRun, POLL_INTERVAL};
-use crate::client::answers::{Job, Submitted};
-use crate::client::{Client, Request, RetrySafety, random_key};
+use crate::client::{Client, random_key};
 use crate::cluster::cut::drop_messages;
 use crate::local::node_process::Announcement;
 use crate::output::error::{Failure, Kind};
@@ -37,7 +37,7 @@ pub(super) async fn cut_and_heal(run: &DemoRun<'_>) -> Result<Duration, Failure>
         run.say(&wait_for_verdict(node, "converged").await?)?;
     }
     let took = healed.elapsed();
-    tokio::try_join!(wait_for_success(first, &of_alone), wait_for_success(alone, &of_first))?;
+    tokio::try_join!(wait_for_success(first, of_alone), wait_for_success(alone, of_first))?;
     run.say("each side has the job of the other")?;
     Ok(took)
 }
@@ -65,18 +65,15 @@ async fn wait_for_verdict(node: &Announcement, state: &str) -> Result<String, Fa
 }
 
 /// Runs a job through `node`, and returns its id.
-async fn run_job(node: &Announcement) -> Result<String, Failure> {
-    let request =
-        Request::post("/v1/jobs", RetrySafety::Freely).json(&json!({"command": ["true"], "key": random_key()}));
-    let submitted: Submitted = client_of(node)?.read(&request).await?;
-    let id = submitted.id.ok_or_else(|| Failure::internal("the node answered without a job id"))?;
-    wait_for_success(node, &id).await?;
+async fn run_job(node: &Announcement) -> Result<ObjectId, Failure> {
+    let id = client_of(node)?.submit(&json!({"command": ["true"], "key": random_key()})).await?.id;
+    wait_for_success(node, id).await?;
     Ok(id)
 }
 
-async fn wait_for_success(node: &Announcement, id: &str) -> Result<(), Failure> {
+async fn wait_for_success(node: &Announcement, id: ObjectId) -> Result<(), Failure> {
     let (client, deadline) = (client_of(node)?, Instant::now() + AGREEMENT_TIMEOUT);
-    while client.read::<Job>(&Request::get(format!("/v1/jobs/{id}"))).await?.state != JobState::Succeeded {
+    while client.job(id).await?.state != JobState::Succeeded {
         if Instant::now() >= deadline {
             return Err(Failure::new(Kind::Failed, format!("timeout: {} does not see job {id} succeed", node.name)));
         }

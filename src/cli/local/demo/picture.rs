@@ -7,10 +7,10 @@ use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 use flockwork_model::job::JobState;
+use flockwork_views::JobView;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
 
-use crate::client::answers::Job;
 use crate::output::render::{Printer, Tone};
 
 /// How often a plain line is printed if the output is no terminal.
@@ -29,7 +29,7 @@ pub(super) struct JobCounts {
 }
 
 impl JobCounts {
-    pub(super) fn of<'a>(jobs: impl Iterator<Item = &'a Job>) -> Self {
+    pub(super) fn of<'a>(jobs: impl Iterator<Item = &'a JobView>) -> Self {
         let mut job_counts = Self::default();
         for job in jobs {
             match job.state {
@@ -39,7 +39,7 @@ impl JobCounts {
                 JobState::Failed | JobState::Cancelled => job_counts.bad += 1,
             }
             if let Some(attempt) = job.representative_attempt() {
-                let (running, done) = job_counts.nodes.entry(attempt.node_label().to_owned()).or_default();
+                let (running, done) = job_counts.nodes.entry(attempt.node_name.clone()).or_default();
                 match job.state {
                     JobState::Running => *running += 1,
                     JobState::Succeeded => *done += 1,

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::submit::hooks::scripts_in;
 use flockwork_model::file::{TOP, plain_path};
 use serde_json::{Map, Value};
 
 use crate::client::Client;
 use crate::output::error::Failure;
+use crate::submit::hooks::scripts_in;
 use crate::submit::input_files::{
     InputFile, LocalInputs, PROJECT, Project, Stored, StoredProject, TakenOut, Task, tasks_in,
 };
@@ -42,7 +42,7 @@ impl Inputs {
     /// The tasks of the step, if its paths depend on them.
     fn tasks(&self, spec: &Value) -> Result<Vec<Task>, Failure> {
         let is_for_each_task = self.paths.iter().chain(&self.data).any(InputFile::is_for_each_task);
-        if is_for_each_task { tasks_in(&spec["array"]) } else { Ok(Vec::new()) }
+        if is_for_each_task { tasks_in(crate::json::spec_of(spec)?.array.as_deref()) } else { Ok(Vec::new()) }
     }
 
     /// Adds the local scripts of hooks, unless the step has a directory in which they run.

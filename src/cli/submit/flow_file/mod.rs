@@ -7,22 +7,24 @@ mod inputs;
 mod shell_line;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::path::Path;
 
-use super::earlier_specs::{EarlierField, restore_array_fields, restore_without_scripts};
 use flockwork_model::dependency::Condition;
 use flockwork_model::flow;
+use flockwork_model::id::ObjectId;
 use inputs::{Inputs, Store};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::args::SubmitArgs;
+use super::earlier_specs::{EarlierField, restore_array_fields, restore_without_scripts};
 use super::file_defaults::FileDefaults;
 use super::hooks::Hooks;
 use super::job_options::JobOptions;
-use super::send::{accepted, submit_all};
+use super::send::submit_all;
 use super::spec_file::{check_spec, read_spec};
-use crate::client::{Client, Request, RetrySafety};
+use crate::client::Client;
 use crate::json::spec_of;
 use crate::output::error::{Failure, Kind};
 use crate::session::Session;
@@ -186,26 +188,25 @@ impl Flow {
         &self,
         session: &Session,
         client: &Client,
-    ) -> Result<Vec<(String, String)>, Failure> {
-        let mut ids: BTreeMap<&str, String> = BTreeMap::new();
+    ) -> Result<Vec<(String, ObjectId)>, Failure> {
+        let mut ids: BTreeMap<&str, ObjectId> = BTreeMap::new();
         let mut rest = self.steps.as_slice();
         while !rest.is_empty() {
             // All steps whose predecessors are known form one request.
             let is_ready = |step: &Step| step.after.iter().all(|after| ids.contains_key(&*after.step));
             let (ready, later) = rest.split_at(rest.iter().take_while(|step| is_ready(step)).count());
-            let known = ids.iter().map(|(name, id)| (*name, id.as_str())).collect();
-            let specs = ready.iter().map(|step| step.spec_after(&known)).collect();
+            let specs = ready.iter().map(|step| step.spec_after(&ids)).collect();
             let outcomes = submit_all(session, client, specs, &|_| Ok(())).await?;
             let mut refused = None;
             for (step, outcome) in ready.iter().zip(&outcomes) {
-                match accepted(&outcome.answer) {
+                match outcome.id() {
                     Ok(id) => drop(ids.insert(&step.name, id)),
                     Err(failure) => refused = Some((step, failure)),
                 }
             }
             if let Some((step, failure)) = refused {
-                let body = json!({"jobs": ids.values().collect::<Vec<_>>(), "reason": "another step was refused"});
-                client.ask(&Request::post("/v1/jobs/cancel", RetrySafety::Freely).json(&body)).await?;
+                let submitted: Vec<String> = ids.values().map(ToString::to_string).collect();
+                client.cancel_many(&submitted, Some("another step was refused"), false).await?;
                 let message = format!("step {} was refused, and no step runs: {}", step.name, failure.message);
                 return Err(Failure { message, ..failure });
             }
@@ -236,7 +237,7 @@ impl Step {
     }
 
     /// Returns the spec with the ids of the steps after which this one starts.
-    fn spec_after(&self, ids: &BTreeMap<&str, &str>) -> Value {
+    fn spec_after(&self, ids: &BTreeMap<&str, impl Display>) -> Value {
         let mut spec = self.spec.clone();
         if !self.after.is_empty() {
             let of_options = self.spec["after"].as_array().into_iter().flatten().cloned();
@@ -244,7 +245,7 @@ impl Step {
             spec["after"] = of_options.chain(self.after.iter().filter_map(id)).collect();
         }
         for (step, id) in self.files_from.iter().filter_map(|step| Some((step, ids.get(&**step)?))) {
-            spec["files_from"][step] = json!(id);
+            spec["files_from"][step] = id.to_string().into();
         }
         spec
     }

@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use super::scan::Listing;
-use super::sources::Source;
-use super::upload::upload;
-use crate::client::{Client, Request, RetrySafety};
-use crate::jobs::with_spinner;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::note;
 use flockwork_model::features::STORAGE_LEVEL;
 use flockwork_model::file::{Attributes, DIRECTORY_MODE, FileContent, FileRef, MAX_DIRECTORY_FILES, TOP, Tree, listed};
 use flockwork_model::spec::InvalidField;
 use flockwork_model::stored::shards::{self, Assembly};
 use flockwork_model::stored::{Contents, DirectoryBody, FINE_PACKS_LEVEL, Packing};
+
+use super::scan::Listing;
+use super::sources::Source;
+use super::upload::upload;
+use crate::client::Client;
+use crate::jobs::with_spinner;
+use crate::output::error::{Failure, Kind};
+use crate::output::render::note;
 
 /// How long a node may take to check the list of a large directory.
 const LARGE_LIST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -80,20 +80,20 @@ pub(super) async fn send_tree(
     let Some(client) = client else {
         return reference_of(&contents.tree, shards).map_err(|invalid| Failure::usage(format!("--in: {invalid}")));
     };
-    let request =
-        |body: &DirectoryBody| Request::post("/v1/directories", RetrySafety::Freely).json(&serde_json::json!(body));
     if !shards.is_empty() {
         let stored = upload(Some(client), &shards.into_iter().map(Source::Shard).collect::<Vec<_>>()).await?;
-        let request = request(&DirectoryBody::of(&contents, stored.iter().map(|shard| shard.file).collect()));
-        return with_spinner("storing the list of files", client.read(&request.answer_within(LARGE_LIST_TIMEOUT)))
-            .await;
+        let storing =
+            client.store_directory(&DirectoryBody::of(&contents, stored.iter().map(|shard| shard.file).collect()));
+        return with_spinner("storing the list of files", storing.within(LARGE_LIST_TIMEOUT)).await;
     }
     let mut body = DirectoryBody::of(&contents, Vec::new());
     let stored = loop {
         // The node reads all packs.
-        let request =
-            if body.packs.is_empty() { request(&body) } else { request(&body).answer_within(LARGE_LIST_TIMEOUT) };
-        match with_spinner("storing the list of files", client.read(&request)).await {
+        let mut storing = client.store_directory(&body);
+        if !body.packs.is_empty() {
+            storing = storing.within(LARGE_LIST_TIMEOUT);
+        }
+        match with_spinner("storing the list of files", storing).await {
             Err(failure) if !matches!(failure.kind, Kind::Refused | Kind::Usage) => return Err(failure),
             Err(_) if !body.times.is_empty() => body.times.clear(),
             // If the files alone are accepted, the attributes were the cause.

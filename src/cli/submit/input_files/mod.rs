@@ -19,15 +19,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use self::directory::{send_tree, store_files};
 use flockwork_model::array::Array;
 use flockwork_model::file::{
     FileContent, FileRef, MAX_DIRECTORY_FILES, TOP, check_path, is_within, listed, plain_path,
 };
 use flockwork_model::spec::Spec;
 use flockwork_model::stored::MAX_JOB_PATHS;
-use serde_json::Value;
 
+use self::directory::{send_tree, store_files};
 use super::job_options::check;
 use crate::client::Client;
 use crate::output::error::Failure;
@@ -206,8 +205,8 @@ impl LocalInputs {
 }
 
 /// The numbers and inputs of the tasks in the field `array` of a spec. There are none if the field is absent.
-pub(crate) fn tasks_in(array: &Value) -> Result<Vec<Task>, Failure> {
-    let Some(array) = serde_json::from_value::<Option<Array>>(array.clone())? else { return Ok(Vec::new()) };
+pub(crate) fn tasks_in(array: Option<&Array>) -> Result<Vec<Task>, Failure> {
+    let Some(array) = array else { return Ok(Vec::new()) };
     let tasks = array.tasks().map_err(|invalid| Failure::usage(invalid.to_string()))?;
     Ok(tasks.into_iter().map(|(number, input)| (number, input.into_owned())).collect())
 }

@@ -17,12 +17,10 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::resources::Memory;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use serde::Deserialize;
-use serde_json::json;
 use tokio::sync::Semaphore;
 
 use super::sources::{Packed, Source, pieces_of};
-use crate::client::{Client, Request, RetrySafety};
+use crate::client::Client;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::add_bar;
 
@@ -98,16 +96,15 @@ pub(super) async fn upload(client: Option<&Client>, sources: &[Source<'_>]) -> R
         {
             return Ok(Uploaded { file, packed, new_bytes });
         }
-        let request = Request::post("/v1/files", RetrySafety::Freely);
-        let (request, packed) = if let Source::File((_, file)) = source {
-            (request.file(&file.path, bar.clone()), Vec::new())
+        let (storing, packed) = if let Source::File((_, file)) = source {
+            (client.store_file(&file.path, bar.clone()), Vec::new())
         } else {
             source
                 .read_whole()
-                .map(|(bytes, packed)| (request.bytes(bytes).answer_within(PIECE_TIMEOUT), packed))
+                .map(|(bytes, packed)| (client.store_bytes(bytes).within(PIECE_TIMEOUT), packed))
                 .map_err(unreadable)?
         };
-        let file: FileRef = client.read(&request).await?;
+        let file = storing.await?;
         Ok::<_, Failure>(Uploaded { file, packed, new_bytes: Some(file.size) })
     });
     stream::iter(complete).buffered(MAX_PARALLEL_UPLOADS).try_collect().await
@@ -137,11 +134,6 @@ async fn missing_pieces(
     client: &Client,
     pieces: impl Iterator<Item = FileRef> + Clone,
 ) -> Result<Option<BTreeSet<ObjectId>>, Failure> {
-    #[derive(Deserialize)]
-    struct Answer {
-        missing: Vec<ObjectId>,
-        room_bytes: Option<u64>,
-    }
     let bar = bar_of("comparing", pieces.clone().map(|piece| piece.size).sum());
     let (all, mut pieces, mut missing, mut room) = (pieces.clone(), pieces.peekable(), BTreeSet::new(), None);
     let mut most = FIRST_ASKED_PIECES;
@@ -151,8 +143,7 @@ async fn missing_pieces(
             ids.push(piece.id);
             bytes += piece.size;
         }
-        let request = Request::post("/v1/pieces/missing", RetrySafety::Freely).json(&json!({"pieces": ids}));
-        match client.read::<Answer>(&request.answer_within(ANSWER_TIMEOUT)).await {
+        match client.missing_pieces(&ids).within(ANSWER_TIMEOUT).await {
             Ok(answer) => {
                 missing.extend(answer.missing);
                 room = answer.room_bytes;
@@ -189,8 +180,7 @@ async fn send_pieces(
     let sending = in_order.into_iter().map(async |((at, offset), piece)| {
         let _counted = free_bytes.acquire_many(piece.size as u32).await;
         let bytes = sources[at].read(offset, piece.size).map_err(unreadable)?;
-        let request = Request::post("/v1/files", RetrySafety::Freely).bytes(bytes).answer_within(PIECE_TIMEOUT);
-        let stored: FileRef = client.read(&request).await?;
+        let stored = client.store_bytes(bytes).within(PIECE_TIMEOUT).await?;
         bar.inc(piece.size);
         Ok::<_, Failure>((stored != piece).then_some(piece))
     });
@@ -204,8 +194,7 @@ async fn join(client: &Client, pieces: Vec<FileRef>) -> Result<Option<FileRef>, 
         return Ok(Some(*only));
     }
     let ids: Vec<ObjectId> = pieces.iter().map(|piece| piece.id).collect();
-    let request = Request::post("/v1/pieces/join", RetrySafety::Freely).json(&json!({"pieces": ids}));
-    match client.read(&request.answer_within(ANSWER_TIMEOUT)).await {
+    match client.join_pieces(&ids).within(ANSWER_TIMEOUT).await {
         Err(failure) if failure.kind == Kind::NotFound => Ok(None),
         joined => joined.map(Some),
     }

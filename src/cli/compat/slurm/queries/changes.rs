@@ -7,7 +7,7 @@ use super::listing::unknown_job;
 use crate::client::Client;
 use crate::compat::slurm::numbers::{job_names, with_numbers};
 use crate::compat::slurm::values::time_limit;
-use crate::jobs::update::{limit_as_json, pause_request, update_request};
+use crate::jobs::update::limit_as_json;
 use crate::output::error::{Failure, Outcome, exit};
 use crate::session::Session;
 
@@ -16,7 +16,7 @@ pub(super) async fn hold(session: &Session, jobs: &[&str], is_held: bool) -> Out
     let jobs: Vec<&str> = jobs.iter().copied().filter(|word| !["job", "jobid"].contains(word)).collect();
     let (client, jobs, mut outcome) = (session.client()?, job_names(&jobs)?, Ok(exit::SUCCESS));
     for name in jobs.iter().flat_map(|job| job.path_names()) {
-        if let Err(failure) = client.ask(&pause_request(&name, is_held)).await {
+        if let Err(failure) = client.set_paused(&name, is_held).await {
             outcome = Err(with_numbers(failure, &jobs));
         }
     }
@@ -45,10 +45,7 @@ pub(super) async fn update(session: &Session, words: &[String]) -> Outcome {
             let (field, value) = field_of(&client, &job, name, value).await?;
             body.insert(field.to_owned(), value);
         }
-        client
-            .ask(&update_request(&job, &Value::Object(body)))
-            .await
-            .map_err(|failure| with_numbers(failure, &jobs))?;
+        client.update(&job, &Value::Object(body)).await.map_err(|failure| with_numbers(failure, &jobs))?;
     }
     Ok(exit::SUCCESS)
 }
@@ -65,10 +62,8 @@ async fn field_of(client: &Client, job: &str, name: &str, value: &str) -> Result
                 return Ok(("timeout", limit_as_json(given)));
             }
             let found = find(client, job).await?.ok_or_else(unknown_job)?;
-            let present =
-                found.spec["timeout"].as_str().and_then(|text| flockwork_model::time::duration::parse(text).ok());
             let (present, step) =
-                present.zip(given).ok_or_else(|| wrong("only a time limit can be moved, by a time"))?;
+                found.spec.timeout.zip(given).ok_or_else(|| wrong("only a time limit can be moved, by a time"))?;
             let moved = if has_sign('+') { present.checked_add(step) } else { present.checked_sub(step) };
             Ok(("timeout", limit_as_json(Some(moved.ok_or_else(|| wrong("no time would be left"))?))))
         }

@@ -3,14 +3,13 @@
 use std::path::Path;
 
 use flockwork_model::dependency::{Condition, Dependency};
-use flockwork_model::spec::Stdin;
+use flockwork_model::job::WaitingFor;
+use flockwork_views::JobView;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use serde::Deserialize;
 
 use super::job_rows::{JobRow, MAX_CONCURRENT, find};
 use super::table::or_null;
 use crate::client::Client;
-use crate::client::answers::Job;
 use crate::compat::slurm::batch_job::BatchJob;
 use crate::compat::slurm::file_names::FileNameValues;
 use crate::output::error::Failure;
@@ -30,10 +29,10 @@ pub(crate) struct JobDetails {
 }
 
 impl JobDetails {
-    pub(crate) async fn read(client: &Client, job: &Job) -> Result<Self, Failure> {
-        let is_shortened = job.spec["stdin"].is_null() && job.spec["env"]["SLURM_JOB_USER"].is_string();
-        let whole = if is_shortened { find(client, &job.id).await? } else { None };
-        let stdin = Stdin::deserialize(&whole.as_ref().unwrap_or(job).spec["stdin"]).ok();
+    pub(crate) async fn read(client: &Client, job: &JobView) -> Result<Self, Failure> {
+        let is_shortened = job.spec.stdin.is_none() && job.spec.env.contains_key("SLURM_JOB_USER");
+        let whole = if is_shortened { find(client, &job.id.to_string()).await? } else { None };
+        let stdin = whole.as_ref().unwrap_or(job).spec.stdin.as_ref();
         let batch: BatchJob = stdin.and_then(|stdin| serde_json::from_slice(&stdin.0).ok()).unwrap_or_default();
         let output = batch.output.clone().unwrap_or_default();
         Ok(Self {
@@ -51,13 +50,11 @@ impl JobDetails {
 }
 
 /// Returns the dependencies of a job on jobs that have not ended.
-async fn open_dependencies(client: &Client, job: &Job) -> Result<Vec<String>, Failure> {
-    if job.waiting_for.as_deref() != Some("jobs") {
+async fn open_dependencies(client: &Client, job: &JobView) -> Result<Vec<String>, Failure> {
+    if job.waiting_for != Some(WaitingFor::Jobs.into()) {
         return Ok(Vec::new());
     }
-    let after = job.spec["after"].as_array().into_iter().flatten();
-    let after = after.filter_map(|dependency| dependency.as_str()?.parse::<Dependency>().ok());
-    let describe = async |dependency: Dependency| {
+    let describe = async |dependency: &Dependency| {
         let kind = match dependency.condition {
             Condition::Succeeded => "afterok",
             Condition::Failed => "afternotok",
@@ -67,7 +64,7 @@ async fn open_dependencies(client: &Client, job: &Job) -> Result<Vec<String>, Fa
         let other = other.as_ref().and_then(JobRow::new).filter(|other| other.state.is_open());
         Ok::<_, Failure>(other.map(|other| format!("{kind}:{}(unfulfilled)", other.id())))
     };
-    let texts: Vec<_> = stream::iter(after).map(describe).buffered(MAX_CONCURRENT).try_collect().await?;
+    let texts: Vec<_> = stream::iter(&job.spec.after).map(describe).buffered(MAX_CONCURRENT).try_collect().await?;
     Ok(texts.into_iter().flatten().collect())
 }
 

@@ -8,16 +8,15 @@ use std::time::Duration;
 use flockwork_model::array::Array;
 use flockwork_model::job::JobState;
 use flockwork_model::resources::Memory;
-use flockwork_model::time::{Timestamp, duration};
+use flockwork_model::time::Timestamp;
+use flockwork_views::{AttemptView, JobView};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use serde_json::Value;
 
 use super::job_details::JobDetails;
 use super::states::SlurmState;
 use super::table::accepts;
-use crate::client::answers::Job;
-use crate::client::jobs::{for_each_job, note_missing_jobs};
-use crate::client::{Client, Request};
+use crate::client::Client;
+use crate::client::job_list::{JobList, note_missing_jobs};
 use crate::compat::slurm::names::DEFAULT_PARTITION;
 use crate::compat::slurm::numbers::{JobName, JobNumber};
 use crate::output::error::{Failure, Kind};
@@ -83,16 +82,15 @@ pub(crate) struct JobRow {
 }
 
 impl JobRow {
-    pub(crate) fn new(job: &Job) -> Option<Self> {
+    pub(crate) fn new(job: &JobView) -> Option<Self> {
         let spec = &job.spec;
-        let text = |value: &Value| value.as_str().map(str::to_owned);
-        let number = JobNumber::of_id(job.array.as_ref().unwrap_or(&job.id))?;
+        let number = JobNumber::of_id(&job.array.unwrap_or(job.id).to_string())?;
         let state = SlurmState::of(job);
         let attempt = job.representative_attempt().filter(|_| state != SlurmState::Pending);
         let usage = attempt.and_then(|attempt| attempt.usage.as_ref());
         // Nodes hide the variables of other people's jobs.
-        let named_partition = text(&spec["env"]["SLURM_JOB_PARTITION"]).filter(|name| name != "(hidden)");
-        let partition = named_partition.or_else(|| text(&spec["require"]["partition"]));
+        let named_partition = spec.env.get("SLURM_JOB_PARTITION").cloned().filter(|name| name != "(hidden)");
+        let partition = named_partition.or_else(|| spec.require.get("partition").cloned());
         // `slurm batch` reports the signal that has stopped its script as a shell does.
         let is_stopped = matches!(state, SlurmState::Cancelled | SlurmState::Timeout | SlurmState::OutOfMemory);
         let (exit_code, signal) = match job.exit_code {
@@ -100,27 +98,27 @@ impl JobRow {
             code => (code.unwrap_or_default(), job.signal.unwrap_or_default()),
         };
         Some(Self {
-            job_id: job.id.clone(),
+            job_id: job.id.to_string(),
             number,
             tasks: job.array.as_ref().and(job.number).map_or(Tasks::None, Tasks::One),
             stands_for_array: false,
             state,
-            name: job.title(),
-            user: text(&spec["env"]["SLURM_JOB_USER"]).unwrap_or_default(),
-            is_schedule: spec["schedule"].is_object(),
+            name: job.spec.title(),
+            user: spec.env.get("SLURM_JOB_USER").cloned().unwrap_or_default(),
+            is_schedule: job.is_schedule(),
             partition: partition.unwrap_or_else(|| DEFAULT_PARTITION.to_owned()),
-            nodes: attempt.map(|attempt| attempt.node_names().join(",")).unwrap_or_default(),
-            node_count: spec["nodes"].as_u64().unwrap_or(1),
+            nodes: attempt.map(node_list).unwrap_or_default(),
+            node_count: spec.nodes.unwrap_or(1).into(),
             reason: state.reason(job),
-            explanation: job.reason.clone().unwrap_or_default(),
-            dir: text(&spec["cwd"]).unwrap_or_default(),
-            cpus: spec["cpus"].as_f64().unwrap_or_default().ceil().max(1.0) as u64,
-            gpus: spec["gpus"].as_f64().unwrap_or_default().ceil() as u64,
-            memory: text(&spec["memory"]).and_then(|memory| memory.parse().ok()).unwrap_or_default(),
-            time_limit: text(&spec["timeout"]).and_then(|timeout| duration::parse(&timeout).ok()),
-            priority: spec["priority"].as_i64().unwrap_or_default(),
-            may_requeue: spec["lost_limit"] != 0,
-            submitted_at: job.submitted_at,
+            explanation: job.reason.clone(),
+            dir: spec.cwd.clone().unwrap_or_default(),
+            cpus: spec.cpus.millis.div_ceil(1_000).max(1).into(),
+            gpus: spec.gpus.millis.div_ceil(1_000).into(),
+            memory: spec.memory,
+            time_limit: spec.timeout,
+            priority: spec.priority.into(),
+            may_requeue: spec.lost_limit != 0,
+            submitted_at: Some(job.submitted_at),
             started_at: job.started_at.filter(|_| state != SlurmState::Pending),
             starts_by: job.starts_by,
             ended_at: job.ended_at,
@@ -269,10 +267,11 @@ impl Selection {
 pub(crate) async fn read(client: &Client, selection: &Selection) -> Result<Vec<JobRow>, Failure> {
     let mut jobs = if selection.jobs.is_empty() {
         let names = selection.names.as_deref().map_or_else(|| vec![None], |names| names.split(',').map(Some).collect());
-        let states: &[Option<&str>] = if selection.only_open { &[Some("pending"), Some("running")] } else { &[None] };
+        let states: &[Option<JobState>] =
+            if selection.only_open { &[Some(JobState::Pending), Some(JobState::Running)] } else { &[None] };
         let mut jobs = Vec::new();
         for (name, state) in names.iter().flat_map(|name| states.iter().map(move |state| (*name, *state))) {
-            jobs.extend(list(client, &[("name", name), ("state", state)]).await?);
+            jobs.extend(list(client.jobs().named(name).in_state(state)).await?);
         }
         jobs
     } else {
@@ -281,7 +280,7 @@ pub(crate) async fn read(client: &Client, selection: &Selection) -> Result<Vec<J
         jobs.try_collect::<Vec<_>>().await?.into_iter().flatten().collect()
     };
     let mut seen = BTreeSet::new();
-    jobs.retain(|job| seen.insert(job.id.clone()));
+    jobs.retain(|job| seen.insert(job.id));
     jobs.sort_by_key(|job| job.submitted_at);
     let rows = stream::iter(&jobs).map(|job| rows_of(client, job, selection)).buffered(MAX_CONCURRENT);
     let rows = rows.try_collect::<Vec<_>>().await?.into_iter().flatten();
@@ -289,8 +288,8 @@ pub(crate) async fn read(client: &Client, selection: &Selection) -> Result<Vec<J
 }
 
 /// Returns the job whose id begins with `prefix`, if there is one.
-pub(crate) async fn find(client: &Client, prefix: &str) -> Result<Option<Job>, Failure> {
-    match client.read::<Job>(&Request::get(format!("/v1/jobs/{prefix}"))).await {
+pub(crate) async fn find(client: &Client, prefix: &str) -> Result<Option<JobView>, Failure> {
+    match client.job(prefix).await {
         Ok(job) => Ok(Some(job)),
         Err(failure) if failure.kind == Kind::NotFound => Ok(None),
         Err(failure) => Err(failure),
@@ -298,21 +297,15 @@ pub(crate) async fn find(client: &Client, prefix: &str) -> Result<Option<Job>, F
 }
 
 /// Returns the jobs for which the filters hold.
-async fn list(client: &Client, filters: &[(&'static str, Option<&str>)]) -> Result<Vec<Job>, Failure> {
-    let mut request = Request::get("/v1/jobs");
-    for (name, value) in filters {
-        if let Some(value) = value {
-            request = request.query(name, value);
-        }
-    }
+async fn list(list: JobList<'_, JobView>) -> Result<Vec<JobView>, Failure> {
     let mut jobs = Vec::new();
-    let missing = for_each_job(client, request, |job| jobs.push(job)).await?;
+    let missing = list.for_each(|job| jobs.push(job)).await?;
     note_missing_jobs(&missing);
     Ok(jobs)
 }
 
 /// Returns the row of a job, or those of the selected tasks of an array.
-async fn rows_of(client: &Client, job: &Job, selection: &Selection) -> Result<Vec<JobRow>, Failure> {
+async fn rows_of(client: &Client, job: &JobView, selection: &Selection) -> Result<Vec<JobRow>, Failure> {
     let Some(mut whole) = JobRow::new(job).filter(|row| selection.accepts_spec(row)) else { return Ok(Vec::new()) };
     if selection.with_details {
         whole.details = JobDetails::read(client, job).await?;
@@ -321,7 +314,7 @@ async fn rows_of(client: &Client, job: &Job, selection: &Selection) -> Result<Ve
     if job.tasks.is_none() || !job.next_runs.is_empty() {
         return Ok(if selection.names_task(number, None) { vec![whole] } else { Vec::new() });
     }
-    let mut tasks = list(client, &[("array", Some(&job.id))]).await?;
+    let mut tasks = list(client.tasks(job.id)).await?;
     tasks.retain(|task| task.state != JobState::Pending);
     tasks.sort_by_key(|task| task.number);
     let started: BTreeSet<u32> = tasks.iter().filter_map(|task| task.number).collect();
@@ -332,7 +325,7 @@ async fn rows_of(client: &Client, job: &Job, selection: &Selection) -> Result<Ve
     {
         let state = if job.state.is_terminal() { SlurmState::Cancelled } else { SlurmState::Pending };
         let running = tasks.iter().filter(|task| task.state == JobState::Running).count() as u64;
-        let is_at_limit = state.is_open() && job.spec["parallel"].as_u64().is_some_and(|limit| running >= limit);
+        let is_at_limit = state.is_open() && job.spec.parallel.is_some_and(|limit| running >= limit.into());
         let reason = if is_at_limit { "JobArrayTaskLimit" } else { state.reason(job) };
         rows.push(JobRow { tasks: waiting, state, reason, nodes: String::new(), started_at: None, ..whole });
     }
@@ -344,17 +337,24 @@ async fn rows_of(client: &Client, job: &Job, selection: &Selection) -> Result<Ve
 }
 
 /// Returns the tasks of an array that `keep` accepts. `None` if there are none.
-fn tasks_where(array: &Job, keep: impl Fn(u32) -> bool) -> Option<Tasks> {
+fn tasks_where(array: &JobView, keep: impl Fn(u32) -> bool) -> Option<Tasks> {
     let total = array.tasks.as_ref()?.total();
-    let range = array.spec["array"]["range"].as_str().map_or_else(|| format!("1-{total}"), str::to_owned);
-    let tasks_per_job = array.spec["array"]["tasks_per_job"].as_u64().and_then(|tasks| tasks.try_into().ok());
+    let planned = array.spec.array.as_deref();
+    let range = planned.and_then(|array| array.range.clone()).unwrap_or_else(|| format!("1-{total}"));
+    let tasks_per_job = planned.and_then(|array| array.tasks_per_job);
     let kept = Array { tasks_per_job, ..Array::of_range(range) }.filtered(keep).ok()?;
     let range = kept.range.as_deref().filter(|range| !range.is_empty())?;
     if let Ok(task) = range.parse() {
         return Some(Tasks::One(task));
     }
-    let parallel = array.spec["parallel"].as_u64().map(|parallel| format!("%{parallel}")).unwrap_or_default();
+    let parallel = array.spec.parallel.map(|parallel| format!("%{parallel}")).unwrap_or_default();
     Some(Tasks::Several { numbers: kept.numbers().ok()?, text: format!("{range}{parallel}") })
+}
+
+/// Returns the names of all nodes that run the attempt.
+fn node_list(attempt: &AttemptView) -> String {
+    let others = attempt.ranks.iter().skip(1).map(|rank| rank.node_name.as_str());
+    [attempt.node_name.as_str()].into_iter().chain(others).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]
@@ -363,7 +363,7 @@ mod tests {
 
     use super::*;
 
-    fn job(fields: Value) -> Job {
+    fn job(fields: serde_json::Value) -> JobView {
         let mut job = json!({"id": "3f2a9c0417be5d6880aa10c2fe49b7d1", "state": "failed"});
         job.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
         serde_json::from_value(job).unwrap()
@@ -391,8 +391,8 @@ mod tests {
     #[test]
     fn row_has_the_values_of_the_spec() {
         let spec = json!({"cpus": 2.0, "memory": "1GiB", "timeout": "2m", "require": {"partition": "long"},
-                          "env": {"SLURM_JOB_USER": "ana"}, "cwd": "/data", "gpus": 1});
-        let row = JobRow::new(&job(json!({"spec": spec, "name": "x", "exit_code": 3}))).unwrap();
+                          "env": {"SLURM_JOB_USER": "ana"}, "cwd": "/data", "gpus": 1, "name": "x"});
+        let row = JobRow::new(&job(json!({"spec": spec, "exit_code": 3}))).unwrap();
         assert_eq!(row.resources_text(), "cpu=2,mem=1G,node=1,billing=2,gres/gpu=1");
         assert_eq!((row.time_limit, row.exit_code), (Some(Duration::from_secs(120)), 3));
         assert_eq!([&row.user, &row.partition, &row.dir, row.reason], ["ana", "long", "/data", "NonZeroExitCode"]);

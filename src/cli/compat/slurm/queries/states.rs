@@ -2,10 +2,10 @@
 
 use flockwork_model::attempt::Phase;
 use flockwork_model::end_cause::EndCause;
-use flockwork_model::job::JobState;
+use flockwork_model::job::{JobState, WaitingFor};
 use flockwork_model::old_reasons;
+use flockwork_views::{JobView, Word};
 
-use crate::client::answers::Job;
 use crate::output::error::Failure;
 
 /// The states of Slurm that no job has here. Options accept them.
@@ -80,14 +80,14 @@ impl SlurmState {
     }
 
     /// Returns Slurm's word for the reason why a job is in this state.
-    pub(crate) fn reason(self, job: &Job) -> &'static str {
+    pub(crate) fn reason(self, job: &JobView) -> &'static str {
         match self {
-            Self::Pending => match job.waiting_for.as_deref() {
-                Some("jobs" | "queue") => "Dependency",
-                Some("time") => "BeginTime",
-                Some("resume") => "JobHeldUser",
-                Some("fitting_node" | "majority") => "ReqNodeNotAvail",
-                Some(_) | None => "Resources",
+            Self::Pending => match job.waiting_for.as_ref().and_then(Word::known) {
+                Some(WaitingFor::Jobs | WaitingFor::Queue) => "Dependency",
+                Some(WaitingFor::Time) => "BeginTime",
+                Some(WaitingFor::Resume) => "JobHeldUser",
+                Some(WaitingFor::FittingNode | WaitingFor::Majority) => "ReqNodeNotAvail",
+                Some(WaitingFor::Resources) | None => "Resources",
             },
             Self::Failed => "NonZeroExitCode",
             Self::OutOfMemory => "OutOfMemory",
@@ -97,12 +97,10 @@ impl SlurmState {
         }
     }
 
-    pub(crate) fn of(job: &Job) -> Self {
-        let reason = job.reason.as_deref().unwrap_or_default();
-        let is_out_of_memory = match job.representative_attempt().and_then(|attempt| attempt.cause.as_deref()) {
-            Some(cause) => cause == "out_of_memory",
-            None => old_reasons::end_cause(reason) == Some(EndCause::OutOfMemory),
-        };
+    pub(crate) fn of(job: &JobView) -> Self {
+        let reason = &job.reason;
+        let is_out_of_memory =
+            job.end_cause().or_else(|| old_reasons::end_cause(reason)) == Some(EndCause::OutOfMemory);
         match job.state {
             JobState::Pending => Self::Pending,
             JobState::Running if job.stopping.unwrap_or_else(|| old_reasons::is_stopping(reason)) => Self::Completing,
@@ -125,7 +123,7 @@ mod tests {
 
     use super::*;
 
-    fn job(fields: Value) -> Job {
+    fn job(fields: Value) -> JobView {
         let mut job = json!({"id": "3f2a9c0417be5d6880aa10c2fe49b7d1", "state": "failed"});
         job.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
         serde_json::from_value(job).unwrap()

@@ -1,0 +1,144 @@
+//! The endpoints for stored bytes: input files, what jobs have written, and backups.
+
+use std::fmt::Display;
+use std::path::Path;
+
+use flockwork_model::file::FileRef;
+use flockwork_model::id::ObjectId;
+use flockwork_model::stored::{DirectoryBody, PACKS_HEADER};
+use flockwork_model::wire::Stream;
+use flockwork_views::{BulkView, FilesView, MissingView, RemovalView, ResultsView, SpaceView, Word};
+use indicatif::ProgressBar;
+use serde_json::json;
+
+use crate::client::RetrySafety::Freely;
+use crate::client::call::{Call, Download};
+use crate::client::request::encoded;
+use crate::client::{Client, Request};
+
+/// Which files of a job are meant.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum FileVersion {
+    /// Those that the job has left, or had left at the end of this attempt.
+    Stored {
+        attempt: Option<u32>,
+    },
+    /// Those in the directory of the running attempt.
+    Running,
+    Checkpoint,
+}
+
+/// Which part of a job's output is meant. By default, that is all output of the newest attempt so far.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct LogQuery<'a> {
+    pub(crate) follow: bool,
+    pub(crate) stream: Option<Stream>,
+    /// A number, or `all`.
+    pub(crate) attempt: Option<&'a str>,
+    pub(crate) last_bytes: Option<usize>,
+}
+
+impl Client {
+    pub(crate) fn store_bytes(&self, bytes: Vec<u8>) -> Call<'_, FileRef> {
+        self.call(Request::post("/v1/files", Freely).bytes(bytes))
+    }
+
+    /// `bar` counts the bytes that were sent.
+    pub(crate) fn store_file(&self, path: &Path, bar: ProgressBar) -> Call<'_, FileRef> {
+        self.call(Request::post("/v1/files", Freely).file(path, bar))
+    }
+
+    pub(crate) fn store_directory(&self, directory: &DirectoryBody) -> Call<'_, FileRef> {
+        self.call(Request::post("/v1/directories", Freely).json(&json!(directory)))
+    }
+
+    pub(crate) fn missing_pieces(&self, pieces: &[ObjectId]) -> Call<'_, MissingView> {
+        self.call(Request::post("/v1/pieces/missing", Freely).json(&json!({"pieces": pieces})))
+    }
+
+    pub(crate) fn join_pieces(&self, pieces: &[ObjectId]) -> Call<'_, FileRef> {
+        self.call(Request::post("/v1/pieces/join", Freely).json(&json!({"pieces": pieces})))
+    }
+
+    pub(crate) fn stored_file(&self, file: ObjectId) -> Download<'_> {
+        self.download(Request::get(format!("/v1/files/{file}")))
+    }
+
+    pub(crate) fn files(&self, job: ObjectId, version: FileVersion) -> Call<'_, FilesView> {
+        let request = Request::get(format!("/v1/jobs/{job}/files")).header(PACKS_HEADER, 1);
+        self.call(match version {
+            FileVersion::Stored { attempt } => request.optional("attempt", attempt),
+            FileVersion::Running => request.flag("running", true),
+            FileVersion::Checkpoint => request.flag("checkpoint", true),
+        })
+    }
+
+    pub(crate) fn file(&self, job: ObjectId, path: &str, attempt: Option<u32>) -> Download<'_> {
+        self.download(file_request(job, path).optional("attempt", attempt))
+    }
+
+    /// The whole pack that contains this file.
+    pub(crate) fn pack(&self, job: ObjectId, path: &str, attempt: Option<u32>) -> Download<'_> {
+        self.download(file_request(job, path).optional("attempt", attempt).flag("pack", true))
+    }
+
+    /// A file that only the node of the job has.
+    pub(crate) fn unstored_file(&self, job: ObjectId, path: &str) -> Download<'_> {
+        self.download(file_request(job, path).flag("unstored", true))
+    }
+
+    pub(crate) fn checkpoint(&self, job: ObjectId) -> Download<'_> {
+        self.download(Request::get(format!("/v1/jobs/{job}/checkpoint")))
+    }
+
+    pub(crate) fn result(&self, job: ObjectId) -> Download<'_> {
+        self.download(Request::get(Self::result_path(job)))
+    }
+
+    /// For messages to users, because no command prints a large result.
+    pub(crate) fn result_path(job: impl Display) -> String {
+        format!("/v1/jobs/{job}/result")
+    }
+
+    pub(crate) fn results(&self, jobs: &[ObjectId]) -> Call<'_, ResultsView> {
+        let ids: Vec<String> = jobs.iter().map(ToString::to_string).collect();
+        self.call(Request::get("/v1/results").query("jobs", ids.join(",")))
+    }
+
+    /// Each line is a [`LogLine`](flockwork_views::LogLine).
+    pub(crate) fn log_lines(&self, job: ObjectId, query: LogQuery<'_>) -> Download<'_> {
+        self.download(log_request(job, query).accept("application/x-ndjson"))
+    }
+
+    pub(crate) fn log_text(&self, job: ObjectId, query: LogQuery<'_>) -> Download<'_> {
+        self.download(log_request(job, query).accept("text/plain"))
+    }
+
+    pub(crate) fn remove_files(&self, job: &str) -> Call<'_, RemovalView> {
+        self.call(Request::delete(format!("/v1/jobs/{job}/files"), Freely))
+    }
+
+    pub(crate) fn disks(&self) -> Call<'_, SpaceView> {
+        self.call(Request::get("/v1/disks"))
+    }
+
+    pub(crate) fn export(&self) -> Download<'_> {
+        self.download(Request::get("/v1/export").accept("application/octet-stream"))
+    }
+
+    pub(crate) fn import(&self, entries: Vec<u8>) -> Call<'_, BulkView> {
+        self.call(Request::post("/v1/import", Freely).bytes(entries))
+    }
+}
+
+fn file_request(job: ObjectId, path: &str) -> Request {
+    Request::get(format!("/v1/jobs/{job}/files/{}", encoded(path)))
+}
+
+fn log_request(job: ObjectId, LogQuery { follow, stream, attempt, last_bytes }: LogQuery<'_>) -> Request {
+    Request::get(format!("/v1/jobs/{job}/logs"))
+        .flag("follow", follow)
+        .optional("stream", stream.map(Word::Known))
+        .optional("attempt", attempt)
+        .optional("last_bytes", last_bytes)
+}

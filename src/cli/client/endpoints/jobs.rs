@@ -1,0 +1,134 @@
+//! The endpoints that submit, read and change jobs.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use flockwork_model::id::ObjectId;
+use flockwork_model::work::names::{JOB_HEADER, OS_USER_HEADER};
+use flockwork_views::{
+    BulkView, CancelledView, ExplanationView, JobView, QueuesView, ServicesView, SharesView, SubmittedView, TopView,
+};
+use reqwest::header::HeaderValue;
+use serde_json::{Value, json};
+
+use crate::client::RetrySafety::{Freely, OnlyIfUnsent};
+use crate::client::call::{Call, Download};
+use crate::client::{Client, Request, random_key};
+use crate::settings::os_user;
+use crate::settings::state::enclosing_job;
+
+/// How long a node may take to answer a request that can be about many jobs.
+const BULK_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Client {
+    /// The spec or the call needs a key, because the request may be sent twice.
+    pub(crate) fn submit(&self, spec: &Value) -> Call<'_, SubmittedView> {
+        self.call(submit_request(spec))
+    }
+
+    /// `specs` is a list, in which each spec has a key.
+    pub(crate) fn submit_many(&self, specs: &Value) -> Call<'_, BulkView> {
+        self.call(submit_request(specs))
+    }
+
+    pub(crate) fn job(&self, job: impl Display) -> Call<'_, JobView> {
+        self.call(Request::get(format!("/v1/jobs/{job}")))
+    }
+
+    /// One long poll: the node answers at the end of the job, or after `timeout`.
+    pub(in crate::client) fn poll_job(&self, job: ObjectId, timeout: Duration) -> Call<'_, JobView> {
+        self.call(Request::get(format!("/v1/jobs/{job}/wait")).query("timeout", timeout.as_secs_f64()))
+    }
+
+    pub(crate) fn explain(&self, job: impl Display) -> Call<'_, ExplanationView> {
+        self.call(Request::get(format!("/v1/jobs/{job}/explain")))
+    }
+
+    pub(crate) fn locate(&self, job: impl Display) -> Call<'_, Value> {
+        self.call(Request::get(format!("/v1/jobs/{job}/where")))
+    }
+
+    pub(crate) fn cancel(&self, job: impl Display, reason: Option<&str>) -> Call<'_, JobView> {
+        self.call(Request::delete(format!("/v1/jobs/{job}"), Freely).optional("reason", reason))
+    }
+
+    pub(crate) fn cancel_many(
+        &self,
+        jobs: &[String],
+        reason: Option<&str>,
+        skip_running: bool,
+    ) -> Call<'_, CancelledView> {
+        let mut body = json!({"jobs": jobs, "reason": reason});
+        if skip_running {
+            body["skip_running"] = true.into();
+        }
+        self.call(Request::post("/v1/jobs/cancel", Freely).json(&body)).within(BULK_TIMEOUT)
+    }
+
+    pub(crate) fn retry(&self, job: impl Display) -> Call<'_, SubmittedView> {
+        self.call(Request::post(format!("/v1/jobs/{job}/retry"), Freely)).with_key(&random_key())
+    }
+
+    /// `body` has the jobs, and the changes for all of them. With one key, each job is retried only once.
+    pub(crate) fn retry_many(&self, body: &Value, key: &str) -> Call<'_, BulkView> {
+        self.call(Request::post("/v1/jobs/retry", Freely).json(body)).with_key(key).within(BULK_TIMEOUT)
+    }
+
+    pub(crate) fn update(&self, job: impl Display, values: &Value) -> Call<'_, JobView> {
+        self.call(Request::post(format!("/v1/jobs/{job}/update"), Freely).json(values))
+    }
+
+    pub(crate) fn set_paused(&self, job: impl Display, is_paused: bool) -> Call<'_, JobView> {
+        self.call(Request::post(format!("/v1/jobs/{job}/{}", if is_paused { "pause" } else { "resume" }), Freely))
+    }
+
+    /// Starts a run of a schedule, and returns the run. A repeated request would start a second one.
+    pub(crate) fn trigger(&self, schedule: impl Display) -> Call<'_, JobView> {
+        self.call(Request::post(format!("/v1/jobs/{schedule}/trigger"), OnlyIfUnsent))
+    }
+
+    /// Ends a schedule after its present runs.
+    pub(crate) fn retire(&self, schedule: ObjectId, reason: &str) -> Call<'_, Value> {
+        self.call(Request::post(format!("/v1/jobs/{schedule}/retire"), Freely).query("reason", reason))
+    }
+
+    pub(crate) fn queues(&self) -> Call<'_, QueuesView> {
+        self.call(Request::get("/v1/queues"))
+    }
+
+    pub(crate) fn shares(&self) -> Call<'_, SharesView> {
+        self.call(Request::get("/v1/shares"))
+    }
+
+    pub(crate) fn top(&self, job: Option<ObjectId>, node: Option<&str>) -> Call<'_, TopView> {
+        self.call(Request::get("/v1/top").optional("job", job).optional("node", node))
+    }
+
+    pub(crate) fn services(&self, name: Option<&str>) -> Call<'_, ServicesView> {
+        self.call(services_request(name))
+    }
+
+    /// Each line is a [`ServicesView`].
+    pub(crate) fn follow_services(&self, name: Option<&str>) -> Download<'_> {
+        self.download(services_request(name).flag("follow", true))
+    }
+}
+
+fn submit_request(body: &Value) -> Request {
+    let mut request = Request::post("/v1/jobs", Freely).json(body).answer_within(BULK_TIMEOUT);
+    let user = os_user::user();
+    if HeaderValue::from_str(&user).is_ok() {
+        request = request.header(OS_USER_HEADER, user);
+    }
+    if let Some(job) = enclosing_job() {
+        request = request.header(JOB_HEADER, job);
+    }
+    request
+}
+
+fn services_request(name: Option<&str>) -> Request {
+    match name {
+        Some(name) => Request::get(format!("/v1/services/{name}")),
+        None => Request::get("/v1/services"),
+    }
+}

@@ -1,0 +1,64 @@
+//! Reads the event stream of the cluster.
+
+use bytes::BytesMut;
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use serde::Deserialize;
+
+use super::{Client, Request, Stream};
+use crate::output::error::Failure;
+
+#[derive(Debug)]
+pub(crate) enum Event {
+    /// Some events are missing here.
+    Gap,
+    /// The JSON of an [`EventView`](flockwork_views::EventView), or of an event that this version does not know.
+    Data(BytesMut),
+}
+
+/// A waiting command sees all events of the cluster, so it reads only these fields. No other event has the state of a job.
+#[derive(Debug, Deserialize)]
+struct ChangedJob {
+    id: ObjectId,
+    state: JobState,
+}
+
+impl Event {
+    /// Returns the job whose end this event reports.
+    pub(crate) fn ended_job(&self) -> Option<(ObjectId, JobState)> {
+        let Self::Data(data) = self else { return None };
+        let ChangedJob { id, state } = serde_json::from_slice(data).ok()?;
+        state.is_terminal().then_some((id, state))
+    }
+}
+
+impl Client {
+    /// Read the answer with [`Stream::next_event`].
+    pub(crate) async fn events(&self) -> Result<Stream<'_>, Failure> {
+        self.download(events_request()).open().await
+    }
+
+    /// Opens a stream that sends a few bytes after any number of changes.
+    pub(crate) async fn changes(&self) -> Result<Stream<'_>, Failure> {
+        self.download(events_request().flag("summary", true)).open().await
+    }
+}
+
+fn events_request() -> Request {
+    Request::get("/v1/events").accept("text/event-stream")
+}
+
+impl Stream<'_> {
+    /// Fails with the reason when the stream ends. The data of every event is one line.
+    pub(crate) async fn next_event(&mut self) -> Result<Event, String> {
+        loop {
+            let mut line = self.next_line().await?.ok_or("the node stopped")?;
+            if line.starts_with(b"event: lagged") {
+                return Ok(Event::Gap);
+            }
+            if line.starts_with(b"data: ") {
+                return Ok(Event::Data(line.split_off("data: ".len())));
+            }
+        }
+    }
+}

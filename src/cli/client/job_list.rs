@@ -1,0 +1,127 @@
+//! `JobList` selects jobs with filters, and reads them page by page.
+
+use std::fmt::Display;
+use std::marker::PhantomData;
+
+use flockwork_model::id::NodeId;
+use flockwork_model::job::JobState;
+use flockwork_views::{JobView, ListView, ShortJobView};
+use serde::de::DeserializeOwned;
+
+use super::call::Call;
+use super::{Client, Request};
+use crate::output::error::Failure;
+use crate::output::render::{joined, note};
+
+/// The path of the list, which messages also give as an example for `curl`.
+pub(crate) const JOBS_PATH: &str = "/v1/jobs";
+
+/// The number of jobs on one page of a list.
+pub(crate) const PAGE_SIZE: usize = 1_000;
+
+/// `J` is the form of each job. A filter that gets `None` or false selects all jobs.
+#[derive(Debug, Clone)]
+#[must_use]
+pub(crate) struct JobList<'a, J> {
+    client: &'a Client,
+    request: Request,
+    form: PhantomData<J>,
+}
+
+impl Client {
+    /// All jobs except tasks, newest first.
+    pub(crate) fn jobs(&self) -> JobList<'_, JobView> {
+        JobList { client: self, request: Request::get(JOBS_PATH), form: PhantomData }
+    }
+
+    /// The tasks of an array, the runs of a schedule, or the steps of a flow.
+    pub(crate) fn tasks(&self, array: impl Display) -> JobList<'_, JobView> {
+        self.jobs().with("array", Some(array))
+    }
+}
+
+impl<'a> JobList<'a, JobView> {
+    fn with<J>(self, name: &'static str, value: Option<impl ToString>) -> JobList<'a, J> {
+        JobList { client: self.client, request: self.request.optional(name, value), form: PhantomData }
+    }
+
+    pub(crate) fn in_state(self, state: impl Into<Option<JobState>>) -> Self {
+        self.with("state", state.into().map(JobState::as_str))
+    }
+
+    pub(crate) fn named(self, pattern: Option<&str>) -> Self {
+        self.with("name", pattern)
+    }
+
+    /// Takes the name literally.
+    pub(crate) fn exact(self, is_exact: bool) -> Self {
+        self.with("exact", is_exact.then_some(true))
+    }
+
+    pub(crate) fn on_node(self, node: Option<impl Display>) -> Self {
+        self.with("node", node)
+    }
+
+    pub(crate) fn in_queue(self, queue: Option<&str>) -> Self {
+        self.with("queue", queue)
+    }
+
+    pub(crate) fn in_group(self, group: &str) -> Self {
+        self.with("group", Some(group))
+    }
+
+    pub(crate) fn mine(self, only_mine: bool) -> Self {
+        self.with("mine", only_mine.then_some(true))
+    }
+
+    pub(crate) fn retries(self) -> Self {
+        self.with("retry", Some(true))
+    }
+
+    /// The jobs that wait for others, and their retries.
+    pub(crate) fn dependent(self) -> Self {
+        self.with("dependent", Some(true))
+    }
+
+    pub(crate) fn rows(self) -> JobList<'a, ShortJobView> {
+        self.with("fields", Some("row"))
+    }
+
+    pub(crate) fn rows_with_usage(self) -> JobList<'a, ShortJobView> {
+        self.with("fields", Some("usage"))
+    }
+}
+
+impl<'a, J: DeserializeOwned + 'a> JobList<'a, J> {
+    pub(crate) fn page(&self, limit: usize, cursor: Option<&str>) -> Call<'a, ListView<J>> {
+        self.client.call(self.request.clone().query("limit", limit).optional("cursor", cursor))
+    }
+
+    /// Reads all pages, and calls `take` for each job. Returns the nodes for whose jobs no node answered.
+    pub(crate) async fn for_each(self, mut take: impl FnMut(J)) -> Result<Vec<NodeId>, Failure> {
+        self.read_pages(&mut take).await
+    }
+
+    /// Is compiled once for each form of job, instead of once for each caller.
+    async fn read_pages(self, take: &mut dyn FnMut(J)) -> Result<Vec<NodeId>, Failure> {
+        let (mut missing, mut cursor) = (Vec::new(), None);
+        loop {
+            let page = self.page(PAGE_SIZE, cursor.as_deref()).await?;
+            missing.extend(page.missing);
+            page.jobs.into_iter().for_each(&mut *take);
+            cursor = page.next_cursor;
+            if cursor.is_none() {
+                missing.sort();
+                missing.dedup();
+                return Ok(missing);
+            }
+        }
+    }
+}
+
+/// Prints a note if a list of jobs is incomplete. `missing` are the nodes for whose jobs no node answered.
+pub(crate) fn note_missing_jobs(missing: &[NodeId]) {
+    if !missing.is_empty() {
+        note(&format!("the list is incomplete: no node answered for the jobs of {}", joined(missing)));
+    }
+}

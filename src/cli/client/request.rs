@@ -1,0 +1,126 @@
+//! Describes one HTTP request, so that the client can send it to one node after the other.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use indicatif::ProgressBar;
+use reqwest::Method;
+use serde_json::Value;
+
+/// How long a node may take to answer, unless the request has its own timeout.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long the upload of a file may take.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+
+/// Whether a request may be sent again after its answer was lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RetrySafety {
+    /// Yes: carrying it out twice has the same effect as once.
+    Freely,
+    /// No: it may be sent again only if it certainly was not carried out.
+    OnlyIfUnsent,
+}
+
+#[derive(Debug, Clone)]
+#[must_use]
+pub(super) struct Request {
+    pub(super) method: Method,
+    pub(super) path: String,
+    pub(super) query: Vec<(&'static str, String)>,
+    pub(super) headers: Vec<(&'static str, String)>,
+    /// The content type and the bytes of the body.
+    pub(super) body: Option<(&'static str, Bytes)>,
+    /// The file whose content is the body, and the bar that shows how much was sent.
+    pub(super) file: Option<(PathBuf, ProgressBar)>,
+    pub(super) accept: &'static str,
+    pub(super) answer_within: Duration,
+    pub(super) repeat: RetrySafety,
+}
+
+impl Request {
+    fn new(method: Method, path: String, repeat: RetrySafety) -> Self {
+        Self {
+            method,
+            path,
+            query: Vec::new(),
+            headers: Vec::new(),
+            body: None,
+            file: None,
+            accept: "application/json",
+            answer_within: ANSWER_TIMEOUT,
+            repeat,
+        }
+    }
+
+    pub(super) fn get(path: impl Into<String>) -> Self {
+        Self::new(Method::GET, path.into(), RetrySafety::Freely)
+    }
+
+    pub(super) fn post(path: impl Into<String>, repeat: RetrySafety) -> Self {
+        Self::new(Method::POST, path.into(), repeat)
+    }
+
+    pub(super) fn delete(path: impl Into<String>, repeat: RetrySafety) -> Self {
+        Self::new(Method::DELETE, path.into(), repeat)
+    }
+
+    pub(super) fn query(mut self, name: &'static str, value: impl ToString) -> Self {
+        self.query.push((name, value.to_string()));
+        self
+    }
+
+    /// Adds a parameter if it has a value.
+    pub(super) fn optional(self, name: &'static str, value: Option<impl ToString>) -> Self {
+        match value {
+            Some(value) => self.query(name, value),
+            None => self,
+        }
+    }
+
+    /// Adds a parameter if it is true. Older nodes refuse an unknown parameter, whatever its value.
+    pub(super) fn flag(self, name: &'static str, is_set: bool) -> Self {
+        self.optional(name, is_set.then_some(true))
+    }
+
+    pub(super) fn header(mut self, name: &'static str, value: impl ToString) -> Self {
+        self.headers.push((name, value.to_string()));
+        self
+    }
+
+    pub(super) fn json(self, body: &Value) -> Self {
+        Self { body: Some(("application/json", body.to_string().into())), ..self }
+    }
+
+    pub(super) fn bytes(self, body: Vec<u8>) -> Self {
+        Self { body: Some(("application/octet-stream", body.into())), ..self }
+    }
+
+    /// Sends the content of a file. The answer may take a day.
+    pub(super) fn file(self, path: &Path, bar: ProgressBar) -> Self {
+        Self { file: Some((path.to_owned(), bar)), answer_within: UPLOAD_TIMEOUT, ..self }
+    }
+
+    pub(super) fn accept(self, accept: &'static str) -> Self {
+        Self { accept, ..self }
+    }
+
+    /// Adds this idempotency key, so that the request can safely be sent again.
+    pub(super) fn with_key(self, key: &str) -> Self {
+        Self { repeat: RetrySafety::Freely, ..self.header("Idempotency-Key", key) }
+    }
+
+    pub(super) fn answer_within(self, answer_within: Duration) -> Self {
+        Self { answer_within, ..self }
+    }
+}
+
+/// Encodes a path as one segment of a URL.
+pub(super) fn encoded(path: &str) -> String {
+    let encode = |byte: u8| match byte {
+        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    };
+    path.bytes().map(encode).collect()
+}
