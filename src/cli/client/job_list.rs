@@ -78,7 +78,7 @@ impl<'a> JobList<'a, JobView> {
         self.with("retry", Some(true))
     }
 
-    /// The jobs that wait for others, and their retries.
+    /// The jobs that wait for others, and the retried steps of flows.
     pub(crate) fn dependent(self) -> Self {
         self.with("dependent", Some(true))
     }

@@ -23,6 +23,7 @@ pub(super) mod task_names;
 pub(crate) mod task_remarks;
 mod tunnel;
 pub(super) mod waiting;
+pub(super) mod watcher;
 pub(super) mod work;
 
 use std::fmt::Write as _;

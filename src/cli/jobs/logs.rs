@@ -9,10 +9,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::client::endpoints::LogQuery;
-use crate::client::job_list::note_missing_jobs;
-use crate::client::waiting::wait_once;
-use crate::job_names::Intent;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use flockwork_model::array::{COLUMN_PREFIX, Row};
@@ -24,7 +20,11 @@ use flockwork_views::{JobView, LogLine, MissingOutput, Word};
 use serde_json::json;
 
 use crate::client::Client;
+use crate::client::endpoints::LogQuery;
+use crate::client::job_list::note_missing_jobs;
 use crate::client::job_status::show_status;
+use crate::client::watcher::wait_once;
+use crate::job_names::Intent;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, note, now, printable};
 use crate::session::Session;
@@ -221,7 +221,7 @@ async fn logs_of_part(
 }
 
 async fn logs_of(session: &Session, args: &LogsArgs, client: &Client, id: ObjectId, tag: Option<String>) -> Outcome {
-    let mut reader = LogReader::new(client, id.clone(), session.printer.form);
+    let mut reader = LogReader::new(client, id, session.printer.form);
     reader.tag = tag;
     reader.stream = args.stream;
     reader.since = args.since;

@@ -22,11 +22,6 @@ pub(super) mod usage;
 
 use std::time::Duration;
 
-use crate::client::call::Call;
-use crate::job_names::{Intent, full_id};
-use crate::output::job::{exit_code_for_shell, gap_in_resumed_files, with_other_nodes};
-use crate::output::render::joined;
-use crate::submit::failure_summary::Failures;
 use clap::Args;
 use flockwork_model::array::Row;
 use flockwork_model::id::ObjectId;
@@ -41,13 +36,18 @@ use super::client::Client;
 use super::client::job_status::show_status;
 use super::client::task_names::with_task_names;
 use super::client::task_remarks::TaskRemarks;
-use super::client::waiting::{EndedJobs, MAX_LONG_POLLS, Wanted, wait_for_all, wait_for_array};
 use super::client::work::newer_retry_text;
 use super::output::error::{Failure, Outcome, exit};
 use super::output::json_array::JsonArrayOption;
 use super::output::json_tables;
 use super::output::render::{OutputForm, Printer, Tone, note, now, printable, shortened, span_between};
 use super::session::Session;
+use crate::client::call::Call;
+use crate::client::waiting::wait_for;
+use crate::job_names::{Intent, full_id};
+use crate::output::job::{exit_code_for_shell, gap_in_resumed_files, with_other_nodes};
+use crate::output::render::joined;
+use crate::submit::failure_summary::Failures;
 
 /// The arguments of commands about one job.
 #[derive(Debug, Clone, Args)]
@@ -320,10 +320,10 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
     } else if args.jobs.len() == 1 && ids.len() > 1 && args.timeout.is_none() {
         // This shows the progress of a group.
         for array in &ids {
-            wait_for_array(&client, *array, None).await?;
+            wait_for(&client, &[*array], None).await?;
         }
     }
-    let jobs = wait_for(&client, &ids, args.timeout).await?;
+    let jobs = wait_with_status(&client, &ids, args.timeout).await?;
     let unfinished = jobs.iter().filter(|(job, _)| !job.state.is_terminal()).count();
     for (job, raw) in &jobs {
         match session.printer.form {
@@ -351,7 +351,7 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
 
 fn exit_code_of(jobs: &[(JobView, Value)]) -> u8 {
     match jobs {
-        [(job, _)] => exit_code_for_shell(&job),
+        [(job, _)] => exit_code_for_shell(job),
         several => {
             let judged = several.iter().map(|(job, _)| job.id).collect();
             let is_well = |job: &JobView| job.state == JobState::Succeeded || is_skipped_within(job, &judged);
@@ -362,9 +362,9 @@ fn exit_code_of(jobs: &[(JobView, Value)]) -> u8 {
 
 /// Like `wait`, but writes only to standard error.
 async fn wait_and_report(client: &Client, ids: &[ObjectId]) -> Outcome {
-    let jobs = wait_for(client, ids, None).await?;
+    let jobs = wait_with_status(client, ids, None).await?;
     for (job, _) in &jobs {
-        note(&format!("{} {}: {}", job.short_id(), job.state.as_str(), &job.reason));
+        note(&format!("{} {}: {}", job.short_id(), job.state.as_str(), job.reason));
         suggest_retry(job);
         if job.state == JobState::Failed && job.tasks.is_some() {
             Failures::of_array(client, job.id).await?.explain(client, &job.short_id()).await;
@@ -393,35 +393,22 @@ pub(crate) fn suggest_retry(job: &JobView) {
     }
 }
 
-/// Returns the jobs when all have ended, or their present states after `timeout`.
-async fn wait_for(
+/// Like [`wait_for`]. For a single job, it also says why the job does not start or end.
+async fn wait_with_status(
     client: &Client,
     ids: &[ObjectId],
     timeout: Option<Duration>,
 ) -> Result<Vec<(JobView, Value)>, Failure> {
-    if let [only] = ids {
-        let job = client.job(only).await?;
-        if !job.next_runs.is_empty() {
-            note(&format!("{} is a schedule, which ends when it is cancelled", job.short_id()));
-        }
-        if job.tasks.is_some() {
-            return Ok(vec![wait_for_array(client, *only, timeout).await?]);
-        }
+    let waiting = wait_for(client, ids, timeout);
+    let &[only] = ids else { return waiting.await };
+    let job = client.job(only).await?;
+    if !job.next_runs.is_empty() {
+        note(&format!("{} is a schedule, which ends when it is cancelled", job.short_id()));
     }
-    let mut events = match ids.len() {
-        0..=MAX_LONG_POLLS => None,
-        _ => Some(EndedJobs::listen(client).await),
-    };
-    let mut jobs: Vec<Option<(JobView, Value)>> = ids.iter().map(|_| None).collect();
-    let waited = wait_for_all(client, ids, timeout, Wanted::All, events.as_mut(), |at, job| jobs[at] = job);
-    match ids {
-        [only] => tokio::select! {
-            never = show_status(client, *only, None, None) => match never {},
-            waited = waited => waited?,
-        },
-        _ => waited.await?,
+    tokio::select! {
+        never = show_status(client, only, None, None), if job.tasks.is_none() => match never {},
+        jobs = waiting => jobs,
     }
-    Ok(jobs.into_iter().flatten().collect())
 }
 
 pub(crate) async fn locate(session: &Session, args: &JobArgs) -> Outcome {

@@ -6,4 +6,5 @@ pub(crate) mod job;
 pub(super) mod json_array;
 pub(super) mod json_tables;
 pub(super) mod list;
+pub(crate) mod progress;
 pub(super) mod render;

@@ -20,7 +20,7 @@ use super::job_options::check;
 use super::replace::Replaced;
 use super::report::report_many;
 use super::send::{dry_run, submit_all};
-use crate::client::waiting::wait_once;
+use crate::client::watcher::{Watcher, wait_once};
 use crate::client::{Client, random_key};
 use crate::jobs::flow_steps::knows_flows;
 use crate::output::error::{Failure, Kind, Outcome, exit};
@@ -150,7 +150,8 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
         return Ok(code);
     }
     let ids: Vec<ObjectId> = steps.into_iter().map(|(_, id)| id).collect();
-    let of_steps = report_many(&client, id.map(short_id), &ids, ids.len(), None, code).await;
+    let watcher = Watcher::for_jobs(&client, ids.len()).await;
+    let of_steps = report_many(watcher, id.map(short_id), &ids, ids.len(), code).await;
     let of_steps = of_steps.map_err(|failure| failure.while_waiting_for(id.as_slice()))?;
     let Some(id) = id else { return Ok(of_steps) };
     // Only the flow knows why a step was skipped that also waits for a job outside of it.

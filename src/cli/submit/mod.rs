@@ -37,12 +37,12 @@ use self::report::{report_arrays, report_end, report_many, report_schedule};
 use self::send::{dry_run, print_submitted, submit_all};
 use self::spec_file::SpecFile;
 use self::spec_sources::{prepare_replacement, spec_of_command, specs_of_file};
-use super::client::waiting::{EndedJobs, MAX_LONG_POLLS, wait_once};
 use super::local::node_process::quoted;
 use super::output::error::{Failure, Outcome, exit, print_failure};
 use super::output::render::{note, now};
 use super::session::Session;
 use super::settings::text;
+use crate::client::watcher::{Watcher, wait_once};
 
 /// The number of planned times that `submit --dry-run` prints for a schedule.
 const PREVIEWED_RUNS: usize = 5;
@@ -141,21 +141,14 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     if args.wait {
         client = client.persistent();
     }
-    let mut events = match specs.len() {
-        0..=MAX_LONG_POLLS => None,
-        _ if !args.wait || is_array => None,
-        _ => Some(EndedJobs::listen(&client).await),
-    };
+    let mut watcher = Watcher::for_jobs(&client, if args.wait && !is_array { specs.len() } else { 0 }).await;
     let submitted = async {
         if is_list && is_array && !is_single {
             return long_lists::submit(session, &client, specs, condition).await;
         }
         submit_all(session, &client, specs, &|outcomes| print_submitted(session, is_single, outcomes)).await
     };
-    let submitted = match &mut events {
-        Some(events) => events.during(submitted).await,
-        None => submitted.await,
-    };
+    let submitted = watcher.during(submitted).await;
     let outcomes = match &replaced {
         Some(old) => submitted.map_err(|refused| old.explain(refused))?,
         None => submitted?,
@@ -191,7 +184,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         [] => Ok(code),
         arrays if is_array => report_arrays(&client, arrays, code).await,
         [id] if is_single => wait_once(&client, *id, None).await.map(|ended| report_end(&ended.0)),
-        _ => report_many(&client, selection_by_name(args), &ids, outcomes.len(), events.as_mut(), code).await,
+        _ => report_many(watcher, selection_by_name(args), &ids, outcomes.len(), code).await,
     };
     waited.map_err(|failure| failure.while_waiting_for(&ids))
 }

@@ -1,5 +1,7 @@
 //! Reports how submitted jobs have ended, and chooses the exit code of the command.
 
+use std::collections::BTreeSet;
+
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_views::{JobView, short_id};
@@ -7,7 +9,8 @@ use jiff::tz::TimeZoneDatabase;
 
 use super::failure_summary::Failures;
 use crate::client::Client;
-use crate::client::waiting::{EndedJobs, Wanted, wait_for_all, wait_for_array};
+use crate::client::waiting::{Wanted, wait_for, wait_for_each};
+use crate::client::watcher::Watcher;
 use crate::jobs::fetch::show_notes_of_tasks;
 use crate::jobs::flow_steps::is_skipped_within;
 use crate::output::error::{Outcome, exit};
@@ -17,7 +20,7 @@ use crate::output::render::note;
 /// Returns the exit code for a job that has ended. Prints the reason if the job did not succeed, and the note of the
 /// executor otherwise.
 pub(super) fn report_end(job: &JobView) -> u8 {
-    let code = exit_code_for_shell(&job);
+    let code = exit_code_for_shell(job);
     if code != exit::SUCCESS {
         let (state, reason) = (job.state.as_str(), job.reason.as_str());
         note(&match reason {
@@ -27,7 +30,7 @@ pub(super) fn report_end(job: &JobView) -> u8 {
         });
         crate::jobs::suggest_retry(job);
     } else if job.reused_from.is_some() {
-        note(&format!("{} did not run: {}", job.short_id(), &job.reason));
+        note(&format!("{} did not run: {}", job.short_id(), job.reason));
     } else if let Some(remark) = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref()) {
         note(&format!("{} {}, but {remark}", job.id, job.state.as_str()));
     }
@@ -53,7 +56,7 @@ pub(super) async fn report_arrays(client: &Client, arrays: &[ObjectId], code: u8
     // The first failure is the cause if later arrays were skipped.
     let mut first_failure = None;
     for &id in arrays {
-        let (job, _) = wait_for_array(client, id, None).await?;
+        let (job, _) = wait_for(client, &[id], None).await?.remove(0);
         let (state, reason) = (job.state.as_str(), job.reason.as_str());
         let reused = if job.spec.cache { count_reused(client, id).await } else { None };
         let reused = reused.map(|count| format!("; {count} reused")).unwrap_or_default();
@@ -79,24 +82,27 @@ async fn count_reused(client: &Client, array: ObjectId) -> Option<usize> {
 /// Waits until many jobs have ended, and reports how. `selection` selects them in `ps`. `submitted` is their number, with
 /// those that were refused, and `code` the exit code if all of them succeed.
 pub(super) async fn report_many(
-    client: &Client,
+    watcher: Watcher<'_>,
     selection: Option<String>,
     ids: &[ObjectId],
     submitted: usize,
-    events: Option<&mut EndedJobs<'_>>,
     code: u8,
 ) -> Outcome {
-    let (mut succeeded, mut skipped, mut failures) = (0, 0, Failures::default());
-    let judged = ids.iter().copied().collect();
-    wait_for_all(client, ids, None, Wanted::Unsuccessful, events, |_, ended| match ended {
-        Some((job, _)) if job.state == JobState::Failed => failures.add(&job),
-        Some((job, _)) if is_skipped_within(&job, &judged) => skipped += 1,
-        Some((job, _)) if job.state != JobState::Succeeded => {}
-        Some(_) | None => succeeded += 1,
-    })
-    .await?;
+    let (client, judged) = (watcher.client, ids.iter().copied().collect());
+    let (mut unsuccessful, mut skipped, mut cancelled, mut failures) = (BTreeSet::new(), 0, 0, Failures::default());
+    let mut count = |job: JobView, _| {
+        match job.state {
+            JobState::Succeeded => return,
+            JobState::Failed => failures.add(&job),
+            _ if is_skipped_within(&job, &judged) => skipped += 1,
+            JobState::Cancelled | JobState::Pending | JobState::Running => cancelled += 1,
+        }
+        unsuccessful.insert(job.id);
+    };
+    wait_for_each(watcher, ids, Wanted::Unsuccessful, &mut count).await?;
+    // Specs with one key have one id.
+    let succeeded = ids.iter().filter(|id| !unsuccessful.contains(id)).count();
     let mut counted = format!("{succeeded} of {submitted} succeeded");
-    let cancelled = ids.len() - succeeded - skipped - failures.count;
     for (count, what) in [(failures.count, "failed"), (cancelled, "cancelled"), (skipped, "skipped")] {
         if count > 0 {
             counted.push_str(&format!(", {count} {what}"));
@@ -105,5 +111,5 @@ pub(super) async fn report_many(
     note(&counted);
     let selection = selection.unwrap_or_else(|| format!("-n {}", failures.count));
     failures.explain(client, &selection).await;
-    Ok(if succeeded + skipped < ids.len() { exit::FAILED } else { code })
+    Ok(if failures.count + cancelled > 0 { exit::FAILED } else { code })
 }

@@ -17,7 +17,8 @@ use super::report::report_end;
 use super::send::{SubmittedJob, dry_run, print_submitted, submit_all};
 use super::{stdin_hint, task_dirs, terminal_job, warnings};
 use crate::client::job_status::{show_status, spinner_text};
-use crate::client::waiting::{wait_for_array, wait_once};
+use crate::client::waiting::wait_for;
+use crate::client::watcher::wait_once;
 use crate::jobs::logs::{LogReader, show_output_with_tags};
 use crate::json::spec_of;
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
@@ -105,7 +106,7 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) ->
         note(&outcome.durability());
     }
     if is_held {
-        note(&format!("{0} is paused: this command waits until `flockwork resume {0}` lets it run", short_id(&id)));
+        note(&format!("{0} is paused: this command waits until `flockwork resume {0}` lets it run", short_id(id)));
     }
     if has_terminal {
         return Box::pin(terminal_job::attach(&client, id, has_input, ctrl_c)).await;
@@ -196,10 +197,10 @@ async fn run_on_each_node(session: &Session, spec: Spec) -> Outcome {
         shown = show_output_with_tags(session, &client, id) => shown?,
         () = ctrl_c.cancels(&client, std::slice::from_ref(&id)) => return Ok(exit::CANCELLED),
     }
-    let (job, _) = wait_for_array(&client, id, None).await?;
+    let (job, _) = wait_for(&client, &[id], None).await?.remove(0);
     if job.state != JobState::Succeeded {
-        note(&format!("{} {}: {}", short_id(&id), job.state.as_str(), &job.reason));
-        Failures::of_array(&client, id).await?.explain(&client, &short_id(&id)).await;
+        note(&format!("{} {}: {}", short_id(id), job.state.as_str(), job.reason));
+        Failures::of_array(&client, id).await?.explain(&client, &short_id(id)).await;
     }
     Ok(exit_code_for_shell(&job))
 }

@@ -12,7 +12,7 @@ use super::ctrl_c::CtrlC;
 use super::report::report_end;
 use crate::client::Client;
 use crate::client::job_status::show_status;
-use crate::client::waiting::wait_once;
+use crate::client::watcher::wait_once;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{add_bar, note};
 use crate::tunnels::remote_process::{Ending, Streams, connect, lost_connection};

@@ -2,9 +2,6 @@
 
 use std::net::Ipv4Addr;
 
-use crate::client::waiting::wait_once;
-use crate::job_names::Intent;
-use crate::output::job::exit_code_for_shell;
 use clap::Args;
 use flockwork_io::socket_user::user_of_sender;
 use flockwork_model::id::ObjectId;
@@ -14,7 +11,10 @@ use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::client::Client;
+use crate::client::watcher::wait_once;
+use crate::job_names::Intent;
 use crate::output::error::{Failure, Kind, Outcome, print_failure};
+use crate::output::job::exit_code_for_shell;
 use crate::output::render::note;
 use crate::session::Session;
 

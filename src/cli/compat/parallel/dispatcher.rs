@@ -26,9 +26,9 @@ use super::specs::Specs;
 use super::task::{Task, TaskBuilder};
 use super::termination::Termination;
 use crate::client::Client;
-use crate::client::waiting::Progress;
 use crate::jobs::cancel_and_retry::cancel_all;
 use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::progress::Progress;
 use crate::output::render::note;
 use crate::session::Session;
 use crate::submit::ctrl_c::CtrlC;
@@ -198,7 +198,7 @@ impl Dispatcher<'_> {
             let task = [Rc::new(self.plan.builder.build(input, slot)?)];
             let mut spec = self.plan.specs.array(&task);
             if let Some(block) = input.block.take() {
-                self.follower.events.during(self.plan.specs.add_block(self.client, &mut spec, block)).await?;
+                self.follower.watcher.during(self.plan.specs.add_block(self.client, &mut spec, block)).await?;
             }
             self.submit(spec, None, &task).await?;
             self.next_start = Instant::now() + pace.delay.unwrap_or_default();
@@ -226,7 +226,7 @@ impl Dispatcher<'_> {
             let _ = std::fs::create_dir_all(dir);
         }
         let submitted = submit_all(self.session, self.client, vec![serde_json::to_value(spec)?], &|_| Ok(()));
-        let [outcome] = &self.follower.events.during(submitted).await?[..] else {
+        let [outcome] = &self.follower.watcher.during(submitted).await?[..] else {
             return Err(Failure::internal("the node did not answer with exactly one job"));
         };
         let id = outcome.id()?;

@@ -1,7 +1,7 @@
 //! Follows the tasks of several arrays: says when each has ended, and reads its output.
 //!
-//! - The event stream of the cluster says which tasks have ended. Once a second, the counts of each array show whether an
-//!   event was lost. Then the list of its tasks is read.
+//! - A [`Watcher`] says which tasks have ended, and reads each array about once a second. If its counts show that an event
+//!   was lost, the list of its tasks is read.
 //! - Only a few outputs are in memory at once.
 //! - All requests are stored futures, so the caller may stop waiting for [`Follower::next`] at any time.
 
@@ -15,11 +15,11 @@ use flockwork_model::wire::Stream;
 use flockwork_views::{JobView, ShortJobView};
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 
 use super::task::Task;
 use crate::client::Client;
-use crate::client::waiting::{EndedJobs, EventItem, wait_once};
+use crate::client::watcher::{Update, Watcher, wait_once};
 use crate::jobs::logs::{LogEnd, LogReader};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::OutputForm;
@@ -33,8 +33,8 @@ const MAX_LIVE_READERS: usize = 256;
 /// How often the counts of the arrays are read.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The interval grows by this time for each array, which limits the requests to 50 a second.
-const CHECK_INTERVAL_PER_ARRAY: Duration = Duration::from_millis(20);
+/// The same if the arrays take turns. It gives 50 requests a second.
+const SHARED_CHECK_INTERVAL: Duration = Duration::from_millis(320);
 
 /// How many arrays are checked at once.
 const MAX_CHECKS: usize = 8;
@@ -96,6 +96,7 @@ struct OpenArray {
     tasks: BTreeMap<u32, Rc<Task>>,
     /// The number of its other tasks.
     ended: usize,
+    is_being_checked: bool,
 }
 
 /// The state of an array, and of those of its tasks that have begun.
@@ -111,7 +112,7 @@ type Requests<'a, T> = FuturesUnordered<LocalBoxFuture<'a, Result<T, Failure>>>;
 /// Follows the arrays of one command.
 pub(super) struct Follower<'a> {
     client: &'a Client,
-    pub(super) events: EndedJobs<'a>,
+    pub(super) watcher: Watcher<'a>,
     order: Order,
     /// Whether one task runs at a time. The outputs then keep the order of the inputs, also if events do not.
     is_serial: bool,
@@ -124,9 +125,7 @@ pub(super) struct Follower<'a> {
     reading: Requests<'a, EndedTask>,
     /// With [`Order::Input`]: the tasks that are read, with their outputs until it is their turn.
     held: BTreeMap<u32, Option<EndedTask>>,
-    to_check: VecDeque<ObjectId>,
     checks: Requests<'a, Check>,
-    next_check: Instant,
     news: VecDeque<News>,
 }
 
@@ -134,7 +133,7 @@ impl<'a> Follower<'a> {
     pub(super) async fn new(client: &'a Client, order: Order, is_serial: bool) -> Self {
         Self {
             client,
-            events: EndedJobs::listen(client).await,
+            watcher: Watcher::with_events(client).await,
             order: if is_serial && order == Order::Ended { Order::Input } else { order },
             is_serial,
             arrays: BTreeMap::new(),
@@ -142,9 +141,7 @@ impl<'a> Follower<'a> {
             readable: BTreeSet::new(),
             reading: Requests::new(),
             held: BTreeMap::new(),
-            to_check: VecDeque::new(),
             checks: Requests::new(),
-            next_check: Instant::now() + CHECK_INTERVAL,
             news: VecDeque::new(),
         }
     }
@@ -153,7 +150,11 @@ impl<'a> Follower<'a> {
     pub(super) fn add(&mut self, id: ObjectId, after: Option<ObjectId>, tasks: &[Rc<Task>]) {
         self.unread.extend(tasks.iter().map(|task| (task.number, (id, Rc::clone(task)))));
         let tasks = tasks.iter().map(|task| (task.number, Rc::clone(task))).collect();
-        self.arrays.insert(key_of(id), OpenArray { id, after, tasks, ended: 0 });
+        self.arrays.insert(key_of(id), OpenArray { id, after, tasks, ended: 0, is_being_checked: false });
+        // An array that waits for another one has no news, and reading it can cost a megabyte.
+        if after.is_none_or(|before| !self.arrays.contains_key(&key_of(before))) {
+            self.watcher.watch(id);
+        }
     }
 
     /// The ids of the arrays with tasks that have not ended.
@@ -180,14 +181,8 @@ impl<'a> Follower<'a> {
             self.start_requests();
             tokio::select! {
                 Some(task) = self.reading.next() => self.handle_output(task?),
-                Some(event) = self.events.next() => self.handle_event(event),
+                update = self.watcher.next(), if self.checks.len() < MAX_CHECKS => self.handle_update(update?),
                 Some(check) = self.checks.next() => self.handle_check(check?),
-                () = sleep_until(self.next_check), if self.checks.is_empty() => {
-                    let waits = |array: &OpenArray| array.after.is_some_and(|id| self.arrays.contains_key(&key_of(id)));
-                    self.to_check = self.arrays.values().filter(|array| !waits(array)).map(|array| array.id).collect();
-                    let pause = CHECK_INTERVAL_PER_ARRAY * self.to_check.len() as u32;
-                    self.next_check = Instant::now() + CHECK_INTERVAL + pause;
-                }
             }
         }
     }
@@ -208,13 +203,7 @@ impl<'a> Follower<'a> {
             self.held.extend((self.order == Order::Input).then_some((number, None)));
             self.reading.push(read_task(self.client, array, task, self.order).boxed_local());
         }
-        while self.checks.len() < MAX_CHECKS
-            && let Some(id) = self.to_check.pop_front()
-        {
-            if let Some(array) = self.arrays.get(&key_of(id)) {
-                self.checks.push(check(self.client, id, array.ended, self.order.is_live()).boxed_local());
-            }
-        }
+        self.watcher.poll_timeout = if self.watcher.takes_turns() { SHARED_CHECK_INTERVAL } else { CHECK_INTERVAL };
     }
 
     fn handle_output(&mut self, ended: EndedTask) {
@@ -232,12 +221,20 @@ impl<'a> Follower<'a> {
         }
     }
 
-    fn handle_event(&mut self, event: EventItem) {
-        let EventItem::Ended(id, state) = event else { return };
-        if self.arrays.contains_key(&key_of(id)) {
-            self.to_check.push_front(id);
-        } else if state != JobState::Cancelled {
-            self.end(id.without_task_number(), id.task_number(), state);
+    fn handle_update(&mut self, update: Update) {
+        match update {
+            Update::Ended(id, _) if self.arrays.contains_key(&key_of(id)) => self.watcher.watch(id),
+            Update::Ended(_, JobState::Cancelled) => {}
+            Update::Ended(id, state) => self.end(id.without_task_number(), id.task_number(), state),
+            Update::Read(read) => {
+                let JobView { id, state, tasks, .. } = read.0;
+                let Some(array) = self.arrays.get_mut(&key_of(id)) else { return };
+                let has_lost_event = tasks.is_some_and(|tasks| tasks.ended() as usize > array.ended);
+                if state.is_terminal() || (self.order.is_live() || has_lost_event) && !array.is_being_checked {
+                    array.is_being_checked = true;
+                    self.checks.push(check(self.client, id, state).boxed_local());
+                }
+            }
         }
     }
 
@@ -250,7 +247,11 @@ impl<'a> Follower<'a> {
                 JobState::Running | JobState::Pending | JobState::Cancelled => {}
             }
         }
-        let Some(array) = self.arrays.get(&key).filter(|_| check.state.is_terminal()) else { return };
+        let Some(array) = self.arrays.get_mut(&key) else { return };
+        array.is_being_checked = false;
+        if !check.state.is_terminal() {
+            return;
+        }
         let never_ended: Vec<u32> = array.tasks.keys().copied().collect();
         self.news.extend((check.state == JobState::Cancelled).then_some(News::Cancelled));
         never_ended.into_iter().for_each(|number| self.end(key, number, JobState::Cancelled));
@@ -262,7 +263,12 @@ impl<'a> Follower<'a> {
         let Some(task) = array.tasks.remove(&number) else { return };
         array.ended += 1;
         if array.tasks.is_empty() {
+            let id = array.id;
             self.arrays.remove(&key);
+            self.watcher.forget(id);
+            for next in self.arrays.values().filter(|next| next.after == Some(id)) {
+                self.watcher.watch(next.id);
+            }
         }
         if state == JobState::Cancelled {
             self.unread.remove(&number);
@@ -282,14 +288,11 @@ fn key_of(array: ObjectId) -> u128 {
     array.of_task(0).without_task_number()
 }
 
-/// Reads an array. Lists its tasks if it has ended, if more than `known` of them have ended, or if `is_live`.
-async fn check(client: &Client, array: ObjectId, known: usize, is_live: bool) -> Result<Check, Failure> {
-    let job = client.job(array).await?;
+/// Lists the tasks of an array that was just seen in this state.
+async fn check(client: &Client, array: ObjectId, state: JobState) -> Result<Check, Failure> {
     let mut tasks = Vec::new();
-    if job.state.is_terminal() || is_live || job.tasks.is_some_and(|tasks| tasks.ended() as usize > known) {
-        client.tasks(array).rows().for_each(|task| tasks.push(task)).await?;
-    }
-    Ok(Check { array, state: job.state, tasks })
+    client.tasks(array).rows().for_each(|task| tasks.push(task)).await?;
+    Ok(Check { array, state, tasks })
 }
 
 /// Reads the output of a task. With a live order, prints it until the task has ended.

@@ -20,7 +20,7 @@ use super::numbers::JobNumber;
 use super::options::{JobFlags, ParseError, SrunArgs, sbatch, sbatch_with_script};
 use super::placement::{Placement, candidates, fits};
 use super::{advise, header, note_ignored, say};
-use crate::client::waiting::wait_once;
+use crate::client::watcher::wait_once;
 use crate::output::error::{Failure, Outcome, exit};
 use crate::output::job::exit_code_for_shell;
 use crate::session::Session;
