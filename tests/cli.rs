@@ -617,6 +617,32 @@ fn wait_for_several_jobs_returns_1_if_one_failed() {
 }
 
 #[test]
+fn wait_for_many_jobs_needs_no_event_and_keeps_their_order() {
+    let node = FakeNode::new(|line, before, _| match line.strip_prefix("GET /v1/jobs/") {
+        Some(rest) => {
+            let has_ended = !line.ends_with("timeout=0") || before > 0;
+            json_reply(200, &json!({"id": rest[..32], "state": if has_ended { "succeeded" } else { "running" }}))
+        }
+        None => refusal(404, "no events"),
+    });
+    let ids: Vec<String> = (0..40).rev().map(|number| format!("{number:032x}")).collect();
+    let assert = Home::new().flockwork(&["wait", "-o", "id", "--addr", &node.addr()]).args(&ids).assert().code(0);
+    assert_eq!(stdout_of(&assert).lines().collect::<Vec<_>>(), ids);
+}
+
+#[test]
+fn job_of_a_newer_node_is_shown_and_its_json_stays_whole() {
+    let attempt = json!({"number": 1, "phase": "failed", "cause": "overheated", "node_name": "n1"});
+    let spec = json!({"command": ["train"], "driver": "vm", "colour": "red"});
+    let job = ended(json!({"spec": spec, "attempts": [attempt], "waiting_for": "daylight", "watts": 300}));
+    let (home, node) = (Home::new(), cluster_where(job.clone()));
+    let shown = |form| stdout_of(&home.flockwork(&["job", JOB, "-o", form, "--addr", &node.addr()]).assert().code(0));
+    let table = shown("table");
+    assert!(table.contains("train") && table.contains("n1"), "{table}");
+    assert_eq!(serde_json::from_str::<Value>(&shown("json")).unwrap(), job);
+}
+
+#[test]
 fn wait_timeout_is_exit_code_124() {
     let node = FakeNode::new(|_, _, _| json_reply(200, &json!({"id": JOB, "state": "running", "timed_out": true})));
     Home::new().flockwork(&["wait", "--timeout", "0.2", "--addr", &node.addr(), JOB]).assert().code(124);
