@@ -24,11 +24,13 @@ Cluster:
   invite  Let another machine join
   status  Show whether all is well, and what to repair
   nodes   List the nodes
+  debug   Show whether the nodes have converged
 
 Jobs:
   run     Run a command as a job, and show its output
   submit  Submit one or many jobs, and print their ids
   ps      List jobs
+  job     Show one job, and why it waits or has failed
   logs    Show the output of jobs
   fetch   Copy the files that a job has left
   cancel  Cancel jobs
@@ -55,7 +57,9 @@ Tasks:
   -a, --arg-file <FILE|->  One task for each line; {} is the line
       --array <RANGE>      One task for each number; {} is the number
       --table <FILE|->     One task for each row of a CSV file; {NAME} is a cell
-      --wait               Wait until all have ended";
+      --wait               Wait until all have ended
+
+To name an output after the line `in/a.wav`: {#dir} is `in`, {#stem} is `a`.";
 
 const RUN: &str = "\
 Run a command as a job, show its output, exit with its exit code
