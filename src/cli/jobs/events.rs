@@ -1,5 +1,7 @@
 //! `flockwork events` prints changes of jobs and nodes as they happen.
 
+use std::io::IsTerminal;
+
 use flockwork_model::time::Timestamp;
 use flockwork_views::{EventView, Word, short_id, short_id_of};
 use serde_json::Value;
@@ -12,6 +14,9 @@ use crate::session::Session;
 
 pub(crate) async fn events(session: &Session) -> Outcome {
     let client = session.client()?.persistent();
+    if std::io::stderr().is_terminal() {
+        note("showing new events until Ctrl-C");
+    }
     loop {
         let mut stream = client.events().await?;
         let lost = loop {
