@@ -185,8 +185,12 @@ fn of_nodes(snapshot: &Snapshot, assessment: &Assessment) -> Vec<AttentionView> 
     let ends = reports.iter().flat_map(|(node, report)| report.defects.relayed.keys().map(move |other| (node, other)));
     let relayed: BTreeSet<_> = ends.map(|(node, other)| (*node.min(other), *node.max(other))).collect();
     for (one, other) in relayed {
-        let (one, other) = (names.of(one), names.of(other));
-        let text = format!("{one} and {other} talk only through a relay. Check their routes and firewalls.");
+        let members = [one, other].into_iter().filter_map(|node| snapshot.view.get(&node));
+        let addresses: Vec<String> = members.map(|member| member.info.cluster_addr.to_string()).collect();
+        let (one, other, addresses) = (names.of(one), names.of(other), addresses.join(" and "));
+        let text = format!(
+            "{one} and {other} talk only through a relay. Check routes and firewalls for TCP and UDP to {addresses}."
+        );
         entries.push(about(AttentionKind::Warning, None, text, "flockwork debug"));
     }
     if verdict.state == ClusterState::Stuck && !reports.keys().any(is_stalled) {
