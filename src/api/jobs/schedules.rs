@@ -1,5 +1,7 @@
 //! Handles requests that run a schedule now, or end it without stopping its runs.
 
+use std::time::Duration;
+
 use axum::extract::State;
 
 use super::read::{reason_in, view};
@@ -7,15 +9,21 @@ use crate::app::App;
 use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery, Query};
 use crate::http::json::Json;
+use flockwork_io::clock::wall;
 use flockwork_model::features::require_schedule_actions;
 use flockwork_model::id::JobIdPrefix;
 use flockwork_model::schedule::ScheduleAction;
+use flockwork_model::time::Timestamp;
 use flockwork_views::{ErrorBody, JobView};
+
+/// The owner of a schedule plans no run in its own future, and its clock can be a little behind.
+const CLOCK_MARGIN: Duration = Duration::from_millis(100);
 
 /// Run a schedule now
 ///
-/// The answer is the new run. Its planned time is the present second, so all requests of one second get the same run. The
-/// pause of the schedule and its rule for overlaps apply.
+/// The answer is the new run. Its planned time is the present second, so all requests of one second get the same run. If
+/// that run has already ended, the request waits for the next second. The pause of the schedule and its rule for
+/// overlaps apply.
 #[utoipa::path(post, path = "/v1/jobs/{id}/trigger", tag = "jobs", operation_id = "trigger_schedule", security(("token" = ["submit"])),
     params(("id" = String, Path, description = "ID of the schedule, or its first digits")),
     responses((status = 200, body = JobView),
@@ -25,7 +33,14 @@ pub(crate) async fn trigger(
     JobPath(prefix): JobPath,
     _: NoQuery,
 ) -> Result<Json<JobView>, ApiError> {
-    act(&app, prefix, ScheduleAction::Trigger { at: flockwork_io::clock::wall() }).await
+    let second = wall().to_secs();
+    let run = app.job(JobIdPrefix { task: Some(second), ..prefix }).await;
+    if run.is_ok_and(|run| run.record.state().is_terminal()) {
+        let left = Timestamp::from_secs(u64::from(second) + 1).since(wall());
+        // The clock may have been set back meanwhile.
+        tokio::time::sleep(left.min(Duration::from_secs(1)) + CLOCK_MARGIN).await;
+    }
+    act(&app, prefix, ScheduleAction::Trigger { at: wall() }).await
 }
 
 /// End a schedule after its runs

@@ -90,8 +90,8 @@ async fn schedule_gives_its_newest_success() {
     let script = r#"flockwork submit --cron '0 0 29 2 *' --name report --own-dir --out f -- sh -c "cp $PWD/n f; grep -v 3 f" >&2
         flockwork fetch report --newest || echo $?
         for n in 1 2 3; do
-            echo $n > n; before=${run:-}  # Triggers within one second share a run.
-            until run=$(flockwork trigger report -o id); [ $run != "$before" ]; do sleep 0.2; done
+            echo $n > n
+            run=$(flockwork trigger report -o id)
             flockwork wait $run >&2 || true
         done
         flockwork fetch report --newest --to x; flockwork fetch report --to y >&2; cat x/f y/f y/*/f"#;

@@ -42,7 +42,7 @@ async fn triggered_runs_keep_the_pause_and_are_all_in_the_logs() {
     let cluster = Cluster::of(1).await;
     let script = r"id=$(flockwork submit --every 1h -- sh -c 'echo $FLOCKWORK_PLANNED_AT')
         first=$(flockwork trigger $id); flockwork wait $first > /dev/null
-        while [ $(flockwork trigger $id) = $first ]; do :; done; flockwork wait last > /dev/null
+        flockwork trigger $id > /dev/null; flockwork wait last > /dev/null
         flockwork logs $id; flockwork pause $id > /dev/null; flockwork trigger $id";
     let run = Desk::at(&cluster).shell(script).await;
     let times: Vec<&str> = run.out.lines().collect();

@@ -5,7 +5,6 @@ use serde_json::json;
 
 use crate::cluster::{Cluster, send_request, text};
 use crate::files::Desk;
-use crate::{eventually, seconds};
 
 /// Submits the array `$a` with the name `sweep`. Its tasks fail while they lack their files `okN`, as 2 and 3 do.
 const SWEEP: &str = r#"echo old > ok1
@@ -158,12 +157,8 @@ async fn retry_of_a_run_counts_for_the_overlap_of_its_schedule() {
     let desk = Desk::at(&cluster);
     let skip = start("skip", "--cron '0 0 29 2 *'");
     desk.shell(&format!("{skip}; test $(flockwork job skip -o id) = $s; echo $s > schedule")).await.success();
-    // Triggers within one second share a run.
-    eventually("the retry prevents a run", seconds(30), async || {
-        let said = desk.shell("flockwork trigger $(cat schedule)").await.err;
-        said.contains("has a run that has not ended").then_some(()).ok_or(said)
-    })
-    .await;
+    let said = desk.shell("flockwork trigger $(cat schedule)").await.err;
+    assert!(said.contains("has a run that has not ended"), "{said}");
     assert_eq!(desk.shell("flockwork ps skip -o id | wc -l").await.success(), "1\n");
     let script = format!("{}; flockwork wait last || true", start("replace", "--every 2s"));
     assert!(Desk::at(&cluster).shell(&script).await.success().contains("cancelled"));
@@ -179,11 +174,8 @@ async fn retry_of_a_scheduled_flow_counts_for_the_overlap_too() {
         run=$(flockwork trigger $(cat schedule) -o id); flockwork wait $run || flockwork retry --wait $run || echo 600 > time
         flockwork retry $run"#;
     desk.shell(script).await.success();
-    eventually("the retry prevents a run", seconds(30), async || {
-        let said = desk.shell("flockwork trigger $(cat schedule)").await.err;
-        said.contains("has a run that has not ended").then_some(()).ok_or(said)
-    })
-    .await;
+    let said = desk.shell("flockwork trigger $(cat schedule)").await.err;
+    assert!(said.contains("has a run that has not ended"), "{said}");
     assert_eq!(desk.shell("flockwork ps $(cat schedule) -o id | wc -l").await.success(), "1\n");
 }
 
