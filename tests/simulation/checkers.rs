@@ -923,6 +923,11 @@ impl World {
         let Some(process) = self.process(node) else {
             return;
         };
+        let hour = self.local_now(node).wall.hour();
+        let tombstone = self.nodes[node].disk.records.get(&job).filter(|record| record.is_freed());
+        if tombstone.and_then(|record| record.expires_hour()).is_some_and(|last_hour| last_hour < hour) {
+            return self.note(node, || format!("drops the expired tombstone of {}", short(job.0)));
+        }
         let goes = self.drops_copies(node);
         let placement = process.peer.placement();
         let wanted = placement.preference_list(placement.partition_of(job)).len();

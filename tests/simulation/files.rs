@@ -148,10 +148,11 @@ impl World {
         let saved = saves.values().filter_map(|(job, newest)| Some((*job, newest.as_ref()?.1)));
         let jobs = self.up().into_iter().flat_map(|node| self.nodes[node].disk.records.values());
         let named = jobs.flat_map(|job| job.spec().files_in.values().map(|file| (job.id, file.id)));
+        let has_expired = |job: ObjectId| self.may_have_expired(job) && self.merged(job).is_none();
         // Some stories name files that were never stored.
         let needed: BTreeSet<_> = saved
             .chain(named.filter(|(_, file)| self.merged(*file).is_some()))
-            .filter(|(job, _)| !removed.contains(job))
+            .filter(|(job, _)| !removed.contains(job) && !has_expired(*job))
             .collect();
         for (job, file) in needed {
             self.check("no needed piece is deleted", self.has_file(file), || {
