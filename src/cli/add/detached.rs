@@ -8,6 +8,7 @@ use std::io::Write;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use flockwork_io::locked_file::LockedFile;
 use flockwork_io::private;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -126,10 +127,10 @@ fn is_cron_missing() -> bool {
     fs::read("/proc/1/comm").is_ok() && !names.any(|name| ["cron", "crond", "fcron"].contains(&name.trim()))
 }
 
-fn lock_pid_file(files: &ServiceFiles) -> Result<File, Failure> {
+fn lock_pid_file(files: &ServiceFiles) -> Result<LockedFile, Failure> {
     let path = files.pid_file();
-    let mut file = private::file_options().append(true).create(true).open(&path).map_err(cannot_write(&path))?;
-    file.try_lock().map_err(|error| match error {
+    let file = private::file_options().append(true).create(true).open(&path).map_err(cannot_write(&path))?;
+    let mut file = LockedFile::try_lock(file).map_err(|error| match error {
         TryLockError::WouldBlock => Failure::new(Kind::Refused, "the node already runs"),
         TryLockError::Error(error) => cannot_write(&path)(error),
     })?;

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use flockwork_io::keys::found_cluster;
+use flockwork_io::locked_file::LockedFile;
 use flockwork_io::private::{self, Access};
 use flockwork_model::id::ObjectId;
 use flockwork_model::invite::{Invite, Token};
@@ -183,11 +184,10 @@ impl StateFolder {
         }
     }
 
-    /// Stores the running local cluster for other commands. It counts as running until the returned file is closed.
-    pub(crate) fn write_local_cluster(&self, cluster: &LocalCluster) -> io::Result<File> {
+    /// Stores the running local cluster for other commands. It counts as running until the returned file is dropped.
+    pub(crate) fn write_local_cluster(&self, cluster: &LocalCluster) -> io::Result<LockedFile> {
         let temporary = self.write_temporary(LOCAL_CLUSTER, &serde_json::to_vec_pretty(cluster)?)?;
-        let lock = File::options().read(true).write(true).open(&temporary)?;
-        lock.lock()?;
+        let lock = LockedFile::lock(File::options().read(true).write(true).open(&temporary)?)?;
         std::fs::rename(&temporary, self.claim(LOCAL_CLUSTER)?)?;
         Ok(lock)
     }
@@ -265,6 +265,7 @@ mod tests {
             LocalCluster { pid: std::process::id() as i32, addresses: vec!["127.0.0.1:1".into()], dir: "/tmp".into() };
         let lock = state.write_local_cluster(&cluster).unwrap();
         assert_eq!(state.local_cluster(), Some(cluster.clone()));
+        let _copy_of_a_child = lock.try_clone().unwrap();
         drop(lock);
         assert_eq!(state.local_cluster(), None);
         let _lock = state.write_local_cluster(&cluster).unwrap();

@@ -9,6 +9,7 @@ pub mod handover;
 pub mod inherited;
 pub mod job_processes;
 pub mod journal;
+pub mod locked_file;
 pub mod machine;
 pub mod open_files;
 pub mod private;

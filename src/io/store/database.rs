@@ -30,6 +30,7 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, TransactionBehavior, ffi, params};
 use serde::{Deserialize, Serialize};
 
+use crate::locked_file::LockedFile;
 use crate::private::{self, Access};
 use flockwork_model::blob::{BlobId, BlobRef};
 use flockwork_model::commit::Commit;
@@ -156,19 +157,7 @@ pub(super) struct Database {
     inodes: [Option<u64>; 2],
     _deleter: Deleter,
     /// Dropped after all other fields.
-    _lock: Lock,
-}
-
-/// Locks the directory for this process. The file is unlocked explicitly: a process that is being started at that
-/// moment has a copy of the open file, and would otherwise keep the lock.
-#[derive(Debug)]
-pub struct Lock(File);
-
-impl Drop for Lock {
-    fn drop(&mut self) {
-        // If unlocking fails, the lock ends when the last copy of the file is closed.
-        let _ = self.0.unlock();
-    }
+    _lock: LockedFile,
 }
 
 impl Database {
@@ -671,7 +660,7 @@ pub(super) fn last_addresses(dir: &Path) -> Option<LastAddresses> {
 }
 
 /// Creates the directory if it is missing, and locks it for this process.
-pub fn lock_dir(dir: &Path) -> Result<(PathBuf, Lock), StoreError> {
+pub fn lock_dir(dir: &Path) -> Result<(PathBuf, LockedFile), StoreError> {
     let refused = |doing, path: &Path| {
         let path = path.to_owned();
         move |error: std::io::Error| {
@@ -687,17 +676,18 @@ pub fn lock_dir(dir: &Path) -> Result<(PathBuf, Lock), StoreError> {
     let dir = dir.canonicalize().map_err(refused("find the data directory", dir))?;
 
     let path = dir.join(LOCK_FILE);
-    let mut lock = open_private(&path).map_err(refused("open the lock file", &path))?;
-    match lock.try_lock() {
-        Ok(()) => {}
+    let file = open_private(&path).map_err(refused("open the lock file", &path))?;
+    let mut lock = match LockedFile::try_lock(file) {
+        Ok(lock) => lock,
         Err(TryLockError::WouldBlock) => {
             let mut holder = String::new();
-            let known = lock.take(32).read_to_string(&mut holder).is_ok() && !holder.trim().is_empty();
+            let read = File::open(&path).and_then(|file| file.take(32).read_to_string(&mut holder));
+            let known = read.is_ok() && !holder.trim().is_empty();
             let holder = if known { format!(" (process {})", holder.trim()) } else { String::new() };
             return Err(StoreError::InUse { dir, holder });
         }
         Err(TryLockError::Error(error)) => return Err(refused("lock", &path)(error)),
-    }
+    };
     // The process id is needed only for the message above. If the disk is full, the start must not fail here, but with
     // an error that says so.
     let _ = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
@@ -715,7 +705,7 @@ pub fn lock_dir(dir: &Path) -> Result<(PathBuf, Lock), StoreError> {
             Err(error) => return Err(refused("sync the directory", named_in)(error)),
         }
     }
-    Ok((dir, Lock(lock)))
+    Ok((dir, lock))
 }
 
 fn inodes_in(dir: &Path) -> [Option<u64>; 2] {

@@ -9,6 +9,7 @@ use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use flockwork_io::locked_file::LockedFile;
 use serde::{Deserialize, Serialize};
 
 /// The shortest and the longest wait before a step looks for free resources again.
@@ -52,7 +53,7 @@ pub(super) struct Reservation {
     pub(super) number: u32,
     /// The ranks on which the step runs, with its share of each.
     pub(super) shares: Vec<(usize, Share)>,
-    _lock: File,
+    _lock: LockedFile,
 }
 
 impl Reservation {
@@ -90,8 +91,8 @@ impl Steps {
     }
 
     fn try_reserve(&self, need: Need, nodes: usize, ranks: &[usize]) -> io::Result<Option<Reservation>> {
-        let mut counter = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&self.counter)?;
-        counter.lock()?;
+        let counter = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&self.counter)?;
+        let mut counter = LockedFile::lock(counter)?;
         let mut used: Vec<(usize, Share)> = Vec::new();
         for entry in std::fs::read_dir(&self.running)? {
             let path = entry?.path();
@@ -115,8 +116,7 @@ impl Steps {
         let number: u32 = text.parse().unwrap_or(0);
         counter.rewind()?;
         counter.write_all((number + 1).to_string().as_bytes())?;
-        let mut lock = File::create(self.running.join(number.to_string()))?;
-        lock.lock()?;
+        let mut lock = LockedFile::lock(File::create(self.running.join(number.to_string()))?)?;
         lock.write_all(&serde_json::to_vec(&shares)?)?;
         Ok(Some(Reservation { number, shares, _lock: lock }))
     }

@@ -16,6 +16,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use flockwork_io::locked_file::LockedFile;
 use flockwork_io::private::{self, Access};
 
 use crate::settings::state::user_folder;
@@ -66,8 +67,8 @@ impl Notes {
 
     /// Adds files, and forgets those that have changed. Several commands may do this at the same time.
     fn add_written(&self, names: &[String]) -> io::Result<()> {
-        let mut file = private::file_options().create(true).append(true).open(self.stem.with_extension("written"))?;
-        file.lock()?;
+        let file = private::file_options().create(true).append(true).open(self.stem.with_extension("written"))?;
+        let mut file = LockedFile::lock(file)?;
         let mut all = self.written();
         all.extend(names.iter().filter_map(|name| Some((name.clone(), stamp_of(&self.root.join(name))?))));
         let mut lines = Vec::new();
