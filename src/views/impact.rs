@@ -1,4 +1,4 @@
-//! What the loss of one node would cost.
+//! The cost of losing one node.
 
 use flockwork_model::id::{NodeId, ObjectId};
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! What the failure detector of one node knows about the members.
+//! The members as the failure detector of one node sees them.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! What ran twice while nodes were out of reach.
+//! The jobs that ran twice while nodes were out of reach.
 
 use flockwork_model::attempt::Phase;
 use flockwork_model::id::{NodeId, ObjectId};

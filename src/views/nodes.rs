@@ -161,7 +161,7 @@ pub struct PathView {
     pub kind: String,
     /// Name of the member that relays the link.
     pub through: Option<String>,
-    /// What the answering node observed when its last call failed.
+    /// The reason why the last call of the answering node failed.
     pub reason: Option<String>,
     /// True if the node cannot be dialled, or has changed its address since its start.
     pub is_indirect: bool,

@@ -1,4 +1,4 @@
-//! What jobs have written: logs, files and results.
+//! The logs, files and results of jobs.
 
 use flockwork_model::file::{Attributes, FileRef};
 use flockwork_model::job::JobState;

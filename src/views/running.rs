@@ -1,4 +1,4 @@
-//! What runs at present: attempts with their use of resources, and services.
+//! The running attempts with their use of resources, and services.
 
 use std::net::SocketAddr;
 
