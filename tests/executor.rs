@@ -336,10 +336,28 @@ async fn job_runs_as_the_user_of_the_spec() {
 #[tokio::test]
 async fn process_that_ignores_sigterm_is_killed_after_its_timeout() {
     let mut test = TestExecutor::new();
-    let script = "trap 'echo asked' TERM; echo ready; while :; do sleep 1000 & wait; done";
-    let (end, out, _) = test.run(Spec { timeout: Some(Duration::from_millis(400)), ..sh(script) }).await;
-    assert_eq!(end, PodEnd::Exited(Exit::TimedOut));
-    assert!(out.starts_with("ready\nasked\n"), "{out}");
+    let script = "trap 'echo asked' TERM; echo $$; while :; do sleep 1000 & wait; done";
+    let key = test.start(1, Spec { stop_grace: Some(Duration::from_secs(2)), ..sh(script) });
+    let pid = test.read_number(key).await;
+    test.executor.set_timeout(key, Some(Duration::from_millis(1)));
+    assert_eq!(test.end().await, PodEnd::Exited(Exit::TimedOut));
+    let out = String::from_utf8(test.log(key, Stream::Stdout).await.1).unwrap();
+    assert!(out.starts_with(&format!("{pid}\nasked\n")), "{out}");
+}
+
+#[test]
+fn slow_search_for_processes_does_not_shorten_the_grace_period() {
+    const GRACE: Duration = Duration::from_millis(2_500);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(1).build().unwrap();
+    runtime.block_on(async {
+        let mut test = TestExecutor::with(|config| config.stop_grace = GRACE);
+        let key = test.start(1, sh("trap 'sleep 0.2; exit 7' TERM; echo $$; while :; do sleep 0.1; done"));
+        test.read_number(key).await;
+        // The search before SIGTERM needs the only blocking thread.
+        tokio::task::spawn_blocking(|| std::thread::sleep(GRACE));
+        test.executor.stop_pod(key);
+        assert_eq!(test.end().await, PodEnd::Stopped(Exit::Code(7)));
+    });
 }
 
 #[tokio::test]

@@ -60,8 +60,9 @@ pub(crate) struct PodDeadlines<'a> {
     started_at: Instant,
     /// The time limit in the spec.
     timeout: Option<Duration>,
-    /// End of the grace period, once there is a cause.
-    deadline: Option<Instant>,
+    /// The start of the grace period.
+    asked_at: Option<Instant>,
+    is_killed: bool,
     silence_limit: Option<Duration>,
 }
 
@@ -75,7 +76,8 @@ impl<'a> PodDeadlines<'a> {
             cause: None,
             started_at: Instant::now(),
             timeout: spec.timeout,
-            deadline: None,
+            asked_at: None,
+            is_killed: false,
             silence_limit: spec.heartbeat_timeout,
         }
     }
@@ -92,10 +94,13 @@ impl<'a> PodDeadlines<'a> {
 
     /// Waits for the next step. Returns [`StopStep::AskToEnd`], then [`StopStep::Kill`], and never returns after that.
     /// A caller can drop the future and call this again.
+    ///
+    /// The grace period begins with the call after `AskToEnd`, because a busy node can need seconds to ask a pod.
     pub(crate) async fn next_step(&mut self) -> StopStep {
         if self.cause.is_some() {
-            until(self.deadline).await;
-            self.deadline = None;
+            let grace_end = self.asked_at.get_or_insert_with(Instant::now).checked_add(self.grace);
+            until(grace_end.filter(|_| !self.is_killed)).await;
+            self.is_killed = true;
             self.session.grace_use.lock().was_killed = true;
             return StopStep::Kill;
         }
@@ -107,7 +112,6 @@ impl<'a> PodDeadlines<'a> {
         };
         self.cause = Some(cause);
         self.session.stopping.cancel();
-        self.deadline = Instant::now().checked_add(self.grace);
         StopStep::AskToEnd
     }
 
