@@ -14,6 +14,7 @@ use flockwork_io::log::warn;
 use flockwork_model::config::MIN_RETENTION;
 use flockwork_model::features::{SAVED_WORK_LEVEL, lowest_level_of_all};
 use flockwork_model::id::{ObjectId, Partition};
+use flockwork_model::member::Fingerprint;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::Spec;
 use flockwork_model::time::{MAX_DURATION, Timestamp};
@@ -24,8 +25,12 @@ use crate::handle::Handle;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// The first round waits until the node has met the other members.
-const FIRST_ROUND_DELAY: Duration = Duration::from_secs(60);
+/// A round waits until the ring has been the same for this time. A joining node knows few members, so it often seems to
+/// own the first partition. Its list would then need a handshake with every member, just when the node is busiest.
+const STABLE_RING_TIME: Duration = Duration::from_secs(60);
+
+/// The most such waits before a round, because the members of some clusters change all the time.
+const MAX_RING_WAITS: u32 = 10;
 
 /// The number of records that one request to their owner names.
 pub const MAX_JOBS_PER_CALL: usize = 1_000;
@@ -55,9 +60,9 @@ impl NewRetries {
 /// Keeps all works with retries in each hour, while this node owns the first partition. Never returns.
 pub(crate) async fn keep_all_hourly(handle: Handle) {
     let mut settled = Settled::new();
-    sleep(FIRST_ROUND_DELAY).await;
     loop {
-        if handle.snapshot().placement.owner(Partition(0)) == Some(handle.snapshot().node) {
+        wait_for_stable_ring(STABLE_RING_TIME, || handle.snapshot().placement.fingerprint()).await;
+        if owns_first_partition(&handle).await {
             let mut reader = WorkReader::new(&handle);
             match reader.read_retries(Timestamp(0)).await {
                 Ok(retries) => settled = keep_works(&mut reader, retries, &settled).await,
@@ -66,8 +71,25 @@ pub(crate) async fn keep_all_hourly(handle: Handle) {
                 }
             }
         }
-        sleep(HOUR).await;
+        sleep(HOUR - STABLE_RING_TIME).await;
     }
+}
+
+async fn wait_for_stable_ring(time: Duration, mut ring: impl FnMut() -> Fingerprint) {
+    let mut known = ring();
+    for _ in 0..MAX_RING_WAITS {
+        sleep(time).await;
+        let before = std::mem::replace(&mut known, ring());
+        if before == known {
+            return;
+        }
+    }
+}
+
+async fn owns_first_partition(handle: &Handle) -> bool {
+    // The published snapshot can be from before a join.
+    let snapshot = handle.fresh_snapshot().await.unwrap_or_else(|_| handle.snapshot());
+    snapshot.placement.owner(Partition(0)) == Some(snapshot.node)
 }
 
 /// Returns the works that are settled now. Those of `before` need no list of their tasks.
@@ -121,4 +143,18 @@ pub async fn keep_records(handle: &Handle, jobs: &[ObjectId], request: &Spec) ->
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn round_waits_for_a_stable_ring_but_not_forever() {
+        for (changes, waits) in [(0, 1), (2, 3), (u64::MAX, MAX_RING_WAITS)] {
+            let mut readings = 0..;
+            wait_for_stable_ring(Duration::ZERO, || Fingerprint(changes.min(readings.next().unwrap()))).await;
+            assert_eq!(readings.start - 1, u64::from(waits), "{changes} changes");
+        }
+    }
 }
