@@ -8,6 +8,7 @@
 //! | for a set of partitions | lists and counts | other active replicas are asked |
 //! | for one node | about the node's own copies and events | the same node is asked again |
 //!
+//! - A late answer counts if it is still the first one.
 //! - If the owner has no space for a job, the next active replica is asked to store it.
 //! - Just after a network partition, an owner may not know the jobs of the other side. Its "no such job" is asked again.
 //! - Each request has a deadline. After that the client gets the answers that have arrived, or an error.
@@ -16,6 +17,8 @@
 //! - Calls to this node itself take the same path as calls to other nodes.
 //!
 //! **A new kind of request** needs a variant of [`Request`], a line in `route`, and an arm in `Clients::serve_now`.
+
+mod calls;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter;
@@ -40,9 +43,9 @@ use flockwork_model::spec::Spec;
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::wire::MAX_SUBMIT_JOBS;
 
+use self::calls::{Call, CallState, Calls, EarlierCalls};
 use crate::flows::FlowQuestion;
 use crate::sabotage::{Bug, Sabotage};
-use flockwork_model::sequence_numbers::SequenceNumbers;
 
 /// The number of a client request within this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -74,8 +77,8 @@ const FILE_TIMEOUT: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long to wait for the answers of several nodes, or of a certain node.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a busy node may take to search equal jobs. A repeated call goes to several nodes and discards the first answer,
-/// so an early one would slow all of them down until the jobs run again.
+/// How long a busy node may take to search equal jobs. A repeated call goes to several nodes, so an early one would
+/// slow all of them down until the jobs run again.
 const EQUAL_JOBS_PATIENCE: Duration = Duration::from_secs(3);
 /// How long to wait before asking again if no node is the owner yet.
 const NOT_OWNER_DELAY: Duration = Duration::from_millis(40);
@@ -96,7 +99,7 @@ pub struct Routing<'a> {
 }
 
 /// A part of a request. One node answers it.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum Part {
     /// The records at these positions of a request that writes.
     Jobs(Vec<usize>),
@@ -149,14 +152,12 @@ fn route(request: &Request, routing: Routing<'_>) -> (Part, Duration, Option<Res
 pub struct ClientRequests {
     resend_after: Duration,
     acknowledge_timeout: Duration,
-    call_numbers: SequenceNumbers,
     /// The latest submit time that was given to a job with an idempotency key, to make sure that two submits never get
     /// the same time. Old entries are removed.
     submitted_at: BTreeMap<ObjectId, Timestamp>,
     open: BTreeMap<Requester, OpenRequest>,
     deadlines: BTreeSet<(Moment, Requester)>,
-    calls: BTreeMap<u64, Call>,
-    resends: BTreeSet<(Moment, u64)>,
+    calls: Calls,
     to_send: VecDeque<(NodeId, u64, Request)>,
     replies: VecDeque<(Requester, Response)>,
     /// The members that are down, with their starts.
@@ -174,7 +175,6 @@ struct OpenRequest {
     deadline: Moment,
     /// The answers that have arrived, if several nodes answer.
     answer: Option<Response>,
-    calls: BTreeSet<u64>,
     /// The replicas of partitions for which no node could answer.
     unreachable: BTreeSet<NodeId>,
 }
@@ -191,17 +191,6 @@ impl OpenRequest {
     }
 }
 
-/// One part of a request, with the node that was asked.
-#[derive(Debug)]
-struct Call {
-    requester: Requester,
-    part: Part,
-    asked: NodeId,
-    /// The nodes that did not answer earlier calls for the same part.
-    unresponsive: BTreeSet<NodeId>,
-    resend_at: Moment,
-}
-
 impl ClientRequests {
     /// Plants a bug, see [`crate::sabotage`].
     #[cfg(feature = "sabotage")]
@@ -214,12 +203,10 @@ impl ClientRequests {
         Self {
             resend_after,
             acknowledge_timeout,
-            call_numbers: SequenceNumbers::of(start),
             submitted_at: BTreeMap::new(),
             open: BTreeMap::new(),
             deadlines: BTreeSet::new(),
-            calls: BTreeMap::new(),
-            resends: BTreeSet::new(),
+            calls: Calls::new(start),
             to_send: VecDeque::new(),
             replies: VecDeque::new(),
             silent: BTreeMap::new(),
@@ -257,7 +244,7 @@ impl ClientRequests {
         }
         let request = Request::Submit { jobs, accept_without_ownership: false };
         self.open(requester, now.moment + SUBMIT_TIMEOUT, request, Some(Response::Submitted(outcomes)));
-        self.ask(now.moment, requester, Part::Jobs(accepted), &BTreeSet::new(), routing);
+        self.ask(now.moment, requester, Part::Jobs(accepted), &EarlierCalls::default(), routing);
         self.reply_if_complete(requester);
     }
 
@@ -277,7 +264,7 @@ impl ClientRequests {
         let is_file = matches!(request, Request::StoreFile { .. } | Request::UseFile { .. });
         let timeout = if is_file { FILE_TIMEOUT } else { timeout };
         self.open(requester, now + request.patience() + timeout, request, answer);
-        self.ask(now, requester, part, &BTreeSet::new(), routing);
+        self.ask(now, requester, part, &EarlierCalls::default(), routing);
         self.reply_if_complete(requester);
     }
 
@@ -290,25 +277,22 @@ impl ClientRequests {
         if routing.view.values().any(|it| it.is_live() && before.get(&it.info.node) == Some(&it.info.generation)) {
             self.rejoins_until = Some(now + REJOIN_DELAY);
         }
-        let is_doubtful = |node| node != routing.me && !routing.is_alive(node);
-        let doubtful: Vec<u64> =
-            self.calls.iter().filter(|(_, call)| is_doubtful(call.asked)).map(|(call, _)| *call).collect();
-        for call in doubtful {
+        for call in self.calls.to_nodes(|node| routing.doubts(node)) {
             self.resend(now, call, routing);
         }
     }
 
     pub fn handle_response(&mut self, now: Moment, from: NodeId, call: u64, response: Response, routing: Routing<'_>) {
-        let Some(asked) = self.calls.get_mut(&call).filter(|call| call.asked == from) else {
+        let Some(asked) = self.calls.get(call).filter(|call| call.asked == from) else {
             return;
         };
         if response == Response::NotOwner {
-            self.resends.remove(&(asked.resend_at, call));
-            asked.resend_at = now + NOT_OWNER_DELAY;
-            self.resends.insert((asked.resend_at, call));
+            return self.calls.postpone(call, now + NOT_OWNER_DELAY);
+        }
+        if asked.state == CallState::Overdue && !counts_late(asked, &response, routing) {
             return;
         }
-        let Some(Call { requester, part, mut unresponsive, .. }) = self.remove_call(call) else {
+        let Some(Call { requester, part, mut earlier, .. }) = self.calls.take_answered(call) else {
             return;
         };
         let Some(open) = self.open.get_mut(&requester) else {
@@ -323,12 +307,13 @@ impl ClientRequests {
         let is_merged = match (&part, &mut open.answer, response) {
             (Part::Owner(_) | Part::Node(_), _, response) => return self.reply(requester, response),
             (Part::Jobs(jobs), Some(Response::Submitted(outcomes)), Response::Submitted(new)) => {
-                unresponsive.insert(from);
+                earlier.unresponsive.insert(from);
                 let (mut without_owner, mut without_space) = (Vec::new(), Vec::new());
                 for (at, outcome) in jobs.iter().zip(new.into_iter().chain(iter::repeat(SubmitOutcome::NotOwner))) {
                     if outcome == SubmitOutcome::NotOwner {
                         without_owner.push(*at);
-                    } else if is_full(&outcome) && has_other_replica(open.written[*at], &unresponsive, routing) {
+                    } else if is_full(&outcome) && has_other_replica(open.written[*at], &earlier.unresponsive, routing)
+                    {
                         without_space.push(*at);
                     } else {
                         outcomes[*at] = outcome;
@@ -338,7 +323,7 @@ impl ClientRequests {
                     self.wait_for_owner(now, requester, Part::Jobs(without_owner), routing);
                 }
                 if !without_space.is_empty() {
-                    self.ask(now, requester, Part::Jobs(without_space), &unresponsive, routing);
+                    self.ask(now, requester, Part::Jobs(without_space), &earlier, routing);
                 }
                 true
             }
@@ -351,8 +336,8 @@ impl ClientRequests {
         };
         if !is_merged {
             // An answer of the wrong kind is a fault of the other node, and is treated like no answer.
-            unresponsive.insert(from);
-            self.ask(now, requester, part, &unresponsive, routing);
+            earlier.unresponsive.insert(from);
+            self.ask(now, requester, part, &earlier, routing);
         }
         self.reply_if_complete(requester);
     }
@@ -378,7 +363,7 @@ impl ClientRequests {
 
     /// Returns when the next call must be repeated, or the next deadline passes.
     pub fn poll_timeout(&self) -> Option<Moment> {
-        let resend = self.resends.first().map(|(at, _)| *at);
+        let resend = self.calls.next_resend().map(|(at, _)| at);
         let deadline = self.deadlines.first().map(|(at, _)| *at);
         [resend, deadline].into_iter().flatten().min()
     }
@@ -388,29 +373,20 @@ impl ClientRequests {
         while let Some((_, requester)) = self.deadlines.first().copied().filter(|(at, _)| *at <= now) {
             self.reply_with_gathered(requester);
         }
-        while let Some((_, call)) = self.resends.first().copied().filter(|(at, _)| *at <= now) {
+        while let Some((_, call)) = self.calls.next_resend().filter(|(at, _)| *at <= now) {
             self.resend(now, call, routing);
         }
     }
 
     fn open(&mut self, requester: Requester, deadline: Moment, request: Request, answer: Option<Response>) {
         self.deadlines.insert((deadline, requester));
-        let (calls, unreachable) = (BTreeSet::new(), BTreeSet::new());
-        self.open.insert(
-            requester,
-            OpenRequest { written: request.written_ids(), request, deadline, answer, calls, unreachable },
-        );
+        let (written, unreachable) = (request.written_ids(), BTreeSet::new());
+        self.open.insert(requester, OpenRequest { written, request, deadline, answer, unreachable });
     }
 
-    /// Sends a part of a request to the nodes that should answer it, except for those in `unresponsive`.
-    fn ask(
-        &mut self,
-        now: Moment,
-        requester: Requester,
-        part: Part,
-        unresponsive: &BTreeSet<NodeId>,
-        routing: Routing<'_>,
-    ) {
+    /// Sends a part of a request to the nodes that should answer it, except for the unresponsive ones.
+    fn ask(&mut self, now: Moment, requester: Requester, part: Part, earlier: &EarlierCalls, routing: Routing<'_>) {
+        let unresponsive = &earlier.unresponsive;
         let Some(open) = self.open.get_mut(&requester) else {
             return;
         };
@@ -464,9 +440,8 @@ impl ClientRequests {
             }
         }
         for (node, part, request) in calls {
-            let resend_at = now + self.patience(&request) + self.resend_after;
-            let call = Call { requester, part, asked: node, unresponsive: unresponsive.clone(), resend_at };
-            let number = self.add_call(call);
+            let state = CallState::Sent(now + self.patience(&request) + self.resend_after * earlier.backoff(node));
+            let number = self.calls.add(Call { requester, part, asked: node, earlier: earlier.clone(), state });
             self.to_send.push_back((node, number, request));
         }
     }
@@ -497,38 +472,19 @@ impl ClientRequests {
 
     /// Repeats a part after a short delay. It then goes to the nodes that own its jobs by that time.
     fn wait_for_owner(&mut self, now: Moment, requester: Requester, part: Part, routing: Routing<'_>) {
-        let unresponsive = BTreeSet::new();
-        self.add_call(Call { requester, part, asked: routing.me, unresponsive, resend_at: now + NOT_OWNER_DELAY });
-    }
-
-    fn add_call(&mut self, call: Call) -> u64 {
-        let number = self.call_numbers.take();
-        self.resends.insert((call.resend_at, number));
-        if let Some(open) = self.open.get_mut(&call.requester) {
-            open.calls.insert(number);
-        }
-        self.calls.insert(number, call);
-        number
-    }
-
-    fn remove_call(&mut self, number: u64) -> Option<Call> {
-        let call = self.calls.remove(&number)?;
-        self.resends.remove(&(call.resend_at, number));
-        if let Some(open) = self.open.get_mut(&call.requester) {
-            open.calls.remove(&number);
-        }
-        Some(call)
+        let state = CallState::Postponed(now + NOT_OWNER_DELAY);
+        self.calls.add(Call { requester, part, asked: routing.me, earlier: EarlierCalls::default(), state });
     }
 
     /// Repeats a call that got no answer or reached a node that is not the owner. Asks another node if possible.
     fn resend(&mut self, now: Moment, call: u64, routing: Routing<'_>) {
-        let Some(Call { requester, part, asked, mut unresponsive, .. }) = self.remove_call(call) else {
+        let Some(Call { requester, part, asked, mut earlier, .. }) = self.calls.take_for_resend(call) else {
             return;
         };
         if asked != routing.me || !routing.is_alive(asked) {
-            unresponsive.insert(asked);
+            earlier.unresponsive.insert(asked);
         }
-        self.ask(now, requester, part, &unresponsive, routing);
+        self.ask(now, requester, part, &earlier, routing);
         self.reply_if_complete(requester);
     }
 
@@ -585,12 +541,12 @@ impl ClientRequests {
             Err(error) => (Vec::new(), SubmitOutcome::Refused(error)),
         };
         self.open(requester, now.moment + FILE_TIMEOUT, request, Some(Response::Submitted(vec![outcome])));
-        self.ask(now.moment, requester, Part::Jobs(positions), &BTreeSet::new(), routing);
+        self.ask(now.moment, requester, Part::Jobs(positions), &EarlierCalls::default(), routing);
         self.reply_if_complete(requester);
     }
 
     fn reply_if_complete(&mut self, requester: Requester) {
-        if self.open.get(&requester).is_some_and(|open| open.calls.is_empty()) {
+        if self.calls.awaited_by(requester).next().is_none() {
             self.reply_with_gathered(requester);
         }
     }
@@ -612,8 +568,7 @@ impl ClientRequests {
                 }
             }
             (Response::EncodedJobs(page), Request::List { limit, .. }) => {
-                let unanswered = open.calls.iter().filter_map(|call| Some(self.calls.get(call)?.asked));
-                page.missing = open.unreachable.iter().copied().chain(unanswered).collect();
+                page.missing = open.unreachable.iter().copied().chain(self.calls.awaited_by(requester)).collect();
                 page.sort_and_truncate(*limit as usize);
             }
             _ => {}
@@ -626,9 +581,7 @@ impl ClientRequests {
             return;
         };
         self.deadlines.remove(&(open.deadline, requester));
-        for call in open.calls {
-            self.remove_call(call);
-        }
+        self.calls.remove_all_of(requester);
         self.replies.push_back((requester, response));
     }
 }
@@ -652,12 +605,27 @@ impl Routing<'_> {
         is_refused.then(|| RequestError::new(ErrorCode::Unavailable, no_replica(me)).with_hint(hint))
     }
 
+    fn doubts(&self, node: NodeId) -> bool {
+        node != self.me && !self.is_alive(node)
+    }
+
     fn is_alive(&self, node: NodeId) -> bool {
         self.view.get(&node).is_some_and(|member| member.state == MemberState::Alive)
     }
 
     fn is_live(&self, node: NodeId) -> bool {
         self.view.get(&node).is_some_and(|member| member.is_live())
+    }
+}
+
+/// Whether the answer to an overdue call may end the calls that have replaced it.
+fn counts_late(call: &Call, response: &Response, routing: Routing<'_>) -> bool {
+    match (&call.part, response) {
+        // The next replica may have stored a job that this node has refused.
+        (Part::Jobs(_), Response::Submitted(all)) => all.iter().all(|it| matches!(it, SubmitOutcome::Written(_))),
+        (Part::Jobs(_), _) => false,
+        // A node that was frozen or cut off may lack the newest jobs.
+        (Part::Owner(_) | Part::Partitions(_) | Part::Node(_), _) => !routing.doubts(call.asked),
     }
 }
 

@@ -1,8 +1,8 @@
 //! Spreads lists and requests about heavy records over several steps, so that a node keeps answering all other messages.
 //!
 //! - One step serves such requests up to `MAX_WEIGHT_PER_STEP`. The others wait.
-//! - The newest request is served first. A request is dropped when its coordinator repeats it, because its answer would be
-//!   ignored. If the oldest came first, an overloaded node would answer every request too late.
+//! - The newest request is served first. A request is dropped when its coordinator repeats it, so that the node does not
+//!   serve it twice. If the oldest came first, an overloaded node would answer every request too late.
 
 use std::collections::VecDeque;
 
@@ -26,7 +26,7 @@ impl<R> Default for HeavyRequests<R> {
 }
 
 impl<R> HeavyRequests<R> {
-    /// Adds a request whose answer is useless after `deadline`.
+    /// Adds a request that is dropped after `deadline`.
     pub fn insert(&mut self, deadline: Moment, weight: usize, request: R) {
         self.waiting.push_back((deadline, weight, request));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{JobState, StopKind};
 use flockwork_model::member::Status;
-use flockwork_model::request::{ErrorCode, JobDraft, Submitted};
+use flockwork_model::request::{ErrorCode, JobDraft, Request, Submitted};
 use flockwork_model::spec::{Durability, Spec};
 use flockwork_protocol::client_requests::RequestId;
 
@@ -165,6 +165,20 @@ fn job_cancelled_while_its_claim_is_written_leaves_no_pod() {
         world.run_for(SECOND * 2);
         assert!(world.ledger.runs_of(job).all(|run| run.ended.is_some()), "cancelled {after_ms} ms after its claim");
     }
+    world.assert_recovers();
+}
+
+#[test]
+fn cancels_are_answered_while_slow_disks_never_rest() {
+    let mut world = cluster(2);
+    let jobs: Vec<ObjectId> = (0..200).map(|_| world.submit(0, timed(SECOND * 600))).collect();
+    world.nodes.iter_mut().for_each(|node| node.disk.slow_ms = 2_500.0);
+    let mut cancels = Vec::new();
+    for job in jobs {
+        cancels.extend(world.ask(0, Request::Cancel { job: job.into(), reason: "enough".into() }));
+        world.run_for(SECOND / 10);
+    }
+    assert_eq!(cancels.into_iter().filter(|cancel| world.answer(*cancel).is_ok()).count(), 200);
     world.assert_recovers();
 }
 
