@@ -253,7 +253,10 @@ impl Client {
             let retry_timeout =
                 if self.has_answer.load(Ordering::Relaxed) { self.retry_timeout } else { Duration::ZERO };
             let retry_timeout = if a_node_was_reached { retry_timeout.max(BUSY_RETRY_TIMEOUT) } else { retry_timeout };
-            if begun.elapsed() + delay > retry_timeout {
+            // Until a node has noticed a network partition, it can take all of `retry_timeout` to refuse one submit.
+            let is_first_refusal =
+                delay == RETRY_DELAYS.0 && errors.iter().any(|(_, error)| matches!(error, AddressError::Busy(..)));
+            if begun.elapsed() + delay > retry_timeout && !is_first_refusal {
                 return Err(no_answer_failure(errors, self.stored_login.is_some()));
             }
             if !is_reported && begun.elapsed() > STALL_TIMEOUT {
@@ -588,6 +591,20 @@ pub(crate) fn base_of(address: &str, login: Option<&Login>) -> Result<String, Fa
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    #[ignore = "CI runs it"]
+    async fn slow_refusal_is_followed_by_one_more_try() {
+        let (client, tries) = (Client::new(&["127.0.0.1:9".to_owned()], None).unwrap(), AtomicUsize::new(0));
+        let refuse = async |_: &str| -> Result<(), AddressError> {
+            if tries.fetch_add(1, Ordering::Relaxed) == 0 {
+                tokio::time::sleep(BUSY_RETRY_TIMEOUT).await;
+            }
+            Err(AddressError::Busy(StatusCode::SERVICE_UNAVAILABLE, None))
+        };
+        assert!(client.try_addresses(&Request::get("/v1/jobs"), refuse).await.is_err());
+        assert_eq!(tries.into_inner(), 2);
+    }
 
     #[test]
     fn address_formats_are_accepted_or_rejected() {
