@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 use crate::compat::slurm::Site;
+use crate::harness::admission::{PLACES, admit};
 
 /// Submits an array whose tasks run one at a time, as soon as the file `gate` exists.
 async fn gated_array(cluster: &Cluster, gate: &Path, array: Value) -> String {
@@ -74,6 +75,8 @@ async fn scancel_takes_tasks_that_are_not_created_yet() {
 #[tokio::test]
 #[ignore = "CI runs it"]
 async fn cancel_of_many_jobs_starts_none_of_them() {
+    // Beside other tests, a debug build takes so long for 1,100 jobs that the other node declares it down.
+    admit(PLACES);
     let cluster = Cluster::with(2, |_| "--slots 2".to_owned()).await;
     let spec = json!({"command": ["sleep", "1000"], "name": "nap", "cpus": 0});
     let running = cluster.submit_all(0, &vec![spec.clone(); 4], false).await;
@@ -81,10 +84,13 @@ async fn cancel_of_many_jobs_starts_none_of_them() {
         cluster.runs_on(0, id).await;
     }
     cluster.submit_all(0, &vec![spec; 1_100], false).await;
-    cluster.flockwork(&[1], &["cancel", "--name", "nap", "--yes"]).await.success();
+    let cancelled = cluster.flockwork(&[1], &["cancel", "--name", "nap", "--yes"]).await.success();
+    assert_eq!(cancelled.lines().count(), 1_104);
     cluster.all_ended(0, &running).await;
+    // One copy acknowledges a cancel.
+    cluster.converge().await;
     let jobs = cluster.list(0, 1_000, "").await;
-    assert!(jobs.len() == 1_104 && jobs.values().all(|job| job["state"] == "cancelled"));
+    assert_eq!((jobs.len(), jobs.values().find(|job| job["state"] != "cancelled")), (1_104, None));
     assert_eq!(jobs.values().filter(|job| job["attempts"] != json!([])).count(), 4);
 }
 

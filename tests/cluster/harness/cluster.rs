@@ -455,7 +455,7 @@ impl Cluster {
     /// Submits many jobs in one request, as lines or as an array, and returns their IDs in the given order.
     ///
     /// Jobs that no node accepted in time, or without enough copies, are submitted again under the same key. This happens
-    /// on a busy machine.
+    /// on a busy machine, and with a slow disk.
     pub async fn submit_all(&self, via: usize, specs: &[Value], as_lines: bool) -> Vec<String> {
         static KEYS: AtomicU32 = AtomicU32::new(0);
         let with_key = |spec: &Value| {
@@ -474,7 +474,7 @@ impl Cluster {
                 request.json(&specs)
             };
             let (status, body) = send_request(request).await;
-            assert!((200..300).contains(&status) || status == 503, "{status}: {body}");
+            assert!(matches!(status, 200..300 | 503 | 507), "{status}: {body}");
             let jobs = body["jobs"].as_array().unwrap();
             assert_eq!(jobs.len(), specs.len());
             let is_short = |job: &&Value| {
