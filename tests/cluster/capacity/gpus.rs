@@ -96,7 +96,8 @@ async fn parts_of_gpus_are_packed_and_free_again_after_a_crash() {
     let large = cluster.submit(0, json!({"command": ["true"], "gpus": 3})).await;
     let (_, explanation) = cluster.get(0, &format!("/v1/jobs/{large}/explain")).await;
     let reason = "waits for free resources: no node has 3 GPUs that no other job uses";
-    assert_eq!(explanation["reason"], reason, "{explanation}");
+    // After a while, the reason also names a reservation.
+    assert!(explanation["reason"].as_str().unwrap().starts_with(reason), "{explanation}");
 
     cluster.kill(0).await;
     cluster.restart(&[0]).await;
