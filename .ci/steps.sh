@@ -70,6 +70,11 @@ finish() {
     # The second list is that of pytest's --durations.
     { cat "$logs/times" && grep -ahE -d skip '^[0-9.]+s call ' "$logs"/*; } | sort -rn |
         awk 'NR <= 15 { printf "%4d s  %s\n", $1, $3 }'
+    # A CI service may keep only the end of the output, so the first messages of failed tests stand here again.
+    if grep -qE '^[^ ]+ +FAILED' "$logs/summary"; then
+        printf '\n=== failures\n'
+        grep -ahE -d skip -A 3 "^thread '.* panicked at " "$logs"/* | sed -nE 's/^(.{250}).+(.{250})$/\1 ... \2/; 1,14p'
+    fi
     printf '\n=== summary, after %d s\n' "$SECONDS"
     cat "$logs/summary"
     printf '%s\n' "$@"
