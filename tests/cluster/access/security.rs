@@ -98,7 +98,7 @@ async fn create_token(cluster: &Cluster, name: &str, role: &str) -> Token {
 
 /// Sends a request over HTTPS with a token, and returns the status.
 async fn status_of(cluster: &Cluster, node: usize, token: &Token, method: &str, path: &str) -> u16 {
-    let client = reqwest::Client::builder().no_proxy().timeout(seconds(30));
+    let client = crate::cluster::http_client().timeout(seconds(30));
     let client = client.tls_backend_preconfigured(client_config(token.cluster).unwrap()).build().unwrap();
     let url = cluster.node(node).url(path).replace("http://", "https://");
     let request = client.request(method.parse().unwrap(), url).bearer_auth(token.to_header());

@@ -113,7 +113,7 @@ impl Cluster {
     async fn start(nodes: usize, settings: impl Fn(usize) -> String, program: Option<&OsStr>) -> Self {
         admit(nodes);
         let dir = TempDir::new().unwrap();
-        let http = reqwest::Client::builder().no_proxy().timeout(JOB_TIMEOUT + seconds(10)).build().unwrap();
+        let http = http_client().timeout(JOB_TIMEOUT + seconds(10)).build().unwrap();
         let node = |place: usize| {
             let name = format!("node-{place}");
             let settings = settings(place).split_whitespace().map(str::to_owned).collect();
@@ -780,6 +780,11 @@ impl Events {
         let line = timeout(JOB_TIMEOUT, self.0.next_line()).await.expect("an event in time").unwrap();
         line.expect("the event stream ended")
     }
+}
+
+/// Begins a client that drops idle connections before a node closes them. A request in that moment would be lost.
+pub fn http_client() -> reqwest::ClientBuilder {
+    reqwest::Client::builder().no_proxy().pool_idle_timeout(seconds(2))
 }
 
 /// Sends a request, and returns the HTTP status and the JSON body.
