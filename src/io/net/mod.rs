@@ -2,6 +2,7 @@
 
 pub mod blob_parts;
 pub mod calls;
+pub mod compression;
 pub mod datagram;
 pub mod gossip;
 pub mod http_connection;
