@@ -95,6 +95,12 @@ pub trait FileStore: Debug + Send + Sync {
         None
     }
 
+    /// Whether a file got fewer copies than it should, since [`for_purpose`](Self::for_purpose) returned this store.
+    #[doc(hidden)]
+    fn lacks_copies(&self) -> bool {
+        false
+    }
+
     /// Adds a use to a stored file and to all its parts. Returns whether each has as many copies as it should.
     #[doc(hidden)]
     fn hold(&self, _file: FileRef, _purpose: Purpose) -> BoxFuture<'_, Result<bool, RequestError>> {
