@@ -24,6 +24,7 @@ spec:
         name: flockwork-token
 ---
 # `flockwork token create keda --role read` prints the token: the part before the @.
+# It expires after 90 days: renew it in time, or create it with a longer `--for`.
 apiVersion: keda.sh/v1alpha1
 kind: TriggerAuthentication
 metadata:

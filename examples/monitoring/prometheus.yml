@@ -1,7 +1,7 @@
 # Lets Prometheus read the metrics of all nodes.
 #
 # `flockwork token create prometheus --role read` prints a token. Write the part before the @ into the file `token`
-# beside this one.
+# beside this one. The token expires after 90 days: renew it in time, or create it with a longer `--for`.
 scrape_configs:
   - job_name: flockwork
     scheme: https
