@@ -357,7 +357,9 @@ fn find_pod_cgroups(own: OwnGroups, origin: &NodeRunMarker) -> Option<PodCgroups
             Some(groups)
         }
         Err(why) => {
-            info!(why, "CPU and memory of jobs are reserved but not enforced: this node cannot make control groups");
+            // This is normal without root, and the kernel's "Permission denied" would read like a failed start.
+            info!("CPU and memory of jobs are reserved but not enforced: this node cannot make control groups");
+            debug!(why, "cannot create cgroups for jobs");
             None
         }
     }

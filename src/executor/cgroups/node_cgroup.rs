@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::pod_cgroups::{self, PodCgroups};
 use crate::reaping::guard::GuardProgram;
 use crate::reaping::pod_marker::NodeRunMarker;
-use flockwork_io::log::{info, warn};
+use flockwork_io::log::{debug, info, warn};
 use flockwork_io::machine::OwnGroups;
 use flockwork_io::procfs::Stat;
 
@@ -156,7 +156,8 @@ pub(crate) fn enter(node_cgroup: NodeCgroup) -> Option<NodeCgroup> {
 }
 
 fn log_missing_group(why: &str) {
-    info!(why, "no control group for this node: processes that clear their environment can outlive their job");
+    info!("no control group for this node: processes that clear their environment can outlive their job");
+    debug!(why, "cannot use a cgroup for this node");
 }
 
 /// Moves a process to a group. Fails if `group` is not a control group, because then it has no such file.
