@@ -34,7 +34,8 @@ const ID: &str = "3f2a9c0417be5d6880aa10c2fe49b7d1";
 const NOT_FOUND: i32 = 3;
 
 /// Files that the commands read.
-const FILES: [&str; 7] = ["epochs.sh", "a.txt", "b.txt", "corpus.txt", "urls.txt", "specs.ndjson", "data.csv"];
+const FILES: [&str; 8] =
+    ["epochs.sh", "make.sh", "a.txt", "b.txt", "corpus.txt", "urls.txt", "specs.ndjson", "data.csv"];
 
 /// A Markdown file. The path is relative to the root of the repository.
 struct Page {
@@ -447,7 +448,7 @@ fn resolve(folder: &Path, link: &str) -> PathBuf {
 #[test]
 fn every_link_leads_to_something() {
     let mut errors = Vec::new();
-    let others = ["ARCHITECTURE.md", "CHANGELOG.md"].map(Page::read);
+    let others = ["ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(Page::read);
     for page in pages().into_iter().chain(others) {
         let folder = page.path.parent().unwrap();
         for link in page.links() {
