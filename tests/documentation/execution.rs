@@ -298,6 +298,8 @@ impl Session {
             // The nodes must end with this test, so `up -d` runs like `up`. tests/cluster/operations/local_clusters.rs tests `-d`.
             let text = text.replace("flockwork up -d", "flockwork up");
             let (text, user_home) = text.strip_suffix(" &").map_or((&*text, &*home), |text| (text, self.home.path()));
+            // This test reads the output that a page sends to a log file.
+            let text = text.split_once(" &> ").map_or(text, |(command, _)| command);
             let host = if self.shares_disk { "" } else { ON_OWN_DISK };
             // When standard input closes, the shell stops the nodes.
             let text = format!("{host} {text} </dev/null & exec >&-; read -r _; kill $!; wait");
