@@ -3,7 +3,11 @@
 //! - A sample decides first, so bytes that are compressed already cost little CPU time.
 //! - Unpacking needs no more memory than the size that the caller allows, whatever the frame claims.
 
+mod frames;
+
 use std::io;
+
+pub use self::frames::{MIN_PACKED_BYTES, Unpacker, ZSTD, frame};
 
 pub const LEVEL: i32 = 1;
 
