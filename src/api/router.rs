@@ -33,6 +33,7 @@ fn with_common_layers(router: Router<App>, app: &App) -> Router {
         .method_not_allowed_fallback(no_such_method)
         .layer(axum::middleware::from_fn_with_state(app.clone(), access::admit))
         .layer(CompressionLayer::new().compress_when(compression::CompleteAnswer))
+        .layer(axum::middleware::map_response(compression::offer_zstd))
         .layer(CatchPanicLayer::custom(move |_| {
             panics.counts().count_panic();
             ApiError::internal("the node had an internal error while it answered; its log has the details")

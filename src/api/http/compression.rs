@@ -1,21 +1,68 @@
-//! Chooses which answers the node compresses with gzip, for clients that accept it.
+//! Chooses which answers the node compresses with gzip, for clients that accept it. Files travel with zstd.
 //!
 //! Event streams and followed logs are never compressed, because a client must see each piece at once. Their length is
 //! unknown when the answer begins.
 
-use axum::body::HttpBody;
-use axum::http::Response;
+use std::io;
+
+use axum::body::{Body, HttpBody};
+use axum::http::{HeaderMap, HeaderValue, Response, header};
+use bytes::Bytes;
+use flockwork_io::compression::{MIN_PACKED_BYTES, Unpacker, ZSTD, frame};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
 use tower_http::compression::Predicate;
 
-/// Shorter answers are not compressed: they fit into one packet anyway.
-const MIN_BYTES: u64 = 1 << 10;
+/// Compressing so many bytes occupies a thread of the node for a few milliseconds.
+const FRAME_BYTES: usize = 1 << 20;
 
-/// Accepts answers of known length above [`MIN_BYTES`].
+type Parts = BoxStream<'static, io::Result<Bytes>>;
+
+/// Accepts answers of known length above [`MIN_PACKED_BYTES`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CompleteAnswer;
 
 impl Predicate for CompleteAnswer {
     fn should_compress<B: HttpBody>(&self, response: &Response<B>) -> bool {
-        response.body().size_hint().exact().is_some_and(|bytes| bytes > MIN_BYTES)
+        response.body().size_hint().exact().is_some_and(|bytes| bytes > MIN_PACKED_BYTES)
     }
+}
+
+/// Tells clients that they may compress uploads.
+pub(crate) async fn offer_zstd(mut response: Response<Body>) -> Response<Body> {
+    response.headers_mut().insert(header::ACCEPT_ENCODING, HeaderValue::from_static(ZSTD));
+    response
+}
+
+/// Whether a client gets so many bytes of a file compressed. Browsers and libraries name zstd among other encodings
+/// without being asked. They get the raw bytes, because their users rely on the length.
+pub(crate) fn wants_zstd(headers: &HeaderMap, length: u64) -> bool {
+    length >= MIN_PACKED_BYTES && headers.get(header::ACCEPT_ENCODING).is_some_and(is_zstd)
+}
+
+pub(crate) fn is_zstd(encoding: &HeaderValue) -> bool {
+    encoding.as_bytes().eq_ignore_ascii_case(ZSTD.as_bytes())
+}
+
+pub(crate) fn packed(parts: Parts) -> Parts {
+    let frames_of = |part: Bytes| {
+        let starts = (0..part.len()).step_by(FRAME_BYTES);
+        stream::iter(starts.map(move |start| frame(&part[start..part.len().min(start + FRAME_BYTES)])))
+    };
+    parts.map_ok(frames_of).try_flatten().boxed()
+}
+
+pub(crate) fn unpacked(parts: Parts, max_bytes: u64) -> io::Result<Parts> {
+    let raw = stream::try_unfold((parts, Unpacker::new(max_bytes)?), |(mut parts, mut unpacker)| async move {
+        loop {
+            if let Some(part) = unpacker.poll_part()? {
+                return Ok(Some((part, (parts, unpacker))));
+            }
+            match parts.try_next().await? {
+                Some(packed) => unpacker.handle_input(packed),
+                None => return unpacker.finish(0).map(|()| None),
+            }
+        }
+    });
+    Ok(raw.fuse().boxed())
 }

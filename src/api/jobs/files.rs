@@ -16,11 +16,13 @@ use tokio_util::io::StreamReader;
 use super::file_selection::{CheckpointContent, Selected, Selection, check_access};
 use super::unstored::Unstored;
 use crate::app::App;
+use crate::http::compression;
 use crate::http::errors::ApiError;
 use crate::http::input::{self, JobPath, NoQuery, Query};
 use crate::http::json::Json;
 use crate::limits::turns::Work;
 use flockwork_executor::FileStore;
+use flockwork_io::compression::ZSTD;
 use flockwork_model::blob::BlobRef;
 use flockwork_model::file::{FileRef, MAX_FILE_BYTES, PIECE_BYTES};
 use flockwork_model::job::Job;
@@ -36,20 +38,35 @@ const MIN_UPLOAD_BYTES: u64 = 256 << 10;
 /// The body is the content, of up to 64 GiB. The answer has the `id` and `size` to use in the field `files_in` of a job.
 /// The nodes keep the file for a day, and longer while a job needs it. Equal files are stored once.
 #[utoipa::path(post, path = "/v1/files", tag = "files", operation_id = "store_file", security(("token" = ["submit"])),
+    params(("Content-Encoding" = Option<String>, Header, description = "`zstd`, with a window of at most 8 MiB. The node stores the unpacked content"),
+        ("max_size" = Option<u64>, Query, description = "The most bytes to which a compressed body may unpack")),
     request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The content"),
     responses(
         (status = 201, description = "The stored file", body = FileRef),
         (status = 413, description = "The file has more than 64 GiB", body = ErrorBody),
         (status = 507, description = "The disks of the nodes are full", body = ErrorBody),
     ))]
-pub(crate) async fn store(State(app): State<App>, _: NoQuery, body: Body) -> Result<Response, ApiError> {
-    if body.size_hint().lower() > MAX_FILE_BYTES {
+pub(crate) async fn store(
+    State(app): State<App>,
+    mut query: Query,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let max_size: Option<u64> = query
+        .take("max_size", |text| text.parse().map_err(|_| format!("`{text}` is invalid: use a number of bytes")))?;
+    query.finish()?;
+    let is_packed = headers.get(header::CONTENT_ENCODING).is_some_and(compression::is_zstd);
+    if max_size.is_some() && !is_packed {
+        return Err(ApiError::invalid("max_size", "must be absent without the header `Content-Encoding: zstd`"));
+    }
+    let size = if is_packed { max_size } else { body.size_hint().exact() };
+    if size.is_some_and(|size| size > MAX_FILE_BYTES) {
         return Err(ApiError::too_large(format!("a file must have at most {} GiB", MAX_FILE_BYTES >> 30)));
     }
     let _slot = app.long_slot()?;
     // The node holds a piece of the file in memory, and client and disk can be slow.
     let share = app.token_share();
-    let bytes = body.size_hint().exact().unwrap_or(u64::MAX).clamp(MIN_UPLOAD_BYTES, PIECE_BYTES as u64) as u32;
+    let bytes = size.unwrap_or(u64::MAX).clamp(MIN_UPLOAD_BYTES, PIECE_BYTES as u64) as u32;
     let of_token = share.as_ref().map(|share| Arc::clone(&share.body_bytes).try_acquire_many_owned(bytes));
     let _counted = of_token.transpose().map_err(|_| input::too_many_bodies())?;
     let part_timeout = app.config().body_timeout;
@@ -60,7 +77,12 @@ pub(crate) async fn store(State(app): State<App>, _: NoQuery, body: Body) -> Res
         };
         Some((part, parts))
     });
-    let content = StreamReader::new(parts.boxed());
+    let mut parts = parts.boxed();
+    if is_packed {
+        parts = compression::unpacked(parts, max_size.unwrap_or(MAX_FILE_BYTES))
+            .map_err(|error| ApiError::internal(error.to_string()))?;
+    }
+    let content = StreamReader::new(parts);
     let files = app.files();
     let stored = tokio::select! {
         () = app.stop().cancelled() => return Err(crate::app::shutting_down()),
@@ -142,7 +164,8 @@ pub(crate) async fn list(
 
 /// Read a file of a job
 ///
-/// With the header `Range: bytes=N-`, the answer begins at byte N.
+/// With the header `Range: bytes=N-`, the answer begins at byte N. With exactly `Accept-Encoding: zstd` it may be
+/// compressed, and N still counts raw bytes.
 #[utoipa::path(get, path = "/v1/jobs/{id}/files/{path}", tag = "files", operation_id = "read_job_file", security(("token" = ["read"])),
     params(("id" = String, Path, description = "ID of the job, or its first digits"),
         ("path" = String, Path, description = "Path of the file below the working directory of the job, with `%2F` for each slash"),
@@ -338,9 +361,15 @@ where
         let _ = (&slot, &turn);
     });
     let length = size - offset.unwrap_or(0);
+    let (framing, content) = if compression::wants_zstd(headers, length) {
+        ((header::CONTENT_ENCODING, ZSTD.to_owned()), compression::packed(content.boxed()))
+    } else {
+        ((header::CONTENT_LENGTH, length.to_string()), content.boxed())
+    };
     let common = [
         (header::CONTENT_TYPE, OCTETS.to_owned()),
-        (header::CONTENT_LENGTH, length.to_string()),
+        framing,
+        (header::VARY, header::ACCEPT_ENCODING.to_string()),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff".to_owned()),
     ];
     let body = Body::from_stream(content);
