@@ -255,6 +255,7 @@ Examples:
   flockwork fetch last                   # all files, into the current directory
   flockwork fetch last 'plots/*.png' --to results
   flockwork fetch last --to results      # of an array: the files of all tasks
+  flockwork fetch last --follow          # wait, and download while tasks run
 
 If tasks have files with the same name, each task gets a directory with its number.";
 

@@ -8,6 +8,7 @@ use reqwest::StatusCode;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::compression::FileStream;
 use super::{Client, Request, Stream, parse_answer};
 use crate::json;
 use crate::output::error::Failure;
@@ -78,16 +79,22 @@ pub(crate) struct Download<'a> {
 
 impl<'a> Download<'a> {
     pub(crate) async fn open(&self) -> Result<Stream<'a>, Failure> {
-        self.open_at(0).await
+        Box::pin(self.client.open(&self.request)).await
     }
 
-    /// Asks for the end of a file, from this byte on.
-    pub(crate) async fn open_at(&self, offset: u64) -> Result<Stream<'a>, Failure> {
-        let mut request = self.request.clone();
+    /// Asks for the end of a file of `size` bytes, from the byte `offset` on.
+    pub(crate) async fn open_at(&self, offset: u64, size: u64) -> Result<FileStream<'a>, Failure> {
+        let mut request = self.request.clone().moving_file();
         if offset > 0 {
             request = request.header("Range", format!("bytes={offset}-"));
         }
-        Box::pin(self.client.open(&request)).await
+        let stream = Box::pin(self.client.open(&request)).await?;
+        FileStream::new(stream, size - offset).map_err(|error| Failure::internal(error.to_string()))
+    }
+
+    /// How long to open the download again if it breaks without progress.
+    pub(crate) fn retry_timeout(&self) -> Duration {
+        self.client.data_timeout(self.client.retry_timeout)
     }
 }
 

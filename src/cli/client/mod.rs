@@ -11,6 +11,7 @@
 //!   [`STALL_TIMEOUT`], the client asks it whether it is alive.
 
 pub(super) mod call;
+pub(super) mod compression;
 pub(super) mod endpoints;
 pub(super) mod events;
 pub(super) mod job_list;
@@ -38,13 +39,15 @@ use flockwork_model::id::KeyId;
 use flockwork_model::invite::Token;
 use flockwork_views::{ErrorBody, ErrorView};
 use futures_util::future::LocalBoxFuture;
-use futures_util::{FutureExt, TryStreamExt};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use reqwest::tls::TlsInfo;
-use reqwest::{Body, StatusCode, header};
+use reqwest::{StatusCode, header};
 use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::io::ReaderStream;
 
+use self::compression::Links;
 use self::known_nodes::StoredLogin;
 use self::request::{Request, RetrySafety};
 use super::output::error::{Failure, Kind};
@@ -104,6 +107,9 @@ pub(crate) struct Client {
     /// How long to retry if no node answers. It counts only after a node has answered once.
     retry_timeout: Duration,
     has_answer: AtomicBool,
+    /// Whether to retry if a node is in reach, but the nodes with the data are not.
+    waits_for_data: AtomicBool,
+    links: Links,
     /// Whether the user has not named the addresses. Then only programs of this user and of root get requests without a
     /// token.
     has_guessed_addresses: bool,
@@ -149,6 +155,8 @@ impl Client {
             preferred: AtomicUsize::new(0),
             retry_timeout: Duration::ZERO,
             has_answer: AtomicBool::new(false),
+            waits_for_data: AtomicBool::new(true),
+            links: Links::default(),
             has_guessed_addresses: false,
             stored_login: None,
         })
@@ -169,6 +177,21 @@ impl Client {
     /// [`FOLLOW_RETRY_TIMEOUT`] if no node answers.
     pub(crate) fn persistent(self) -> Self {
         Self { retry_timeout: FOLLOW_RETRY_TIMEOUT, ..self }
+    }
+
+    /// From now on, a request fails soon if a node is in reach but cannot answer it.
+    pub(crate) fn stop_waiting_for_data(&self) {
+        self.waits_for_data.store(false, Ordering::Relaxed);
+    }
+
+    /// How long to retry a request that a node in reach cannot answer.
+    fn data_timeout(&self, retry_timeout: Duration) -> Duration {
+        if self.waits_for_data.load(Ordering::Relaxed) { retry_timeout.max(BUSY_RETRY_TIMEOUT) } else { Duration::ZERO }
+    }
+
+    pub(crate) async fn has_live_node(&self) -> bool {
+        let answers: FuturesUnordered<_> = self.bases.iter().map(|base| self.is_alive(base)).collect();
+        answers.any(std::future::ready).await
     }
 
     /// The future is boxed, because it is large and nearly every future of a command contains it.
@@ -252,14 +275,22 @@ impl Client {
             let a_node_was_reached = errors.iter().any(|(_, error)| !matches!(error, AddressError::Unsent(_)));
             let retry_timeout =
                 if self.has_answer.load(Ordering::Relaxed) { self.retry_timeout } else { Duration::ZERO };
-            let retry_timeout = if a_node_was_reached { retry_timeout.max(BUSY_RETRY_TIMEOUT) } else { retry_timeout };
+            let is_throttled =
+                errors.iter().any(|(_, error)| matches!(error, AddressError::Busy(StatusCode::TOO_MANY_REQUESTS, _)));
+            let retry_timeout = if is_throttled {
+                retry_timeout.max(BUSY_RETRY_TIMEOUT)
+            } else if a_node_was_reached {
+                self.data_timeout(retry_timeout)
+            } else {
+                retry_timeout
+            };
             // Until a node has noticed a network partition, it can take all of `retry_timeout` to refuse one submit.
             let is_first_refusal =
                 delay == RETRY_DELAYS.0 && errors.iter().any(|(_, error)| matches!(error, AddressError::Busy(..)));
             if begun.elapsed() + delay > retry_timeout && !is_first_refusal {
                 return Err(no_answer_failure(errors, self.stored_login.is_some()));
             }
-            if !is_reported && begun.elapsed() > STALL_TIMEOUT {
+            if !is_reported && !retry_timeout.is_zero() && begun.elapsed() > STALL_TIMEOUT {
                 let failure = no_answer_failure(errors, self.stored_login.is_some());
                 note(&format!("{}; trying again for {}", failure.message, span(retry_timeout)));
                 is_reported = true;
@@ -322,8 +353,16 @@ impl Client {
         for (name, value) in &request.headers {
             builder = builder.header(*name, value);
         }
+        let link = self.links.to(base);
         if let Some((content_type, body)) = &request.body {
-            builder = builder.header(header::CONTENT_TYPE, *content_type).body(body.clone());
+            builder = builder.header(header::CONTENT_TYPE, *content_type);
+            builder = if request.moves_file {
+                link.upload_bytes(builder, body.clone()).await
+            } else {
+                builder.body(body.clone())
+            };
+        } else if request.moves_file {
+            builder = link.download(builder);
         }
         if let Some((path, bar)) = &request.file {
             let opened = tokio::fs::File::open(path).await;
@@ -331,7 +370,7 @@ impl Client {
             let bar = bar.clone();
             let parts =
                 ReaderStream::with_capacity(file, FILE_PART_BYTES).inspect_ok(move |part| bar.inc(part.len() as u64));
-            builder = builder.header(header::CONTENT_TYPE, "application/octet-stream").body(Body::wrap_stream(parts));
+            builder = link.upload_parts(builder.header(header::CONTENT_TYPE, "application/octet-stream"), parts);
         }
         if let Some(within) = within {
             builder = builder.timeout(within);
@@ -352,6 +391,7 @@ impl Client {
             let why = root_cause(&error);
             if error.is_connect() || error.is_builder() { AddressError::Unsent(why) } else { AddressError::Lost(why) }
         })?;
+        self.links.handle_response(base, &response);
         let status = response.status();
         if status == StatusCode::SERVICE_UNAVAILABLE || status == StatusCode::TOO_MANY_REQUESTS {
             let body = read_body(response).await.unwrap_or_default();

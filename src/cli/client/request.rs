@@ -34,6 +34,8 @@ pub(super) struct Request {
     pub(super) body: Option<(&'static str, Bytes)>,
     /// The file whose content is the body, and the bar that shows how much was sent.
     pub(super) file: Option<(PathBuf, ProgressBar)>,
+    /// Whether the body, or else the response, is the content of a stored file. It may then travel compressed.
+    pub(super) moves_file: bool,
     pub(super) accept: &'static str,
     pub(super) answer_within: Duration,
     pub(super) repeat: RetrySafety,
@@ -48,6 +50,7 @@ impl Request {
             headers: Vec::new(),
             body: None,
             file: None,
+            moves_file: false,
             accept: "application/json",
             answer_within: ANSWER_TIMEOUT,
             repeat,
@@ -100,6 +103,10 @@ impl Request {
     /// Sends the content of a file. The answer may take a day.
     pub(super) fn file(self, path: &Path, bar: ProgressBar) -> Self {
         Self { file: Some((path.to_owned(), bar)), answer_within: UPLOAD_TIMEOUT, ..self }
+    }
+
+    pub(super) fn moving_file(self) -> Self {
+        Self { moves_file: true, ..self }
     }
 
     pub(super) fn accept(self, accept: &'static str) -> Self {

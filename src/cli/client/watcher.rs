@@ -40,7 +40,7 @@ pub(crate) enum Update {
 }
 
 #[derive(Debug)]
-enum EventItem {
+pub(crate) enum EventItem {
     /// Earlier events may be missing.
     Gap,
     Ended(ObjectId, JobState),
@@ -93,7 +93,7 @@ impl<'a> Watcher<'a> {
 
     /// Returns when the event stream is open. If it cannot be opened, the watcher tries again later.
     pub(crate) async fn with_events(client: &'a Client) -> Self {
-        Self::new(client, stream::unfold((client.events().await.ok(), client), next_item).boxed_local())
+        Self::new(client, job_ends(client).await)
     }
 
     fn new(client: &'a Client, events: LocalBoxStream<'a, EventItem>) -> Self {
@@ -190,6 +190,11 @@ impl<'a> Watcher<'a> {
         }
         Some(Update::Ended(id, state))
     }
+}
+
+/// Reports the ends of all jobs and tasks of the cluster from now on. The stream never ends.
+pub(crate) async fn job_ends(client: &Client) -> LocalBoxStream<'_, EventItem> {
+    stream::unfold((client.events().await.ok(), client), next_item).boxed_local()
 }
 
 type Listener<'a> = (Option<Stream<'a>>, &'a Client);

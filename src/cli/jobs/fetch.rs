@@ -5,7 +5,10 @@
 
 mod copying;
 mod destination;
+mod follow;
+mod losses;
 mod parts;
+mod staging;
 mod version;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,10 +30,13 @@ use globset::{GlobBuilder, GlobMatcher};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use self::copying::{Copier, Wanted};
+use self::losses::Losses;
+use self::staging::Staging;
 use self::version::Version;
 use super::results::counted_jobs;
 use crate::client::Client;
 use crate::client::work::{Works, note_newer_retry};
+use crate::compat::parallel::termination::Termination;
 use crate::job_names::Intent;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::json_array::JsonArrayOption;
@@ -56,6 +62,9 @@ pub(crate) struct FetchArgs {
     /// Directory to copy into
     #[arg(long, value_name = "DIR", default_value = ".")]
     to: PathBuf,
+    /// Wait for the end like `wait`, and download while tasks still run
+    #[arg(long, conflicts_with = "running")]
+    follow: bool,
     /// Copy the whole flow of this step, into one directory for each step
     #[arg(long)]
     flow: bool,
@@ -66,6 +75,17 @@ pub(crate) struct FetchArgs {
     version: Version,
     #[command(flatten)]
     json_array: JsonArrayOption,
+}
+
+impl FetchArgs {
+    fn patterns(&self) -> Vec<String> {
+        // A checkpoint has a directory of its own, and is whole only with its hidden files.
+        if self.version.checkpoint && self.paths.is_empty() {
+            vec!["checkpoint".to_owned()]
+        } else {
+            self.paths.clone()
+        }
+    }
 }
 
 /// The files of one job.
@@ -82,6 +102,8 @@ struct Fetch<'a> {
     session: &'a Session,
     client: &'a Client,
     args: &'a FetchArgs,
+    staging: Option<&'a Staging>,
+    losses: &'a Losses,
 }
 
 /// Whether the tasks share a directory.
@@ -94,6 +116,7 @@ enum Layout {
 /// A job whose files are fetched.
 struct Source {
     id: ObjectId,
+    short_id: String,
     /// The name of its own directory: the number of a task.
     directory: String,
     /// The note of its node, which names the files that were not kept.
@@ -114,6 +137,7 @@ impl Source {
         let remark = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref());
         Self {
             id: job.id,
+            short_id: job.short_id(),
             is_removed: job.removed,
             earlier_versions: if job.attempts.len() > 1 {
                 "`--attempt N` copies earlier versions"
@@ -135,34 +159,62 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     if args.newest && !job.is_schedule() {
         return Err(Failure::usage(format!("--newest: {} is no schedule", job.short_id())));
     }
-    let fetch = Fetch { session, client: &client, args };
-    let has_copied = if job.is_schedule() {
-        fetch.runs(&job).await?
-    } else if args.flow || !job.steps.is_empty() {
-        fetch.steps(&job).await?
-    } else {
-        if !job.is_array() {
-            note_newer_retry(&client, &job).await;
-        }
-        let mut sources = sources_of(&mut works, &job, args.version).await?;
-        for id in &ids[1..] {
-            sources.extend(sources_of(&mut works, &client.job(id).await?, args.version).await?);
-        }
-        copy(fetch, &job, &sources, &args.to).await?.is_some()
-    };
-    if has_copied { Ok(exit::SUCCESS) } else { Err(args.version.nothing_in(&job)) }
+    let fetch = Fetch { session, client: &client, args, staging: None, losses: &Losses::default() };
+    if !args.follow {
+        return fetch.copy_jobs(&job, &ids[1..]).await.map(|()| exit::SUCCESS);
+    }
+    // A signal drops the command, which deletes its early downloads.
+    let mut termination = Termination::listen(true)?;
+    tokio::select! {
+        outcome = Box::pin(fetch.follow(&job, &ids)) => outcome,
+        code = termination.next() => Ok(code),
+    }
+}
+
+impl Fetch<'_> {
+    /// Copies the files of `job`, and of the further arrays of its list.
+    async fn copy_jobs(self, job: &JobView, further: &[String]) -> Result<(), Failure> {
+        let Self { client, args, .. } = self;
+        let has_copied = if job.is_schedule() {
+            self.runs(job).await?
+        } else if self.wants_flow(job) {
+            self.steps(job).await?
+        } else {
+            if !job.is_array() {
+                note_newer_retry(client, job).await;
+            }
+            let mut works = Works::new(client);
+            let mut sources = sources_of(&mut works, job, args.version).await?;
+            for id in further {
+                sources.extend(sources_of(&mut works, &client.job(id).await?, args.version).await?);
+            }
+            copy(self, job, &sources, &args.to).await?.is_some()
+        };
+        self.losses.report()?;
+        if has_copied { Ok(()) } else { Err(args.version.nothing_in(job)) }
+    }
 }
 
 /// Copies the files of `job`, which `sources` have. Returns `None` if there are none.
 async fn copy(
-    Fetch { session, client, args }: Fetch<'_>,
+    Fetch { session, client, args, staging, losses }: Fetch<'_>,
     job: &JobView,
     sources: &[Source],
     to: &Path,
 ) -> Result<Option<Layout>, Failure> {
     let mut listing = Vec::with_capacity(sources.len());
+    // Each step of a flow has a directory of its own.
+    let has_others = job.tasks.is_some() || to != args.to;
     for source in sources {
-        listing.push(files_of(client, source, job.tasks.is_some()));
+        listing.push(async move {
+            match files_of(client, source, job.tasks.is_some()).await {
+                Err(failure) if has_others => {
+                    losses.add(client, format!("the files of {}", source.short_id), failure).await?;
+                    Ok((FileList::default(), Vec::new()))
+                }
+                listed => listed,
+            }
+        });
     }
     let bar = if sources.len() > 1 { tasks_bar(sources.len()) } else { ProgressBar::hidden() };
     let listing = stream::iter(listing).buffered(MAX_PARALLEL_READS).inspect(|_| bar.inc(1));
@@ -173,9 +225,7 @@ async fn copy(
     bar.finish_and_clear();
     show_notes(notes.iter().flatten());
     let modes: Vec<_> = trees.iter().map(|tree| tree.attributes.directories.clone()).collect();
-    // A checkpoint has a directory of its own, and is whole only with its hidden files.
-    let whole = (args.version.checkpoint && args.paths.is_empty()).then(|| vec!["checkpoint".to_owned()]);
-    select(whole.as_ref().unwrap_or(&args.paths), &mut trees)?;
+    select(&args.patterns(), &mut trees)?;
     let is_apart =
         job.tasks.is_some() && (args.version.checkpoint || is_table_with_common_names(job) || have_equal_names(&trees));
     let directory_of = |source: &Source| if is_apart { format!("{}/", source.directory) } else { String::new() };
@@ -212,7 +262,9 @@ async fn copy(
     let _written = Written::to_paths(paths_of(&all).map(|path| to.join(path)));
     let destination = Destination::open(to, &directory_modes).map_err(|error| cannot_write(to, &error))?;
     let bar = progress_bar(all.files.values().map(|file| file.size).sum());
-    Copier { client, all: &all, destination: &destination, dir: to, bar: &bar }.copy_all(files).await?;
+    let copier = Copier { client, all: &all, destination: &destination, dir: to, bar: &bar };
+    let lost = copier.copy_available(files, staging, losses).await?;
+    all.files.retain(|path, _| !lost.contains(path));
     bar.finish_and_clear();
     for path in all.attributes.directories.keys() {
         destination.directory(Path::new(path)).map_err(|error| cannot_write(&to.join(path), &error))?;

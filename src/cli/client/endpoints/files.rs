@@ -40,7 +40,7 @@ pub(crate) struct LogQuery<'a> {
 
 impl Client {
     pub(crate) fn store_bytes(&self, bytes: Vec<u8>) -> Call<'_, FileRef> {
-        self.call(Request::post("/v1/files", Freely).bytes(bytes))
+        self.call(Request::post("/v1/files", Freely).bytes(bytes).moving_file())
     }
 
     /// `bar` counts the bytes that were sent.

@@ -27,7 +27,7 @@ mod sources;
 mod specs;
 mod task;
 mod template;
-mod termination;
+pub(crate) mod termination;
 
 use std::io::BufReader;
 use std::sync::Arc;

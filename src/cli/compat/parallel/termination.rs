@@ -1,25 +1,25 @@
-//! Catches the signals, besides Ctrl-C, after which the command cancels its tasks.
+//! Catches the signals, besides Ctrl-C, after which a command cancels its tasks or cleans up.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::output::error::Failure;
 
 /// The caught signals, with their numbers.
-pub(super) struct Termination(Vec<(i32, Signal)>);
+pub(crate) struct Termination(Vec<(i32, Signal)>);
 
 impl Termination {
-    /// Catches SIGTERM. With `has_joblog`, also catches SIGHUP: `--resume` would repeat tasks that end without the command.
+    /// Catches SIGTERM. A joblog also needs SIGHUP: `--resume` would repeat tasks that end without the command.
     /// An ignored signal stays ignored, as `nohup` needs it.
-    pub(super) fn listen(has_joblog: bool) -> Result<Self, Failure> {
+    pub(crate) fn listen(with_hangup: bool) -> Result<Self, Failure> {
         let ignored = ignored_signals().unwrap_or_default();
-        let kinds = [SignalKind::terminate()].into_iter().chain(has_joblog.then(SignalKind::hangup));
+        let kinds = [SignalKind::terminate()].into_iter().chain(with_hangup.then(SignalKind::hangup));
         let kinds = kinds.filter(|kind| ignored & (1 << (kind.as_raw_value() - 1)) == 0);
         let caught: std::io::Result<_> = kinds.map(|kind| Ok((kind.as_raw_value(), signal(kind)?))).collect();
         caught.map(Self).map_err(|error| Failure::internal(format!("cannot handle signals: {error}")))
     }
 
     /// Waits for a signal, and returns the exit code that a shell shows for it.
-    pub(super) async fn next(&mut self) -> u8 {
+    pub(crate) async fn next(&mut self) -> u8 {
         std::future::poll_fn(|context| {
             let arrived =
                 self.0.iter_mut().find_map(|(number, stream)| stream.poll_recv(context).is_ready().then_some(*number));

@@ -1,22 +1,30 @@
 //! Downloads the files of `flockwork fetch`, and writes them. Small files of a large directory come in their packs.
 
+use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::{self, Cursor, Write};
 use std::path::Path;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
-use flockwork_model::file::{FileRef, Tree};
+use flockwork_model::file::{FileRef, Tree, listed};
 use flockwork_model::stored::PackPlace;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use tokio::io::{AsyncSeek, AsyncSeekExt, AsyncWrite, AsyncWriteExt};
 
-use super::destination::Destination;
+use super::destination::{Destination, Partial};
+use super::losses::Losses;
+use super::staging::{Staged, Staging};
 use super::{MAX_PARALLEL_READS, Source, cannot_write};
 use crate::client::Client;
 use crate::client::call::Download;
-use crate::output::error::Failure;
+use crate::client::compression::ReadError;
+use crate::output::error::{Failure, Kind};
+
+/// The delay after a download has broken off without progress.
+const REOPEN_DELAY: Duration = Duration::from_secs(1);
 
 /// A file to copy.
 pub(super) struct Wanted<'a> {
@@ -41,24 +49,41 @@ pub(super) struct Copier<'a> {
 impl Copier<'_> {
     /// Each file appears under its name only when it is complete.
     pub(super) async fn copy_all(&self, mut files: Vec<Wanted<'_>>) -> Result<(), Failure> {
-        let pack_of = |file: &Wanted<'_>| file.place.map(|place| place.pack);
-        // The files of one job follow each other, because a node remembers only the last lists.
-        files.sort_by_key(|file| (&file.source.id, pack_of(file)));
-        let groups = files.chunk_by(|one, other| one.place.is_some() && pack_of(one) == pack_of(other));
-        stream::iter(groups).map(|group| self.copy(group)).buffer_unordered(MAX_PARALLEL_READS).try_collect().await
+        groups_of(&mut files)
+            .map(|group| self.copy(group, None))
+            .buffer_unordered(MAX_PARALLEL_READS)
+            .try_collect()
+            .await
+    }
+
+    /// Goes on after files that no node can give, and returns their paths.
+    pub(super) async fn copy_available(
+        &self,
+        mut files: Vec<Wanted<'_>>,
+        staging: Option<&Staging>,
+        losses: &Losses,
+    ) -> Result<BTreeSet<String>, Failure> {
+        let copying = groups_of(&mut files).map(|group| async move {
+            let Err(failure) = self.copy(group, staging).await else { return Ok(BTreeSet::new()) };
+            let names = group.iter().map(|file| format!("`{}` of {}", file.name, file.source.short_id));
+            losses.add(self.client, listed(names, group.len()).unwrap_or_default(), failure).await?;
+            Ok::<_, Failure>(group.iter().map(|file| file.path.clone()).collect())
+        });
+        copying.buffer_unordered(MAX_PARALLEL_READS).try_concat().await
     }
 
     /// Copies one file, or files of one pack.
-    async fn copy(&self, group: &[Wanted<'_>]) -> Result<(), Failure> {
+    async fn copy(&self, group: &[Wanted<'_>], staging: Option<&Staging>) -> Result<(), Failure> {
+        let take_staged = |file: FileRef| staging?.take(file.id).inspect(|_| self.bar.inc(file.size));
         let (Wanted { source, name, path, place, .. }, mut pack) = (&group[0], Cursor::new(Vec::new()));
         if let Some(PackPlace { pack: stored, .. }) = *place {
-            self.download(
-                &source.version.pack(self.client, source.id, name, stored),
-                stored,
-                &mut pack,
-                &self.dir.join(path),
-            )
-            .await?;
+            let local = self.dir.join(path);
+            if let Some(mut staged) = take_staged(stored) {
+                io::copy(&mut staged.file, pack.get_mut()).map_err(|error| cannot_write(&local, &error))?;
+            } else {
+                let route = source.version.pack(self.client, source.id, name, stored);
+                download(&route, stored, &mut pack, &local, self.bar).await?;
+            }
         }
         let pack = Bytes::from(pack.into_inner());
         for Wanted { path, place, is_unstored, modified, .. } in group {
@@ -70,6 +95,8 @@ impl Copier<'_> {
                 written
                     .write_all(&place.cut(&pack, file).map_err(|error| Failure::internal(error.message))?)
                     .map_err(failed)?;
+            } else if let Some(staged) = take_staged(file) {
+                written = fill(written, &partial, staged).await.map_err(failed)?;
             } else {
                 let mut target = tokio::fs::File::from_std(written);
                 let route = if *is_unstored {
@@ -77,7 +104,7 @@ impl Copier<'_> {
                 } else {
                     source.version.content(self.client, source.id, name, file)
                 };
-                let length = self.download(&route, file, &mut target, &local).await?;
+                let length = download(&route, file, &mut target, &local, self.bar).await?;
                 written = target.into_std().await;
                 written.set_len(length).map_err(failed)?;
             }
@@ -87,36 +114,71 @@ impl Copier<'_> {
         }
         Ok(())
     }
+}
 
-    /// Returns the length of the content. If a node stops answering, another one continues.
-    async fn download(
-        &self,
-        route: &Download<'_>,
-        file: FileRef,
-        target: &mut (impl AsyncWrite + AsyncSeek + Unpin),
-        path: &Path,
-    ) -> Result<u64, Failure> {
-        let (mut received, failed) = (0, |error: io::Error| cannot_write(path, &error));
-        while received < file.size || file.size == 0 {
-            let mut content = route.open_at(received).await?;
-            let broken = loop {
-                match content.next().await {
-                    Ok(Some(bytes)) => {
-                        target.write_all(&bytes).await.map_err(failed)?;
-                        received += bytes.len() as u64;
-                        self.bar.inc(bytes.len() as u64);
-                    }
-                    ended => break ended.err(),
-                }
-            };
-            let Some(why) = broken else { break };
-            drop(content.give_up(&why));
-            // A small checkpoint is sent only as a whole, and may be a newer one by now.
-            if file.size <= MAX_CHECKPOINT_BYTES {
-                target.rewind().await.map_err(failed)?;
-                self.bar.dec(std::mem::take(&mut received));
-            }
-        }
-        target.flush().await.map(|()| received).map_err(failed)
+/// A group is one file, or the files of one pack.
+fn groups_of<'a, 'b>(files: &'a mut [Wanted<'b>]) -> impl Stream<Item = &'a [Wanted<'b>]> {
+    let pack_of = |file: &Wanted<'_>| file.place.map(|place| place.pack);
+    // The files of one job follow each other, because a node remembers only the last lists.
+    files.sort_by_key(|file| (file.source.id, pack_of(file)));
+    stream::iter(files.chunk_by(move |one, other| one.place.is_some() && pack_of(one) == pack_of(other)))
+}
+
+/// Gives the new file `empty` the staged content. Returns the file that `partial` then stands for.
+async fn fill(mut empty: File, partial: &Partial, Staged { mut file, spare_path }: Staged) -> io::Result<File> {
+    if let Some(path) = spare_path
+        && partial.adopt(&empty, &file, &path)?
+    {
+        return Ok(file);
     }
+    tokio::task::spawn_blocking(move || io::copy(&mut file, &mut empty).map(|_| empty)).await?
+}
+
+/// Returns the length of the content. If a node stops answering, another one continues.
+pub(super) async fn download(
+    route: &Download<'_>,
+    file: FileRef,
+    target: &mut (impl AsyncWrite + AsyncSeek + Unpin),
+    path: &Path,
+    bar: &ProgressBar,
+) -> Result<u64, Failure> {
+    let (mut received, failed) = (0, |error: io::Error| cannot_write(path, &error));
+    let mut furthest = 0;
+    let mut last_progress = Instant::now();
+    while received < file.size || file.size == 0 {
+        let mut content = route.open_at(received, file.size).await?;
+        let broken = loop {
+            match content.next().await {
+                Ok(Some(bytes)) => {
+                    target.write_all(&bytes).await.map_err(failed)?;
+                    received += bytes.len() as u64;
+                    bar.inc(bytes.len() as u64);
+                }
+                ended => break ended.err(),
+            }
+        };
+        let why = match broken {
+            None => break,
+            Some(ReadError::Broken(why)) => content.give_up(&why),
+            Some(ReadError::Damaged(why)) => return Err(Failure::internal(format!("{}: {why}", path.display()))),
+        };
+        // A node also breaks off at a piece that it cannot get.
+        if received > furthest {
+            furthest = received;
+            last_progress = Instant::now();
+        } else if last_progress.elapsed() >= route.retry_timeout() {
+            return Err(Failure::new(
+                Kind::Unreachable,
+                format!("no node sends more than {furthest} bytes of a file ({why})"),
+            ));
+        } else {
+            tokio::time::sleep(REOPEN_DELAY).await;
+        }
+        // A small checkpoint is sent only as a whole, and may be a newer one by now.
+        if file.size <= MAX_CHECKPOINT_BYTES {
+            target.rewind().await.map_err(failed)?;
+            bar.dec(std::mem::take(&mut received));
+        }
+    }
+    target.flush().await.map(|()| received).map_err(failed)
 }

@@ -9,6 +9,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use flockwork_model::file::DIRECTORY_MODE;
@@ -102,6 +103,18 @@ pub(super) struct Partial {
 }
 
 impl Partial {
+    /// Moves `content` from `path` to the place of the new file `empty`, and gives it the same mode. Returns false if the
+    /// caller must copy instead: a move cannot leave its file system, and inherits no group and no ACL.
+    pub(super) fn adopt(&self, empty: &std::fs::File, content: &std::fs::File, path: &Path) -> io::Result<bool> {
+        let has_acl = |file| rustix::fs::fgetxattr(file, "system.posix_acl_access", &mut [0_u8; 0]).is_ok();
+        let wanted = empty.metadata()?;
+        Ok(wanted.gid() == content.metadata()?.gid()
+            && !has_acl(empty)
+            && !has_acl(content)
+            && content.set_permissions(wanted.permissions()).is_ok()
+            && rustix::fs::renameat(rustix::fs::CWD, path, &self.parent, &self.temporary).is_ok())
+    }
+
     /// Gives the file its final name. This replaces an older file.
     pub(super) fn complete(self) -> io::Result<()> {
         Ok(rustix::fs::renameat(&self.parent, &self.temporary, &self.parent, &self.name)?)

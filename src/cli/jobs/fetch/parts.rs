@@ -11,6 +11,14 @@ use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 
 impl Fetch<'_> {
+    pub(super) fn wants_flow(self, job: &JobView) -> bool {
+        self.args.flow || if job.is_schedule() { !job.spec.steps.is_empty() } else { !job.steps.is_empty() }
+    }
+
+    pub(super) fn wants_one_run(self, schedule: &JobView) -> bool {
+        self.args.newest || self.wants_flow(schedule)
+    }
+
     /// Gives each step a directory. Returns whether there were files.
     pub(super) async fn steps(self, job: &JobView) -> Result<bool, Failure> {
         let (mut works, mut has_copied) = (Works::new(self.client), false);
@@ -40,8 +48,8 @@ impl Fetch<'_> {
             copy(self, job, &sources_of(&mut Works::new(self.client), job, self.args.version).await?, &self.args.to)
                 .await
         };
-        let is_flow = self.args.flow || !schedule.spec.steps.is_empty();
-        let only_newest = self.args.newest || is_flow;
+        let is_flow = self.wants_flow(schedule);
+        let only_newest = self.wants_one_run(schedule);
         let layout = if only_newest { None } else { copy_job(schedule).await? };
         if !only_newest && (layout != Some(Layout::Numbered) || self.args.version != super::Version::default()) {
             return Ok(layout.is_some());

@@ -1,0 +1,221 @@
+//! `fetch --follow` waits like `wait`, and meanwhile downloads the files of the tasks and steps that have ended.
+//!
+//! The layout depends on all tasks, and another run may count in the end. So these downloads only fill the [`Staging`],
+//! and an ordinary fetch follows. That fetch also gets each file that was missed here, and reports the errors.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::path::Path;
+use std::pin::pin;
+
+use flockwork_model::file::FileRef;
+use flockwork_model::id::ObjectId;
+use flockwork_model::work::Reach;
+use flockwork_views::{FilesView, JobView};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use indicatif::ProgressFinish;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+use super::staging::Staging;
+use super::{Fetch, Included, MAX_PARALLEL_READS, Selection};
+use crate::client::call::Download;
+use crate::client::waiting::wait_for;
+use crate::client::watcher::{EventItem, job_ends};
+use crate::client::work::Works;
+use crate::job_names::{Intent, full_id};
+use crate::jobs::flow_steps::{flow_of, flows_of, newest_steps};
+use crate::jobs::wait_and_report;
+use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
+use crate::output::render::note;
+use crate::submit::input_files::progress_bar;
+
+/// The jobs whose files the fetch will probably want.
+#[derive(Debug, Default)]
+struct Scope {
+    jobs: BTreeSet<ObjectId>,
+    /// For each array or schedule, the part that the ids of its tasks share.
+    task_prefixes: BTreeSet<u128>,
+    ended: Vec<ObjectId>,
+}
+
+impl Scope {
+    fn contains(&self, job: ObjectId) -> bool {
+        self.jobs.contains(&job) || self.task_prefixes.contains(&job.without_task_number())
+    }
+
+    async fn add(&mut self, works: &mut Works<'_>, job: &JobView) -> Result<(), Failure> {
+        let prefix_of = |parent: ObjectId| parent.of_task(0).without_task_number();
+        if job.is_array() {
+            let mut work = works.members(job, Reach::Retries).await?;
+            works.add_tasks(&mut work).await?;
+            self.task_prefixes.extend(work.arrays().into_iter().map(prefix_of));
+            for row in work.rows() {
+                if row.counted().is_stored && row.counted().state.is_terminal() {
+                    self.ended.push(row.counted().job);
+                }
+            }
+        } else if job.is_schedule() {
+            self.task_prefixes.insert(prefix_of(job.id));
+            let runs = works.client.tasks(job.id).rows().for_each(|run| {
+                if run.state.is_terminal() {
+                    self.ended.push(run.id);
+                }
+            });
+            runs.await?;
+        } else if job.state.is_terminal() {
+            self.ended.push(job.id);
+        } else {
+            self.jobs.insert(job.id);
+        }
+        Ok(())
+    }
+}
+
+impl<'a> Fetch<'a> {
+    /// `job` is the first of `ids`. Returns the exit code of `wait` if that fails, and else the outcome of `fetch`.
+    pub(super) async fn follow(self, job: &JobView, ids: &[String]) -> Outcome {
+        let staging = self.staging_for(job);
+        let (ends, ended) = unbounded_channel();
+        let waiting = async {
+            // The end of the wait closes the channel.
+            let ends = ends;
+            tokio::select! {
+                () = self.report_ends(ids, &ends), if staging.is_some() => unreachable!("the events have no end"),
+                code = self.wait() => code,
+            }
+        };
+        let downloading = async {
+            if let Some(staging) = &staging {
+                self.stage(ended, staging).await;
+            }
+            Ok(())
+        };
+        let (code, ()) = tokio::try_join!(waiting, downloading)?;
+        let job = self.client.job(job.id).await?;
+        match (Fetch { staging: staging.as_ref(), ..self }).copy_jobs(&job, &ids[1..]).await {
+            Err(failure) if code == exit::SUCCESS => return Err(failure),
+            Err(failure) if failure.kind != Kind::OutputClosed => print_failure(&failure),
+            Ok(()) | Err(_) => {}
+        }
+        Ok(code)
+    }
+
+    /// Returns `None` if no wanted file is known before the end.
+    fn staging_for(self, job: &JobView) -> Option<Staging> {
+        let has_parts =
+            if job.is_schedule() { !self.wants_one_run(job) } else { job.is_array() || self.wants_flow(job) };
+        if !has_parts {
+            return None;
+        }
+        let to = self.args.to.display();
+        Staging::create(&self.args.to)
+            .inspect_err(|error| {
+                note(&format!("warning: nothing is copied before the end: cannot write {to}: {error}"))
+            })
+            .ok()
+    }
+
+    async fn wait(self) -> Outcome {
+        // After the retry of one task, a name means that retry for `wait`, and the whole array for `fetch`.
+        let named = self.session.find(self.client, &self.args.job, Intent::Read).await?;
+        let mut ids = Vec::new();
+        for id in named.ids() {
+            ids.push(full_id(self.client, &id).await?);
+        }
+        if self.args.flow {
+            ids = flows_of(self.client, &ids).await?;
+        } else if ids.len() > 1 {
+            // This shows the progress of a group.
+            for array in &ids {
+                wait_for(self.client, &[*array], None).await?;
+            }
+        }
+        let code = wait_and_report(self.client, &ids).await?;
+        let Some(gap) = named.missing_arrays() else { return Ok(code) };
+        note(&format!("{gap}, so it has not succeeded"));
+        Ok(code.max(exit::FAILED))
+    }
+
+    /// Sends each job of the scope once, when it has ended.
+    async fn report_ends(self, ids: &[String], ends: &UnboundedSender<ObjectId>) {
+        // The events begin before the first list, so no end falls between them.
+        let mut events = pin!(futures_util::stream::iter([EventItem::Gap]).chain(job_ends(self.client).await));
+        let mut scope = Scope::default();
+        let mut reported = BTreeSet::new();
+        while let Some(event) = events.next().await {
+            match event {
+                EventItem::Gap => drop(self.extend_scope(ids, &mut scope).await),
+                EventItem::Ended(job, _) if scope.contains(job) => scope.ended.push(job),
+                EventItem::Ended(..) => {}
+            }
+            for job in scope.ended.drain(..).filter(|job| reported.insert(*job)) {
+                // The receiver outlives this function.
+                let _ = ends.send(job);
+            }
+        }
+    }
+
+    async fn extend_scope(self, ids: &[String], scope: &mut Scope) -> Result<(), Failure> {
+        let mut works = Works::new(self.client);
+        for id in ids {
+            let job = self.client.job(id).await?;
+            if !self.wants_flow(&job) {
+                scope.add(&mut works, &job).await?;
+                continue;
+            }
+            for (_, step) in newest_steps(&mut works, flow_of(self.client, job.id).await?).await? {
+                scope.add(&mut works, &step).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Downloads the files of the jobs in `ended`. When that channel closes, only the jobs that were begun are completed.
+    async fn stage(self, mut ended: UnboundedReceiver<ObjectId>, staging: &Staging) {
+        let bar = progress_bar(0).with_finish(ProgressFinish::AndClear);
+        let mut lists = FuturesUnordered::new();
+        let mut queued = VecDeque::new();
+        let mut downloads = FuturesUnordered::new();
+        loop {
+            while downloads.len() < MAX_PARALLEL_READS
+                && let Some((route, file)) = queued.pop_front()
+            {
+                downloads.push(staging.download(route, file, &bar));
+            }
+            let takes_job = lists.len() < MAX_PARALLEL_READS && !ended.is_closed();
+            tokio::select! {
+                Some(job) = ended.recv(), if takes_job => lists.push(self.new_downloads(job, staging)),
+                Some(new) = lists.next() => {
+                    bar.inc_length(new.iter().map(|(_, file)| file.size).sum());
+                    queued.extend(new);
+                }
+                Some(outcome) = downloads.next() => {
+                    // A failure can take a minute, and the others may fail too.
+                    if outcome.is_err() && ended.is_closed() {
+                        queued.clear();
+                    }
+                }
+                else => return,
+            }
+        }
+    }
+
+    /// Returns the wanted files and packs of a job, except for those that an earlier job had too.
+    async fn new_downloads(self, job: ObjectId, staging: &Staging) -> Vec<(Download<'a>, FileRef)> {
+        let version = self.args.version;
+        let Ok(FilesView { files, .. }) = version.list(self.client, job).await else { return Vec::new() };
+        let paths: Vec<&Path> = files.iter().map(|listed| Path::new(&listed.path)).collect();
+        let Ok(wanted) = Selection::new(&self.args.patterns(), &paths) else { return Vec::new() };
+        let mut downloads = Vec::new();
+        for listed in files.iter().filter(|listed| wanted.includes(Path::new(&listed.path)) == Included::Yes) {
+            let file = listed.place.map_or(listed.file, |place| place.pack);
+            if staging.add_use(file.id) {
+                let route = match listed.place {
+                    Some(_) => version.pack(self.client, job, &listed.path, file),
+                    None => version.content(self.client, job, &listed.path, file),
+                };
+                downloads.push((route, file));
+            }
+        }
+        downloads
+    }
+}
