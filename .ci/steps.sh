@@ -17,7 +17,7 @@ readonly selected=("$@")
 # Parts of the names of ignored tests that .ci/run skips and .ci/long runs.
 readonly LONG_TESTS=(
     faults:: ::adding:: ::autoscaling:: ::backup:: ::checkpoints:: ::console:: ::containers:: ::ends:: ::kept_work::
-    ::large_trees:: ::networks:: ::random_flows:: ::restarts:: ::space:: 100_nodes
+    ::large_trees:: ::networks:: ::random_flows:: ::restarts:: ::space:: ::lost_files_are_named 100_nodes
 )
 
 # step NAME COMMAND...: runs a step, and adds its result to the summary. Its output is also in $logs/NAME.

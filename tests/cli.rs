@@ -799,3 +799,29 @@ fn ctrl_c_in_run_cancels_the_job_and_waits() {
     assert_eq!(ended.status.code(), Some(130), "{}", String::from_utf8_lossy(&ended.stderr));
     assert!(node.asked().iter().any(|line| line.starts_with(&format!("DELETE /v1/jobs/{JOB}"))));
 }
+
+#[test]
+fn compressed_download_must_be_whole_and_of_its_stated_size() {
+    let packed = |size: usize| zstd::encode_all(&vec![b'a'; size][..], 1).unwrap();
+    for (body, error) in [
+        (packed(5_000), None),
+        (packed(10 << 20), Some("more than 5000 bytes")),
+        (packed(4_999), Some("end too early")),
+        (b"plain text".to_vec(), Some("cannot be unpacked")),
+    ] {
+        let node = FakeNode::new(move |line, _, _| {
+            if line.ends_with("/files/f") {
+                Response::builder().header("content-encoding", "zstd").body(body.clone().into()).unwrap()
+            } else if line.ends_with("/files") {
+                json_reply(200, &json!({"files": [{"path": "f", "id": JOB, "size": 5_000}]}))
+            } else {
+                json_reply(200, &ended(json!({})))
+            }
+        });
+        let home = Home::new();
+        let fetched = home.flockwork(&["fetch", JOB, "--addr", &node.addr()]).current_dir(home.path()).assert();
+        assert!(stderr_of(&fetched).contains(error.unwrap_or_default()), "{}", stderr_of(&fetched));
+        assert_eq!(fetched.get_output().status.success(), error.is_none(), "{}", stderr_of(&fetched));
+        assert_eq!(home.path().join("f").exists(), error.is_none());
+    }
+}

@@ -1,7 +1,9 @@
 //! Tests stored files: the inputs of jobs, and what jobs leave.
 
 mod checkpoints;
+mod compression;
 mod ends;
+mod following;
 mod kept_work;
 mod large_trees;
 mod leftovers;
