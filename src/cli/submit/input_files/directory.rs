@@ -12,6 +12,7 @@ use flockwork_model::stored::{Contents, DirectoryBody, FINE_PACKS_LEVEL, Packing
 
 use super::scan::Listing;
 use super::sources::Source;
+use super::turn::Turn;
 use super::upload::upload;
 use crate::client::Client;
 use crate::jobs::with_spinner;
@@ -26,13 +27,21 @@ pub(super) async fn store_files(
     client: Option<&Client>,
     listings: &[&Listing],
 ) -> Result<Vec<(Contents, BTreeMap<String, u64>)>, Failure> {
+    store_files_in_turn(client, listings, None).await
+}
+
+pub(super) async fn store_files_in_turn(
+    client: Option<&Client>,
+    listings: &[&Listing],
+    turn: Option<Turn>,
+) -> Result<Vec<(Contents, BTreeMap<String, u64>)>, Failure> {
     let allows_fine_packs = check_packs(client, listings).await?;
     let numbered = listings.iter().enumerate().flat_map(|(at, listing)| {
         Source::all_of(&listing.files, allows_fine_packs).into_iter().map(move |it| (at, it))
     });
     let (positions, sources): (Vec<usize>, Vec<Source<'_>>) = numbered.unzip();
     let mut stored = vec![(Contents::default(), BTreeMap::new()); listings.len()];
-    for ((at, source), uploaded) in positions.into_iter().zip(&sources).zip(upload(client, &sources).await?) {
+    for ((at, source), uploaded) in positions.into_iter().zip(&sources).zip(upload(client, &sources, turn).await?) {
         let (contents, sent) = &mut stored[at];
         source.add_to(contents, uploaded.file, &uploaded.packed);
         let name = match source.files() {
@@ -81,7 +90,7 @@ pub(super) async fn send_tree(
         return reference_of(&contents.tree, shards).map_err(|invalid| Failure::usage(format!("--in: {invalid}")));
     };
     if !shards.is_empty() {
-        let stored = upload(Some(client), &shards.into_iter().map(Source::Shard).collect::<Vec<_>>()).await?;
+        let stored = upload(Some(client), &shards.into_iter().map(Source::Shard).collect::<Vec<_>>(), None).await?;
         let storing =
             client.store_directory(&DirectoryBody::of(&contents, stored.iter().map(|shard| shard.file).collect()));
         return with_spinner("storing the list of files", storing.within(LARGE_LIST_TIMEOUT)).await;

@@ -12,6 +12,8 @@ mod project;
 mod python_project;
 mod scan;
 pub(crate) mod sources;
+mod task_inputs;
+mod turn;
 mod upload;
 mod written;
 
@@ -35,8 +37,10 @@ pub(crate) use places::Task;
 use places::{Place, has_placeholder, path_below, places_of};
 pub(crate) use project::{PROJECT, Project, StoredProject, TakenOut};
 use scan::{Listing, too_large};
+pub(crate) use task_inputs::{SharedInputs, TaskInputs};
+pub(crate) use turn::{Turn, Turns};
 pub(crate) use upload::{progress_bar, reference_of};
-pub(crate) use written::Written;
+pub(crate) use written::{Written, WrittenInParts};
 
 /// A value of `--in` or `--data`: `PATH`, or `NAME=PATH`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -17,7 +17,7 @@ use crate::output::render::note;
 pub(crate) type Task = (u32, String);
 
 /// A value of `--in`, with its name in the job and its local path.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Place {
     /// The same file or directory for all tasks.
     Shared { name: String, path: PathBuf },
@@ -65,7 +65,7 @@ pub(super) fn places_of(base: &Path, values: &[&str], tasks: &[Task]) -> Result<
 }
 
 /// Whether one of `places` puts `path` at `name`. Fails if it puts something else there.
-fn is_sent(places: &[Place], name: &str, path: &Path) -> Result<bool, Failure> {
+pub(super) fn is_sent(places: &[Place], name: &str, path: &Path) -> Result<bool, Failure> {
     for place in places {
         let Place::Shared { name: above, path: source } = place else { continue };
         let Some(rest) = path_below(name, above) else { continue };

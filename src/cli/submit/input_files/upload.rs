@@ -17,9 +17,9 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::resources::Memory;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use tokio::sync::Semaphore;
 
 use super::sources::{Packed, Source, pieces_of};
+use super::turn::{Turn, Turns};
 use crate::client::Client;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::add_bar;
@@ -61,7 +61,12 @@ type Position = (usize, u64);
 type Hashed = Option<(Vec<FileRef>, Packed)>;
 
 /// Stores the contents, and returns them in the same order. Without a client, only computes their ids.
-pub(super) async fn upload(client: Option<&Client>, sources: &[Source<'_>]) -> Result<Vec<Uploaded>, Failure> {
+/// Without a turn, the upload has the link for itself.
+pub(super) async fn upload(
+    client: Option<&Client>,
+    sources: &[Source<'_>],
+    turn: Option<Turn>,
+) -> Result<Vec<Uploaded>, Failure> {
     let mut hashed = hash_all(sources, client.is_none()).map_err(unreadable)?;
     let Some(client) = client else {
         return Ok(hashed
@@ -81,7 +86,8 @@ pub(super) async fn upload(client: Option<&Client>, sources: &[Source<'_>]) -> R
         Some(missing) => {
             positions.retain(|piece, _| missing.contains(&piece.id));
             positions.iter().for_each(|(piece, (at, _))| *new_bytes[*at].get_or_insert(0) += piece.size);
-            send_pieces(client, sources, positions).await?
+            let turn = turn.unwrap_or_else(|| Turns::new(MAX_PARALLEL_UPLOADS).take());
+            send_pieces(client, sources, positions, turn).await?
         }
         None => positions.into_keys().collect(),
     };
@@ -172,19 +178,25 @@ async fn send_pieces(
     client: &Client,
     sources: &[Source<'_>],
     positions: BTreeMap<FileRef, Position>,
+    turn: Turn,
 ) -> Result<BTreeSet<FileRef>, Failure> {
     let bar = &bar_of("sending", positions.keys().map(|piece| piece.size).sum());
     // In this order, a disk reads each file from its beginning to its end.
     let in_order: BTreeMap<Position, FileRef> = positions.into_iter().map(|(piece, at)| (at, piece)).collect();
-    let free_bytes = Semaphore::new(MAX_PARALLEL_UPLOADS * PIECE_BYTES);
-    let sending = in_order.into_iter().map(async |((at, offset), piece)| {
-        let _counted = free_bytes.acquire_many(piece.size as u32).await;
+    // The turn ends when the last piece is on its way.
+    let admitted = stream::unfold((in_order.into_iter(), turn), |(mut pieces, turn)| async move {
+        let (position, piece) = pieces.next()?;
+        let counted = turn.admit(piece.size).await;
+        Some(((position, piece, counted), (pieces, turn)))
+    });
+    let sending = admitted.map(|((at, offset), piece, counted)| async move {
         let bytes = sources[at].read(offset, piece.size).map_err(unreadable)?;
         let stored = client.store_bytes(bytes).within(PIECE_TIMEOUT).await?;
+        drop(counted);
         bar.inc(piece.size);
         Ok::<_, Failure>((stored != piece).then_some(piece))
     });
-    let changed: Vec<_> = stream::iter(sending).buffer_unordered(MAX_SMALL_UPLOADS).try_collect().await?;
+    let changed: Vec<_> = sending.buffer_unordered(MAX_SMALL_UPLOADS).try_collect().await?;
     Ok(changed.into_iter().flatten().collect())
 }
 

@@ -99,19 +99,16 @@ pub(super) fn redirected_to(descriptor: u8) -> Option<PathBuf> {
 }
 
 /// Files that a command is about to write. When this value is dropped, the projects that contain them get a note.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 #[must_use = "the files are noted when this value is dropped"]
 pub(crate) struct Written(Vec<(Notes, Vec<String>)>);
 
 impl Written {
     /// Call this before the files are written.
     pub(crate) fn to_paths(paths: impl IntoIterator<Item = PathBuf>) -> Self {
-        let mut projects = Self::in_projects(paths);
-        for (notes, names) in &mut projects.0 {
-            let earlier = notes.written();
-            names.retain(|name| earlier.contains_key(name) || stamp_of(&notes.root.join(name)).is_none());
-        }
-        projects
+        let mut parts = WrittenInParts::default();
+        parts.add(paths);
+        parts.written
     }
 
     /// The file to which the shell has redirected standard output, if there is one.
@@ -133,6 +130,30 @@ impl Written {
             }
         }
         Self(dirs.into_values().flatten().collect())
+    }
+}
+
+/// A [`Written`] to which a command adds paths many times. It reads and writes the notes of each project once.
+#[derive(Debug, Default)]
+pub(crate) struct WrittenInParts {
+    written: Written,
+    /// By the root of each project: its position in `written`, and the files of earlier commands.
+    projects: BTreeMap<PathBuf, (usize, BTreeMap<String, Stamp>)>,
+}
+
+impl WrittenInParts {
+    /// Call this before the files are written.
+    pub(crate) fn add(&mut self, paths: impl IntoIterator<Item = PathBuf>) {
+        let found = std::mem::take(&mut Written::in_projects(paths).0);
+        for (notes, mut names) in found {
+            let next = self.written.0.len();
+            let (at, earlier) = self.projects.entry(notes.root.clone()).or_insert_with(|| (next, notes.written()));
+            names.retain(|name| earlier.contains_key(name) || stamp_of(&notes.root.join(name)).is_none());
+            match self.written.0.get_mut(*at) {
+                Some((_, all)) => all.extend(names),
+                None => self.written.0.push((notes, names)),
+            }
+        }
     }
 }
 
