@@ -7,6 +7,7 @@ mod copying;
 mod destination;
 mod follow;
 mod losses;
+pub(crate) mod named;
 mod parts;
 mod staging;
 mod version;

@@ -1,0 +1,99 @@
+//! Copies the files of one job that the user has named in full, each to a place of its own.
+//!
+//! The user has spelled the directories above such a name, so local links among them are followed. No link below it is.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::SystemTime;
+
+use flockwork_model::file::{Attributes, PIECE_BYTES, TOP, Tree};
+use flockwork_model::stored::{Contents, TimeOrder};
+use flockwork_views::JobView;
+use indicatif::{ProgressBar, ProgressFinish};
+
+use super::copying::{Copier, Wanted};
+use super::destination::Destination;
+use super::version::Version;
+use super::{Source, cannot_write, files_of, paths_of};
+use crate::client::Client;
+use crate::output::error::Failure;
+use crate::submit::input_files::{WrittenInParts, progress_bar};
+
+#[derive(Debug, Default)]
+pub(crate) struct Copied {
+    pub(crate) bytes: u64,
+    /// The names that the job has not left.
+    pub(crate) missing: Vec<String>,
+}
+
+/// Each of `paths` is a local directory, and the name of a file or directory below it and in the job.
+pub(crate) async fn copy_named(
+    client: &Client,
+    job: &JobView,
+    paths: &[(&Path, &str)],
+    written: &RefCell<WrittenInParts>,
+) -> Result<Copied, Failure> {
+    let source = Source::of(job, Version::default());
+    let (list, _) = files_of(client, &source, false).await?;
+    let mut copied = Copied::default();
+    let mut by_parent: BTreeMap<(&Path, &str), Contents> = BTreeMap::new();
+    for &(root, name) in paths {
+        let parent = &name[..name.rfind('/').map_or(0, |slash| slash + 1)];
+        match list.contents.select(name) {
+            Some(part) => by_parent.entry((root, parent)).or_default().extend(part),
+            None => copied.missing.push(name.to_owned()),
+        }
+    }
+    let newest = list.contents.times.values().copied().max().unwrap_or_default();
+    let now = SystemTime::now();
+    for ((root, parent), part) in by_parent {
+        let files = part.tree.files.iter().map(|(name, file)| Wanted {
+            source: &source,
+            name: name.clone(),
+            path: name[parent.len()..].to_owned(),
+            place: list.contents.places.get(&file.id).copied(),
+            is_unstored: list.unstored.contains(name),
+            modified: list.contents.times.get(name).map(|rank| TimeOrder::time_of(*rank, newest, now)),
+        });
+        let files = files.collect();
+        let Attributes { directories, links, modes } = part.tree.attributes;
+        let attributes = Attributes {
+            directories: within(parent, directories),
+            links: within(parent, links),
+            modes: within(parent, modes),
+        };
+        let all = Tree { files: within(parent, part.tree.files), attributes };
+        let bytes = all.files.values().map(|file| file.size).sum();
+        let bar = if bytes > PIECE_BYTES as u64 { progress_bar(bytes) } else { ProgressBar::hidden() };
+        let bar = bar.with_prefix("returning ").with_finish(ProgressFinish::AndClear);
+        let to = &Path::new(TOP).join(root).join(parent);
+        written.borrow_mut().add(paths_of(&all).map(|path| to.join(path)));
+        write_tree(client, all, files, to, &bar).await?;
+        copied.bytes += bytes;
+    }
+    Ok(copied)
+}
+
+async fn write_tree(
+    client: &Client,
+    all: Tree,
+    files: Vec<Wanted<'_>>,
+    to: &Path,
+    bar: &ProgressBar,
+) -> Result<(), Failure> {
+    let destination = Destination::open(to, &all.attributes.directories).map_err(|error| cannot_write(to, &error))?;
+    Copier { client, all: &all, destination: &destination, dir: to, bar }.copy_all(files).await?;
+    for path in all.attributes.directories.keys() {
+        destination.directory(Path::new(path)).map_err(|error| cannot_write(&to.join(path), &error))?;
+    }
+    for (path, target) in &all.attributes.links {
+        destination.link(Path::new(path), target).map_err(|error| cannot_write(&to.join(path), &error))?;
+    }
+    destination.complete().map_err(|error| cannot_write(to, &error))
+}
+
+/// Removes `parent` from the beginning of each path.
+fn within<T>(parent: &str, entries: BTreeMap<String, T>) -> BTreeMap<String, T> {
+    entries.into_iter().map(|(path, entry)| (path[parent.len()..].to_owned(), entry)).collect()
+}
