@@ -131,7 +131,11 @@ impl<R: BufRead> Iterator for Blocks<R> {
             }
         }
         // `{}` is an empty value.
-        Some(Ok(TaskInput { number: 0, records: vec![vec![String::new()]], block: self.complete.pop_front() }))
+        Some(Ok(TaskInput {
+            records: vec![vec![String::new()]],
+            block: self.complete.pop_front(),
+            ..TaskInput::default()
+        }))
     }
 }
 

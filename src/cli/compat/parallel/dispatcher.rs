@@ -3,8 +3,8 @@
 //! Tasks are submitted in one of two ways:
 //!
 //! - **At once**, if all inputs are known and the nodes can apply all options. The tasks then survive this program.
-//! - **Paced**, otherwise: this program submits a task when its input has arrived and a slot is free. It also applies
-//!   `--delay` and `--halt`.
+//! - **Paced**, otherwise: this program submits a task when its input has arrived, its files are stored and a slot is
+//!   free. It also applies `--delay` and `--halt`.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -18,6 +18,7 @@ use flockwork_model::job::JobState;
 use flockwork_model::spec::Spec;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::files::{columns, returns};
 use super::follower::{Follower, News};
 use super::halt::{HaltRule, Tally};
 use super::queue::InputQueue;
@@ -53,9 +54,12 @@ pub(super) struct Pace {
 /// The parts of a command that decide what is submitted.
 pub(super) struct Plan {
     pub(super) inputs: InputQueue,
+    /// The number of inputs that were read before the start.
+    pub(super) known_tasks: usize,
     pub(super) builder: Arc<TaskBuilder>,
     pub(super) specs: Specs,
     pub(super) pace: Pace,
+    pub(super) cleans_up: bool,
 }
 
 struct Dispatcher<'a> {
@@ -66,6 +70,8 @@ struct Dispatcher<'a> {
     report: Report,
     tally: Tally,
     progress: Option<Progress>,
+    /// The submitted arrays, with `--cleanup`.
+    to_clean_up: Vec<ObjectId>,
     /// The number of submitted tasks that have not ended.
     running: usize,
     /// The slots of ended tasks, in the order of their ends.
@@ -102,9 +108,10 @@ async fn dispatch(session: &Session, client: &Client, plan: Plan, report: Report
         client,
         follower: Follower::new(client, report.order, plan.pace.limit == Some(1)).await,
         report,
-        tally: Tally::new(plan.pace.halt, plan.inputs.len()),
+        tally: Tally::new(plan.pace.halt, plan.known_tasks),
         progress: plan.pace.has_bar.then(|| Progress::new(0)),
         plan,
+        to_clean_up: Vec::new(),
         running: 0,
         free_slots: VecDeque::new(),
         next_start: Instant::now(),
@@ -130,7 +137,11 @@ async fn dispatch(session: &Session, client: &Client, plan: Plan, report: Report
             }
             is_over = dispatcher.advance() => match is_over {
                 Ok(false) => {}
-                Ok(true) => return dispatcher.outcome(),
+                Ok(true) => return tokio::select! {
+                    biased;
+                    outcome = dispatcher.finish() => outcome,
+                    () = ctrl_c.pressed() => Ok(exit::CANCELLED),
+                },
                 Err(failure) => {
                     if failure.kind == Kind::OutputClosed {
                         dispatcher.cancel("the output of the command was closed").await?;
@@ -156,7 +167,7 @@ async fn dispatch(session: &Session, client: &Client, plan: Plan, report: Report
 impl Dispatcher<'_> {
     /// Submits all tasks if the nodes can pace them.
     async fn submit_at_once(&mut self) -> Result<(), Failure> {
-        let Plan { inputs, builder, specs, pace } = &self.plan;
+        let Plan { inputs, builder, specs, pace, .. } = &self.plan;
         let halt = pace.halt.and_then(HaltRule::for_nodes);
         if !inputs.is_complete() || pace.is_one_by_one || halt.is_some() != pace.halt.is_some() {
             return Ok(());
@@ -164,8 +175,8 @@ impl Dispatcher<'_> {
         let tasks: Vec<Rc<Task>> =
             inputs.iter().map(|input| builder.build(input, 0).map(Rc::new)).collect::<Result<_, _>>()?;
         let chunks = specs.chunks(&tasks)?;
-        // A node counts the tasks of one array.
-        if halt.is_some() && chunks.len() > 1 {
+        // A node counts the tasks of one array. Arrays with files can be small, and must not wait for each other.
+        if (halt.is_some() || tasks.iter().any(|task| task.has_files())) && chunks.len() > 1 {
             return Ok(());
         }
         let spec_of = |chunk: &&[Rc<Task>]| Spec { parallel: pace.limit, halt: halt.clone(), ..specs.array(chunk) };
@@ -198,7 +209,7 @@ impl Dispatcher<'_> {
             let task = [Rc::new(self.plan.builder.build(input, slot)?)];
             let mut spec = self.plan.specs.array(&task);
             if let Some(block) = input.block.take() {
-                self.follower.watcher.during(self.plan.specs.add_block(self.client, &mut spec, block)).await?;
+                self.follower.during(self.plan.specs.add_block(self.client, &mut spec, block)).await?;
             }
             self.submit(spec, None, &task).await?;
             self.next_start = Instant::now() + pace.delay.unwrap_or_default();
@@ -220,17 +231,21 @@ impl Dispatcher<'_> {
         tasks: &[Rc<Task>],
     ) -> Result<ObjectId, Failure> {
         spec.after.extend(after.map(|job| Dependency { job, condition: Condition::Ended }));
+        self.follower.during(columns::add_files(self.client, &mut spec, &tasks[0])).await?;
         check(&spec)?;
         for dir in tasks.iter().filter_map(|task| task.dir.as_ref()) {
             // If the directory stays missing, the task fails and says so.
             let _ = std::fs::create_dir_all(dir);
         }
         let submitted = submit_all(self.session, self.client, vec![serde_json::to_value(spec)?], &|_| Ok(()));
-        let [outcome] = &self.follower.watcher.during(submitted).await?[..] else {
+        let [outcome] = &self.follower.during(submitted).await?[..] else {
             return Err(Failure::internal("the node did not answer with exactly one job"));
         };
         let id = outcome.id()?;
         self.follower.add(id, after, tasks);
+        if self.plan.cleans_up {
+            self.to_clean_up.push(id);
+        }
         self.running += tasks.len();
         self.progress.iter().for_each(|progress| progress.add(tasks.len()));
         Ok(id)
@@ -238,6 +253,10 @@ impl Dispatcher<'_> {
 
     /// Waits until news were handled or a task may be due. Returns whether the command has ended.
     async fn advance(&mut self) -> Result<bool, Failure> {
+        if self.is_stopped {
+            // This also stops the uploads.
+            self.plan.inputs.clear();
+        }
         let (inputs, is_idle) = (&self.plan.inputs, self.follower.is_idle());
         let (has_waiting, is_complete) = (inputs.len() > 0, inputs.is_complete());
         if is_idle && (self.is_stopped || (is_complete && !has_waiting)) {
@@ -275,7 +294,7 @@ impl Dispatcher<'_> {
             }
             News::Output(ended) => {
                 let number = ended.task.number;
-                let exit_code = self.report.take(*ended).await?;
+                let exit_code = self.follower.returns.during(self.report.take(*ended)).await?;
                 self.tally.set_exit_code(number, exit_code);
             }
             News::Cancelled if self.tally.is_halted() || self.is_cancelled => {}
@@ -291,9 +310,13 @@ impl Dispatcher<'_> {
         Ok(())
     }
 
-    fn outcome(self) -> Outcome {
+    async fn finish(self) -> Outcome {
         if self.is_cancelled {
             return Ok(exit::CANCELLED);
+        }
+        // Files that have not arrived must stay in the cluster.
+        if !self.report.is_incomplete {
+            returns::clean_up(self.client, &self.to_clean_up).await;
         }
         self.plan.inputs.finish()?;
         let code = self.tally.exit_code();

@@ -44,7 +44,7 @@ const OF_MACHINE: [&str; 22] = [
     "XDG_RUNTIME_DIR",
 ];
 
-/// Variables that name the caller's directories and account. With `--project`, the nodes need not have them.
+/// Variables that name the caller's directories and account. If files are sent, the nodes need not have them.
 const OF_ACCOUNT: [&str; 9] =
     ["CONDA_*", "HOME", "LD_LIBRARY_PATH", "LOGNAME", "OLDPWD", "PWD", "PYTHONHOME", "USER", "XDG_*"];
 
@@ -74,7 +74,8 @@ impl Environment {
         let (assigned, named): (Vec<_>, Vec<_>) = args.env.iter().partition(|text| text.contains('='));
         let named: Vec<&str> = named.iter().flat_map(|names| names.split(',')).collect();
         let mut values: BTreeMap<String, OsString> = BTreeMap::new();
-        let is_of_machine = |name: &str| is_of_machine(name) || args.project && is_among(&OF_ACCOUNT, name);
+        let is_remote = args.project || args.has_own_dirs();
+        let is_of_machine = |name: &str| is_of_machine(name) || is_remote && is_among(&OF_ACCOUNT, name);
         for (name, value) in std::env::vars_os() {
             let name = name.to_string_lossy().into_owned();
             let is_named = named.contains(&name.as_str());

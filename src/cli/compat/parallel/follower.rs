@@ -2,6 +2,7 @@
 //!
 //! - A [`Watcher`] says which tasks have ended, and reads each array about once a second. If its counts show that an event
 //!   was lost, the list of its tasks is read.
+//! - The files of a task are copied at its end, whatever the order. Its output is reported after they have arrived.
 //! - Only a few outputs are in memory at once.
 //! - All requests are stored futures, so the caller may stop waiting for [`Follower::next`] at any time.
 
@@ -17,6 +18,7 @@ use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::sleep;
 
+use super::files::returns::{Returned, Returns};
 use super::task::Task;
 use crate::client::Client;
 use crate::client::watcher::{Update, Watcher, wait_once};
@@ -72,7 +74,9 @@ pub(super) struct EndedTask {
     /// The output, unless it was already printed.
     pub(super) stdout: Vec<u8>,
     pub(super) stderr: Vec<u8>,
-    /// Why some of the output is missing.
+    /// The size of the files of `--return`.
+    pub(super) returned_bytes: u64,
+    /// Why some of the output or of these files is missing.
     pub(super) missing: Option<Failure>,
 }
 
@@ -112,7 +116,12 @@ type Requests<'a, T> = FuturesUnordered<LocalBoxFuture<'a, Result<T, Failure>>>;
 /// Follows the arrays of one command.
 pub(super) struct Follower<'a> {
     client: &'a Client,
-    pub(super) watcher: Watcher<'a>,
+    watcher: Watcher<'a>,
+    pub(super) returns: Returns<'a>,
+    /// The tasks whose files are being copied. With a live order, their outputs can be complete before.
+    returning: BTreeMap<u32, Option<EndedTask>>,
+    /// The outcomes of these copies, until the outputs are read.
+    returned: BTreeMap<u32, Result<u64, Failure>>,
     order: Order,
     /// Whether one task runs at a time. The outputs then keep the order of the inputs, also if events do not.
     is_serial: bool,
@@ -134,6 +143,9 @@ impl<'a> Follower<'a> {
         Self {
             client,
             watcher: Watcher::with_events(client).await,
+            returns: Returns::new(client, is_serial),
+            returning: BTreeMap::new(),
+            returned: BTreeMap::new(),
             order: if is_serial && order == Order::Ended { Order::Input } else { order },
             is_serial,
             arrays: BTreeMap::new(),
@@ -157,6 +169,11 @@ impl<'a> Follower<'a> {
         }
     }
 
+    /// Runs `work`. Meanwhile, events are kept and downloads continue.
+    pub(super) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        self.returns.during(self.watcher.during(Box::pin(work))).await
+    }
+
     /// The ids of the arrays with tasks that have not ended.
     pub(super) fn open_arrays(&self) -> Vec<String> {
         self.arrays.values().map(|array| array.id.to_string()).collect()
@@ -169,7 +186,11 @@ impl<'a> Follower<'a> {
 
     /// Whether all news about all tasks were returned.
     pub(super) fn is_idle(&self) -> bool {
-        self.arrays.is_empty() && self.unread.is_empty() && self.reading.is_empty() && self.news.is_empty()
+        self.arrays.is_empty()
+            && self.unread.is_empty()
+            && self.reading.is_empty()
+            && self.returning.is_empty()
+            && self.news.is_empty()
     }
 
     /// Returns `None` if the follower is idle.
@@ -181,6 +202,7 @@ impl<'a> Follower<'a> {
             self.start_requests();
             tokio::select! {
                 Some(task) = self.reading.next() => self.handle_output(task?),
+                Some(returned) = self.returns.next() => self.handle_returned(returned),
                 update = self.watcher.next(), if self.checks.len() < MAX_CHECKS => self.handle_update(update?),
                 Some(check) = self.checks.next() => self.handle_check(check?),
             }
@@ -206,7 +228,20 @@ impl<'a> Follower<'a> {
         self.watcher.poll_timeout = if self.watcher.takes_turns() { SHARED_CHECK_INTERVAL } else { CHECK_INTERVAL };
     }
 
-    fn handle_output(&mut self, ended: EndedTask) {
+    fn handle_returned(&mut self, (number, bytes): Returned) {
+        self.returned.insert(number, bytes);
+        match self.returning.remove(&number).flatten() {
+            Some(ended) => self.handle_output(ended),
+            None => self.set_readable(number),
+        }
+    }
+
+    fn handle_output(&mut self, mut ended: EndedTask) {
+        match self.returned.remove(&ended.task.number) {
+            Some(Ok(bytes)) => ended.returned_bytes = bytes,
+            Some(Err(failure)) => ended.missing = Some(failure),
+            None => {}
+        }
         if ended.job.state == JobState::Cancelled {
             // Only a task that was followed while it ran can be cancelled here. The check of its array reports it.
             self.held.remove(&ended.task.number);
@@ -214,7 +249,10 @@ impl<'a> Follower<'a> {
             self.held.insert(ended.task.number, Some(ended));
         } else {
             self.end(ended.job.id.without_task_number(), ended.task.number, ended.job.state);
-            self.news.push_back(News::Output(Box::new(ended)));
+            match self.returning.get_mut(&ended.task.number) {
+                Some(waiting) => *waiting = Some(ended),
+                None => self.news.push_back(News::Output(Box::new(ended))),
+            }
         }
         while let Some(first) = self.held.first_entry().filter(|first| first.get().is_some()) {
             self.news.extend(first.remove().map(|ended| News::Output(Box::new(ended))));
@@ -262,8 +300,8 @@ impl<'a> Follower<'a> {
         let Some(array) = self.arrays.get_mut(&key) else { return };
         let Some(task) = array.tasks.remove(&number) else { return };
         array.ended += 1;
+        let id = array.id;
         if array.tasks.is_empty() {
-            let id = array.id;
             self.arrays.remove(&key);
             self.watcher.forget(id);
             for next in self.arrays.values().filter(|next| next.after == Some(id)) {
@@ -273,8 +311,12 @@ impl<'a> Follower<'a> {
         if state == JobState::Cancelled {
             self.unread.remove(&number);
             self.readable.remove(&number);
+        } else if task.returns.is_empty() {
+            self.set_readable(number);
+        } else {
+            self.returning.insert(number, None);
+            self.returns.add(id, Rc::clone(&task));
         }
-        self.set_readable(number);
         self.news.push_back(News::Ended(task, state));
     }
 
@@ -306,7 +348,7 @@ async fn read_task(client: &Client, array: ObjectId, task: Rc<Task>, order: Orde
         reader.adds_last_line_end = false;
         let job = reader.follow().await?;
         let missing = reader.incomplete(job.representative_attempt().map(|attempt| attempt.number));
-        return Ok(EndedTask { task, job, stdout: Vec::new(), stderr: Vec::new(), missing });
+        return Ok(EndedTask { task, job, stdout: Vec::new(), stderr: Vec::new(), returned_bytes: 0, missing });
     }
     reader.captured = Some(Vec::new());
     // After a node died, another one may answer that does not know yet how the task has ended, or what it has written.
@@ -335,5 +377,5 @@ async fn read_task(client: &Client, array: ObjectId, task: Rc<Task>, order: Orde
     for (stream, bytes) in reader.captured.take().unwrap_or_default() {
         if stream == Stream::Stdout { &mut stdout } else { &mut stderr }.extend(bytes);
     }
-    Ok(EndedTask { task, job, stdout, stderr, missing })
+    Ok(EndedTask { task, job, stdout, stderr, returned_bytes: 0, missing })
 }

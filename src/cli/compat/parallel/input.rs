@@ -7,6 +7,7 @@ use std::os::unix::fs::FileTypeExt;
 use rand::seq::SliceRandom;
 use regex::Regex;
 
+use super::files::uploads::Sent;
 use super::options::{InputArgs, ParallelArgs};
 use super::sources::{Items, Source};
 use crate::output::error::Failure;
@@ -25,6 +26,8 @@ pub(super) struct TaskInput {
     pub(super) records: Vec<Record>,
     /// The standard input, with `--pipe`.
     pub(super) block: Option<Vec<u8>>,
+    /// The files of `--transfer`, after they were stored.
+    pub(super) sent: Option<Sent>,
 }
 
 /// The words of a command line.

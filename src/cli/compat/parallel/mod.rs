@@ -6,6 +6,7 @@
 //! | read the input of each task | `sources`, `input`, `blocks`, `queue` |
 //! | build its shell command | `template`, `task` |
 //! | submit the commands as lines of arrays | `environment`, `specs`, `dispatcher`, `termination` |
+//! | send and return their files | `files` |
 //! | report the ended tasks | `follower`, `report`, `joblog`, `results`, `halt` |
 //!
 //! An option works as in GNU parallel, or is refused. `tests/parallel` compares both programs.
@@ -14,6 +15,7 @@ mod blocks;
 mod defaults;
 mod dispatcher;
 mod environment;
+mod files;
 mod follower;
 mod halt;
 mod input;
@@ -38,8 +40,8 @@ use self::blocks::Blocks;
 pub(crate) use self::defaults::with_defaults;
 use self::dispatcher::{Pace, Plan};
 use self::input::{Groups, TaskInput, Words};
-use self::options::Jobs;
 pub(crate) use self::options::ParallelArgs;
+use self::options::{Jobs, OWN_DIR};
 use self::queue::InputQueue;
 pub(crate) use self::refusals::refusal;
 use self::report::Report;
@@ -62,13 +64,26 @@ pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome 
     if args.output.ungroup && (args.output.tag || args.output.tagstring.is_some()) {
         note("warning: tags have no effect with --ungroup, as in GNU parallel; use --line-buffer");
     }
+    if let Some(dir) = &args.wd
+        && dir != OWN_DIR
+        && args.has_own_dirs()
+    {
+        note(&format!("warning: --wd {dir} has no effect: a task with files starts in a new directory"));
+    }
     let mut specs = Specs::new(args, &words.command, builder.has_dirs())?;
-    specs.store_inputs(session, args, &words.command).await?;
+    let shared = specs.store_inputs(session, args, &words.command, &builder.paths).await?;
     let mut inputs = InputQueue::new(items, args.input.pipe);
     if halt.is_some_and(|halt| halt.is_percent) {
         inputs.collect(false).await?;
     } else if !args.input.pipe {
         inputs.collect(is_stream).await?;
+    }
+    if args.files.has_files() {
+        // A wrong path among the known inputs starts no task.
+        for input in inputs.iter() {
+            builder.transfers(input)?;
+            builder.build(input, 1)?;
+        }
     }
     let report = Report::open(args, &names)?;
     if inputs.is_complete() && inputs.len() == 0 {
@@ -79,7 +94,13 @@ pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome 
     // A submitted task may start at any time. So these options need a limit at which the nodes start each task at once.
     let limit = limit(session, args, is_one_by_one || halt.is_some()).await?;
     let pace = Pace { limit, delay, halt, is_one_by_one, has_bar: args.output.bar };
-    dispatcher::run(session, &session.client()?.persistent(), Plan { inputs, builder, specs, pace }, report).await
+    let known_tasks = inputs.len();
+    if builder.paths.has_transfers() {
+        let client = session.client()?.persistent();
+        inputs = files::uploads::start(inputs, client, Arc::clone(&builder), shared, args.input.pipe);
+    }
+    let plan = Plan { inputs, known_tasks, builder, specs, pace, cleans_up: args.files.cleans_up() };
+    dispatcher::run(session, &session.client()?.persistent(), plan, report).await
 }
 
 /// The numbered inputs of the tasks that must run.

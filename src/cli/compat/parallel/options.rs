@@ -7,10 +7,14 @@ use clap::builder::PossibleValuesParser;
 use clap::{ArgAction, Args};
 use flockwork_model::time::duration;
 
+use super::files::FileArgs;
 use super::halt::HaltRule;
 use super::results::separator_of;
 use crate::output::error::Failure;
 use crate::submit::input_files::InputFile;
+
+/// The value of `--wd` that gives each task a new directory.
+pub(super) const OWN_DIR: &str = "...";
 
 /// `flockwork parallel`.
 #[derive(Debug, Clone, Args)]
@@ -41,7 +45,7 @@ pub(crate) struct ParallelArgs {
     /// Leave out the tasks that have succeeded, as --joblog says
     #[arg(long)]
     pub(super) resume_failed: bool,
-    /// Directory in which the tasks start. It is created [default: the current one]
+    /// Directory in which the tasks start. It is created. `...` is a new one for each task [default: the current one]
     #[arg(long, value_name = "DIR", visible_alias = "workdir", visible_alias = "work-dir")]
     pub(super) wd: Option<String>,
     /// Send the current directory, and start each task in a copy of it, as `flockwork submit --project` does
@@ -74,6 +78,8 @@ pub(crate) struct ParallelArgs {
     pub(super) command: CommandArgs,
     #[command(flatten)]
     pub(super) output: OutputArgs,
+    #[command(flatten)]
+    pub(super) files: FileArgs,
     #[command(flatten)]
     without_effect: ArgsWithoutEffect,
     /// The command, then `:::` and inputs, or `::::` and files with inputs. Without these, the inputs are read from
@@ -263,7 +269,10 @@ impl ParallelArgs {
                 "--resume needs --joblog if --results is a table",
             ),
             (self.output.echoes > 1, "-vv shows the wrappers of GNU parallel, which do not exist here: use -v"),
-            (self.wd.as_deref() == Some("..."), "--wd ... is not supported: each task has its own directory, $TMPDIR"),
+            (
+                self.project && self.files.has_transfers(),
+                "--project sends the whole directory: leave out --transfer and --transferfile, and use --return for --trc",
+            ),
             (
                 self.data.iter().any(InputFile::is_for_each_task),
                 "--data is the same for all tasks; `flockwork submit -a FILE --data {}` gives each its own",
@@ -282,6 +291,16 @@ impl ParallelArgs {
             ),
         ];
         refusals.into_iter().find(|(applies, _)| *applies).map_or(Ok(()), |(_, why)| Err(Failure::usage(why)))
+    }
+
+    /// Whether the options of GNU parallel give each task a new directory on its node.
+    pub(super) fn has_own_dirs(&self) -> bool {
+        self.files.has_files() || self.wd.as_deref() == Some(OWN_DIR)
+    }
+
+    /// The value of `--wd`, if tasks start there.
+    pub(super) fn work_dir(&self) -> Option<String> {
+        if self.has_own_dirs() { None } else { self.wd.clone() }
     }
 
     pub(super) fn halt(&self) -> Result<Option<HaltRule>, Failure> {

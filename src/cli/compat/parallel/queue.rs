@@ -17,6 +17,8 @@ const STREAM_END_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many inputs the thread reads ahead. It reads only one block of `--pipe` ahead, because blocks are large.
 const READ_AHEAD: usize = 1_000;
 
+pub(super) type InputSender = mpsc::Sender<Result<TaskInput, Failure>>;
+
 /// The inputs that wait.
 #[derive(Debug)]
 pub(super) struct InputQueue {
@@ -29,14 +31,20 @@ pub(super) struct InputQueue {
 
 impl InputQueue {
     pub(super) fn new(mut inputs: Items<TaskInput>, has_blocks: bool) -> Self {
-        let (sender, receiver) = mpsc::channel(if has_blocks { 1 } else { READ_AHEAD });
+        let (sender, queue) = Self::channel(has_blocks);
         std::thread::spawn(move || {
             inputs.try_for_each(|input| {
                 let is_valid = input.is_ok();
                 (sender.blocking_send(input).is_ok() && is_valid).then_some(())
             })
         });
-        Self { waiting: VecDeque::new(), receiver: Some(receiver), failure: None }
+        queue
+    }
+
+    /// Returns an empty queue. It is complete when the sender is dropped.
+    pub(super) fn channel(has_blocks: bool) -> (InputSender, Self) {
+        let (sender, receiver) = mpsc::channel(if has_blocks { 1 } else { READ_AHEAD });
+        (sender, Self { waiting: VecDeque::new(), receiver: Some(receiver), failure: None })
     }
 
     /// Waits for further inputs, or for their end.
@@ -84,7 +92,9 @@ impl InputQueue {
         self.waiting.drain(..count.min(self.waiting.len())).collect()
     }
 
+    /// Drops all further inputs.
     pub(super) fn clear(&mut self) {
+        self.receiver = None;
         self.waiting = VecDeque::new();
     }
 

@@ -9,10 +9,7 @@ const REFUSED: &[(&str, &str)] = &[
          --nonall --hostgroups --hostgroup --hostgrp --hgrp --ctrl-c --no-ctrl-c",
         "the nodes of the cluster run the tasks, without ssh",
     ),
-    (
-        "--transfer --transfer-file --transfer-files --tf --return --trc --cleanup --basefile --bf --rsync-opts",
-        "the nodes must see the same files; `flockwork submit --in FILE --out FILE` sends files",
-    ),
+    ("--rsync-opts", "files travel through the cluster, without rsync"),
     (
         "--plus --rpl --parens --filter --group-by --shard --bin --regexp --regex --template --tmpl",
         "it needs Perl expressions; use a shell command such as `basename` or `sed`",

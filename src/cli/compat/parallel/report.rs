@@ -61,8 +61,9 @@ impl Report {
 
     /// Returns the exit code of the task, as `--halt` uses it.
     pub(super) async fn take(&mut self, ended: EndedTask) -> Result<u8, Failure> {
-        let EndedTask { task, job, stdout, stderr, missing } = ended;
+        let EndedTask { task, job, stdout, stderr, returned_bytes, missing } = ended;
         let mut entry = entry_of(&task, &job);
+        entry.output_bytes += returned_bytes;
         if missing.is_some() && (entry.exit_code, entry.signal) == (0, 0) {
             // `--resume-failed` must run the task again.
             entry.exit_code = OTHER_ERROR.into();
@@ -139,7 +140,7 @@ fn entry_of(task: &Task, job: &JobView) -> Entry {
         node: attempt.map(|attempt| attempt.node_name.clone()).unwrap_or_default(),
         started_at,
         seconds: ended_at.since(started_at).as_secs_f64(),
-        input_bytes: task.block_bytes,
+        input_bytes: task.block_bytes + task.sent.as_ref().map_or(0, |sent| sent.bytes() as usize),
         output_bytes: attempt.and_then(|attempt| attempt.stdout_bytes).unwrap_or_default() + task.echo().len() as u64,
         exit_code,
         signal,

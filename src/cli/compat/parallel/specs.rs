@@ -8,6 +8,8 @@ use flockwork_model::array::{Array, MAX_TASKS, range_text, with_literal_braces};
 use flockwork_model::spec::{Backoff, Driver, MAX_SPEC_BYTES, Spec, Stdin};
 
 use super::environment::{Environment, may_hold_function, umask};
+use super::files::columns;
+use super::files::paths::PathTemplates;
 use super::options::ParallelArgs;
 use super::task::Task;
 use super::template::quoted;
@@ -15,7 +17,7 @@ use crate::client::Client;
 use crate::output::error::Failure;
 use crate::session::Session;
 use crate::submit::context::SubmitContext;
-use crate::submit::input_files::{LocalInputs, Project, Stored};
+use crate::submit::input_files::{LocalInputs, Project, SharedInputs, Stored};
 
 /// The waiting time before a failed task is tried again for the first time, and at most.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
@@ -44,6 +46,7 @@ pub(super) const SLOT_VARIABLE: &str = "PARALLEL_JOBSLOT";
 /// The common part of all arrays of one command.
 #[derive(Debug)]
 pub(super) struct Specs {
+    /// Its command lacks the placeholder for the line.
     template: Spec,
     /// The shell of the tasks.
     shell: String,
@@ -60,7 +63,8 @@ impl Specs {
         let posix_shell = if environment.has_posix_shell() { &environment.shell } else { "/bin/sh" }.to_owned();
         let Environment { shell, variables: mut env, prelude } = environment;
         env.insert("PARALLEL_SEQ".to_owned(), "{#}".to_owned());
-        let dir = args.wd.as_deref().filter(|_| !has_dirs).unwrap_or(".");
+        let dir = args.work_dir();
+        let dir = dir.as_deref().filter(|_| !has_dirs).unwrap_or(".");
         let SubmitContext { cwd, submitter_env, .. } = SubmitContext::read(Driver::Process, Some(dir), &env)?;
         // The directory may exist only on the nodes. If it is missing there, the tasks fail and say so.
         let _ = std::fs::create_dir_all(dir);
@@ -68,7 +72,7 @@ impl Specs {
         let nice = args.nice.into_iter().flat_map(|nice| ["nice".to_owned(), "-n".to_owned(), nice.to_string()]);
         let [initial, max] = RETRY_DELAYS;
         let template = Spec {
-            command: nice.chain([shell.clone(), "-c".to_owned(), prelude + "{}"]).collect(),
+            command: nice.chain([shell.clone(), "-c".to_owned(), prelude]).collect(),
             name: Some(format!("parallel {}", program.replace(['{', '}'], "")).chars().take(64).collect()),
             env,
             cwd: cwd.as_deref().map(with_literal_braces),
@@ -83,22 +87,29 @@ impl Specs {
         Ok(Self { template, shell, posix_shell, slot_variable: args.process_slot_var.clone() })
     }
 
-    /// Stores the files of `--project` and `--data`. The tasks then start in directories of their own.
+    /// Stores the files that all tasks get. The tasks then start in directories of their own.
     pub(super) async fn store_inputs(
         &mut self,
         session: &Session,
         args: &ParallelArgs,
         command: &[String],
-    ) -> Result<(), Failure> {
-        if !args.project && args.data.is_empty() {
-            return Ok(());
+        paths: &PathTemplates,
+    ) -> Result<SharedInputs, Failure> {
+        let sends_program = args.project || !args.data.is_empty();
+        if !sends_program && !args.has_own_dirs() {
+            return Ok(SharedInputs::default());
         }
         let here = Path::new("");
         let mut inputs = LocalInputs::scan(here, &[], &args.data, &[])?;
+        paths.add_shared(&mut inputs)?;
+        let shared = inputs.shared();
         let mut taken_out = inputs.taken_out().clone();
         taken_out.local.extend(args.joblog.iter().map(|file| file.trim_start_matches('+').into()));
         let project = args.project.then(|| Project::scan(&taken_out)).transpose()?;
-        if let Some(program) = command.first().and_then(|text| text.split_whitespace().next()) {
+        if sends_program
+            && !paths.has_transfers()
+            && let Some(program) = command.first().and_then(|text| text.split_whitespace().next())
+        {
             inputs.add_program(here, program, project.as_ref())?;
         }
         let Stored { files_in, data, .. } = inputs.store_with(Some(&session.client()?), project.as_ref()).await?;
@@ -106,7 +117,7 @@ impl Specs {
         if args.project {
             self.template.submitter_env.clear();
         }
-        Ok(())
+        Ok(shared)
     }
 
     /// Whether an option, the command or an exported function uses a variable with the slot.
@@ -115,16 +126,20 @@ impl Specs {
         self.slot_variable.is_some() || texts.any(|text| text.contains(SLOT_VARIABLE))
     }
 
-    /// Splits the tasks into arrays that fit into a spec. Almost always, there is one.
+    /// Splits the tasks into arrays that fit into a spec. Without files, there is almost always one.
     pub(super) fn chunks<'a>(&self, tasks: &'a [Rc<Task>]) -> Result<Vec<&'a [Rc<Task>]>, Failure> {
         // The number of a task also takes space, and so do two commas.
         const NUMBER_BYTES: usize = 12;
-        let space = MAX_SPEC_BYTES.saturating_sub(serde_json::to_string(&self.template)?.len() + 512);
+        // An array adds scripts and the columns of files to the template.
+        const ADDED_BYTES: usize = 4 << 10;
+        let space = MAX_SPEC_BYTES.saturating_sub(serde_json::to_string(&self.template)?.len() + ADDED_BYTES);
         let most = (MAX_COPIED_BYTES / self.template.memory_bytes().max(1)).clamp(1, MAX_TASKS);
         let (mut chunks, mut begin, mut bytes) = (Vec::new(), 0, 0);
         for (at, task) in tasks.iter().enumerate() {
             let size = serde_json::to_string(&line_of(task))?.len() + NUMBER_BYTES;
-            if at > begin && (at - begin == most || bytes + size > space) {
+            if at > begin
+                && (at - begin == most || bytes + size > space || !columns::fit_one_array(&tasks[begin], task))
+            {
                 chunks.push(&tasks[begin..at]);
                 (begin, bytes) = (at, 0);
             }
@@ -140,6 +155,9 @@ impl Specs {
         let lines = tasks.iter().map(|task| line_of(task)).collect();
         let array = Some(Box::new(Array { lines, ..Array::of_range(range_text(&numbers)) }));
         let mut spec = Spec { array, ..self.template.clone() };
+        if let (Some(script), Some(task)) = (spec.command.last_mut(), tasks.first()) {
+            script.push_str(&columns::command_placeholder(task));
+        }
         let functions = spec.env.iter().filter(|(name, _)| may_hold_function(name)).map(|(_, text)| text);
         if tasks.iter().map(|task| &task.command).chain(functions).any(|text| text.contains(">(")) {
             let start = [&self.posix_shell, "-c", AWAIT_PROCESSES, &self.shell];
@@ -177,6 +195,7 @@ fn line_of(task: &Task) -> String {
             let dir = Path::new(".").join(dir);
             format!("cd {} || exit 255; {}", quoted(&dir.to_string_lossy()), task.command)
         }
+        None if task.has_files() => columns::row_of(task),
         None => task.command.clone(),
     }
 }

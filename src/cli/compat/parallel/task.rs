@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use flockwork_model::wire::Stream;
 
+use super::files::paths::{FilePath, PathTemplates};
+use super::files::uploads::Sent;
 use super::input::{CommandLength, Record, TaskInput};
 use super::options::{InputArgs, ParallelArgs};
 use super::results::{ResultFiles, ResultPaths};
@@ -30,6 +32,9 @@ pub(super) struct Task {
     pub(super) inputs: Vec<String>,
     /// The size of the block of `--pipe`.
     pub(super) block_bytes: usize,
+    /// The files of `--transfer`.
+    pub(super) sent: Option<Sent>,
+    pub(super) returns: Vec<FilePath>,
     /// Whether the output begins with the command (`-v`).
     pub(super) echoes: bool,
     /// Whether the command is printed to standard error (`-t`).
@@ -37,6 +42,11 @@ pub(super) struct Task {
 }
 
 impl Task {
+    /// Whether the task gets or returns files of its own.
+    pub(super) fn has_files(&self) -> bool {
+        self.sent.is_some() || !self.returns.is_empty()
+    }
+
     /// Returns the text with which standard output begins.
     pub(super) fn echo(&self) -> Vec<u8> {
         if self.echoes { format!("{}\n", self.command).into_bytes() } else { Vec::new() }
@@ -72,6 +82,7 @@ pub(super) struct TaskBuilder {
     /// `None` unless `--wd` has replacement strings.
     dir: Option<Template>,
     results: Option<ResultPaths>,
+    pub(super) paths: PathTemplates,
     /// Whether tasks keep their inputs.
     has_table: bool,
     echoes: bool,
@@ -100,9 +111,10 @@ impl TaskBuilder {
             quoting,
             trim: Trim::new(&args.input),
             tag: of_option(&output.tagstring)?.or(output.tag.then_some(all_values)).filter(|_| !has_no_tag),
-            dir: of_option(&args.wd)?.filter(|dir| !dir.is_plain()),
+            dir: of_option(&args.work_dir())?.filter(|dir| !dir.is_plain()),
             has_table: output.results.is_some() && results.is_none(),
             results,
+            paths: PathTemplates::new(&args.files, &syntax)?,
             echoes: output.echoes() || output.dry_run,
             is_verbose: output.verbose,
         })
@@ -115,6 +127,7 @@ impl TaskBuilder {
             .into_iter()
             .flatten()
             .any(Template::has_slot)
+            || self.paths.has_slot()
     }
 
     /// Whether each task has a directory of its own.
@@ -127,6 +140,10 @@ impl TaskBuilder {
         Box::new(move |records| {
             command.fill(Values { inputs: &trim.values(records), number: 1, slot: 1 }, quoting).len()
         })
+    }
+
+    pub(super) fn transfers(&self, input: &TaskInput) -> Result<Vec<FilePath>, Failure> {
+        self.paths.transfers(Values { inputs: &self.trim.values(&input.records), number: input.number, slot: 0 })
     }
 
     pub(super) fn build(&self, input: &TaskInput, slot: u32) -> Result<Task, Failure> {
@@ -146,6 +163,8 @@ impl TaskBuilder {
             results: self.results.as_ref().map(|paths| paths.of_task(&input.records, values)),
             inputs: if self.has_table { input.records.concat() } else { Vec::new() },
             block_bytes: input.block.as_ref().map_or(0, Vec::len),
+            sent: input.sent.clone(),
+            returns: self.paths.returns(values)?,
             echoes: self.echoes,
             is_verbose: self.is_verbose,
         })

@@ -193,6 +193,20 @@ impl Template {
 
     /// Fills in the values of a task.
     pub(super) fn fill(&self, values: Values<'_>, quoting: Quoting) -> String {
+        let words = self.words(values, quoting);
+        let words: Vec<String> = match quoting {
+            Quoting::Words => words.iter().flatten().map(|word| quoted(word)).collect(),
+            Quoting::Nothing | Quoting::Values => words.into_iter().map(Option::unwrap_or_default).collect(),
+        };
+        words.join(" ")
+    }
+
+    /// Fills in the values of a task. With several values, `{}` gives several paths.
+    pub(super) fn paths(&self, values: Values<'_>) -> Vec<String> {
+        self.words(values, Quoting::Nothing).into_iter().flatten().filter(|path| !path.is_empty()).collect()
+    }
+
+    fn words(&self, values: Values<'_>, quoting: Quoting) -> Vec<Option<String>> {
         let is_same_group = |one: &Piece, next: &Piece| {
             let is_gap = |piece: &Piece| matches!(piece, Piece::Space | Piece::WordEnd);
             let begins_with_tab = matches!(next, Piece::Text(text) if text.starts_with('\t'));
@@ -211,11 +225,7 @@ impl Template {
                 }
             }
         }
-        let words: Vec<String> = match quoting {
-            Quoting::Words => words.iter().flatten().map(|word| quoted(word)).collect(),
-            Quoting::Nothing | Quoting::Values => words.into_iter().map(Option::unwrap_or_default).collect(),
-        };
-        words.join(" ")
+        words
     }
 }
 
