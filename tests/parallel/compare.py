@@ -3,6 +3,7 @@
 Usage: compare.py FLOCKWORK GNU_PARALLEL [TEXT]. With TEXT, only the lines that contain it run.
 `FLOCKWORK_ADDR` names the cluster. A result is the standard output, the standard error, the exit code, and all
 files with their modes. The lines of differences.txt run only with flockwork, and must succeed.
+For the lines of files.txt, GNU parallel runs its tasks over ssh.
 """
 
 import os
@@ -14,7 +15,10 @@ import subprocess
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
+
+import ssh_host
 
 CASES_AT_ONCE = 6
 TIMEOUT_SECONDS = 300
@@ -117,11 +121,18 @@ def unexplained_options(flockwork, gnu):
 def main():
     flockwork, gnu, text = [*sys.argv[1:], ""][:3]
     cases, own = lines_of("cases.txt", text), lines_of("differences.txt", text)
-    with tempfile.TemporaryDirectory() as name, ThreadPoolExecutor(CASES_AT_ONCE) as pool:
+    obstacle = ssh_host.obstacle()
+    remote = [] if obstacle else lines_of("files.txt", text)
+    with tempfile.TemporaryDirectory() as name, ExitStack() as hosts, ThreadPoolExecutor(CASES_AT_ONCE) as pool:
         top = Path(name)
         programs = [install(top / "gnu", [gnu]), install(top / "flockwork", [flockwork, "parallel"])]
         (programs[1] / "flockwork").symlink_to(flockwork)
         runs = [pool.submit(differences, line, programs, top / f"case{at}") for at, line in enumerate(cases)]
+        if remote:
+            command = hosts.enter_context(ssh_host.gnu_over_ssh(gnu, top / "sshd"))
+            pair = [install(top / "gnu-over-ssh", command), programs[1]]
+            runs += [pool.submit(differences, line, pair, top / f"files{at}") for at, line in enumerate(remote)]
+            cases += remote
         runs += [pool.submit(failure, line, programs[1], top / f"own{at}") for at, line in enumerate(own)]
         wrong = [f"FAILED: {line}\n{run.result()}" for line, run in zip(cases + own, runs, strict=True) if run.result()]
     print("".join(wrong), end="")
@@ -129,7 +140,11 @@ def main():
     unexplained = [] if text else unexplained_options(flockwork, gnu)
     if unexplained:
         print("options that are refused without a reason:", *unexplained)
-    return 1 if wrong or unexplained or not runs else 0
+    if wrong or unexplained or not runs:
+        return 1
+    if obstacle:
+        print(f"skipped: the comparison over ssh, because {obstacle}")
+    return 77 if obstacle else 0
 
 
 if __name__ == "__main__":

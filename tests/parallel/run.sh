@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Compares `flockwork parallel` with GNU parallel on the command lines of cases.txt.
+# Compares `flockwork parallel` with GNU parallel on the command lines of cases.txt and files.txt.
 #
 # Usage: tests/parallel/run.sh [FLOCKWORK [TEXT]]. Without the path of a program, the debug build is made and used. With
 # TEXT, only the lines that contain it run.
 # Debian's packages of GNU parallel and of its CSV module are extracted into a temporary directory. If that fails, a line
-# that begins with "skipped:" says so, and the exit code is 77.
+# that begins with "skipped:" says so, and the exit code is 77. The same holds if files.txt lacks root, sshd or rsync.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 dir='' flockwork='' # the next line sets both

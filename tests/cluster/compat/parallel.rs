@@ -49,6 +49,23 @@ async fn output_and_exit_code_are_those_of_gnu_parallel() {
 }
 
 #[tokio::test]
+async fn each_task_gets_its_own_files_and_returns_its_results() {
+    let cluster = Cluster::of(2).await;
+    let dir = tempfile::tempdir().unwrap();
+    let inputs = [("a b", "small".to_owned()), ("large", "x".repeat(5 << 20))];
+    std::fs::write(dir.path().join("model"), "model ").unwrap();
+    for (name, text) in &inputs {
+        std::fs::write(dir.path().join(name), text).unwrap();
+    }
+    let arguments = ["-k", "--bf", "model", "--trc", "{}.out", "ls; cat model {} >{}.out", ":::", "a b", "large"];
+    assert_eq!(parallel(&cluster, dir.path(), &arguments).await.success(), "a b\nmodel\nlarge\nmodel\n");
+    for (name, text) in &inputs {
+        let returned = std::fs::read_to_string(dir.path().join(format!("{name}.out"))).unwrap();
+        assert!(returned == format!("model {text}"), "{name}");
+    }
+}
+
+#[tokio::test]
 #[ignore = "CI runs it"]
 async fn killed_node_changes_neither_output_nor_exit_code() {
     const TASKS: usize = 120;
