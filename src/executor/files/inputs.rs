@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
+use super::window::Window;
 use crate::caches::files::{CachedFile, FileCache};
 use flockwork_model::file::{Attributes, DIRECTORY_MODE, TOP, Tree, count_with_directories};
 use flockwork_model::id::ObjectId;
@@ -57,6 +58,7 @@ pub struct JobInputs {
     /// The number of files and links, without directories.
     written: AtomicUsize,
     pub(super) threads: TaskTracker,
+    pub(super) window: Window<4>,
     /// Allows one list of the files of an array in memory that is not counted yet.
     #[doc(hidden)]
     pub uncounted_list: tokio::sync::Mutex<()>,
@@ -95,6 +97,7 @@ impl JobInputs {
             is_container: true,
             may_link: true,
             cache: self.cache.clone(),
+            window: self.window.clone(),
             fetched_bytes: Arc::clone(&self.fetched_bytes),
             ..Self::default()
         }

@@ -18,6 +18,7 @@ mod search;
 mod unpacking;
 pub(super) mod unstored;
 mod unstored_reads;
+mod window;
 pub(super) mod work_dirs;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,7 +50,7 @@ use flockwork_model::stored::{Contents, Purpose, TimeOrder, Transfer};
 
 pub use inputs::JobInputs;
 
-/// The number of files that are stored at the same time. Only one of them has several pieces, which take much memory.
+/// The number of files that are stored or fetched at the same time. A [`window`] limits the large ones among them.
 const MAX_PARALLEL_FILES: usize = 8;
 
 /// The `field` of the error for a stored file that was freed before its time.

@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_below, with_rights_of};
 use super::search::{Links, Outputs, find_outputs, find_with_fallback};
+use super::window::Window;
 use super::work_dirs::WorkDir;
 use super::{FileStore, MAX_PARALLEL_FILES};
 use crate::launch::temporary_dir;
@@ -141,7 +142,7 @@ pub(crate) struct PodOutputs {
     known: Mutex<BTreeMap<String, KnownFile>>,
     /// The inputs that match `files_out`, as they were before the start.
     pub(crate) inputs: OnceLock<BTreeMap<String, Stamp>>,
-    large_file_turn: tokio::sync::Mutex<()>,
+    window: OnceLock<Window<2>>,
 }
 
 impl PodOutputs {
@@ -455,8 +456,9 @@ fn time_until_settled(file: &Metadata) -> Duration {
 
 async fn store_content(store: &dyn FileStore, pod: &Pod, file: File) -> Result<FileRef, NotStored> {
     let file = tokio::fs::File::from_std(file);
-    check_size(&file.metadata().await?)?;
-    let _turn = pod.outputs.large_file_turn.lock().await;
+    let found = file.metadata().await?;
+    check_size(&found)?;
+    let _room = pod.outputs.window.get_or_init(Window::default).clone().enter(found.len()).await;
     Ok(store.store(Box::new(file)).await?)
 }
 

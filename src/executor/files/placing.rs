@@ -15,10 +15,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Once};
 use std::time::SystemTime;
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use tokio_util::task::TaskTracker;
 
-use super::download::{Download, check_space, close_written, write_parts};
+use super::download::{Download, Parts, check_space, close_written, write_parts};
 use super::inputs::{JobInputs, create_file, with_directories};
 use super::{MAX_PARALLEL_FILES, cannot_write};
 use crate::caches::files::{CachedFile, FileCache, Use};
@@ -62,6 +62,20 @@ struct Ready {
     purpose: Use,
 }
 
+/// A file of a batch after its download.
+enum Fetched {
+    /// It is placed with the other small files.
+    Small(Ready),
+    Large {
+        /// Keeps the rest of the batch from evicting the file.
+        _in_use: Arc<CachedFile>,
+        /// The input, if it must be fetched again.
+        changed: Option<InputFile>,
+    },
+    /// It was written directly to its place.
+    Uncached,
+}
+
 impl JobInputs {
     /// Writes files, and the directories above them. `is_data` is true for the files of [`Spec::data`].
     ///
@@ -77,7 +91,28 @@ impl JobInputs {
         self.count_written(files.len());
         let files = files.into_iter().map(|input| InputFile { mode: self.mode_for(input.mode, is_data), ..input });
         let (packed, files): (Vec<_>, Vec<_>) = files.partition(|input| input.place.is_some());
-        self.unpack(packed, download).await?;
+        let download = |file: FileRef| self.within_window(file.size, download(file));
+        tokio::try_join!(self.unpack(packed, &download), self.write_unpacked(files, is_data, &download))?;
+        Ok(())
+    }
+
+    /// Delays a download until the job has memory for it.
+    fn within_window(&self, size: u64, parts: Parts) -> Parts {
+        let entering = self.window.clone().enter(size);
+        let holding = entering.map(|room| {
+            parts.inspect(move |_| {
+                let _held_by_stream = &room;
+            })
+        });
+        holding.flatten_stream().boxed()
+    }
+
+    async fn write_unpacked(
+        &self,
+        files: Vec<InputFile>,
+        is_data: bool,
+        download: Download<'_>,
+    ) -> Result<(), RequestError> {
         let mut files = files.into_iter();
         loop {
             let mut batch: Vec<InputFile> = files.by_ref().take(BATCH_FILES).collect();
@@ -103,11 +138,38 @@ impl JobInputs {
     ) -> Result<Vec<InputFile>, RequestError> {
         let mut fetching = Vec::with_capacity(batch.len());
         for input in batch {
-            fetching.push(self.fetch(input, links, download));
+            fetching.push(self.fetch_and_place_large(input, links, download));
         }
-        let ready: Vec<Option<Ready>> =
-            stream::iter(fetching).buffer_unordered(MAX_PARALLEL_FILES).try_collect().await?;
-        let ready: Vec<Ready> = ready.into_iter().flatten().collect();
+        let fetched: Vec<Fetched> = stream::iter(fetching).buffer_unordered(MAX_PARALLEL_FILES).try_collect().await?;
+        let mut ready = Vec::new();
+        let mut all_changed = Vec::new();
+        for file in fetched {
+            match file {
+                Fetched::Small(file) => ready.push(file),
+                Fetched::Large { changed, .. } => all_changed.extend(changed),
+                Fetched::Uncached => {}
+            }
+        }
+        all_changed.extend(self.place(ready).await?);
+        Ok(all_changed)
+    }
+
+    /// The copy of a large file takes long, so it is made while other files still arrive.
+    async fn fetch_and_place_large(
+        &self,
+        input: InputFile,
+        links: bool,
+        download: Download<'_>,
+    ) -> Result<Fetched, RequestError> {
+        let Some(ready) = self.fetch(input, links, download).await? else { return Ok(Fetched::Uncached) };
+        if ready.cached.size() <= PIECE_BYTES as u64 {
+            return Ok(Fetched::Small(ready));
+        }
+        Ok(Fetched::Large { _in_use: Arc::clone(&ready.cached), changed: self.place(vec![ready]).await?.pop() })
+    }
+
+    /// Copies or links files. Returns those whose cached copies were changed.
+    async fn place(&self, ready: Vec<Ready>) -> Result<Vec<InputFile>, RequestError> {
         let Some(cache) = self.cache.clone().filter(|_| !ready.is_empty()) else { return Ok(Vec::new()) };
         let threads = self.threads.clone();
         let placed = self.threads.spawn_blocking(move || place_all(ready, &cache, &threads)).await;

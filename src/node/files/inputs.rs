@@ -117,6 +117,17 @@ impl ClusterFiles {
         inputs: &JobInputs,
     ) -> Result<(), RequestError> {
         inputs.add_tree(&contents.tree, dir)?;
+        self.write_counted_tree(contents, dir, is_data, newest, inputs).await
+    }
+
+    async fn write_counted_tree(
+        &self,
+        contents: &Contents,
+        dir: &Path,
+        is_data: bool,
+        newest: Newest,
+        inputs: &JobInputs,
+    ) -> Result<(), RequestError> {
         let files = contents.named_files().map(|(name, file)| InputFile {
             file: *file,
             path: dir.join(name),
@@ -139,7 +150,7 @@ impl ClusterFiles {
             let message = format!("job {job} is a flow, and only its steps have files");
             return Err(RequestError::new(ErrorCode::Conflict, message));
         }
-        let (_turn, left) = if found.record.has_tasks() {
+        let (turn, left) = if found.record.has_tasks() {
             let turn = inputs.uncounted_list.lock().await;
             let mut reader = WorkReader::new(&self.handle);
             let mut left = self.left_by_array(&mut reader, &found.record).await?;
@@ -176,7 +187,9 @@ impl ClusterFiles {
             }
             warn!(%job, ?link, count = contested.len(), "left out links that differ between tasks");
         }
-        self.write_tree(&all, dir, false, Newest::of(&all), inputs).await
+        inputs.add_tree(&all.tree, dir)?;
+        drop(turn);
+        self.write_counted_tree(&all, dir, false, Newest::of(&all), inputs).await
     }
 
     /// Merges directories, each below its number if it has one. Also returns the links that differ. `None` if two files differ.
@@ -190,7 +203,7 @@ impl ClusterFiles {
         });
         let mut directories = std::pin::pin!(reading.buffered(MAX_PARALLEL_FILES));
         let (mut all, mut contested) = (Contents::default(), BTreeSet::new());
-        // `write_tree` refuses more files. The lists of all tasks together could fill the memory.
+        // `add_tree` refuses more files. The lists of all tasks together could fill the memory.
         while all.tree.entries() + contested.len() <= MAX_JOB_PATHS
             && let Some((task, left)) = directories.try_next().await?
         {
