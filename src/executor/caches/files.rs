@@ -1,4 +1,4 @@
-//! `FileCache` keeps the input files of jobs on the node's disk, so that the node fetches each file once.
+//! `FileCache` keeps the inputs and large outputs of jobs on the node's disk, so that it fetches no file twice.
 //!
 //! - Jobs that need a file at the same time wait for one download.
 //! - A file stays while a job uses it. Of the others, the least recently used ones are removed first.
@@ -6,6 +6,7 @@
 //! - Each start of a node begins with an empty cache. So no file needs a sync to survive a loss of power.
 
 pub(crate) mod handover;
+pub(crate) mod outputs;
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -21,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{entries_of, remove_dir};
 use crate::files::cannot_write;
-use crate::files::download::{Download, close_written, write_parts};
+use crate::files::download::{Download, Parts, close_written, write_parts};
 use crate::files::outputs::STAMP_TICK;
 use crate::files::work_dirs::paths_below;
 use flockwork_io::machine::DiskSpace;
@@ -52,6 +53,8 @@ pub(crate) struct FileCache {
     limit_bytes: u64,
     /// The key has the id, and whether the file is executable. All hard links to a file have the same mode.
     entries: Mutex<BTreeMap<(ObjectId, bool), Entry>>,
+    /// The entries that are outputs, by their jobs. Lock `entries` first.
+    outputs: Mutex<BTreeMap<ObjectId, Vec<ObjectId>>>,
     used_bytes: Arc<AtomicU64>,
     /// Numbers the uses and the files.
     counter: AtomicU64,
@@ -64,6 +67,9 @@ struct Entry {
     /// A download holds the lock.
     file: Arc<tokio::sync::Mutex<Option<Arc<CachedFile>>>>,
 }
+
+/// The locked file of an [`Entry`].
+type Slot = tokio::sync::OwnedMutexGuard<Option<Arc<CachedFile>>>;
 
 impl Entry {
     fn is_unused(&self) -> bool {
@@ -185,7 +191,7 @@ impl FileCache {
     /// An empty cache. `dir` is created with the first file.
     pub(crate) fn new(dir: PathBuf, limit_bytes: u64) -> Self {
         let (entries, used_bytes, counter) = Default::default();
-        Self { dir, limit_bytes, entries, used_bytes, counter, earlier_removed: Once::new() }
+        Self { dir, limit_bytes, entries, outputs: Mutex::default(), used_bytes, counter, earlier_removed: Once::new() }
     }
 
     /// Returns the cached file, after a download if necessary. Returns `None` if the cache has no space for it.
@@ -199,17 +205,29 @@ impl FileCache {
         download: Download<'_>,
     ) -> Result<Option<Arc<CachedFile>>, RequestError> {
         let is_executable = purpose == Use::Link { is_executable: true };
-        let mut slot = self.lock_entry((file.id, is_executable)).await;
+        let slot = self.lock_entry((file.id, is_executable)).await;
         if let Some(cached) = slot.as_ref().filter(|cached| !cached.is_damaged.load(Ordering::Relaxed)) {
             return Ok(Some(Arc::clone(cached)));
         }
+        self.fill(slot, file.size, purpose, || download(file)).await
+    }
+
+    /// Writes the file of an entry. Returns `None` if the cache has no space for it.
+    async fn fill(
+        self: &Arc<Self>,
+        mut slot: Slot,
+        size: u64,
+        purpose: Use,
+        read: impl FnOnce() -> Parts,
+    ) -> Result<Option<Arc<CachedFile>>, RequestError> {
+        let is_executable = purpose == Use::Link { is_executable: true };
         let (cache, damaged) = (Arc::clone(self), slot.take());
         let created = self.on_thread(move || {
             drop(damaged);
-            cache.create(file.size, purpose)
+            cache.create(size, purpose)
         });
         let Some((mut place, written)) = created.await? else { return Ok(None) };
-        let written = write_parts(download(file), written, &place.path).await?;
+        let written = write_parts(read(), written, &place.path).await?;
         let completed = self.on_thread(move || {
             written.set_permissions(fs::Permissions::from_mode(if is_executable { 0o555 } else { 0o444 }))?;
             written.set_modified(SystemTime::now() - BACKDATING)?;
@@ -222,7 +240,7 @@ impl FileCache {
         Ok(Some(Arc::clone(slot.insert(Arc::new(completed.await?)))))
     }
 
-    async fn lock_entry(&self, key: (ObjectId, bool)) -> tokio::sync::OwnedMutexGuard<Option<Arc<CachedFile>>> {
+    async fn lock_entry(&self, key: (ObjectId, bool)) -> Slot {
         let slot = {
             let mut entries = self.entries.lock();
             let entry = entries.entry(key).or_default();
@@ -331,6 +349,10 @@ impl FileCache {
             }
             removed.extend(entries.remove(&key).inspect(|entry| to_free = to_free.saturating_sub(entry.bytes())));
         }
+        self.outputs.lock().retain(|_, files| {
+            files.retain(|file| entries.contains_key(&(*file, false)));
+            !files.is_empty()
+        });
         // The files are deleted without the lock.
         drop(entries);
         drop(removed);

@@ -22,6 +22,7 @@ use super::search::{Links, Outputs, find_outputs, find_with_fallback};
 use super::window::Window;
 use super::work_dirs::WorkDir;
 use super::{FileStore, MAX_PARALLEL_FILES};
+use crate::caches::files::outputs::OutputCacher;
 use crate::launch::temporary_dir;
 use crate::output::reader::log_reader;
 use crate::pod::Pod;
@@ -143,9 +144,17 @@ pub(crate) struct PodOutputs {
     /// The inputs that match `files_out`, as they were before the start.
     pub(crate) inputs: OnceLock<BTreeMap<String, Stamp>>,
     window: OnceLock<Window<2>>,
+    /// Set when the processes have ended.
+    pub(crate) cacher: OnceLock<OutputCacher>,
 }
 
 impl PodOutputs {
+    async fn cache(&self, stored: FileRef, original: File) {
+        if let Some(cacher) = self.cacher.get() {
+            cacher.add(stored, original).await;
+        }
+    }
+
     /// Notes the files in `dir`, before the pod starts.
     pub(super) async fn note_inputs(&self, dir: PathBuf, spec: &Spec) {
         let patterns = spec.files_out.clone();
@@ -357,7 +366,7 @@ pub(super) fn modified(file: &Metadata) -> i64 {
 /// A file that matches `files_out`.
 enum Opened {
     NoOutput,
-    Unchanged,
+    Unchanged(File),
     /// A large file has no `content`. `is_settled` says that each further change gives it a new version.
     Changed {
         file: File,
@@ -384,17 +393,20 @@ async fn store_file(
         // In a tmpfs, a write to a mapped file changes no time stamp.
         let is_in_memory = || rustix::fs::fstatfs(&file).is_ok_and(|system| system.f_type == libc::TMPFS_MAGIC);
         if known.and_then(|known| known.version) == Some(version_of(&found)) && (is_running || !is_in_memory()) {
-            return Ok(Opened::Unchanged);
+            return Ok(Opened::Unchanged(file));
         }
         begin_read(file, is_running)
     };
     let (file, found, content, is_settled) = match with_rights_of(pod.sandbox.rights(), open).await? {
         Opened::NoOutput => return Ok(None),
-        Opened::Unchanged => {
+        Opened::Unchanged(file) => {
             return match hold_known(store, pod, path, purpose).await? {
                 // The copy went with an abandoned save, and is no longer known.
                 None => Box::pin(store_file(store, pod, dir, (path, links), occasion, purpose)).await,
-                held => Ok(held),
+                Some(held) => {
+                    pod.outputs.cache(held.file, file).await;
+                    Ok(Some(held))
+                }
             };
         }
         Opened::Changed { file, found, content, is_settled } => (file, found, content, is_settled),
@@ -403,12 +415,15 @@ async fn store_file(
         Some(content) => store.store(Box::new(io::Cursor::new(content))).await?,
         None => {
             let stored = store_content(store, pod, file.try_clone()?).await?;
-            if is_running && version_of(&tokio::fs::File::from_std(file).metadata().await?) != version_of(&found) {
+            if is_running
+                && version_of(&tokio::fs::File::from_std(file.try_clone()?).metadata().await?) != version_of(&found)
+            {
                 return Err(has_changed().into());
             }
             stored
         }
     };
+    pod.outputs.cache(stored, file).await;
     let version = is_settled.then(|| version_of(&found));
     let known = KnownFile {
         version,

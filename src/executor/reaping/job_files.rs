@@ -1,6 +1,6 @@
-//! Removes the logs and the unstored directories that removed and expired jobs have on this node.
+//! Removes the logs, cached outputs and unstored directories that removed and expired jobs have on this node.
 //!
-//! - Both go if the record of their job says that it was removed. So a node that has missed the removal catches up.
+//! - All go if the record of their job says that it was removed. So a node that has missed the removal catches up.
 //! - An old log goes in any case. An old directory goes only if the cluster says that its job is unknown.
 
 use std::fs;
@@ -23,6 +23,7 @@ impl Executor {
     /// Removes the logs of a job. If pods of the job still run, the logs are removed after their end. If the job was
     /// removed, the files that could not be stored go too.
     pub fn sweep(&self, job: ObjectId) {
+        self.core.remove_cached_outputs(job);
         if !self.core.registry.sweep(job) {
             let core = Arc::clone(&self.core);
             self.core.tasks.spawn(async move { core.remove_logs(job).await });
@@ -41,6 +42,11 @@ impl Executor {
             let (core, dir) = (&executor.core, executor.core.layout.dir.clone());
             let logs = spawn_blocking(move || jobs_with_logs(&dir, age)).await.unwrap_or_default();
             core.review_unstored(None, age).await;
+            for job in core.caches.files.jobs_with_outputs() {
+                if core.has_let_go(job, true).await {
+                    core.remove_cached_outputs(job);
+                }
+            }
             for (job, is_old) in logs {
                 let has_pod = core.registry.keys().iter().any(|key| key.job == job);
                 if !has_pod && (is_old || core.has_let_go(job, false).await) {
@@ -52,6 +58,12 @@ impl Executor {
 }
 
 impl Core {
+    pub(crate) fn remove_cached_outputs(&self, job: ObjectId) {
+        if let Some(outputs) = self.caches.files.take_outputs(job) {
+            self.tasks.spawn(async move { _ = spawn_blocking(move || drop(outputs)).await });
+        }
+    }
+
     pub(crate) async fn remove_logs(&self, job: ObjectId) {
         let Ok(_one_at_a_time) = self.reaping.sweeping.acquire().await else { return };
         let dir = self.layout.job(job);

@@ -107,6 +107,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
     }
     core.registry.retire(&pod, key, end, left);
     if pod.swept.load(Ordering::Relaxed) {
+        core.remove_cached_outputs(key.job);
         core.remove_logs(key.job).await;
     }
 }

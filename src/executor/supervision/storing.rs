@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::Executor;
+use crate::caches::files::outputs::OutputCacher;
 use crate::context::Core;
 use crate::files::outputs::{Collected, NotStored, Occasion};
 use crate::files::progress;
@@ -67,6 +68,9 @@ pub(super) async fn store_files(
 ) -> Result<StoredFiles, String> {
     if has_checkpoint_files(pod) && was_interrupted(pod, end) {
         core.registry.report(PodEvent::Interrupted { key });
+    }
+    if matches!(end, PodEnd::Exited(_)) && !pod.spec().files_out.is_empty() {
+        pod.outputs.cacher.get_or_init(|| OutputCacher::new(core, key.job));
     }
     let storing = &core.storing;
     let try_once = async || {

@@ -107,6 +107,9 @@ impl Attempt {
     }
 }
 
+/// The size from which an output stays in the cache of its node, and draws the jobs that read it to that node.
+pub const LARGE_OUTPUT_BYTES: u64 = 1 << 20;
+
 impl Job {
     /// The last attempt whose files count. That is an earlier one if the representative attempt has ended without any.
     #[doc(hidden)]

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 
-use super::{CachedFile, Entry, FileCache, Original, Place};
+use super::{CachedFile, Entry, FileCache, Original, Place, entries_of};
 use flockwork_model::id::ObjectId;
 
 /// Files of the cache by their paths. The cache removes none of them while this value exists.
@@ -19,6 +19,8 @@ pub(crate) struct CarriedCache {
     /// The key, the last use and the path of each entry.
     entries: Vec<((ObjectId, bool), u64, PathBuf)>,
     files: Vec<CarriedFile>,
+    #[serde(default)]
+    outputs: BTreeMap<ObjectId, Vec<ObjectId>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -50,10 +52,15 @@ impl FileCache {
             is_damaged: file.is_damaged.load(Ordering::Relaxed),
             parts: file.parts.iter().map(|part| part.path().to_owned()).collect(),
         });
-        CarriedCache { counter: self.counter.load(Ordering::Relaxed), entries, files: files.collect() }
+        CarriedCache {
+            counter: self.counter.load(Ordering::Relaxed),
+            entries,
+            files: files.collect(),
+            outputs: self.outputs.lock().clone(),
+        }
     }
 
-    pub(crate) fn adopt(&self, CarriedCache { counter, entries, mut files }: CarriedCache) -> FilesByPath {
+    pub(crate) fn adopt(&self, CarriedCache { counter, entries, mut files, outputs }: CarriedCache) -> FilesByPath {
         self.counter.store(counter, Ordering::Relaxed);
         files.sort_by_key(|file| file.parts.len());
         let mut held = FilesByPath::new();
@@ -67,6 +74,11 @@ impl FileCache {
             (key, Entry { last_use, file: Arc::new(held.get::<PathBuf>(&path).cloned().into()) })
         };
         *self.entries.lock() = entries.into_iter().map(entry).collect();
+        *self.outputs.lock() = outputs;
+        // The restart may have interrupted the copy of an output.
+        for path in entries_of(&self.dir).filter(|path| !held.contains_key(path)) {
+            let _ = std::fs::remove_file(path);
+        }
         held
     }
 }
