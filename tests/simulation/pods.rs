@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use flockwork_model::attempt::Exit;
 use flockwork_model::blob::{Blob, BlobId};
+use flockwork_model::file::FileRef;
 use flockwork_model::id::{AttemptKey, Dot, ObjectId};
 use flockwork_model::job::Submission;
 use flockwork_model::report::{Progress, ResultRef};
@@ -75,6 +76,8 @@ pub struct Ledger {
     /// The nodes on which all pods fail, as jobs do that need the network.
     pub failing_nodes: BTreeSet<usize>,
     pub nodes_without_program: BTreeSet<usize>,
+    /// The directory that each pod of these jobs leaves.
+    pub left_files: BTreeMap<ObjectId, FileRef>,
     /// The runs, by their attempt and their node.
     by_key: BTreeMap<(AttemptKey, usize), usize>,
     live: BTreeMap<(AttemptKey, usize), usize>,
@@ -384,6 +387,7 @@ impl World {
             (end == PodEnd::Exited(Exit::Code(0)) && !is_follower).then(|| Blob::new(format!("{claim} is done")));
         let left = PodArtifacts {
             result,
+            files: self.ledger.left_files.get(&job).copied(),
             tails: OutputTails { stdout: Some((0, output)), ..OutputTails::default() },
             ..PodArtifacts::default()
         };

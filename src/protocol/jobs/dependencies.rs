@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flockwork_model::dependency::{Condition, Dependency};
-use flockwork_model::id::ObjectId;
+use flockwork_model::file_layers::LARGE_OUTPUT_BYTES;
+use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{Job, Version};
 use flockwork_model::request::{ErrorCode, Request, Response};
 
@@ -27,6 +28,23 @@ pub struct Dependencies {
     impossible: BTreeSet<ObjectId>,
     /// The open questions, by the job that they are about.
     questions: BTreeMap<ObjectId, Question>,
+    /// For each waiting job, the large outputs of its dependencies that hold.
+    outputs: BTreeMap<ObjectId, BTreeMap<ObjectId, LargeOutput>>,
+}
+
+/// The files that a job has left, and the node that has produced them.
+#[derive(Debug, Clone, Copy)]
+struct LargeOutput {
+    node: NodeId,
+    bytes: u64,
+}
+
+impl LargeOutput {
+    fn of(record: &Job) -> Option<Self> {
+        let attempt = record.attempt_with_files()?;
+        let bytes = attempt.files?.size;
+        (bytes >= LARGE_OUTPUT_BYTES).then_some(Self { node: attempt.claim.executor.node, bytes })
+    }
 }
 
 #[derive(Debug, Default)]
@@ -94,10 +112,16 @@ impl Dependencies {
             // Only jobs that have ended are deleted. How such a job ended is not known any more.
             (None, condition) => is_deleted.then_some(condition == Some(Condition::Ended)),
         };
+        let output = answer.and_then(|answer| LargeOutput::of(&answer.record));
         let mut is_decided = false;
         for (job, (position, condition)) in &waiting {
             match holds(*condition) {
-                Some(true) => drop(self.holding.insert(*job, position + 1)),
+                Some(true) => {
+                    self.holding.insert(*job, position + 1);
+                    if let Some(output) = output {
+                        self.outputs.entry(*job).or_default().insert(awaited, output);
+                    }
+                }
                 Some(false) => drop(self.impossible.insert(*job)),
                 None => continue,
             }
@@ -114,10 +138,22 @@ impl Dependencies {
         QuestionOutcome::AskAgain(watch(awaited, Some(answer.version)))
     }
 
+    /// Returns the node that has produced most bytes of the job's large inputs.
+    pub(crate) fn producer_for(&self, record: &Job) -> Option<NodeId> {
+        let outputs = self.outputs.get(&record.id)?;
+        let mut by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
+        for output in record.spec().sources().filter_map(|source| outputs.get(&source)) {
+            let bytes = by_node.entry(output.node).or_default();
+            *bytes = bytes.saturating_add(output.bytes);
+        }
+        by_node.into_iter().max_by_key(|(_, bytes)| *bytes).map(|(node, _)| node)
+    }
+
     /// Forgets a job that does not wait any more, or that another node owns now.
     pub fn remove(&mut self, job: ObjectId) {
         self.holding.remove(&job);
         self.impossible.remove(&job);
+        self.outputs.remove(&job);
     }
 }
 

@@ -17,6 +17,7 @@ mod hooks;
 mod jobs;
 mod lasting_faults;
 mod ledger;
+mod locality;
 mod members;
 mod on_partition;
 mod outages;

@@ -22,6 +22,9 @@ impl Owner {
         base.agenda.defer(Action::KeepDependenciesOf(record.id));
         match self.dependencies.next_step(record) {
             DependencyStep::Start => {
+                if let Some(node) = self.dependencies.producer_for(record) {
+                    base.dispatcher.prefer_producer(now.moment, record, node);
+                }
                 let at = base.cluster.clock().corrected(now).wall;
                 base.replica.write(&base.cluster, now, record.id, |record, dot| record.release(dot, at));
             }

@@ -100,6 +100,7 @@ impl Owner {
         base.replica.schedule_review(job, None);
         match does {
             OwnerAction::Nothing => {
+                base.dispatcher.forget_producer(job);
                 self.pending_claims.remove(&job);
                 self.arrays.remove(job);
                 self.flows.remove(job);

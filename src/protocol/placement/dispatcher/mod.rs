@@ -3,6 +3,7 @@
 //! | file | role of this node | decides |
 //! |---|---|---|
 //! | `offering` | owner | to which nodes a job is offered. This node may be one of them |
+//! | `locality` | owner | whether a job goes to the node that has produced its inputs |
 //! | `holding` | owner | which nodes hold capacity for a job that fits nowhere, and for how long |
 //! | `admitting` | executor | whether an offer is accepted, and for which job capacity is held |
 //! | `pulling` | executor | which owner is asked for work |
@@ -14,6 +15,7 @@
 mod admitting;
 mod explaining;
 mod holding;
+mod locality;
 mod offering;
 mod preempting;
 mod pulling;
@@ -51,6 +53,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use self::holding::HoldRequest;
+use self::locality::Producer;
 use self::reporting::Report;
 
 /// The state of the rest of the node, as the dispatcher reads it.
@@ -85,6 +88,7 @@ pub(crate) enum Action {
 #[derive(Debug)]
 pub(crate) struct Dispatcher {
     scheduler: Scheduler,
+    producers: BTreeMap<ObjectId, Producer>,
     hold_requests: BTreeMap<ObjectId, HoldRequest>,
     preemption_requests: PreemptionRequests,
 
@@ -118,6 +122,7 @@ impl Dispatcher {
     pub(crate) fn new(now: Now, capacity: Resources, saved: Option<&Sharing>, seed: u64) -> Self {
         Self {
             scheduler: Scheduler::default(),
+            producers: BTreeMap::new(),
             hold_requests: BTreeMap::new(),
             preemption_requests: PreemptionRequests::default(),
             reservations: Reservations::new(capacity),

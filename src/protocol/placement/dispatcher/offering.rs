@@ -2,6 +2,7 @@
 //!
 //! - A job with GPUs goes to the nodes with the fewest free GPUs, so that whole nodes stay free.
 //! - Another job runs on its owner if it fits there, and else on the next node of the ring that is below its fair share.
+//! - The producer of large inputs comes before the owner. For GPUs and for several nodes, it only breaks ties.
 //! - If one node of a job declines, the other offers are taken back.
 
 use crate::early_claims::group_of;
@@ -40,6 +41,7 @@ impl Dispatcher {
     /// Removes a job that this node no longer owns. Its leases stay, so that the next owner can renew them.
     pub(crate) fn forget(&mut self, me: NodeId, job: ObjectId) {
         self.hold_requests.remove(&job);
+        self.forget_producer(job);
         for node in self.scheduler.forget(job) {
             if node == me {
                 self.reservations.cancel(job);
@@ -119,19 +121,22 @@ impl Dispatcher {
         has_offered
     }
 
-    /// Offers a job to `node`, which has `free` resources, unless the job has GPUs and fits on a fuller node.
+    /// Offers a job to `node`, which has `free` resources, unless its producer has room, or its GPUs fit on a fuller node.
     pub(super) fn offer_packed(&mut self, cx: &Context<'_>, job: ObjectId, node: NodeId, free: &Resources) -> bool {
         let is_packed = self.scheduler.class_of(job).is_some_and(|class| !class.shape.need.gpus.is_empty());
         let is_fuller = |nodes: &Vec<NodeId>| {
             self.room_on(cx, job, nodes[0]).is_some_and(|room| room.gpus.total() <= free.gpus.total())
         };
         let may_run_here = node == cx.me.node || !self.is_contested();
+        if !is_packed && let Some(producer) = self.producer_with_room(cx, job, may_run_here) {
+            return self.offer(cx, job, vec![producer]);
+        }
         let fuller = is_packed.then(|| self.choose_nodes(cx, job, may_run_here)).flatten().filter(is_fuller);
         self.offer(cx, job, fuller.unwrap_or_else(|| vec![node]))
     }
 
     /// Returns what a node seems to have free for a waiting job, if the job could start there.
-    fn room_on(&self, cx: &Context<'_>, job: ObjectId, node: NodeId) -> Option<Resources> {
+    pub(super) fn room_on(&self, cx: &Context<'_>, job: ObjectId, node: NodeId) -> Option<Resources> {
         let (class, member) = (self.scheduler.class_of(job)?, cx.view.get(&node)?);
         let need = &class.shape.need;
         let room = if node == cx.me.node {
@@ -166,7 +171,8 @@ impl Dispatcher {
                     self.scheduler.choose_among(cx.now.moment, job, walk, me, cx.view, cx.census)
                 }
             };
-            return holding().chain([me]).find(fits).or_else(on_ring).map(|node| vec![node]);
+            let preferred = holding().find(fits).or_else(|| self.producer_with_room(cx, job, may_run_here));
+            return preferred.or_else(|| Some(me).filter(fits)).or_else(on_ring).map(|node| vec![node]);
         }
         let rated = |node: NodeId| {
             let (room, info) = (room_on(node)?, &cx.view.get(&node)?.info);
@@ -181,7 +187,8 @@ impl Dispatcher {
         };
         let mut nodes: Vec<_> =
             cx.ring.walk_lazily(if is_packed { PACKING_ORIGIN } else { job }).filter_map(rated).collect();
-        nodes.sort_by_key(|(rating, _)| *rating);
+        let producer = self.producer_of(job);
+        nodes.sort_by_key(|(rating, node)| (*rating, Some(*node) != producer));
         Some(nodes.get(..class.width())?.iter().map(|(_, node)| *node).collect())
     }
 

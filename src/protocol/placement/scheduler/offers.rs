@@ -59,6 +59,10 @@ impl Scheduler {
         answer
     }
 
+    pub(crate) fn awaits_answer_of(&self, node: NodeId) -> bool {
+        self.offers.slots_unanswered_by(node) > 0
+    }
+
     pub(crate) fn has_declined(&self, node: NodeId) -> bool {
         self.declined.contains_key(&node)
     }
