@@ -59,6 +59,8 @@ pub(super) struct Pod {
     pub(super) entrance: Entrance,
     pub(super) rank: Option<Box<PodRank>>,
     pub(super) outputs: PodOutputs,
+    /// How long the pod has fetched inputs. A pod that no idle worker accepts fetches twice.
+    pub(super) fetching_ms: Mutex<Option<u64>>,
     pub(super) supervised: Supervised,
     /// Present if the checkpoints of the pod wait for its files, until its task serves them.
     pub(super) checkpoints: Mutex<Option<Checkpoints>>,
@@ -122,6 +124,7 @@ impl Pod {
             entrance: Entrance::new(Arc::clone(&start.submission)),
             rank,
             outputs: PodOutputs::default(),
+            fetching_ms: Mutex::default(),
             supervised: Supervised::default(),
             checkpoints: Mutex::default(),
             continues: start.checkpoint.is_some() || start.stored_checkpoint.is_some(),

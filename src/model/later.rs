@@ -19,6 +19,7 @@ use crate::resources::Memory;
 use crate::saved_work::{CheckpointFiles, ResumedWork};
 use crate::stored::{FileRequest, FileUses, TimeOrder, Transfer};
 use crate::time::Timestamp;
+use crate::time_spent::FileTimes;
 
 #[cfg(doc)]
 use super::{attempt::Attempt, job::Job, job::Submission, spec::Spec};
@@ -145,4 +146,7 @@ pub struct LaterAttempt {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub was_interrupted: bool,
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub file_times: Option<FileTimes>,
 }

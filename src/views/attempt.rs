@@ -5,6 +5,7 @@ use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::NodeId;
 use flockwork_model::round::RankPhase;
 use flockwork_model::time::Timestamp;
+use flockwork_model::time_spent::TimeSpent;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -63,6 +64,9 @@ pub struct AttemptView {
     /// Processor time and memory that the attempt used, once it has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub usage: Option<UsageView>,
+    /// Where the time went. Absent for a live, lost or reused attempt, and for one with files on a node before version 0.6.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time: Option<TimeSpent>,
     /// Other attempts of the job that ran, or may have run, at the same time.
     #[serde(default)]
     #[schema(required)]

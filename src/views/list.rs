@@ -4,6 +4,7 @@ use flockwork_model::array::TaskCounts;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{JobState, WaitingFor};
 use flockwork_model::time::Timestamp;
+use flockwork_model::time_spent::TimeSpent;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -182,4 +183,7 @@ pub struct UsedView {
     pub cpu_ms: Option<u64>,
     /// Largest amount of memory at one time in bytes, if it was measured.
     pub peak_memory_bytes: Option<u64>,
+    /// Where the time went. Absent for a live, lost or reused attempt, and for one with files on a node before version 0.6.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time: Option<TimeSpent>,
 }

@@ -19,6 +19,7 @@ use flockwork_model::kind::Kind;
 use flockwork_model::request::{JobSnapshot, Receipt, Submitted};
 use flockwork_model::spec::{Spec, Stdin};
 use flockwork_model::time::Timestamp;
+use flockwork_model::time_spent::TimeSpent;
 use flockwork_protocol::pending_reason::{pending_reason, time_until_lost};
 use flockwork_protocol::snapshot::Snapshot;
 use flockwork_views::{
@@ -49,7 +50,8 @@ pub(crate) fn node_refs(nodes: &[NodeId], names: Names<'_>) -> Vec<NodeRef> {
 pub(super) fn row_with_usage(record: &Job, snapshot: &Snapshot) -> ShortJobView {
     let own = record.attempts.iter().filter(|(claim, _)| record.reuse_of(**claim).is_none());
     let nodes = record.spec().nodes.unwrap_or(1);
-    let used = own.filter_map(|(_, attempt)| {
+    let times = TimeSpent::of_attempts(record);
+    let used = own.filter_map(|(claim, attempt)| {
         let usage = attempt.usage.as_deref().copied().unwrap_or_default();
         Some(UsedView {
             started_at: attempt.started_at?,
@@ -58,6 +60,7 @@ pub(super) fn row_with_usage(record: &Job, snapshot: &Snapshot) -> ShortJobView 
             gpus: f64::from(record.spec().gpus.millis) * f64::from(nodes) / 1_000.0,
             cpu_ms: usage.cpu_ms,
             peak_memory_bytes: usage.peak_memory_bytes,
+            time: times.get(claim).copied(),
         })
     });
     ShortJobView { used: used.collect(), ..job_row(record, snapshot) }
@@ -368,14 +371,20 @@ fn attempts_of(record: &Job, names: Names<'_>, most: usize) -> (Vec<AttemptView>
             }
         }
     }
+    let times = TimeSpent::of_attempts(record);
     let views = shown.iter().map(|(dot, attempt)| {
         let overlaps = others.remove(dot).unwrap_or_default();
-        attempt_view(attempt, names, overlaps)
+        attempt_view(attempt, names, overlaps, times.get(dot).copied())
     });
     (views.collect(), (omitted > 0).then_some(omitted))
 }
 
-fn attempt_view(attempt: &Attempt, names: Names<'_>, overlaps: Vec<OverlapView>) -> AttemptView {
+fn attempt_view(
+    attempt: &Attempt,
+    names: Names<'_>,
+    overlaps: Vec<OverlapView>,
+    time: Option<TimeSpent>,
+) -> AttemptView {
     let exit = ExitView::new(attempt.outcome.exit);
     let node = attempt.claim.executor.node;
     AttemptView {
@@ -404,6 +413,7 @@ fn attempt_view(attempt: &Attempt, names: Names<'_>, overlaps: Vec<OverlapView>)
             .usage
             .as_deref()
             .map(|usage| UsageView { cpu_ms: usage.cpu_ms, peak_memory_bytes: usage.peak_memory_bytes }),
+        time,
         overlaps,
         ranks: rank_views(attempt, names),
     }

@@ -14,6 +14,7 @@ pub(super) mod queue;
 pub(super) mod results;
 pub(super) mod services;
 pub(super) mod space;
+mod time_spent;
 pub(super) mod top;
 pub(super) mod traces;
 pub(super) mod trigger;
@@ -32,6 +33,7 @@ use serde_json::Value;
 
 use self::cancel_and_retry::retry_command;
 use self::flow_steps::{flows_of, is_skipped_within};
+use self::time_spent::TimeOfTasks;
 use super::client::Client;
 use super::client::job_status::show_status;
 use super::client::task_names::with_task_names;
@@ -80,19 +82,20 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
         return ps::show_arrays(session, &client, &named.ids()).await;
     }
     let id = named.single(&args.job);
-    let answer = client.job(id).raw().await?;
+    let mut answer = client.job(id).raw().await?;
     let job = answer.read()?;
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
             let reason = with_task_names(&client, &job, &job.reason).await;
-            let (of_tasks, in_use, output, retry) = tokio::join!(
-                usage::of_tasks(&client, &job),
+            let (tasks, in_use, output, retry) = tokio::join!(
+                usage::sample_tasks(&client, &job),
                 top::present_use(&client, &job),
                 last_output::last_lines(&client, &job),
                 newer_retry_text(&client, &job)
             );
-            let used = of_tasks.into_iter().map(|line| ("used", line));
-            let uses: Vec<_> = used.chain(in_use.into_iter().map(|line| ("in use", line))).collect();
+            let times = time_spent::lines(&job, &tasks).into_iter().map(|line| ("time", line));
+            let used = usage::of_tasks(&job, &tasks).into_iter().map(|line| ("used", line));
+            let uses: Vec<_> = times.chain(used).chain(in_use.into_iter().map(|line| ("in use", line))).collect();
             let job = JobView { reason, ..job };
             print_job(session, &job, &answer.body, &uses)?;
             TaskRemarks::default().check(&client, &job).await;
@@ -104,7 +107,12 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
                 note(&retry);
             }
         }
-        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
+        OutputForm::Json | OutputForm::Jsonl => {
+            if let Some(time) = TimeOfTasks::of(&usage::sample_tasks(&client, &job).await) {
+                answer.body["time_of_tasks"] = serde_json::to_value(time)?;
+            }
+            session.printer.json(&answer.body)?;
+        }
         OutputForm::Id => session.printer.line(&job.id.to_string())?,
     }
     Ok(exit::SUCCESS)

@@ -19,7 +19,7 @@ use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, add_bar, now, printable, span};
 use crate::session::Session;
 
-/// How many tasks of an array `flockwork job` reads for their median and maximum.
+/// How many tasks of an array `flockwork job` reads for their median, maximum and sums.
 const MAX_SAMPLED_TASKS: usize = 10_000;
 
 /// `flockwork usage`.
@@ -180,20 +180,22 @@ pub(super) fn compared_with_spec(job: &JobView, attempt: &AttemptView) -> String
     [cpus, memory].into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
-/// Returns lines with the median and the maximum of what the tasks of an array or the runs of a schedule have used. There are
-/// none if the tasks cannot be listed.
-pub(super) async fn of_tasks(client: &Client, job: &JobView) -> Vec<String> {
+/// Reads the tasks of an array or the runs of a schedule, with their usage. There are none if they cannot be listed.
+pub(super) async fn sample_tasks(client: &Client, job: &JobView) -> Vec<ShortJobView> {
     if job.tasks.as_ref().is_none_or(|tasks| tasks.ended() == 0) {
         return Vec::new();
     }
-    let Ok(page) = client.tasks(job.id).rows_with_usage().page(MAX_SAMPLED_TASKS, None).await else {
-        return Vec::new();
-    };
+    let page = client.tasks(job.id).rows_with_usage().page(MAX_SAMPLED_TASKS, None).await;
+    page.map(|page| page.jobs).unwrap_or_default()
+}
+
+/// Returns lines with the median and the maximum of what the tasks have used.
+pub(super) fn of_tasks(job: &JobView, tasks: &[ShortJobView]) -> Vec<String> {
     let line = |what: &str,
                 value: &dyn Fn(&UsedView) -> Option<f64>,
                 text: &dyn Fn(f64) -> String,
                 reserved: Option<String>| {
-        let last_attempts = page.jobs.iter().filter_map(|task| task.used.iter().max_by_key(|used| used.started_at));
+        let last_attempts = tasks.iter().filter_map(|task| task.used.iter().max_by_key(|used| used.started_at));
         let mut values: Vec<f64> = last_attempts.filter_map(value).collect();
         values.sort_by(f64::total_cmp);
         let (median, most) = (text(*values.get(values.len() / 2)?), text(*values.last()?));

@@ -28,7 +28,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -176,9 +176,14 @@ pub trait FileStore: Debug + Send + Sync {
 /// other jobs.
 pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Result<Option<WorkDir>, PodEnd> {
     let spec = &start.submission.spec;
+    if pod.spec().has_input_files() {
+        // An idle worker may have all inputs already.
+        pod.fetching_ms.lock().get_or_insert(0);
+    }
     if !spec.has_input_files() && start.stored_checkpoint.is_none() {
         return Ok(None);
     }
+    let begun = Instant::now();
     let files = core.files.get().ok_or_else(|| node_cannot_start("this node cannot reach stored files"))?;
     let (taking, of) = (Arc::clone(&core.work_dirs), Arc::clone(&start.submission));
     let take = move || (taking.take(&of.spec), !of.spec.data.is_empty() && placing::may_link(&of.spec));
@@ -197,6 +202,7 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
     if fetched.is_ok() && spec.has_input_files() {
         pod.outputs.note_inputs(work_dir.own(), spec).await;
     }
+    *pod.fetching_ms.lock().get_or_insert(0) += begun.elapsed().as_millis() as u64;
     if let Err(end) = fetched {
         pod.keep_work_dir(work_dir);
         return Err(end);

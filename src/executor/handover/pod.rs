@@ -67,6 +67,8 @@ pub(super) struct CarriedPod {
     displaced: Option<String>,
     input_files: Option<u64>,
     lost_checkpoint: Option<String>,
+    #[serde(default)]
+    fetching_ms: Option<u64>,
 }
 
 /// The files that [`CarriedPod::files`] names.
@@ -95,6 +97,7 @@ impl CarriedPod {
             activity,
             entrance,
             outputs,
+            fetching_ms,
             supervised,
             continues,
             work_dir,
@@ -147,6 +150,7 @@ impl CarriedPod {
             mounted_trees: mounted_trees.lock().iter().map(|(at, tree)| (at.clone(), hold(cached, tree))).collect(),
             inputs: outputs.inputs.get().cloned(),
             continues: *continues,
+            fetching_ms: *fetching_ms.lock(),
             is_swept: swept.load(Relaxed),
             memory_kills: memory_kills.get().copied(),
             remark: remark.get().cloned(),
@@ -189,6 +193,7 @@ impl CarriedPod {
             lost_checkpoint: once(self.lost_checkpoint),
             ..PodFacts::default()
         };
+        *pod.fetching_ms.get_mut() = self.fetching_ms;
         pod.outputs.inputs = once(self.inputs);
         pod.supervised.input_offset = self.input_offset.into();
         pod.supervised.samples.peak_bytes = self.peak_memory_bytes.into();

@@ -7,6 +7,7 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -19,13 +20,18 @@ use crate::files::unstored::{self, Stage};
 use crate::files::work_dirs::WorkDirPool;
 use crate::launch::account;
 use crate::pod::Pod;
+use flockwork_io::clock;
 use flockwork_io::log::warn;
 use flockwork_model::attempt::Exit;
 use flockwork_model::blob::{Blob, MAX_RESULT_BYTES};
 use flockwork_model::id::AttemptKey;
 use flockwork_model::pod::{PodArtifacts, PodEnd, PodEvent, PodReport, PodStart};
 use flockwork_model::spec::Driver;
+use flockwork_model::time_spent::FileTimes;
 use flockwork_model::tunnel::StoredFiles;
+
+/// A job without `files_out` records the time for storing its log or result only from this duration on.
+const MIN_RECORDED_SAVE: Duration = Duration::from_millis(100);
 
 pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end: PodEnd) {
     let (key, spec) = (start.key, &start.submission.spec);
@@ -40,13 +46,18 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
     }
     let (has_files, keeps_files) = (pod.has_files(), !spec.files_out.is_empty());
     let changed_data = has_changed_data(&pod).await;
+    let mut saving = Duration::ZERO;
     let saved = if has_something_to_store(&pod, &end, has_files) {
         // The next start of the node knows neither the other ranks nor the shared data.
         let stage = if pod.rank.is_some() || changed_data { Stage::Running } else { stage_of(&end) };
-        Box::pin(storing::store_files(&core, &pod, key, &end, stage)).await
+        let begun = Instant::now();
+        let saved = Box::pin(storing::store_files(&core, &pod, key, &end, stage)).await;
+        saving = begun.elapsed();
+        saved
     } else {
         Ok(StoredFiles::default())
     };
+    report_times(&core, &pod, key, saving);
     let keeps_directory = keeps_files && saved.is_err();
     let (clearing, ended) = (Arc::clone(&core), Arc::clone(&pod));
     let by_itself = match end {
@@ -110,6 +121,18 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         core.remove_cached_outputs(key.job);
         core.remove_logs(key.job).await;
     }
+}
+
+/// Reports how long the files of a pod have taken, right after its save.
+fn report_times(core: &Core, pod: &Pod, key: AttemptKey, saving: Duration) {
+    let fetching_ms = *pod.fetching_ms.lock();
+    let has_saved = !pod.spec().files_out.is_empty() || saving >= MIN_RECORDED_SAVE;
+    if pod.is_recovered || fetching_ms.is_none() && !has_saved {
+        return;
+    }
+    let exited_at = pod.facts.ended_at.get().copied().unwrap_or_else(|| clock::wall() - saving);
+    let saving_ms = has_saved.then_some(saving.as_millis() as u64);
+    core.registry.report(PodEvent::Timed { key, times: FileTimes { exited_at, fetching_ms, saving_ms } });
 }
 
 fn has_something_to_store(pod: &Pod, end: &PodEnd, has_files: bool) -> bool {

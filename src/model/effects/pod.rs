@@ -12,6 +12,7 @@ use crate::report::{LogTail, LogTails, Progress, StoredCheckpoint, TailOrder};
 use crate::service::ServiceInstance;
 use crate::stored::{Save, Transfer};
 use crate::time::Timestamp;
+use crate::time_spent::FileTimes;
 
 /// Argument of `flockwork pod` with which the program runs the tasks of a job.
 pub const TASKS_ARGUMENT: &str = "run-tasks";
@@ -87,6 +88,8 @@ pub enum PodEvent {
     Transfer { key: AttemptKey, transfer: Option<Transfer> },
     /// The program has ended after a checkpoint, and may have left half-written files.
     Interrupted { key: AttemptKey },
+    /// The pod has fetched or stored files, and its end follows.
+    Timed { key: AttemptKey, times: FileTimes },
     /// The pod has failed for lack of memory.
     OutOfMemory { key: AttemptKey },
     /// The processes have ended, and their files cannot be stored yet. The reason is for people.

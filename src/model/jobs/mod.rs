@@ -26,5 +26,6 @@ pub mod service;
 pub mod spec;
 mod state;
 mod task;
+pub mod time_spent;
 pub mod trace;
 pub mod work;

@@ -9,6 +9,7 @@ use flockwork_model::id::{AttemptKey, Dot, ObjectId};
 use flockwork_model::report::Checkpoint;
 use flockwork_model::service::{MAX_SERVICES, ServiceInstance};
 use flockwork_model::time::Moment;
+use flockwork_model::time_spent::FileTimes;
 
 use crate::lifecycle::PodState;
 
@@ -52,6 +53,7 @@ pub struct Pod {
     pub(crate) cause: Option<EndCause>,
     /// The claim of the attempt whose checkpoint the pod gets.
     pub(crate) continues: Option<Dot>,
+    pub(crate) file_times: Option<FileTimes>,
     /// The time limit, once it has differed from that of the spec.
     pub changed_timeout: Option<Option<Duration>>,
     /// The number of the pod's rank, or 0 if its attempt is no round.
@@ -75,6 +77,7 @@ impl Pods {
             saved_at: now,
             cause: None,
             continues: checkpoint.map(|checkpoint| checkpoint.claim),
+            file_times: None,
             changed_timeout: None,
             rank: 0,
         };

@@ -6,6 +6,7 @@ use flockwork_model::id::{AttemptKey, Dot, ObjectId};
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::previous_run::PreviousRunEnd;
 use flockwork_model::time::{Now, Timestamp};
+use flockwork_model::time_spent::FileTimes;
 
 use super::Runner;
 use super::ranks::handle_end_of_follower;
@@ -25,6 +26,7 @@ pub(super) struct EndedPod {
     /// Why the pod was told to end; empty if it was not.
     pub(super) because: &'static str,
     pub(super) cause: Option<EndCause>,
+    pub(super) file_times: Option<FileTimes>,
 }
 
 impl EndedPod {
@@ -99,8 +101,9 @@ impl Runner {
 
     /// Adds to the end of a pod why it was told to end.
     pub(super) fn ended_pod(&self, key: AttemptKey, at: Timestamp, end: PodEnd) -> EndedPod {
-        let (because, cause) = self.pods.get(key.claim).map_or(("", None), |pod| (pod.ended_because, pod.cause));
-        EndedPod { at, end, because, cause }
+        let pod = self.pods.get(key.claim);
+        let (because, cause) = pod.map_or(("", None), |pod| (pod.ended_because, pod.cause));
+        EndedPod { at, end, because, cause, file_times: pod.and_then(|pod| pod.file_times) }
     }
 
     /// Frees the capacity of a pod that has ended or will not start, and writes its end.
@@ -142,7 +145,7 @@ impl Runner {
 /// Reports an attempt that was marked as lost before this node could start it.
 pub(super) fn report_not_started(base: &mut Base, now: Now, key: AttemptKey) {
     let end = PodEnd::NodeCannotStart { reason: "its node was away when it should start".to_owned() };
-    let ending = EndedPod { at: now.wall, end, because: "", cause: None };
+    let ending = EndedPod { at: now.wall, end, because: "", cause: None, file_times: None };
     base.replica.write(&base.cluster, now, key.job, |record, dot| {
         let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
         record.advance(key.claim, outcome);

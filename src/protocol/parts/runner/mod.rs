@@ -71,6 +71,11 @@ impl Runner {
                     pod.cause.get_or_insert(EndCause::OutOfMemory);
                 }
             }
+            PodEvent::Timed { key, times } => {
+                if let Some(pod) = self.pods.get_mut(key.claim) {
+                    pod.file_times = Some(times);
+                }
+            }
             PodEvent::StoringDelayed { key, reason } => self.announce_stop(base, now, key, &reason),
             PodEvent::StoringGivenUp { key } => note_unstored_files(base, now, key),
             PodEvent::Saved { key, save } => announce_save(base, key, save),

@@ -173,7 +173,7 @@ impl Runner {
                             base,
                             now,
                             key,
-                            EndedPod { at: now.wall, end, because, cause },
+                            EndedPod { at: now.wall, end, because, cause, file_times: None },
                             PodArtifacts::default(),
                         );
                     }

@@ -158,6 +158,7 @@ impl Runner {
         let named = result.as_ref().map(|blob| ResultRef::left(blob.reference()));
         base.replica.keep_own_blobs(&base.cluster, now, result.into_iter().chain(contents.into_blobs()));
         let cause = ending.cause.filter(|cause| *cause != EndCause::NodeLost && base.cluster.may_write_later_fields());
+        let file_times = if base.cluster.may_write_later_fields() { ending.file_times } else { None };
         let moves_on = matches!(ending.end, PodEnd::CouldNotStart { .. })
             && base
                 .replica
@@ -179,6 +180,9 @@ impl Runner {
             }
             if let Some(files) = files {
                 record.save_files(dot, key.claim, files);
+            }
+            if file_times.is_some() {
+                record.update_attempt(dot, key.claim, |later| later.file_times = file_times);
             }
             let mut outcome = attempt_outcome(record, key.claim, dot, ending, remark);
             if moves_on {
