@@ -149,4 +149,8 @@ pub struct LaterAttempt {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub file_times: Option<FileTimes>,
+    /// A piece of its files or of a checkpoint was stored with fewer copies than wanted. Each rank may set this.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacked_copies: bool,
 }

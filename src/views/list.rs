@@ -186,4 +186,7 @@ pub struct UsedView {
     /// Where the time went. Absent for a live, lost or reused attempt, and for one with files on a node before version 0.6.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<TimeSpent>,
+    /// True if a piece of its files or of a checkpoint was stored with fewer copies than wanted. Left out otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacked_copies: bool,
 }

@@ -47,7 +47,7 @@ use super::session::Session;
 use crate::client::call::Call;
 use crate::client::waiting::wait_for;
 use crate::job_names::{Intent, full_id};
-use crate::output::job::{exit_code_for_shell, gap_in_resumed_files, with_other_nodes};
+use crate::output::job::{exit_code_for_shell, gap_in_resumed_files, shortfall_of_copies, with_other_nodes};
 use crate::output::render::joined;
 use crate::submit::failure_summary::Failures;
 
@@ -95,7 +95,10 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
             );
             let times = time_spent::lines(&job, &tasks).into_iter().map(|line| ("time", line));
             let used = usage::of_tasks(&job, &tasks).into_iter().map(|line| ("used", line));
-            let uses: Vec<_> = times.chain(used).chain(in_use.into_iter().map(|line| ("in use", line))).collect();
+            let mut uses: Vec<_> = times.chain(used).chain(in_use.into_iter().map(|line| ("in use", line))).collect();
+            if let Some(warning) = shortfall_of_copies(&job, &tasks) {
+                uses.push(("warning", warning.to_owned()));
+            }
             let job = JobView { reason, ..job };
             print_job(session, &job, &answer.body, &uses)?;
             TaskRemarks::default().check(&client, &job).await;

@@ -1,7 +1,8 @@
 //! Turns the facts about a job into the texts and exit codes that several commands share.
 
+use flockwork_model::file_layers::FEW_COPIES_NOTE;
 use flockwork_model::job::JobState;
-use flockwork_views::JobView;
+use flockwork_views::{JobView, ShortJobView};
 
 use super::error::exit;
 
@@ -31,6 +32,13 @@ pub(crate) fn with_other_nodes(first: &str, nodes: usize) -> String {
 pub(crate) fn gap_in_resumed_files(job: &JobView) -> Option<&'static str> {
     let has_gap = job.spec.later().resume.iter().any(|work| work.lacks_files);
     has_gap.then_some("some files of the old job are missing here, or older than its checkpoint")
+}
+
+/// A warning if the job, or one of these tasks, has stored files with too few copies, unless its reason says so.
+pub(crate) fn shortfall_of_copies(job: &JobView, tasks: &[ShortJobView]) -> Option<&'static str> {
+    let has_lacked = job.attempts.iter().any(|attempt| attempt.lacked_copies)
+        || tasks.iter().flat_map(|task| &task.used).any(|used| used.lacked_copies);
+    (has_lacked && !job.reason.contains(FEW_COPIES_NOTE)).then_some(FEW_COPIES_NOTE)
 }
 
 #[cfg(test)]

@@ -91,11 +91,17 @@ async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: Purpose) -> Res
     if wanted_for == FilesFor::Checkpoint {
         cluster.check_saved_work()?;
     }
-    let mut collected = Collected::of_pod(&**store, pod, Occasion::WhileRunning, purpose).await?;
-    if let Some(rank) = &pod.rank {
-        rank.add_live_files(&mut collected, &**cluster, key, wanted_for).await?;
-    }
-    collected.store(&**store).await
+    let storing = async {
+        let mut collected = Collected::of_pod(&**store, pod, Occasion::WhileRunning, purpose).await?;
+        if let Some(rank) = &pod.rank {
+            rank.add_live_files(&mut collected, &**cluster, key, wanted_for).await?;
+        }
+        collected.store(&**store).await
+    };
+    let stored = storing.await;
+    // Later saves do not store these pieces again, even if this one has failed.
+    pod.session.check_copies(&**store);
+    stored
 }
 
 /// Stores the files of a kept directory for a client. They may still not fit, so they get their lease only after a whole save.

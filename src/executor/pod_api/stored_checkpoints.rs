@@ -22,7 +22,7 @@ use flockwork_io::clock;
 use flockwork_io::per_client::Semaphores;
 use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
 use flockwork_model::file::{FileRef, MAX_FILE_BYTES, PIECE_BYTES, check_path};
-use flockwork_model::pod::PodReport;
+use flockwork_model::pod::{PodEvent, PodReport};
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::{ErrorCode, Receipt, RequestError};
 use flockwork_model::stored::{DirectoryBody, Purpose, Save, SaveKind};
@@ -83,6 +83,13 @@ pub(super) struct StreamedBody {
 }
 
 impl PodSession {
+    /// Has the user warned if a piece that went through `store` has too few copies.
+    pub(crate) fn check_copies(&self, store: &dyn FileStore) {
+        if store.lacks_copies() {
+            self.send_event(PodEvent::FewCopies { key: self.key });
+        }
+    }
+
     /// Stores a file of a directory. After a failure other than a lack of space, the client may send only this file again.
     pub(super) async fn store_file(&self, body: StreamedBody) -> Result<FileRef, ErrorResponse> {
         if !body.is_replaceable {
@@ -124,7 +131,9 @@ impl PodSession {
             let _memory = uploads.reserve(self.person.as_deref(), bytes).await;
             let head = stream::iter(head.map(|head| Ok(head.bytes)));
             let content = head.chain(stream::poll_fn(move |context| parts.poll_recv(context)));
-            Ok(store.store(Box::new(StreamReader::new(content))).await?)
+            let stored = store.store(Box::new(StreamReader::new(content))).await?;
+            self.check_copies(&*store);
+            Ok(stored)
         };
         let both = self.revoked.run_until_cancelled(async { tokio::join!(storing, receiving).0 });
         both.await.ok_or(ReportError::Stale)?
@@ -153,6 +162,7 @@ impl PodSession {
                 save.abandon_unless(|| false);
             }
         })?;
+        self.check_copies(&*store);
         self.save_stored(StoredCheckpoint { content, is_directory: true }).await
     }
 

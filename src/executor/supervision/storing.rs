@@ -184,13 +184,19 @@ async fn try_to_store(
     let others_may_have_files = pod.continues || pod.rank.as_ref().is_some_and(|rank| rank.may_lack_files());
     let expects_all = *end == PodEnd::Exited(Exit::Code(0)) && !others_may_have_files;
     let occasion = Occasion::AtEnd { expects_all, keeps_inputs: may_lead_to_success(pod, end) };
-    let mut collected = Collected::of_pod(&*store, pod, occasion, purpose).await?;
-    collected.add_result_and_log(&*store, pod).await?;
-    if let Some((rank, cluster)) = pod.rank.as_ref().zip(cluster) {
-        rank.add_left_files(&mut collected, &**cluster).await?;
-    }
-    if collected.contents.tree.entries() == 0 && !has_checkpoint_files(pod) {
-        return Ok(StoredFiles { directory: None, notes: collected.notes });
-    }
-    collected.store(&*store).await
+    let storing = async {
+        let mut collected = Collected::of_pod(&*store, pod, occasion, purpose).await?;
+        collected.add_result_and_log(&*store, pod).await?;
+        if let Some((rank, cluster)) = pod.rank.as_ref().zip(cluster) {
+            rank.add_left_files(&mut collected, &**cluster).await?;
+        }
+        if collected.contents.tree.entries() == 0 && !has_checkpoint_files(pod) {
+            return Ok(StoredFiles { directory: None, notes: collected.notes });
+        }
+        collected.store(&*store).await
+    };
+    let stored = storing.await;
+    // After a failure, the next try takes over the files of this one.
+    pod.session.check_copies(&*store);
+    stored
 }

@@ -90,6 +90,8 @@ pub enum PodEvent {
     Interrupted { key: AttemptKey },
     /// The pod has fetched or stored files, and its end follows.
     Timed { key: AttemptKey, times: FileTimes },
+    /// A piece was stored with fewer copies than wanted.
+    FewCopies { key: AttemptKey },
     /// The pod has failed for lack of memory.
     OutOfMemory { key: AttemptKey },
     /// The processes have ended, and their files cannot be stored yet. The reason is for people.

@@ -107,6 +107,10 @@ impl Attempt {
     }
 }
 
+/// The warning about an attempt that has `lacked_copies`.
+pub const FEW_COPIES_NOTE: &str = "some of its files or checkpoints were stored with fewer copies than wanted: \
+                                   `flockwork status` shows whether they have been copied since";
+
 /// The size from which an output stays in the cache of its node, and draws the jobs that read it to that node.
 pub const LARGE_OUTPUT_BYTES: u64 = 1 << 20;
 

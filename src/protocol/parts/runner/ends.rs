@@ -2,6 +2,7 @@
 
 use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
 use flockwork_model::end_cause::EndCause;
+use flockwork_model::file_layers::FEW_COPIES_NOTE;
 use flockwork_model::id::{AttemptKey, Dot, ObjectId};
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::previous_run::PreviousRunEnd;
@@ -175,9 +176,13 @@ pub(super) fn attempt_outcome(record: &Job, claim: Dot, dot: Dot, ending: EndedP
     let is_lost = record.attempts.get(&claim).is_some_and(|attempt| attempt.phase() == Phase::Lost);
     // The job failed because this attempt was lost, and must not begin again now that its node is back.
     let has_failed = is_lost && record.stop.is_none() && record.state() == JobState::Failed;
+    let lacked_copies = record.attempts.get(&claim).is_some_and(|attempt| attempt.later().lacked_copies);
     let (phase, exit, reason) = match end {
         PodEnd::Stopped(_) | PodEnd::KilledByGuard | PodEnd::NodeCannotStart { .. } if has_failed => {
             (Phase::Lost, None, "its node was away, and the job had failed when it returned".to_owned())
+        }
+        PodEnd::Exited(Exit::Code(0)) if lacked_copies => {
+            (Phase::Succeeded, Some(Exit::Code(0)), with_remark(&remark, FEW_COPIES_NOTE))
         }
         PodEnd::Exited(Exit::Code(0)) => (Phase::Succeeded, Some(Exit::Code(0)), remark),
         PodEnd::Exited(exit) => (Phase::Failed, Some(exit), remark),

@@ -88,6 +88,14 @@ pub(super) fn note_unstored_files(base: &mut Base, now: Now, key: AttemptKey) {
     }
 }
 
+pub(super) fn note_few_copies(base: &mut Base, now: Now, key: AttemptKey) {
+    if base.cluster.may_write_later_fields() {
+        base.replica.write(&base.cluster, now, key.job, |record, dot| {
+            record.update_attempt(dot, key.claim, |later| later.lacked_copies = true);
+        });
+    }
+}
+
 pub(super) fn note_checkpoint_files(
     base: &mut Base,
     now: Now,

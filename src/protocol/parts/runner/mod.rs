@@ -18,7 +18,7 @@ use flockwork_model::previous_run::PreviousRunOutcomes;
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::Message;
 
-use self::kept_work::{announce_save, note_checkpoint_files, note_unstored_files};
+use self::kept_work::{announce_save, note_checkpoint_files, note_few_copies, note_unstored_files};
 use self::ranks::OwnRanks;
 use crate::early_claims::EarlyClaims;
 use crate::effect::PodEvent;
@@ -78,6 +78,7 @@ impl Runner {
             }
             PodEvent::StoringDelayed { key, reason } => self.announce_stop(base, now, key, &reason),
             PodEvent::StoringGivenUp { key } => note_unstored_files(base, now, key),
+            PodEvent::FewCopies { key } => note_few_copies(base, now, key),
             PodEvent::Saved { key, save } => announce_save(base, key, save),
             PodEvent::SaveAbandoned { save, .. } => {
                 base.tell_all(ABANDONED_SAVES_LEVEL, &Message::AbandonedSave { save });
