@@ -10,6 +10,7 @@ mod leftovers;
 mod node_caches;
 mod projects;
 pub mod space;
+mod steps;
 mod trees;
 
 use std::fs;
