@@ -31,7 +31,7 @@ pub use self::capacity::bid;
 pub use self::capacity::{activity, sharing};
 pub use self::capacity::{gpu, ports, resources, shape};
 pub use self::cluster::{config, features, invite, member, part_time, ring, roster, scale};
-pub use self::cluster::{reach, restart, spreading, sync_report, verdict};
+pub use self::cluster::{reach, restart, spreading, sync_report, timeouts, verdict};
 pub use self::effects::{commit, pod, previous_run};
 pub use self::jobs::headline;
 pub use self::jobs::{

@@ -42,6 +42,7 @@ use flockwork_model::part_time::full_time_members;
 use flockwork_model::request::{ErrorCode, Event, EventKind, RequestError, Response};
 use flockwork_model::spec::Driver as PodDriver;
 use flockwork_model::time::{Moment, Now};
+use flockwork_model::timeouts::LEAVE_TIMEOUT;
 use flockwork_model::verdict::{ClusterState, ClusterVerdict};
 use flockwork_model::wire::{Frame, Message, Probe, UnknownFrame};
 use flockwork_protocol::client_requests::RequestId;
@@ -77,8 +78,6 @@ const LOG_CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The first pauses are shorter, because a node learns only after its join which jobs were removed while it was off.
 const FIRST_LOG_CLEANUP_PAUSES: [Duration; 3] =
     [Duration::from_secs(5), Duration::from_secs(30), Duration::from_secs(300)];
-/// How long a leaving node may take to hand off its records.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The IO services that the loop controls.
 #[derive(Debug)]

@@ -21,6 +21,7 @@ use flockwork_model::request::{
 };
 use flockwork_model::resources::Gpus;
 use flockwork_model::spec::{OnPartition, Spec};
+use flockwork_model::timeouts::{FILE_TIMEOUT, GATHER_TIMEOUT, REQUEST_TIMEOUT, SUBMIT_TIMEOUT};
 use flockwork_protocol::client_requests::RequestId;
 
 use crate::network::short;
@@ -90,13 +91,11 @@ impl Clients {
         let within = match &what {
             ClientRequest::File(..)
             | ClientRequest::Other(Request::StoreFile { .. } | Request::Keep { .. } | Request::Remove { .. }) => {
-                Duration::from_secs(60)
+                FILE_TIMEOUT
             }
-            ClientRequest::Submit(_) => Duration::from_secs(10),
-            ClientRequest::Other(Request::List { .. } | Request::Copy(_) | Request::NodeImpact(_)) => {
-                Duration::from_secs(3)
-            }
-            ClientRequest::Other(request) => request.patience() + Duration::from_secs(8),
+            ClientRequest::Submit(_) => SUBMIT_TIMEOUT,
+            ClientRequest::Other(Request::List { .. } | Request::Copy(_) | Request::NodeImpact(_)) => GATHER_TIMEOUT,
+            ClientRequest::Other(request) => request.patience() + REQUEST_TIMEOUT,
         };
         let deadline = now + within + EXTRA_ANSWER_DELAY;
         self.open.insert(id, OpenRequest { what, process, deadline, excused: false });

@@ -13,15 +13,12 @@ use flockwork_model::member::{MemberState, NodeInfo, Status};
 use flockwork_model::spreading::{NewsFilter, Others, Spread, Spreading};
 use flockwork_model::sync_report::SyncReport;
 use flockwork_model::time::Now;
+use flockwork_model::timeouts::FORGET_NODE_DELAY;
 
 /// How many contacts a node calls while it knows no other node.
 const MAX_CALLS_ALONE: usize = 16;
 /// In how many percent of the later rounds it calls one.
 const CONTACT_CALLS: f64 = 10.0;
-/// Node info without a heartbeat for this long is no longer forwarded.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(90);
-/// Node info without a heartbeat for this long is removed.
-const REMOVE_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Entries of a gossip message.
 pub type GossipEntries = Vec<(NodeId, GossipEntry)>;
@@ -65,7 +62,8 @@ impl Gossip {
     }
 
     fn all(&self, now: Duration) -> GossipEntries {
-        let fresh = self.known.iter().filter(|(_, (_, heard_at))| now.saturating_sub(*heard_at) < FORWARD_TIMEOUT);
+        let fresh =
+            self.known.iter().filter(|(_, (_, heard_at))| now.saturating_sub(*heard_at) < FORGET_NODE_DELAY / 2);
         fresh.map(|(node, (known, _))| (*node, known.clone())).collect()
     }
 
@@ -79,7 +77,7 @@ impl Gossip {
             while let Some(told) = theirs.next_if(|(other, _)| other < node) {
                 unknown.push(told.clone());
             }
-            let is_fresh = now.saturating_sub(*heard_at) < FORWARD_TIMEOUT;
+            let is_fresh = now.saturating_sub(*heard_at) < FORGET_NODE_DELAY / 2;
             let Some((_, told)) = theirs.next_if(|(other, _)| other == node) else {
                 if is_fresh {
                     newer_here.push((*node, known.clone()));
@@ -163,7 +161,7 @@ impl World {
             own.heartbeat += 1;
             *heard_at = now;
         }
-        process.gossip.known.retain(|_, (_, heard_at)| now.saturating_sub(*heard_at) < REMOVE_TIMEOUT);
+        process.gossip.known.retain(|_, (_, heard_at)| now.saturating_sub(*heard_at) < FORGET_NODE_DELAY);
         let (number, scale) = (process.number, process.peer.membership().scale());
         let round = process.gossip.spreading.round(scale);
         self.compare(node, Spreading::handle_round);

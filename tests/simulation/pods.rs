@@ -27,14 +27,12 @@ use flockwork_model::report::{Progress, ResultRef};
 use flockwork_model::request::Receipt;
 use flockwork_model::spec::{OnPartition, Spec};
 use flockwork_model::time::Timestamp;
+use flockwork_model::timeouts::LEASE_TIMEOUT;
 use flockwork_protocol::effect::{OutputTails, PodArtifacts, PodEnd, PodEvent, PodReport, PodStart, Rejected};
 
 use crate::network::short;
 use crate::rounds::RankRun;
 use crate::world::{SimEvent, World};
-
-/// How long a node may be paused before its guard ends the pods of exclusive jobs.
-const LEASE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The pods of a sequence are postponed behind a pod that runs for longer.
 const MAX_POD_TIME_IN_SEQUENCE: Duration = Duration::from_millis(10);

@@ -5,9 +5,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use flockwork_model::timeouts::RELAY_SEARCH_TIME;
+
 use crate::world::World;
 
-const OPENS_AFTER: Duration = Duration::from_secs(7);
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -43,7 +44,7 @@ impl World {
                     reached.push_back((hub, to));
                     let since = self.network.relays.possible_since.get(&(from, to)).copied().unwrap_or(self.now);
                     relays.possible_since.insert((from, to), since);
-                    if self.now >= since + OPENS_AFTER {
+                    if self.now >= since + RELAY_SEARCH_TIME {
                         relays.hubs.insert((from, to), hub);
                     }
                 }

@@ -31,6 +31,7 @@ use flockwork_model::request::{Event, EventKind, JobDraft, Request};
 use flockwork_model::resources::Resources;
 use flockwork_model::spreading::Spreading;
 use flockwork_model::time::{Moment, Now, Timestamp};
+use flockwork_model::timeouts::LEAVE_TIMEOUT;
 use flockwork_model::wire::Message;
 use flockwork_protocol::client_requests::RequestId;
 use flockwork_protocol::effect::{BlobFetchResult, Effect, PodEnd, PodEvent};
@@ -58,8 +59,6 @@ const MAX_TIMEOUTS_AT_ONCE: u32 = 1_000;
 /// Wall time at which the worlds begin, in Unix milliseconds: the start of an hour. `Options::start_offset` and the
 /// skew of each clock are added.
 const START_UNIX_MS: i64 = 1_800_000_000_000;
-/// How long a leaving node may take to hand off its records before it leaves without having done so.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long it may take until all nodes know that a node serves again, and which partitions it holds. This counts from
 /// the end of its drain, or from its restart if it had left with records.
 pub const STATUS_SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
@@ -1075,9 +1074,8 @@ impl World {
     /// Asks the node to hand off its records and to leave the cluster.
     pub fn leave(&mut self, node: usize) {
         let now = self.local_now(node);
-        let until = self.now + LEAVE_TIMEOUT;
         if let Some(process) = self.nodes[node].process.as_mut().filter(|p| !p.paused && p.leave_until.is_none()) {
-            process.leave_until = Some(until);
+            process.leave_until = Some(self.now + LEAVE_TIMEOUT + process.peer.longest_stop_grace());
             self.faults.leaves += 1;
             process.peer.leave(now);
             self.note_copies_at_stop(node);

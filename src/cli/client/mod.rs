@@ -37,6 +37,7 @@ use flockwork_io::https::client_config;
 use flockwork_io::socket_user::user_of_listener;
 use flockwork_model::id::KeyId;
 use flockwork_model::invite::Token;
+use flockwork_model::timeouts::BUSY_RETRY_TIMEOUT;
 use flockwork_views::{ErrorBody, ErrorView};
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -63,9 +64,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The size of the parts in which a file is read and sent.
 const FILE_PART_BYTES: usize = 256 << 10;
-
-/// How long the client retries if a node answered that it is busy or not ready, or if an answer was lost.
-const BUSY_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a command that follows a job (`run`, `wait`, `logs -f`) retries if no node answers.
 const FOLLOW_RETRY_TIMEOUT: Duration = Duration::from_secs(60);

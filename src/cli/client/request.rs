@@ -4,12 +4,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use flockwork_model::timeouts::ANSWER_TIMEOUT;
 use indicatif::ProgressBar;
 use reqwest::Method;
 use serde_json::Value;
-
-/// How long a node may take to answer, unless the request has its own timeout.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long the upload of a file may take.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_model::timeouts::LONG_POLL_EXTRA_TIMEOUT;
 use flockwork_views::JobView;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{self, FuturesUnordered, LocalBoxStream, StreamExt};
@@ -24,9 +25,6 @@ pub(crate) const MAX_LONG_POLLS: usize = 16;
 
 /// How long one `/wait` request waits for the end of a job before the next one.
 pub(super) const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How much longer than requested the answer to a long poll may take.
-const LONG_POLL_EXTRA_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The delay before the event stream is opened again.
 const REOPEN_DELAY: Duration = Duration::from_secs(1);

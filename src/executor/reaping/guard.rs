@@ -84,6 +84,7 @@ use crate::cgroups::pod_cgroups;
 use flockwork_io::clock::BootTime;
 use flockwork_io::handover::Descriptors;
 use flockwork_io::log::{debug, warn};
+use flockwork_model::timeouts::{LEASE_RENEWAL_INTERVAL, LEASE_TIMEOUT};
 
 /// Argument with which the `flockwork` program runs as the guard: its `main` then calls [`guard_main`].
 pub const GUARD_ARGUMENT: &str = "pod-guard";
@@ -102,12 +103,6 @@ const PIPE_BYTES: usize = 1 << 20;
 const MAX_SEARCHES: u32 = 10;
 const SEARCH_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a leased pod may run without a renewal by its node. A higher value spares the pods of a node that is slow
-/// for a moment. It must stay below the time that other nodes wait before they start an exclusive job again, which is
-/// more than six seconds after they found its node down.
-pub(super) const LEASE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Interval between two renewals of the leases.
-pub(crate) const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The node considers its leases expired this much earlier than the guard does.
 const LEASE_SLACK: Duration = Duration::from_millis(200);
 /// How often the guard reads the clock while there are leases. Its timer stops during a suspend, so a leased pod can run
@@ -413,7 +408,7 @@ impl Guard {
 
     /// Renews the leases regularly until the node shuts down.
     pub(crate) async fn keep_leases(self: Arc<Self>, closing: CancellationToken) {
-        while tokio::time::timeout(RENEWAL_INTERVAL, closing.cancelled()).await.is_err() {
+        while tokio::time::timeout(LEASE_RENEWAL_INTERVAL, closing.cancelled()).await.is_err() {
             self.renew();
         }
     }
@@ -722,7 +717,7 @@ mod tests {
         let lines = group_line(pod.id().cast_signed(), Some(&mark.to_string()));
         lines.lines().for_each(|line| guard.handle_line(line, begun));
 
-        let in_time = begun.plus(RENEWAL_INTERVAL);
+        let in_time = begun.plus(LEASE_RENEWAL_INTERVAL);
         guard.handle_line(node.renew(in_time).trim_end(), in_time);
         assert_eq!((node.expired_at, guard.leases_expire_at), (None, Some(in_time.plus(LEASE_TIMEOUT))));
 

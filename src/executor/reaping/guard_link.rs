@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use rustix::process::Pid;
 
-use super::guard::{Guard, RENEWAL_INTERVAL};
+use super::guard::Guard;
 use super::pod_marker::PodMarker;
 use flockwork_io::clock::BootTime;
+use flockwork_model::timeouts::LEASE_RENEWAL_INTERVAL;
 
 #[derive(Debug)]
 pub(crate) struct GuardLink(Option<Arc<Guard>>);
@@ -47,7 +48,7 @@ impl GuardLink {
     /// Whether the node was frozen since `start`, for so long that the guard ends leased pods. Includes one renewal
     /// interval before that time.
     pub(crate) fn was_frozen_since(&self, start: BootTime) -> bool {
-        let since = start.minus(RENEWAL_INTERVAL);
+        let since = start.minus(LEASE_RENEWAL_INTERVAL);
         self.0.as_ref().is_some_and(|guard| guard.leases_expired_since(since))
     }
 }

@@ -12,4 +12,5 @@ pub mod roster;
 pub mod scale;
 pub mod spreading;
 pub mod sync_report;
+pub mod timeouts;
 pub mod verdict;

@@ -61,6 +61,15 @@ impl Scale {
         if self.is_quick() { wait } else { wait.mul_f64((self.0 as f64).log(QUICK_CLUSTER as f64)) }
     }
 
+    /// Stretches the grace periods, so that a refutation can reach all members.
+    pub fn timing(self, configured: &Timing) -> Timing {
+        Timing {
+            suspicion_min: self.for_news(configured.suspicion_min),
+            suspicion_max: self.for_news(configured.suspicion_max),
+            ..configured.clone()
+        }
+    }
+
     /// Stretches a wait for gossip that is not urgent.
     pub fn for_comparisons(self, wait: Duration) -> Duration {
         if self.is_small() { wait } else { self.round(wait).mul_f64(SLOWER_SPREAD) }
@@ -75,11 +84,7 @@ pub fn timing_for(configured: &Timing, view: &ClusterView) -> Timing {
     let is_old =
         |member: &Member| member.state != MemberState::Left && member.info.feature_level < LARGE_CLUSTERS_LEVEL;
     let scale = if view.values().any(is_old) { Scale(1) } else { Scale::of(view) };
-    Timing {
-        suspicion_min: scale.for_news(configured.suspicion_min),
-        suspicion_max: scale.for_news(configured.suspicion_max),
-        ..configured.clone()
-    }
+    scale.timing(configured)
 }
 
 #[cfg(test)]

@@ -10,15 +10,12 @@ use flockwork_model::report::Checkpoint;
 use flockwork_model::service::{MAX_SERVICES, ServiceInstance};
 use flockwork_model::time::Moment;
 use flockwork_model::time_spent::FileTimes;
+use flockwork_model::timeouts::EXCLUSIVE_START_TIMEOUT;
 
 use crate::lifecycle::PodState;
 
 /// Longest wait of an attempt for its checkpoint. After that it starts without the checkpoint.
 pub const CHECKPOINT_FETCH_TIMEOUT: Duration = Duration::from_secs(20);
-/// Longest time from the decision to start an exclusive job until its pod starts. If the disk or the process was frozen
-/// for longer, other nodes may have decided differently, so the attempt is returned. The lease that the guard holds for
-/// the pod is longer than this.
-const EXCLUSIVE_START_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pods that this node runs or is about to start, by the claims of their attempts.
 #[derive(Debug, Default)]

@@ -41,6 +41,7 @@ use flockwork_model::ring::Placement;
 use flockwork_model::schedule::id_of_retry;
 use flockwork_model::spec::Spec;
 use flockwork_model::time::{Moment, Now, Timestamp};
+use flockwork_model::timeouts::{FILE_TIMEOUT, GATHER_TIMEOUT, REQUEST_TIMEOUT, SUBMIT_TIMEOUT};
 use flockwork_model::wire::MAX_SUBMIT_JOBS;
 
 use self::calls::{Call, CallState, Calls, EarlierCalls};
@@ -68,15 +69,6 @@ pub enum Requester {
     Hook(ObjectId),
 }
 
-/// How long a submit may take, including the time until enough copies exist.
-const SUBMIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long storing a piece of a file may take. This is longer than `SUBMIT_TIMEOUT`, because each replica copies the
-/// bytes.
-const FILE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long any other request about one job may take, in addition to its patience.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long to wait for the answers of several nodes, or of a certain node.
-const GATHER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a busy node may take to search equal jobs. A repeated call goes to several nodes, so an early one would
 /// slow all of them down until the jobs run again.
 const EQUAL_JOBS_PATIENCE: Duration = Duration::from_secs(3);

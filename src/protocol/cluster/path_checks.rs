@@ -1,7 +1,7 @@
 //! `PathChecks` finds the members that answer probes although no path carries their records.
 //!
 //! 1. A member that owes an answer and makes no progress gets a large message in each round, and sends it back.
-//! 2. If none comes back in [`FAILED_ROUNDS`] rounds, this node *ignores* the probes and the gossip of the member.
+//! 2. If none comes back in [`PATH_CHECK_ROUNDS`] rounds, this node *ignores* the probes and the gossip of the member.
 //! 3. The node reports that. All other nodes then check their own paths to the member.
 //! 4. The member counts again when its answers arrive.
 //!
@@ -12,7 +12,6 @@
 //! Rounds are counted, and not seconds, so a pause of this process is no evidence.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use flockwork_model::config::Timing;
 use flockwork_model::id::{Generation, NodeId};
@@ -20,15 +19,13 @@ use flockwork_model::member::{ClusterView, Member, MemberState};
 use flockwork_model::reach::PATH_CHECKS_LEVEL;
 use flockwork_model::scale::Scale;
 use flockwork_model::time::Moment;
+use flockwork_model::timeouts::{self, PATH_CHECK_ROUNDS};
 
 use super::probation::Probation;
 use crate::sabotage::{Bug, Sabotage};
 use crate::verdict::Wait;
 
-/// The shortest round. A check must outlast the timeouts after which the transport finds a relay.
-const MIN_ROUND: Duration = Duration::from_millis(1_500);
-const FAILED_ROUNDS: u32 = 8;
-/// The same for a member that another node already ignores.
+/// Replaces [`PATH_CHECK_ROUNDS`] for a member that another node already ignores.
 const FAILED_ROUNDS_IF_REPORTED: u32 = 4;
 /// The same while other messages of the member arrive. One of the two nodes is probably overloaded then.
 const FAILED_ROUNDS_IF_HEARD: u32 = 40;
@@ -78,7 +75,7 @@ pub(crate) struct PathChecks {
 
 impl PathChecks {
     pub(crate) fn is_round_due(&self, now: Moment, timing: &Timing, scale: Scale) -> bool {
-        now.since(self.round_began_at) >= scale.for_calls(MIN_ROUND.max(timing.suspicion_max / 4))
+        now.since(self.round_began_at) >= timeouts::path_check_round(timing, scale)
     }
 
     /// Returns the members that get a large message now. A failed check casts doubt on those in `reported`.
@@ -107,7 +104,7 @@ impl PathChecks {
             let member = &view[node];
             // A member that refutes one suspicion after another may be suspect at the start of each round.
             let seems_alive = member.state == MemberState::Alive || member.since > last_round;
-            let limit = if reported.contains(node) { FAILED_ROUNDS_IF_REPORTED } else { FAILED_ROUNDS };
+            let limit = if reported.contains(node) { FAILED_ROUNDS_IF_REPORTED } else { PATH_CHECK_ROUNDS };
             match &mut check.stage {
                 Stage::Idle => continue,
                 Stage::Passed if check.rounds >= VALID_ROUNDS => check.enter(Stage::Idle),
@@ -121,7 +118,7 @@ impl PathChecks {
                     }
                     asked.push(*node);
                 }
-                Stage::Ignored { .. } if sabotage.has(Bug::ReturnWithoutProof) && check.rounds > FAILED_ROUNDS => {
+                Stage::Ignored { .. } if sabotage.has(Bug::ReturnWithoutProof) && check.rounds > PATH_CHECK_ROUNDS => {
                     check.enter(Stage::Idle);
                 }
                 Stage::Ignored { silent_rounds, .. } => {
@@ -210,7 +207,7 @@ mod tests {
         fn run(&mut self, rounds: u32, is_answered: bool) -> usize {
             let mut messages = 0;
             for _ in 0..rounds {
-                let now = self.checks.round_began_at + MIN_ROUND;
+                let now = self.checks.round_began_at + timeouts::MIN_PATH_CHECK_ROUND;
                 for node in self.checks.begin_round(now, &self.view, &self.waits, &self.reported, Sabotage::default()) {
                     messages += 1;
                     if is_answered {
@@ -230,7 +227,7 @@ mod tests {
     fn member_is_ignored_until_it_answers_and_a_relapse_doubles_the_proof() {
         let mut node = Node::waiting_for(MemberState::Alive, PATH_CHECKS_LEVEL);
         for proofs in [1, 2, 4] {
-            node.run(FAILED_ROUNDS, false);
+            node.run(PATH_CHECK_ROUNDS, false);
             assert!(node.admits());
             node.run(100, false);
             assert_eq!(node.checks.without_path().count(), 0, "no probe has arrived");

@@ -59,6 +59,7 @@ use flockwork_model::id::{Generation, NodeId};
 use flockwork_model::member::{MemberState, NodeInfo};
 use flockwork_model::spreading::{INTERVALS_PER_ROUND, Spreading};
 use flockwork_model::sync_report::SyncReport;
+use flockwork_model::timeouts::FORGET_NODE_DELAY;
 
 use self::message_check::{CROWDED_DIGEST_BYTES, GenerationSeen, MAX_DIGEST_BYTES, NodeRun};
 pub use self::node_info::EncodeNodeInfoError;
@@ -71,11 +72,6 @@ use super::pause::pause_until;
 use super::transport::{GossipFrame, Transport};
 use crate::limits::throttle::Throttle;
 use crate::log::{error, warn};
-
-/// How long the gossip library remembers a node that it considers down. After half of this time, it no longer sends the
-/// keys of that node. Each remembered run takes space in every digest, so this time is short. The membership remembers
-/// members that are down for longer.
-const FORGET_NODE_DELAY: Duration = Duration::from_secs(180);
 
 /// The shortest time between two of the library's own rounds. In them it notices silent nodes, and compares with three
 /// random ones. The library cannot change this time while it runs, so `spreading` begins the frequent rounds.

@@ -70,6 +70,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::tasks::spawn_boxed;
 use flockwork_model::id::NodeId;
+use flockwork_model::timeouts;
 use flockwork_model::wire::{Frame, Hello, Message, UnknownFrame, UnreadableFrame};
 
 pub use self::call_back::{Dialled, ask_to_be_dialled};
@@ -147,9 +148,9 @@ impl TransportConfig {
             hello,
             max_frame_bytes: 32 << 20,
             queue_bytes: 64 << 20,
-            connect_within: Duration::from_secs(2),
-            hello_within: Duration::from_secs(3),
-            write_within: Duration::from_secs(5),
+            connect_within: timeouts::LINK_CONNECT_TIMEOUT,
+            hello_within: timeouts::LINK_HELLO_TIMEOUT,
+            write_within: timeouts::LINK_WRITE_TIMEOUT,
             max_unknown: 64,
             max_unknown_per_address: 8,
             max_peers: 4_096,

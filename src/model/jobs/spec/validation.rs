@@ -11,6 +11,7 @@ use crate::file::{TOP, check_path};
 use crate::gpu::MAX_GPUS;
 use crate::resources::invalid_named_resources;
 use crate::roster::{Role, check_secret_name};
+use crate::timeouts::MAX_EXCLUSIVE_STOP_GRACE;
 use crate::{array, flow, hook, schedule, service};
 
 /// The maximum length of all patterns in `files_out`. Comparing files with long patterns needs much memory.
@@ -20,8 +21,6 @@ const MAX_PATTERNS_BYTES: usize = 16 << 10;
 const MAX_FILES: usize = 1_000;
 /// The longest `stop_grace`. Urgent jobs and the owner of a desktop wait for this time.
 const MAX_STOP_GRACE: Duration = Duration::from_secs(3_600);
-/// The same for exclusive jobs. The other side of a network partition relies on it.
-const MAX_EXCLUSIVE_STOP_GRACE: Duration = Duration::from_secs(5);
 
 impl Spec {
     /// Checks everything that can be checked without knowing the cluster.

@@ -9,13 +9,11 @@ use flockwork_model::member::{Member, MemberState, Status};
 use flockwork_model::part_time::{PART_TIME_WEIGHT, full_time_members};
 use flockwork_model::spec::Durability;
 use flockwork_model::time::Now;
+use flockwork_model::timeouts;
 
 use super::{Cluster, ClusterEvent};
 use crate::ring::majority;
 use crate::sabotage::Bug;
-
-/// Longest time in which a pod ends after it was told to, including the time to kill it.
-pub(crate) const POD_STOP_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl Cluster {
     /// Begins to serve when a joining node sees the same ring as the serving members, or after `join_grace`.
@@ -120,19 +118,14 @@ impl Cluster {
         self.ownership.handle_replicas(partition, returned, |node| self.membership.is_live(node))
     }
 
-    /// How long an owner waits until an executor on the other side of a network partition has certainly ended its
-    /// exclusive jobs.
-    ///
-    /// In the worst case that executor probes each member once before it suspects the others, waits for the longest
-    /// grace period, and then gives its pods [`POD_STOP_TIMEOUT`]. A cluster of one node has no other executor to wait
-    /// for.
+    /// Returns [`timeouts::exclusive_start_delay`]. A cluster of one node has no other executor to wait for.
     pub(crate) fn exclusive_start_delay(&self) -> Duration {
         let timing = self.membership.timing();
         let members = u32::try_from(self.membership.view().len()).unwrap_or(u32::MAX);
         if members == 1 || self.sabotage.has(Bug::StartExclusiveTooEarly) {
             return Duration::ZERO;
         }
-        timing.suspicion_max + timing.probe_interval.saturating_mul(members) + POD_STOP_TIMEOUT
+        timeouts::exclusive_start_delay(timing, members)
     }
 
     /// Returns whether this node is an active replica of the partition, or will be after its restart. So a restarting

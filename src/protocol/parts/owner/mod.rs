@@ -23,6 +23,7 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, JobState, StopKind};
 use flockwork_model::member::WaitingDemand;
 use flockwork_model::time::{Moment, Now, Timestamp};
+use flockwork_model::timeouts::POD_STOP_TIMEOUT;
 
 use self::claims::{PendingClaim, unqueue};
 use self::losses::{inquire_about_executors, mark_lost};
@@ -36,7 +37,6 @@ use crate::flows::Flows;
 use crate::hooks::FailureSearches;
 use crate::lifecycle::{OwnerAction, OwnerContext, TOKEN_REVOKED, due_at, owner_decides};
 use crate::parts::base::Base;
-use crate::parts::cluster::roles::POD_STOP_TIMEOUT;
 use crate::pods::Pods;
 use crate::records::Held;
 use crate::sabotage::Bug;
