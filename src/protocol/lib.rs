@@ -9,6 +9,7 @@ mod clients;
 mod cluster;
 mod copies;
 pub mod effect;
+pub mod invariant;
 mod jobs;
 mod metrics;
 mod parts;

@@ -4,7 +4,7 @@
 //! and a checker must catch each of them within a few seeds. This command tries them:
 //!
 //! ```sh
-//! cargo run --release --features sabotage --example simulate -- --sabotage
+//! cargo simulate --sabotage
 //! ```
 //!
 //! - Without the feature `sabotage`, [`Sabotage`] is an empty value, [`Sabotage::has`] is always false, and the
@@ -92,6 +92,14 @@ pub enum Bug {
     PreemptAtOnce,
     /// A new owner does not look for ended jobs whose hooks are missing.
     ForgetHooksAtTakeover,
+    /// A job stays in the index of open jobs after its end.
+    KeepEndedJobsOpen,
+    /// A node that hands off a record keeps the references to its blobs.
+    KeepBlobsAfterHandoff,
+    /// The capacity of an ended attempt still counts as used.
+    LeakCapacity,
+    /// A step ends although actions wait in the agenda.
+    LeaveActionsWaiting,
     /// Every job may use held capacity.
     IgnoreHolds,
     /// No job may use held capacity, however soon it ends.

@@ -15,7 +15,7 @@ const MIN_SEEDS: u64 = 30;
 
 /// All checkers, with the share of its cases that each may excuse, in percent. Zero stands for a checker that excuses
 /// nothing. One excused case is always allowed, because some checkers judge only a few cases.
-const CHECKERS: [(&str, f64); 73] = [
+const CHECKERS: &[(&str, f64)] = &[
     ("a broken link or disk is not converged", 0.0),
     ("a cancel sets a stop request", 0.0),
     ("a checkpoint is never replaced by an older one", 2.0),
@@ -32,6 +32,7 @@ const CHECKERS: [(&str, f64); 73] = [
     ("a majority finishes jobs while faults last", 0.0),
     ("a member out of reach splits the cluster", 0.0),
     ("a node has exactly the blobs of its records", 0.0),
+    ("a node keeps its invariants", 0.0),
     ("a node runs one hook at a time", 0.0),
     ("a pod report is answered once", 0.0),
     ("a pod starts only after its claim is replicated", 0.0),

@@ -16,6 +16,7 @@ pub mod fleet;
 pub mod flows;
 pub mod gossip;
 pub mod hooks;
+pub mod invariants;
 pub mod lasting_faults;
 pub mod network;
 pub mod pods;

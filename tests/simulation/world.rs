@@ -216,6 +216,8 @@ pub struct Process {
     /// When it last stopped draining.
     pub drained_until: Option<Duration>,
     started: Duration,
+    /// The steps since the last full check of the invariants.
+    pub(crate) unchecked_steps: usize,
 }
 
 /// A future event.
@@ -778,6 +780,7 @@ impl World {
             );
             self.execute_effect(node, effect);
         }
+        self.check_invariants(node);
         self.track_pending_deletes(node);
         self.advance_leaving(node);
         let Some(process) = self.nodes[node].process.as_ref() else {
@@ -986,6 +989,7 @@ impl World {
             drained_until: None,
             others_served: false,
             started: self.now,
+            unchecked_steps: 0,
         });
         let role = if self.nodes[node].is_part_time { ", part-time" } else { "" };
         let text = || format!("n{node} starts as generation {} with {held} records{role}", generation.0);

@@ -12,6 +12,8 @@
 //!
 //! Callers name the live nodes that may have a blob, and transfer its bytes.
 
+mod invariants;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 

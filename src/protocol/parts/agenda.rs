@@ -132,6 +132,10 @@ impl Agenda {
         self.actions.pop_front()
     }
 
+    pub(crate) fn waiting_actions(&self) -> usize {
+        self.actions.len()
+    }
+
     pub(crate) fn update_review_batch(&mut self, is_settled: impl Fn(ObjectId) -> bool) {
         self.review_batch.update(|job| !self.jobs_to_reconcile.contains(&job) && is_settled(job));
     }

@@ -138,6 +138,7 @@ impl Peer {
         self.base.cluster.plant(sabotage);
         self.base.client_requests.plant(sabotage);
         self.base.dispatcher.plant(sabotage);
+        self.base.replica.plant(sabotage);
         self.owner.plant(sabotage);
     }
 

@@ -11,6 +11,7 @@ use flockwork_model::time::Now;
 
 use super::Peer;
 use crate::histogram::Histogram;
+use crate::invariant::{BrokenInvariant, ensure_equal};
 use crate::membership::Membership;
 use crate::parts::owner::losses::old_disk_warning;
 use crate::records::Records;
@@ -18,6 +19,28 @@ use crate::snapshot::{JobCounts, Snapshot};
 use crate::verdict::Assessment;
 
 impl Peer {
+    /// Computes all indexes, the references to blobs and the reserved capacity again. This unpacks every record.
+    /// Call it when `poll_effect` has returned `None`.
+    ///
+    /// # Errors
+    /// The first difference, or the error of [`check_end_of_step`](Self::check_end_of_step).
+    pub fn check_invariants(&self) -> Result<(), BrokenInvariant> {
+        self.check_end_of_step()?;
+        self.base.replica.check_invariants()?;
+        self.base.dispatcher.reservations().check_invariants()
+    }
+
+    /// Checks in constant time that all outputs of the parts were passed on.
+    ///
+    /// # Errors
+    /// An event or action is left. It would wait for an unrelated input.
+    pub fn check_end_of_step(&self) -> Result<(), BrokenInvariant> {
+        ensure_equal("waiting events of the cluster", self.base.cluster.waiting_events(), 0)?;
+        ensure_equal("waiting events of the replica", self.base.replica.waiting_events(), 0)?;
+        ensure_equal("waiting actions of the agenda", self.base.agenda.waiting_actions(), 0)?;
+        ensure_equal("waiting actions of the dispatcher", self.base.dispatcher.waiting_actions(), 0)
+    }
+
     /// Returns the state of this node, for the API, the metrics and the debug pages.
     pub fn snapshot(&self, now: Now) -> Snapshot {
         let owned = self.base.cluster.ring().owned().filter(|partition| self.base.cluster.decides_for(*partition));

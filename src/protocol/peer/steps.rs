@@ -21,6 +21,7 @@ use crate::parts::owner::claims::claim_job;
 use crate::parts::owner::losses::pause_if_expired;
 use crate::parts::replica::ReplicaEvent;
 use crate::placement::dispatcher::{Action as Placed, Dispatcher};
+use crate::sabotage::Bug;
 use crate::storage_queue::Outgoing;
 
 impl Peer {
@@ -212,7 +213,9 @@ impl Peer {
                 self.handle_cluster_event(now, event);
             } else if let Some(event) = self.base.replica.poll_event() {
                 self.handle_replica_event(now, event);
-            } else if let Some(action) = self.base.agenda.poll_action() {
+            } else if !self.base.cluster.has_bug(Bug::LeaveActionsWaiting)
+                && let Some(action) = self.base.agenda.poll_action()
+            {
                 self.carry_out_action(now, action);
             } else if !self.clients.serve_woken(&mut self.base, &mut self.owner, self.runner.pods(), now) {
                 return progress;

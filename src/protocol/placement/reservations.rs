@@ -14,6 +14,9 @@ use flockwork_model::id::{Dot, ObjectId};
 use flockwork_model::resources::Resources;
 use flockwork_model::time::Moment;
 
+use crate::invariant::{BrokenInvariant, ensure_equal};
+use crate::sabotage::{Bug, Sabotage};
+
 /// How long capacity stays reserved for an accepted offer without a claim.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -27,13 +30,21 @@ pub struct Reservations {
 
     /// Whether an attempt has taken capacity since the last call of [`Reservations::take_activity`].
     was_taken: bool,
+    pub(super) sabotage: Sabotage,
 }
 
 impl Reservations {
     /// Creates the table of a node on which all of `capacity` is free.
     pub fn new(capacity: Resources) -> Self {
         let used = Resources::default();
-        Self { capacity, in_use: BTreeMap::new(), reserved: BTreeMap::new(), used, was_taken: false }
+        Self {
+            capacity,
+            in_use: BTreeMap::new(),
+            reserved: BTreeMap::new(),
+            used,
+            was_taken: false,
+            sabotage: Sabotage::default(),
+        }
     }
 
     /// Returns the capacity that is used or reserved.
@@ -78,6 +89,13 @@ impl Reservations {
         parts
     }
 
+    pub(crate) fn check_invariants(&self) -> Result<(), BrokenInvariant> {
+        // GPUs that were once used keep a share of zero.
+        let zero = self.used.minus(&self.used);
+        let sum = self.parts().into_iter().fold(zero, |sum, (_, part)| sum.plus(part));
+        ensure_equal("reserved capacity", &self.used, &sum)
+    }
+
     pub fn cancel(&mut self, job: ObjectId) {
         if let Some((need, _)) = self.reserved.remove(&job) {
             self.used = self.used.minus(&need);
@@ -117,6 +135,7 @@ impl Reservations {
     /// Frees the capacity of an attempt that has ended. Returns whether any capacity became free.
     pub fn release(&mut self, claim: Dot) -> bool {
         match self.in_use.remove(&claim).and_then(|(_, shared)| Arc::into_inner(shared)) {
+            Some(_) if self.sabotage.has(Bug::LeakCapacity) => false,
             Some(need) => {
                 self.used = self.used.minus(&need);
                 true

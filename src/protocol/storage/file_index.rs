@@ -7,7 +7,7 @@ use flockwork_model::id::{Dot, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::packed::Summary;
 
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub(crate) struct FileIndex {
     /// The number of references to each file, and to each job whose files are awaited.
     references: BTreeMap<ObjectId, u32>,

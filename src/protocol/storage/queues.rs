@@ -15,6 +15,7 @@ use flockwork_model::queue::{Excess, MAX_RATE_WINDOW, Queue, QueueStatus, Rate};
 use flockwork_model::request::MAX_QUEUES;
 use flockwork_model::time::Timestamp;
 
+use crate::invariant::{BrokenInvariant, ensure_equal};
 use crate::lifecycle::exclusive_attempt_may_still_run;
 
 /// Two attempts count as simultaneous only if they overlap for longer than this, because the clocks of two nodes
@@ -191,6 +192,19 @@ impl Queues {
         if members.records == 0 {
             self.0.remove(&queue.name);
         }
+    }
+
+    /// Compares with queues that were just built from the records. Past claims, limits and fences outlast their records.
+    pub(super) fn check_against(&self, fresh: &Self) -> Result<(), BrokenInvariant> {
+        ensure_equal("names of queues", Vec::from_iter(self.0.keys()), Vec::from_iter(fresh.0.keys()))?;
+        for (kept, fresh) in self.0.values().zip(fresh.0.values()) {
+            ensure_equal("records of a queue", kept.records, fresh.records)?;
+            ensure_equal("running attempts of a queue", &kept.running, &fresh.running)?;
+            ensure_equal("lost exclusive jobs of a queue", &kept.uncertain, &fresh.uncertain)?;
+            ensure_equal("waiting jobs of a queue", &kept.waiting, &fresh.waiting)?;
+            ensure_equal("limits of a queue", (&kept.set_limits, &kept.limits), (&fresh.set_limits, &fresh.limits))?;
+        }
+        Ok(())
     }
 
     /// The number of attempts in the queue that run. The lost attempt of an exclusive job counts if `may_still_run`

@@ -17,6 +17,7 @@
 //! - *Heavy* records are always packed. [`HeavyRecords`] keeps copies of a few.
 
 mod entry;
+mod invariants;
 mod lists;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -30,6 +31,7 @@ use crate::chunked_sorted_set::ChunkedSortedSet;
 use crate::heavy_records::HeavyRecords;
 use crate::queues::Queues;
 use crate::quotas::Quotas;
+use crate::sabotage::{Bug, Sabotage};
 use crate::storage::file_index::FileIndex;
 use flockwork_model::array::TaskCounts;
 use flockwork_model::encoding;
@@ -84,9 +86,10 @@ pub struct Records {
     quotas: Quotas,
     heavy: HeavyRecords,
     packer: Packer,
+    pub(crate) sabotage: Sabotage,
 }
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 struct Digest {
     /// The XOR of the versions of all unsealed records.
     unsealed: u128,
@@ -218,6 +221,7 @@ impl Records {
             quotas,
             heavy: HeavyRecords::default(),
             packer: Packer::default(),
+            sabotage: Sabotage::default(),
         }
     }
 
@@ -464,7 +468,9 @@ impl Records {
         {
             self.reusable.remove(&(key, job));
         }
-        self.open.remove(&job);
+        if !self.sabotage.has(Bug::KeepEndedJobsOpen) {
+            self.open.remove(&job);
+        }
         self.to_seal.remove(&job);
         let digest = self.digest_mut(job);
         digest.subtract(&entry);

@@ -2,9 +2,12 @@
 
 use flockwork_model::job::JobState;
 use flockwork_model::spec::Spec;
+use flockwork_protocol::sabotage::Bug;
 
-use super::{SECOND, WAIT_TIMEOUT, cluster};
+use super::{SECOND, WAIT_TIMEOUT, cluster, cluster_of};
+use flockwork_simulation::invariants;
 use flockwork_simulation::pods::work;
+use flockwork_simulation::world::Options;
 
 #[test]
 fn checkers_find_a_job_that_is_lost_on_all_disks() {
@@ -28,4 +31,21 @@ fn checkers_find_a_copy_that_was_deleted_from_disk() {
     world.heal_and_check();
     let found: Vec<&str> = world.findings.violations.iter().map(|violation| violation.checker).collect();
     assert!(found.contains(&"records in memory are on disk"), "{found:?}");
+}
+
+#[test]
+fn each_check_of_the_invariants_finds_its_planted_bug() {
+    for (bug, subject) in [
+        (Bug::KeepEndedJobsOpen, "index of open jobs"),
+        (Bug::KeepBlobsAfterHandoff, "references to blobs"),
+        (Bug::LeakCapacity, "reserved capacity"),
+        (Bug::LeaveActionsWaiting, "waiting actions"),
+    ] {
+        let mut world = cluster_of(Options { planted: Some(bug), ..Options::new(1, 5) });
+        world.set_client_pace(Some(250_u32.into()));
+        world.wait_until(subject, |world| {
+            let mut own = world.findings.violations.iter().filter(|found| found.checker == invariants::CHECKER);
+            own.any(|found| found.to_string().contains(subject))
+        });
+    }
 }

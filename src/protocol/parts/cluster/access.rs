@@ -120,6 +120,10 @@ impl Cluster {
         self.events.pop_front()
     }
 
+    pub(crate) fn waiting_events(&self) -> usize {
+        self.events.len()
+    }
+
     #[cfg(feature = "sabotage")]
     pub(crate) fn plant(&mut self, sabotage: Sabotage) {
         self.sabotage = sabotage;

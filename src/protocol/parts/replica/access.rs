@@ -65,6 +65,10 @@ impl Replica {
         self.events.pop_front()
     }
 
+    pub(crate) fn waiting_events(&self) -> usize {
+        self.events.len()
+    }
+
     pub(crate) fn emit(&mut self, outgoing: impl Into<Outgoing>) {
         self.storage_queue.send(outgoing);
     }

@@ -11,6 +11,7 @@ mod equal_copies;
 mod files;
 mod full_disk;
 mod imports;
+mod invariants;
 mod limits;
 mod newer_checkpoints;
 mod pushes;
@@ -164,6 +165,11 @@ impl Replica {
             counters: RecordCounters::default(),
             statistics: JobStatistics::default(),
         }
+    }
+
+    #[cfg(feature = "sabotage")]
+    pub(crate) fn plant(&mut self, sabotage: crate::sabotage::Sabotage) {
+        self.records.sabotage = sabotage;
     }
 
     pub(crate) fn send(&mut self, cluster: &Cluster, to: NodeId, message: Message) {

@@ -280,7 +280,9 @@ impl Replica {
             self.storage_queue.save(job);
         }
         self.counters.misplaced_copies_handed_off += 1;
-        self.remove_blob_references(job);
+        if !cluster.has_bug(Bug::KeepBlobsAfterHandoff) {
+            self.remove_blob_references(job);
+        }
         self.records.remove(job);
     }
 

@@ -149,6 +149,7 @@ impl Dispatcher {
     #[cfg(feature = "sabotage")]
     pub(crate) fn plant(&mut self, sabotage: Sabotage) {
         (self.sabotage, self.holds.sabotage) = (sabotage, sabotage);
+        self.reservations.sabotage = sabotage;
         self.scheduler.plant(sabotage);
     }
 
@@ -213,6 +214,10 @@ impl Dispatcher {
 
     pub(crate) fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
+    }
+
+    pub(crate) fn waiting_actions(&self) -> usize {
+        self.actions.len()
     }
 
     /// Handles news by which a waiting job may fit.
