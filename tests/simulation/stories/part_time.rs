@@ -3,7 +3,7 @@
 use flockwork_model::array::Array;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
-use flockwork_model::member::Status;
+use flockwork_model::member::{MemberState, Status};
 use flockwork_model::request::{ErrorCode, Request, Response};
 use flockwork_model::spec::{OnPartition, Spec};
 
@@ -202,4 +202,36 @@ fn restart_in_the_other_role_moves_the_records_and_loses_none() {
     world.wait_until("n1 has all records", |world| jobs.iter().all(|job| world.disks_with(*job) == [1]));
     let world = world.assert_recovers();
     assert!(jobs.iter().all(|job| world.pods(*job) == 1));
+}
+
+#[test]
+fn report_of_a_node_that_is_paused_until_the_seal_changes_nothing() {
+    let mut world = mixed_cluster(3, 1);
+    let job = world.run_on(3, &work(10_000, 0));
+    world.run_for(SECOND);
+    world.pause(3);
+    world.wait_until("the job is sealed", |world| world.is_sealed(job));
+    let sealed = world.merged(job).unwrap();
+    let mut world = world.assert_recovers();
+    assert!(world.sealed_while_away.contains(&(job, 3)));
+    assert!(world.findings.cases.of("late reports of executors are recorded").excused > 0);
+    assert_eq!((world.pods(job), world.merged(job).unwrap().attempts), (2, sealed.attempts));
+}
+
+#[test]
+fn submit_waits_while_a_new_node_has_met_only_part_time_nodes() {
+    let mut world = World::new(Options::new(1, 3));
+    for node in [1, 2] {
+        world.nodes[node].starts_part_time = true;
+        world.start(node);
+    }
+    world.run_for(SECOND);
+    assert_eq!((world.sees(1, 2), world.sees(1, 0)), (Some(MemberState::Alive), None));
+    let ask = world.ask_to_submit(1, work(10, 0));
+    world.start(0);
+    // Random gossip may find the seed only after `join_grace`.
+    world.compare_with(1, &[world.nodes[0].id]);
+    let job = world.outcome(ask).unwrap().id;
+    world.wait_for(job, JobState::Succeeded);
+    world.assert_recovers();
 }

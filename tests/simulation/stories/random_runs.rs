@@ -23,16 +23,6 @@ fn random_faults_break_no_promise() {
     assert!(faults.is_empty(), "the checkers did too little:\n{}", faults.join("\n"));
 }
 
-/// In the first two runs a part-time node is paused until its job is sealed. In the third it gets a submit before it has met
-/// the only full-time node.
-#[test]
-fn rare_runs_with_part_time_nodes_pass() {
-    for seed in [1_447, 2_230, 4_325] {
-        let run = Run { pace_ms: Some(4_500), ..Run::of(seed, 1.0) };
-        assert!(explore(run, Trace::Off).findings.violations.is_empty(), "{}", run.replay());
-    }
-}
-
 #[test]
 fn equal_seeds_give_equal_runs() {
     let run = Run { seed: 19, nodes: 4, minutes: 1.0, pace_ms: None, planted: None };
