@@ -209,8 +209,8 @@ fn autoscaling_hooks_set_the_number_of_machines() {
 /// Tells a reader of the output of `cargo test` about the tests that it has not even built.
 #[test]
 fn simulator_is_left_to_ci() {
-    let command = "--test simulation";
-    assert!(include_str!("../.ci/long").contains(command));
-    let line = format!("\nleft out: the simulator: cargo test --release --features sabotage {command}\n");
+    let command = "cargo stories";
+    assert!(include_str!("../.ci/run").contains(command));
+    let line = format!("\nleft out: the simulator: {command}\n");
     std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes()).unwrap();
 }

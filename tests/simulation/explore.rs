@@ -40,14 +40,8 @@ impl Run {
     pub fn replay(&self) -> String {
         let Self { seed, nodes, minutes, pace_ms, planted } = self;
         let pace = pace_ms.map(|pace| format!(" --pace {pace}")).unwrap_or_default();
-        let (feature, plant) = match planted {
-            Some(bug) => (" --features sabotage", format!(" --plant {bug:?}")),
-            None => ("", String::new()),
-        };
-        format!(
-            "cargo run --release{feature} --example simulate -- \
-             --seed {seed} --nodes {nodes} --minutes {minutes}{pace}{plant}"
-        )
+        let plant = planted.map(|bug| format!(" --plant {bug:?}")).unwrap_or_default();
+        format!("cargo simulate --seed {seed} --nodes {nodes} --minutes {minutes}{pace}{plant}")
     }
 }
 

@@ -1,9 +1,9 @@
 //! Replays one random seed of the simulation with a trace, or runs many seeds.
 //!
 //! ```text
-//! cargo run --release --example simulate -- --seed 42 [--nodes 5] [--minutes 5] [--quiet]
-//! cargo run --release --example simulate -- --seeds 200 [--first 0] [--nodes 10] [--minutes 10]
-//! cargo run --release --features sabotage --example simulate -- --sabotage [--minutes 5]
+//! cargo simulate --seed 42 [--nodes 5] [--minutes 5] [--quiet]
+//! cargo simulate --seeds 200 [--first 0] [--nodes 10] [--minutes 10]
+//! cargo simulate --sabotage [--minutes 5]
 //! ```
 //!
 //! The last command plants one bug at a time, and shows that the checkers find each of them.
