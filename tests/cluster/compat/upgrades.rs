@@ -20,7 +20,7 @@ use crate::{eventually, seconds};
 
 /// The release that users upgrade from. `.ci/long` repeats the tests with older ones.
 fn previous() -> String {
-    std::env::var("PREVIOUS_RELEASE").unwrap_or_else(|_| "0.4.0".to_owned())
+    std::env::var("PREVIOUS_RELEASE").unwrap_or_else(|_| "0.5.0".to_owned())
 }
 
 const SECRET: &str = "set before the upgrade";
@@ -265,7 +265,7 @@ async fn command_works_with_nodes_of_the_previous_release() {
         for name in sinfo sacct; do ln -s "$0" $name; ./$name >&2; done
         f debug | grep -q 'seen by'
         if [ "$1" != 0.2.0 ]; then f top --once >&2; f usage >&2; fi
-        if [ "$1" = 0.4.0 ]; then f df >&2; fi
+        case $1 in 0.[23].0) ;; *) f df >&2 ;; esac
         if [ "$1" = 0.2.0 ]; then f submit --array 1 --cwd 's{}' true 2>&1 | grep -q 'runs 0.2.0, which does not support'; fi
     "#;
     let cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 8").await;
