@@ -386,6 +386,11 @@ impl BlobReader {
         }
     }
 
+    /// Whether a large blob is on the disk. Its bytes are not checked.
+    pub fn has_file(&self, id: BlobId) -> bool {
+        self.files.has(id)
+    }
+
     async fn read_file<T: Send + 'static>(
         &self,
         id: BlobId,

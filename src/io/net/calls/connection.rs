@@ -84,11 +84,17 @@ impl CallConnection {
     pub async fn answer_with(
         &mut self,
         route: Route,
-        mut work: BoxFuture<'_, Result<Answer, RequestError>>,
+        work: BoxFuture<'_, Result<Answer, RequestError>>,
     ) -> io::Result<()> {
+        let answer = self.wait_for(route, work).await?;
+        self.send_answer(answer).await
+    }
+
+    /// Returns the result of `work`. A patient caller gets signs of life meanwhile.
+    pub async fn wait_for<T>(&mut self, route: Route, mut work: BoxFuture<'_, T>) -> io::Result<T> {
         loop {
             match timeout(WORKING_INTERVAL, &mut work).await {
-                Ok(answer) => return self.send_answer(answer).await,
+                Ok(result) => return Ok(result),
                 Err(_) if route == Route::PatientConnection => self.send_reply(Reply::Working).await?,
                 Err(_) => {}
             }

@@ -118,6 +118,11 @@ impl Transport {
         relayed
     }
 
+    /// Whether another member relays the link with `node`.
+    pub fn is_relayed(&self, node: NodeId) -> bool {
+        self.shared.hub_to(node).is_some()
+    }
+
     /// Whether there is a connection with `node`.
     pub fn is_connected(&self, node: NodeId) -> bool {
         self.shared.peers().get(&node).is_some_and(|peer| peer.is_open())
