@@ -11,8 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +23,7 @@ use tokio::sync::Semaphore;
 
 use super::handle::Handle;
 use flockwork_executor::{FileReader, FileStore, JobInputs};
+use flockwork_io::log::warn;
 use flockwork_io::per_client::Semaphores;
 use flockwork_model::blob::Blob;
 use flockwork_model::features::lowest_level_of_all;
@@ -33,8 +33,9 @@ use flockwork_model::job::Job;
 use flockwork_model::member::{MemberState, majority_in_reach};
 use flockwork_model::part_time::full_time_members;
 use flockwork_model::report::STORED_CHECKPOINTS_LEVEL;
-use flockwork_model::request::{ErrorCode, JobSnapshot, Request, RequestError, Response};
+use flockwork_model::request::{ErrorCode, JobSnapshot, Receipt, Request, RequestError, Response};
 use flockwork_model::stored::{Contents, FINE_PACKS_LEVEL, FileRequest, MAX_JOB_PATHS, Purpose, TimeOrder};
+use flockwork_protocol::ring::majority;
 
 /// The number of pieces of one file that are stored or read at the same time.
 #[doc(hidden)]
@@ -69,6 +70,8 @@ pub struct ClusterFiles {
     recent: Arc<Mutex<directories::Recent>>,
     purpose: Purpose,
     stored_bytes: Arc<AtomicU64>,
+    /// Whether a record got fewer copies than wanted.
+    lacks_copies: Arc<AtomicBool>,
     /// Whether a part-time node that is cut off stores a file when it is back, instead of failing.
     outlasts_absence: bool,
 }
@@ -85,6 +88,7 @@ impl ClusterFiles {
             recent: Arc::default(),
             purpose: Purpose::Upload,
             stored_bytes: Arc::default(),
+            lacks_copies: Arc::default(),
             outlasts_absence: false,
         }
     }
@@ -121,7 +125,10 @@ impl ClusterFiles {
             .take(MAX_PIECES + 1)
             .enumerate()
             .map(|(at, piece)| piece.map(|piece| self.store_piece(piece, at > 0)));
-        let mut pieces: Vec<FileRef> = storing.try_buffered(MAX_PARALLEL_PIECES).try_collect().await?;
+        // A client keeps the link busy with several requests. In a save, half of the pieces wait for their copies.
+        let window =
+            if matches!(self.purpose, Purpose::Save(_)) { 2 * MAX_PARALLEL_PIECES } else { MAX_PARALLEL_PIECES };
+        let mut pieces: Vec<FileRef> = storing.try_buffered(window).try_collect().await?;
         match pieces.len() {
             0 => {
                 let empty = Blob::new(Vec::new());
@@ -176,12 +183,18 @@ impl ClusterFiles {
         let (stored, bytes, request) = (
             content.reference(),
             blob.as_ref().map_or(0, Blob::size),
-            FileRequest { purpose: self.purpose, time_order, packs },
+            FileRequest { purpose: self.purpose, time_order, packs, is_repeated: false },
         );
-        if self.outlasts_absence {
-            self.store_when_in_reach(content, blob, request).await?;
+        let receipt = if self.outlasts_absence {
+            self.store_when_in_reach(content, blob, request).await?
         } else {
-            self.handle.store_file(content, blob, request).await?;
+            self.handle.store_file(content, blob, request).await?
+        };
+        // The receipt wants no copies on replicas that are down.
+        let placement = &self.handle.snapshot().placement;
+        let wanted = majority(placement.preference_list(placement.partition_of(stored.id)).len());
+        if receipt.stored < wanted && !self.lacks_copies.swap(true, Ordering::Relaxed) {
+            warn!(copies = receipt.stored, wanted, "a file is stored with too few copies");
         }
         self.stored_bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(stored)
@@ -193,7 +206,7 @@ impl ClusterFiles {
         content: FileContent,
         blob: Option<Blob>,
         request: FileRequest,
-    ) -> Result<(), RequestError> {
+    ) -> Result<Receipt, RequestError> {
         let mut snapshots = self.handle.snapshots();
         loop {
             let had_majority = majority_in_reach(&snapshots.borrow_and_update().view);
@@ -256,7 +269,7 @@ impl ClusterFiles {
     async fn add_use(&self, record: &Job, holders: Vec<NodeId>, purpose: Purpose) -> Result<bool, RequestError> {
         let request = FileRequest { purpose, ..FileRequest::default() };
         if let Some(content) = record.submission.file.as_deref().filter(|_| !self.handle.knows_uses()) {
-            return self.handle.store_file(content.clone(), None, request).await.map(|()| true);
+            return self.handle.store_file(content.clone(), None, request).await.map(|_| true);
         }
         // The owner has the record, unless its disk is full.
         let receipt = match self.handle.use_file(None, record.id, request.clone()).await {
@@ -400,7 +413,11 @@ impl FileStore for ClusterFiles {
     }
 
     fn for_purpose(&self, purpose: Purpose, stored_bytes: Arc<AtomicU64>) -> Option<Arc<dyn FileStore>> {
-        Some(Arc::new(Self { purpose, stored_bytes, ..self.clone() }))
+        Some(Arc::new(Self { purpose, stored_bytes, lacks_copies: Arc::default(), ..self.clone() }))
+    }
+
+    fn lacks_copies(&self) -> bool {
+        self.lacks_copies.load(Ordering::Relaxed)
     }
 
     fn hold(&self, file: FileRef, purpose: Purpose) -> BoxFuture<'_, Result<bool, RequestError>> {

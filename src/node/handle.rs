@@ -12,9 +12,9 @@ use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 
 use super::calls::Calls;
 use super::released::CommandSender;
-use crate::transfers::{MAX_SMALL_BYTES, Transfers, not_in_reach};
+use crate::transfers::{Transfers, not_in_reach};
 use flockwork_model::activity::NodeActivity;
-use flockwork_model::blob::{Blob, BlobRef};
+use flockwork_model::blob::{Blob, BlobFetchResult, BlobRef};
 use flockwork_model::config::Config;
 use flockwork_model::export::records::ExportedJob;
 use flockwork_model::features::{STORAGE_LEVEL, lowest_level_of_all};
@@ -31,7 +31,7 @@ use flockwork_model::request::{
 use flockwork_model::roster::Permission;
 use flockwork_model::schedule::ScheduleAction;
 use flockwork_model::spec::Spec;
-use flockwork_model::stored::FileRequest;
+use flockwork_model::stored::{FileRequest, MAX_SMALL_BLOB_BYTES};
 use flockwork_model::time::Timestamp;
 use flockwork_model::wire::{LogChunk, LogRequest};
 use flockwork_protocol::membership::MembershipReport;
@@ -231,7 +231,7 @@ impl Handle {
         content: FileContent,
         blob: Option<Blob>,
         request: FileRequest,
-    ) -> Result<(), RequestError> {
+    ) -> Result<Receipt, RequestError> {
         let bytes = blob.as_ref().map_or(0, |blob| blob.size() as u32);
         let free = if bytes <= SMALL_PIECE_BYTES { &self.small_piece_bytes } else { &self.piece_bytes };
         let (counted, handle) = (Arc::clone(free).acquire_many_owned(bytes).await, self.clone());
@@ -242,14 +242,14 @@ impl Handle {
                 return receipt_in(handle.send(|answer| Command::StoreFile(content, blob, answer)).await?);
             };
             content.validate()?;
-            if let Some(piece) = blob.as_ref().filter(|blob| blob.size() > MAX_SMALL_BYTES)
+            if let Some(piece) = blob.as_ref().filter(|blob| blob.size() > MAX_SMALL_BLOB_BYTES)
                 && let Some(stored) = transfers.store(piece, &request).await
             {
                 return stored;
             }
             handle.store_file_at(None, content, blob, request).await
         });
-        storing.await.map_err(|_| shutting_down())?.map(drop)
+        storing.await.map_err(|_| shutting_down())?
     }
 
     /// Whether all members record who uses a file.
@@ -495,14 +495,27 @@ impl Handle {
         let read = self.read_blob(blob, nodes).await;
         if read.as_ref().is_err_and(|error| *error == not_in_reach())
             && let Some(transfers) = self.transfers.upgrade()
-            && Box::pin(transfers.is_lost(blob)).await
         {
-            return Err(RequestError::new(
-                ErrorCode::NotFound,
-                "all copies of a piece of the file are lost or damaged",
-            ));
+            return match Box::pin(transfers.search(blob)).await {
+                BlobFetchResult::Found(found) => Ok(found),
+                BlobFetchResult::Failed => read,
+                BlobFetchResult::Absent => {
+                    Err(RequestError::new(ErrorCode::NotFound, "all copies of a piece of the file are lost or damaged"))
+                }
+            };
         }
         read
+    }
+
+    /// Whether this node or one of `nodes` has an undamaged copy of the blob. Each checks its own disk.
+    #[doc(hidden)]
+    pub async fn is_intact(&self, blob: BlobRef, nodes: Vec<NodeId>) -> bool {
+        let Some(transfers) = self.transfers.upgrade() else { return self.read_blob(blob, nodes).await.is_ok() };
+        let snapshot = self.snapshot();
+        let others = nodes.iter().filter(|node| **node != snapshot.node).filter_map(|node| snapshot.view.get(node));
+        let others = others.map(|member| (member.info.node, member.info.cluster_addr)).collect();
+        nodes.contains(&snapshot.node) && self.read_blob(blob, Vec::new()).await.is_ok()
+            || Box::pin(transfers.is_intact_on(blob, others)).await
     }
 
     /// Starts to drain this node (`true`), or stops draining it (`false`).

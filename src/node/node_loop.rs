@@ -585,7 +585,7 @@ impl NodeLoop {
                 Effect::SetPodTimeout { key, timeout } => self.services.executor.set_timeout(key, timeout),
                 Effect::RevokePodAccess(key) => self.services.executor.silence(key),
                 Effect::AnswerPod { answer, result } => self.services.executor.answer_pod(answer, result),
-                Effect::FetchBlob { from, blob } => self.fetch_blob(from, blob),
+                Effect::FetchBlob { from, blob, repair } => self.fetch_blob(from, blob, repair),
                 Effect::VerifyBlobs { asker, blobs } => self.verify_blobs(asker, blobs),
                 Effect::Reply { request, response } => {
                     if let Some(answer) = self.pending_replies.remove(&request) {

@@ -21,6 +21,7 @@ pub use flockwork_model::pod::{
     Host, OutputTails, PodArtifacts, PodEnd, PodEvent, PodReport, PodStart, RankStart, Rejected,
 };
 use flockwork_model::request::{Event, Receipt, Response};
+use flockwork_model::stored::RepairPace;
 use flockwork_model::sync_report::SyncReport;
 use flockwork_model::wire::{Message, Probe};
 
@@ -79,7 +80,12 @@ pub enum Effect {
         result: Result<Receipt, Rejected>,
     },
     /// Request a blob from another node, and report the [`BlobFetchResult`].
-    FetchBlob { from: NodeId, blob: BlobRef },
+    FetchBlob {
+        from: NodeId,
+        blob: BlobRef,
+        /// Set if no work waits for the blob.
+        repair: Option<RepairPace>,
+    },
     /// Read these blobs from the disk for a draining node, and report the damaged ones.
     VerifyBlobs { asker: NodeId, blobs: Vec<BlobRef> },
     /// Answer a client of this node. An error is a [`Response::Refused`].

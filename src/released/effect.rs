@@ -9,6 +9,7 @@ use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::member::NodeInfo;
 use flockwork_model::released::Message;
 use flockwork_model::request::{Event, Receipt, Response};
+use flockwork_model::stored::RepairBacklog;
 use flockwork_model::sync_report::{Defects, SyncReport};
 use flockwork_model::wire::Probe;
 use flockwork_protocol::client_requests::RequestId;
@@ -59,7 +60,7 @@ impl Effect {
             inner::Effect::SetPodTimeout { key, timeout } => Self::SetPodTimeout { key, timeout },
             inner::Effect::RevokePodAccess(value) => Self::RevokePodAccess(value),
             inner::Effect::AnswerPod { answer, result } => Self::AnswerPod { answer, result },
-            inner::Effect::FetchBlob { from, blob } => Self::FetchBlob { from, blob },
+            inner::Effect::FetchBlob { from, blob, .. } => Self::FetchBlob { from, blob },
             inner::Effect::Reply { request, response } => Self::Reply { request, response },
             inner::Effect::PublishEvent { node, event } => Self::PublishEvent { node, event },
             inner::Effect::LogEvent(value) => Self::LogEvent(value),
@@ -80,6 +81,8 @@ impl Effect {
                     differing: 0,
                     defects: Defects::default(),
                     problem: None,
+                    backlog: RepairBacklog::default(),
+                    is_stopping: false,
                 };
                 inner::Effect::Gossip { node_info, report: Box::new(report), urgent }
             }
@@ -93,7 +96,7 @@ impl Effect {
             Self::SetPodTimeout { key, timeout } => inner::Effect::SetPodTimeout { key, timeout },
             Self::RevokePodAccess(value) => inner::Effect::RevokePodAccess(value),
             Self::AnswerPod { answer, result } => inner::Effect::AnswerPod { answer, result },
-            Self::FetchBlob { from, blob } => inner::Effect::FetchBlob { from, blob },
+            Self::FetchBlob { from, blob } => inner::Effect::FetchBlob { from, blob, repair: None },
             Self::Reply { request, response } => inner::Effect::Reply { request, response },
             Self::PublishEvent { node, event } => inner::Effect::PublishEvent { node, event },
             Self::LogEvent(value) => inner::Effect::LogEvent(value),

@@ -825,7 +825,7 @@ impl World {
             Effect::VerifyBlobs { asker, .. } => self.call(node, |peer| peer.handle_verified(asker, &[])),
             Effect::RevokePodAccess(_) | Effect::SetPodTimeout { .. } => {}
             Effect::AnswerPod { answer, result } => self.handle_pod_answer(node, answer, result),
-            Effect::FetchBlob { from, blob } => self.fetch_blob(node, from, blob),
+            Effect::FetchBlob { from, blob, .. } => self.fetch_blob(node, from, blob),
             Effect::Reply { request, response } => self.handle_reply(node, request, response),
             Effect::PublishEvent { event, .. } => self.published_events.push((node, event)),
             Effect::ReleaseLog { key, has_tails } => {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::encoding::is_default;
 use crate::id::{Generation, NodeId};
+use crate::stored::RepairBacklog;
 
 /// The lowest feature level of nodes that gossip a [`SyncReport`].
 pub const SYNC_REPORTS_LEVEL: u16 = 4;
@@ -33,6 +34,11 @@ pub struct SyncReport {
     pub problem: Option<Problem>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub defects: Defects,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub backlog: RepairBacklog,
+    /// Whether the node shuts down, and keeps its copies. Its status is that of a drain, in which it would drop them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_stopping: bool,
 }
 
 /// The faults that a node works around until an operator repairs them.

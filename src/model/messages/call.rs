@@ -17,7 +17,7 @@ use crate::id::{AttemptKey, ObjectId};
 use crate::job::CacheKey;
 use crate::request::{Receipt, RequestError};
 use crate::restart::{RestartOrder, RestartState};
-use crate::stored::FileRequest;
+use crate::stored::{FileRequest, RepairPace};
 use crate::tunnel::{FilesFor, StoredFiles, TunnelRequest};
 use crate::wire::{BlobPart, LogChunk, LogRequest};
 
@@ -76,6 +76,8 @@ calls! {
     ReadBlob(ReadBlob) -> bool;
     /// Stores a piece of a file, whose bytes follow the call.
     StorePiece(StorePiece) -> Receipt;
+    /// Reads how many large blobs the node is moving.
+    ReadLinkLoad(ReadLinkLoad) -> LinkLoad;
     /// Stores the files of a running attempt as they are now.
     StoreLiveFiles(StoreLiveFiles) -> StoredFiles;
     /// Lists the next of the files that an attempt could not store, by their paths. The answer is empty after the last.
@@ -109,7 +111,7 @@ impl Call {
                 Route::Link { timeout: Duration::from_millis(request.wait_ms.into()) + LOG_TIMEOUT }
             }
             Self::ReadActivity(_) => Route::Link { timeout: ACTIVITY_TIMEOUT },
-            Self::ReadBlobPart(_) => Route::Link { timeout: BLOB_PART_TIMEOUT },
+            Self::ReadBlobPart(_) | Self::ReadLinkLoad(_) => Route::Link { timeout: BLOB_PART_TIMEOUT },
             Self::ReadBlob(_) | Self::EndWorkers(_) | Self::OpenTunnel(_) => Route::Connection,
             Self::StorePiece(_)
             | Self::StoreLiveFiles(_)
@@ -144,14 +146,50 @@ pub struct ReadBlobPart {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadBlob {
     pub blob: BlobRef,
-    /// The number of bytes that the caller has already.
+    /// The number of bytes that the caller has already. With the size of the blob, the node only checks its copy.
     pub offset: u64,
+    #[serde(default)]
+    pub encoding: BlobEncoding,
+    /// Set if no work waits for the blob. The answer then waits for its turn, with [`Reply::Working`].
+    #[serde(default)]
+    pub repair: Option<RepairPace>,
+}
+
+impl ReadBlob {
+    /// A read that nodes of all versions understand.
+    pub fn raw(blob: BlobRef, offset: u64) -> Self {
+        Self { blob, offset, encoding: BlobEncoding::Raw, repair: None }
+    }
+}
+
+/// The form in which the bytes of a blob follow a call or an answer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BlobEncoding {
+    #[default]
+    Raw,
+    /// Blocks, each compressed if that pays. Needs [`LINKS_LEVEL`](crate::stored::LINKS_LEVEL).
+    Blocks,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadLinkLoad {}
+
+/// The open transfers of a node for which work waits.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkLoad {
+    pub sending: u32,
+    pub receiving: u32,
+    /// The blobs that the node fetches or writes as their replica.
+    pub copying: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StorePiece {
     pub piece: BlobRef,
     pub usage: FileRequest,
+    #[serde(default)]
+    pub encoding: BlobEncoding,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

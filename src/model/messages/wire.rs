@@ -245,6 +245,13 @@ pub enum Message {
             deserialize_with = "at_most::<_, _, MAX_PUSH_RECORDS>"
         )]
         known_for: Vec<(ObjectId, Duration)>,
+        /// The pieces in this push for which a client or a job waits. The receiver fetches them before any repair.
+        #[serde(
+            default,
+            skip_serializing_if = "Vec::is_empty",
+            deserialize_with = "at_most::<_, _, MAX_PUSH_RECORDS>"
+        )]
+        awaited: Vec<ObjectId>,
     },
     /// Acknowledges a push: its records are merged and on disk.
     Stored {

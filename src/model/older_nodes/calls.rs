@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::CALLS_LEVEL;
 use crate::blob::BlobRef;
-use crate::call::{Answer, Call, EndWorkers, ReadBlob, Reply, StoreLiveFiles, StorePiece};
+use crate::call::{Answer, BlobEncoding, Call, EndWorkers, ReadBlob, Reply, StoreLiveFiles, StorePiece};
 use crate::encoding::{read_untrusted, to_vec};
 use crate::id::AttemptKey;
 use crate::job::CacheKey;
@@ -71,8 +71,8 @@ impl CallCodec {
         self.older_call = None;
         let older = match &call {
             _ if feature_level >= CALLS_LEVEL => return Ok(vec![write(&call)?]),
-            Call::ReadBlob(ReadBlob { blob, offset }) => write(&Transfer::Read(*blob, *offset)),
-            Call::StorePiece(StorePiece { piece, usage }) => write(&Transfer::Store(*piece, usage.clone())),
+            Call::ReadBlob(ReadBlob { blob, offset, .. }) => write(&Transfer::Read(*blob, *offset)),
+            Call::StorePiece(StorePiece { piece, usage, .. }) => write(&Transfer::Store(*piece, usage.clone())),
             Call::Restart(order) => write(&RestartRequest { restart: order.clone() }),
             &Call::StoreLiveFiles(StoreLiveFiles { attempt, purpose }) => {
                 write(&PodRequest { attempt, target: PodTarget::Files(purpose) })
@@ -143,8 +143,8 @@ impl CallCodec {
 fn read_older_call(value: &[u8]) -> Option<Call> {
     if let Ok(transfer) = read(value) {
         return Some(match transfer {
-            Transfer::Read(blob, offset) => ReadBlob { blob, offset }.into(),
-            Transfer::Store(piece, usage) => StorePiece { piece, usage }.into(),
+            Transfer::Read(blob, offset) => ReadBlob::raw(blob, offset).into(),
+            Transfer::Store(piece, usage) => StorePiece { piece, usage, encoding: BlobEncoding::Raw }.into(),
         });
     }
     if let Ok(RestartRequest { restart }) = read(value) {

@@ -94,14 +94,17 @@ fn calls_on_a_connection_get_their_answers_and_refusals_in_both_forms() {
     let (piece, attempt) = (blob().reference(), ATTEMPT);
     let receipt = Receipt { stored: 1, wanted: 2, replicas: vec![NodeId(1)] };
     let cases: [(Call, Answer); 5] = [
-        (StorePiece { piece, usage: FileRequest::default() }.into(), Answer::StorePiece(receipt)),
+        (
+            StorePiece { piece, usage: FileRequest::default(), encoding: Default::default() }.into(),
+            Answer::StorePiece(receipt),
+        ),
         (RestartOrder::default().into(), Answer::Restart(RestartState::default())),
         (StoreLiveFiles { attempt, purpose: FilesFor::Client }.into(), Answer::StoreLiveFiles(StoredFiles::default())),
         (EndWorkers { attempt, spec: CacheKey::of(&Spec::default()) }.into(), Answer::EndWorkers(())),
         (TunnelRequest { attempt, target: Target::Port(80) }.into(), Answer::OpenTunnel(())),
     ];
     for level in [OLDER, CALLS_LEVEL] {
-        exchange(level, &ReadBlob { blob: piece, offset: 2 }.into(), &[Reply::Done(Ok(Answer::ReadBlob(true)))]);
+        exchange(level, &ReadBlob::raw(piece, 2).into(), &[Reply::Done(Ok(Answer::ReadBlob(true)))]);
         for (call, answer) in &cases {
             exchange(level, call, &[Reply::Working, Reply::Done(Ok(answer.clone()))]);
             exchange(level, call, &[Reply::Done(Err(RequestError::new(ErrorCode::Conflict, "no")))]);
@@ -111,7 +114,7 @@ fn calls_on_a_connection_get_their_answers_and_refusals_in_both_forms() {
 
 #[test]
 fn only_the_first_transfer_to_an_older_node_is_announced() {
-    let (mut codec, call) = (CallCodec::default(), ReadBlob { blob: blob().reference(), offset: 0 });
+    let (mut codec, call) = (CallCodec::default(), ReadBlob::raw(blob().reference(), 0));
     let first = codec.write_call(call.into(), OLDER).unwrap();
     assert!(first[0].is_empty());
     assert_eq!(codec.write_call(call.into(), OLDER).unwrap(), first[1..]);

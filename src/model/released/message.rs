@@ -265,7 +265,7 @@ impl From<Message> for wire::Message {
     fn from(message: Message) -> Self {
         match message {
             Message::Push { seq, records, blobs, lacking, known_for } => {
-                Self::Push { seq, records, blobs, lacking, known_for }
+                Self::Push { seq, records, blobs, lacking, known_for, awaited: Vec::new() }
             }
             Message::Stored { seq, versions } => Self::Stored { seq, versions },
             Message::RequestPush { jobs } => Self::RequestPush { jobs },
@@ -302,7 +302,7 @@ impl wire::Message {
     #[expect(clippy::wildcard_enum_match_arm, reason = "later variants have no released form")]
     pub fn into_released(self) -> Option<Message> {
         Some(match self {
-            Self::Push { seq, records, blobs, lacking, known_for } => {
+            Self::Push { seq, records, blobs, lacking, known_for, .. } => {
                 Message::Push { seq, records, blobs, lacking, known_for }
             }
             Self::Stored { seq, versions } => Message::Stored { seq, versions },

@@ -3,12 +3,14 @@
 mod contents;
 mod disk;
 mod packs;
+mod repair;
 pub mod shards;
 mod uses;
 
 pub use contents::{Contents, DirectoryBody, MAX_JOB_PATHS, MAX_TREE_FILES, TimeOrder, needs_packs};
 pub use disk::{Disk, Transfer, absent_holders, room_in};
 pub use packs::{FINE_PACKS_LEVEL, Pack, PackCutter, PackPlace, Packing, fine_groups};
+pub use repair::{LINKS_LEVEL, MAX_SMALL_BLOB_BYTES, RepairBacklog, RepairPace};
 pub use uses::{FileRequest, FileUses, Purpose, Save, SaveKind, Series};
 
 /// With this header, a job says that it needs a file of a checkpoint only until a checkpoint without that file is durable.
@@ -16,3 +18,6 @@ pub const REPLACEABLE_HEADER: &str = "flockwork-replaceable";
 
 /// With this header, a client says that it does not take the id of a packed file for that of a stored one.
 pub const PACKS_HEADER: &str = "flockwork-packs";
+
+/// With this header, a node says that it has stored an upload with fewer copies than wanted.
+pub const FEW_COPIES_HEADER: &str = "flockwork-few-copies";

@@ -74,6 +74,9 @@ pub struct FileRequest {
     pub time_order: Option<TimeOrder>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub packs: Vec<FileRef>,
+    /// Whether the request only waits longer for the copies of its use. A new write would let that wait begin again.
+    #[serde(default, skip_serializing_if = "crate::encoding::is_default")]
+    pub is_repeated: bool,
 }
 
 /// The uses of a file. Each field merges by a maximum, so the merge is commutative, associative and idempotent.

@@ -77,6 +77,9 @@ impl CallServer {
                     Answer::ReadActivity(self.executor.activity(wanted.job).await)
                 }
                 Call::ReadBlobPart(wanted) => Answer::ReadBlobPart(self.parts.read(wanted).await),
+                Call::ReadLinkLoad(_) => {
+                    Answer::ReadLinkLoad(self.transfers.upgrade().map(|transfers| transfers.load()).unwrap_or_default())
+                }
                 Call::StoreLiveFiles(files) => {
                     Answer::StoreLiveFiles(self.executor.store_live_files(files.attempt, files.purpose).await?)
                 }

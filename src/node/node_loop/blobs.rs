@@ -10,6 +10,7 @@ use flockwork_io::calls::PeerAddress;
 use flockwork_io::tasks::spawn_boxed;
 use flockwork_model::blob::{Blob, BlobFetchResult, BlobId, BlobRef};
 use flockwork_model::id::NodeId;
+use flockwork_model::stored::RepairPace;
 
 /// The result of such a task.
 #[derive(Debug)]
@@ -42,16 +43,13 @@ impl NodeLoop {
         });
     }
 
-    pub(super) fn fetch_blob(&self, from: NodeId, blob: BlobRef) {
+    pub(super) fn fetch_blob(&self, from: NodeId, blob: BlobRef, repair: Option<RepairPace>) {
         let (transfers, addr) = (Arc::clone(&self.services.transfers), self.addr_of(from));
         self.spawn(async move {
-            let mut fetched = match addr {
-                Some(addr) => transfers.fetch((from, addr), blob).await,
+            let fetched = match addr {
+                Some(addr) => transfers.copy((from, addr), blob, repair).await,
                 None => BlobFetchResult::Failed,
             };
-            if let BlobFetchResult::Found(found) = fetched {
-                fetched = BlobFetchResult::Found(transfers.reader.stage(found).await);
-            }
             Some(BlobNews::Fetched(from, blob.id, fetched))
         });
     }

@@ -1,40 +1,47 @@
-//! Keeps a few connections to each node for the bytes of large blobs, and reads and writes on them.
+//! `Line` keeps a few connections to one node for the bytes of large blobs, and measures their speed.
 
-use std::io;
-use std::time::Duration;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
 
+use super::link::OpenCount;
 use flockwork_io::calls::CallConnection;
-use flockwork_io::http_connection::Stream;
+use flockwork_model::file::PIECE_BYTES;
 
-/// How long a transfer may be without progress.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an unused connection is kept. The other node closes it a little later.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
-const CHUNK_BYTES: usize = 64 << 10;
+/// About the time in which one CPU compresses a piece.
+const COMPRESSION_TIME: Duration = Duration::from_millis(20);
+/// A smaller blob fits into the buffers of the kernel, and takes little more than a round trip.
+pub(super) const MIN_BULK_BYTES: usize = 1 << 20;
 
-/// The connections to one node in one direction. Many would crowd out the probes on a slow link.
+/// The connections to one node for one purpose. Many would crowd out the probes on a slow link.
+#[derive(Debug)]
 pub(super) struct Line {
     pub(super) turns: Semaphore,
+    /// The transfers that have a turn, or wait for one.
+    pub(super) open: OpenCount,
     idle: Mutex<Vec<(Instant, CallConnection)>>,
-    /// How long the last transfer took for a piece, with its wait for a turn.
-    pub(super) pace: Mutex<Duration>,
+    pace: Mutex<Pace>,
 }
 
-impl std::fmt::Debug for Line {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Line").field("pace", &self.pace).finish_non_exhaustive()
-    }
+/// How long the last transfers took for a piece.
+#[derive(Debug, Default)]
+struct Pace {
+    any: Option<Duration>,
+    uncompressed: Option<Duration>,
+    has_failed: bool,
 }
 
 impl Line {
     pub(super) fn new(connections: usize) -> Self {
-        Self { turns: Semaphore::new(connections), idle: Mutex::default(), pace: Mutex::default() }
+        Self {
+            turns: Semaphore::new(connections),
+            open: OpenCount::default(),
+            idle: Mutex::default(),
+            pace: Mutex::default(),
+        }
     }
 
     pub(super) fn take(&self) -> Option<CallConnection> {
@@ -51,25 +58,33 @@ impl Line {
         idle.retain(|(since, _)| since.elapsed() < IDLE_TIMEOUT);
         !idle.is_empty()
     }
-}
 
-/// Reads until `bytes` has this length. After an error, it has what has arrived.
-pub(super) async fn receive(connection: &mut Box<dyn Stream>, bytes: &mut Vec<u8>, length: u64) -> io::Result<()> {
-    let mut rest = connection.take(length - bytes.len() as u64);
-    bytes.reserve_exact(rest.limit() as usize);
-    while rest.limit() > 0 {
-        if timeout(STALL_TIMEOUT, rest.read_buf(bytes)).await?? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+    pub(super) fn note_transfer(&self, bytes: usize, wire_bytes: usize, taken: Duration) {
+        let mut pace = self.pace.lock();
+        pace.has_failed = false;
+        if bytes >= MIN_BULK_BYTES {
+            pace.any = Some(taken.mul_f64(PIECE_BYTES as f64 / bytes as f64));
+            if wire_bytes == bytes {
+                pace.uncompressed = pace.any;
+            }
         }
     }
-    Ok(())
-}
 
-pub(super) async fn send(connection: &mut Box<dyn Stream>, bytes: &[u8], on_progress: impl Fn()) -> io::Result<()> {
-    for chunk in bytes.chunks(CHUNK_BYTES) {
-        // The kernel takes further bytes only when much of its buffer has left, so the receiver notices a stall first.
-        timeout(STALL_TIMEOUT * 3, connection.write_all(chunk)).await??;
-        on_progress();
+    pub(super) fn note_failure(&self) {
+        self.pace.lock().has_failed = true;
     }
-    timeout(STALL_TIMEOUT * 3, connection.flush()).await?
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.pace.lock().has_failed
+    }
+
+    pub(super) fn time_for_piece(&self) -> Option<Duration> {
+        self.pace.lock().any
+    }
+
+    /// Whether the link may be faster than compression. If that is wrong, one uncompressed transfer shows it.
+    pub(super) fn outruns_compression(&self) -> bool {
+        let pace = self.pace.lock();
+        pace.uncompressed.or(pace.any).is_some_and(|time| time < COMPRESSION_TIME)
+    }
 }

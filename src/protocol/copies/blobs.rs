@@ -18,9 +18,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use flockwork_model::blob::{Blob, BlobId, BlobRef};
-use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::id::{NodeId, ObjectId, Partition};
 use flockwork_model::time::Moment;
 
+use super::fetch_queue::{FetchClass, FetchQueue};
 use crate::effect::BlobFetchResult;
 
 const MAX_FETCHES: usize = 16;
@@ -44,7 +45,7 @@ pub struct Blobs {
     /// Contents that have arrived before the records that refer to them.
     unreferenced: BTreeMap<BlobId, Blob>,
     /// Missing blobs that can be requested now.
-    to_request: BTreeSet<BlobId>,
+    to_request: FetchQueue,
     /// Missing blobs for which all candidates were asked, by the time of the next round.
     next_rounds: BTreeSet<(Moment, BlobId)>,
     /// Requested blobs, with the node that was asked and the size.
@@ -264,7 +265,7 @@ impl Blobs {
     }
 
     fn stop_search(&mut self, id: BlobId, search: &Search) {
-        self.to_request.remove(&id);
+        self.to_request.remove(id);
         if let Some(until) = search.paused_until {
             self.next_rounds.remove(&(until, id));
         }
@@ -367,6 +368,27 @@ impl Blobs {
         self.to_request.len() + self.next_rounds.len() + self.requested.len()
     }
 
+    /// The number of missing blobs for which all candidates were asked.
+    pub(crate) fn paused_count(&self) -> usize {
+        self.next_rounds.len()
+    }
+
+    /// Sets the class of a missing blob. If several records refer to it, the most urgent class counts.
+    pub(crate) fn classify(&mut self, blob: BlobRef, class: FetchClass) {
+        if self.is_missing(blob.id) {
+            self.to_request.classify(blob, class);
+        }
+    }
+
+    pub(crate) fn awaits_repair(&self, id: BlobId) -> bool {
+        matches!(self.to_request.class_of(id), FetchClass::Repair(_))
+    }
+
+    /// The size of the pieces that await their repair, for each partition that has some.
+    pub(crate) fn repair_bytes(&self) -> &BTreeMap<Partition, u64> {
+        self.to_request.repair_bytes()
+    }
+
     /// Returns the next blob to request, and the node to ask. `candidates` returns the live nodes that may have the
     /// blobs of a job. Blobs that have just become unavailable are added to `unavailable`.
     pub fn poll_fetch(
@@ -375,8 +397,36 @@ impl Blobs {
         candidates: impl Fn(ObjectId) -> BTreeSet<NodeId>,
         unavailable: &mut Vec<BlobId>,
     ) -> Option<(NodeId, BlobRef)> {
-        while self.requested.len() < MAX_FETCHES && self.bytes_in_transit < MAX_BYTES_IN_TRANSIT {
-            let id = self.to_request.pop_first()?;
+        if self.requested.len() >= MAX_FETCHES || self.bytes_in_transit >= MAX_BYTES_IN_TRANSIT {
+            return None;
+        }
+        self.poll_class(now, FetchClass::Awaited, &candidates, unavailable)
+            .or_else(|| self.poll_class(now, FetchClass::Usual, &candidates, unavailable))
+    }
+
+    /// Like [`poll_fetch`](Self::poll_fetch), for the pieces of a partition that await their repair.
+    pub(crate) fn poll_repair(
+        &mut self,
+        now: Moment,
+        partition: Partition,
+        candidates: impl Fn(ObjectId) -> BTreeSet<NodeId>,
+        unavailable: &mut Vec<BlobId>,
+    ) -> Option<(NodeId, BlobRef)> {
+        // With the limit of the other classes, steady work would starve the repair.
+        if self.bytes_in_transit >= 2 * MAX_BYTES_IN_TRANSIT {
+            return None;
+        }
+        self.poll_class(now, FetchClass::Repair(partition), &candidates, unavailable)
+    }
+
+    fn poll_class(
+        &mut self,
+        now: Moment,
+        class: FetchClass,
+        candidates: &dyn Fn(ObjectId) -> BTreeSet<NodeId>,
+        unavailable: &mut Vec<BlobId>,
+    ) -> Option<(NodeId, BlobRef)> {
+        while let Some(id) = self.to_request.pop(class) {
             let Some(entry) = self.entries.get_mut(&id) else {
                 continue;
             };
@@ -387,9 +437,11 @@ impl Blobs {
                 continue;
             }
             let not_asked = |node: &NodeId| !search.denied_by.contains(node) && !search.unanswered_by.contains(node);
-            let first = search.likely_holders.iter().copied().find(not_asked);
-            let chosen =
-                first.or_else(|| entry.referenced_by.iter().flat_map(&candidates).find(|node| not_asked(node)));
+            let likely: Vec<NodeId> = search.likely_holders.iter().copied().filter(not_asked).collect();
+            // The hash spreads a repair over the holders.
+            let place = if matches!(class, FetchClass::Repair(_)) { usize::from(id.0[31]) } else { 0 };
+            let first = likely.get(place % likely.len().max(1)).copied();
+            let chosen = first.or_else(|| entry.referenced_by.iter().flat_map(candidates).find(|node| not_asked(node)));
             if let Some(node) = chosen {
                 self.requested.insert(id, (node, entry.size));
                 self.bytes_in_transit += entry.size;

@@ -64,6 +64,8 @@ pub struct Replication<W> {
 struct Spread<W> {
     /// True if this node has changed the record and pushes it to all targets. False if the record is only tracked.
     pushes_until_confirmed: bool,
+    /// True if the targets should fetch the piece of the record at once.
+    is_awaited: bool,
     /// The revision that all targets must have.
     revision: u64,
     /// The revision on this node's disk.
@@ -189,6 +191,13 @@ impl<W> Replication<W> {
                 Some((_, delay)) => self.queues.delay(node, job, now + delay),
                 None => _ = self.queues.of(node).urgent.insert(job),
             }
+        }
+    }
+
+    /// Lets the pushes of a record say that a client or a job waits for its piece.
+    pub(crate) fn set_awaited(&mut self, job: ObjectId) {
+        if let Some(spread) = self.spreads.get_mut(&job) {
+            spread.is_awaited = true;
         }
     }
 
@@ -454,6 +463,7 @@ impl<W> Replication<W> {
             let mut jobs = Vec::new();
             let mut inline_blobs = Vec::new();
             let mut lacking = Vec::new();
+            let mut awaited = Vec::new();
             let mut bytes = 0;
             while let Some(job) = if urgent { queues.take_urgent() } else { queues.handoff.pop_first() } {
                 // A late confirmation may have arrived since the record was queued again.
@@ -469,6 +479,9 @@ impl<W> Replication<W> {
                     inline_blobs.extend(record_blobs);
                     batch.push(record);
                     lacking.extend(held.lacks_blobs.then_some(job));
+                    if held.is_piece() && self.spreads.get(&job).is_some_and(|spread| spread.is_awaited) {
+                        awaited.push(job);
+                    }
                     jobs.push((job, held.revision));
                 }
                 if batch.len() >= MAX_PUSH_RECORDS || bytes >= MAX_PUSH_BYTES {
@@ -489,7 +502,7 @@ impl<W> Replication<W> {
             self.resends.insert((resend_at, seq));
             self.unconfirmed.insert(seq, Push { to, urgent, jobs, sent_at: now, resend_at });
             let known_for = records.known_for(now, &batch);
-            return Some((to, Message::Push { seq, records: batch, blobs: inline_blobs, lacking, known_for }));
+            return Some((to, Message::Push { seq, records: batch, blobs: inline_blobs, lacking, known_for, awaited }));
         }
     }
 
@@ -512,6 +525,7 @@ impl<W> Spread<W> {
     fn new(now: Moment, revision: u64) -> Self {
         Self {
             pushes_until_confirmed: false,
+            is_awaited: false,
             revision,
             stored_here: 0,
             started: now,

@@ -323,8 +323,9 @@ impl Peer {
         let held_partitions = self.base.replica.held_or_on_disk();
         self.base.cluster.set_workload(Workload { load, idle_since, waiting, services, held_partitions });
 
+        let backlog = self.base.replica.review_repair(&self.base.cluster, now.moment, self.verdict.reports_of_others());
         // The report travels with the ring, so a member that sees the new ring also sees the copies that must move.
-        let observation = self.repair.observe(&self.base, self.runner.pods(), now);
+        let observation = self.repair.observe(&self.base, self.runner.pods(), now, backlog);
         self.base.cluster.check_paths(now.moment, &observation.waits, self.verdict.defects_of_others());
         let has_new_report = self.verdict.handle_observation(now, observation, self.base.cluster.view());
         if let Some(effect) = self.base.cluster.take_changed_info(now.moment, self.verdict.own_report(), has_new_report)

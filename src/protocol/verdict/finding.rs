@@ -193,7 +193,8 @@ impl<'a> Facts<'a> {
         let mut problems: Vec<(NodeId, &Problem)> = self.view.values().filter_map(problem_of).collect();
         // A node that has all records stores nothing while another node fetches them.
         let do_copies_move =
-            problems.iter().any(|(_, problem)| problem.kind == ProblemKind::Copies && !problem.is_stuck);
+            problems.iter().any(|(_, problem)| problem.kind == ProblemKind::Copies && !problem.is_stuck)
+                || self.live_reports().any(|(_, report)| report.backlog.is_under_way());
         let is_stuck = |problem: &Problem| problem.is_stuck && !(problem.kind == ProblemKind::Copies && do_copies_move);
         let worst =
             problems.iter().map(|(_, problem)| *problem).min_by_key(|problem| (!is_stuck(problem), problem.kind))?;
@@ -252,6 +253,8 @@ mod tests {
             let mut cluster = Self::default();
             for info in (1..=nodes).map(NodeInfo::sample) {
                 let report = SyncReport {
+                    backlog: Default::default(),
+                    is_stopping: false,
                     generation: info.generation,
                     members: nodes,
                     records: 0,

@@ -111,8 +111,12 @@ impl VerdictMonitor {
         self.reports.insert(self.me, self.reporter.report().clone());
     }
 
+    pub(crate) fn reports_of_others(&self) -> impl Iterator<Item = (NodeId, &SyncReport)> {
+        self.reports.iter().filter(|(node, _)| **node != self.me).map(|(node, report)| (*node, report))
+    }
+
     pub(crate) fn defects_of_others(&self) -> impl Iterator<Item = (NodeId, &Defects)> {
-        self.reports.iter().filter(|(node, _)| **node != self.me).map(|(node, report)| (*node, &report.defects))
+        self.reports_of_others().map(|(node, report)| (node, &report.defects))
     }
 
     pub(crate) fn handle_relayed_links(&mut self, relayed: BTreeMap<NodeId, NodeId>) {

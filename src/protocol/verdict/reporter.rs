@@ -12,6 +12,7 @@ use flockwork_model::config::Timing;
 use flockwork_model::id::{Generation, NodeId, ObjectId, Partition};
 use flockwork_model::member::Fingerprint;
 use flockwork_model::scale::Scale;
+use flockwork_model::stored::RepairBacklog;
 use flockwork_model::sync_report::{Defects, MAX_NAMED_MEMBERS, Problem, ProblemKind, SyncReport};
 use flockwork_model::time::Moment;
 
@@ -71,6 +72,8 @@ pub(crate) struct Observation {
     /// Each wait with a number that changes whenever the wait makes progress.
     pub(crate) waits: Vec<(Wait, u64)>,
     pub(crate) defects: Defects,
+    pub(crate) backlog: RepairBacklog,
+    pub(crate) is_stopping: bool,
     /// The partitions that are behind or have misplaced copies, each with the first of those copies.
     pub(crate) differing: BTreeMap<Partition, Option<ObjectId>>,
 }
@@ -115,6 +118,8 @@ impl Reporter {
                 differing: 0,
                 problem: None,
                 defects: Defects::default(),
+                backlog: RepairBacklog::default(),
+                is_stopping: false,
             },
             next_numbers_at: Duration::ZERO,
         }
@@ -126,7 +131,8 @@ impl Reporter {
 
     /// Returns whether the report has changed.
     pub(super) fn handle_observation(&mut self, now: Moment, observation: Observation) -> bool {
-        let Observation { ring, live_members, records, commits, mut waits, defects, differing } = observation;
+        let Observation { ring, live_members, records, commits, mut waits, defects, backlog, is_stopping, differing } =
+            observation;
         self.uptime += now.since(self.observed_at).min(self.max_step);
         self.observed_at = now;
         if ring != self.ring {
@@ -146,9 +152,12 @@ impl Reporter {
             differing,
             problem: self.worst_problem(scale),
             defects,
+            backlog,
+            is_stopping,
         };
         let is_due = report.problem != self.report.problem
             || report.defects != self.report.defects
+            || report.is_stopping != self.report.is_stopping
             || report != self.report && self.next_numbers_at <= self.uptime;
         if is_due {
             self.report = report;

@@ -44,6 +44,7 @@ fn replicas_that_differ_become_equal() {
         blobs: Vec::new(),
         lacking: Vec::new(),
         known_for: Vec::new(),
+        awaited: Vec::new(),
     };
     world.call(replica, |peer| peer.handle_message(now, from, push));
     world.pump(replica);

@@ -11,6 +11,7 @@ use flockwork_model::request::NodeImpact;
 use flockwork_model::shape::Shape;
 
 use crate::parts::base::Base;
+use crate::records::Held;
 
 /// Returns the jobs and copies that would be affected if `node` failed, in the partitions that this node decides
 /// for.
@@ -72,14 +73,27 @@ fn count_copies(base: &Base, found: &mut NodeImpact, node: NodeId, partition: Pa
     };
     // A record that is not being pushed was acknowledged by all its targets, or a comparison found it equal.
     // Temporary replicas do not count, because they received only recent writes.
-    add(
-        at_rest,
-        here + others.iter().filter(|other| !base.cluster.ring().is_temporary_replica(**other, partition)).count(),
-    );
+    let keepers = others.iter().filter(|other| !base.cluster.ring().is_temporary_replica(**other, partition));
+    let complete =
+        keepers.clone().filter(|other| !base.replica.lacks_pieces(&base.cluster, **other, partition)).count();
+    let keepers = keepers.count();
+    let is_here = |held: &Held<'_>| me != node && !held.lacks_blobs;
+    let mut pieces = 0;
+    // The record of a piece is no copy of its bytes.
+    if complete < keepers || base.replica.lacks_pieces(&base.cluster, me, partition) {
+        for (job, held) in base.replica.records().in_partition(partition) {
+            if held.is_piece() && !base.replica.replication().is_spreading(job) {
+                pieces += 1;
+                add(1, usize::from(is_here(&held)) + complete);
+            }
+        }
+    }
+    add(at_rest.saturating_sub(pieces), here + keepers);
     for job in spreading {
         let version = base.replica.records().get(*job).map(|held| held.version);
         let known =
             version.and_then(|version| base.replica.replication().known_copies(*job, version)).unwrap_or_default();
+        let here = usize::from(base.replica.records().get(*job).is_some_and(|held| is_here(&held)));
         add(1, here + others.iter().filter(|other| known.contains(other)).count());
     }
     found.held += held;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use flockwork_model::id::{NodeId, ObjectId, Partition};
 use flockwork_model::member::{MemberState, PartitionSet, Status};
+use flockwork_model::stored::RepairBacklog;
 use flockwork_model::sync_report::{Defects, MAX_LISTED_PATHS};
 use flockwork_model::time::{Moment, Now};
 
@@ -47,7 +48,7 @@ impl Repair {
     }
 
     /// Updates how many records are left to move, and returns what the verdict needs.
-    pub(crate) fn observe(&mut self, base: &Base, pods: &Pods, now: Now) -> Observation {
+    pub(crate) fn observe(&mut self, base: &Base, pods: &Pods, now: Now, backlog: RepairBacklog) -> Observation {
         let behind = partitions_behind(base, now.moment);
         self.convergence.update(now, is_converged_now(base, &behind));
         self.rebalance.update(count_misplaced_copies(base, pods), behind.len() as u32);
@@ -62,6 +63,8 @@ impl Repair {
                 without_path: base.cluster.without_path().take(MAX_LISTED_PATHS).collect(),
                 ..Defects::default()
             },
+            backlog,
+            is_stopping: base.cluster.is_leaving(),
             differing: self.differing_partitions(base, behind),
         }
     }

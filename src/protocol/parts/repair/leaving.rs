@@ -42,7 +42,7 @@ impl Repair {
         // A node acknowledges a record only if it would keep it by its own view of the ring. So all nodes that
         // acknowledged know that this node leaves.
         base.cluster.has_bug(Bug::LeaveWithoutHandoff)
-            || base.replica.is_fully_replicated() && self.is_every_partition_handed_off(base)
+            || base.replica.is_safely_replicated() && self.is_every_partition_handed_off(base)
     }
 
     /// Returns whether another active replica has the same copy of each partition. A partition without one is ready if
@@ -110,6 +110,7 @@ fn count_other_copies(base: &Base, partition: Partition) -> usize {
         .ring()
         .other_replicas(partition)
         .filter(|node| base.cluster.ring().should_keep(*node, partition))
+        .filter(|node| !base.replica.lacks_pieces(&base.cluster, *node, partition))
         .count()
 }
 

@@ -1,4 +1,4 @@
-//! `Replica` keeps the blobs that its job records refer to, and fetches those that are missing.
+//! `Replica` keeps the blobs that its job records refer to, and notes those that are missing.
 //!
 //! - A blob (checkpoint, result or log tail) is kept while a record or a starting pod refers to it. It is deleted with
 //!   the last reference.
@@ -15,8 +15,8 @@ use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::time::Now;
 
+use super::fetches::classify_blobs;
 use super::{Replica, ReplicaEvent};
-use crate::effect::{BlobFetchResult, Effect};
 use crate::parts::cluster::Cluster;
 
 impl Replica {
@@ -75,6 +75,9 @@ impl Replica {
     pub(super) fn update_missing_blobs(&mut self, cluster: &Cluster, job: ObjectId) {
         let lacking = self.blobs_of(job).iter().any(|name| self.blobs.is_missing(name.id));
         self.records.set_lacks_blobs(job, lacking);
+        if lacking {
+            classify_blobs(&mut self.blobs, &self.records, job);
+        }
         if !lacking && self.unacknowledged_pushes.contains_key(&job) && self.keeps_record(cluster, job) {
             // The record with missing blobs was replaced by one without.
             self.request_push(cluster, job);
@@ -91,55 +94,6 @@ impl Replica {
             for blob in held.record().blobs() {
                 self.blobs.note_likely_holder(blob.id, node);
             }
-        }
-    }
-
-    /// Fetches missing blobs from other nodes. Returns whether there was anything to do.
-    pub(crate) fn fetch_blobs(&mut self, cluster: &Cluster, now: Now) -> bool {
-        let mut progress = false;
-        let mut nowhere = Vec::new();
-        loop {
-            let (records, ring, membership, me) = (&self.records, cluster.ring(), cluster.membership(), cluster.id());
-            let candidates = |job: ObjectId| -> BTreeSet<NodeId> {
-                let record = records.get(job).map(|held| held.record());
-                let attempts = record.iter().flat_map(|record| record.attempts.values());
-                let executors = attempts.flat_map(|attempt| attempt.nodes());
-                let source = record.as_ref().and_then(|record| Some(record.reused.as_ref()?.source));
-                let reported = record.as_ref().and_then(|record| Some(record.submission.hook_of.as_ref()?.source));
-                let jobs = [job].into_iter().chain(source).chain(reported);
-                let nodes = jobs.flat_map(|job| ring.all_replicas(records.partition_of(job))).chain(executors);
-                nodes.filter(|node| *node != me && membership.is_live(*node)).collect()
-            };
-            let Some((from, blob)) = self.blobs.poll_fetch(now.moment, candidates, &mut nowhere) else { break };
-            progress = true;
-            let jobs = self.blobs.jobs_of(blob.id);
-            if jobs.iter().any(|job| self.may_copy_blob(*job)) {
-                self.storage_queue.send(Effect::FetchBlob { from, blob });
-                continue;
-            }
-            // The search continues later. An ended job must be sealed meanwhile, or it would never free its space.
-            let has_ended = |job: &ObjectId| self.records.get(*job).is_some_and(|held| held.state().is_terminal());
-            let outcome = if jobs.iter().all(has_ended) { BlobFetchResult::Absent } else { BlobFetchResult::Failed };
-            self.blobs.handle_fetched(from, blob.id, outcome);
-        }
-        for id in nowhere {
-            progress = true;
-            self.continue_after_blob(cluster, now, id);
-        }
-        progress
-    }
-
-    /// Handles the result of an [`Effect::FetchBlob`].
-    pub(crate) fn handle_blob(
-        &mut self,
-        cluster: &Cluster,
-        now: Now,
-        from: NodeId,
-        id: BlobId,
-        fetched: BlobFetchResult,
-    ) {
-        if self.blobs.handle_fetched(from, id, fetched) {
-            self.save_received_blobs(cluster, now, &[id]);
         }
     }
 

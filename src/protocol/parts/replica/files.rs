@@ -27,10 +27,33 @@ impl Replica {
         blob: Option<Blob>,
         usage: &FileRequest,
     ) -> WrittenRecord {
+        let has_new_bytes = blob.is_some();
         let came = blob.map(|blob| self.blobs.add_own_content(blob)).unwrap_or_default();
         self.save_received_blobs(cluster, now, &came);
+        let existed = self.records.get(id).is_some();
+        if !usage.is_repeated || !self.has_file(id) {
+            self.write_use(cluster, now, id, submission, usage);
+        }
+        self.blobs.drop_unreferenced_content();
+        let partition = self.records.partition_of(id);
+        let wanted = cluster.copies_wanted(Durability::Majority, partition);
+        if has_new_bytes || self.piece_repair.complete_copies(cluster.ring(), partition) + 1 < wanted as usize {
+            self.replication.set_awaited(id);
+        }
+        // Each piece of a large file would wait for a replica that is off.
+        self.ensure_pushed(cluster, now, id, wanted.min(self.targets(cluster, id).len() as u32 + 1), existed)
+    }
+
+    fn write_use(
+        &mut self,
+        cluster: &Cluster,
+        now: Now,
+        id: ObjectId,
+        submission: Arc<Submission>,
+        usage: &FileRequest,
+    ) {
         let (known, dot) = (self.records.get(id).map(|held| Arc::unwrap_or_clone(held.record())), self.next_dot());
-        let (existed, retention) = (known.is_some(), cluster.config().file_retention);
+        let retention = cluster.config().file_retention;
         let mut record = known.unwrap_or_else(|| Job { clock: Clock::new(), ..Job::new(id, submission, dot) });
         if record.later().uses.is_some() || cluster.census().lowest_level_of_all() >= STORAGE_LEVEL {
             record.add_use(dot, cluster.clock().latest(now), retention, usage);
@@ -38,10 +61,6 @@ impl Replica {
             record.keep_until(dot, cluster.clock().latest(now) + retention);
         }
         self.save_and_push(cluster, now, record);
-        self.blobs.drop_unreferenced_content();
-        // Each piece of a large file would wait for a replica that is off.
-        let wanted = cluster.copies_wanted(Durability::Majority, self.records.partition_of(id));
-        self.ensure_pushed(cluster, now, id, wanted.min(self.targets(cluster, id).len() as u32 + 1), existed)
     }
 
     /// Adds a use to a file that this node has.

@@ -8,6 +8,7 @@ mod access;
 mod blobs;
 mod disk;
 mod equal_copies;
+mod fetches;
 mod files;
 mod full_disk;
 mod imports;
@@ -41,6 +42,7 @@ use self::newer_checkpoints::NewerCheckpoint;
 use self::receipts::CopyWaiter;
 use self::slow_disk::SlowDisk;
 use crate::blobs::Blobs;
+use crate::copies::piece_repair::PieceRepair;
 use crate::counters::RecordCounters;
 use crate::effect::Effect;
 use crate::job_statistics::JobStatistics;
@@ -96,6 +98,7 @@ pub(crate) enum ReplicaEvent {
 pub(crate) struct Replica {
     records: Records,
     blobs: Blobs,
+    piece_repair: PieceRepair,
     /// Newer checkpoints of jobs, whose contents are being fetched.
     newer_checkpoints: BTreeMap<ObjectId, NewerCheckpoint>,
     /// The checkpoints that starting pods have yet to read.
@@ -146,10 +149,12 @@ impl Replica {
         };
         for job in lacking {
             records.set_lacks_blobs(job, true);
+            fetches::classify_blobs(&mut blobs, &records, job);
         }
         Self {
             records,
             blobs,
+            piece_repair: PieceRepair::default(),
             newer_checkpoints: BTreeMap::new(),
             unread_checkpoints: BTreeMap::new(),
             next_write: Dot { actor: me, counter: 1 },

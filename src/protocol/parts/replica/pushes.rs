@@ -32,7 +32,7 @@ impl Replica {
     /// A full disk can delay the acknowledgement for long. `acknowledge` leaves out the records that were dropped in
     /// the meantime.
     pub(crate) fn handle_push(&mut self, cluster: &Cluster, now: Now, from: NodeId, push: Message) {
-        let Message::Push { seq, records, blobs, lacking, known_for } = push else { return };
+        let Message::Push { seq, records, blobs, lacking, known_for, awaited } = push else { return };
         let (lacking, known_for) = (BTreeSet::from_iter(lacking), BTreeMap::from_iter(known_for));
         let came = self.blobs.add_content(blobs);
         self.save_received_blobs(cluster, now, &came);
@@ -51,7 +51,7 @@ impl Replica {
             // The sender may drop its copy after the acknowledgement. So its latest statement that it has the blobs
             // replaces an earlier one that it has not.
             if self.blobs.missing_count() > 0 && !lacking.contains(&job) {
-                record.blobs().iter().for_each(|name| self.blobs.note_holder(name.id, from));
+                self.note_offered_blobs(cluster, from, &record, awaited.contains(&job));
             }
             if version.is_some() && (self.expects_blobs(job) || !self.keeps_record(cluster, job)) {
                 self.unacknowledged_pushes.entry(job).or_default().insert(from);

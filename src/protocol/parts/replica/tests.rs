@@ -25,7 +25,14 @@ fn only_a_write_with_an_effect_is_reported() {
 fn a_push_is_acknowledged_only_after_its_commit() {
     let (cluster, mut replica) = (cluster_with(&[OTHER]), replica());
     let records = vec![Arc::new(job(replica.next_dot()))];
-    let push = Message::Push { seq: 5, records, blobs: Vec::new(), lacking: Vec::new(), known_for: Vec::new() };
+    let push = Message::Push {
+        seq: 5,
+        records,
+        blobs: Vec::new(),
+        lacking: Vec::new(),
+        known_for: Vec::new(),
+        awaited: Vec::new(),
+    };
     replica.handle_push(&cluster, NOW, OTHER, push);
     assert!(outgoing(&mut replica).is_empty());
     commit(&mut replica, &cluster);

@@ -197,6 +197,11 @@ impl Entry {
         self.summary.expires_hour().is_none_or(|hour| hour >= horizon)
     }
 
+    /// Whether the record is that of a piece which is not freed.
+    pub(crate) fn is_piece(&self) -> bool {
+        self.summary.is_file() && self.summary.names_blobs()
+    }
+
     /// Whether the record is sealed, so that nothing can change it any more.
     pub fn is_final(&self) -> bool {
         self.summary.expires_hour().is_some() && !self.summary.is_file()
