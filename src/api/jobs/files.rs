@@ -27,7 +27,7 @@ use flockwork_model::blob::BlobRef;
 use flockwork_model::file::{FileRef, MAX_FILE_BYTES, PIECE_BYTES};
 use flockwork_model::job::Job;
 use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError};
-use flockwork_model::stored::{DirectoryBody, PACKS_HEADER, PackPlace, TimeOrder};
+use flockwork_model::stored::{DirectoryBody, FEW_COPIES_HEADER, PACKS_HEADER, PackPlace, TimeOrder};
 use flockwork_views::{ErrorBody, FileView, FilesView};
 
 /// A smaller upload counts with this size against the share of its token, in bytes.
@@ -42,7 +42,8 @@ const MIN_UPLOAD_BYTES: u64 = 256 << 10;
         ("max_size" = Option<u64>, Query, description = "The most bytes to which a compressed body may unpack")),
     request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The content"),
     responses(
-        (status = 201, description = "The stored file", body = FileRef),
+        (status = 201, description = "The stored file", body = FileRef,
+            headers(("Flockwork-Few-Copies" = bool, description = "Present if fewer nodes than wanted have confirmed a copy"))),
         (status = 413, description = "The file has more than 64 GiB", body = ErrorBody),
         (status = 507, description = "The disks of the nodes are full", body = ErrorBody),
     ))]
@@ -88,7 +89,13 @@ pub(crate) async fn store(
         () = app.stop().cancelled() => return Err(crate::app::shutting_down()),
         stored = files.store(content) => stored?,
     };
-    Ok((StatusCode::CREATED, Json(stored)).into_response())
+    Ok(created(&files, stored))
+}
+
+/// Returns the response to an upload. Clients copy its body into specs, so a warning needs a header.
+pub(super) fn created(files: &dyn FileStore, stored: FileRef) -> Response {
+    let warning = files.lacks_copies().then_some([(FEW_COPIES_HEADER, "true")]);
+    (StatusCode::CREATED, warning, Json(stored)).into_response()
 }
 
 /// Store a directory
@@ -110,8 +117,9 @@ pub(crate) async fn store_directory(
         move || serde_json::from_slice(&body).map_err(|error| ApiError::malformed(format!("not a directory: {error}")));
     let body: DirectoryBody = input::parse(&app, true, read).await?;
     let _turn = app.turn(Work::ManyJobs).await;
-    let stored = app.files().store_body(body).await?;
-    Ok((StatusCode::CREATED, Json(stored)).into_response())
+    let files = app.files();
+    let stored = files.store_body(body).await?;
+    Ok(created(&files, stored))
 }
 
 /// List the files of a job

@@ -1,6 +1,6 @@
 //! Lets a client upload only those pieces of its files that the cluster lacks.
 //!
-//! A piece counts as stored only if a node has just read its bytes, so an upload still repairs a piece that was lost.
+//! A piece counts as stored only if a holder has just checked its hash, so an upload still repairs a piece that was lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use tokio::sync::Semaphore;
@@ -79,7 +79,7 @@ async fn is_stored(app: &App, id: ObjectId, free_bytes: &Semaphore) -> bool {
         return false;
     }
     let _counted = free_bytes.acquire_many(blob.size.min(PIECE_BYTES as u64) as u32).await;
-    app.answer(app.handle().read_blob(blob, found.holders())).await.is_ok()
+    app.answer(async { Ok(app.handle().is_intact(blob, found.holders()).await) }).await.unwrap_or(false)
 }
 
 /// Join pieces to a file
@@ -120,8 +120,9 @@ pub(crate) async fn join(State(app): State<App>, _: NoQuery, body: Bytes) -> Res
         );
         return Err(ApiError::invalid(format!("pieces[{at}]"), message));
     }
-    let stored = app.in_time(app.files().store_part(FileContent::Pieces(pieces), None)).await?;
-    Ok((StatusCode::CREATED, Json(stored)).into_response())
+    let files = app.files();
+    let stored = app.in_time(files.store_part(FileContent::Pieces(pieces), None)).await?;
+    Ok(super::files::created(&files, stored))
 }
 
 fn read_ids(body: &[u8], most: usize) -> Result<Vec<ObjectId>, ApiError> {

@@ -197,6 +197,13 @@ impl Client {
         Box::pin(self.try_addresses(request, async move |base| {
             let response = self.send(base, request, Some(request.answer_within)).await?;
             let status = response.status();
+            if response.headers().contains_key(flockwork_model::stored::FEW_COPIES_HEADER) {
+                crate::submit::warnings::warn(
+                    "some uploaded files have fewer copies than wanted, because other nodes did not store them in \
+                     time: see `flockwork status`"
+                        .to_owned(),
+                );
+            }
             let body = read_body(response).await?;
             Ok((status, body))
         }))

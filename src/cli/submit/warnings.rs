@@ -129,7 +129,7 @@ pub(super) fn has_shell_characters(line: &str) -> bool {
 }
 
 /// Prints each warning once, because many specs can have the same value.
-pub(super) fn warn(text: String) {
+pub(crate) fn warn(text: String) {
     static SHOWN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let warning = format!("warning: {text}");
     if SHOWN.lock().insert(text) {
