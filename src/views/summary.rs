@@ -18,7 +18,7 @@ pub struct SummaryView {
     /// The state of the whole cluster.
     #[schema(value_type = ClusterVerdict)]
     pub verdict: Option<ClusterVerdict>,
-    /// `verdict` and `sentence` together, as one or two lines for users.
+    /// `verdict`, `sentence` and `file_repair` together, as up to three lines for users.
     #[serde(default)]
     #[schema(required)]
     pub headline: Vec<String>,
@@ -53,6 +53,24 @@ pub struct SummaryView {
     pub attention_omitted: usize,
     /// The latest changes of members that the answering node saw, newest first.
     pub member_changes: Vec<VerdictView>,
+    /// The copies of stored files that the live nodes have yet to make. Absent if they report none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file_repair: Option<FileRepairView>,
+}
+
+/// The missing copies of stored files. A piece counts once for each node that lacks it.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct FileRepairView {
+    /// Bytes that are being copied.
+    pub copying_bytes: u64,
+    /// Time for `copying_bytes` at the recent rate. Null until a first piece has arrived.
+    pub seconds_left: Option<u64>,
+    /// Bytes that still have two copies, and wait for the return of a node.
+    pub deferred_bytes: u64,
+    /// Time until `deferred_bytes` are copied without that node, rounded up.
+    pub deferred_minutes: u64,
+    /// Bytes that no node in reach sends.
+    pub stalled_bytes: u64,
 }
 
 /// Numbers of jobs. An array counts as one job, whatever the number of its tasks.

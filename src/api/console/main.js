@@ -52,7 +52,8 @@ function headline(summary, isLost) {
     return { tone: "bad", sentence: `No answer from ${node} since ${clock(connection.lastAnswer)}. This is the state of that time.` };
   }
   if (!summary) return { tone: "quiet", sentence: "Asking the node…" };
-  const [sentence, detail] = summary.headline;
+  const [sentence, ...details] = summary.headline;
+  const detail = details.join(" ");
   const isNodeDown = ["member_down", "no_majority"].includes(summary.condition);
   return { tone: isNodeDown ? "bad" : TONES[summary.verdict.state], sentence, detail };
 }

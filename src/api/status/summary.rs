@@ -2,9 +2,9 @@
 
 use axum::extract::State;
 
-use super::attention;
 use super::headline::{DownNode, Health, MovedJobs, as_sentence, headline};
 use super::job_index::{Jobs, Overlapping};
+use super::{attention, file_repair};
 use crate::app::App;
 use crate::auth::requester::Requester;
 use crate::cluster::nodes::since;
@@ -97,8 +97,14 @@ pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<S
     };
     let (health, jobs, tasks, attention, attention_omitted) = app.index().read(&app, compute).await;
     let (condition, sentence) = health.describe();
+    let mut headline = headline(condition, &verdict, &sentence);
+    let file_repair = file_repair::sum(assessment.reports.values().map(|report| &report.backlog));
+    if let Some(repair) = &file_repair {
+        headline.push(file_repair::describe(repair));
+    }
     Ok(Json(SummaryView {
-        headline: headline(condition, &verdict, &sentence),
+        headline,
+        file_repair,
         verdict: Some(verdict),
         node: node_ref(snapshot.node, names),
         as_of: snapshot.now.wall,
