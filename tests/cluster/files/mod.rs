@@ -7,6 +7,7 @@ mod following;
 mod kept_work;
 mod large_trees;
 mod leftovers;
+mod links;
 mod node_caches;
 mod projects;
 pub mod space;

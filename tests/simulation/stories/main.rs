@@ -23,6 +23,7 @@ mod on_partition;
 mod outages;
 mod part_time;
 mod partitions;
+mod piece_repair;
 mod placement;
 mod queues;
 mod random_runs;

@@ -1,0 +1,96 @@
+//! Tests which bytes of a file cross the network, and what users hear about its copies.
+
+use super::Desk;
+use crate::cluster::Cluster;
+use crate::faults::disks::TinyDisk;
+use crate::harness::lab::{HOSTS, Lab, Security};
+
+const PAYLOAD: u64 = 40_000_000;
+
+/// The bytes that each host has sent.
+async fn sent(lab: &Lab) -> Vec<u64> {
+    let mut sent = Vec::new();
+    for host in 0..HOSTS {
+        let count = lab.hosts.run(host, "awk '/eth0:/ { print $10 }' /proc/net/dev").await.success();
+        sent.push(count.trim().parse().unwrap());
+    }
+    sent
+}
+
+/// Uploads a file on host 0, and waits until `stored` bytes have three copies. Returns the bytes that each host has sent.
+async fn upload(lab: &Lab, file: &str, stored: u64) -> Vec<u64> {
+    let before = sent(lab).await;
+    lab.hosts.run(0, &format!("flockwork submit --data {file} --delay 1h -- true")).await.success();
+    let has_copies = |disks: &serde_json::Value| {
+        let nodes = disks["nodes"].as_array().into_iter().flatten();
+        nodes.filter_map(|node| node["disk"]["stored_bytes"].as_u64()).sum::<u64>() >= stored * 297 / 100
+    };
+    lab.hosts.reports(0, "/v1/disks", has_copies).await;
+    sent(lab).await.into_iter().zip(before).map(|(after, before)| after - before).collect()
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn no_needless_byte_crosses_the_network() {
+    let Some(lab) = Lab::start_all(Security::Encrypted).await else { return };
+    for host in 0..HOSTS {
+        lab.hosts.machines.shell(host, "tc qdisc add dev eth0 root tbf rate 400mbit burst 64k latency 20ms");
+    }
+    let files =
+        format!("head -c {PAYLOAD} /dev/urandom >noise; seq -f '%.0f,sensor,ok' 3000000 | head -c {PAYLOAD} >text");
+    lab.hosts.run(0, &files).await.success();
+    // Three of four pieces have a replica on the origin. One that stalls for seconds may be sent again.
+    let first = upload(&lab, "noise", PAYLOAD).await;
+    assert!(first[0] < PAYLOAD * 14 / 10, "{first:?}");
+    let again = upload(&lab, "noise", PAYLOAD).await;
+    assert!(again.iter().sum::<u64>() < PAYLOAD / 20, "{again:?}");
+    let text = upload(&lab, "text", 2 * PAYLOAD).await;
+    assert!(text.iter().sum::<u64>() < PAYLOAD / 2, "{text:?}");
+    let there = lab.hosts.run(0, "flockwork run --require node=host3 --data text -- cksum text").await.success();
+    assert_eq!(there, lab.hosts.run(0, "cksum text").await.success());
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn upload_waits_for_replicas_with_slow_disks() {
+    let Some(lab) = Lab::start_all(Security::Encrypted).await else { return };
+    for host in 0..HOSTS {
+        lab.delay_syncs(host, 1);
+    }
+    let post = "head -c 3000000 /dev/urandom | curl -sSi --retry 5 --retry-all-errors --fail --data-binary @- \
+                -H 'Content-Type: application/octet-stream' 127.0.0.1:7070/v1/files";
+    let response = lab.hosts.run(0, post).await.success();
+    assert!(response.contains("201 Created") && !response.contains("flockwork-few-copies"), "{response}");
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn upload_warns_if_no_second_replica_takes_it() {
+    let mut cluster = Cluster::of(2).await;
+    let Some(_disk) = TinyDisk::of_node(&mut cluster, 1, "40m").await else { return };
+    cluster.converge().await;
+    let script =
+        "head -c 48000000 /dev/urandom >data; flockwork submit --durability one --data data --delay 1h -- true 2>&1";
+    let said = Desk::at(&cluster).shell(script).await.success();
+    assert_eq!(said.matches("fewer copies than wanted").count(), 1, "{said}");
+
+    let alone = Cluster::of(1).await;
+    let said = Desk::at(&alone).shell(script).await.success();
+    assert!(!said.contains("fewer copies"), "{said}");
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn status_names_the_bytes_that_wait_for_a_stopped_node() {
+    let mut cluster = Cluster::of(4).await;
+    let script =
+        "for n in $(seq 40); do head -c 100000 /dev/urandom >$n; done; flockwork submit --in . --delay 1h -- true";
+    Desk::at(&cluster).shell(script).await.success();
+    cluster.converge().await;
+    cluster.leave(3).await;
+    let waiting = "until flockwork status | grep 'of files get another copy in'; do sleep 0.2; done";
+    Desk::at(&cluster).shell(waiting).await.success();
+    assert!(!cluster.node(3).log().contains("not confirmed all copies"), "the stop waited for deferred pieces");
+    cluster.restart(&[3]).await;
+    Desk::at(&cluster).shell("while flockwork status | grep 'of files'; do sleep 0.2; done").await.success();
+}
