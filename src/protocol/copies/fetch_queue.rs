@@ -16,11 +16,17 @@ pub(crate) enum FetchClass {
     Repair(Partition),
 }
 
+/// A class, and the order of arrival in it. In the order of hashes, steady work would starve some pieces.
+type Place = (FetchClass, u64);
+
+const UNCLASSIFIED: Place = (FetchClass::Usual, 0);
+
 #[derive(Debug, Default)]
 pub(super) struct FetchQueue {
-    ready: BTreeSet<(FetchClass, BlobId)>,
+    ready: BTreeSet<(Place, BlobId)>,
     /// The missing blobs that were given a class, with their sizes.
-    classes: BTreeMap<BlobId, (FetchClass, u64)>,
+    places: BTreeMap<BlobId, (Place, u64)>,
+    arrivals: u64,
     repair_bytes: BTreeMap<Partition, u64>,
 }
 
@@ -30,7 +36,11 @@ impl FetchQueue {
     }
 
     pub(super) fn class_of(&self, id: BlobId) -> FetchClass {
-        self.classes.get(&id).map_or(FetchClass::Usual, |(class, _)| *class)
+        self.place_of(id).0
+    }
+
+    fn place_of(&self, id: BlobId) -> Place {
+        self.places.get(&id).map_or(UNCLASSIFIED, |(place, _)| *place)
     }
 
     pub(super) fn repair_bytes(&self) -> &BTreeMap<Partition, u64> {
@@ -39,35 +49,37 @@ impl FetchQueue {
 
     /// Sets the class of a missing blob, unless it was given an earlier one.
     pub(super) fn classify(&mut self, blob: BlobRef, class: FetchClass) {
-        if self.classes.get(&blob.id).is_some_and(|(known, _)| *known <= class) {
+        if self.places.contains_key(&blob.id) && self.class_of(blob.id) <= class {
             return;
         }
         // A faulty node may state any size.
         let size = blob.size.clamp(1, PIECE_BYTES as u64);
+        self.arrivals += 1;
+        let place = (class, self.arrivals);
         if self.remove(blob.id) {
-            self.ready.insert((class, blob.id));
+            self.ready.insert((place, blob.id));
         }
-        self.classes.insert(blob.id, (class, size));
+        self.places.insert(blob.id, (place, size));
         if let FetchClass::Repair(partition) = class {
             *self.repair_bytes.entry(partition).or_default() += size;
         }
     }
 
     pub(super) fn insert(&mut self, id: BlobId) {
-        self.ready.insert((self.class_of(id), id));
+        self.ready.insert((self.place_of(id), id));
     }
 
     /// Takes the next blob of a class. It keeps that class until [`remove`](Self::remove).
     pub(super) fn pop(&mut self, class: FetchClass) -> Option<BlobId> {
-        let first = *self.ready.range((class, BlobId([0; 32]))..).next().filter(|(found, _)| *found == class)?;
+        let first = *self.ready.range(((class, 0), BlobId([0; 32]))..).next().filter(|(place, _)| place.0 == class)?;
         self.ready.remove(&first);
         Some(first.1)
     }
 
     /// Forgets a blob and its class. Returns whether it was ready.
     pub(super) fn remove(&mut self, id: BlobId) -> bool {
-        let (class, size) = self.classes.remove(&id).unwrap_or((FetchClass::Usual, 0));
-        if let FetchClass::Repair(partition) = class
+        let (place, size) = self.places.remove(&id).unwrap_or((UNCLASSIFIED, 0));
+        if let (FetchClass::Repair(partition), _) = place
             && let Some(bytes) = self.repair_bytes.get_mut(&partition)
         {
             *bytes -= size;
@@ -75,7 +87,7 @@ impl FetchQueue {
                 self.repair_bytes.remove(&partition);
             }
         }
-        self.ready.remove(&(class, id))
+        self.ready.remove(&(place, id))
     }
 }
 

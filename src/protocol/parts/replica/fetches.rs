@@ -82,12 +82,10 @@ impl Replica {
 
     /// Notes that `from` has pushed a record, and has its blobs.
     pub(super) fn note_offered_blobs(&mut self, cluster: &Cluster, from: NodeId, record: &Job, is_awaited: bool) {
-        // An older node does not say whether a client waits.
-        let is_older = cluster.view().get(&from).is_some_and(|member| member.info.feature_level < LINKS_LEVEL);
         let partition = self.records.partition_of(record.id);
         for blob in record.blobs() {
             self.blobs.note_holder(blob.id, from);
-            if is_awaited || is_older {
+            if is_awaited {
                 self.blobs.classify(blob, FetchClass::Awaited);
             } else if self.blobs.awaits_repair(blob.id) && !cluster.ring().active_replicas(partition).contains(&from) {
                 self.piece_repair.handle_handoff(from, partition);

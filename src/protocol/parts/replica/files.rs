@@ -36,7 +36,9 @@ impl Replica {
         }
         self.blobs.drop_unreferenced_content();
         let partition = self.records.partition_of(id);
-        let wanted = cluster.copies_wanted(Durability::Majority, partition);
+        // The receipt lists this node also if it has only the record of the piece.
+        let lacks_bytes = self.records.get(id).is_some_and(|held| held.lacks_blobs);
+        let wanted = cluster.copies_wanted(Durability::Majority, partition) + u32::from(lacks_bytes);
         if has_new_bytes || self.piece_repair.complete_copies(cluster.ring(), partition) + 1 < wanted as usize {
             self.replication.set_awaited(id);
         }
