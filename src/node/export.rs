@@ -297,7 +297,7 @@ fn unreadable_file(job: ObjectId, error: &RequestError) -> Entry {
 
 async fn read_part(handle: &Handle, files: &ClusterFiles, file: FileRef) -> Result<Entry, RequestError> {
     match files.content(file).await? {
-        (FileContent::Piece(blob), holders) => handle.read_blob(blob, holders).await.map(Entry::Piece),
+        (FileContent::Piece(blob), holders) => handle.read_piece(blob, holders).await.map(Entry::Piece),
         (content @ (FileContent::Pieces(_) | FileContent::Directory(_)), _) => Ok(Entry::Parts(content)),
     }
 }

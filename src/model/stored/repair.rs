@@ -16,6 +16,9 @@ pub const MAX_SMALL_BLOB_BYTES: u64 = 64 << 10;
 /// A backlog must fit into one gossip value, so further partitions share their bits with these.
 const LISTED_PARTITIONS: u16 = 2_048;
 
+/// A piece for one slow receiver must not hold up all other repairs for minutes.
+const MAX_PAUSE: Duration = Duration::from_secs(10);
+
 /// The urgency of a piece for which no client and no job waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -33,7 +36,7 @@ impl RepairPace {
         match (self, is_link_busy) {
             (Self::Urgent, false) => Duration::ZERO,
             (Self::Urgent, true) | (Self::Relaxed, false) => taken,
-            (Self::Relaxed, true) => taken * 9,
+            (Self::Relaxed, true) => (taken * 9).min(MAX_PAUSE).max(taken),
         }
     }
 }

@@ -13,7 +13,7 @@ use flockwork_model::file::PIECE_BYTES;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 /// About the time in which one CPU compresses a piece.
 const COMPRESSION_TIME: Duration = Duration::from_millis(20);
-/// A smaller blob fits into the buffers of the kernel, and takes little more than a round trip.
+/// Fewer bytes fit into the buffers of the kernel, and take little more than a round trip.
 pub(super) const MIN_BULK_BYTES: usize = 1 << 20;
 
 /// The connections to one node for one purpose. Many would crowd out the probes on a slow link.
@@ -62,7 +62,7 @@ impl Line {
     pub(super) fn note_transfer(&self, bytes: usize, wire_bytes: usize, taken: Duration) {
         let mut pace = self.pace.lock();
         pace.has_failed = false;
-        if bytes >= MIN_BULK_BYTES {
+        if wire_bytes >= MIN_BULK_BYTES {
             pace.any = Some(taken.mul_f64(PIECE_BYTES as f64 / bytes as f64));
             if wire_bytes == bytes {
                 pace.uncompressed = pace.any;

@@ -13,7 +13,9 @@ mod stores;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -125,6 +127,16 @@ impl Transfers {
 
 pub(crate) fn not_in_reach() -> RequestError {
     RequestError::new(ErrorCode::Unavailable, "no node in reach has this blob now")
+}
+
+/// Runs `work` to its end, and keeps `guard` meanwhile, but for at most `limit`.
+async fn holding<T>(guard: impl Sized, limit: Duration, work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    if let Ok(result) = tokio::time::timeout(limit, &mut work).await {
+        return result;
+    }
+    drop(guard);
+    work.await
 }
 
 async fn hashed(bytes: Vec<u8>, expected: BlobRef) -> io::Result<Blob> {

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{LineKind, Transfers, blocks, hashed, not_in_reach};
+use super::{LineKind, Transfers, blocks, hashed, holding, not_in_reach};
 use flockwork_io::blob_parts;
 use flockwork_io::calls::{CallConnection, CallError, PeerAddress};
 use flockwork_io::log::debug;
@@ -23,6 +23,8 @@ use flockwork_model::stored::{MAX_SMALL_BLOB_BYTES, RepairPace, absent_holders};
 
 /// How long this node's disk is asked for a blob alone. A read may wait behind a commit that hangs.
 const OWN_DISK_HEAD_START: Duration = Duration::from_millis(500);
+/// A write that takes longer no longer counts as progress.
+const HUNG_DISK_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Transfers {
     /// Reads a blob from this node's disk, or from the best of `others` that has it.
@@ -106,11 +108,13 @@ impl Transfers {
     /// Fetches a blob for this node's replica, and writes it to the disk.
     pub(crate) async fn copy(&self, from: PeerAddress, blob: BlobRef, repair: Option<RepairPace>) -> BlobFetchResult {
         let is_awaited = repair.is_none() && blob.size > MAX_SMALL_BLOB_BYTES;
-        let _counted = is_awaited.then(|| self.copying.begin());
+        let counted = is_awaited.then(|| self.copying.begin());
         // Until the blob is written, a job finds it here.
         let _transit = self.transit(blob);
         match self.fetch(from, blob, repair).await {
-            BlobFetchResult::Found(found) => BlobFetchResult::Found(self.reader.stage(found).await),
+            BlobFetchResult::Found(found) => {
+                BlobFetchResult::Found(holding(counted, HUNG_DISK_TIMEOUT, self.reader.stage(found)).await)
+            }
             missing @ (BlobFetchResult::Absent | BlobFetchResult::Failed) => missing,
         }
     }

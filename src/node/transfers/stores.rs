@@ -7,16 +7,15 @@
 //! If a replica falls silent, the origin also tries the next one. The first receipt counts.
 
 use std::io;
-use std::pin::pin;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::{LineKind, Transfers, blocks, hashed};
+use super::{LineKind, Transfers, blocks, hashed, holding};
 use flockwork_io::calls::{CallConnection, CallError, PeerAddress, output_of};
 use flockwork_io::log::debug;
 use flockwork_model::blob::{Blob, BlobRef};
@@ -133,7 +132,8 @@ impl Transfers {
             line.note_transfer(piece.bytes().len(), sent, begun.elapsed());
             Ok::<_, CallError>(connection)
         };
-        let mut connection = self.in_turn(sending).await.inspect_err(|_| line.note_failure())?;
+        let turn = self.store_turns.acquire().await;
+        let mut connection = holding(turn, PATIENCE, sending).await.inspect_err(|_| line.note_failure())?;
         drop(work);
         sent_at.get_or_init(Instant::now);
         let stored = connection.receive_answer().await.and_then(output_of::<StorePiece>);
@@ -144,16 +144,6 @@ impl Transfers {
             line.give_back(connection);
         }
         stored
-    }
-
-    async fn in_turn<T>(&self, sending: impl Future<Output = T>) -> T {
-        let mut sending = pin!(sending);
-        let turn = self.store_turns.acquire().await;
-        if let Ok(sent) = timeout(PATIENCE, &mut sending).await {
-            return sent;
-        }
-        drop(turn);
-        sending.await
     }
 
     async fn store_here(&self, piece: Blob, request: &FileRequest) -> Result<Receipt, RequestError> {
