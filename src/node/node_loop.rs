@@ -8,6 +8,7 @@
 mod blobs;
 mod calls;
 mod handover;
+mod protocol_log;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -20,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::blobs::BlobNews;
+use self::protocol_log::ProtocolLog;
 use super::restarts::RestartCommand;
 use crate::calls::{Calls, unsupported};
 use crate::scrubbing::Scrubbing;
@@ -146,6 +148,7 @@ pub(super) struct NodeLoop {
     refused: Option<String>,
     /// The reason why this node cannot serve, as it was logged last.
     conflict: Option<String>,
+    protocol_log: ProtocolLog,
     reminders: Reminders,
     scrubbing: Scrubbing,
     /// The invalid records that the log already names.
@@ -178,6 +181,7 @@ impl NodeLoop {
             commit_times: Histogram::default(),
             refused: None,
             conflict: None,
+            protocol_log: ProtocolLog::default(),
             reminders: Reminders::default(),
             scrubbing: Scrubbing::new(),
             logged_quarantined: Vec::new(),
@@ -356,7 +360,10 @@ impl NodeLoop {
             Incoming::Unknown { from, frame } => self.answer_unknown(now, from, frame),
             // `_memory` counts the frame's memory, and releases it at the end of this function.
             Incoming::Frame { from, frame, memory: _memory } => match frame {
-                Frame::Message(message) => self.peer.handle_message(now, from, message),
+                Frame::Message(message) => {
+                    self.protocol_log.handle_message(&self.peer, from, &message);
+                    self.peer.handle_message(now, from, message);
+                }
                 // The transport handles these frames itself, or passes them directly to gossip.
                 Frame::Gossip(_) | Frame::Roster { .. } | Frame::Relay(_) => {}
                 Frame::Probe(probe) => {
@@ -553,6 +560,7 @@ impl NodeLoop {
     /// Carries out all effects of the `Peer`.
     fn carry_out_effects(&mut self) -> LoopAction {
         while let Some(effect) = self.peer.poll_effect(self.services.clock.now()) {
+            self.protocol_log.handle_effect(&self.peer, &effect);
             match effect {
                 Effect::Commit(commit) => {
                     let me = self.peer.membership().me();

@@ -4,5 +4,6 @@ mod adding;
 mod autoscaling;
 mod backup;
 mod local_clusters;
+mod protocol_log;
 mod restarts;
 mod service_manager;
