@@ -8,7 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use flockwork_model::file::PIECE_BYTES;
 
-/// The part of one file that a store keeps in memory.
+/// The part of one file that travels at a time. In a save, as much again may wait for its copies.
 const MAX_BYTES_OF_FILE: usize = 4 * PIECE_BYTES;
 
 /// Has room for `LARGE_FILES` files of any size, or for more smaller ones. Clones share it.

@@ -336,7 +336,7 @@ async fn input_and_output_cross_a_slow_link() {
     let slow = "for link in $(ip -br link | cut -d' ' -f1 | cut -d@ -f1 | grep -vx lo); do tc qdisc add dev $link root tbf rate 5mbit burst 32k latency 50ms; done";
     (0..2).for_each(|machine| machines.shell(machine, slow));
     let input = machines.dir().join("in").display().to_string();
-    machines.shell(0, &format!("seq 1300000 > {input}"));
+    machines.shell(0, &format!("(head -c 9000000 /dev/urandom; echo) > {input}"));
     let far = machines
         .json(1, &["nodes"])
         .await

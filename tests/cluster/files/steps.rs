@@ -1,6 +1,6 @@
-//! Tests steps that pass on large files: where they run, and what `job` says about their time.
+//! Tests steps that pass on large files: where they run, and what `job` says about their time and their copies.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::Desk;
 use crate::cluster::{Cluster, last_attempt};
@@ -59,4 +59,25 @@ async fn job_says_where_the_time_went_and_sums_it_for_an_array() {
 
     let plain = desk.shell("flockwork submit --wait -- true; flockwork job last").await.success();
     assert!(plain.contains(", running ") && !plain.contains("fetching") && !plain.contains("saving"), "{plain}");
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn job_succeeds_with_a_warning_if_its_files_get_one_copy() {
+    let cluster = Cluster::of(3).await;
+    let desk = Desk::at(&cluster);
+    let healthy = desk.shell(&format!("flockwork run {PRODUCE}")).await;
+    assert!(healthy.code == Some(0) && !healthy.err.contains("fewer copies"), "{healthy:?}");
+
+    let run = "flockwork run --require node=node-0 --out o -- sh -c 'touch runs; until test -e go; do sleep 0.1; done; seq 300000 > o'";
+    let fill_disks = async {
+        desk.shell("until test -e runs; do sleep 0.1; done").await.success();
+        for node in [1, 2] {
+            cluster.simulate_faults(node, &json!({"disk": "full"})).await;
+        }
+        desk.shell("touch go").await.success();
+    };
+    let (ran, ()) = tokio::join!(desk.shell(run), fill_disks);
+    assert!(ran.code == Some(0) && ran.err.contains("fewer copies than wanted"), "{ran:?}");
+    assert!(desk.shell("flockwork job last").await.success().contains("fewer copies than wanted"));
 }
