@@ -23,10 +23,10 @@ use crate::output::error::Failure;
 use crate::submit::input_files::{SharedInputs, TaskInputs, Turn, Turns};
 
 /// How many pieces are on their way. With more, the first tasks start later. With fewer, the link idles while nodes sync.
-const SENT_PIECES: usize = 4;
+const SENT_PIECES: usize = 6;
 
 /// How many batches are open. While some send their pieces, others are hashed or store their lists.
-const WINDOW_BATCHES: usize = 3 * SENT_PIECES;
+const WINDOW_BATCHES: usize = 2 * SENT_PIECES;
 
 /// The same in bytes. A large batch counts as a third of them, so that the next one is read meanwhile.
 const WINDOW_BYTES: u64 = WINDOW_BATCHES as u64 * BATCH_BYTES;
