@@ -64,7 +64,7 @@ async fn job_says_where_the_time_went_and_sums_it_for_an_array() {
 #[tokio::test]
 #[ignore = "CI runs it"]
 async fn job_succeeds_with_a_warning_if_its_files_get_one_copy() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::with(3, |_| "--enable-fault-injection".to_owned()).await;
     let desk = Desk::at(&cluster);
     let healthy = desk.shell(&format!("flockwork run {PRODUCE}")).await;
     assert!(healthy.code == Some(0) && !healthy.err.contains("fewer copies"), "{healthy:?}");
