@@ -14,6 +14,14 @@ const PREFIXES: &[(&str, &str)] = &[
     ("flockwork_", "flockwork::"),
 ];
 
+/// The target under which a node traces the messages and effects of its protocol.
+pub const PROTOCOL_TARGET: &str = "flockwork::protocol";
+
+#[inline]
+pub fn is_protocol_traced() -> bool {
+    tracing::event_enabled!(target: PROTOCOL_TARGET, tracing::Level::TRACE)
+}
+
 /// The target of the events of one module. A longer path than the buffer holds does not compile.
 #[derive(Debug)]
 pub struct Target {

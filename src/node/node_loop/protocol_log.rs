@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::fmt::{self, Debug, Write};
 use std::sync::Arc;
 
-use flockwork_io::log::{trace, tracing};
+use flockwork_io::log::{PROTOCOL_TARGET, is_protocol_traced, trace};
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::request::{EventKind, Request, Response, SubmitOutcome};
@@ -17,7 +17,6 @@ use flockwork_model::wire::Message;
 use flockwork_protocol::effect::Effect;
 use flockwork_protocol::peer::Peer;
 
-const TARGET: &str = "flockwork::protocol";
 /// The answer to an older question is logged without its jobs.
 const MAX_QUESTIONS: usize = 1_024;
 
@@ -51,14 +50,14 @@ struct Subject {
 
 impl ProtocolLog {
     pub(super) fn handle_message(&mut self, peer: &Peer, from: NodeId, message: &Message) {
-        if is_on() {
+        if is_protocol_traced() {
             let subjects = self.follow_exchange(peer, from, peer.membership().me().node, message);
             write_lines(peer, "receive", &kind_of_message(message), Some(from), &subjects);
         }
     }
 
     pub(super) fn handle_effect(&mut self, peer: &Peer, effect: &Effect) {
-        if !is_on() {
+        if !is_protocol_traced() {
             return;
         }
         if let Effect::Send { to, message } = effect {
@@ -91,18 +90,14 @@ impl ProtocolLog {
     }
 }
 
-fn is_on() -> bool {
-    tracing::event_enabled!(target: TARGET, tracing::Level::TRACE)
-}
-
 fn write_lines(peer: &Peer, verb: &str, kind: &str, node: Option<NodeId>, subjects: &[Subject]) {
     let view = peer.membership().view();
     let member = node.map(|node| view.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone()));
     if subjects.is_empty() {
-        trace!(target: TARGET, %kind, member, "{verb}");
+        trace!(target: PROTOCOL_TARGET, %kind, member, "{verb}");
     }
     for Subject { job, record } in subjects {
-        trace!(target: TARGET, %kind, member, record = record.map(display), %job, "{verb}");
+        trace!(target: PROTOCOL_TARGET, %kind, member, record = record.map(display), %job, "{verb}");
     }
 }
 
