@@ -1,6 +1,7 @@
 """Gives GNU parallel a remote host: an sshd in a network namespace of its own.
 
-Each login starts in the directory `$HOME.remote` of the caller, so the cases share no files with each other or with the host.
+Each login starts in the directory `$HOME.remote` of the caller, so the cases share no files with each other
+or with the host.
 """
 
 import os
