@@ -109,7 +109,7 @@ impl<'a> Fetch<'a> {
         let to = self.args.to.display();
         Staging::create(&self.args.to)
             .inspect_err(|error| {
-                note(&format!("warning: nothing is copied before the end: cannot write {to}: {error}"))
+                note(&format!("warning: nothing is copied before the end: cannot write {to}: {error}"));
             })
             .ok()
     }
