@@ -18,13 +18,15 @@ from builds import HERE, ROOT, Build
 RUNS = 3
 # The clock of an ended job has entries only until the job is final, so a slower machine sees none.
 CLOCK_ENTRY = ".clock.*"
+# Only a slow machine shows these: a listed job is final already, or a member was suspected. The routes have both types.
+SLOW_ONLY = {"json of `ps` $[].kept_until: string", "json of `status` $.member_changes[].was: string"}
 
 
 def describe_interfaces(build: Build) -> str:
     """Returns the description. A line that gives a type makes the line without the type unnecessary."""
     lines = set.intersection(*(interfaces.describe(build) for _ in range(RUNS)))
     implied = {line.rpartition(": ")[0] for line in lines}
-    return "".join(f"{line}\n" for line in sorted(lines - implied) if CLOCK_ENTRY not in line)
+    return "".join(f"{line}\n" for line in sorted(lines - implied - SLOW_ONLY) if CLOCK_ENTRY not in line)
 
 
 def describe_rust(build: Build) -> str:
