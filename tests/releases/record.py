@@ -18,7 +18,7 @@ from builds import HERE, ROOT, Build
 RUNS = 3
 # The clock of an ended job has entries only until the job is final, so a slower machine sees none.
 CLOCK_ENTRY = ".clock.*"
-# Only a slow machine shows these: a listed job is final already, or a member was suspected. The routes have both types.
+# Only a slow machine shows these: a listed job is final already, or a member was suspected.
 SLOW_ONLY = {"json of `ps` $[].kept_until: string", "json of `status` $.member_changes[].was: string"}
 
 
