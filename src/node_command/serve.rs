@@ -51,7 +51,7 @@ async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
         handover::inherited().map_err(|error| failed(format!("the record of the restart cannot be read: {error}")))?;
     link::remember(inherited.as_ref().and_then(|(carried, _)| carried.link.clone()));
     telemetry::init(args.log_format).map_err(|error| Failure::usage(error.to_string()))?;
-    let mut interrupts = Interrupts::listen()?;
+    let mut interrupts = Interrupts::listen_as_node()?;
     if args.until_stdin_closes {
         interrupts.watch_stdin();
     }

@@ -1,7 +1,12 @@
 //! Receives the signals that ask a command to stop: SIGINT (Ctrl-C), SIGTERM and SIGHUP (closed terminal).
 //!
-//! The end of standard input can count as a signal, so that a node never outlives the program that started it.
+//! - An ignored SIGHUP stays ignored. SIGINT always counts: a script ignores it for each command behind `&`, and may
+//!   still stop that command with `kill -INT`.
+//! - The end of standard input can count as a signal, so that a node never outlives the program that started it.
 
+use std::sync::Once;
+
+use flockwork_io::handover;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
@@ -12,7 +17,7 @@ use crate::output::error::Failure;
 pub struct Interrupts {
     interrupt: Signal,
     terminate: Signal,
-    hangup: Signal,
+    hangup: Option<Signal>,
     stdin_closed: Option<oneshot::Receiver<()>>,
 }
 
@@ -20,12 +25,21 @@ impl Interrupts {
     /// Starts to receive signals. Until then, they end the program at once.
     pub fn listen() -> Result<Self, Failure> {
         let listen = |kind| signal(kind).map_err(|error| Failure::internal(format!("cannot handle signals: {error}")));
+        let hangup = SignalKind::hangup();
         Ok(Self {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,
-            hangup: listen(SignalKind::hangup())?,
+            hangup: if handover::is_ignored(hangup.as_raw_value()) { None } else { Some(listen(hangup)?) },
             stdin_closed: None,
         })
+    }
+
+    /// Like [`listen`](Self::listen), and sets [`handover::must_stop`] in the handler itself, before any task runs.
+    pub fn listen_as_node() -> Result<Self, Failure> {
+        // Tokio installs its handlers once, and they call those that were there before.
+        static CATCH: Once = Once::new();
+        CATCH.call_once(handover::catch_stop_signals);
+        Self::listen()
     }
 
     /// Counts the end of standard input as a signal, too.
@@ -51,7 +65,7 @@ impl Interrupts {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
-            _ = self.hangup.recv() => {}
+            Some(()) = async { self.hangup.as_mut()?.recv().await } => {}
             () = stdin_closed => self.stdin_closed = None,
         }
     }

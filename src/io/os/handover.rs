@@ -13,6 +13,7 @@ use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
@@ -95,6 +96,9 @@ pub fn execute(command: &mut Command, record: &Record, files: &Descriptors) -> i
         // With a table of its own, this thread opens no file to the processes that other threads are starting.
         libc::syscall(libc::SYS_close_range, u32::MAX, u32::MAX, libc::CLOSE_RANGE_UNSHARE);
         libc::alarm(ALARM_SECONDS);
+        if is_ignored(libc::SIGHUP) {
+            libc::signal(libc::SIGHUP, libc::SIG_IGN);
+        }
         if must_stop() {
             libc::raise(libc::SIGTERM);
         }
@@ -136,7 +140,7 @@ pub fn confirm() {
     }
 }
 
-/// Whether a signal has asked this process to stop during a handover.
+/// Whether a signal has asked this process to stop, after [`catch_stop_signals`].
 pub fn must_stop() -> bool {
     MUST_STOP.load(Ordering::Relaxed)
 }
@@ -146,16 +150,30 @@ pub fn request_stop() {
     MUST_STOP.store(true, Ordering::Relaxed);
 }
 
+/// Whether this process ignored `signal` at the first call of this function, as `nohup` arranges for SIGHUP.
+pub fn is_ignored(signal: i32) -> bool {
+    static MASK: LazyLock<Option<u64>> = LazyLock::new(|| {
+        let status = std::fs::read_to_string("/proc/self/status").ok()?;
+        u64::from_str_radix(status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?.trim(), 16).ok()
+    });
+    MASK.is_some_and(|mask| mask & (1 << (signal - 1)) != 0)
+}
+
 /// Replaces the handlers of the signals to stop by [`request_stop`].
+///
+/// An ignored SIGHUP gets an empty handler, because jobs would inherit `SIG_IGN`.
 pub fn catch_stop_signals() {
     extern "C" fn handle(_signal: libc::c_int) {
         request_stop();
     }
+    extern "C" fn discard(_signal: libc::c_int) {}
+    let ignores_hangup = is_ignored(libc::SIGHUP);
     for signal in STOP_SIGNALS {
+        let handler = if signal == libc::SIGHUP && ignores_hangup { discard as *const () } else { handle as *const () };
         #[expect(unsafe_code, reason = "the standard library has no function for this")]
         // SAFETY: the handler only writes an atomic value.
         unsafe {
-            libc::signal(signal, handle as *const () as libc::sighandler_t);
+            libc::signal(signal, handler as libc::sighandler_t);
         }
     }
 }

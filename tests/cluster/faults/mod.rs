@@ -7,4 +7,5 @@ mod lasting;
 mod leases;
 mod outages;
 mod partitions;
+mod signals;
 mod thousand_jobs;

@@ -1,5 +1,6 @@
 //! Catches the signals, besides Ctrl-C, after which a command cancels its tasks or cleans up.
 
+use flockwork_io::handover::is_ignored;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::output::error::Failure;
@@ -11,9 +12,8 @@ impl Termination {
     /// Catches SIGTERM. A joblog also needs SIGHUP: `--resume` would repeat tasks that end without the command.
     /// An ignored signal stays ignored, as `nohup` needs it.
     pub(crate) fn listen(with_hangup: bool) -> Result<Self, Failure> {
-        let ignored = ignored_signals().unwrap_or_default();
         let kinds = [SignalKind::terminate()].into_iter().chain(with_hangup.then(SignalKind::hangup));
-        let kinds = kinds.filter(|kind| ignored & (1 << (kind.as_raw_value() - 1)) == 0);
+        let kinds = kinds.filter(|kind| !is_ignored(kind.as_raw_value()));
         let caught: std::io::Result<_> = kinds.map(|kind| Ok((kind.as_raw_value(), signal(kind)?))).collect();
         caught.map(Self).map_err(|error| Failure::internal(format!("cannot handle signals: {error}")))
     }
@@ -27,10 +27,4 @@ impl Termination {
         })
         .await
     }
-}
-
-/// Returns a bit for each signal that this process ignores. The lowest one is for signal 1.
-fn ignored_signals() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    u64::from_str_radix(status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?.trim(), 16).ok()
 }

@@ -26,7 +26,7 @@ const ROUTE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn choose(plan: &mut NodePlan, until_stdin_closes: bool) -> Result<(), Failure> {
     let mut chosen = apply_rule(plan, LastAddresses::read(&plan.settings.data_dir.value));
     if let Err(NoAddress::SeedsUnroutable(reasons)) = &chosen {
-        let mut interrupts = Interrupts::listen()?;
+        let mut interrupts = Interrupts::listen_as_node()?;
         if until_stdin_closes {
             interrupts.watch_stdin();
         }

@@ -1,0 +1,30 @@
+//! Tests the signals that nodes and jobs get when a terminal closes or a machine shuts down.
+
+use crate::harness::hosts::Hosts;
+
+/// `start [WRAPPER]` starts a node, whose process is `$node`.
+const FUNCTIONS: &str = r#"set -e
+    await() { for _ in $(seq 600); do eval "$1" && return; sleep 0.1; done; echo "never: $1" >&2; cat log >&2; exit 1; }
+    start() {
+        : >log; "$@" flockwork node --docker off --slots 8 --cpus 8 --partitions 16 >>log 2>&1 & node=$!
+        await 'grep -q ^ready log'
+    }
+    trap 'kill -KILL $node || true' EXIT
+"#;
+
+async fn assert_prints(script: &str, expected: &str) {
+    let Some(hosts) = Hosts::connect(1) else { return };
+    assert_eq!(hosts.run(0, &format!("{FUNCTIONS}{script}")).await.success(), expected);
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn nohup_protects_a_node_also_after_a_restart_and_jobs_do_not_inherit_it() {
+    let script = r#"start nohup
+        job=$(flockwork submit -- sh -c "touch $HOME/began; until [ -e $HOME/go ]; do sleep 0.1; done; printenv FLOCKWORK_ATTEMPT")
+        await 'test -e began'
+        kill -HUP $node; flockwork restart --all >&2; kill -HUP $node
+        flockwork run -- sh -c 'trap "echo caught" HUP; kill -HUP $$'
+        touch go; flockwork wait $job >&2; flockwork logs $job"#;
+    assert_prints(script, "caught\n1\n").await;
+}
