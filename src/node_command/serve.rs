@@ -152,7 +152,7 @@ async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
         note("leaving the cluster; Ctrl-C again ends the node at once");
         tokio::select! {
             _ = node.shut_down() => {}
-            () = interrupts.next() => return Ok(exit::CANCELLED),
+            () = interrupts.urgent() => return Ok(exit::CANCELLED),
         }
     }
     stop.cancel();

@@ -63,7 +63,7 @@ pub(super) async fn supervise(files: &ServiceFiles, mut is_first_start: bool) ->
             rotate_log(files, &log, MAX_LOG_BYTES);
             tokio::select! {
                 status = node.wait() => break status.map_err(|error| cannot_start(files, &error))?,
-                () = interrupts.next() => {
+                () = async { if is_stopping { interrupts.urgent().await } else { interrupts.next().await } } => {
                     is_stopping = true;
                     // An installer then waits for the end of the node, and starts it again.
                     let _ = fs::remove_file(files.announcement());

@@ -83,7 +83,7 @@ pub(crate) async fn demo(session: &Session, args: &DemoArgs) -> Outcome {
     };
     tokio::select! {
         () = stop_all(&mut cluster.nodes) => {}
-        () = interrupts.next() => {
+        () = interrupts.urgent() => {
             for node in &mut cluster.nodes {
                 if let Err(error) = node.kill().await {
                     note(&format!("cannot kill {}: {error}", node.name()));

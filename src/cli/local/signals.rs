@@ -5,6 +5,7 @@
 //! - The end of standard input can count as a signal, so that a node never outlives the program that started it.
 
 use std::sync::Once;
+use std::time::{Duration, Instant};
 
 use flockwork_io::handover;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -12,12 +13,16 @@ use tokio::sync::oneshot;
 
 use crate::output::error::Failure;
 
+/// SIGTERMs within this time are one request. At a shutdown, a parent passes on the signal that its child also gets.
+const DUPLICATE_WINDOW: Duration = Duration::from_secs(1);
+
 /// Receives stop signals from the moment when this value is created.
 #[derive(Debug)]
 pub struct Interrupts {
     interrupt: Signal,
     terminate: Signal,
     hangup: Option<Signal>,
+    first_terminate_at: Option<Instant>,
     stdin_closed: Option<oneshot::Receiver<()>>,
 }
 
@@ -29,7 +34,12 @@ impl Interrupts {
         Ok(Self {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,
-            hangup: if handover::is_ignored(hangup.as_raw_value()) { None } else { Some(listen(hangup)?) },
+            hangup: if flockwork_io::inherited::is_ignored(hangup.as_raw_value()) {
+                None
+            } else {
+                Some(listen(hangup)?)
+            },
+            first_terminate_at: None,
             stdin_closed: None,
         })
     }
@@ -56,6 +66,16 @@ impl Interrupts {
 
     /// Returns when the next signal arrives.
     pub async fn next(&mut self) {
+        self.receive().await;
+    }
+
+    /// Returns when a command that is stopping must end at once: after Ctrl-C, a repeated SIGTERM, or the end of its input.
+    pub async fn urgent(&mut self) {
+        while !self.receive().await {}
+    }
+
+    /// Waits for a signal, and returns whether it is [urgent](Self::urgent).
+    async fn receive(&mut self) -> bool {
         let stdin_closed = async {
             match &mut self.stdin_closed {
                 Some(closed) => drop(closed.await),
@@ -63,10 +83,13 @@ impl Interrupts {
             }
         };
         tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-            Some(()) = async { self.hangup.as_mut()?.recv().await } => {}
-            () = stdin_closed => self.stdin_closed = None,
+            _ = self.interrupt.recv() => true,
+            _ = self.terminate.recv() => self.first_terminate_at.get_or_insert_with(Instant::now).elapsed() >= DUPLICATE_WINDOW,
+            Some(()) = async { self.hangup.as_mut()?.recv().await } => false,
+            () = stdin_closed => {
+                self.stdin_closed = None;
+                true
+            }
         }
     }
 }

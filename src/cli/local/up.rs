@@ -155,7 +155,7 @@ pub(crate) async fn up(session: &Session, args: &UpArgs) -> Outcome {
     note("stopping the nodes; Ctrl-C again ends them at once");
     tokio::select! {
         () = stop_all(&mut nodes) => {}
-        () = interrupts.next() => {
+        () = interrupts.urgent() => {
             for node in &mut nodes {
                 // After an error, the node ends with this process.
                 let _ = node.kill().await;

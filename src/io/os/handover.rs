@@ -13,7 +13,6 @@ use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
@@ -21,6 +20,8 @@ use rustix::fs::MemfdFlags;
 use rustix::io::FdFlags;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+use crate::inherited::is_ignored;
 
 /// Has the process id and the descriptor of the record. With the id, a child process knows that it is not meant.
 const VARIABLE: &str = "FLOCKWORK_HANDOVER";
@@ -150,30 +151,19 @@ pub fn request_stop() {
     MUST_STOP.store(true, Ordering::Relaxed);
 }
 
-/// Whether this process ignored `signal` at the first call of this function, as `nohup` arranges for SIGHUP.
-pub fn is_ignored(signal: i32) -> bool {
-    static MASK: LazyLock<Option<u64>> = LazyLock::new(|| {
-        let status = std::fs::read_to_string("/proc/self/status").ok()?;
-        u64::from_str_radix(status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?.trim(), 16).ok()
-    });
-    MASK.is_some_and(|mask| mask & (1 << (signal - 1)) != 0)
-}
-
-/// Replaces the handlers of the signals to stop by [`request_stop`].
-///
-/// An ignored SIGHUP gets an empty handler, because jobs would inherit `SIG_IGN`.
+/// Replaces the handlers of the signals to stop by [`request_stop`]. An ignored SIGHUP stays ignored.
 pub fn catch_stop_signals() {
     extern "C" fn handle(_signal: libc::c_int) {
         request_stop();
     }
-    extern "C" fn discard(_signal: libc::c_int) {}
-    let ignores_hangup = is_ignored(libc::SIGHUP);
     for signal in STOP_SIGNALS {
-        let handler = if signal == libc::SIGHUP && ignores_hangup { discard as *const () } else { handle as *const () };
+        if signal == libc::SIGHUP && is_ignored(signal) {
+            continue;
+        }
         #[expect(unsafe_code, reason = "the standard library has no function for this")]
         // SAFETY: the handler only writes an atomic value.
         unsafe {
-            libc::signal(signal, handler as libc::sighandler_t);
+            libc::signal(signal, handle as *const () as libc::sighandler_t);
         }
     }
 }

@@ -9,6 +9,7 @@
 
 use std::fs::File;
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
+use std::sync::LazyLock;
 
 use crate::log::warn;
 use rustix::io::FdFlags;
@@ -17,11 +18,23 @@ use rustix::io::FdFlags;
 /// it starts. A background process that does not ignore the last two stops when it writes to its terminal.
 const KEPT_SIGNALS: [i32; 5] = [libc::SIGKILL, libc::SIGSTOP, libc::SIGPIPE, libc::SIGTTIN, libc::SIGTTOU];
 
+/// A bit for each ignored signal. The lowest one is for signal 1.
+static IGNORED_SIGNALS: LazyLock<Option<u64>> = LazyLock::new(|| {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    u64::from_str_radix(status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?.trim(), 16).ok()
+});
+
+/// Whether this process has inherited `signal` as ignored, like SIGHUP under `nohup`. Ask before you install a handler.
+pub fn is_ignored(signal: i32) -> bool {
+    IGNORED_SIGNALS.is_some_and(|mask| mask & (1 << (signal - 1)) != 0)
+}
+
 /// Resets what this process has inherited, except standard input, output and error. Only for programs that do nothing
 /// but run a node. Must be called before a second thread starts, because threads inherit blocked signals from each
 /// other.
 pub fn clear() {
     close_on_exec();
+    LazyLock::force(&IGNORED_SIGNALS);
     reset_signals();
     leave_terminal();
 }

@@ -28,3 +28,17 @@ async fn nohup_protects_a_node_also_after_a_restart_and_jobs_do_not_inherit_it()
         touch go; flockwork wait $job >&2; flockwork logs $job"#;
     assert_prints(script, "caught\n1\n").await;
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn only_a_repeated_signal_cuts_the_grace_period_short() {
+    let script = r#"stop_under_job() {
+            await 'test -e began'; kill -TERM $node; await 'test -e asked'; rm began asked
+        }
+        start env --default-signal
+        flockwork submit --stop-grace 5m -- sh -c "cd $HOME; trap 'touch asked' TERM; touch began
+            until rm go; do sleep 0.1; done; touch saved" >&2
+        stop_under_job; kill -HUP $node; flockwork nodes >&2; touch go; wait $node; ls saved
+        start; stop_under_job; await '! kill -TERM $node'; wait $node || echo $?"#;
+    assert_prints(script, "saved\n130\n").await;
+}

@@ -1,6 +1,6 @@
 //! Catches the signals, besides Ctrl-C, after which a command cancels its tasks or cleans up.
 
-use flockwork_io::handover::is_ignored;
+use flockwork_io::inherited::is_ignored;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::output::error::Failure;
