@@ -45,6 +45,7 @@ use crate::reaping::pod_marker::{self, PodMarker};
 use crate::reaping::pod_processes::PodProcesses;
 use crate::reaping::{by_user, children};
 use crate::supervision::pod_deadlines::{Cause, PodDeadlines, StopStep};
+use crate::supervision::shutdown;
 use crate::tunnels::entrance::Inside;
 use flockwork_io::isolated_users::is_isolated_user;
 use flockwork_io::log::{debug, error, warn};
@@ -290,6 +291,9 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
             () = &mut given_up, if is_killed => break,
             () = &mut outputs, if !drained => drained = true,
             exit = pod.worker.reported_exit(), if drained && deadlines.cause().is_none() => {
+                if shutdown::has_interrupted(core, pod, exit).await {
+                    continue;
+                }
                 pod.entrance.close().await;
                 pod.worker.keep(group, spawned.control.take());
                 return PodEnd::Exited(exit);
@@ -306,6 +310,15 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         }
     }
     pod.supervised.end(&core.gate).await;
+    if deadlines.cause().is_none()
+        && let Some(exit) = peek_exit(group)
+        // In a sequence, this success can be much older than the node's signal.
+        && !(spawned.has_exited && exit == Exit::Code(0))
+        && shutdown::has_interrupted(core, pod, exit).await
+        && deadlines.next_step().await == StopStep::AskToEnd
+    {
+        Box::pin(processes.terminate(pod.rank.is_some())).await;
+    }
     let cause = deadlines.cause();
     let rest = async {
         if cause.is_some() {
@@ -388,6 +401,13 @@ async fn wait_for_last_process(pod: &Pod, processes: &mut PodProcesses, deadline
         () = processes.wait_for_all() => {}
         _ = deadlines.next_step() => {}
     }
+}
+
+/// Returns how a process has ended, without reaping it.
+fn peek_exit(process: Pid) -> Option<Exit> {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
+    let status = rustix::process::waitid(WaitId::Pid(process), options).ok()??;
+    status.exit_status().map(Exit::Code).or(status.terminating_signal().map(Exit::Signal))
 }
 
 fn is_empty(group: Pid) -> bool {

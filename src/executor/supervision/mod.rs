@@ -7,5 +7,6 @@ pub(super) mod oom_kills;
 pub(super) mod pod_deadlines;
 pub(super) mod run;
 pub(super) mod service_checks;
+pub(super) mod shutdown;
 pub(super) mod storing;
 pub(super) mod usage;

@@ -37,7 +37,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(4);
 pub(crate) struct Storing {
     first_tries: TaskTracker,
     /// Cancelled when the node begins to leave. No pod gives up then, because the next start tries again.
-    leaving: CancellationToken,
+    pub(super) leaving: CancellationToken,
     /// Cancelled when the node can store nothing any more.
     pub(crate) closed: CancellationToken,
 }

@@ -143,6 +143,13 @@ pub fn confirm() {
 
 /// Whether a signal has asked this process to stop, after [`catch_stop_signals`].
 pub fn must_stop() -> bool {
+    // The thread that the kernel chose for a signal may still wait for a CPU. A change of the mask delivers it here.
+    let mask = block_signals(STOP_SIGNALS);
+    #[expect(unsafe_code, reason = "the standard library has no function for this")]
+    // SAFETY: the set is the valid mask that this thread had before.
+    unsafe {
+        libc::pthread_sigmask(libc::SIG_SETMASK, &raw const mask, std::ptr::null_mut());
+    }
     MUST_STOP.load(Ordering::Relaxed)
 }
 
@@ -168,8 +175,8 @@ pub fn catch_stop_signals() {
     }
 }
 
-/// Keeps these signals away from this thread.
-pub fn block_signals(signals: impl IntoIterator<Item = i32>) {
+/// Keeps these signals away from this thread. Returns its earlier mask.
+pub fn block_signals(signals: impl IntoIterator<Item = i32>) -> libc::sigset_t {
     #[expect(unsafe_code, reason = "the standard library has no function for this")]
     // SAFETY: the set is plain data, for which zero is valid.
     unsafe {
@@ -177,6 +184,8 @@ pub fn block_signals(signals: impl IntoIterator<Item = i32>) {
         for signal in signals {
             libc::sigaddset(&raw mut set, signal);
         }
-        libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut());
+        let mut earlier: libc::sigset_t = std::mem::zeroed();
+        libc::pthread_sigmask(libc::SIG_BLOCK, &raw const set, &raw mut earlier);
+        earlier
     }
 }

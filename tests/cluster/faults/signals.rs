@@ -42,3 +42,20 @@ async fn only_a_repeated_signal_cuts_the_grace_period_short() {
         start; stop_under_job; await '! kill -TERM $node'; wait $node || echo $?"#;
     assert_prints(script, "saved\n130\n").await;
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn jobs_that_get_sigterm_with_their_node_run_again_twenty_times() {
+    let script = r#"start; touch early late
+        job() { flockwork submit -- sh -c "cd $HOME; [ -e end ] && exec printenv FLOCKWORK_ATTEMPT
+            trap '$2' TERM; sleep 600 & echo \$\$ >>$1; wait"; }
+        jobs=$(job early -; job early 'exit 143'; job late -; job late 'exit 0'; job late 'exit 1')
+        for round in $(seq 20); do
+            await '[ $(cat early late | wc -l) = 5 ]'
+            kill -TERM $(cat early) $node $(cat late); wait $node
+            : >early; : >late; [ $round != 20 ] || touch end; start
+        done
+        flockwork wait $jobs >&2; for id in $jobs; do flockwork logs $id; done
+        flockwork run -- sh -c 'kill -TERM $$' || echo $?"#;
+    assert_prints(script, "21\n21\n21\n21\n21\n143\n").await;
+}
