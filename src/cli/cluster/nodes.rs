@@ -220,6 +220,14 @@ pub(crate) async fn drain(session: &Session, args: &DrainArgs) -> Outcome {
             if now != shown {
                 note(&format!("{name} is draining: {}", drain_summary(&now)));
             }
+            // A hook of a shutdown only delays the stop if it waits for a node that may join later.
+            if args.itself && until.is_some() && now.running == 0 && !has_successor(&itself).await {
+                return Err(Failure::new(
+                    Kind::Failed,
+                    format!("{name} runs no job, but no node is left to take its data"),
+                )
+                .with_hint("you can stop the node: keep its data directory"));
+            }
             if until.is_some_and(|until| until <= tokio::time::Instant::now()) {
                 return Err(Failure::new(
                     Kind::Failed,
@@ -246,6 +254,12 @@ pub(crate) async fn drain(session: &Session, args: &DrainArgs) -> Outcome {
         OutputForm::Id => session.printer.line(&node.id.to_string())?,
     }
     Ok(exit::SUCCESS)
+}
+
+/// Whether a member may take the data of a draining node. Without an answer, that stays possible.
+async fn has_successor(client: &Client) -> bool {
+    let Ok(nodes) = members(client).await else { return true };
+    nodes.iter().any(|node| node.is_live() && !node.part_time && node.status != Status::Draining)
 }
 
 pub(crate) async fn undrain(session: &Session, args: &NodeNameArgs) -> Outcome {

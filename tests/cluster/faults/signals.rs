@@ -1,5 +1,6 @@
 //! Tests the signals that nodes and jobs get when a terminal closes or a machine shuts down.
 
+use crate::cluster::Cluster;
 use crate::harness::hosts::Hosts;
 
 /// `start [WRAPPER]` starts a node, whose process is `$node`.
@@ -58,4 +59,21 @@ async fn jobs_that_get_sigterm_with_their_node_run_again_twenty_times() {
         flockwork wait $jobs >&2; for id in $jobs; do flockwork logs $id; done
         flockwork run -- sh -c 'kill -TERM $$' || echo $?"#;
     assert_prints(script, "21\n21\n21\n21\n21\n143\n").await;
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn stop_hooks_of_an_idle_cluster_do_not_wait_for_their_deadline() {
+    let cluster = Cluster::of(3).await;
+    cluster.flockwork(&[0], &["run", "--", "true"]).await.success();
+    let hooks = [0, 1, 2].map(|node| cluster.begin(&[node], &["drain", "--self", "--deadline", "5m"]));
+    let mut with_data = 0;
+    for hook in hooks {
+        let result = hook.finish().await;
+        if result.code != Some(0) {
+            assert!(result.err.contains("no node is left to take its data"), "{result:?}");
+            with_data += 1;
+        }
+    }
+    assert!(with_data > 0, "all nodes claim that others have their data");
 }
