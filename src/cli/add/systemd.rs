@@ -179,16 +179,20 @@ fn boot_target(is_root: bool) -> &'static str {
 /// Returns the text of the unit. `packaging/flockwork.service` has the reasons for the settings that both share.
 fn unit(is_root: bool) -> String {
     let target = boot_target(is_root);
-    let (network, program) = if is_root {
-        ("Wants=network-online.target\nAfter=network-online.target\n", SYSTEM_PROGRAM.to_owned())
+    let (order, program) = if is_root {
+        (
+            "Wants=network-online.target\nAfter=network-online.target remote-fs.target autofs.service docker.service\n",
+            SYSTEM_PROGRAM.to_owned(),
+        )
     } else {
-        ("", format!("%h/{USER_PROGRAM}"))
+        // A user unit can wait only for units of its own manager, such as rootless Docker.
+        ("After=docker.service\n", format!("%h/{USER_PROGRAM}"))
     };
     format!(
         "{HEADER}
 [Unit]
 Description=flockwork node
-{network}StartLimitIntervalSec=0
+{order}StartLimitIntervalSec=0
 
 [Service]
 Type=notify
@@ -213,4 +217,19 @@ LimitMEMLOCK=infinity
 WantedBy={target}
 "
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn units_stop_before_docker_and_network_file_systems() {
+        let follows =
+            |text: &str, other: &str| text.lines().any(|line| line.starts_with("After=") && line.contains(other));
+        for text in [unit(true).as_str(), include_str!("../../../packaging/flockwork.service")] {
+            assert!(follows(text, "docker.service") && follows(text, "remote-fs.target"), "{text}");
+        }
+        assert!(follows(&unit(false), "docker.service"));
+    }
 }
