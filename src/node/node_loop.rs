@@ -857,8 +857,8 @@ fn bytes_of_pieces(commit: &Commit, store: &Store) -> u64 {
 }
 
 fn stop_after_disk_error(reason: &str) -> LoopAction {
-    error!(reason, "the disk cannot be trusted any more: this node stops");
-    LoopAction::Stop(Stopped::Failed(format!("the disk cannot be trusted any more: {reason}")))
+    error!(reason, "this node cannot write to its disk, and stops");
+    LoopAction::Stop(Stopped::Failed(reason.to_owned()))
 }
 
 /// Passes the crash points of a commit, for attempts of this start (`me`) only: records of earlier starts are written

@@ -365,7 +365,10 @@ impl Database {
             self.disk_was_full = true;
             return CommitError::Full(error.to_string());
         }
-        self.fail(error.to_string())
+        if is_full_at_sync(&self.dir, error) {
+            return self.fail(full_at_sync(&self.dir).to_string());
+        }
+        self.fail(format!("the disk cannot be trusted any more: {error}"))
     }
 
     fn fail(&mut self, reason: String) -> CommitError {
@@ -702,6 +705,7 @@ pub fn lock_dir(dir: &Path) -> Result<(PathBuf, LockedFile), StoreError> {
             Ok(()) => {}
             // Some directories cannot be read, and some file systems cannot sync directories.
             Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidInput) => {}
+            Err(error) if is_disk_full_error(&error) => return Err(full_at_sync(&dir)),
             Err(error) => return Err(refused("sync the directory", named_in)(error)),
         }
     }
@@ -823,9 +827,20 @@ fn is_full(dir: &Path, error: &rusqlite::Error) -> bool {
     }
 }
 
+fn full_at_sync(dir: &Path) -> StoreError {
+    let reason = "the quota or the disk is full, and this file system reports that too late to go on safely. \
+        Free some space, or move the directory to a local disk and name it with --data-dir";
+    StoreError::Refused { doing: "write to", path: dir.to_owned(), reason: reason.to_owned() }
+}
+
+/// Whether a sync failed for lack of space, as on NFS. The content of the file is unknown then, so the node must stop.
+fn is_full_at_sync(dir: &Path, error: &rusqlite::Error) -> bool {
+    matches!(extended_code(error), Some((_, ffi::SQLITE_IOERR_FSYNC))) && disk_is_full(dir)
+}
+
 fn disk_is_full(dir: &Path) -> bool {
     let path = dir.join("room.tmp");
-    let tried = open_private(&path).and_then(|mut file| file.write_all(&[0; 1 << 16]));
+    let tried = open_private(&path).and_then(|mut file| file.write_all(&[0; 1 << 16]).and_then(|()| file.sync_data()));
     let _ = std::fs::remove_file(&path);
     tried.is_err_and(|error| is_disk_full_error(&error))
 }
@@ -841,6 +856,7 @@ fn startup_error(dir: &Path, path: &Path, error: &rusqlite::Error) -> StoreError
         Some((ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt, _)) => {
             StoreError::Damaged { dir: dir.to_owned(), path: path.to_owned(), reason }
         }
+        _ if is_full_at_sync(dir, error) => full_at_sync(dir),
         _ if is_full(dir, error) => StoreError::Full { dir: dir.to_owned() },
         _ => StoreError::Refused { doing: "open", path: path.to_owned(), reason },
     }

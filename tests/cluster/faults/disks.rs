@@ -26,14 +26,28 @@ static int fails(void) {
     return file && access(file, F_OK) == 0;
 }
 int fsync(int fd) {
-    if (fails()) { errno = EIO; return -1; }
+    if (fails()) { errno = FAILURE; return -1; }
     return (int)syscall(SYS_fsync, fd);
 }
 int fdatasync(int fd) {
-    if (fails()) { errno = EIO; return -1; }
+    if (fails()) { errno = FAILURE; return -1; }
     return (int)syscall(SYS_fdatasync, fd);
 }
 "#;
+
+/// Restarts node 1. Its syncs fail with `errno` while the returned file exists.
+async fn restart_with_failing_sync(cluster: &mut Cluster, dir: &Path, errno: &str) -> PathBuf {
+    let (source, library, switch) = (dir.join("sync.c"), dir.join("sync.so"), dir.join("fails"));
+    std::fs::write(&source, FAILING_SYNC.replace("FAILURE", errno)).unwrap();
+    let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status().unwrap();
+    assert!(built.success());
+    cluster.leave(1).await;
+    cluster.set_environment(1, "LD_PRELOAD", library.to_str().unwrap());
+    cluster.set_environment(1, "FAIL_SYNC_WHILE", switch.to_str().unwrap());
+    cluster.restart(&[1]).await;
+    cluster.converge().await;
+    switch
+}
 
 /// A small file system in memory. Dropping it unmounts it.
 pub struct TinyDisk(PathBuf);
@@ -144,15 +158,7 @@ async fn node_with_a_full_disk_becomes_readonly_keeps_its_pods_and_recovers() {
 async fn node_stops_after_a_failed_disk_sync_and_no_job_is_lost() {
     let mut cluster = Cluster::of(3).await;
     let dir = tempfile::tempdir().unwrap();
-    let (source, library, switch) = (dir.path().join("sync.c"), dir.path().join("sync.so"), dir.path().join("fails"));
-    std::fs::write(&source, FAILING_SYNC).unwrap();
-    let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status().unwrap();
-    assert!(built.success());
-    cluster.leave(1).await;
-    cluster.set_environment(1, "LD_PRELOAD", library.to_str().unwrap());
-    cluster.set_environment(1, "FAIL_SYNC_WHILE", switch.to_str().unwrap());
-    cluster.restart(&[1]).await;
-    cluster.converge().await;
+    let switch = restart_with_failing_sync(&mut cluster, dir.path(), "EIO").await;
 
     let specs: Vec<Value> = (0..40).map(|n| json!({"command": ["sh", "-c", format!("sleep 0.2; echo {n}")]})).collect();
     let mut ids = cluster.submit_all(1, &specs, false).await;
@@ -220,4 +226,19 @@ async fn corrupt_database_error_names_a_remedy_that_works() {
     cluster.restart_with_new_id(2).await;
     cluster.converge().await;
     cluster.all_whole(2, &ids).await;
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn full_quota_at_a_sync_is_named_at_the_stop_and_at_the_next_start() {
+    let mut cluster = Cluster::of(3).await;
+    let dir = tempfile::tempdir().unwrap();
+    let switch = restart_with_failing_sync(&mut cluster, dir.path(), "EDQUOT").await;
+    std::fs::write(switch, "").unwrap();
+    cluster.submit(0, json!({"command": ["true"]})).await;
+    assert!(!cluster.wait_for_exit(1).await.success());
+    for log in [cluster.node(1).log(), cluster.start_error(1).await] {
+        let last = log.lines().last().unwrap();
+        assert!(last.contains("quota") && last.contains("local disk") && !last.contains("trusted"), "{log}");
+    }
 }
