@@ -61,6 +61,7 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
 
     let earlier = files.read_settings()?;
     let (mut service, mut was_running) = Service::choose(&files)?;
+    let gpu_choice = gpu_choice(&request, earlier.as_ref());
     let (mut settings, dropped_options) = new_settings(request, earlier.as_ref(), &files);
     let of_login = std::mem::take(&mut settings.variables);
     if was_running
@@ -80,6 +81,7 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
     }
     let inherited = check_settings(&own_program, &settings, &files)?;
     settings.variables = of_login.into_iter().filter(|(name, _)| inherited.contains(name)).collect();
+    settings.variables.extend(gpu_choice);
     let has_new_program = install_program(&own_program, &files.program())?;
     if let Service::Systemd(systemd, _) = service {
         systemd.write_unit()?;
@@ -170,6 +172,17 @@ pub(super) fn remove_service() -> Result<(), Failure> {
         Systemd::remove_unit(&files)?;
     }
     Ok(())
+}
+
+/// Returns the variable that limits the GPUs of the service: that of this command, or else that of the earlier install.
+fn gpu_choice(request: &InstallRequest, earlier: Option<&ServiceSettings>) -> Option<(String, String)> {
+    const NAME: &str = "CUDA_VISIBLE_DEVICES";
+    let value = match std::env::var(NAME) {
+        Ok(value) => value,
+        Err(_) if request.options.iter().any(|option| option == "--reset-options") => return None,
+        Err(_) => earlier?.variables.get(NAME)?.clone(),
+    };
+    Some((NAME.to_owned(), value))
 }
 
 /// Returns the settings, and a warning if they lack earlier options.

@@ -34,7 +34,7 @@ pub(super) struct ServiceSettings {
     pub(super) options: Vec<String>,
     /// `PATH` of the node and its jobs.
     pub(super) path: String,
-    /// The values that a login gives to the variables of `--inherit-env`.
+    /// The values that a login gives to the variables of `--inherit-env`, and the installer's `CUDA_VISIBLE_DEVICES`.
     #[serde(default)]
     pub(super) variables: BTreeMap<String, String>,
 }

@@ -173,3 +173,15 @@ async fn second_install_keeps_the_data_and_the_address_and_names_the_other_optio
         flockwork run --require 'room=a b' -- echo kept"#;
     assert_eq!(hosts.ssh("root@h0", script).await.success(), "no longer has '--label=room=a b'\nresult\nkept\n");
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn service_keeps_the_visible_gpus_of_its_install() {
+    let Some(hosts) = ssh_hosts::Hosts::boot(&[ssh_hosts::Init::None]).await else { return };
+    hosts.write("h0/local/bin/flockwork", std::fs::read(env!("CARGO_BIN_EXE_flockwork")).unwrap());
+    let script = "set -e; pid=/var/lib/flockwork-service/pid
+        CUDA_VISIBLE_DEVICES=1 flockwork node --install --docker off >&2
+        kill $(cat $pid); flock $pid true; flockwork node --install --docker off --slots 2 >&2
+        timeout 60 flockwork run --gpus 1 -- printenv CUDA_VISIBLE_DEVICES";
+    assert_eq!(hosts.ssh("root@h0", script).await.success(), "1\n");
+}
