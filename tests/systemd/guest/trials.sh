@@ -29,6 +29,41 @@ main_pid() {
     systemctl $manager show --property=MainPID --value flockwork
 }
 
+start_by_hand() {
+    : >log
+    nohup systemd-run --user --scope -p Delegate=yes flockwork node --http ":$port" --partitions 16 --slots 3 >>log 2>&1 &
+    await grep ^ready log
+}
+
+# At a reboot, all processes of the scope get SIGTERM. One job dies of it, one exits with 0, and one saves first.
+start_by_hand_and_submit() {
+    loginctl enable-linger
+    mkdir -p .local/bin
+    ln -s /opt/in/new .local/bin/flockwork
+    start_by_hand
+    cat >job <<'END'
+[ "$FLOCKWORK_ATTEMPT" = 1 ] || exec cat "$FLOCKWORK_CHECKPOINT_FILE"
+name=$1
+save() { echo "$1" >"$name" && flockwork pod checkpoint "$name"; }
+save start
+trap "$2" TERM
+sleep 3600 &
+touch "$HOME/$name.runs"
+wait
+END
+    flockwork submit --name dies -- sh job dies -
+    flockwork submit --name exits -- sh job exits 'exit 0'
+    flockwork submit --name saves -- sh job saves 'trap "" TERM; save stop; exit 1'
+    await ls {dies,exits,saves}.runs
+}
+
+continue_by_hand() {
+    cat log
+    start_by_hand
+    flockwork wait dies exits saves
+    [[ $(flockwork logs dies),$(flockwork logs exits),$(flockwork logs saves) == start,start,stop ]]
+}
+
 install_old_release() {
     install_and_submit /opt/in/old
 }
