@@ -13,9 +13,10 @@ use std::panic::PanicHookInfo;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::journal::{Level, Stderr};
-use crate::log::error;
+use crate::log::{error, warn};
 use tracing::Subscriber;
 use tracing::field::Field;
+use tracing::level_filters::LevelFilter;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::MakeExt;
 use tracing_subscriber::fmt::MakeWriter;
@@ -26,6 +27,8 @@ use tracing_subscriber::util::SubscriberInitExt;
 pub const FILTER_VARIABLE: &str = "FLOCKWORK_LOG";
 
 const DEFAULT_FILTER: &str = "info";
+const LAYERS: [&str; 5] =
+    ["flockwork::protocol", "flockwork::io", "flockwork::node", "flockwork::api", "flockwork::cli"];
 
 /// The format of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -72,7 +75,22 @@ pub fn init(format: LogFormat) -> Result<(), TelemetryError> {
         .try_init()
         .map_err(|_| TelemetryError::AlreadySet)?;
     std::panic::set_hook(Box::new(log_panic));
+    for part in text.split(',').filter(|part| looks_mistyped(part)) {
+        // The mistyped filter would hide this warning.
+        let unfiltered = subscriber(format, filter(DEFAULT_FILTER)?, colour, Stderr(Level::INFO));
+        tracing::subscriber::with_default(unfiltered, || {
+            warn!("{part:?} in {FILTER_VARIABLE} names no level, and none of the targets {}", LAYERS.join(", "));
+        });
+    }
     Ok(())
+}
+
+/// The library takes any word for a target. Another target than ours is plausible only with a level, as in `hyper=debug`.
+fn looks_mistyped(part: &str) -> bool {
+    let target = part.trim().split(['=', '[']).next().unwrap_or_default();
+    let is_ours = LAYERS.iter().any(|layer| layer.starts_with(target) || target.starts_with(layer));
+    let is_foreign = part.contains('=') && !target.starts_with("flock");
+    !is_ours && !is_foreign && target.parse::<LevelFilter>().is_err()
 }
 
 fn filter(text: &str) -> Result<EnvFilter, TelemetryError> {
@@ -180,6 +198,16 @@ mod tests {
     fn error_names_the_invalid_filter() {
         let error = filter("flockwork=loud").unwrap_err().to_string();
         assert!(error.contains("FLOCKWORK_LOG=flockwork=loud"), "{error}");
+    }
+
+    #[test]
+    fn mistyped_levels_and_targets_are_noticed() {
+        for part in ["debg", "flockwork::protocl=trace", "flockwork:protocol=trace"] {
+            assert!(looks_mistyped(part), "{part}");
+        }
+        for part in ["", "DEBUG", "flockwork=debug", "flockwork::io::store=trace", "hyper=debug"] {
+            assert!(!looks_mistyped(part), "{part}");
+        }
     }
 
     #[test]
