@@ -15,6 +15,7 @@
 //!   same.
 //! - Docker reports the end by a signal as an exit code, like a shell. Codes from 129 to 159 are therefore reported as
 //!   signals, even if the program itself exited with such a code.
+//! - A container that Docker stops is interrupted, whatever its exit code. Its job runs again, and uses no retry.
 //! - Containers can continue while the daemon does not answer. The node asks again for a while. Then it gives up the
 //!   pod, and kills its processes by their marker if it has the permission.
 
@@ -41,6 +42,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::container_activity;
+use super::container_events;
 use super::container_stop;
 use super::docker::{self, call, error_text, status_of};
 use super::docker_faults::{self, Request};
@@ -88,6 +90,9 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long the rest of a container's output is read after its end.
 const OUTPUT_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long the node waits for Docker's last events about a container that has ended.
+const EVENTS_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// How long the node keeps asking a daemon that does not answer, and the pause between two questions.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -129,7 +134,7 @@ struct Started {
 enum Ended {
     /// Exit code in the form of a shell.
     Code(i64),
-    /// Exit code, reported after the daemon had not answered for a time.
+    /// Exit code of a container that has ended while the daemon was away.
     CodeAfterAbsence(i64),
     /// Another client removed the container.
     Removed,
@@ -283,6 +288,8 @@ impl Container<'_> {
         let (mut is_open, mut is_fed, mut pause) = (true, false, REATTACH_DELAY);
         let (mut ending, mut is_killed) = (None, false);
         let mut given_up = std::pin::pin!(async { tokio::time::sleep(UNKILLABLE_TIMEOUT).await });
+        let mut asking = Box::pin(container_events::is_asked_to_end(&self.client, &self.name));
+        let mut was_asked = None;
         let how = loop {
             tokio::select! {
                 biased;
@@ -293,6 +300,12 @@ impl Container<'_> {
                 }
                 // A process outside of the container can trace its processes, and so keep them from ending.
                 () = &mut given_up, if is_killed => break Ended::Unknown,
+                is_asked = &mut asking, if was_asked.is_none() => {
+                    was_asked = Some(is_asked);
+                    if is_asked {
+                        pod.session.stopping.cancel();
+                    }
+                }
                 never = &mut watching => match never {},
                 () = &mut outputs, if is_open => is_open = false,
                 () = &mut writing_input, if !is_fed => is_fed = true,
@@ -307,12 +320,18 @@ impl Container<'_> {
             }
         };
         drop(ending);
+        if was_asked.is_none() {
+            was_asked = tokio::time::timeout(EVENTS_TIMEOUT, asking).await.ok();
+        }
         if is_open && tokio::time::timeout(OUTPUT_CLOSE_TIMEOUT, &mut outputs).await.is_err() {
             debug!(job = %start.key.job, "the output of a container stayed open after its end");
         }
         let (exit, mut was_away) = match how {
             Ended::Code(code) => (exit_of(code), false),
-            Ended::CodeAfterAbsence(code) => (exit_of(code), true),
+            Ended::CodeAfterAbsence(code) => {
+                let exit = exit_of(code);
+                (exit, matches!(exit, Exit::Signal(_)) || !self.outlives_daemon().await)
+            }
             Ended::Removed => (Exit::Signal(Signal::KILL.as_raw()), false),
             Ended::Unknown => {
                 self.kill_by_mark().await;
@@ -322,8 +341,10 @@ impl Container<'_> {
         was_away |= !self.note_reason(pod, spec).await;
         self.remove().await;
         let is_killed = matches!(exit, Exit::Signal(_));
-        if deadlines.cause().is_none() && is_killed && was_away {
-            return node_cannot_start("Docker stopped answering on this node while the job ran");
+        if deadlines.cause().is_none() && (was_away || was_asked == Some(true)) {
+            let cause = if was_away { "Docker stopped answering on this node" } else { "Docker stopped the container" };
+            pod.note(format!("{cause} while the job ran"));
+            return PodEnd::Stopped(exit);
         }
         if spec.on_partition == OnPartition::Pause
             && is_killed
@@ -365,30 +386,50 @@ impl Container<'_> {
 
     /// Returns when the container has ended.
     async fn wait(&self) -> Ended {
-        let mut away_since = None;
+        let mut was_away = false;
+        let mut has_ended = false;
         loop {
-            let asked = Instant::now();
             let options = WaitContainerOptions { condition: "not-running".to_owned() };
             let heard = std::pin::pin!(self.client.wait_container(&self.name, Some(options))).next().await;
+            // Podman sends nothing before the end.
+            let is_timeout = matches!(heard, Some(Err(Error::RequestTimeoutError)));
             let code = match heard {
                 Some(Ok(answer)) => Some(answer.status_code),
                 Some(Err(Error::DockerContainerWaitError { code, .. })) => Some(code),
                 Some(Err(error)) if status_of(&error) == Some(404) => return Ended::Removed,
                 Some(Err(_)) | None => None,
             };
-            if asked.elapsed() > DAEMON_TIMEOUT {
-                away_since = None;
+            match code {
+                Some(code) if was_away => return Ended::CodeAfterAbsence(code),
+                Some(code) => return Ended::Code(code),
+                None if has_ended => return Ended::Unknown,
+                None => {}
             }
-            match (code, away_since) {
-                (Some(code), None) => return Ended::Code(code),
-                (Some(code), Some(_)) => return Ended::CodeAfterAbsence(code),
-                (None, None) => away_since = Some(Instant::now()),
-                (None, Some(since)) if since.elapsed() > DAEMON_TIMEOUT => return Ended::Unknown,
-                (None, Some(_)) => {}
-            }
+            let Ok(is_running) = tokio::time::timeout(DAEMON_TIMEOUT, self.is_running()).await else {
+                return Ended::Unknown;
+            };
+            has_ended = !is_running;
+            was_away = has_ended && !is_timeout;
+        }
+    }
+
+    /// Asks until the daemon answers.
+    async fn is_running(&self) -> bool {
+        loop {
             self.core.docker.request_check();
             tokio::time::sleep(RETRY_DELAY).await;
+            match self.client.inspect_container(&self.name, None::<InspectContainerOptions>).await {
+                Ok(found) => return found.state.and_then(|state| state.running) == Some(true),
+                Err(error) if status_of(&error) == Some(404) => return false,
+                Err(_) => {}
+            }
         }
+    }
+
+    /// Whether a restart of the daemon leaves its containers alone.
+    async fn outlives_daemon(&self) -> bool {
+        call(self.client.info()).await.is_ok_and(|info| info.live_restore_enabled == Some(true))
+            || docker::is_podman(&self.client).await.unwrap_or(false)
     }
 
     /// Starts a task that asks the container to end, or kills it. The caller drops the task when the container has
@@ -569,6 +610,8 @@ fn container_request<'a>(
         // The job finds its input files, and leaves its output files, in its own directory.
         working_dir: spec.cwd.clone().or_else(|| has_files.then(|| format!("{MOUNT_DIR}/tmp"))),
         labels: Some(labels.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()),
+        // Counts if Docker stops the container on its own.
+        stop_timeout: spec.stop_grace.map(|grace| grace.as_secs().cast_signed()),
         tty: spec.terminal.then_some(true),
         attach_stdout: Some(true),
         attach_stderr: Some(true),

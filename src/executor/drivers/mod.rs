@@ -2,6 +2,7 @@
 
 pub(super) mod container;
 mod container_activity;
+mod container_events;
 mod container_files;
 mod container_stop;
 pub(super) mod docker;
