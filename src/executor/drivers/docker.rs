@@ -26,6 +26,7 @@ use super::container_files::ContainerFiles;
 use crate::layout::{Layout, directory_id};
 use crate::reaping::pod_marker::PodMarker;
 use flockwork_io::log::{debug, info, warn};
+use flockwork_model::id::AttemptKey;
 
 /// Labels of a container. The last three are for people who list the daemon's containers.
 pub(super) const LABEL_OF_DIRECTORY: &str = "flockwork.directory";
@@ -54,6 +55,8 @@ pub(crate) struct Docker {
     may_have_leftovers: AtomicBool,
     check_now: Notify,
     files: ContainerFiles,
+    /// Work directories that the node can delete only with the help of Docker, each after the end of its pod.
+    pub(super) left_dirs: Mutex<Vec<(Option<AttemptKey>, PathBuf)>>,
 }
 
 impl Docker {
@@ -65,6 +68,7 @@ impl Docker {
             may_have_leftovers: AtomicBool::new(true),
             check_now: Notify::new(),
             files: ContainerFiles::default(),
+            left_dirs: Mutex::default(),
         }
     }
 

@@ -15,6 +15,7 @@ use super::outputs::{Collected, NotStored, Occasion};
 use crate::Executor;
 use crate::PodEvents;
 use crate::context::Core;
+use crate::drivers::foreign_files;
 use crate::pod::Pod;
 use flockwork_io::clock;
 use flockwork_io::log::warn;
@@ -92,7 +93,11 @@ async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: Purpose) -> Res
         cluster.check_saved_work()?;
     }
     let storing = async {
+        let opened = foreign_files::open_outputs(core, pod).await;
         let mut collected = Collected::of_pod(&**store, pod, Occasion::WhileRunning, purpose).await?;
+        if let Err(error) = opened {
+            collected.notes.push(error.reason);
+        }
         if let Some(rank) = &pod.rank {
             rank.add_live_files(&mut collected, &**cluster, key, wanted_for).await?;
         }

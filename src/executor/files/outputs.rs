@@ -297,6 +297,14 @@ pub(super) async fn search(pod: &Pod) -> io::Result<Vec<(PathBuf, Outputs)>> {
     with_rights_of(pod.sandbox.rights(), move || find_with_fallback(&dir, tmp, &view, &patterns, &stop)).await
 }
 
+/// The matches of `files_out` that the node may not read, and such directories that may hide matches.
+pub(crate) async fn unreadable(pod: &Pod) -> io::Result<Vec<PathBuf>> {
+    let found = search(pod).await?;
+    let patterns = pod.spec().files_out.clone();
+    let check = move || found.iter().flat_map(|(dir, outputs)| outputs.unreadable(dir, &patterns)).collect::<Vec<_>>();
+    Ok(tokio::task::spawn_blocking(check).await?)
+}
+
 pub(super) fn fallback_dir(pod: &Pod) -> Option<PathBuf> {
     pod.work_dir_path().filter(|_| temporary_dir::is_separate(pod.spec())).map(|dir| WorkDir::kept(dir).tmp())
 }

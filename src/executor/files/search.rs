@@ -40,6 +40,8 @@ pub(super) struct Outputs {
     pub(super) directories: Vec<(String, u32)>,
     /// Matches that cannot be kept, each with the reason.
     left_out: Vec<String>,
+    /// The directories that could not be opened.
+    closed: Vec<PathBuf>,
     /// Why the path of a match cannot be stored. The directory must stay then.
     pub(super) bad_name: Option<String>,
     /// The patterns without a match.
@@ -88,6 +90,14 @@ impl Outputs {
             && self.bad_name.is_none()
             && self.files.iter().all(|(_, links)| *links == Links::Refuse);
         is_known.then(|| named.map(|path| dir.join(path)).collect())
+    }
+
+    /// The matches below `dir` that this process may not read, and such directories that may hide matches. Blocks.
+    pub(super) fn unreadable(&self, dir: &Path, patterns: &[String]) -> Vec<PathBuf> {
+        let closed = self.closed.iter().filter(|path| patterns.iter().any(|pattern| may_have_match(path, pattern)));
+        let files = self.files.iter().map(|(path, _)| dir.join(path));
+        let denied = files.filter(|path| rustix::fs::access(path, rustix::fs::Access::READ_OK) == Err(Errno::ACCESS));
+        closed.map(|path| dir.join(path)).chain(denied).collect()
     }
 
     fn text_of(&mut self, path: &Path) -> Option<String> {
@@ -163,6 +173,9 @@ pub(super) fn find_outputs(
     let mut unread = vec![(PathBuf::new(), automaton.is_match(b""), Links::Refuse)];
     while let Some((below, all_match, links)) = unread.pop() {
         let opened = open_subdirectory(&top, &below, view, links);
+        if opened.is_none() {
+            found.closed.push(below.clone());
+        }
         if all_match
             && !below.as_os_str().is_empty()
             && let Some(name) = found.text_of(&below)
@@ -219,6 +232,12 @@ fn stands_for_directory(top: &OwnedFd, link: &Path, view: &View, patterns: &[Str
     patterns.iter().any(|pattern| Path::new(pattern).starts_with(link))
         && destination().is_some_and(|destination| !is_matched(&destination, automaton))
         && open_subdirectory(top, link, view, Links::Follow).is_some()
+}
+
+/// Whether a path in `dir` can match the pattern.
+fn may_have_match(dir: &Path, pattern: &str) -> bool {
+    let parts = pattern.split('/').take_while(|part| !matches!(*part, "**" | "." | "") && !part.contains('{'));
+    parts.zip(dir).all(|(part, name)| patterns_of(&[part.to_owned()]).is_ok_and(|set| set.is_match(name.as_bytes())))
 }
 
 fn is_matched(path: &str, patterns: &RegexSet) -> bool {

@@ -17,7 +17,7 @@ use super::pod_marker::{self, PodMarker};
 use crate::Executor;
 use crate::cgroups::node_cgroup::Tick;
 use crate::context::Core;
-use crate::drivers::docker;
+use crate::drivers::{docker, foreign_files};
 use crate::files::{removal, unstored, work_dirs};
 use crate::layout::{Layout, directory_id};
 use flockwork_io::log::{info, warn};
@@ -173,7 +173,7 @@ fn remove_or_warn(dir: &Path) {
 
 /// Removes the work directories of earlier starts: those in the data directory, and those in `public`. Blocks for at most
 /// [`EARLIER_DIRS_TIMEOUT`]. A job can leave millions of files, so the removal then continues alone.
-fn remove_earlier_work_dirs(core: &Core, public: Vec<PathBuf>) {
+fn remove_earlier_work_dirs(core: &Arc<Core>, public: Vec<PathBuf>) {
     let (used, set_aside) = (core.work_dirs.private.dir(), core.layout.earlier_work_dirs());
     for (number, used) in removable_in(used).iter().enumerate() {
         let new_name = set_aside.join(format!("{:016x}-{number}", core.origin.start));
@@ -187,8 +187,14 @@ fn remove_earlier_work_dirs(core: &Core, public: Vec<PathBuf>) {
     let public: Vec<PathBuf> = public.iter().flat_map(|pool| removable_in(pool)).collect();
     public.iter().for_each(|dir| make_private(dir));
     let (done, removed) = std::sync::mpsc::channel::<()>();
+    let core = Arc::downgrade(core);
     let remove_dirs = move || {
         public.iter().chain([&set_aside]).for_each(|dir| remove_or_warn(dir));
+        if set_aside.exists()
+            && let Some(core) = core.upgrade()
+        {
+            foreign_files::remove_later(&core, set_aside);
+        }
         drop(done);
     };
     if let Err(error) = std::thread::Builder::new().name("earlier-dirs".to_owned()).spawn(remove_dirs) {
@@ -240,6 +246,7 @@ pub(crate) async fn watch_for_leftover_containers(core: Arc<Core>) {
         for PodMarker { key, .. } in remove_leftover_containers(&core).await {
             info!(job = %key.job, "removed a leftover container");
         }
+        core.tasks.closing.run_until_cancelled(foreign_files::remove_left(&core)).await;
     }
 }
 

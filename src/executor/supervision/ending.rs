@@ -15,6 +15,7 @@ use rustix::io::Errno;
 use super::conclusion::Circumstances;
 use super::storing;
 use crate::context::Core;
+use crate::drivers::foreign_files;
 use crate::files;
 use crate::files::unstored::{self, Stage};
 use crate::files::work_dirs::WorkDirPool;
@@ -46,6 +47,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
     }
     let (has_files, keeps_files) = (pod.has_files(), !spec.files_out.is_empty());
     let changed_data = has_changed_data(&pod).await;
+    foreign_files::take_over_work_dir(&core, &pod, key).await;
     let mut saving = Duration::ZERO;
     let saved = if has_something_to_store(&pod, &end, has_files) {
         // The next start of the node knows neither the other ranks nor the shared data.

@@ -13,6 +13,7 @@ use tokio_util::task::TaskTracker;
 use crate::Executor;
 use crate::caches::files::outputs::OutputCacher;
 use crate::context::Core;
+use crate::drivers::foreign_files;
 use crate::files::outputs::{Collected, NotStored, Occasion};
 use crate::files::progress;
 use crate::files::unstored::{self, Stage};
@@ -185,6 +186,7 @@ async fn try_to_store(
     let expects_all = *end == PodEnd::Exited(Exit::Code(0)) && !others_may_have_files;
     let occasion = Occasion::AtEnd { expects_all, keeps_inputs: may_lead_to_success(pod, end) };
     let storing = async {
+        foreign_files::open_outputs(core, pod).await?;
         let mut collected = Collected::of_pod(&*store, pod, occasion, purpose).await?;
         collected.add_result_and_log(&*store, pod).await?;
         if let Some((rank, cluster)) = pod.rank.as_ref().zip(cluster) {
