@@ -72,7 +72,7 @@ use crate::tunnels::entrance::Inside;
 use flockwork_io::crash_points::{self, CrashPoint};
 use flockwork_io::log::{debug, warn};
 use flockwork_io::machine::OwnGroups;
-use flockwork_model::attempt::Exit;
+use flockwork_model::attempt::{Exit, REJECTED_CONTAINER_PREFIX};
 use flockwork_model::blob::Blob;
 use flockwork_model::pod::{PodEnd, PodStart};
 use flockwork_model::spec::{Limit, OnPartition, Pull, Spec};
@@ -487,7 +487,7 @@ impl Container<'_> {
     /// The end of a pod for which Docker cannot create or start a container.
     fn failure(&self, error: &Error) -> PodEnd {
         self.fault_of_node(Request::Start { has_gpus: self.has_gpus }, error).unwrap_or_else(|| {
-            could_not_start(REJECTED_EXIT_CODE, format!("Docker rejects the container: {}", error_text(error)))
+            could_not_start(REJECTED_EXIT_CODE, format!("{REJECTED_CONTAINER_PREFIX}{}", error_text(error)))
         })
     }
 

@@ -23,6 +23,10 @@ use crate::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 /// The beginning of a reason that names a circumstance of a failure, and not its cause.
 pub const NOTE_PREFIX: &str = "note: ";
 
+/// The beginning of the reason if Docker refuses to start a container, and the cause may lie in the job or in the node.
+#[doc(hidden)]
+pub const REJECTED_CONTAINER_PREFIX: &str = "Docker rejects the container: ";
+
 /// The end of the remark about an attempt whose node lacks the directory of the submit.
 #[doc(hidden)]
 pub const EMPTY_DIRECTORY_NOTE: &str = "so the job ran in an empty directory";

@@ -160,6 +160,25 @@ async fn jobs_leave_a_node_whose_docker_has_a_full_disk() {
 
 #[tokio::test]
 #[ignore = "CI runs it"]
+async fn rejected_container_waits_for_one_try_on_another_node() {
+    let dockers = [MockDocker::start(), MockDocker::start()];
+    let broken = Fault { path: "/start", answer: refusal(500, "OCI runtime create failed"), is_lasting: true };
+    *dockers[0].fault.lock() = Some(broken.clone());
+    let cluster = Cluster::with(2, |node| dockers[node].node_options()).await;
+    // The sound node is busy for longer than a job with a missing program waits.
+    let busy = ["submit", "--gpus", "1", "--require", "node=node-1", "--", "sleep", "8"];
+    let busy = cluster.flockwork(&[0], &busy).await;
+    cluster.runs_on(0, busy.out.trim()).await;
+    let job = cluster.ended(0, &cluster.submit(0, job_with_gpu()).await).await;
+    assert_eq!((&job["state"], &job["attempts"][1]["node_name"]), (&json!("succeeded"), &json!("node-1")), "{job}");
+
+    *dockers[1].fault.lock() = Some(broken);
+    let job = cluster.ended(0, &cluster.submit(0, job_with_gpu()).await).await;
+    assert_eq!((&job["exit_code"], &last_attempt(&job)["number"]), (&json!(125), &json!(2)), "{job}");
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
 async fn run_says_why_no_node_can_start_its_job() {
     let docker = MockDocker::start();
     *docker.fault.lock() = Some(Fault { path: PULL, answer: error_in_stream(FULL_DISK), is_lasting: true });

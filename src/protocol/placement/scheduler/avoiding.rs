@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flockwork_model::attempt::{Attempt, Phase};
+use flockwork_model::attempt::{Attempt, Phase, REJECTED_CONTAINER_PREFIX};
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::member::ClusterView;
@@ -30,8 +30,12 @@ const MAX_FREE_STARTS: usize = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Avoidance {
     Failures,
-    FailedStart { is_task: bool },
+    FailedStart {
+        is_task: bool,
+    },
     Losses,
+    /// One node has rejected the container, and its Docker may be broken. Only another node can tell.
+    RejectedContainer,
 }
 
 impl Avoidance {
@@ -40,12 +44,18 @@ impl Avoidance {
         let mut nodes = BTreeSet::new();
         if !lost.map(|attempt| attempt.node_of_outcome()).all(|node| nodes.insert(node)) {
             Self::Losses
+        } else if record.last_attempt().is_some_and(is_rejected_container) && record.unsuitable_nodes().len() == 1 {
+            Self::RejectedContainer
         } else if record.last_attempt().is_some_and(Attempt::has_failed_to_start) {
             Self::FailedStart { is_task: record.submission.task_of.is_some() }
         } else {
             Self::Failures
         }
     }
+}
+
+fn is_rejected_container(attempt: &Attempt) -> bool {
+    attempt.has_failed_to_start() && attempt.outcome.reason.starts_with(REJECTED_CONTAINER_PREFIX)
 }
 
 /// Whether a job whose program could not start on `node` tries another one, instead of failing.
@@ -81,6 +91,7 @@ impl Scheduler {
                 Avoidance::FailedStart { .. } if self.failing.works_beside(group, node) => Duration::MAX,
                 Avoidance::FailedStart { .. } if self.awaited_node(now, job, view).is_some() => Duration::MAX,
                 Avoidance::FailedStart { .. } => PATIENCE_AFTER_FAILED_START,
+                Avoidance::RejectedContainer => Duration::MAX,
                 Avoidance::Failures => PATIENCE,
                 Avoidance::Losses => PATIENCE_AFTER_LOSSES,
             };
