@@ -1,6 +1,7 @@
 //! Tests how a node runs the processes and containers of a job.
 
 mod blocking_jobs;
+mod container_faults;
 mod containers;
 mod docker_faults;
 mod job_environment;

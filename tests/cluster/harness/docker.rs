@@ -135,7 +135,14 @@ impl Docker {
         let _ = fs::remove_file(self.path("exec/containerd/containerd.pid"));
     }
 
-    /// Starts the daemon again after a crash.
+    /// Ends the daemon in order. It first sends SIGTERM to its containers.
+    pub fn stop(&mut self) {
+        let mut daemon = self.daemon.take().expect("the daemon runs");
+        processes::signal(daemon.id(), Signal::TERM);
+        daemon.wait().unwrap();
+    }
+
+    /// Starts the daemon again after a crash or a stop.
     pub fn restart(&mut self) {
         self.begin().unwrap();
     }
