@@ -2,17 +2,38 @@
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::fd::AsRawFd;
 
 /// Addresses for documentation (RFC 5737, RFC 3849), to which only a default route leads.
 const BEYOND_ALL_NETWORKS: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
-/// Returns the IP address from which this machine reaches `other`.
+/// Returns the IP address from which this machine reaches `other`. A lasting address has precedence over a temporary one.
 pub fn own_ip_towards(other: SocketAddr) -> Option<IpAddr> {
     let any: IpAddr = if other.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
+    if other.is_ipv6() {
+        prefer_lasting_address(&socket);
+    }
     socket.connect(other).ok()?;
     Some(socket.local_addr().ok()?.ip())
+}
+
+/// Desktops prefer temporary IPv6 addresses, which Linux drops after a week. If this call fails, that default stays.
+#[expect(unsafe_code, reason = "neither rustix nor socket2 has IPV6_ADDR_PREFERENCES")]
+fn prefer_lasting_address(socket: &UdpSocket) {
+    let preference = libc::IPV6_PREFER_SRC_PUBLIC;
+    let length = size_of_val(&preference) as libc::socklen_t;
+    // SAFETY: The socket is open, and the kernel only reads the `length` bytes of `preference`.
+    unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_IPV6,
+            libc::IPV6_ADDR_PREFERENCES,
+            (&raw const preference).cast(),
+            length,
+        );
+    }
 }
 
 /// Whether the machine has the host of `address`. In doubt it has, so that a node stays where it is.

@@ -3,6 +3,7 @@
 mod crashes;
 mod deaths;
 pub mod disks;
+mod joining;
 mod lasting;
 mod leases;
 mod outages;

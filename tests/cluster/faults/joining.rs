@@ -1,0 +1,27 @@
+//! Tests that nodes find their cluster despite awkward addresses, slow names, a late network or a false start.
+
+use crate::harness::hosts::Hosts;
+
+/// Returns the command of the README, which is the same on every host.
+async fn founding_command(hosts: &Hosts, seed: &str) -> String {
+    let invite = hosts.run(0, &format!("flockwork invite --new-cluster '{seed}' -o id")).await.success();
+    format!("FLOCKWORK_JOIN='{}' flockwork node --seed '{seed}'", invite.trim())
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn node_takes_its_lasting_ipv6_address() {
+    let Some(mut hosts) = Hosts::connect(2) else { return };
+    let line = founding_command(&hosts, "[fd77::1]:7071").await;
+    for (host, ip) in [(0, "fd77::1"), (1, "fd77::2")] {
+        hosts.machines.shell(host, "cd /proc/sys/net/ipv6/conf/eth0; echo 0 >accept_dad; echo 2 >use_tempaddr");
+        hosts.machines.shell(host, &format!("ip address add {ip}/64 dev eth0 nodad mngtmpaddr"));
+        hosts.machines.shell(
+            host,
+            "timeout 30 sh -c 'until ip -6 address show temporary -tentative | grep inet6; do sleep 0.1; done'",
+        );
+        hosts.start(host, &line).await;
+    }
+    assert_eq!(hosts.open_ports(1).await, ["[fd77::2]:7070", "[fd77::2]:7071"]);
+    hosts.all_serve().await;
+}
