@@ -1,8 +1,11 @@
 //! Asks the kernel for the addresses and routes of this machine. No function here sends a packet.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
+
+use if_addrs::IfAddr;
 
 /// Addresses for documentation (RFC 5737, RFC 3849), to which only a default route leads.
 const BEYOND_ALL_NETWORKS: [IpAddr; 2] =
@@ -51,4 +54,21 @@ pub fn main_ip() -> Option<IpAddr> {
         let [only] = &interfaces[..] else { return None };
         Some(only.ip())
     })
+}
+
+/// Returns one address for each connected network card, by the name of the card. IPv4 has precedence.
+pub fn network_cards() -> BTreeMap<String, IpAddr> {
+    let mut interfaces = if_addrs::get_if_addrs().unwrap_or_default();
+    interfaces.retain(|interface| interface.is_oper_up() && !interface.is_loopback() && !interface.is_link_local());
+    interfaces.sort_by_key(|interface| interface.ip().is_ipv6());
+    let mut cards = BTreeMap::new();
+    for interface in interfaces {
+        let lasting = match &interface.addr {
+            IfAddr::V4(_) => None,
+            IfAddr::V6(own) => own_ip_towards(SocketAddr::from((own.ip & own.netmask, 1))),
+        };
+        let ip = lasting.unwrap_or(interface.ip());
+        cards.entry(interface.name).or_insert(ip);
+    }
+    cards
 }

@@ -25,3 +25,20 @@ async fn node_takes_its_lasting_ipv6_address() {
     assert_eq!(hosts.open_ports(1).await, ["[fd77::2]:7070", "[fd77::2]:7071"]);
     hosts.all_serve().await;
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn seed_with_two_cards_says_that_it_guesses_and_prints_the_option_that_works() {
+    let Some(mut hosts) = Hosts::connect(2) else { return };
+    hosts.machines.shell(0, "ip link add eth1 up type veth peer name stub; ip link set stub up");
+    hosts.machines.shell(0, "ip address add 10.99.0.2/24 dev eth1; ip route replace default dev eth1");
+    let line = founding_command(&hosts, "host0:7071").await;
+    hosts.start(1, &line).await;
+    hosts.start(0, &line).await;
+    hosts.logged(0, "guessed its address 10.99.0.2:7071").await;
+    assert_eq!(hosts.logged(0, "eth1: ").await, "--listen 10.99.0.2:7071");
+    let option = hosts.logged(0, "eth0: ").await;
+    hosts.stop(0).await;
+    hosts.spawn(0, &format!("{line} {option}"));
+    hosts.all_serve().await;
+}

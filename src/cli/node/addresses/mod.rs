@@ -7,7 +7,7 @@ mod tests;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
-use flockwork_io::routes::{has_address, main_ip, own_ip_towards};
+use flockwork_io::routes::{has_address, main_ip, network_cards, own_ip_towards};
 use flockwork_io::store::LastAddresses;
 use flockwork_model::reach::node_of_alias;
 
@@ -86,6 +86,7 @@ fn apply_rule(plan: &mut NodePlan, last: Option<LastAddresses>) -> Result<(), No
         towards_advertised: advertised.and_then(|address| Some(route(&address).ok()?.from)),
         towards_lost: lost.and_then(own_ip_towards),
         main_ip: main_ip(),
+        cards: network_cards(),
     })?;
     plan.remembered.set_found_listen(findings.found_listen);
     (plan.listen.value, plan.http.value, plan.findings) = (listen, http, findings);

@@ -13,6 +13,7 @@
 //!
 //! A seed never moves the port for clients. An invite does.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -78,6 +79,8 @@ pub(super) struct AddressFacts {
     pub(super) towards_lost: Option<IpAddr>,
     /// The address of the default route, or the only one of the machine.
     pub(super) main_ip: Option<IpAddr>,
+    /// An address of each network card, by its name.
+    pub(super) cards: BTreeMap<String, IpAddr>,
 }
 
 /// The addresses of a node, and their consequences.
@@ -213,6 +216,7 @@ fn listen_by_seed(facts: &AddressFacts, port: u16, findings: &mut Findings) -> R
             let warning =
                 format!("{text} leads to loopback here; other machines need --listen ADDRESS:{port} on this node");
             findings.notes.push(format!("warning: {warning}"));
+            findings.notes.extend(facts.listen_options(port));
         }
         return Ok(None);
     };
@@ -227,6 +231,16 @@ fn listen_by_seed(facts: &AddressFacts, port: u16, findings: &mut Findings) -> R
         findings.notes.push(format!(
             "warning: --insecure and --seed open the cluster port {listen}: everyone who reaches it can run commands here"
         ));
+    }
+    if let Some(Contact { text, .. }) = facts.contacts().find(|contact| contact.is_own_name(port))
+        && routes(&facts.seeds).all(|route| route.from.is_loopback())
+        && facts.cards.len() > 1
+    {
+        findings.notes.push(format!(
+            "warning: {text} leads to loopback here, so this node has guessed its address {listen}. If other machines \
+             know that name by another address, start this node with the option for that network card:"
+        ));
+        findings.notes.extend(facts.listen_options(port));
     }
     let needs_invite = facts.last_start == LastStart::Never && !facts.is_insecure && !facts.has_new_invite;
     findings.waits_for_seed = needs_invite && route.from != route.to.ip();
@@ -298,6 +312,11 @@ fn replacement_note(option: &str, old: SocketAddr, new: SocketAddr) -> String {
 impl AddressFacts {
     fn contacts(&self) -> impl Iterator<Item = &Contact> {
         self.seeds.iter().chain(&self.invite)
+    }
+
+    /// One line for each network card, with the option that chooses it.
+    fn listen_options(&self, port: u16) -> impl Iterator<Item = String> {
+        self.cards.iter().map(move |(name, ip)| format!("  {name}: --listen {}", SocketAddr::new(*ip, port)))
     }
 
     fn towards_invite(&self) -> Option<IpAddr> {

@@ -29,6 +29,7 @@ fn secure() -> AddressFacts {
         towards_advertised: None,
         towards_lost: None,
         main_ip: "192.168.0.2".parse().ok(),
+        cards: [("eth0".to_owned(), "192.168.0.2".parse().unwrap())].into(),
     }
 }
 
