@@ -42,3 +42,21 @@ async fn seed_with_two_cards_says_that_it_guesses_and_prints_the_option_that_wor
     hosts.spawn(0, &format!("{line} {option}"));
     hosts.all_serve().await;
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn members_wait_for_their_network() {
+    let Some(mut hosts) = Hosts::connect(2) else { return };
+    let line = founding_command(&hosts, "host0:7071").await;
+    hosts.spawn(0, &line);
+    hosts.spawn(1, &line);
+    hosts.all_serve().await;
+    for (host, ip) in [(0, "10.77.0.1"), (1, "10.77.0.2")] {
+        hosts.stop(host).await;
+        hosts.machines.shell(host, "ip -4 address flush dev eth0");
+        hosts.spawn(host, &line);
+        hosts.logged(host, "waiting for a route to the other nodes").await;
+        hosts.machines.renumber(host, ip);
+        hosts.all_serve().await;
+    }
+}

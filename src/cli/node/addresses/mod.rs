@@ -19,20 +19,19 @@ use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 use crate::settings::config::{Setting, Source};
 
-/// The time between two searches for a route to a seed.
+/// The time between two searches for a route.
 const ROUTE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Sets the addresses of a node that starts now, and tells the user. A new node waits for a route to a seed.
+/// Sets the addresses of a node that starts now, and tells the user. The node waits for its network.
 pub(super) async fn choose(plan: &mut NodePlan, until_stdin_closes: bool) -> Result<(), Failure> {
     let mut chosen = apply_rule(plan, LastAddresses::read(&plan.settings.data_dir.value));
-    if let Err(NoAddress::SeedsUnroutable(reasons)) = &chosen {
+    if let Some(awaited) = awaited_route(&chosen) {
         let mut interrupts = Interrupts::listen_as_node()?;
         if until_stdin_closes {
             interrupts.watch_stdin();
         }
-        note(&format!("waiting for a route to a seed: {reasons}. With --listen ADDRESS:PORT, the node starts at once"));
-        while matches!(chosen, Err(NoAddress::SeedsUnroutable(_)))
-            && tokio::time::timeout(ROUTE_INTERVAL, interrupts.next()).await.is_err()
+        note(&format!("waiting for a route to {awaited}. With --listen ADDRESS:PORT, the node starts at once"));
+        while awaited_route(&chosen).is_some() && tokio::time::timeout(ROUTE_INTERVAL, interrupts.next()).await.is_err()
         {
             chosen = apply_rule(plan, LastAddresses::read(&plan.settings.data_dir.value));
         }
@@ -42,6 +41,15 @@ pub(super) async fn choose(plan: &mut NodePlan, until_stdin_closes: bool) -> Res
         note(text);
     }
     Ok(())
+}
+
+/// Names the destination of a missing route, if the node lacks nothing else.
+fn awaited_route(chosen: &Result<(), NoAddress>) -> Option<String> {
+    match chosen.as_ref().err()? {
+        NoAddress::SeedsUnroutable(reasons) => Some(format!("a seed: {reasons}")),
+        NoAddress::MembersUnroutable => Some("the other nodes of the cluster".to_owned()),
+        NoAddress::InviteUnresolved { .. } | NoAddress::Ambiguous => None,
+    }
 }
 
 /// Sets the addresses as far as they are known without the database, which a running node may have locked.

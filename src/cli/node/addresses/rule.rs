@@ -125,7 +125,8 @@ pub(super) fn choose(facts: &AddressFacts) -> Result<Addresses, NoAddress> {
     let listen = match facts.listen {
         Wanted::Address(all) if all.ip().is_unspecified() && !facts.has_advertise => {
             let known = facts.towards_cluster().chain(facts.main_ip);
-            let ip = first_in_network(known.filter(|ip| ip.is_ipv4() || all.is_ipv6())).ok_or(NoAddress::Ambiguous)?;
+            let lack = if facts.knows_other_machines() { NoAddress::MembersUnroutable } else { NoAddress::Ambiguous };
+            let ip = first_in_network(known.filter(|ip| ip.is_ipv4() || all.is_ipv6())).ok_or(lack)?;
             findings.announced = Some(ip);
             findings.notes.push(format!("this node announces {ip}; --advertise chooses another address"));
             all
@@ -166,10 +167,10 @@ fn find_listen(facts: &AddressFacts, port: u16, findings: &mut Findings) -> Resu
     if !by_invite.ip().is_loopback() {
         return Ok(by_invite);
     }
-    if facts.has_new_invite && facts.seeds.is_empty() {
+    let knows_other_machines = facts.knows_other_machines();
+    if facts.has_new_invite && facts.seeds.is_empty() && !knows_other_machines {
         check_resolved(&facts.invite)?;
     }
-    let knows_other_machines = !facts.towards_members.is_empty();
     if knows_other_machines && !facts.is_insecure {
         let listen = listen_of_member(facts, port)?;
         findings.notes.push(format!("this node knows members on other machines, so it listens on {listen}"));
@@ -253,9 +254,11 @@ fn route_to_seed(facts: &AddressFacts, port: u16) -> Result<Option<Route>, NoAdd
     let in_network = routes(&facts.seeds).filter(|route| !route.from.is_loopback());
     let best = in_network.min_by_key(|route| route.from != route.to.ip());
     if facts.contacts().any(|contact| contact.is_own_name(port)) {
-        return Ok(best.map(|route| route.from).or(facts.main_ip).map(to_itself));
-    }
-    if facts.seeds.is_empty() || routes(&facts.seeds).next().is_some() {
+        let own = best.map(|route| route.from).or(facts.main_ip);
+        if own.is_some() || !facts.knows_other_machines() {
+            return Ok(own.map(to_itself));
+        }
+    } else if facts.seeds.is_empty() || routes(&facts.seeds).next().is_some() {
         return Ok(best);
     }
     match facts.last_start {
@@ -310,6 +313,10 @@ fn replacement_note(option: &str, old: SocketAddr, new: SocketAddr) -> String {
 }
 
 impl AddressFacts {
+    fn knows_other_machines(&self) -> bool {
+        !self.towards_members.is_empty()
+    }
+
     fn contacts(&self) -> impl Iterator<Item = &Contact> {
         self.seeds.iter().chain(&self.invite)
     }

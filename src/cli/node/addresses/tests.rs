@@ -149,3 +149,17 @@ fn only_a_secure_node_replaces_a_lost_address() {
     check(&AddressFacts { listen, http, ..secure() }, "10.0.0.2:7081", "no longer has");
     check(&AddressFacts { listen, ..insecure() }, "10.0.0.9:7081", "");
 }
+
+#[test]
+fn member_without_a_network_lacks_only_a_route() {
+    let last_start = ran_at("10.0.0.9:7071", true);
+    let member = AddressFacts { seeds: Vec::new(), towards_members: vec![None], main_ip: None, last_start, ..secure() };
+    let own_name = Contact { text: "a:7071".to_owned(), ..contact("127.0.0.1", "127.0.1.1:7071") };
+    for facts in [
+        AddressFacts { invite: vec![unresolved()], has_new_invite: true, ..member.clone() },
+        AddressFacts { listen: Wanted::Address("0.0.0.0:7071".parse().unwrap()), ..member.clone() },
+        AddressFacts { seeds: vec![own_name], is_insecure: true, ..member },
+    ] {
+        assert_eq!(choose(&facts), Err(NoAddress::MembersUnroutable), "{facts:?}");
+    }
+}
