@@ -16,7 +16,7 @@ pub mod telemetry;
 pub use self::fault_injection::{crash_points, faults};
 pub use self::limits::{isolated_users, per_client, polling};
 pub use self::net::http_connection;
-pub use self::net::{blob_parts, calls, compression, datagram, gossip, reserved_ports, transport, tunnel};
+pub use self::net::{blob_parts, calls, compression, datagram, gossip, names, reserved_ports, transport, tunnel};
 pub use self::os::{binary, gpu_load, gpu_state, handover, job_processes, procfs, routes};
 pub use self::os::{clock, gpus, machine};
 pub use self::os::{inherited, journal, locked_file, open_files, private, socket_user};

@@ -16,6 +16,7 @@ use crate::handle::Handle;
 use flockwork_io::datagram::Datagrams;
 use flockwork_io::gossip::Gossip;
 use flockwork_io::log::{info, warn};
+use flockwork_io::names::look_up;
 use flockwork_io::routes::{has_address, own_ip_towards};
 use flockwork_io::store::Loaded;
 use flockwork_io::transport::{Dialled, Transport, TransportConfig, ask_announced_addr, ask_to_be_dialled};
@@ -44,10 +45,9 @@ pub(super) async fn check(bound: SocketAddr, seeds: &[String], loaded: &Loaded) 
     let (current, old): (Vec<_>, Vec<_>) = members.partition(|member| member.feature_level >= RELAYS_LEVEL);
     let current = current.iter().map(|member| member.cluster_addr).filter(|addr| node_of_alias(*addr).is_none());
     let mut asked = current.sample(&mut rand::rng(), ASKED_MEMBERS);
-    let resolved = join_all(seeds.iter().map(|seed| timeout(within, tokio::net::lookup_host(seed)))).await;
-    asked.extend(
-        resolved.into_iter().filter_map(|found| found.ok()?.ok()?.find(|addr| addr.is_ipv4() == bound.is_ipv4())),
-    );
+    // A new node has no earlier verdict, so it also waits for a slow lookup.
+    let found = resolve(seeds, if last.is_some() { within } else { Duration::MAX }).await;
+    asked.extend(found.into_iter().filter(|addr| addr.is_ipv4() == bound.is_ipv4()));
     asked.retain(|addr| addr.ip() != bound.ip() && old.iter().all(|member| member.cluster_addr != *addr));
     asked.sort_unstable();
     asked.dedup();
@@ -66,7 +66,7 @@ pub(super) async fn check(bound: SocketAddr, seeds: &[String], loaded: &Loaded) 
 /// Returns the reach of a new node on loopback whose seed, also on loopback, announces itself to other machines.
 pub(super) async fn check_local_seeds(transport: &TransportConfig, seeds: &[String]) -> Option<Reach> {
     let own = Some(transport.hello.cluster_addr).filter(|own| own.ip().is_loopback())?;
-    let others = resolve(seeds).await.into_iter().filter(|seed| *seed != own);
+    let others = resolve(seeds, FIRST_TIMEOUT).await.into_iter().filter(|seed| *seed != own);
     let announced = join_all(others.map(|seed| ask_announced_addr(transport, seed, LATER_TIMEOUT))).await;
     announced.iter().flatten().any(|addr| !addr.ip().is_loopback()).then(|| on_loopback(own))
 }
@@ -75,8 +75,8 @@ fn on_loopback(bound: SocketAddr) -> Reach {
     Reach { listens_at: bound, first_ip: bound.ip(), router: None, hubs: Vec::new() }
 }
 
-async fn resolve(seeds: &[String]) -> Vec<SocketAddr> {
-    let resolved = join_all(seeds.iter().map(|seed| timeout(FIRST_TIMEOUT, tokio::net::lookup_host(seed)))).await;
+async fn resolve(seeds: &[String], within: Duration) -> Vec<SocketAddr> {
+    let resolved = join_all(seeds.iter().map(|seed| timeout(within, look_up(seed)))).await;
     resolved.into_iter().filter_map(|found| found.ok()?.ok()).flatten().collect()
 }
 
@@ -85,7 +85,7 @@ async fn may_meet_other_machines(seeds: &[String], loaded: &Loaded) -> bool {
     let members = loaded.members.iter().filter(|member| member.node != loaded.identity.node);
     let mut known: Vec<SocketAddr> =
         members.map(|member| member.cluster_addr).filter(|addr| node_of_alias(*addr).is_none()).collect();
-    known.extend(resolve(seeds).await);
+    known.extend(resolve(seeds, FIRST_TIMEOUT).await);
     if known.is_empty() {
         return !seeds.is_empty();
     }

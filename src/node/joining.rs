@@ -7,14 +7,14 @@
 //!   serve as a cluster of its own.
 //! - For the same reason, such a machine can wait for a seed that is silent.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::StartError;
 use flockwork_io::log::warn;
+use flockwork_io::names::look_up;
 use flockwork_io::transport::{Listener, TransportConfig, ask_who_listens};
 
 /// How long a seed may take to answer, for a node that can also start without an answer.
@@ -77,15 +77,18 @@ async fn ask_all(transport: &TransportConfig, seeds: &[String], within: Duration
     Err(StartError::NoMember(reasons.collect::<Vec<_>>().join(", ")))
 }
 
+/// Calls all addresses of a seed at once, and returns the answer that helps most.
 async fn ask(transport: &TransportConfig, seed: &str, within: Duration) -> Listener {
-    let found: Vec<SocketAddr> = match timeout(within, tokio::net::lookup_host(seed)).await {
-        Ok(Ok(found)) => found.collect(),
-        Ok(Err(error)) => return Listener::NoPeer(error.to_string()),
-        Err(_) => return Listener::NoPeer("the name cannot be resolved in time".to_owned()),
+    let mut found = match look_up(seed).await {
+        Ok(found) => found,
+        Err(error) => return Listener::NoPeer(error.to_string()),
     };
-    match found.first() {
-        None => Listener::NoPeer("the name has no address".to_owned()),
-        Some(_) if found.contains(&transport.hello.cluster_addr) => Listener::Itself,
-        Some(addr) => ask_who_listens(transport, *addr, within).await,
-    }
+    found.retain(|addr| *addr != transport.hello.cluster_addr);
+    let answers = join_all(found.iter().map(|addr| ask_who_listens(transport, *addr, within))).await;
+    let best = answers.into_iter().min_by_key(|answer| match answer {
+        Listener::Node(_) => 0,
+        Listener::NotAdmitted(_) => 1,
+        Listener::NoPeer(_) | Listener::Itself | Listener::Duplicate => 2,
+    });
+    best.unwrap_or(Listener::Itself)
 }

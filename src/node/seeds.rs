@@ -17,19 +17,18 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use flockwork_io::names::look_up;
 use flockwork_io::transport::{Listener, TransportConfig, ask_who_listens};
 use flockwork_model::member::NodeInfo;
 use flockwork_protocol::verdict::SeedSearch;
 
-/// How long to wait for the name lookup of a seed address, and for the answer of each of its IP addresses.
+/// How long to wait for the answer of an IP address, and for a name lookup that delays the first output of a node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long gossip may take to reach a seed that has just answered over TCP.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum time between two checks. The first check comes after `join_grace`, and the time doubles with each
 /// further one.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The maximum number of IP addresses that are asked for one name.
-const MAX_ADDRESSES: usize = 4;
 
 /// The maximum number of known members that are called in addition to the seeds.
 const MAX_MEMBERS: usize = 8;
@@ -85,7 +84,7 @@ impl Seeds {
             loop {
                 let other_member = node_infos.wait_for(|infos| infos.iter().any(|info| info.node != own));
                 let Err(_) = timeout(interval, other_member).await else { break };
-                let silent = join_all(seeds.iter().map(|seed| check(seed, &transport))).await;
+                let silent = join_all(seeds.iter().map(|seed| check(seed, &transport, MAX_CHECK_INTERVAL))).await;
                 let causes: Vec<String> = silent.iter().flatten().map(Unreached::to_string).collect();
                 if causes.is_empty() {
                     break;
@@ -110,7 +109,11 @@ impl Seeds {
                 addresses.push(address);
             }
         }
-        join_all(addresses.iter().map(|address| check(address, &self.transport))).await.into_iter().flatten().collect()
+        join_all(addresses.iter().map(|address| check(address, &self.transport, ANSWER_TIMEOUT)))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     pub(super) fn search(&self) -> SeedSearch {
@@ -143,11 +146,11 @@ impl Seeds {
 }
 
 /// Calls an address, and returns what happens. `None` if it belongs to this node itself.
-async fn check(address: &str, transport: &TransportConfig) -> Option<Unreached> {
+async fn check(address: &str, transport: &TransportConfig, lookup_timeout: Duration) -> Option<Unreached> {
     let unresolved = |cause| Unreached { address: address.to_owned(), cause, has_answered: false, is_resolved: false };
     let resolved = |cause, has_answered| Unreached { has_answered, is_resolved: true, ..unresolved(cause) };
-    let found: Vec<SocketAddr> = match timeout(ANSWER_TIMEOUT, tokio::net::lookup_host(address)).await {
-        Ok(Ok(found)) => found.take(MAX_ADDRESSES).collect(),
+    let found: Vec<SocketAddr> = match timeout(lookup_timeout, look_up(address)).await {
+        Ok(Ok(found)) => found,
         Ok(Err(error)) => return Some(unresolved(format!("cannot be resolved ({error})"))),
         Err(_) => return Some(unresolved("cannot be resolved in time".to_owned())),
     };

@@ -6,6 +6,7 @@ pub mod compression;
 pub mod datagram;
 pub mod gossip;
 pub mod http_connection;
+pub mod names;
 mod pause;
 pub mod reserved_ports;
 mod skew;

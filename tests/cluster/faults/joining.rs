@@ -1,6 +1,12 @@
 //! Tests that nodes find their cluster despite awkward addresses, slow names, a late network or a false start.
 
-use crate::harness::hosts::Hosts;
+use crate::harness::hosts::{Hosts, SEED};
+
+/// Lets each lookup of the following command take 5 s. It first asks a silent name server, and then reads `/etc/hosts`.
+const SLOW_LOOKUPS: &str = r"
+    nft 'add table ip dns; add chain ip dns in { type filter hook input priority 0; }; add rule ip dns in udp dport 53 drop' &&
+    printf 'nameserver 127.0.0.1\noptions timeout:5 attempts:1\n' >.resolv && mount --bind .resolv /etc/resolv.conf &&
+    echo 'hosts: dns files' >.nsswitch && mount --bind .nsswitch /etc/nsswitch.conf &&";
 
 /// Returns the command of the README, which is the same on every host.
 async fn founding_command(hosts: &Hosts, seed: &str) -> String {
@@ -59,4 +65,28 @@ async fn members_wait_for_their_network() {
         hosts.machines.renumber(host, ip);
         hosts.all_serve().await;
     }
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn node_with_slow_lookups_joins() {
+    let Some(mut hosts) = Hosts::connect(2) else { return };
+    hosts.start(0, &format!("flockwork node --insecure --seed {SEED}")).await;
+    hosts.spawn(1, &format!("{SLOW_LOOKUPS} flockwork node --insecure --seed host0:7071"));
+    hosts.all_serve().await;
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn invite_tries_all_addresses_of_a_name() {
+    let Some(mut hosts) = Hosts::connect(3) else { return };
+    hosts.start(0, &format!("flockwork node --listen {SEED}")).await;
+    let invite = hosts.run(0, "flockwork invite -o id").await.success().replace(SEED, "head:7071");
+    assert!(invite.contains("head:7071"));
+    // No node listens at the first address. For host 2, that is its own.
+    for host in [1, 2] {
+        hosts.run(host, r"printf '10.77.0.3 head\n10.77.0.1 head\n' >>.hosts").await.success();
+        hosts.start(host, &format!("RESOLV_MULTI=on flockwork node --join {invite}")).await;
+    }
+    hosts.all_serve().await;
 }

@@ -33,6 +33,7 @@ mod hubs;
 mod message_check;
 mod news;
 mod node_info;
+mod seed_addresses;
 mod spreading;
 #[cfg(test)]
 mod tests;
@@ -64,13 +65,13 @@ use flockwork_model::timeouts::FORGET_NODE_DELAY;
 use self::message_check::{CROWDED_DIGEST_BYTES, GenerationSeen, MAX_DIGEST_BYTES, NodeRun};
 pub use self::node_info::EncodeNodeInfoError;
 use self::node_info::Keys;
+use self::seed_addresses::SeedAddresses;
 use self::view::{EPOCH_BITS, GossipView, ListedRun};
 pub use self::wire::Traffic;
 use self::wire::{AddressQueue, Sockets, Wire};
 use super::datagram::{Datagrams, GossipPacket};
 use super::pause::pause_until;
 use super::transport::{GossipFrame, Transport};
-use crate::limits::throttle::Throttle;
 use crate::log::{error, warn};
 
 /// The shortest time between two of the library's own rounds. In them it notices silent nodes, and compares with three
@@ -82,18 +83,14 @@ const INFOS_PAUSE_PER_MEMBER: Duration = Duration::from_millis(2);
 /// How often a node of a small cluster reads all of the library's state. The library does not report which nodes it
 /// forgets.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the names of the seed addresses are resolved.
-const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
 /// The number of rounds between two calls to a seed address or known contact, while other nodes are known.
 /// These calls reconnect two parts of a cluster that have forgotten each other.
 const ROUNDS_PER_CONTACT_CALL: u32 = 10;
 /// The most intervals between two calls to the seed addresses, while no other node is known.
 const MAX_INTERVALS_ALONE: u32 = 16;
-/// How long resolving one name may take.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of contact addresses that are remembered.
 const MAX_CONTACTS: usize = 256;
-/// The number of addresses that are called at once, and that are kept for each seed name.
+/// The number of addresses that are called at once.
 const MAX_CALLS_AT_ONCE: usize = 16;
 /// The number of handshakes at a time with nodes that this node wants to gossip with.
 const MAX_HANDSHAKES: usize = 32;
@@ -228,7 +225,6 @@ struct Shared {
     last_failure: Mutex<Option<String>>,
     crowded: AtomicBool,
     outdone_by: Mutex<Option<Generation>>,
-    resolving: Throttle,
     stop: CancellationToken,
 }
 
@@ -284,7 +280,6 @@ impl Gossip {
             last_failure: Mutex::default(),
             crowded: AtomicBool::new(false),
             outdone_by: Mutex::default(),
-            resolving: Throttle::default(),
             stop,
         });
         let first = shared.launch(0).await?;
@@ -783,17 +778,12 @@ impl Shared {
     /// Calls seed addresses and known contacts: often while no other node is known, and otherwise rarely.
     async fn keep_contact(self: Arc<Self>) {
         let mut infos = self.infos.subscribe();
-        let mut resolved: BTreeMap<String, Vec<SocketAddr>> = BTreeMap::new();
-        let mut resolved_at: Option<Instant> = None;
+        let mut seeds = SeedAddresses::new(&self.seeds);
         let (mut intervals_alone, mut was_alone) = (2, true);
         loop {
             let is_alone = |infos: &[Arc<NodeInfo>]| infos.iter().all(|info| info.node == self.node);
             let alone = is_alone(&infos.borrow_and_update());
-            if resolved_at.is_none_or(|at| at.elapsed() >= RESOLVE_INTERVAL) {
-                self.resolve_seeds(&mut resolved).await;
-                resolved_at = Some(Instant::now());
-            }
-            let mut candidates: BTreeSet<SocketAddr> = resolved.values().flatten().copied().collect();
+            let mut candidates = seeds.all();
             candidates.extend(lock(&self.contacts).iter());
             candidates.remove(&self.addr);
             let pause = if alone {
@@ -818,28 +808,7 @@ impl Shared {
                 () = self.stop.cancelled() => return,
                 () = sleep(pause) => {}
                 () = until_company_changes => {}
-            }
-        }
-    }
-
-    /// Resolves the names of the seed addresses. A name that cannot be resolved keeps its previous addresses.
-    async fn resolve_seeds(&self, resolved: &mut BTreeMap<String, Vec<SocketAddr>>) {
-        for seed in &self.seeds {
-            let resolving = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(seed));
-            let answer = tokio::select! {
-                () = self.stop.cancelled() => return,
-                answer = resolving => answer,
-            };
-            let error = match answer {
-                Ok(Ok(addresses)) => {
-                    resolved.insert(seed.clone(), addresses.take(MAX_CALLS_AT_ONCE).collect());
-                    continue;
-                }
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => "no answer within 2 s".to_owned(),
-            };
-            if let Some(left_out) = self.resolving.admit() {
-                warn!(seed, error, left_out, "cannot resolve the name of a seed address");
+                () = seeds.until_changed() => {}
             }
         }
     }
