@@ -30,7 +30,7 @@ use super::datagram_keys::DatagramKeys;
 use super::https::Https;
 use super::keys::{FileKey, Key, KeyError, is_genuine};
 use super::tls::Tls;
-use crate::log::warn;
+use crate::log::{info, warn};
 use crate::private;
 
 /// The reason why a node has no credentials.
@@ -105,16 +105,37 @@ impl Credentials {
     /// # Errors
     /// The files cannot be used, or the node belongs to another cluster than the invite.
     pub fn open(dir: &Path, node: NodeId, invite: Option<&Invite>) -> Result<Self, CredentialsError> {
+        Self::open_or_move(dir, node, invite, false)
+    }
+
+    /// Like [`open`](Self::open). If `may_move`, a node without other members, tokens and secrets also takes the invite of
+    /// another cluster. Its old roster stays on disk until [`store`](Self::store).
+    #[doc(hidden)]
+    pub fn open_or_move(
+        dir: &Path,
+        node: NodeId,
+        invite: Option<&Invite>,
+        may_move: bool,
+    ) -> Result<Self, CredentialsError> {
         let (key, file_key) = read_key(&dir.join("node-key"))?;
         let roster_file = dir.join("roster");
-        let known = read_roster(&roster_file, &file_key)?.filter(|roster| roster.is_member(key.id()));
-        let is_new = known.is_none();
-        let mut roster = match (known, invite) {
-            // An invite without addresses only helps to found a cluster.
-            (Some(roster), Some(invite)) if invite.cluster != roster.cluster() && !invite.addresses.is_empty() => {
+        let mut known = read_roster(&roster_file, &file_key)?.filter(|roster| roster.is_member(key.id()));
+        // An invite without addresses only helps to found a cluster.
+        if let (Some(roster), Some(invite)) = (&known, invite)
+            && invite.cluster != roster.cluster()
+            && !invite.addresses.is_empty()
+        {
+            let is_used =
+                roster.member_count() > 1 || roster.tokens().next().is_some() || roster.secrets().next().is_some();
+            if is_used || !may_move {
                 let (own, invited) = (roster.cluster(), invite.cluster);
                 return Err(CredentialsError::OtherCluster { own, invited, path: roster_file });
             }
+            info!("this node was alone, without jobs, tokens or secrets, so it takes the invite of another cluster");
+            known = None;
+        }
+        let is_new = known.is_none();
+        let mut roster = match (known, invite) {
             (Some(roster), _) => roster,
             (None, invite) => {
                 let (cluster, inviting) = match invite {

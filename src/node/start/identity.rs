@@ -70,7 +70,13 @@ impl Identity {
         let credentials = if options.insecure {
             None
         } else {
-            Some(Arc::new(Credentials::open(&options.data_dir, stored.node, options.invite.as_ref())?))
+            let may_move = data.loaded.records.is_empty();
+            Some(Arc::new(Credentials::open_or_move(
+                &options.data_dir,
+                stored.node,
+                options.invite.as_ref(),
+                may_move,
+            )?))
         };
         Ok(Self {
             transport: TransportConfig { faults: options.faults.clone(), credentials, ..TransportConfig::new(hello) },

@@ -90,3 +90,34 @@ async fn invite_tries_all_addresses_of_a_name() {
     }
     hosts.all_serve().await;
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn lone_node_takes_an_invite_and_a_member_does_not() {
+    let Some(mut hosts) = Hosts::connect(2) else { return };
+    hosts.start(0, "flockwork node --seed host0:7071").await;
+    hosts.stop(0).await;
+    let line = founding_command(&hosts, "host0:7071").await;
+    hosts.spawn(0, &line);
+    hosts.spawn(1, &line);
+    hosts.all_serve().await;
+    hosts.stop(0).await;
+    let other = founding_command(&hosts, SEED).await;
+    hosts.spawn(0, &other);
+    hosts.logged(0, "this node belongs to cluster").await;
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn lone_node_with_a_job_a_token_or_a_secret_refuses_an_invite() {
+    let Some(mut hosts) = Hosts::connect(3) else { return };
+    let line = founding_command(&hosts, SEED).await;
+    let uses = ["flockwork run -- true", "flockwork token create ada", "echo x | flockwork secret set KEY"];
+    for (host, command) in uses.into_iter().enumerate() {
+        hosts.start(host, "flockwork node").await;
+        hosts.run(host, command).await.success();
+        hosts.stop(host).await;
+        hosts.spawn(host, &line);
+        hosts.logged(host, "this node belongs to cluster").await;
+    }
+}
