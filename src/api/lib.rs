@@ -38,6 +38,7 @@ use tokio_util::sync::CancellationToken;
 use self::app::App;
 pub use self::config::ApiConfig;
 use self::http::server;
+pub use self::http::waiting::answer_while_waiting;
 use self::router::router;
 pub use self::routes::openapi;
 use flockwork_node::handle::Handle;

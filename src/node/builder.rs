@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::restarts::{Inheritance, Order};
 use flockwork_executor::{GuardProgram, Handlers};
@@ -20,6 +20,7 @@ pub struct NodeBuilder {
     pub(crate) later: LaterOptions,
     pub(crate) restart_orders: Option<mpsc::Sender<Order>>,
     pub(crate) inheritance: Option<Inheritance>,
+    pub(crate) wait_cause: watch::Sender<String>,
 }
 
 impl NodeBuilder {
@@ -31,6 +32,7 @@ impl NodeBuilder {
             later: LaterOptions::default(),
             restart_orders: None,
             inheritance: None,
+            wait_cause: watch::Sender::default(),
         }
     }
 
@@ -75,6 +77,12 @@ impl NodeBuilder {
     #[doc(hidden)]
     pub fn restartable(self, orders: mpsc::Sender<Order>, inheritance: Option<Inheritance>) -> Self {
         Self { restart_orders: Some(orders), inheritance, ..self }
+    }
+
+    /// Tells the program why the start waits for a seed.
+    #[doc(hidden)]
+    pub fn report_waiting(self, wait_cause: watch::Sender<String>) -> Self {
+        Self { wait_cause, ..self }
     }
 
     /// Starts the node. Programs that this process starts later do not inherit its open files.

@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::StartError;
@@ -29,25 +30,25 @@ pub(super) async fn join(
     transport: &TransportConfig,
     seeds: &[String],
     waits_for_seed: bool,
+    wait_cause: &watch::Sender<String>,
 ) -> Result<(), StartError> {
     let Some(credentials) = transport.credentials.as_ref().filter(|credentials| credentials.is_new()) else {
         return Ok(());
     };
     let can_start_alone = credentials.is_admitted() && !waits_for_seed;
     let within = if can_start_alone { SHORT_TIMEOUT } else { LONG_TIMEOUT };
-    let mut reported = String::new();
     loop {
         match ask_all(transport, seeds, within).await {
             Err(StartError::NoMember(_)) if can_start_alone => return Ok(()),
             Err(StartError::NoMember(reasons)) if waits_for_seed => {
-                if reasons != reported {
+                let cause = format!("waiting for a seed, because this node has no invite: {reasons}");
+                if wait_cause.send_replace(cause.clone()) != cause {
                     let seeds = seeds.join(",");
                     warn!(
-                        "waiting for a seed, because this node has no invite: {reasons}. For a new cluster, get one INVITE from \
+                        "{cause}. For a new cluster, get one INVITE from \
                          `flockwork invite --new-cluster {seeds}`, and run on every machine: \
                          FLOCKWORK_JOIN=INVITE flockwork node --seed {seeds}"
                     );
-                    reported = reasons;
                 }
                 sleep(CALL_INTERVAL).await;
             }

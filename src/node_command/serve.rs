@@ -30,7 +30,7 @@ use flockwork_node::restarts::Inheritance;
 use flockwork_node::{Node, StartError, Stopped};
 use socket2::SockRef;
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{announce, only_when, systemd};
@@ -94,10 +94,12 @@ async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
     let (origin, (orders_to, orders)) = (inherited.as_ref().map(|(carried, _)| carried.clone()), mpsc::channel(1));
     let inheritance =
         inherited.map(|(it, files)| Inheritance { node: it.node, files, may_move: it.purpose == Purpose::Move });
-    let builder = Node::builder(options).guard(GuardProgram::ThisProgram);
+    let (cause_to, cause) = watch::channel(format!("waiting for a seed: calling {}", options.seeds.join(", ")));
+    let builder = Node::builder(options).guard(GuardProgram::ThisProgram).report_waiting(cause_to);
     let starting = builder.restartable(orders_to, inheritance).later_options(plan.later_options()).start();
     let started = tokio::select! {
         started = starting => started,
+        never = flockwork_api::answer_while_waiting(&listeners, cause), if plan.waits_for_seed() => match never {},
         () = interrupts.next(), if plan.waits_for_seed() => return Ok(exit::SUCCESS),
     };
     if matches!(started, Err(StartError::NoMember(_) | StartError::NotAdmitted(_))) {

@@ -54,7 +54,7 @@ pub(crate) async fn count(State(app): State<App>, request: Request, next: Next) 
 #[derive(Debug, Serialize, utoipa::ToSchema)]
 pub(crate) struct LiveView {
     /// Always true.
-    alive: bool,
+    pub(crate) alive: bool,
 }
 
 /// Check that the process is alive

@@ -8,3 +8,4 @@ pub(super) mod json;
 pub(super) mod openapi;
 pub(super) mod server;
 mod timeout_stream;
+pub(super) mod waiting;

@@ -38,13 +38,13 @@ use flockwork_io::https::Https;
 use flockwork_io::isolated_users::{JobConnections, is_isolated_user};
 
 /// Largest size of the headers of a request.
-const MAX_HEADER_BYTES: usize = 64 << 10;
+pub(super) const MAX_HEADER_BYTES: usize = 64 << 10;
 
 /// How many connections the kernel keeps until they are accepted. Further clients repeat their request after a second.
 const ACCEPT_QUEUE_LENGTH: i32 = 4_096;
 
 /// Delay after a failed `accept`. The usual reason is that no file descriptor is free.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Idle time after which the kernel checks whether the client still exists (TCP keepalive).
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(60);

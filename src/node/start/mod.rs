@@ -37,6 +37,7 @@ struct Start {
     later: LaterOptions,
     restart_orders: Option<mpsc::Sender<Order>>,
     inheritance: Option<Inheritance>,
+    wait_cause: watch::Sender<String>,
     clock: Clock,
     tracker: TaskTracker,
     /// Ends the IO services.
@@ -47,11 +48,11 @@ struct Start {
 #[inline(never)]
 pub(crate) fn start(builder: NodeBuilder) -> BoxFuture<'static, Result<Node, StartError>> {
     Box::pin(async move {
-        let NodeBuilder { options, later, handlers, guard, restart_orders, inheritance } = builder;
+        let NodeBuilder { options, later, handlers, guard, restart_orders, inheritance, wait_cause } = builder;
         options.validate()?;
         let clock = Clock::with_faults(options.faults.clone());
         let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
-        let start = Start { options, later, restart_orders, inheritance, clock, tracker, stop };
+        let start = Start { options, later, restart_orders, inheritance, wait_cause, clock, tracker, stop };
 
         let sockets = Sockets::bind(&start).await?;
         let mut data = DataDir::open(&start).await?;

@@ -121,3 +121,17 @@ async fn lone_node_with_a_job_a_token_or_a_secret_refuses_an_invite() {
         hosts.logged(host, "this node belongs to cluster").await;
     }
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn node_that_waits_for_its_seed_tells_clients_why() {
+    let Some(mut hosts) = Hosts::connect(2) else { return };
+    hosts.spawn(1, &format!("flockwork node --seed {SEED}"));
+    hosts.logged(1, "waiting for a seed").await;
+    let cause = "no invite: 10.77.0.1:7071 (connection refused)";
+    let ready = hosts.run(1, "curl -sS -m 30 -w '%{http_code}' 127.0.0.1:7070/readyz").await.success();
+    assert!(ready.contains(cause) && ready.trim_end().ends_with("503"), "{ready}");
+    hosts.run(1, "curl -fsS -m 30 127.0.0.1:7070/livez").await.success();
+    let refused = hosts.run(1, "! flockwork run -- true 2>&1").await.success();
+    assert!(refused.contains(cause), "{refused}");
+}
