@@ -118,14 +118,13 @@ pub(crate) async fn token(session: &Session, command: &TokenCommand) -> Outcome 
                             "warning: other machines cannot reach this node; start it with --http and an address of its machine",
                         );
                     }
-                    if *role == Role::Submit && !created.is_isolated {
-                        note(&format!(
-                            "warning: this node does not run as root, so jobs of {} run as its own user, and can control \
-                             the cluster",
-                            printable(name)
-                        ));
-                    }
                 }
+            }
+            if *role == Role::Submit && !created.is_isolated {
+                note(&format!(
+                    "warning: this node does not run as root, so jobs of {} run as its own user, and can control the cluster",
+                    printable(name)
+                ));
             }
         }
         TokenCommand::Ls => {

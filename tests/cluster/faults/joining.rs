@@ -135,3 +135,16 @@ async fn node_that_waits_for_its_seed_tells_clients_why() {
     let refused = hosts.run(1, "! flockwork run -- true 2>&1").await.success();
     assert!(refused.contains(cause), "{refused}");
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn token_of_a_node_without_root_warns_in_each_output_form() {
+    let Some(mut hosts) = Hosts::connect(1) else { return };
+    let as_user = "unshare --map-user=1000 --map-group=1000 flockwork";
+    hosts.start(0, &format!("{as_user} node")).await;
+    for form in ["id", "json", "table"] {
+        let created = hosts.run(0, &format!("{as_user} token create ana-{form} -o {form}")).await;
+        assert!(created.err.contains("does not run as root"), "{form}: {}", created.err);
+        assert!(created.out.contains("fwt_") && !created.out.contains("warning"), "{}", created.out);
+    }
+}
