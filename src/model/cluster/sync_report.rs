@@ -73,6 +73,9 @@ pub struct Problem {
     pub members: Vec<NodeId>,
     /// Whether the wait has made no progress for so long that it needs an operator.
     pub is_stuck: bool,
+    /// Whether the copies differ only in large pieces that are arriving. That is no progress for other differences.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub awaits_pieces: bool,
 }
 
 /// The subject of a wait. A kind can cause the later kinds, so the first one explains most.

@@ -68,8 +68,8 @@ impl RepairBacklog {
         self.partitions.contains(Partition(partition.0 % LISTED_PARTITIONS))
     }
 
-    /// Whether pieces are missing that will arrive without an operator.
-    pub fn is_under_way(&self) -> bool {
-        !self.partitions.is_empty() && !self.is_stalled
+    /// Whether pieces are arriving.
+    pub fn is_moving(&self) -> bool {
+        self.due_bytes > 0 && !self.is_stalled
     }
 }

@@ -72,6 +72,8 @@ pub struct Comparison {
     horizons: BTreeMap<NodeId, u32>,
     /// How often each peer has finished a round or delivered records.
     progress: BTreeMap<NodeId, u64>,
+    /// The partitions whose latest difference from a peer was only that one copy lacked the bytes of pieces.
+    equal_records: BTreeSet<(NodeId, Partition)>,
     /// Whether the open questions are limited, and the peer of the latest one. Peers take turns then.
     is_limited: bool,
     last_asked: NodeId,
@@ -166,6 +168,7 @@ impl Comparison {
             to_repeat: BTreeSet::new(),
             horizons: BTreeMap::new(),
             progress: BTreeMap::new(),
+            equal_records: BTreeSet::new(),
             is_limited: false,
             last_asked: NodeId(0),
         }
@@ -213,6 +216,7 @@ impl Comparison {
         self.end_round(peer);
         self.horizons.remove(&peer);
         self.progress.remove(&peer);
+        self.equal_records.retain(|(node, _)| *node != peer);
     }
 
     /// Returns the peers that owe an answer, each with a number that grows when it makes progress.
@@ -221,9 +225,14 @@ impl Comparison {
         awaited.map(|(peer, _)| (*peer, self.progress.get(peer).copied().unwrap_or(0)))
     }
 
-    /// Returns the partitions in which unfinished rounds have found differences.
-    pub(crate) fn differing(&self) -> impl Iterator<Item = Partition> + '_ {
-        self.rounds.values().flat_map(|round| &round.differing).copied()
+    /// Returns the partitions in which unfinished rounds have found differences, each with the peer.
+    pub(crate) fn differing(&self) -> impl Iterator<Item = (Partition, NodeId)> + '_ {
+        self.rounds.iter().flat_map(|(peer, round)| round.differing.iter().map(move |partition| (*partition, *peer)))
+    }
+
+    /// Whether the latest difference from `peer` was only that one copy lacked the bytes of pieces.
+    pub(crate) fn differs_only_in_pieces(&self, partition: Partition, peer: NodeId) -> bool {
+        self.equal_records.contains(&(peer, partition))
     }
 
     /// Whether a comparison of `partition` with `peer` is requested or in progress.
@@ -308,8 +317,14 @@ impl Comparison {
             }
             round.differing.insert(partition);
             let mut theirs: BTreeMap<ObjectId, Version> = theirs.into_iter().collect();
+            let mut are_records_equal = true;
             for (job, held) in records.in_partition(partition).filter(|(_, held)| held.counts_at(horizon)) {
-                match theirs.remove(&job) {
+                let their_version = theirs.remove(&job);
+                are_records_equal &= their_version.is_some_and(|version| {
+                    version == held.compared()
+                        || held.is_piece() && [held.version, held.compared_without_blobs()].contains(&version)
+                });
+                match their_version {
                     Some(version) if version == held.compared() => {
                         if !round.unsaved.contains(&job) {
                             difference.same.push((job, version));
@@ -320,6 +335,11 @@ impl Comparison {
                     // The peer lacks the record or its blobs, and fetches them itself.
                     Some(_) | None => {}
                 }
+            }
+            if are_records_equal && theirs.is_empty() {
+                self.equal_records.insert((peer, partition));
+            } else {
+                self.equal_records.remove(&(peer, partition));
             }
             // Ignores IDs that belong to another partition. The next comparison of this partition would not find them.
             to_fetch.extend(theirs.into_iter().filter(|(job, _)| records.partition_of(*job) == partition));

@@ -56,8 +56,19 @@ enum Decision {
     WaitUntil(Moment),
 }
 
+/// Why the copies of a partition differ. If there are several causes, the last one counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum DifferenceCause {
+    /// Pieces wait for the return of a member.
+    DeferredPieces,
+    /// Pieces are arriving.
+    MovingPieces,
+    Unexplained,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct PieceRepair {
+    own_backlog: RepairBacklog,
     /// The backlogs of the other members, unless they are empty.
     backlogs: BTreeMap<NodeId, RepairBacklog>,
     stopping: BTreeSet<NodeId>,
@@ -95,6 +106,18 @@ impl PieceRepair {
         self.backlogs.get(&node).is_some_and(|backlog| backlog.concerns(partition))
     }
 
+    /// Returns why replicas of the partition lack pieces.
+    pub(crate) fn cause_of_missing_pieces(&self, ring: &Ring, partition: Partition) -> DifferenceCause {
+        let cause = |backlog: &RepairBacklog| match backlog.due_bytes {
+            0 => DifferenceCause::DeferredPieces,
+            _ if backlog.is_moving() => DifferenceCause::MovingPieces,
+            _ => DifferenceCause::Unexplained,
+        };
+        let others = ring.other_replicas(partition).filter_map(|node| self.backlogs.get(&node));
+        let concerned = others.chain([&self.own_backlog]).filter(|backlog| backlog.concerns(partition));
+        concerned.map(cause).max().unwrap_or(DifferenceCause::Unexplained)
+    }
+
     /// The number of other replicas that have all pieces of the partition.
     pub(crate) fn complete_copies(&self, ring: &Ring, partition: Partition) -> usize {
         let is_complete = |node: &NodeId| ring.should_keep(*node, partition) && !self.is_incomplete(*node, partition);
@@ -130,6 +153,7 @@ impl PieceRepair {
         self.has_failed &= backlog.due_bytes > 0;
         backlog.is_stalled = self.has_failed;
         backlog.seconds_left = self.estimate_seconds(around.now, backlog.due_bytes);
+        self.own_backlog.clone_from(&backlog);
         backlog
     }
 

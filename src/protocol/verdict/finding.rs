@@ -7,13 +7,14 @@
 //! | split | no path carries a member's records, no seed has answered, or a full-time member is down or long suspect, and does not refuse connections |
 //! | stuck | a disk is full or stalled, or a live member reports a wait without progress |
 //! | converging | a member is suspect or starts, rings differ, or a report is missing or has a problem |
-//! | converged | none of these, also if links are relayed |
+//! | converged | none of these, also if links are relayed, or large pieces wait for a member |
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use flockwork_model::id::NodeId;
 use flockwork_model::member::{ClusterView, Fingerprint, Member, MemberState, Status};
 use flockwork_model::part_time::full_time_members;
+use flockwork_model::stored::LINKS_LEVEL;
 use flockwork_model::sync_report::{DiskPace, Problem, ProblemKind, SYNC_REPORTS_LEVEL, SyncReport};
 use flockwork_model::time::Moment;
 use flockwork_model::verdict::ClusterState;
@@ -76,6 +77,8 @@ pub(super) enum Finding {
         too_old: Vec<NodeId>,
         /// The pairs whose direct link fails, each with its hub.
         relayed: BTreeMap<[NodeId; 2], NodeId>,
+        /// The size of the pieces whose further copy waits for the return of a member.
+        deferred_bytes: u64,
     },
 }
 
@@ -117,7 +120,9 @@ impl<'a> Facts<'a> {
         }
         let down = full_time_members(self.view).filter(|member| !member.is_live());
         let too_old = self.live_members(|member| !can_report(member)).unwrap_or_default();
-        Finding::Agreement { stopped: ids(down).unwrap_or_default(), too_old, relayed: self.relayed() }
+        let deferred_bytes =
+            self.live_reports().map(|(_, report)| report.backlog.deferred_bytes).fold(0, u64::saturating_add);
+        Finding::Agreement { stopped: ids(down).unwrap_or_default(), too_old, relayed: self.relayed(), deferred_bytes }
     }
 
     fn relayed(self) -> BTreeMap<[NodeId; 2], NodeId> {
@@ -191,14 +196,16 @@ impl<'a> Facts<'a> {
     fn worst_problem(self) -> Option<Finding> {
         let problem_of = |member: &Member| Some((member.info.node, self.report_of(member)?.problem.as_ref()?));
         let mut problems: Vec<(NodeId, &Problem)> = self.view.values().filter_map(problem_of).collect();
+        // Older members cannot tell that they wait for pieces.
+        let has_older = self.live_members(|member| member.info.feature_level < LINKS_LEVEL).is_some();
         // A node that has all records stores nothing while another node fetches them.
-        let do_copies_move =
-            problems.iter().any(|(_, problem)| problem.kind == ProblemKind::Copies && !problem.is_stuck)
-                || self.live_reports().any(|(_, report)| report.backlog.is_under_way());
+        let do_copies_move = problems.iter().any(|(_, problem)| {
+            problem.kind == ProblemKind::Copies && !problem.is_stuck && (!problem.awaits_pieces || has_older)
+        });
         let is_stuck = |problem: &Problem| problem.is_stuck && !(problem.kind == ProblemKind::Copies && do_copies_move);
         let worst =
             problems.iter().map(|(_, problem)| *problem).min_by_key(|problem| (!is_stuck(problem), problem.kind))?;
-        problems.retain(|(_, problem)| problem.kind == worst.kind);
+        problems.retain(|(_, problem)| problem.kind == worst.kind && !(problem.awaits_pieces && is_stuck(worst)));
 
         let mut complaints: BTreeMap<NodeId, usize> = BTreeMap::new();
         for member in problems.iter().flat_map(|(_, problem)| &problem.members) {
@@ -274,7 +281,8 @@ mod tests {
 
         fn report(&mut self, node: u32, kind: ProblemKind, members: &[u32], is_stuck: bool) {
             let members = members.iter().copied().map(NodeId).collect();
-            self.reports.get_mut(&NodeId(node)).unwrap().problem = Some(Problem { kind, members, is_stuck });
+            self.reports.get_mut(&NodeId(node)).unwrap().problem =
+                Some(Problem { kind, members, is_stuck, awaits_pieces: false });
         }
 
         fn facts(&self) -> Facts<'_> {
@@ -346,6 +354,17 @@ mod tests {
         assert_eq!(cluster.verdict(), "converging: copies differ on n1 and n2");
         cluster.report(2, ProblemKind::Copies, &[], true);
         assert_eq!(cluster.facts().judge().state(), ClusterState::Stuck);
+    }
+
+    #[test]
+    fn repair_of_pieces_hides_no_stuck_copies() {
+        let mut cluster = Cluster::of(3);
+        cluster.report(1, ProblemKind::Copies, &[], true);
+        cluster.report(2, ProblemKind::Copies, &[], false);
+        let repairing = cluster.reports.get_mut(&NodeId(2)).unwrap();
+        repairing.problem.as_mut().unwrap().awaits_pieces = true;
+        repairing.backlog.add_partition(flockwork_model::id::Partition(1));
+        assert_eq!(cluster.verdict(), "stuck: copies differ on n1");
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flockwork_model::id::NodeId;
 use flockwork_model::member::{ClusterView, Status};
+use flockwork_model::resources::Memory;
 use flockwork_model::sync_report::ProblemKind;
 use flockwork_model::time::Timestamp;
 use flockwork_model::verdict::ClusterVerdict;
@@ -28,7 +29,7 @@ impl Finding {
             | Self::OtherRing(nodes)
             | Self::NoReport(nodes) => nodes,
             Self::Reported { reporters, blamed, .. } => reporters.into_iter().chain(blamed).collect(),
-            Self::Agreement { stopped, too_old, relayed } => {
+            Self::Agreement { stopped, too_old, relayed, .. } => {
                 let named: BTreeSet<NodeId> = relayed.into_keys().flatten().chain(stopped).chain(too_old).collect();
                 named.into_iter().collect()
             }
@@ -73,7 +74,9 @@ impl Finding {
             Self::OtherRing(nodes) => format!("{} another ring", names.with_verb(nodes, "has", "have")),
             Self::NoReport(nodes) => format!("{} not reported yet", names.with_verb(nodes, "has", "have")),
             Self::CallingSeeds => "this node is calling its seeds".to_owned(),
-            Self::Agreement { stopped, too_old, relayed } => agreement(view, stopped, too_old, relayed),
+            Self::Agreement { stopped, too_old, relayed, deferred_bytes } => {
+                agreement(view, stopped, too_old, relayed, *deferred_bytes)
+            }
         }
     }
 }
@@ -83,6 +86,7 @@ fn agreement(
     stopped: &[NodeId],
     too_old: &[NodeId],
     relayed: &BTreeMap<[NodeId; 2], NodeId>,
+    deferred_bytes: u64,
 ) -> String {
     let names = Names(view);
     let live: Vec<NodeId> = view.values().filter(|member| member.is_live()).map(|member| member.info.node).collect();
@@ -94,6 +98,9 @@ fn agreement(
     }];
     if !stopped.is_empty() {
         parts.push(format!("{} stopped", names.with_verb(stopped, "has", "have")));
+    }
+    if deferred_bytes > 0 {
+        parts.push(format!("{} of files lack a copy", Memory { bytes: deferred_bytes }.rounded()));
     }
     if !too_old.is_empty() {
         parts.push(format!("{} a version that reports no problems", names.with_verb(too_old, "runs", "run")));

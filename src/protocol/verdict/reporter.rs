@@ -76,6 +76,8 @@ pub(crate) struct Observation {
     pub(crate) is_stopping: bool,
     /// The partitions that are behind or have misplaced copies, each with the first of those copies.
     pub(crate) differing: BTreeMap<Partition, Option<ObjectId>>,
+    /// Those of them that differ only in large pieces which are arriving.
+    pub(crate) awaiting_pieces: BTreeSet<Partition>,
 }
 
 #[derive(Debug)]
@@ -131,26 +133,44 @@ impl Reporter {
 
     /// Returns whether the report has changed.
     pub(super) fn handle_observation(&mut self, now: Moment, observation: Observation) -> bool {
-        let Observation { ring, live_members, records, commits, mut waits, defects, backlog, is_stopping, differing } =
-            observation;
+        let Observation {
+            ring,
+            live_members,
+            records,
+            commits,
+            mut waits,
+            defects,
+            backlog,
+            is_stopping,
+            differing,
+            awaiting_pieces,
+        } = observation;
         self.uptime += now.since(self.observed_at).min(self.max_step);
         self.observed_at = now;
         if ring != self.ring {
             (self.ring, self.ring_changed_at, self.next_numbers_at) = (ring, self.uptime, self.uptime);
         }
         let differing = self.time_differences(differing);
-        if differing > 0 {
-            waits.push((Wait::EqualCopies, commits + u64::from(differing)));
+        let unexplained = differing.difference(&awaiting_pieces).count() as u64;
+        if unexplained > 0 {
+            // The commit of a piece is no progress for other differences.
+            let progress = if backlog.is_moving() { records as u64 } else { commits };
+            waits.push((Wait::EqualCopies, progress + unexplained));
         }
         self.time_waits(waits);
 
         let scale = Scale(live_members);
+        let mut problem = self.worst_problem(scale);
+        if problem.is_none() && !differing.is_empty() {
+            problem =
+                Some(Problem { kind: ProblemKind::Copies, members: Vec::new(), is_stuck: false, awaits_pieces: true });
+        }
         let report = SyncReport {
             generation: self.report.generation,
             members: live_members as u32,
             records: records as u64,
-            differing,
-            problem: self.worst_problem(scale),
+            differing: differing.len() as u32,
+            problem,
             defects,
             backlog,
             is_stopping,
@@ -166,8 +186,8 @@ impl Reporter {
         is_due
     }
 
-    /// Returns the number of differing partitions that count.
-    fn time_differences(&mut self, differing: BTreeMap<Partition, Option<ObjectId>>) -> u32 {
+    /// Returns the differing partitions that count.
+    fn time_differences(&mut self, differing: BTreeMap<Partition, Option<ObjectId>>) -> BTreeSet<Partition> {
         let now = self.uptime;
         let counts_from = if now < self.ring_changed_at + PROBLEM_AFTER { now } else { now + PROBLEM_AFTER };
         let before = std::mem::take(&mut self.differences);
@@ -178,7 +198,8 @@ impl Reporter {
             let counts_from = known.map_or(counts_from, |known| known.counts_from.min(counts_from));
             self.differences.insert(partition, Difference { first_misplaced, counts_from });
         }
-        self.differences.values().filter(|difference| difference.counts_from <= now).count() as u32
+        let counted = self.differences.iter().filter(|(_, difference)| difference.counts_from <= now);
+        counted.map(|(partition, _)| *partition).collect()
     }
 
     fn time_waits(&mut self, waits: Vec<(Wait, u64)>) {
@@ -201,7 +222,12 @@ impl Reporter {
         let (worst, is_stuck) = *problems.iter().min_by_key(|(wait, is_stuck)| (!is_stuck, wait.kind()))?;
         let of_kind = problems.iter().filter(|(wait, _)| wait.kind() == worst.kind());
         let members: BTreeSet<NodeId> = of_kind.filter_map(|(wait, _)| wait.member()).collect();
-        Some(Problem { kind: worst.kind(), members: members.into_iter().take(MAX_NAMED_MEMBERS).collect(), is_stuck })
+        Some(Problem {
+            kind: worst.kind(),
+            members: members.into_iter().take(MAX_NAMED_MEMBERS).collect(),
+            is_stuck,
+            awaits_pieces: false,
+        })
     }
 }
 
@@ -258,6 +284,18 @@ mod tests {
         assert_eq!(observe(&mut reporter, 1, moving), Some((ProblemKind::Copies, false)));
         assert_eq!(observe(&mut reporter, 100, moving), Some((ProblemKind::Copies, false)));
         assert_eq!(observe(&mut reporter, 31, |_| moving(100)), Some((ProblemKind::Copies, true)));
+    }
+
+    #[test]
+    fn arriving_pieces_excuse_only_their_own_partitions() {
+        let repairing = |partition, commits| {
+            let awaiting_pieces = BTreeSet::from([Partition(partition)]);
+            let mut observation = Observation { awaiting_pieces, commits, ..misplaced(1) };
+            observation.backlog.due_bytes = 1;
+            observation
+        };
+        assert_eq!(observe(&mut settled(), 100, |_| repairing(1, 0)), Some((ProblemKind::Copies, false)));
+        assert_eq!(observe(&mut settled(), 100, |second| repairing(2, second)), Some((ProblemKind::Copies, true)));
     }
 
     #[test]

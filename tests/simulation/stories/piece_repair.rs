@@ -67,6 +67,16 @@ fn reboot_of_five_minutes_copies_no_piece() {
 }
 
 #[test]
+fn cluster_converges_soon_after_a_stop_and_names_the_missing_copies() {
+    let (mut world, _) = cluster_with_pieces(30);
+    let is_converged = |world: &World| (0..3).all(|node| world.verdict(node).state == ClusterState::Converged);
+    world.stop(3);
+    world.run_for(SECOND * 20);
+    assert!(!world.run_until(MINUTE, |world| !is_converged(world)), "{:?}", world.verdict(0));
+    assert!(world.verdict(0).reason.ends_with("of files lack a copy"), "{:?}", world.verdict(0));
+}
+
+#[test]
 fn new_pieces_get_their_third_copy_at_once_and_old_ones_after_ten_minutes() {
     let (mut world, old) = cluster_with_pieces(30);
     world.power_off(3);

@@ -85,12 +85,12 @@ impl Repair {
     fn compare_differing_again(&mut self, base: &Base, partners: &BTreeSet<NodeId>) {
         for (partition, peer) in base.replica.in_sync_replicas().differing().filter(|(_, peer)| partners.contains(peer))
         {
+            let pair = [base.cluster.id(), peer];
+            let are_keepers = pair.iter().all(|node| base.cluster.ring().should_keep(*node, partition));
             // Until all pieces are copied, each comparison would list the whole partition.
-            let are_keepers = [base.cluster.id(), peer].into_iter().all(|node| {
-                base.cluster.ring().should_keep(node, partition)
-                    && !base.replica.lacks_pieces(&base.cluster, node, partition)
-            });
-            if are_keepers && base.replica.records().open_in(partition) == 0 {
+            let awaits_pieces = self.comparison.differs_only_in_pieces(partition, peer)
+                && pair.iter().any(|node| base.replica.lacks_pieces(&base.cluster, *node, partition));
+            if are_keepers && !awaits_pieces && base.replica.records().open_in(partition) == 0 {
                 self.comparison.request(peer, partition, Purpose::Routine);
             }
         }

@@ -5,17 +5,20 @@
 //! - All live members see the same ring as this node, and none is suspect.
 //! - This node serves, and it has no misplaced copy.
 //! - No partition of this node is behind: its copies are equal, its owner is caught up, and no push is overdue.
+//!
+//! Pieces that wait for the return of a member are missing copies, and no difference.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flockwork_model::id::{NodeId, ObjectId, Partition};
-use flockwork_model::member::{MemberState, PartitionSet, Status};
+use flockwork_model::member::{MemberState, Status};
 use flockwork_model::stored::RepairBacklog;
 use flockwork_model::sync_report::{Defects, MAX_LISTED_PATHS};
 use flockwork_model::time::{Moment, Now};
 
 use super::Repair;
+use crate::copies::piece_repair::DifferenceCause;
 use crate::membership::wall_time;
 use crate::parts::base::Base;
 use crate::pods::Pods;
@@ -26,12 +29,25 @@ use crate::verdict::{Observation, Wait};
 /// normal.
 const MAX_PUSH_DELAY: Duration = Duration::from_secs(5);
 
+/// The partitions whose copies differ.
+#[derive(Debug, Default)]
+struct Differences(BTreeMap<Partition, DifferenceCause>);
+
+impl Differences {
+    fn add(&mut self, partition: Partition, cause: DifferenceCause) {
+        if cause != DifferenceCause::DeferredPieces {
+            let known = self.0.entry(partition).or_insert(cause);
+            *known = cause.max(*known);
+        }
+    }
+}
+
 impl Repair {
     /// Returns how far the cluster has converged, as this node sees it.
     pub(crate) fn convergence(&self, base: &Base, pods: &Pods, now: Now) -> Convergence {
         let live = base.cluster.view().values().filter(|member| member.is_live());
         let replicated_partitions = base.cluster.ring().replicated().count() as u32;
-        let behind = partitions_behind(base, now.moment);
+        let behind = self.partitions_behind(base, now.moment);
         let (converged, since) = self.convergence.state(now, is_converged_now(base, &behind));
         Convergence {
             converged,
@@ -39,8 +55,8 @@ impl Repair {
             since_moment: since.moment,
             fingerprints: live.map(|member| (member.info.node, member.info.ring)).collect(),
             replicated_partitions,
-            in_sync: replicated_partitions - behind.len() as u32,
-            behind: behind.into_iter().collect(),
+            in_sync: replicated_partitions - behind.0.len() as u32,
+            behind: behind.0.into_keys().collect(),
             misplaced_copies: count_misplaced_copies(base, pods) as u32,
             missing_copies: missing_copies(base, now),
             moving: self.rebalance.progress(base.replica.replication().handoffs_waiting()),
@@ -49,9 +65,12 @@ impl Repair {
 
     /// Updates how many records are left to move, and returns what the verdict needs.
     pub(crate) fn observe(&mut self, base: &Base, pods: &Pods, now: Now, backlog: RepairBacklog) -> Observation {
-        let behind = partitions_behind(base, now.moment);
+        let behind = self.partitions_behind(base, now.moment);
         self.convergence.update(now, is_converged_now(base, &behind));
-        self.rebalance.update(count_misplaced_copies(base, pods), behind.len() as u32);
+        self.rebalance.update(count_misplaced_copies(base, pods), behind.0.len() as u32);
+        let misplaced = first_misplaced_copies(base);
+        let Differences(differing) = self.differing_partitions(base, behind, &misplaced);
+        let moving = differing.iter().filter(|(_, cause)| **cause == DifferenceCause::MovingPieces);
         Observation {
             ring: base.cluster.ring().fingerprint(),
             live_members: base.cluster.view().values().filter(|member| member.is_live()).count(),
@@ -65,7 +84,8 @@ impl Repair {
             },
             backlog,
             is_stopping: base.cluster.is_leaving(),
-            differing: self.differing_partitions(base, behind),
+            awaiting_pieces: moving.map(|(partition, _)| *partition).collect(),
+            differing: differing.keys().map(|partition| (*partition, misplaced.get(partition).copied())).collect(),
         }
     }
 
@@ -90,23 +110,82 @@ impl Repair {
         waits
     }
 
-    fn differing_partitions(&self, base: &Base, behind: BTreeSet<Partition>) -> BTreeMap<Partition, Option<ObjectId>> {
-        let unequal = behind.into_iter().chain(self.comparison.differing());
-        let mut differing: BTreeMap<_, _> = unequal.map(|partition| (partition, None)).collect();
-        // A node that stops keeps its copies on purpose, and so does one whose partition has too few.
-        for partition in base.replica.records().partitions_held().iter().filter(|_| !base.cluster.is_leaving()) {
-            if let Some(job) = base.replica.misplaced_copies_in(&base.cluster, partition).next()
-                && !base.cluster.has_too_few_copies(partition)
-            {
-                differing.insert(partition, Some(job));
-            }
+    fn differing_partitions(
+        &self,
+        base: &Base,
+        behind: Differences,
+        misplaced: &BTreeMap<Partition, ObjectId>,
+    ) -> Differences {
+        let mut differing = behind;
+        for (partition, peer) in self.comparison.differing() {
+            differing.add(partition, self.cause_of_difference(base, partition, peer));
+        }
+        for (partition, job) in misplaced {
+            // A handoff ends the wait for a member.
+            differing.add(*partition, cause_of_delay(base, *job).max(DifferenceCause::MovingPieces));
         }
         differing
     }
+
+    /// Returns the partitions of this node whose copies, as far as it knows, are not equal everywhere.
+    fn partitions_behind(&self, base: &Base, now: Moment) -> Differences {
+        let ring = base.cluster.ring();
+        let mut behind = Differences::default();
+        for (job, since) in base.replica.replication().spreading() {
+            let partition = base.replica.records().partition_of(job);
+            if now.since(since) > MAX_PUSH_DELAY && ring.is_replica(partition) {
+                behind.add(partition, cause_of_delay(base, job));
+            }
+        }
+        for partition in ring.owned().filter(|partition| !base.cluster.decides_for(*partition)) {
+            behind.add(partition, DifferenceCause::Unexplained);
+        }
+        for (partition, peer) in base.replica.in_sync_replicas().differing() {
+            // A temporary replica receives only new writes at first. The older records count as missing copies, not as
+            // differences.
+            let is_permanent =
+                |node: NodeId| ring.should_keep(node, partition) && ring.preference_list(partition).contains(&node);
+            if is_permanent(peer) && is_permanent(base.cluster.id()) && !is_busy(base, partition) {
+                behind.add(partition, self.cause_of_difference(base, partition, peer));
+            }
+        }
+        behind
+    }
+
+    fn cause_of_difference(&self, base: &Base, partition: Partition, peer: NodeId) -> DifferenceCause {
+        if self.comparison.differs_only_in_pieces(partition, peer) {
+            base.replica.cause_of_missing_pieces(&base.cluster, partition)
+        } else {
+            DifferenceCause::Unexplained
+        }
+    }
+}
+
+/// Returns why the replicas have not confirmed a record.
+fn cause_of_delay(base: &Base, job: ObjectId) -> DifferenceCause {
+    let records = base.replica.records();
+    if records.get(job).is_some_and(|held| held.is_piece()) {
+        base.replica.cause_of_missing_pieces(&base.cluster, records.partition_of(job))
+    } else {
+        DifferenceCause::Unexplained
+    }
+}
+
+fn first_misplaced_copies(base: &Base) -> BTreeMap<Partition, ObjectId> {
+    let mut misplaced = BTreeMap::new();
+    // A node that stops keeps its copies on purpose, and so does one whose partition has too few.
+    for partition in base.replica.records().partitions_held().iter().filter(|_| !base.cluster.is_leaving()) {
+        if let Some(job) = base.replica.misplaced_copies_in(&base.cluster, partition).next()
+            && !base.cluster.has_too_few_copies(partition)
+        {
+            misplaced.insert(partition, job);
+        }
+    }
+    misplaced
 }
 
 /// Returns whether all conditions hold at this moment.
-fn is_converged_now(base: &Base, behind: &BTreeSet<Partition>) -> bool {
+fn is_converged_now(base: &Base, behind: &Differences) -> bool {
     let mine = base.cluster.ring().fingerprint();
     let agreed = base.cluster.view().values().all(|member| match member.state {
         MemberState::Alive => member.info.ring == mine,
@@ -115,31 +194,8 @@ fn is_converged_now(base: &Base, behind: &BTreeSet<Partition>) -> bool {
     });
     agreed
         && base.cluster.status() == Status::Serving
-        && behind.is_empty()
+        && behind.0.is_empty()
         && base.replica.misplaced_copies(&base.cluster).next().is_none()
-}
-
-/// Returns the partitions of this node whose copies, as far as it knows, are not equal everywhere.
-fn partitions_behind(base: &Base, now: Moment) -> BTreeSet<Partition> {
-    let spreading = base.replica.replication().spreading();
-    let lagging = spreading.filter(|(_, since)| now.since(*since) > MAX_PUSH_DELAY);
-    let lagging: PartitionSet = lagging.map(|(job, _)| base.replica.records().partition_of(job)).collect();
-    let lagging = lagging.iter().filter(|partition| base.cluster.ring().is_replica(*partition));
-    let not_caught_up = base.cluster.ring().owned().filter(|partition| !base.cluster.decides_for(*partition));
-    let differing = base.replica.in_sync_replicas().differing();
-    // A temporary replica receives only new writes at first. The older records count as missing copies, not as
-    // differences.
-    let is_permanent_replica = |node: NodeId, partition| {
-        base.cluster.ring().should_keep(node, partition)
-            && base.cluster.ring().preference_list(partition).contains(&node)
-    };
-    let differing = differing.filter(|(partition, peer)| {
-        is_permanent_replica(*peer, *partition)
-            && is_permanent_replica(base.cluster.id(), *partition)
-            && !is_busy(base, *partition)
-    });
-    let differing = differing.map(|(partition, _)| partition);
-    lagging.chain(not_caught_up).chain(differing).collect()
 }
 
 /// Returns whether the partition has open jobs. Their records change often, so copies differ for a moment.

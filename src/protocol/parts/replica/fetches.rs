@@ -12,7 +12,7 @@ use flockwork_model::time::{Moment, Now};
 use super::Replica;
 use crate::blobs::Blobs;
 use crate::copies::fetch_queue::FetchClass;
-use crate::copies::piece_repair::{SAFE_COPIES, Surroundings, deferral};
+use crate::copies::piece_repair::{DifferenceCause, SAFE_COPIES, Surroundings, deferral};
 use crate::effect::{BlobFetchResult, Effect};
 use crate::parts::cluster::Cluster;
 use crate::records::Records;
@@ -114,6 +114,10 @@ impl Replica {
         } else {
             self.piece_repair.is_incomplete(node, partition)
         }
+    }
+
+    pub(crate) fn cause_of_missing_pieces(&self, cluster: &Cluster, partition: Partition) -> DifferenceCause {
+        self.piece_repair.cause_of_missing_pieces(cluster.ring(), partition)
     }
 
     /// Whether a node that stops has to wait for no further copy. A replica may put off the third copy of a piece.
