@@ -103,7 +103,11 @@ impl Peer {
 
     /// Returns the verdict of this node on the whole cluster.
     pub fn assess(&self, now: Now) -> Assessment {
-        self.verdict.assess(now, self.base.cluster.view(), self.base.cluster.ring().fingerprint())
+        let mut assessment = self.verdict.assess(now, self.base.cluster.view(), self.base.cluster.ring().fingerprint());
+        if let Some(hold) = self.base.cluster.hold_back() {
+            assessment.unreached.holders.extend(&hold.awaited);
+        }
+        assessment
     }
 
     /// Returns the job records of this node, for the simulator's checkers.

@@ -95,7 +95,10 @@ impl Peer {
             self.base.replica.save_changed_members(&self.base.cluster);
         }
         progress |= self.base.cluster.search_old_disk(now) | self.hand_out(now);
-        progress |= self.repair.refresh_ring(&mut self.base, now);
+        if self.repair.refresh_ring(&mut self.base, now) {
+            progress = true;
+            self.verdict.handle_view(self.base.cluster.view(), self.base.cluster.ring());
+        }
         if let Some(concerned) = self.base.cluster.update_absences(now) {
             progress = true;
             self.base.reconcile_open_jobs(concerned);

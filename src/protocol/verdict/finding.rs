@@ -4,20 +4,24 @@
 //!
 //! | state | fact |
 //! |---|---|
-//! | split | no path carries a member's records, no seed has answered, or a full-time member is down or long suspect, and does not refuse connections |
+//! | split | no path carries a member's records, no seed has answered, or a full-time member is down or long suspect |
 //! | stuck | a disk is full or stalled, or a live member reports a wait without progress |
 //! | converging | a member is suspect or starts, rings differ, or a report is missing or has a problem |
 //! | converged | none of these, also if links are relayed, or large pieces wait for a member |
+//!
+//! A member whose machine refuses connections causes no split, if a majority and a copy of each job are in reach.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use flockwork_model::id::NodeId;
-use flockwork_model::member::{ClusterView, Fingerprint, Member, MemberState, Status};
+use flockwork_model::member::{ClusterView, Fingerprint, Member, MemberState, Status, majority_in_reach};
 use flockwork_model::part_time::full_time_members;
 use flockwork_model::stored::LINKS_LEVEL;
 use flockwork_model::sync_report::{DiskPace, Problem, ProblemKind, SYNC_REPORTS_LEVEL, SyncReport};
 use flockwork_model::time::Moment;
 use flockwork_model::verdict::ClusterState;
+
+use super::coverage::UnreachedJobs;
 
 /// How far a node has come with its seed addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,6 +48,7 @@ pub(super) struct Facts<'a> {
     /// A suspicion from before this time has outlasted the usual grace period. An isolated node waits much longer
     /// until it declares members down.
     pub(super) overdue_before: Moment,
+    pub(super) unreached: &'a UnreachedJobs,
 }
 
 /// The fact that decides the verdict.
@@ -56,6 +61,8 @@ pub(super) enum Finding {
         reporters: Vec<NodeId>,
     },
     OutOfReach(Vec<NodeId>),
+    /// These members are out of reach, with all copies of some jobs.
+    NoCopy(Vec<NodeId>, UnreachedJobs),
     OnlyPartTime,
     StalledDisks(Vec<NodeId>),
     FullDisks(Vec<NodeId>),
@@ -85,9 +92,11 @@ pub(super) enum Finding {
 impl Finding {
     pub(super) fn state(&self) -> ClusterState {
         match self {
-            Self::SeedsUnanswered(_) | Self::NoPath { .. } | Self::OutOfReach(_) | Self::OnlyPartTime => {
-                ClusterState::Split
-            }
+            Self::SeedsUnanswered(_)
+            | Self::NoPath { .. }
+            | Self::OutOfReach(_)
+            | Self::NoCopy(..)
+            | Self::OnlyPartTime => ClusterState::Split,
             Self::StalledDisks(_) | Self::FullDisks(_) | Self::Reported { is_stuck: true, .. } => ClusterState::Stuck,
             Self::Reported { is_stuck: false, .. }
             | Self::Suspect(_)
@@ -155,13 +164,21 @@ impl<'a> Facts<'a> {
         let is_silent = |member: &Member| {
             !member.is_live() || member.state == MemberState::Suspect && member.since < self.overdue_before
         };
+        if self.unreached.percent > 0
+            && let Some(nodes) = ids(members.clone().filter(|member| is_silent(member)))
+        {
+            return Some(Finding::NoCopy(nodes, self.unreached.clone()));
+        }
         let has_no_path = |member: &&Member| is_silent(member) && !self.without_path_to(member).is_empty();
         let pathless = members.clone().filter(has_no_path);
         if let Some(members) = ids(pathless.clone()) {
             let reporters: BTreeSet<NodeId> = pathless.flat_map(|member| self.without_path_to(member)).collect();
             return Some(Finding::NoPath { members, reporters: reporters.into_iter().collect() });
         }
-        let silent = members.clone().filter(|member| is_silent(member) && !self.stopped.contains(&member.info.node));
+        // A firewall around the smaller side can refuse connections too.
+        let has_majority = majority_in_reach(self.view);
+        let has_stopped = |member: &Member| has_majority && self.stopped.contains(&member.info.node);
+        let silent = members.clone().filter(|member| is_silent(member) && !has_stopped(member));
         if let Some(nodes) = ids(silent) {
             return Some(Finding::OutOfReach(nodes));
         }
@@ -253,6 +270,7 @@ mod tests {
         reports: BTreeMap<NodeId, SyncReport>,
         stopped: BTreeSet<NodeId>,
         seeds: SeedSearch,
+        unreached: UnreachedJobs,
     }
 
     impl Cluster {
@@ -286,8 +304,16 @@ mod tests {
         }
 
         fn facts(&self) -> Facts<'_> {
-            let Self { view, reports, stopped, seeds } = self;
-            Facts { view, ring: Fingerprint::default(), reports, stopped, seeds, overdue_before: Moment::START }
+            let Self { view, reports, stopped, seeds, unreached } = self;
+            Facts {
+                view,
+                ring: Fingerprint::default(),
+                reports,
+                stopped,
+                seeds,
+                overdue_before: Moment::START,
+                unreached,
+            }
         }
 
         fn verdict(&self) -> String {
@@ -306,6 +332,16 @@ mod tests {
         assert_eq!(cluster.facts().disagreement(), None);
         cluster.stopped.insert(NodeId(3));
         assert_eq!(cluster.verdict(), "converged: both running nodes agree; n3 has stopped");
+    }
+
+    #[test]
+    fn refused_connections_prove_nothing_without_a_majority() {
+        let mut cluster = Cluster::of(3);
+        for node in [2, 3] {
+            cluster.member(node).state = MemberState::Down;
+            cluster.stopped.insert(NodeId(node));
+        }
+        assert_eq!(cluster.verdict(), "split: n2 and n3 are out of reach: off, or cut off");
     }
 
     #[test]

@@ -11,8 +11,10 @@ use flockwork_model::sync_report::{Defects, MAX_LISTED_PATHS, SyncReport};
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::verdict::{ClusterState, ClusterVerdict};
 
+use super::coverage::{Coverage, UnreachedJobs};
 use super::finding::{Facts, SeedSearch};
 use super::reporter::{Observation, Reporter};
+use crate::ring::Ring;
 use crate::snapshot::Snapshot;
 
 /// For how many probe intervals a refused connection proves that a member has stopped, for each down member. Down members
@@ -29,6 +31,7 @@ pub struct Assessment {
     pub agreement_changed_at: Timestamp,
     /// The reports of the live members.
     pub reports: BTreeMap<NodeId, SyncReport>,
+    pub unreached: UnreachedJobs,
 }
 
 impl Assessment {
@@ -41,12 +44,14 @@ impl Assessment {
             stopped: &BTreeSet::new(),
             seeds: &SeedSearch::Done,
             overdue_before: Moment::START,
+            unreached: &UnreachedJobs::default(),
         };
         Self {
             verdict: facts.judge().into_verdict(facts.view, snapshot.now.wall),
             live_nodes_agree: snapshot.convergence.converged,
             agreement_changed_at: snapshot.convergence.since,
             reports: BTreeMap::new(),
+            unreached: UnreachedJobs::default(),
         }
     }
 }
@@ -57,6 +62,7 @@ pub(crate) struct VerdictMonitor {
     probe_interval: Duration,
     suspicion_max: Duration,
     reporter: Reporter,
+    coverage: Coverage,
     /// The latest report of each member, this node included.
     reports: BTreeMap<NodeId, SyncReport>,
     refused_at: BTreeMap<NodeId, Moment>,
@@ -87,6 +93,7 @@ impl VerdictMonitor {
             suspicion_max: timing.suspicion_max,
             reports: BTreeMap::from([(me.node, reporter.report().clone())]),
             reporter,
+            coverage: Coverage::default(),
             refused_at: BTreeMap::new(),
             relayed: BTreeMap::new(),
             seeds: SeedSearch::Done,
@@ -123,6 +130,10 @@ impl VerdictMonitor {
         self.relayed = relayed.into_iter().take(MAX_LISTED_PATHS).collect();
     }
 
+    pub(crate) fn handle_view(&mut self, view: &ClusterView, ring: &Ring) {
+        self.coverage.handle_view(self.me, view, ring);
+    }
+
     pub(crate) fn handle_seed_search(&mut self, seeds: SeedSearch) {
         self.seeds = seeds;
     }
@@ -145,7 +156,8 @@ impl VerdictMonitor {
         }
         self.refused_at.retain(|node, _| view.contains_key(node));
         let stopped = self.stopped(now.moment, view);
-        let facts = self.facts(now.moment, view, ring, &stopped);
+        let unreached = self.coverage.unreached_jobs(view);
+        let facts = self.facts(now.moment, view, ring, &stopped, &unreached);
         let state = facts.judge().state();
         let live_nodes_agree = state == ClusterState::Converged || facts.disagreement().is_none();
         self.state = self.state.updated(now, state);
@@ -155,7 +167,8 @@ impl VerdictMonitor {
 
     pub(crate) fn assess(&self, now: Now, view: &ClusterView, ring: Fingerprint) -> Assessment {
         let stopped = self.stopped(now.moment, view);
-        let facts = self.facts(now.moment, view, ring, &stopped);
+        let unreached = self.coverage.unreached_jobs(view);
+        let facts = self.facts(now.moment, view, ring, &stopped, &unreached);
         let finding = facts.judge();
         let state = self.state.updated(now, finding.state());
         let agreement = self.live_nodes_agree.updated(now, facts.disagreement().is_none());
@@ -165,6 +178,7 @@ impl VerdictMonitor {
             live_nodes_agree: agreement.value,
             agreement_changed_at: agreement.since,
             reports: reports.collect(),
+            unreached: unreached.clone(),
         }
     }
 
@@ -174,9 +188,10 @@ impl VerdictMonitor {
         view: &'a ClusterView,
         ring: Fingerprint,
         stopped: &'a BTreeSet<NodeId>,
+        unreached: &'a UnreachedJobs,
     ) -> Facts<'a> {
         let overdue_before = now - Scale(view.len()).for_news(self.suspicion_max);
-        Facts { view, ring, reports: &self.reports, stopped, seeds: &self.seeds, overdue_before }
+        Facts { view, ring, reports: &self.reports, stopped, seeds: &self.seeds, overdue_before, unreached }
     }
 
     fn stopped(&self, now: Moment, view: &ClusterView) -> BTreeSet<NodeId> {

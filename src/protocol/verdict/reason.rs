@@ -21,6 +21,7 @@ impl Finding {
         let nodes = match self {
             Self::SeedsUnanswered(_) | Self::OnlyPartTime | Self::CallingSeeds => Vec::new(),
             Self::OutOfReach(nodes)
+            | Self::NoCopy(nodes, _)
             | Self::NoPath { members: nodes, .. }
             | Self::StalledDisks(nodes)
             | Self::FullDisks(nodes)
@@ -42,6 +43,9 @@ impl Finding {
         match self {
             Self::SeedsUnanswered(causes) => format!("no seed has answered: {}", causes.join("; ")),
             Self::OutOfReach(nodes) => format!("{} out of reach: off, or cut off", names.with_verb(nodes, "is", "are")),
+            Self::NoCopy(nodes, unreached) => {
+                format!("{}; {}", Self::OutOfReach(nodes.clone()).reason(view), unreached.describe())
+            }
             Self::OnlyPartTime => "only part-time nodes are in reach, and they store no jobs".to_owned(),
             Self::NoPath { members, reporters } => format!(
                 "probes of {} reach {}, but no connection carries records: check the MTU, and firewalls for TCP",

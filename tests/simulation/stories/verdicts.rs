@@ -52,6 +52,58 @@ fn stopped_node_splits_the_cluster_only_when_its_machine_falls_silent() {
     world.assert_recovers();
 }
 
+/// Five nodes with records in most partitions.
+fn cluster_with_jobs() -> World {
+    let mut world = cluster(5);
+    add_jobs(&mut world);
+    world
+}
+
+fn add_jobs(world: &mut World) {
+    for _ in 0..60 {
+        world.submit(0, work(10, 0));
+    }
+    world.run_for(SECOND * 10);
+}
+
+/// Returns the replicas of a partition with records that node 0 does not store.
+fn other_replicas(world: &World) -> Vec<usize> {
+    let held = world.peer(1).unwrap().records().partitions_held();
+    let mut lists = held.iter().map(|partition| world.peer(0).unwrap().placement().preference_list(partition));
+    let list = lists.find(|list| !list.contains(&world.nodes[0].id)).unwrap();
+    (1..5).filter(|node| list.contains(&world.nodes[*node].id)).collect()
+}
+
+fn unreached_percent(world: &World) -> u32 {
+    world.peer(0).unwrap().assess(world.local_now(0)).unreached.percent
+}
+
+#[test]
+fn jobs_lack_a_copy_until_one_of_their_holders_returns() {
+    let mut world = cluster_with_jobs();
+    let gone = other_replicas(&world);
+    for node in &gone {
+        world.power_off(*node);
+    }
+    world.wait_until("jobs are out of reach", |world| unreached_percent(world) > 0);
+    world.run_for(SECOND * 30);
+    add_jobs(&mut world);
+    world.forget(0, gone[0]).unwrap();
+    world.run_for(SECOND * 5);
+    assert!(world.verdict(0).reason.ends_with("have no copy in reach"), "{:?}", world.verdict(0));
+    world.start(gone[1]);
+    world.wait_until("all jobs are in reach", |world| unreached_percent(world) == 0);
+}
+
+#[test]
+fn jobs_stay_in_reach_if_their_replicas_fail_one_by_one() {
+    let mut world = cluster_with_jobs();
+    for node in other_replicas(&world) {
+        world.power_off(node);
+        assert!(!world.run_until(SECOND * 30, |world| unreached_percent(world) > 0));
+    }
+}
+
 #[test]
 fn all_nodes_name_a_broken_link_of_an_idle_cluster() {
     let mut world = cluster(4);
