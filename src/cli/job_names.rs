@@ -245,7 +245,7 @@ async fn find_name(client: &Client, name: &str, intent: Intent, for_task: bool) 
 }
 
 async fn candidates_of(client: &Client, name: &str, intent: Intent) -> Result<Vec<Candidate>, Failure> {
-    let (mine, prefix) = (client.jobs().mine(true), format!("{name}/"));
+    let (mine, prefix) = (client.jobs().mine(true).needing_all(intent == Intent::Remove), format!("{name}/"));
     let (mut jobs, mut steps) = (Vec::new(), Vec::new());
     let of_jobs = mine.clone().named(Some(name)).exact(true).for_each(|job| {
         jobs.push(candidate_of(&job, None));

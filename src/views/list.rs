@@ -17,7 +17,7 @@ pub struct ListView<J = ListedJobView> {
     /// The `cursor` of the next page. Null on the last page. This field comes first, so that a client can request the next
     /// page while it reads the jobs.
     pub next_cursor: Option<String>,
-    /// True if some nodes did not answer. The list may then lack jobs.
+    /// True if `missing` or `absent` names nodes. The list may then lack jobs.
     #[serde(default)]
     #[schema(required)]
     pub partial: bool,
@@ -25,6 +25,9 @@ pub struct ListView<J = ListedJobView> {
     #[serde(default)]
     #[schema(required, value_type = Vec<String>)]
     pub missing: Vec<NodeId>,
+    /// Nodes that are out of reach, and may have the only copies of some jobs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub absent: Vec<NodeRef>,
     /// The jobs, newest first.
     #[schema(value_type = Vec<ListedJobView>)]
     pub jobs: Vec<J>,

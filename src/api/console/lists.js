@@ -13,7 +13,7 @@ export const hasEnded = ({ state }) => state !== "pending" && state !== "running
  * Yields the pages of a list.
  * @param {Record<string, string | number>} parameters those of `GET /v1/jobs`
  * @param {string | null} [cursor]
- * @returns {AsyncGenerator<{ jobs: Job[], next_cursor: string | null, partial: boolean, missing: string[] }>}
+ * @returns {AsyncGenerator<{ jobs: Job[], next_cursor: string | null, partial: boolean, missing: string[], absent?: { name: string }[] }>}
  */
 export async function* pagesOf(parameters, cursor = null) {
   do {

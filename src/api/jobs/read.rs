@@ -210,8 +210,14 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         }
     };
     let missing = Vec::from_iter(missing);
-    let empty: ListView =
-        ListView { next_cursor: next.map(cursor_text), partial: !missing.is_empty(), missing, jobs: Vec::new() };
+    let mut absent = Vec::new();
+    // Tasks are stored with their array, which was found.
+    if filter.array.is_none() || flow.is_some() {
+        let assessment = app.handle().assessment();
+        absent.extend(assessment.unreached.holders.iter().map(|node| node_ref(*node, Names(&snapshot.view))));
+    }
+    let partial = !missing.is_empty() || !absent.is_empty();
+    let empty: ListView = ListView { next_cursor: next.map(cursor_text), partial, missing, absent, jobs: Vec::new() };
     let empty = serde_json::to_vec(&empty).map_err(cannot_write)?;
     let (head, tail) = empty.split_at(empty.len() - "]}".len());
     let body = [head, jobs.json.strip_suffix(b",").unwrap_or_default(), tail].concat();

@@ -95,7 +95,8 @@ pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<S
         let (attention, omitted) = attention::list(jobs, &snapshot, &assessment);
         (health(jobs, &snapshot, &report, &verdict), job_numbers(jobs), task_numbers(jobs), attention, omitted)
     };
-    let (health, jobs, tasks, attention, attention_omitted) = app.index().read(&app, compute).await;
+    let (health, mut jobs, tasks, attention, attention_omitted) = app.index().read(&app, compute).await;
+    jobs.complete &= assessment.unreached.holders.is_empty();
     let (condition, sentence) = health.describe();
     let mut headline = headline(condition, &verdict, &sentence);
     let file_repair = file_repair::sum(assessment.reports.values().map(|report| &report.backlog));

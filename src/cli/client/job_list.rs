@@ -3,15 +3,17 @@
 use std::fmt::Display;
 use std::marker::PhantomData;
 
+use flockwork_model::file::listed;
 use flockwork_model::id::NodeId;
 use flockwork_model::job::JobState;
-use flockwork_views::{JobView, ListView, ShortJobView};
+use flockwork_views::{JobView, ListView, NodeRef, ShortJobView};
 use serde::de::DeserializeOwned;
 
 use super::call::Call;
 use super::{Client, Request};
 use crate::output::error::Failure;
-use crate::output::render::{joined, note};
+use crate::output::render::{joined, note, printable};
+use crate::submit::warnings::warn;
 
 /// The path of the list, which messages also give as an example for `curl`.
 pub(crate) const JOBS_PATH: &str = "/v1/jobs";
@@ -25,13 +27,14 @@ pub(crate) const PAGE_SIZE: usize = 1_000;
 pub(crate) struct JobList<'a, J> {
     client: &'a Client,
     request: Request,
+    needs_all: bool,
     form: PhantomData<J>,
 }
 
 impl Client {
     /// All jobs except tasks, newest first.
     pub(crate) fn jobs(&self) -> JobList<'_, JobView> {
-        JobList { client: self, request: Request::get(JOBS_PATH), form: PhantomData }
+        JobList { client: self, request: Request::get(JOBS_PATH), needs_all: false, form: PhantomData }
     }
 
     /// The tasks of an array, the runs of a schedule, or the steps of a flow.
@@ -42,7 +45,12 @@ impl Client {
 
 impl<'a> JobList<'a, JobView> {
     fn with<J>(self, name: &'static str, value: Option<impl ToString>) -> JobList<'a, J> {
-        JobList { client: self.client, request: self.request.optional(name, value), form: PhantomData }
+        JobList {
+            client: self.client,
+            request: self.request.optional(name, value),
+            needs_all: self.needs_all,
+            form: PhantomData,
+        }
     }
 
     pub(crate) fn in_state(self, state: impl Into<Option<JobState>>) -> Self {
@@ -72,6 +80,11 @@ impl<'a> JobList<'a, JobView> {
 
     pub(crate) fn mine(self, only_mine: bool) -> Self {
         self.with("mine", only_mine.then_some(true))
+    }
+
+    /// Counts the absent nodes that have the only copies of jobs as nodes that did not answer.
+    pub(crate) fn needing_all(self, needs_all: bool) -> Self {
+        Self { needs_all, ..self }
     }
 
     pub(crate) fn retries(self) -> Self {
@@ -108,6 +121,10 @@ impl<'a, J: DeserializeOwned + 'a> JobList<'a, J> {
         loop {
             let page = self.page(PAGE_SIZE, cursor.as_deref()).await?;
             missing.extend(page.missing);
+            warn_of_absent_holders(&page.absent);
+            if self.needs_all {
+                missing.extend(page.absent.iter().map(|holder| holder.node));
+            }
             page.jobs.into_iter().for_each(&mut *take);
             cursor = page.next_cursor;
             if cursor.is_none() {
@@ -116,6 +133,15 @@ impl<'a, J: DeserializeOwned + 'a> JobList<'a, J> {
                 return Ok(missing);
             }
         }
+    }
+}
+
+/// Warns once if nodes are away with the only copies of some jobs.
+pub(crate) fn warn_of_absent_holders(absent: &[NodeRef]) {
+    let mut names: Vec<String> = absent.iter().map(|holder| printable(&holder.name).into_owned()).collect();
+    names.sort();
+    if let Some(names) = listed(names, absent.len()) {
+        warn(format!("the list is incomplete: it lacks any jobs that only these absent nodes have: {names}"));
     }
 }
 

@@ -10,7 +10,7 @@ use flockwork_views::{JobView, ShortJobView, short_id};
 use futures_util::{StreamExt, stream};
 
 use super::Client;
-use super::job_list::{JobList, PAGE_SIZE, note_missing_jobs};
+use super::job_list::{JobList, PAGE_SIZE, note_missing_jobs, warn_of_absent_holders};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 
@@ -166,6 +166,7 @@ async fn list(list: JobList<'_, JobView>, since: Timestamp) -> Result<Vec<ShortJ
     loop {
         let page = list.page(PAGE_SIZE, cursor.as_deref()).await?;
         note_missing_jobs(&page.missing);
+        warn_of_absent_holders(&page.absent);
         jobs.extend(page.jobs);
         match page.next_cursor.filter(|_| jobs.last().is_none_or(|job| job.submitted_at >= since)) {
             Some(next) => cursor = Some(next),

@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::flow_steps::flows_of;
 use crate::client::Client;
 use crate::client::call::{read_answer, read_item};
-use crate::client::job_list::{PAGE_SIZE, note_missing_jobs};
+use crate::client::job_list::{PAGE_SIZE, note_missing_jobs, warn_of_absent_holders};
 use crate::cluster::debug::cluster::split_reason;
 use crate::job_names::Intent;
 use crate::output::error::{Failure, Kind, Outcome, exit};
@@ -260,6 +260,7 @@ async fn read_entries(
         let page = page.map_err(|error| Failure::internal(error.to_string()))??;
         entries.extend(page.jobs);
         missing.extend(page.missing);
+        warn_of_absent_holders(&page.absent);
         let Some(cursor) = page.next_cursor.filter(|_| entries.len() < wanted) else { break };
         body = match following? {
             Some(body) => body,
@@ -305,8 +306,8 @@ fn read_page<T: DeserializeOwned>(
     body: &[u8],
     entry: impl Fn(T) -> Result<Entry, Failure>,
 ) -> Result<ListView<Entry>, Failure> {
-    let ListView { jobs, next_cursor, partial, missing } = read_answer(body)?;
-    Ok(ListView { jobs: jobs.into_iter().map(entry).collect::<Result<_, _>>()?, next_cursor, partial, missing })
+    let ListView { jobs, next_cursor, partial, missing, absent } = read_answer(body)?;
+    Ok(ListView { jobs: jobs.into_iter().map(entry).collect::<Result<_, _>>()?, next_cursor, partial, missing, absent })
 }
 
 /// Returns a job as an entry of the list. `raw` is the answer that describes it.

@@ -109,6 +109,7 @@ async function readJobs(filters) {
   for await (const page of pagesOf({ fields: "short", limit: user ? 5 * PAGE : PAGE, ...others }, cursor)) {
     jobs.push(...page.jobs.filter((job) => !user || userOf(job) === user));
     page.missing.forEach((node) => missing.add(node));
+    page.absent?.forEach(({ name }) => missing.add(name));
     pages += 1;
     if (!user || !page.next_cursor || jobs.length >= PAGE || pages === MAX_SEARCHED_PAGES) return { jobs, next: page.next_cursor, missing: [...missing] };
   }
