@@ -29,6 +29,7 @@ use flockwork_model::wire::MAX_LIST_RECORDS;
 use flockwork_model::work::Reach;
 use flockwork_protocol::ring::majority;
 use flockwork_protocol::snapshot::Snapshot;
+use flockwork_protocol::verdict::Assessment;
 
 /// How long an export waits for nodes that are busy, or that do not agree yet.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -100,10 +101,10 @@ impl Export {
     /// Reports the members without which a list can miss jobs. Their replacements answer, although they have no copies.
     async fn check_members(&mut self) -> Result<(), Closed> {
         let until = Instant::now() + PATIENCE;
-        while !self.handle.snapshot().convergence.converged && Instant::now() < until {
+        while !self.handle.assessment().live_nodes_agree && Instant::now() < until {
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        for entry in doubts(&self.handle.snapshot()) {
+        for entry in doubts(&self.handle.snapshot(), &self.handle.assessment()) {
             self.send(&entry).await?;
         }
         Ok(())
@@ -347,8 +348,10 @@ async fn patiently<T, F: Future<Output = Result<T, RequestError>>>(ask: impl Fn(
 }
 
 /// Returns the gaps and warnings that follow from the state of the members.
-fn doubts(snapshot: &Snapshot) -> Vec<Entry> {
-    let (placement, mut absent, mut lacks_copies) = (&snapshot.placement, BTreeSet::new(), false);
+fn doubts(snapshot: &Snapshot, assessment: &Assessment) -> Vec<Entry> {
+    let placement = &snapshot.placement;
+    let mut absent = assessment.unreached.holders.clone();
+    let mut lacks_copies = assessment.unreached.percent > 0;
     for partition in placement.all() {
         let (preferred, active) = (placement.preference_list(partition), placement.active_replicas(partition));
         let missing = preferred.iter().filter(|node| !active.contains(node));
@@ -368,7 +371,7 @@ fn doubts(snapshot: &Snapshot) -> Vec<Entry> {
     if let Some(hold) = &snapshot.hold_back {
         doubts.push(Entry::Gap(format!("after a stop of the cluster, {}", hold.describe(&snapshot.view))));
     }
-    if !snapshot.convergence.converged {
+    if !assessment.live_nodes_agree {
         doubts.push(Entry::Gap("the nodes do not agree yet, so some may lack jobs".to_owned()));
     }
     doubts

@@ -228,6 +228,16 @@ async fn export_warns_of_one_absent_node_and_fails_without_most_copies() {
 
 #[tokio::test]
 #[ignore = "CI runs it"]
+async fn drained_node_exports() {
+    let place = Place::new();
+    let cluster = Cluster::of(2).await;
+    place.submit(&cluster, "--delay 24h", "true").await;
+    cluster.flockwork(&[0], &["drain", "--self"]).await.success();
+    assert_eq!(place.summary(&cluster, "export").await["exported"]["jobs"], 1);
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
 async fn refused_job_keeps_out_only_the_jobs_that_wait_for_it() {
     let (place, old) = (Place::new(), Cluster::of(1).await);
     let first = place.submit(&old, "--delay 24h --key nightly", "true").await;
