@@ -23,6 +23,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, broadcast, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::merges::is_certain;
 use crate::app::App;
 use crate::limits::turns::Work;
 use flockwork_model::array::{ArrayProgress, TaskOf};
@@ -204,22 +205,15 @@ fn attempts_of(record: &Job) -> Box<[IndexedAttempt]> {
     order.extend(own.map(|(dot, attempt)| (*dot, &**attempt)).filter(|(_, attempt)| ran(attempt)));
     order.sort_unstable_by_key(|(dot, attempt)| (attempt.fence(), *dot));
     let omitted = order.len().saturating_sub(MAX_ATTEMPTS);
-    let overlaps = if order.len() > 1 && omitted == 0 { record.overlaps() } else { Vec::new() };
+    let overlaps = if order.len() > 1 { record.overlaps() } else { Vec::new() };
     let time = |attempt: &Attempt| {
         let started_at = attempt.started_at.unwrap_or(attempt.claim.at);
         (started_at, (!attempt.is_live()).then_some(attempt.outcome.at.max(started_at)))
     };
-    // Attempts that did not run at the same time by the clocks of their nodes count as possible overlaps.
-    let intersect = |one: &Attempt, other: &Attempt| {
-        let ((from, until), (other_from, other_until)) = (time(one), time(other));
-        until.is_none_or(|until| until > other_from) && other_until.is_none_or(|until| until > from)
-    };
     let overlap_of = |dot: Dot| {
         let pairs = overlaps.iter().filter(|pair| pair.first == dot || pair.second == dot);
-        let kinds = pairs.map(|pair| match (record.attempts.get(&pair.first), record.attempts.get(&pair.second)) {
-            (Some(one), Some(other)) if pair.certain && intersect(one, other) => Overlapping::Certainly,
-            _ => Overlapping::Perhaps,
-        });
+        let kinds =
+            pairs.map(|pair| if is_certain(record, pair) { Overlapping::Certainly } else { Overlapping::Perhaps });
         kinds.max().unwrap_or_default()
     };
     let shown = order[omitted..].iter().map(|(dot, attempt)| {
@@ -472,8 +466,9 @@ async fn read_all(app: &App, index: &JobIndex) -> Option<bool> {
         for state in [JobState::Running, JobState::Pending, JobState::Failed] {
             read_list(app, index, JobFilter { state: Some(state), ..JobFilter::default() }, most / 4).await;
         }
-        read_list(app, index, JobFilter { overlapped: true, ..JobFilter::default() }, most / 4).await;
     }
+    // A merge can add an attempt to a task without changing the counts of its array.
+    read_list(app, index, JobFilter { overlapped: true, ..JobFilter::default() }, most / 4).await;
     for (array, tasks) in index.update(|jobs| jobs.with_changed_tasks()) {
         let left = most.saturating_sub(index.update(|jobs| jobs.entries.len()));
         let has_all = read_list(app, index, JobFilter { array: Some(array), ..JobFilter::default() }, left).await;

@@ -79,6 +79,14 @@ fn merged(record: &Job, names: Names<'_>) -> MergedJobView {
     }
 }
 
+/// Whether both attempts have run, and at the same time by the clocks of their nodes.
+pub(super) fn is_certain(record: &Job, overlap: &Overlap) -> bool {
+    let outlasts_start =
+        |one: &Attempt, other: &Attempt| one.is_live() || one.outcome.at > other.started_at.unwrap_or(other.claim.at);
+    let attempts = record.attempts.get(&overlap.first).zip(record.attempts.get(&overlap.second));
+    overlap.certain && attempts.is_some_and(|(one, other)| outlasts_start(one, other) && outlasts_start(other, one))
+}
+
 fn pair(record: &Job, overlap: &Overlap, names: Names<'_>) -> Option<PairView> {
     let (one, other) = (record.attempts.get(&overlap.first)?, record.attempts.get(&overlap.second)?);
     let (one, other) = (run_view(one, names), run_view(other, names));
@@ -86,7 +94,7 @@ fn pair(record: &Job, overlap: &Overlap, names: Names<'_>) -> Option<PairView> {
     let from = first.started_at.and(second.started_at);
     let until = first.ended_at.zip(second.ended_at).map(|(a, b)| a.min(b)).or(first.ended_at.or(second.ended_at));
     let seconds = from.zip(until).map(|(from, until)| until.since(from).as_secs_f64());
-    Some(PairView { certain: overlap.certain, first, second, from, until, seconds })
+    Some(PairView { certain: is_certain(record, overlap), first, second, from, until, seconds })
 }
 
 /// Returns the times in which a node was down, oldest first.
@@ -112,4 +120,50 @@ pub(crate) fn absences(history: &[Verdict], names: Names<'_>) -> Vec<AbsenceView
         }
     }
     absences
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::status::job_index::{IndexedJob, Overlapping};
+    use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
+    use flockwork_model::id::{Actor, Dot, Generation, ObjectId};
+    use flockwork_model::job::Submission;
+    use flockwork_model::member::ClusterView;
+    use flockwork_model::spec::Spec;
+    use flockwork_model::time::Timestamp;
+
+    /// Node 1 runs the job from 10 to 20. Node 2 has not heard of that end, and starts the job again.
+    fn job_that_starts_again(at: Timestamp) -> Job {
+        let actor = |node| Actor { node: NodeId(node), generation: Generation(1) };
+        let dot = |node, counter| Dot { actor: actor(node), counter };
+        let submission = Submission::new(Spec::default(), Timestamp(1), NodeId(1), Vec::new());
+        let mut job = Job::new(ObjectId(1), Arc::new(submission), dot(1, 1));
+        job.claim(dot(1, 2), actor(1), Timestamp(10));
+        job.start(dot(1, 3), dot(1, 2), Timestamp(10));
+        job.claim(dot(2, 1), actor(2), at);
+        job.start(dot(2, 2), dot(2, 1), at);
+        let outcome = AttemptOutcome {
+            phase: Phase::Failed,
+            reported_by_executor: true,
+            dot: dot(1, 4),
+            at: Timestamp(20),
+            exit: Some(Exit::Code(1)),
+            reason: String::new(),
+        };
+        job.advance(dot(1, 2), outcome);
+        job
+    }
+
+    #[test]
+    fn summary_and_report_count_the_same_jobs() {
+        let view = ClusterView::new();
+        for (start, expected) in [(15, Overlapping::Certainly), (25, Overlapping::Perhaps)] {
+            let job = job_that_starts_again(Timestamp(start));
+            assert_eq!(IndexedJob::new(&job, &view, Timestamp(30)).overlapping(), expected);
+            assert_eq!(merged(&job, Names(&view)).overlaps[0].certain, expected == Overlapping::Certainly);
+        }
+    }
 }
