@@ -23,7 +23,7 @@ use crate::jobs::logs::{LogReader, show_output_with_tags};
 use crate::json::spec_of;
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
 use crate::output::job::exit_code_for_shell;
-use crate::output::render::{OutputForm, add_bar, note};
+use crate::output::render::{OutputForm, add_bar, note, printable};
 use crate::session::Session;
 
 /// How long a task of `run --each-node` waits for its node by default.
@@ -175,6 +175,10 @@ async fn run_on_each_node(session: &Session, spec: Spec) -> Outcome {
     let nodes = client.nodes().await?.nodes;
     let mut live: Vec<&NodeView> = nodes.iter().filter(|node| node.state == "alive").collect();
     live.sort_by_key(|node| &node.name);
+    for node in nodes.iter().filter(|node| node.state != "alive") {
+        let state = if node.has_left() { "stopped" } else { node.state.as_str() };
+        note(&format!("warning: left out {}, which is {state}", printable(&node.name)));
+    }
     // Two nodes can have the same name.
     let is_unique = |name: &str| live.iter().filter(|node| node.name == name).count() == 1;
     let lines =
