@@ -232,9 +232,9 @@ enum ClusterCommand {
     /// Bring a new binary to all nodes, while their jobs run on
     #[command(after_help = help::UPGRADE)]
     Upgrade(cluster::restart::UpgradeArgs),
-    /// Remove a node that is down and will not return
+    /// Remove nodes that are down and will not return
     #[command(after_help = help::FORGET)]
-    Forget(nodes::NodeNameArgs),
+    Forget(nodes::ForgetArgs),
     /// Show how many nodes the jobs need, or let a program start and stop machines
     #[command(after_help = help::AUTOSCALE)]
     Autoscale(autoscale::AutoscaleArgs),

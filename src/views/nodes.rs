@@ -22,6 +22,19 @@ pub struct NodeRef {
     pub name: String,
 }
 
+/// A node that was forgotten.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct ForgottenNodeView {
+    /// ID of the node.
+    #[schema(value_type = String, example = "a3f19c02")]
+    pub node: NodeId,
+    /// Name of the node.
+    pub name: String,
+    /// Present if the node may have jobs of which no node in reach has a copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+}
+
 /// All members of the cluster.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct NodesView {

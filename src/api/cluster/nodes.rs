@@ -15,7 +15,8 @@ use flockwork_model::reach::Path;
 use flockwork_model::time::Timestamp;
 use flockwork_protocol::snapshot::Snapshot;
 use flockwork_views::{
-    AddressesView, DrainView, ErrorBody, GpuView, LoadView, NodeRef, NodeView, NodesView, PathView, SlotsView, Word,
+    AddressesView, DrainView, ErrorBody, ForgottenNodeView, GpuView, LoadView, NodeView, NodesView, PathView,
+    SlotsView, Word,
 };
 
 fn path_view(node: NodeId, snapshot: &Snapshot) -> PathView {
@@ -228,19 +229,23 @@ pub(crate) async fn drain_progress(
 /// A node that is alive cannot be forgotten: drain it and shut it down first.
 #[utoipa::path(delete, path = "/v1/nodes/{id}", tag = "nodes", operation_id = "forget_node", security(("token" = ["admin"])),
     params(("id" = String, Path, description = "ID or name of the node")),
-    responses((status = 200, description = "The node is forgotten", body = NodeRef),
+    responses((status = 200, description = "The node is forgotten", body = ForgottenNodeView),
         (status = 409, description = "The node is alive, or several nodes match `id`", body = ErrorBody)))]
 pub(crate) async fn forget(
     State(app): State<App>,
     NodePath(text): NodePath,
     _: NoQuery,
-) -> Result<Json<NodeRef>, ApiError> {
+) -> Result<Json<ForgottenNodeView>, ApiError> {
     let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
     // Only a node that is down or has left can be forgotten. If a live node has the same name, the request means the
     // other one.
     let member = find_preferred(&snapshot, &text, |member| !member.is_live())?;
+    let unreached = app.handle().assessment().unreached.clone();
+    let warning = unreached.holders.contains(&member.info.node).then(|| {
+        format!("{}. They are lost unless one of their nodes starts again with its data", unreached.describe())
+    });
     app.answer(app.handle().forget(member.info.node)).await?;
-    Ok(Json(NodeRef { node: member.info.node, name: member.info.name.clone() }))
+    Ok(Json(ForgottenNodeView { node: member.info.node, name: member.info.name.clone(), warning }))
 }
 
 /// Returns the id of this node if `text` is its id or name. Otherwise the error has the address of the right node.

@@ -13,7 +13,8 @@ use crate::cluster::nodes::since;
 use crate::jobs::reason::Names;
 use crate::jobs::views::node_ref;
 use flockwork_model::id::{NodeId, ObjectId};
-use flockwork_model::member::{MemberState, Status, majority_in_reach};
+use flockwork_model::member::{Member, MemberState, Status, majority_in_reach};
+use flockwork_model::part_time::full_time_members;
 use flockwork_model::sync_report::DiskPace;
 use flockwork_model::verdict::ClusterState;
 use flockwork_protocol::absences::Evidence;
@@ -97,6 +98,47 @@ fn may_be_cut_off(absent: NodeId, snapshot: &Snapshot) -> bool {
     !has_ended && !majority_in_reach(&snapshot.view)
 }
 
+/// Returns the sentence that must accompany the advice to forget these nodes, with a space before it.
+fn loss_warning(nodes: &[NodeId], assessment: &Assessment) -> String {
+    if !nodes.iter().any(|node| assessment.unreached.holders.contains(node)) {
+        return String::new();
+    }
+    format!(" Caution: {}, and would be lost.", assessment.unreached.describe())
+}
+
+/// Uses the id of a node whose name is ambiguous, or would need quotes.
+fn forget_command(nodes: &[NodeId], snapshot: &Snapshot) -> String {
+    let argument = |node: &NodeId| {
+        let name = Names(&snapshot.view).of(*node);
+        let namesakes = snapshot.view.values().filter(|member| !member.is_live() && member.info.name == name);
+        let is_plain =
+            !name.starts_with('-') && name.chars().all(|sign| sign.is_alphanumeric() || "-_.".contains(sign));
+        if is_plain && namesakes.count() == 1 { name } else { node.to_string() }
+    };
+    let mut arguments: Vec<String> = nodes.iter().map(argument).collect();
+    arguments.sort();
+    format!("flockwork forget {}", arguments.join(" "))
+}
+
+/// Returns the text and the command for all down nodes together, unless the entry of a single node has them.
+fn advice_for_all_down(snapshot: &Snapshot, assessment: &Assessment) -> Option<(String, String)> {
+    let still_runs =
+        |node: &NodeId| assessment.reports.values().any(|report| report.defects.without_path.contains(node));
+    let is_off = |member: &&Member| member.state == MemberState::Down && !still_runs(&member.info.node);
+    let down: Vec<NodeId> = full_time_members(&snapshot.view).filter(is_off).map(|member| member.info.node).collect();
+    let advice = match down.len() {
+        0 => return None,
+        _ if snapshot.hold_back.is_some() => return None,
+        _ if !majority_in_reach(&snapshot.view) => {
+            "No majority is in reach, so check the network of this node first. Forget the absent nodes only if you know \
+             that they are off for good.".to_owned()
+        }
+        1 => return None,
+        count => format!("{count} nodes are down. If they will not return, forget them."),
+    };
+    Some((format!("{advice}{}", loss_warning(&down, assessment)), forget_command(&down, snapshot)))
+}
+
 fn of_nodes(snapshot: &Snapshot, assessment: &Assessment) -> Vec<AttentionView> {
     let (names, Assessment { verdict, reports, .. }) = (Names(&snapshot.view), assessment);
     let is_stalled = |node| reports.get(node).is_some_and(|report| report.defects.disk == DiskPace::Stalled);
@@ -110,6 +152,15 @@ fn of_nodes(snapshot: &Snapshot, assessment: &Assessment) -> Vec<AttentionView> 
         command: command.to_owned(),
     };
     let mut entries = Vec::new();
+    if let Some((text, command)) = advice_for_all_down(snapshot, assessment) {
+        let first = full_time_members(&snapshot.view).find(|member| member.state == MemberState::Down);
+        entries.push(about(
+            AttentionKind::NodeDown,
+            first.map(|member| node_ref(member.info.node, names)),
+            text,
+            &command,
+        ));
+    }
     for member in snapshot.view.values() {
         let (name, node) = (&member.info.name, Some(node_ref(member.info.node, names)));
         if snapshot.hold_back.as_ref().is_some_and(|hold| hold.awaited.contains(&member.info.node)) {
@@ -121,13 +172,13 @@ fn of_nodes(snapshot: &Snapshot, assessment: &Assessment) -> Vec<AttentionView> 
             }
             let away = span(snapshot.now.wall.since(since(member, snapshot)));
             let lacks_path = reports.values().any(|report| report.defects.without_path.contains(&member.info.node));
-            let (advice, command) = if lacks_path && majority_in_reach(&snapshot.view) {
-                ("It runs, but no connection carries its records.", "flockwork nodes -o wide".to_owned())
-            } else if may_be_cut_off(member.info.node, snapshot) {
-                let advice = "This node may be the one that is cut off. Forget a node only if you know that it is off.";
-                (advice, "flockwork nodes".to_owned())
+            let (advice, command) = if !majority_in_reach(&snapshot.view) {
+                ("This node may be the one that is cut off.".to_owned(), "flockwork nodes".to_owned())
+            } else if lacks_path {
+                ("It runs, but no connection carries its records.".to_owned(), "flockwork nodes -o wide".to_owned())
             } else {
-                ("If it will not return, forget it.", format!("flockwork forget {name}"))
+                let loss = loss_warning(&[member.info.node], assessment);
+                (format!("If it will not return, forget it.{loss}"), forget_command(&[member.info.node], snapshot))
             };
             let text = format!("{name} has been down for {away}. {advice}");
             entries.push(about(AttentionKind::NodeDown, node, text, &command));
@@ -153,7 +204,8 @@ fn of_nodes(snapshot: &Snapshot, assessment: &Assessment) -> Vec<AttentionView> 
         let newer = hold.describe(&snapshot.view);
         let mut text =
             format!("{newer}, because it was stopped later. {held}. Start it, or forget it if it will not return.");
-        let mut command = format!("flockwork forget {}", names.of(*first));
+        text.push_str(&loss_warning(&[*first], assessment));
+        let mut command = forget_command(&[*first], snapshot);
         if may_be_cut_off(*first, snapshot) {
             text.push_str(" If it runs at a new address, restart this node with --seed and that address.");
             "flockwork nodes".clone_into(&mut command);

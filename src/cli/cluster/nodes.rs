@@ -38,6 +38,14 @@ pub(crate) struct NodeNameArgs {
     node: String,
 }
 
+/// `flockwork forget`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ForgetArgs {
+    /// IDs or names of the nodes
+    #[arg(value_name = "NODE", required = true)]
+    nodes: Vec<String>,
+}
+
 /// `flockwork drain`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DrainArgs {
@@ -289,19 +297,33 @@ pub(crate) async fn impact(session: &Session, args: &NodeNameArgs) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-/// Removes a member that is down and will not return.
-pub(crate) async fn forget(session: &Session, args: &NodeNameArgs) -> Outcome {
+/// Removes members that are down and will not return.
+pub(crate) async fn forget(session: &Session, args: &ForgetArgs) -> Outcome {
     let client = session.client()?;
-    // Only a node that is down can be forgotten. If several nodes share the name, that node is meant.
-    let node = preferred(&members(&client).await?, &args.node, |node| !node.is_live()).cloned()?;
-    let answer = client.forget(node.id).await?;
-    match session.printer.form {
-        OutputForm::Table | OutputForm::Wide => {
-            let name = printable(&node.name);
-            session.printer.message(&format!("{name} is forgotten; other nodes take its place"))?;
+    let members = members(&client).await?;
+    let mut nodes = Vec::new();
+    for name in &args.nodes {
+        // Only a node that is down can be forgotten. If several nodes share the name, that node is meant.
+        nodes.push(preferred(&members, name, |node| !node.is_live())?);
+    }
+    // The refusal of a live node comes before any change.
+    nodes.sort_by_key(|node| (!node.is_live(), node.name.clone(), node.id));
+    nodes.dedup_by_key(|node| node.id);
+    let mut has_warned = false;
+    for node in nodes {
+        let answer = client.forget(node.id).await?;
+        if !has_warned && let Some(warning) = answer["warning"].as_str() {
+            note(&format!("warning: {}", printable(warning)));
+            has_warned = true;
         }
-        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer)?,
-        OutputForm::Id => session.printer.line(&node.id.to_string())?,
+        match session.printer.form {
+            OutputForm::Table | OutputForm::Wide => {
+                let name = printable(&node.name);
+                session.printer.message(&format!("{name} is forgotten; other nodes take its place"))?;
+            }
+            OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer)?,
+            OutputForm::Id => session.printer.line(&node.id.to_string())?,
+        }
     }
     Ok(exit::SUCCESS)
 }
