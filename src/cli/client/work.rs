@@ -1,5 +1,6 @@
 //! `Works` reads jobs together with their retries for the commands. It needs only lists, so it serves all versions of nodes.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -25,11 +26,36 @@ pub(crate) struct Works<'a> {
     pub(crate) client: &'a Client,
     search: Search,
     jobs: BTreeMap<ObjectId, JobView>,
+    /// The failures for jobs and tasks that were left out. `None` if such a failure ends the read.
+    gaps: Option<RefCell<Vec<Failure>>>,
 }
 
 impl<'a> Works<'a> {
     pub(crate) fn new(client: &'a Client) -> Self {
-        Self { client, search: Search::default(), jobs: BTreeMap::new() }
+        Self { client, search: Search::default(), jobs: BTreeMap::new(), gaps: None }
+    }
+
+    /// Until [`take_gaps`](Self::take_gaps), reads go on without the jobs and tasks for which no node answers.
+    pub(crate) fn accept_gaps(&mut self) {
+        self.gaps = Some(RefCell::default());
+    }
+
+    pub(crate) fn take_gaps(&mut self) -> Vec<Failure> {
+        self.gaps.take().unwrap_or_default().into_inner()
+    }
+
+    fn handle_gap(&self, failure: Failure) -> Result<(), Failure> {
+        let Some(gaps) = &self.gaps else { return Err(failure) };
+        gaps.borrow_mut().push(failure);
+        Ok(())
+    }
+
+    /// Calls `take` for each task of an array, or each run of a schedule.
+    pub(crate) async fn for_each_task(&self, array: ObjectId, take: impl FnMut(JobView)) -> Result<(), Failure> {
+        if self.client.tasks(array).for_each(take).await?.is_empty() {
+            return Ok(());
+        }
+        self.handle_gap(Failure::new(Kind::Unreachable, format!("no node answered for some tasks of {array}")))
     }
 
     /// Returns a member of a work that was read.
@@ -50,6 +76,10 @@ impl<'a> Works<'a> {
                     while let Some((id, answer)) = answers.next().await {
                         match answer {
                             Err(failure) if failure.kind == Kind::NotFound => self.search.handle_job(id, None),
+                            Err(failure) if failure.kind == Kind::Unreachable => {
+                                self.handle_gap(failure)?;
+                                self.search.handle_job(id, None);
+                            }
                             job => self.add(job?),
                         }
                     }
@@ -75,9 +105,7 @@ impl<'a> Works<'a> {
         let mut all = BTreeMap::new();
         for array in work.arrays() {
             let mut tasks = Vec::new();
-            if !self.client.tasks(array).for_each(|task| tasks.push(task)).await?.is_empty() {
-                return Err(Failure::new(Kind::Unreachable, format!("no node answered for some tasks of {array}")));
-            }
+            self.for_each_task(array, |task| tasks.push(task)).await?;
             for task in tasks {
                 let fact = fact_of(&task);
                 all.insert(fact.id, task);

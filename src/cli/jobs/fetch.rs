@@ -185,14 +185,33 @@ impl Fetch<'_> {
                 note_newer_retry(client, job).await;
             }
             let mut works = Works::new(client);
-            let mut sources = sources_of(&mut works, job, args.version).await?;
+            let mut sources = self.sources(&mut works, job).await?;
             for id in further {
-                sources.extend(sources_of(&mut works, &client.job(id).await?, args.version).await?);
+                match client.job(id).await {
+                    Ok(array) => sources.extend(self.sources(&mut works, &array).await?),
+                    Err(failure) => self.losses.add(client, format!("the files of {id}"), failure).await?,
+                }
             }
             copy(self, job, &sources, &args.to).await?.is_some()
         };
         self.losses.report()?;
         if has_copied { Ok(()) } else { Err(args.version.nothing_in(job)) }
+    }
+
+    /// Returns the jobs in reach that have the files of `job`, and notes the others as losses.
+    async fn sources(self, works: &mut Works<'_>, job: &JobView) -> Result<Vec<Source>, Failure> {
+        works.accept_gaps();
+        let sources = sources_of(works, job, self.args.version).await?;
+        if let Some(failure) = works.take_gaps().into_iter().next() {
+            let found: BTreeSet<u32> = sources.iter().filter_map(|source| source.directory.parse().ok()).collect();
+            let planned = job.spec.array.iter().flat_map(|array| array.numbers().into_iter().flatten());
+            let lacking: Vec<u32> = planned.filter(|number| !found.contains(number)).collect();
+            let id = job.short_id();
+            let tasks = listed(lacking.iter().map(|number| format!("{id}.{number}")), lacking.len());
+            let tasks = tasks.unwrap_or_else(|| format!("further tasks of {id}"));
+            self.losses.add(self.client, format!("the files of {tasks}"), failure).await?;
+        }
+        Ok(sources)
     }
 }
 
@@ -296,7 +315,7 @@ async fn sources_of(works: &mut Works<'_>, job: &JobView, version: Version) -> R
         return Ok(vec![Source::of(job, version)]);
     }
     if !job.is_array() {
-        return tasks_of(works.client, job.id, version).await;
+        return tasks_of(works, job.id, version).await;
     }
     let jobs = counted_jobs(works, job).await?;
     Ok(jobs
@@ -360,7 +379,7 @@ fn has_content(path: &Path, file: FileRef) -> bool {
 
 /// Shows the notes about files that the tasks of an array did not keep. The array has succeeded, so an error is a note too.
 pub(crate) async fn show_notes_of_tasks(client: &Client, array: ObjectId) {
-    match tasks_of(client, array, Version::default()).await {
+    match tasks_of(&Works::new(client), array, Version::default()).await {
         Ok(tasks) => show_notes(tasks.iter().filter_map(|task| task.note.as_ref())),
         Err(failure) => note(&format!("cannot tell whether all tasks have left their files: {failure}")),
     }
@@ -374,11 +393,9 @@ fn show_notes<'a>(mut notes: impl Iterator<Item = &'a String>) {
     }
 }
 
-async fn tasks_of(client: &Client, array: ObjectId, version: Version) -> Result<Vec<Source>, Failure> {
+async fn tasks_of(works: &Works<'_>, array: ObjectId, version: Version) -> Result<Vec<Source>, Failure> {
     let mut tasks = Vec::new();
-    if !client.tasks(array).for_each(|task| tasks.extend(Source::of_task(&task, version))).await?.is_empty() {
-        return Err(Failure::new(Kind::Unreachable, format!("no node answered for some tasks of {array}")));
-    }
+    works.for_each_task(array, |task| tasks.extend(Source::of_task(&task, version))).await?;
     Ok(tasks)
 }
 

@@ -4,7 +4,7 @@ use flockwork_model::file::check_path;
 use flockwork_model::job::JobState;
 use flockwork_views::JobView;
 
-use super::{Fetch, Layout, copy, sources_of};
+use super::{Fetch, Layout, copy};
 use crate::client::work::Works;
 use crate::jobs::flow_steps::{flow_of, newest_steps};
 use crate::output::error::{Failure, Kind};
@@ -34,7 +34,7 @@ impl Fetch<'_> {
                 note(&format!("warning: step {name} has the state {}", step.state.as_str()));
             }
             let sources = match step.tasks {
-                Some(_) => sources_of(&mut works, &step, self.args.version).await?,
+                Some(_) => self.sources(&mut works, &step).await?,
                 None => Vec::from_iter(super::Source::of_task(&step, self.args.version)),
             };
             has_copied |= copy(self, &step, &sources, &directory).await?.is_some();
@@ -44,10 +44,8 @@ impl Fetch<'_> {
 
     /// Copies the newest run that has succeeded, and without `--newest` also the others. Returns whether there were files.
     pub(super) async fn runs(self, schedule: &JobView) -> Result<bool, Failure> {
-        let copy_job = async |job| {
-            copy(self, job, &sources_of(&mut Works::new(self.client), job, self.args.version).await?, &self.args.to)
-                .await
-        };
+        let copy_job =
+            async |job| copy(self, job, &self.sources(&mut Works::new(self.client), job).await?, &self.args.to).await;
         let is_flow = self.wants_flow(schedule);
         let only_newest = self.wants_one_run(schedule);
         let layout = if only_newest { None } else { copy_job(schedule).await? };
