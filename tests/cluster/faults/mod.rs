@@ -10,3 +10,4 @@ mod outages;
 mod partitions;
 mod signals;
 mod thousand_jobs;
+mod vanished_nodes;
