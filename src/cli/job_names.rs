@@ -16,7 +16,7 @@ use crate::output::error::{Failure, Kind};
 use crate::output::render::{joined, note, printable};
 use crate::session::Session;
 use crate::settings::os_user::user;
-use crate::settings::state::ListPart;
+use crate::settings::state::{Growth, ListPart};
 use crate::submit::long_lists::planned_arrays;
 
 /// Commands print ids with so many digits. Such a text is never a name, which saves a request for each id of a script.
@@ -83,6 +83,9 @@ impl Named {
     /// Returns a sentence if the submit of a long list has broken off.
     pub(crate) fn missing_arrays(&self) -> Option<String> {
         let Self::Group(parts) = self else { return None };
+        if parts.iter().any(|part| part.growth == Some(Growth::Open)) {
+            return Some("only a part of the list was submitted".to_owned());
+        }
         // A list without its first tasks has begun to expire.
         let planned = parts.first().filter(|first| first.first_task <= 1)?.planned_arrays;
         (parts.len() < planned).then(|| format!("the list has only {} of its {planned} arrays", parts.len()))
@@ -122,9 +125,7 @@ impl Session {
         let whole = task.map_or(text, |(whole, _)| whole);
         let with_task = |named: Named| Box::pin(named.row(client, task.map(|(_, number)| number), intent));
         if whole == "last" {
-            let id = self.state.last()?;
-            return with_task(self.state.list_ending_with(id).map_or_else(|| Named::Job(id.to_string()), Named::Group))
-                .await;
+            return with_task(Box::pin(self.find_last(client)).await?).await;
         }
         let (prefix, id) = (text.parse::<JobIdPrefix>(), text.to_ascii_lowercase());
         if prefix.is_ok() && (PRINTED_DIGITS.contains(&whole.len()) || is_known(client, &id).await?) {
@@ -154,6 +155,22 @@ impl Session {
             Err(error) => Failure::usage(format!("{error}, and no job of yours has this name")),
         };
         Err(failure.with_hint(hint_for_unknown_name(client).await))
+    }
+
+    async fn find_last(&self, client: &Client) -> Result<Named, Failure> {
+        let id = self.state.last()?;
+        let Some(stored) = self.state.list_ending_with(id) else { return Ok(Named::Job(id.to_string())) };
+        if let [newest] = stored[..]
+            && newest.growth.is_some()
+            && let Some(group) = client.job(id).await?.group
+            && let Some(Named::Group(mut parts)) = find_group(client, &group).await?
+        {
+            parts.retain(|part| part.id != id);
+            parts.push(newest);
+            parts.sort_by_key(|part| part.first_task);
+            return Ok(Named::Group(parts));
+        }
+        Ok(Named::Group(stored))
     }
 
     /// Returns the jobs for which these arguments stand, as parts of request paths.
@@ -222,7 +239,7 @@ async fn find_group(client: &Client, id: &str) -> Result<Option<Named>, Failure>
 
 fn part_of(array: &JobView) -> ListPart {
     let first_task = array.spec.array.as_ref().and_then(|array| first_number(array.range.as_ref()?)).unwrap_or(1);
-    ListPart { id: array.id, first_task, planned_arrays: planned_arrays(array).unwrap_or_default() }
+    ListPart { id: array.id, first_task, planned_arrays: planned_arrays(array).unwrap_or_default(), growth: None }
 }
 
 /// Returns the meaning of a name, after it has reported the doubts.

@@ -62,6 +62,17 @@ pub(crate) struct ListPart {
     /// The number of arrays that its submit has planned, or 0. The key of a user does not tell it.
     #[serde(default)]
     pub(crate) planned_arrays: usize,
+    /// Present in the newest array of a list that is submitted bit by bit. Only that array is stored here.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) growth: Option<Growth>,
+}
+
+/// Whether further tasks should follow an array.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Growth {
+    Open,
+    Complete,
 }
 
 /// Returns the id of the job in which this command runs.

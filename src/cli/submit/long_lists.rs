@@ -5,6 +5,7 @@
 use flockwork_model::array::Halt;
 use flockwork_model::array::group::GROUP_KEY_PREFIX;
 use flockwork_model::dependency::{Condition, Dependency};
+use flockwork_model::id::ObjectId;
 use flockwork_model::spec::Spec;
 use flockwork_views::JobView;
 use serde_json::Value;
@@ -15,7 +16,7 @@ use crate::json::spec_of;
 use crate::output::error::Failure;
 use crate::output::render::note;
 use crate::session::Session;
-use crate::settings::state::ListPart;
+use crate::settings::state::{Growth, ListPart};
 
 /// A longer list gets a warning.
 const MAX_USUAL_JOBS: usize = 1_000_000;
@@ -44,6 +45,43 @@ pub(crate) async fn announce(session: &Session, client: &Client, parts: &[ListPa
 fn remember(session: &Session, parts: &[ListPart]) {
     if let Err(error) = session.state.remember_list(parts) {
         note(&format!("cannot save the ids of the arrays for `last`: {error}"));
+    }
+}
+
+/// A group whose number of arrays is unknown until its end.
+#[derive(Debug)]
+pub(crate) struct GrowingList {
+    base: String,
+    newest: Option<ListPart>,
+}
+
+impl GrowingList {
+    pub(crate) fn new() -> Self {
+        Self { base: random_base(0), newest: None }
+    }
+
+    /// Returns the key of the next array. A single array is no group.
+    pub(crate) fn next_key(&self, first_task: u32, growth: Growth) -> Option<String> {
+        (self.newest.is_some() || growth == Growth::Open).then(|| format!("{}/{first_task}", self.base))
+    }
+
+    /// Lets `last` stand for all arrays up to this one.
+    pub(crate) fn add(&mut self, session: &Session, id: ObjectId, first_task: u32, growth: Growth) {
+        if self.next_key(first_task, growth).is_some() {
+            let part = ListPart { id, first_task, planned_arrays: 0, growth: Some(growth) };
+            self.newest = Some(part);
+            remember(session, &[part]);
+        }
+    }
+
+    /// Notes that no further array follows. A later submit of another command keeps its `last`.
+    pub(crate) fn complete(&mut self, session: &Session) {
+        if let Some(part) = &mut self.newest
+            && part.growth.replace(Growth::Complete) == Some(Growth::Open)
+            && session.state.list_ending_with(part.id).is_some()
+        {
+            remember(session, &[*part]);
+        }
     }
 }
 
@@ -81,7 +119,7 @@ pub(super) async fn submit(
         let submitted = submit_all(session, client, vec![serde_json::to_value(&spec)?], &show).await;
         for outcome in submitted.map_err(|failure| with_progress(failure, parts.len(), count, first_task))? {
             let id = outcome.id()?;
-            parts.push(ListPart { id, first_task, planned_arrays: count });
+            parts.push(ListPart { id, first_task, planned_arrays: count, growth: None });
             outcomes.push(outcome);
         }
         remember(session, &parts);

@@ -10,6 +10,7 @@ mod leftovers;
 mod links;
 mod node_caches;
 mod projects;
+mod returning;
 pub mod space;
 mod steps;
 mod trees;

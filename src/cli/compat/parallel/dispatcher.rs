@@ -32,8 +32,10 @@ use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::progress::Progress;
 use crate::output::render::note;
 use crate::session::Session;
+use crate::settings::state::Growth;
 use crate::submit::ctrl_c::CtrlC;
 use crate::submit::job_options::check;
+use crate::submit::long_lists::GrowingList;
 use crate::submit::send::submit_all;
 
 /// How long the command may take to cancel its tasks after a signal of [`Termination`].
@@ -56,6 +58,8 @@ pub(super) struct Plan {
     pub(super) inputs: InputQueue,
     /// The number of inputs that were read before the start.
     pub(super) known_tasks: usize,
+    /// The number of the last task, if these were all inputs.
+    pub(super) last_task: Option<u32>,
     pub(super) builder: Arc<TaskBuilder>,
     pub(super) specs: Specs,
     pub(super) pace: Pace,
@@ -70,6 +74,7 @@ struct Dispatcher<'a> {
     report: Report,
     tally: Tally,
     progress: Option<Progress>,
+    list: GrowingList,
     /// The submitted arrays, with `--cleanup`.
     to_clean_up: Vec<ObjectId>,
     /// The number of submitted tasks that have not ended.
@@ -111,6 +116,7 @@ async fn dispatch(session: &Session, client: &Client, plan: Plan, report: Report
         tally: Tally::new(plan.pace.halt, plan.known_tasks),
         progress: plan.pace.has_bar.then(|| Progress::new(0)),
         plan,
+        list: GrowingList::new(),
         to_clean_up: Vec::new(),
         running: 0,
         free_slots: VecDeque::new(),
@@ -230,6 +236,9 @@ impl Dispatcher<'_> {
         after: Option<ObjectId>,
         tasks: &[Rc<Task>],
     ) -> Result<ObjectId, Failure> {
+        let is_last = tasks.last().map(|task| task.number) == self.plan.last_task;
+        let growth = if is_last { Growth::Complete } else { Growth::Open };
+        spec.key = self.list.next_key(tasks[0].number, growth);
         spec.after.extend(after.map(|job| Dependency { job, condition: Condition::Ended }));
         self.follower.during(columns::add_files(self.client, &mut spec, &tasks[0])).await?;
         check(&spec)?;
@@ -242,6 +251,7 @@ impl Dispatcher<'_> {
             return Err(Failure::internal("the node did not answer with exactly one job"));
         };
         let id = outcome.id()?;
+        self.list.add(self.session, id, tasks[0].number, growth);
         self.follower.add(id, after, tasks);
         if self.plan.cleans_up {
             self.to_clean_up.push(id);
@@ -256,6 +266,9 @@ impl Dispatcher<'_> {
         if self.is_stopped {
             // This also stops the uploads.
             self.plan.inputs.clear();
+        }
+        if self.plan.inputs.is_exhausted() && !self.is_cancelled {
+            self.list.complete(self.session);
         }
         let (inputs, is_idle) = (&self.plan.inputs, self.follower.is_idle());
         let (has_waiting, is_complete) = (inputs.len() > 0, inputs.is_complete());

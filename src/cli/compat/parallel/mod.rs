@@ -95,11 +95,12 @@ pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome 
     let limit = limit(session, args, is_one_by_one || halt.is_some()).await?;
     let pace = Pace { limit, delay, halt, is_one_by_one, has_bar: args.output.bar };
     let known_tasks = inputs.len();
+    let last_task = if inputs.is_complete() { inputs.iter().last().map(|input| input.number) } else { None };
     if builder.paths.has_transfers() {
         let client = session.client()?.persistent();
         inputs = files::uploads::start(inputs, client, Arc::clone(&builder), shared, args.input.pipe);
     }
-    let plan = Plan { inputs, known_tasks, builder, specs, pace, cleans_up: args.files.cleans_up() };
+    let plan = Plan { inputs, known_tasks, last_task, builder, specs, pace, cleans_up: args.files.cleans_up() };
     dispatcher::run(session, &session.client()?.persistent(), plan, report).await
 }
 

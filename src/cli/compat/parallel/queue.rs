@@ -79,6 +79,11 @@ impl InputQueue {
         self.receiver.is_none()
     }
 
+    /// Whether no input is left, and no failure has cut them short.
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.is_complete() && self.waiting.is_empty() && self.failure.is_none()
+    }
+
     pub(super) fn len(&self) -> usize {
         self.waiting.len()
     }

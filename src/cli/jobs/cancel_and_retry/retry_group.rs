@@ -75,7 +75,7 @@ impl GroupRetry {
             let answer = answer.map_err(|failure| failure.if_node_lacks(&["replaced"]))?;
             for (outcome, raw) in answer.read()?.jobs.iter().zip(answer.into_items("jobs")) {
                 let id = print_retried(session, accepted(outcome)?, &raw)?;
-                parts.push(ListPart { id, planned_arrays: self.0.len(), ..old.part });
+                parts.push(ListPart { id, planned_arrays: self.0.len(), growth: None, ..old.part });
             }
         }
         announce(session, client, &parts).await;

@@ -1,0 +1,26 @@
+//! Tests what `flockwork parallel` leaves behind: in the cluster, and among the files of its user.
+
+use super::Desk;
+use crate::cluster::Cluster;
+
+async fn run(script: &str) -> String {
+    let cluster = Cluster::with(1, |_| "--slots 4".to_owned()).await;
+    Desk::at(&cluster).shell(script).await.success()
+}
+
+#[tokio::test]
+async fn last_covers_all_arrays_of_a_run() {
+    let script = r"touch a b c
+        flockwork parallel -j1 --transfer --return {}.o 'echo {} | tee {}.o; test {} != a' ::: a b c >&2 || echo $?
+        flockwork wait last >&2 || echo $?
+        flockwork logs last.1; flockwork fetch last --to got";
+    assert_eq!(run(script).await, "1\n1\na\ngot/a.o\ngot/b.o\ngot/c.o\n");
+}
+
+#[tokio::test]
+async fn run_that_was_killed_before_its_last_submit_has_not_succeeded() {
+    let script = r"flockwork parallel --delay 1000 echo ::: a b >out &
+        until test -s out; do sleep 0.1; done; kill -9 $!
+        flockwork wait last >said 2>&1 || grep -o 'only a part' said";
+    assert_eq!(run(script).await, "only a part\n");
+}
