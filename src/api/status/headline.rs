@@ -130,7 +130,7 @@ impl MovedJobs {
         let (noun, verb) = if sum == 1 { ("job", "runs") } else { ("jobs", "run") };
         let count = if sum == 1 { String::new() } else { format!("{} ", grouped(sum as u64)) };
         match (running, ended, waiting, awaited) {
-            (0, 0, 0, 0) => "No job ran there.".to_owned(),
+            (0, 0, 0, 0) => "No job was interrupted.".to_owned(),
             (_, 0, 0, 0) => format!("{whose} {count}{noun} {verb} elsewhere."),
             (0, _, 0, 0) => format!("{whose} {count}{noun} continued elsewhere, and ended."),
             (0, 0, 1, 0) => format!("{whose} job waits for another node."),
@@ -226,7 +226,7 @@ mod tests {
     fn jobs_of_a_node_that_is_down_are_described_by_what_became_of_them() {
         let with = |down: Vec<DownNode>| Health { alive: 2, down, ..three_nodes() }.describe().1;
         let one = |running, ended, waiting| with(vec![away("n", 200, running, ended, waiting)]);
-        assert_eq!(one(0, 0, 0), "n has been away for 3 min. No job ran there.");
+        assert_eq!(one(0, 0, 0), "n has been away for 3 min. No job was interrupted.");
         assert_eq!(one(1, 0, 0), "n has been away for 3 min. Its job runs elsewhere.");
         assert_eq!(one(0, 2, 0), "n has been away for 3 min. Its 2 jobs continued elsewhere, and ended.");
         assert_eq!(one(1, 2, 3), "n has been away for 3 min. Its 6 jobs: 1 run elsewhere, 2 ended, 3 wait.");
