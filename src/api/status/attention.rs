@@ -1,6 +1,6 @@
 //! Lists the problems that a person should look at, for the console and `flockwork status`.
 //!
-//! - The order is fixed: first what never gets better without a person, then what explains surprises.
+//! - The order is fixed: first the problems of nodes, which often cause those of jobs.
 //! - Jobs with the same problem share one entry.
 //! - All functions here are pure.
 
@@ -28,14 +28,14 @@ pub(super) const MAX_ENTRIES: usize = 20;
 /// Clocks that differ by more than this are listed.
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 5_000;
 
-/// Returns the entries in the order of [`AttentionKind`], and the number of further ones.
+/// Returns the entries of nodes and of jobs, each in the order of [`AttentionKind`], and the number of further ones.
 pub(crate) fn list(jobs: &Jobs, snapshot: &Snapshot, assessment: &Assessment) -> (Vec<AttentionView>, usize) {
-    let (mut entries, of_nodes) = (of_jobs(jobs), of_nodes(snapshot, assessment));
-    let omitted = (entries.len() + of_nodes.len()).saturating_sub(MAX_ENTRIES);
+    let (mut of_jobs, mut entries) = (of_jobs(jobs), of_nodes(snapshot, assessment));
+    let omitted = (entries.len() + of_jobs.len()).saturating_sub(MAX_ENTRIES);
     // The failures of a week must not hide a node that is down.
-    entries.truncate(MAX_ENTRIES - of_nodes.len().min(MAX_ENTRIES / 2));
-    entries.extend(of_nodes);
-    entries.truncate(MAX_ENTRIES);
+    of_jobs.truncate(MAX_ENTRIES - entries.len().min(MAX_ENTRIES / 2));
+    entries.truncate(MAX_ENTRIES - of_jobs.len());
+    entries.extend(of_jobs);
     (entries, omitted)
 }
 

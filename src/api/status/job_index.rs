@@ -174,7 +174,7 @@ fn impossible(record: &Job, pending: Option<PendingReason>, view: &ClusterView) 
 /// Describes why a failed job failed, without node names and attempt numbers. Returns `None` for an array with failed
 /// tasks: each of these has a reason of its own.
 fn failure(record: &Job) -> Option<String> {
-    if record.state() != JobState::Failed {
+    if record.state() != JobState::Failed || record.is_removed() {
         return None;
     }
     if let Some(stop) = record.stop.as_ref().filter(|stop| stop.kind == StopKind::TimedOut) {

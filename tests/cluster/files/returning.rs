@@ -24,3 +24,11 @@ async fn run_that_was_killed_before_its_last_submit_has_not_succeeded() {
         flockwork wait last >said 2>&1 || grep -o 'only a part' said";
     assert_eq!(run(script).await, "only a part\n");
 }
+
+#[tokio::test]
+async fn failure_that_was_cleaned_up_needs_no_attention() {
+    let script = r"touch a
+        flockwork parallel --trc {}.o 'exit 3' ::: a || flockwork parallel exit ::: 4 || true
+        flockwork status | grep -o 'exit code .'";
+    assert_eq!(run(script).await, "exit code 4\n");
+}
