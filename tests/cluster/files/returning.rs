@@ -32,3 +32,10 @@ async fn failure_that_was_cleaned_up_needs_no_attention() {
         flockwork status | grep -o 'exit code .'";
     assert_eq!(run(script).await, "exit code 4\n");
 }
+
+#[tokio::test]
+async fn file_that_cannot_be_stored_holds_back_no_other() {
+    let script = r#"flockwork parallel --return {} --return dir 'echo x >{}; mkdir dir; touch dir/$(printf "\377")' ::: a 2>said ||
+        grep -om1 -e --running said; cat a"#;
+    assert_eq!(run(script).await, "--running\nx\n");
+}

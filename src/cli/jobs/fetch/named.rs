@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use flockwork_model::file::{Attributes, PIECE_BYTES, TOP, Tree};
+use flockwork_model::job::JobState;
 use flockwork_model::stored::{Contents, TimeOrder};
 use flockwork_views::JobView;
 use indicatif::{ProgressBar, ProgressFinish};
@@ -25,6 +26,8 @@ pub(crate) struct Copied {
     pub(crate) bytes: u64,
     /// The names that the job has not left.
     pub(crate) missing: Vec<String>,
+    /// Whether the files came from the directory of the attempt, because its node could not store them.
+    pub(crate) is_rescued: bool,
 }
 
 /// Each of `paths` is a local directory, and the name of a file or directory below it and in the job.
@@ -34,9 +37,19 @@ pub(crate) async fn copy_named(
     paths: &[(&Path, &str)],
     written: &RefCell<WrittenInParts>,
 ) -> Result<Copied, Failure> {
-    let source = Source::of(job, Version::default());
-    let (list, _) = files_of(client, &source, false).await?;
+    let mut source = Source::of(job, Version::default());
+    let (mut list, _) = files_of(client, &source, false).await?;
     let mut copied = Copied::default();
+    if job.state == JobState::Failed && paths.iter().any(|(_, name)| list.contents.select(name).is_none()) {
+        // A node refuses this list unless it has kept the directory.
+        let mut on_node = Source::of(job, Version::default());
+        on_node.version.running = true;
+        if let Ok((kept, _)) = files_of(client, &on_node, false).await {
+            source = on_node;
+            list = kept;
+            copied.is_rescued = true;
+        }
+    }
     let mut by_parent: BTreeMap<(&Path, &str), Contents> = BTreeMap::new();
     for &(root, name) in paths {
         let parent = &name[..name.rfind('/').map_or(0, |slash| slash + 1)];

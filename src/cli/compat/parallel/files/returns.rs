@@ -107,9 +107,12 @@ async fn copy(client: &Client, id: ObjectId, task: &Task, written: &RefCell<Writ
         } else if let Some(remark) = attempt.and_then(|attempt| attempt.remark.as_ref()) {
             note(&format!("warning: task {}: {}", task.number, remark.replace("--out ", "--return ")));
         }
-    } else if job.exit_code == Some(0) && !job.timed_out {
-        // The command has succeeded, and the node could not store its files.
-        return Err(Failure::new(Kind::Failed, attempt.map(|attempt| attempt.reason.clone()).unwrap_or_default()));
+    } else if copied.is_rescued || job.exit_code == Some(0) && !job.timed_out {
+        // The node could not store the files.
+        let reason = attempt.map(|attempt| attempt.reason.clone()).unwrap_or_default();
+        let rescue = format!("`flockwork fetch {} --running` copies the readable files from its node", job.short_id());
+        let hint = if copied.is_rescued { format!("{rescue}; these have returned already") } else { rescue };
+        return Err(Failure::new(Kind::Failed, reason).with_hint(hint));
     }
     Ok(copied.bytes)
 }
