@@ -277,6 +277,7 @@ async fn copy(
     }
     // `--in` sends the targets of links, and `--out` may bring them back unchanged.
     files.retain(|Wanted { path, .. }| !is_behind_link(to, path) || !has_content(&to.join(path), all.files[path]));
+    files.retain(|Wanted { name, path, .. }| !named::is_unchanged_data(job, name, &to.join(path), all.files[path]));
     all.attributes.directories.retain(|path, _| !is_behind_link(to, path) || !to.join(path).is_dir());
     let is_there = |path: &str, target: &str| to.join(path).read_link().is_ok_and(|found| found == Path::new(target));
     let _written = Written::to_paths(paths_of(&all).map(|path| to.join(path)));

@@ -39,3 +39,11 @@ async fn file_that_cannot_be_stored_holds_back_no_other() {
         grep -om1 -e --running said; cat a"#;
     assert_eq!(run(script).await, "--running\nx\n");
 }
+
+#[tokio::test]
+async fn returned_basefile_keeps_its_mode() {
+    let script = r"mkdir dir; echo old >dir/base; chmod 664 dir/base
+        flockwork parallel --bf dir --return dir 'echo new >dir/{}' ::: a
+        cat dir/a; flockwork fetch last >&2; stat -c %a dir/base";
+    assert_eq!(run(script).await, "new\n664\n");
+}

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::SystemTime;
 
-use flockwork_model::file::{Attributes, PIECE_BYTES, TOP, Tree};
+use flockwork_model::file::{Attributes, FileRef, PIECE_BYTES, TOP, Tree};
 use flockwork_model::job::JobState;
 use flockwork_model::stored::{Contents, TimeOrder};
 use flockwork_views::JobView;
@@ -16,7 +16,7 @@ use indicatif::{ProgressBar, ProgressFinish};
 use super::copying::{Copier, Wanted};
 use super::destination::Destination;
 use super::version::Version;
-use super::{Source, cannot_write, files_of, paths_of};
+use super::{Source, cannot_write, files_of, has_content, paths_of};
 use crate::client::Client;
 use crate::output::error::Failure;
 use crate::submit::input_files::{WrittenInParts, progress_bar};
@@ -60,7 +60,8 @@ pub(crate) async fn copy_named(
     }
     let newest = list.contents.times.values().copied().max().unwrap_or_default();
     let now = SystemTime::now();
-    for ((root, parent), part) in by_parent {
+    for ((root, parent), mut part) in by_parent {
+        part.tree.files.retain(|name, file| !is_unchanged_data(job, name, &root.join(name), *file));
         let files = part.tree.files.iter().map(|(name, file)| Wanted {
             source: &source,
             name: name.clone(),
@@ -86,6 +87,11 @@ pub(crate) async fn copy_named(
         copied.bytes += bytes;
     }
     Ok(copied)
+}
+
+/// Whether `local` is the original of a file that the job got read-only. A copy would make the original read-only too.
+pub(super) fn is_unchanged_data(job: &JobView, name: &str, local: &Path, file: FileRef) -> bool {
+    job.spec.data.iter().any(|data| Path::new(name).starts_with(data)) && has_content(local, file)
 }
 
 async fn write_tree(
