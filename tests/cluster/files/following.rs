@@ -18,6 +18,15 @@ async fn run(script: &str) -> String {
 }
 
 #[tokio::test]
+async fn fetch_that_cannot_succeed_is_refused_before_the_end() {
+    let script = r"flockwork submit --delay 1h -- true >&2
+        flockwork fetch last --follow 2>said || grep -o 'keeps no files' said
+        flockwork submit --delay 1h --out f -- true >&2
+        flockwork fetch last --follow --to said/dir 2>said || grep -o 'cannot write' said";
+    assert_eq!(run(script).await, "keeps no files\ncannot write\n");
+}
+
+#[tokio::test]
 async fn early_downloads_get_the_layout_that_the_last_task_decides() {
     let script = r#"flockwork submit --array 1-3 --own-dir --out '*' -- sh -c "
             until test -d $PWD/got; do sleep 0.1; done

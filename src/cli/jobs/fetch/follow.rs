@@ -16,7 +16,7 @@ use indicatif::ProgressFinish;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::staging::Staging;
-use super::{Fetch, Included, MAX_PARALLEL_READS, Selection};
+use super::{Fetch, Included, MAX_PARALLEL_READS, Selection, cannot_write};
 use crate::client::call::Download;
 use crate::client::waiting::wait_for;
 use crate::client::watcher::{EventItem, job_ends};
@@ -73,7 +73,8 @@ impl Scope {
 impl<'a> Fetch<'a> {
     /// `job` is the first of `ids`. Returns the exit code of `wait` if that fails, and else the outcome of `fetch`.
     pub(super) async fn follow(self, job: &JobView, ids: &[String]) -> Outcome {
-        let staging = self.staging_for(job);
+        self.check_keeps_files(job)?;
+        let staging = self.staging_for(job)?;
         let (ends, ended) = unbounded_channel();
         let waiting = async {
             // The end of the wait closes the channel.
@@ -99,19 +100,29 @@ impl<'a> Fetch<'a> {
         Ok(code)
     }
 
+    /// Without `--out`, a job leaves only checkpoints, and hidden files that a path must name.
+    fn check_keeps_files(self, job: &JobView) -> Result<(), Failure> {
+        let wants_hidden = self.args.paths.iter().any(|path| path.starts_with('.'));
+        if !job.spec.files_out.is_empty() || self.wants_flow(job) || self.args.version.checkpoint || wants_hidden {
+            return Ok(());
+        }
+        Err(Failure { message: format!("job {} keeps no files", job.short_id()), ..self.args.version.nothing_in(job) })
+    }
+
     /// Returns `None` if no wanted file is known before the end.
-    fn staging_for(self, job: &JobView) -> Option<Staging> {
+    fn staging_for(self, job: &JobView) -> Result<Option<Staging>, Failure> {
         let has_parts =
             if job.is_schedule() { !self.wants_one_run(job) } else { job.is_array() || self.wants_flow(job) };
-        if !has_parts {
-            return None;
+        let to = &self.args.to;
+        match Staging::create(to) {
+            Ok(staging) => Ok(has_parts.then_some(staging)),
+            // The files may belong into writable directories below it.
+            Err(error) if to.is_dir() => {
+                note(&format!("warning: nothing is copied before the end: cannot write {}: {error}", to.display()));
+                Ok(None)
+            }
+            Err(error) => Err(cannot_write(to, &error)),
         }
-        let to = self.args.to.display();
-        Staging::create(&self.args.to)
-            .inspect_err(|error| {
-                note(&format!("warning: nothing is copied before the end: cannot write {to}: {error}"));
-            })
-            .ok()
     }
 
     async fn wait(self) -> Outcome {
