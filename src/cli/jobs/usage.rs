@@ -181,7 +181,7 @@ pub(super) fn compared_with_spec(job: &JobView, attempt: &AttemptView) -> String
 }
 
 /// Reads the tasks of an array or the runs of a schedule, with their usage. There are none if they cannot be listed.
-pub(super) async fn sample_tasks(client: &Client, job: &JobView) -> Vec<ShortJobView> {
+pub(crate) async fn sample_tasks(client: &Client, job: &JobView) -> Vec<ShortJobView> {
     if job.tasks.as_ref().is_none_or(|tasks| tasks.ended() == 0) {
         return Vec::new();
     }

@@ -36,9 +36,12 @@ pub(crate) fn gap_in_resumed_files(job: &JobView) -> Option<&'static str> {
 
 /// A warning if the job, or one of these tasks, has stored files with too few copies, unless its reason says so.
 pub(crate) fn shortfall_of_copies(job: &JobView, tasks: &[ShortJobView]) -> Option<&'static str> {
-    let has_lacked = job.attempts.iter().any(|attempt| attempt.lacked_copies)
-        || tasks.iter().flat_map(|task| &task.used).any(|used| used.lacked_copies);
-    (has_lacked && !job.reason.contains(FEW_COPIES_NOTE)).then_some(FEW_COPIES_NOTE)
+    (has_lacked_copies(job, tasks) && !job.reason.contains(FEW_COPIES_NOTE)).then_some(FEW_COPIES_NOTE)
+}
+
+pub(crate) fn has_lacked_copies(job: &JobView, tasks: &[ShortJobView]) -> bool {
+    job.attempts.iter().any(|attempt| attempt.lacked_copies)
+        || tasks.iter().flat_map(|task| &task.used).any(|used| used.lacked_copies)
 }
 
 #[cfg(test)]

@@ -18,11 +18,12 @@ use super::flow_file::Flow;
 use super::input_files::hook_scripts;
 use super::job_options::check;
 use super::replace::Replaced;
-use super::report::report_many;
+use super::report::{report_copies, report_many};
 use super::send::{dry_run, submit_all};
 use crate::client::watcher::{Watcher, wait_once};
 use crate::client::{Client, random_key};
 use crate::jobs::flow_steps::knows_flows;
+use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{note, printable};
 use crate::session::Session;
@@ -153,6 +154,7 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
     let watcher = Watcher::for_jobs(&client, ids.len()).await;
     let of_steps = report_many(watcher, id.map(short_id), &ids, ids.len(), code).await;
     let of_steps = of_steps.map_err(|failure| failure.while_waiting_for(id.as_slice()))?;
+    with_spinner("checking the copies", report_copies(&client, id, &ids)).await;
     let Some(id) = id else { return Ok(of_steps) };
     // Only the flow knows why a step was skipped that also waits for a job outside of it.
     let (flow, _) = wait_once(&client, id, None).await?;

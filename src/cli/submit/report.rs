@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use flockwork_model::file_layers::FEW_COPIES_NOTE;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_views::{JobView, short_id};
+use futures_util::future::join_all;
 use jiff::tz::TimeZoneDatabase;
 
 use super::failure_summary::Failures;
@@ -13,8 +15,9 @@ use crate::client::waiting::{Wanted, wait_for, wait_for_each};
 use crate::client::watcher::Watcher;
 use crate::jobs::fetch::show_notes_of_tasks;
 use crate::jobs::flow_steps::is_skipped_within;
+use crate::jobs::usage::sample_tasks;
 use crate::output::error::{Outcome, exit};
-use crate::output::job::exit_code_for_shell;
+use crate::output::job::{exit_code_for_shell, has_lacked_copies};
 use crate::output::render::note;
 
 /// Returns the exit code for a job that has ended. Prints the reason if the job did not succeed, and the note of the
@@ -70,6 +73,22 @@ pub(super) async fn report_arrays(client: &Client, arrays: &[ObjectId], code: u8
         }
     }
     Ok(first_failure.unwrap_or(code))
+}
+
+/// Warns once if steps of an ended flow have stored files with too few copies.
+pub(super) async fn report_copies(client: &Client, flow: Option<ObjectId>, steps: &[ObjectId]) {
+    const READS_AT_ONCE: usize = 16;
+    for chunk in steps.chunks(READS_AT_ONCE) {
+        let reads = chunk.iter().map(|&id| async move {
+            let Ok(step) = client.job(id).await else { return false };
+            has_lacked_copies(&step, &sample_tasks(client, &step).await)
+        });
+        if join_all(reads).await.contains(&true) {
+            let flow = flow.map_or_else(|| "the flow".to_owned(), short_id);
+            note(&format!("warning: {flow}: {FEW_COPIES_NOTE}"));
+            return;
+        }
+    }
 }
 
 /// Returns how many tasks of an array did not run because of `--cache`. `None` if the tasks cannot be listed.
