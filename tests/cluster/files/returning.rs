@@ -47,3 +47,11 @@ async fn returned_basefile_keeps_its_mode() {
         cat dir/a; flockwork fetch last >&2; stat -c %a dir/base";
     assert_eq!(run(script).await, "new\n664\n");
 }
+
+#[tokio::test]
+async fn node_that_lacks_the_directory_of_wd_creates_it() {
+    // The first task deletes the directory that the command has created on this machine.
+    let script = r"flockwork parallel -j1 --wd 'new/a b' ::: 'cd ../..; rm -r new' 'touch made'; ls 'new/a b'
+        flockwork parallel -j1 --wd 'of{#}' ::: 'rmdir ../of2' 'touch made'; ls of2";
+    assert_eq!(run(script).await, "made\nmade\n");
+}

@@ -122,6 +122,11 @@ fn explain(task: &Task, job: &JobView) {
         note(&format!("task {} did not start: {reason}", task.number));
     } else if job.timed_out {
         note(&format!("task {} has reached --timeout: {}", task.number, task.command));
+    } else if job.spec.cwd_optional
+        && job.exit_code == Some(0)
+        && let Some(remark) = attempt.and_then(|attempt| attempt.remark.as_ref())
+    {
+        note(&format!("warning: --wd of task {}: {remark}", task.number));
     }
 }
 

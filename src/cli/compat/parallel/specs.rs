@@ -40,6 +40,19 @@ const BLOCK_FILE: &str = ".flockwork-block";
 /// because it turns the signal that has ended a task into an exit code.
 const AWAIT_PROCESSES: &str = r#"trap : TERM; exec 8>&1; exit "$(trap : TERM; "$@" 7>&1 >&8 8>&-; echo $?)""#;
 
+/// Creates and enters the directory `$1` unless the node has started the task there, and runs the other arguments.
+///
+/// A node also avoids a path that another user has prepared in a directory like `/tmp`. The script must not enter it either.
+const ENTER_DIR: &str = r#"[ . -ef "$1" ] || (
+    mkdir -p "$1" || exit
+    while [ "$1" != "$(dirname "$1")" ]; do
+        if [ -n "$(find -H "$(dirname "$1")" -prune -perm -0002)" ]; then
+            find "$1" -prune ! -user 0 ! -user "$(id -u)" | sed 's/$/ belongs to another user/' | grep . >&2 && exit 1
+        fi
+        set -- "$(dirname "$1")"
+    done
+) && cd "$1" || exit 255; shift; exec "$@""#;
+
 /// The variable with the value of `{%}`.
 pub(super) const SLOT_VARIABLE: &str = "PARALLEL_JOBSLOT";
 
@@ -66,7 +79,8 @@ impl Specs {
         let dir = args.work_dir();
         let dir = dir.as_deref().filter(|_| !has_dirs).unwrap_or(".");
         let SubmitContext { cwd, submitter_env, .. } = SubmitContext::read(Driver::Process, Some(dir), &env)?;
-        // The directory may exist only on the nodes. If it is missing there, the tasks fail and say so.
+        let cwd_optional = args.work_dir().is_some();
+        // The directory may be possible only on the nodes.
         let _ = std::fs::create_dir_all(dir);
         let program = command.first().and_then(|text| text.split_whitespace().next()).unwrap_or("commands");
         let nice = args.nice.into_iter().flat_map(|nice| ["nice".to_owned(), "-n".to_owned(), nice.to_string()]);
@@ -75,7 +89,8 @@ impl Specs {
             command: nice.chain([shell.clone(), "-c".to_owned(), prelude]).collect(),
             name: Some(format!("parallel {}", program.replace(['{', '}'], "")).chars().take(64).collect()),
             env,
-            cwd: cwd.as_deref().map(with_literal_braces),
+            cwd: if cwd_optional { cwd } else { cwd.as_deref().map(with_literal_braces) },
+            cwd_optional,
             submitter_env,
             umask: Some(umask()),
             // GNU parallel also counts the first run of a task.
@@ -114,6 +129,7 @@ impl Specs {
         }
         let Stored { files_in, data, .. } = inputs.store_with(Some(&session.client()?), project.as_ref()).await?;
         (self.template.files_in, self.template.data, self.template.cwd) = (files_in, data, None);
+        self.template.cwd_optional = false;
         if args.project {
             self.template.submitter_env.clear();
         }
@@ -163,6 +179,10 @@ impl Specs {
             let start = [&self.posix_shell, "-c", AWAIT_PROCESSES, &self.shell];
             spec.command.splice(..0, start.map(str::to_owned));
         }
+        if let (Some(dir), true) = (&spec.cwd, spec.cwd_optional) {
+            let start = [&self.posix_shell, "-c", ENTER_DIR, &self.shell].map(str::to_owned);
+            spec.command.splice(..0, start.into_iter().chain([with_literal_braces(dir)]));
+        }
         if let [task] = tasks
             && task.slot > 0
         {
@@ -181,9 +201,16 @@ impl Specs {
         let file = client.store_bytes(block).await?;
         spec.files_in.insert(BLOCK_FILE.to_owned(), file);
         // A job with files starts beside them. Programs such as `wc` treat a file differently, so they get a pipe.
-        let script = format!("exec <{BLOCK_FILE}; cd \"$1\" || exit 255; shift; cat | \"$@\"");
+        let mut dir = spec.cwd.take().unwrap_or_else(|| ".".to_owned());
+        let mut if_missing = "|| exit 255";
+        if std::mem::take(&mut spec.cwd_optional) {
+            // `ENTER_DIR` follows.
+            dir = with_literal_braces(&dir);
+            if_missing = "2>/dev/null";
+        }
+        let script = format!("exec <{BLOCK_FILE}; cd \"$1\" {if_missing}; shift; cat | \"$@\"");
         let start = [self.posix_shell.clone(), "-c".to_owned(), script, self.shell.clone()];
-        spec.command.splice(..0, start.into_iter().chain([spec.cwd.take().unwrap_or_else(|| ".".to_owned())]));
+        spec.command.splice(..0, start.into_iter().chain([dir]));
         Ok(())
     }
 }
@@ -192,8 +219,8 @@ fn line_of(task: &Task) -> String {
     match &task.dir {
         // With `./`, no shell reads the directory as an option or searches it in `CDPATH`.
         Some(dir) => {
-            let dir = Path::new(".").join(dir);
-            format!("cd {} || exit 255; {}", quoted(&dir.to_string_lossy()), task.command)
+            let dir = quoted(&Path::new(".").join(dir).to_string_lossy());
+            format!("test -d {dir} || mkdir -p {dir}; cd {dir} || exit 255; {}", task.command)
         }
         None if task.has_files() => columns::row_of(task),
         None => task.command.clone(),
