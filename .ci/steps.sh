@@ -18,7 +18,7 @@ readonly selected=("$@")
 readonly LONG_TESTS=(
     faults:: ::adding:: ::autoscaling:: ::backup:: ::checkpoints:: ::console:: ::containers:: ::ends:: ::kept_work::
     ::large_trees:: ::networks:: ::random_flows:: ::restarts:: ::space:: ::lost_files_are_named 100_nodes
-    ::service_keeps_the_visible_gpus
+    ::service_keeps_the_visible_gpus ::flow_and_status_say
 )
 
 # step NAME COMMAND...: runs a step, and adds its result to the summary. Its output is also in $logs/NAME.

@@ -1,6 +1,7 @@
 //! Summarises the whole cluster, for the console and `flockwork status`.
 
 mod attention;
+mod file_copies;
 mod file_repair;
 mod headline;
 pub(super) mod job_index;

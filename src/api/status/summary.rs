@@ -4,7 +4,7 @@ use axum::extract::State;
 
 use super::headline::{DownNode, Health, MovedJobs, as_sentence, headline};
 use super::job_index::{Jobs, Overlapping};
-use super::{attention, file_repair};
+use super::{attention, file_copies, file_repair};
 use crate::app::App;
 use crate::auth::requester::Requester;
 use crate::cluster::nodes::since;
@@ -100,9 +100,7 @@ pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<S
     let (condition, sentence) = health.describe();
     let mut headline = headline(condition, &verdict, &sentence);
     let file_repair = file_repair::sum(assessment.reports.values().map(|report| &report.backlog));
-    if let Some(repair) = &file_repair {
-        headline.push(file_repair::describe(repair));
-    }
+    headline.extend(file_copies::describe(&snapshot, file_repair.as_ref()));
     Ok(Json(SummaryView {
         headline,
         file_repair,

@@ -94,3 +94,18 @@ async fn status_names_the_bytes_that_wait_for_a_stopped_node() {
     cluster.restart(&[3]).await;
     Desk::at(&cluster).shell("while flockwork status | grep 'of files'; do sleep 0.2; done").await.success();
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn flow_and_status_say_that_the_last_node_has_the_only_copy() {
+    let mut cluster = Cluster::of(3).await;
+    cluster.kill(1).await;
+    cluster.kill(2).await;
+    let script = r#"until flockwork status | grep 'only 1 of 3 copies'; do sleep 0.2; done
+        printf '[steps.a]\ncommand = ["sh", "-c", "seq 99999 >o"]\nfiles_out = ["o"]\n' >flow.toml
+        flockwork submit -f flow.toml --wait 2>&1 | cat"#;
+    let said = Desk::at(&cluster).shell(script).await.success();
+    assert!(said.contains("checkpoints were stored with fewer copies"), "{said}");
+    cluster.restart(&[1, 2]).await;
+    Desk::at(&cluster).shell("while flockwork status | grep 'only 1 of'; do sleep 0.2; done").await.success();
+}
