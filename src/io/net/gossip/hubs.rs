@@ -1,6 +1,7 @@
 //! Keeps the links of a node that cannot be dialled open, and gossips where they lead.
 //!
-//! - A *hub* is a member that listens at its cluster address, and has a link from this node.
+//! - A *hub* is a member that can be dialled, and has a link from this node.
+//! - A member that has followed a new address may be behind a router now. It is a hub only while better ones are missing.
 //! - A hub stays one as long as its link lasts, so that the gossiped list seldom changes.
 //! - Members of version 0.2.0 can neither be hubs nor call through one. So this node keeps a link to each of them too.
 
@@ -61,12 +62,15 @@ impl Shared {
     fn renew_hubs(&self, before: &[NodeId]) -> Vec<NodeId> {
         let transport = self.wire.transport();
         let (mut candidates, mut old): (Vec<(NodeId, SocketAddr)>, Vec<SocketAddr>) = Default::default();
+        let mut moved = Vec::new();
         let infos = Arc::clone(&self.infos.borrow());
         for info in infos.iter().filter(|info| info.node != self.node && info.status != Status::Left) {
             if info.feature_level < RELAYS_LEVEL {
                 old.extend(Some(info.cluster_addr).filter(|_| !transport.is_connected(info.node)));
             } else if transport.reach_of(info.node, info.cluster_addr).is_none() {
                 candidates.push((info.node, info.cluster_addr));
+            } else if info.can_be_dialled() && !transport.is_relayed(info.node) {
+                moved.push((info.node, info.cluster_addr));
             }
         }
         self.call(old);
@@ -78,7 +82,13 @@ impl Shared {
         let mut seen = std::collections::BTreeSet::new();
         hubs.retain(|(node, _)| seen.insert(*node));
         hubs.truncate(MAX_HUBS);
-        let wanted = others.into_iter().sample(&mut rand::rng(), MAX_HUBS - hubs.len());
+        let mut wanted = others.into_iter().sample(&mut rand::rng(), MAX_HUBS - hubs.len());
+        moved.retain(|(node, _)| seen.insert(*node));
+        let (linked, unlinked): (Vec<_>, Vec<_>) =
+            moved.into_iter().partition(|(node, _)| transport.is_connected(*node));
+        hubs.extend(linked);
+        hubs.truncate(MAX_HUBS);
+        wanted.extend(unlinked.into_iter().sample(&mut rand::rng(), MAX_HUBS - hubs.len()));
         for (node, addr) in hubs.iter().chain(&wanted) {
             transport.send_frame(*node, *addr, &Frame::Relay(RelayMessage::Keep));
         }

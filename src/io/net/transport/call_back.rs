@@ -64,13 +64,17 @@ async fn ask(own: SocketAddr, member: SocketAddr, within: Duration) -> io::Resul
     timeout(within + DIAL_TIMEOUT, asking).await?
 }
 
-/// Answers the caller at the other end of `stream`, who says that it listens at `claimed`.
-pub(super) async fn answer(mut stream: TcpStream, claimed: SocketAddr) -> io::Result<()> {
+/// Answers the caller at the other end of `stream`, who says that it listens at `claimed`. A member that `has_moved`
+/// may be behind the caller's router now, so it reports only failures.
+pub(super) async fn answer(mut stream: TcpStream, claimed: SocketAddr, has_moved: bool) -> io::Result<()> {
     let seen = stream.peer_addr()?.ip().to_canonical();
     if seen.is_loopback() || seen == stream.local_addr()?.ip().to_canonical() {
         return Ok(());
     }
     let knocking = async { Preamble::Knock.write(&mut TcpStream::connect(claimed).await?).await };
     let is_reached = seen == claimed.ip() && matches!(timeout(DIAL_TIMEOUT, knocking).await, Ok(Ok(())));
+    if is_reached && has_moved {
+        return Ok(());
+    }
     stream.write_all(&[&[u8::from(is_reached)][..], &number_of_ip(seen).to_be_bytes()].concat()).await
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::{LinkState, Transport};
+use super::{LinkState, Shared, Transport};
 use flockwork_model::id::NodeId;
 use flockwork_model::member::NodeInfo;
 use flockwork_model::reach::{Path, PathReport, Reach, node_of_alias};
@@ -15,6 +15,17 @@ pub(crate) struct Entry {
     pub(crate) cluster_addr: SocketAddr,
     pub(crate) reach: Option<Reach>,
     pub(crate) info: Option<Arc<NodeInfo>>,
+}
+
+impl Entry {
+    /// The address at which the node listens now. `None` if it has found at its start that it cannot be dialled.
+    pub(crate) fn dialled_at(&self) -> Option<SocketAddr> {
+        dialled_at(self.cluster_addr, self.reach.as_ref())
+    }
+}
+
+fn dialled_at(cluster_addr: SocketAddr, reach: Option<&Reach>) -> Option<SocketAddr> {
+    node_of_alias(cluster_addr).is_none().then(|| reach.map_or(cluster_addr, |reach| reach.listens_at))
 }
 
 #[derive(Debug, Default)]
@@ -53,12 +64,28 @@ impl Directory {
 
     /// Whether `node` or this node listens at its cluster address.
     pub(super) fn expects_direct_link(&self, node: NodeId) -> bool {
-        self.own.is_none() || self.hub_address(node).is_some()
+        self.own.is_none() || self.is_at_cluster_addr(node)
+    }
+
+    pub(super) fn is_at_cluster_addr(&self, node: NodeId) -> bool {
+        self.others.get(&node).is_some_and(|entry| entry.reach.is_none())
     }
 
     /// The address at which a hub listens.
     pub(super) fn hub_address(&self, hub: NodeId) -> Option<SocketAddr> {
-        self.others.get(&hub).filter(|entry| entry.reach.is_none()).map(|entry| entry.cluster_addr)
+        self.others.get(&hub)?.dialled_at()
+    }
+
+    /// The cluster address of `node`, if a frame to that address can open a link without the help of a hub.
+    pub(super) fn link_address(&self, node: NodeId) -> Option<SocketAddr> {
+        self.hub_address(node).and(self.cluster_addr(node))
+    }
+}
+
+impl Shared {
+    /// [`Entry::dialled_at`] for this node. Locks the directory.
+    pub(super) fn dialled_at(&self) -> Option<SocketAddr> {
+        dialled_at(self.config.hello.cluster_addr, self.directory.lock().own.as_ref())
     }
 }
 
@@ -89,6 +116,11 @@ impl Transport {
     pub fn reach_of(&self, node: NodeId, addr: SocketAddr) -> Option<Reach> {
         let directory = self.shared.directory.lock();
         if node == self.shared.config.hello.node { directory.own.clone() } else { directory.reach(node, addr).cloned() }
+    }
+
+    /// The present address of the node with this id and cluster address, which may be this node.
+    pub fn listens_at(&self, node: NodeId, addr: SocketAddr) -> SocketAddr {
+        self.reach_of(node, addr).map_or(addr, |reach| reach.listens_at)
     }
 
     /// Whether datagrams cannot pass between this node and `node`, because of a [`Reach`] or a relay.

@@ -605,8 +605,9 @@ async fn answer(shared: &Arc<Shared>, mut stream: tokio::net::TcpStream, remote:
         }
         Ok(Ok(Some(Preamble::DialMe(claimed)))) => {
             // The verdict of a node that cannot be dialled itself would hold only for its own network.
-            let can_judge = shared.directory.lock().own.is_none();
-            if can_judge && let Err(error) = call_back::answer(stream, claimed).await {
+            let can_judge = shared.dialled_at().is_some();
+            let has_moved = shared.directory.lock().own.is_some();
+            if can_judge && let Err(error) = call_back::answer(stream, claimed, has_moved).await {
                 debug!(%remote, %error, "cannot tell a node whether it can be dialled");
             }
             return;

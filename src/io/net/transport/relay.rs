@@ -122,13 +122,13 @@ impl Shared {
         is_relayed: bool,
     ) -> io::Result<TcpStream> {
         let mut open = OpenTicket::new(self, CallTicket(rand::random()));
-        let join_at = (!is_relayed).then_some(self.config.hello.cluster_addr);
+        let join_at = if is_relayed { None } else { self.dialled_at() };
         if hub == self.config.hello.node {
             self.pass_call_on(open.ticket, to, join_at).map_err(io::Error::other)?;
             return open.next_connection().await;
         }
         let hub_addr =
-            self.directory.lock().hub_address(hub).ok_or_else(|| io::Error::other("it is no hub any more"))?;
+            self.directory.lock().link_address(hub).ok_or_else(|| io::Error::other("it is no hub any more"))?;
         self.send(hub, hub_addr, &Frame::Relay(RelayMessage::Connect { ticket: open.ticket, to, join_at }));
         match open.next("that member does not answer").await? {
             Arrival::Joined(stream) => Ok(stream),
@@ -144,7 +144,10 @@ impl Shared {
         ticket: CallTicket,
     ) -> BoxFuture<'_, io::Result<TcpStream>> {
         Box::pin(async move {
-            let Some(next_hub) = self.hub_to(hub) else { return self.join(addr, ticket).await };
+            let Some(next_hub) = self.hub_to(hub) else {
+                let listens_at = self.directory.lock().reach(hub, addr).map_or(addr, |reach| reach.listens_at);
+                return self.join(listens_at, ticket).await;
+            };
             // This limit also ends a circle of hubs.
             let _place = self.relays.joins.try_acquire().map_err(io::Error::other)?;
             let mut stream = timeout(self.config.connect_within, self.connect_through(next_hub, hub, true)).await??;
@@ -215,7 +218,7 @@ impl Shared {
         let addr = match link {
             Some((LinkState::Open, addr)) => Some(addr),
             // A large cluster closes unused links. The message opens this one again.
-            Some((LinkState::Closed | LinkState::Connecting, _)) | None => self.directory.lock().hub_address(to),
+            Some((LinkState::Closed | LinkState::Connecting, _)) | None => self.directory.lock().link_address(to),
             Some((LinkState::Backoff | LinkState::HalfOpen, _)) => None,
         };
         let addr = addr.ok_or("that member has no link to the node")?;

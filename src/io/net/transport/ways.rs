@@ -72,7 +72,7 @@ impl Shared {
             called => return called,
         };
         let mut ways = self.detours_to(node, addr);
-        if self.directory.lock().own.is_none() && !self.config.faults.separates_from(addr) {
+        if self.dialled_at().is_some() && !self.config.faults.separates_from(addr) {
             ways.insert(0, Way::CallBack(self.config.hello.node));
         }
         self.race(ways, node, addr, Purpose::Tunnel).await.map_err(|_| error)
@@ -80,6 +80,7 @@ impl Shared {
 
     /// The ways to `node`, the best first. `None` if it listens at `addr`.
     fn ways_by_reach(&self, node: NodeId, addr: SocketAddr, purpose: Purpose) -> Option<Vec<Way>> {
+        let can_be_dialled = self.dialled_at().is_some();
         let directory = self.directory.lock();
         let Some(reach @ Reach { listens_at, hubs, .. }) = directory.reach(node, addr) else {
             return node_of_alias(addr).map(|_| Vec::new());
@@ -89,7 +90,7 @@ impl Shared {
         let as_hub = (purpose == Purpose::Tunnel && hubs.contains(&me)).then_some(Way::CallBack(me));
         let hubs = hubs.iter().copied().filter(|hub| directory.hub_address(*hub).is_some());
         let is_apart = directory.own.as_ref().is_some_and(|own| reach.is_apart_from(own));
-        let call_backs = hubs.clone().filter(|_| directory.own.is_none()).map(Way::CallBack);
+        let call_backs = hubs.clone().filter(|_| can_be_dialled).map(Way::CallBack);
         let dial = (!is_apart).then_some(Way::Dial(*listens_at));
         Some(as_hub.into_iter().chain(dial).chain(call_backs).chain(hubs.map(Way::Relay)).collect())
     }
@@ -106,6 +107,8 @@ impl Shared {
         let is_direct = |hub: NodeId| directory.hub_address(hub).is_some() && !directory.relayed.contains_key(&hub);
         hubs.retain(|hub| *hub != node && is_direct(*hub) && knows_relays(*hub));
         hubs.shuffle(&mut rand::rng());
+        // A member that has moved may be behind a router now.
+        hubs.sort_by_key(|hub| !directory.is_at_cluster_addr(*hub));
         if let Some(proven) = hubs.iter().position(|hub| directory.relayed.values().any(|used| used == hub)) {
             hubs.swap(0, proven);
         }
