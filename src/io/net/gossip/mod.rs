@@ -33,6 +33,7 @@ mod hubs;
 mod message_check;
 mod news;
 mod node_info;
+mod search;
 mod seed_addresses;
 mod spreading;
 #[cfg(test)]
@@ -207,6 +208,10 @@ struct Shared {
     changed_runs: Arc<Mutex<BTreeSet<ChitchatId>>>,
     /// The members that are down.
     down: Mutex<BTreeSet<NodeId>>,
+    /// The members that are suspect or down, or have left.
+    silent: Mutex<BTreeSet<NodeId>>,
+    /// The addresses that the names in `seeds` had last.
+    seed_addresses: Mutex<BTreeSet<SocketAddr>>,
     /// This node's info has a change that is not urgent.
     own_change: Notify,
     /// The view has news to send.
@@ -268,6 +273,8 @@ impl Gossip {
             copies: watch::Sender::default(),
             changed_runs: Arc::default(),
             down: Mutex::default(),
+            silent: Mutex::default(),
+            seed_addresses: Mutex::default(),
             own_change: Notify::new(),
             has_news: Notify::new(),
             has_changed_infos: Notify::new(),
@@ -292,6 +299,7 @@ impl Gossip {
         spawn_boxed(tracker, Arc::clone(&shared).compare_regularly());
         spawn_boxed(tracker, Arc::clone(&shared).keep_contact());
         spawn_boxed(tracker, Arc::clone(&shared).keep_hubs());
+        spawn_boxed(tracker, Arc::clone(&shared).search_regularly());
         spawn_boxed(tracker, Arc::clone(&shared).greet(tracker.clone(), false));
         spawn_boxed(tracker, Arc::clone(&shared).greet(tracker.clone(), true));
         Ok(Self { shared })
@@ -370,6 +378,11 @@ impl Gossip {
             lock(&self.shared.down).insert(node);
         } else {
             lock(&self.shared.down).remove(&node);
+        }
+        if state == MemberState::Alive {
+            lock(&self.shared.silent).remove(&node);
+        } else {
+            lock(&self.shared.silent).insert(node);
         }
         let is_back = matches!(was, None | Some(MemberState::Down | MemberState::Left)) && state == MemberState::Alive;
         if !is_back && state != MemberState::Down {
@@ -784,6 +797,7 @@ impl Shared {
             let is_alone = |infos: &[Arc<NodeInfo>]| infos.iter().all(|info| info.node == self.node);
             let alone = is_alone(&infos.borrow_and_update());
             let mut candidates = seeds.all();
+            lock(&self.seed_addresses).clone_from(&candidates);
             candidates.extend(lock(&self.contacts).iter());
             candidates.remove(&self.addr);
             let pause = if alone {

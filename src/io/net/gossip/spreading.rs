@@ -12,6 +12,7 @@ use super::message_check::NodeRun;
 use super::{Shared, lock, news};
 use crate::net::pause::{pause, pause_until};
 use flockwork_model::id::NodeId;
+use flockwork_model::reach::alias;
 use flockwork_model::scale::Scale;
 use flockwork_model::spreading::{Others, Spread, Spreading};
 
@@ -115,6 +116,10 @@ impl Shared {
 
     fn addresses_of(&self, nodes: &[NodeId]) -> Vec<SocketAddr> {
         let all = lock(&self.view).addresses();
-        all.into_iter().filter(|(node, _)| nodes.contains(node)).map(|(_, addr)| addr).collect()
+        // A node that has moved keeps its cluster address, and a new node can start there. The alias tells them apart.
+        let distinct = |(node, addr): (NodeId, SocketAddr)| {
+            if addr == self.addr && self.wire.transport().is_connected(node) { alias(node, 0) } else { addr }
+        };
+        all.into_iter().filter(|(node, _)| nodes.contains(node)).map(distinct).collect()
     }
 }

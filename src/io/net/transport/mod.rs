@@ -514,6 +514,15 @@ impl Transport {
         Ok(())
     }
 
+    /// Like [`greet`](Self::greet), for an address that has been silent. Returns the `Hello` of the node there.
+    pub(crate) async fn greet_again(&self, addr: SocketAddr) -> Result<Hello, String> {
+        let called = self.shared.handshake.call(None, addr, Purpose::DoubtedLink).await;
+        let greeted = called.map_err(|refusal| refusal.to_string())?;
+        let hello = greeted.hello.clone();
+        add_connection(&self.shared, greeted, addr);
+        Ok(hello)
+    }
+
     /// Whether `addr` is the cluster address of this node.
     pub fn is_own(&self, addr: SocketAddr) -> bool {
         self.shared.config.hello.cluster_addr == addr
