@@ -14,6 +14,7 @@ mod cluster_access;
 pub mod counters;
 pub mod export;
 pub mod files;
+mod followed_addresses;
 mod gpu_watch;
 pub mod handle;
 mod info_changes;

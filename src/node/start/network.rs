@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use tokio::sync::mpsc;
 
 use super::{Identity, Sockets, Start};
+use crate::followed_addresses::FollowedAddresses;
 use crate::handle::Handle;
 use crate::seeds::Seeds;
 use crate::{StartError, address};
@@ -57,6 +58,9 @@ impl Network {
         let (by_datagram, by_link) = ((datagrams.clone(), packets), (transport.clone(), frames));
         let gossip = Gossip::start(node_info, config, by_datagram, by_link, tracker, stop.clone()).await?;
         gossip.contact(members.iter().filter(|member| member.node != node_info.node).map(|member| member.cluster_addr));
+        let followed = FollowedAddresses::load(&options.data_dir, members).await;
+        gossip.contact(followed.addresses());
+        tracker.spawn(stop.clone().run_until_cancelled_owned(followed.keep_saved(gossip.clone(), transport.clone())));
 
         let infos = gossip.node_infos();
         let seeds = Seeds::watch(options.seeds.clone(), links.clone(), infos, timing.join_grace, tracker, stop.clone());

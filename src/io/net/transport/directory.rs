@@ -123,6 +123,18 @@ impl Transport {
         self.reach_of(node, addr).map_or(addr, |reach| reach.listens_at)
     }
 
+    /// Enters the nodes that can be dialled at another address than at their start, and removes all other known nodes.
+    #[doc(hidden)]
+    pub fn update_followed_addresses(&self, addresses: &mut BTreeMap<NodeId, SocketAddr>) {
+        let directory = self.shared.directory.lock();
+        for (node, entry) in &directory.others {
+            match entry.dialled_at().filter(|addr| *addr != entry.cluster_addr) {
+                Some(addr) => addresses.insert(*node, addr),
+                None => addresses.remove(node),
+            };
+        }
+    }
+
     /// Whether datagrams cannot pass between this node and `node`, because of a [`Reach`] or a relay.
     pub fn needs_link(&self, node: NodeId, addr: SocketAddr) -> bool {
         let directory = self.shared.directory.lock();
