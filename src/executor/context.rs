@@ -5,6 +5,7 @@
 
 use std::collections::HashSet;
 use std::ffi::OsString;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
@@ -82,6 +83,8 @@ pub(super) struct Core {
     pub(super) cluster: OnceLock<Arc<dyn ClusterAccess>>,
     /// The name of the node, if it has changed since the start.
     pub(super) new_node_name: OnceLock<String>,
+    /// False again when the node has returned to the name of its start.
+    pub(super) is_renamed: AtomicBool,
     pub(super) launching: Launching,
     pub(super) cgroups: Cgroups,
     pub(super) sandboxing: Sandboxing,
@@ -183,7 +186,10 @@ impl Tasks {
 
 impl Core {
     pub(super) fn node_name(&self) -> &str {
-        self.new_node_name.get().unwrap_or(&self.config.node_name)
+        match self.new_node_name.get() {
+            Some(name) if self.is_renamed.load(Ordering::Acquire) => name,
+            Some(_) | None => &self.config.node_name,
+        }
     }
 
     /// Prepares the directory and the control groups, and starts the guard and the pod API. After a restart, it continues
@@ -245,6 +251,7 @@ impl Core {
             files: OnceLock::new(),
             cluster: OnceLock::new(),
             new_node_name: OnceLock::new(),
+            is_renamed: AtomicBool::new(false),
             registry: Registry::new(events),
             tasks: Tasks { tracker, runtime, closing: closing.clone() },
             cgroups: Cgroups { of_pods: pod_cgroups, of_node: node_cgroup, oom_kills: MemoryWatch::new() },

@@ -271,10 +271,14 @@ impl Executor {
         let _ = self.core.files.set(files);
     }
 
-    /// Sets the name of the node for the pods that start from now on. Only the first call has an effect.
+    /// Sets the name of the node for the pods that start from now on. A run has at most two names.
     #[doc(hidden)]
     pub fn rename_node(&self, name: String) {
-        let _ = self.core.new_node_name.set(name);
+        let is_renamed = name != self.core.config.node_name;
+        if is_renamed {
+            self.core.new_node_name.get_or_init(|| name);
+        }
+        self.core.is_renamed.store(is_renamed, std::sync::atomic::Ordering::Release);
     }
 
     /// Number of pods that were started and are not reported as ended yet.

@@ -70,6 +70,14 @@ macro_rules! hexadecimal_id {
 pub struct NodeId(pub u32);
 hexadecimal_id!(NodeId(u32), "8", "a node id (8 hexadecimal digits)");
 
+impl NodeId {
+    /// Whether `text` is `name` with this id, as in `desk-2c940fe6`. A node has that form while its name is taken.
+    #[doc(hidden)]
+    pub fn is_long_name(self, name: &str, text: &str) -> bool {
+        text.strip_prefix(name).and_then(|rest| rest.strip_prefix('-')).is_some_and(|id| id == self.to_string())
+    }
+}
+
 /// The id of a public key: the first 128 bits of its BLAKE3 hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyId(pub u128);

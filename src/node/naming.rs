@@ -2,13 +2,17 @@
 //!
 //! - A name from the options never changes. Neither does `node-ID`, the name of nodes up to version 0.2.0.
 //! - A node that joins for the first time yields to every known member with its name, also to one that is down. Two
-//!   nodes that join at once may both yield.
+//!   nodes that join at once may both yield. A member that listened at the address of the new node does not count,
+//!   because its machine was reinstalled.
 //! - Two nodes can meet later, if both began alone or one had left the cluster. Then the one yields that started later.
-//! - A name with the id is unique, so a name changes at most once.
+//! - A node that has yielded takes the name when an operator forgets its holder. The name with the id still means it.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use flockwork_io::log::info;
 use flockwork_io::store::Loaded;
+use flockwork_io::transport::Transport;
 use flockwork_model::id::NodeId;
 use flockwork_model::member::{Member, NodeInfo, Status};
 use flockwork_protocol::membership::Membership;
@@ -16,16 +20,29 @@ use flockwork_protocol::membership::Membership;
 /// The longest part of a host name that is used. With the id, a name then has at most 64 characters.
 const MAX_HOST_LENGTH: usize = 55;
 
-/// The name of a running node. Clones share it.
+/// The name of a running node. A run has at most two: with the id, and without. Clones share it.
 #[derive(Debug, Clone)]
 pub(super) struct NodeName {
     at_start: String,
     replacement: Arc<OnceLock<String>>,
+    is_replaced: Arc<AtomicBool>,
 }
 
 impl NodeName {
     pub(super) fn get(&self) -> &str {
-        self.replacement.get().unwrap_or(&self.at_start)
+        match self.replacement.get() {
+            Some(name) if self.is_replaced.load(Ordering::Acquire) => name,
+            Some(_) | None => &self.at_start,
+        }
+    }
+
+    fn set(&self, name: String) -> String {
+        let is_replaced = name != self.at_start;
+        if is_replaced {
+            self.replacement.get_or_init(|| name.clone());
+        }
+        self.is_replaced.store(is_replaced, Ordering::Release);
+        name
     }
 }
 
@@ -34,6 +51,10 @@ impl NodeName {
 pub(super) struct Naming {
     name: NodeName,
     claim: Claim,
+    /// The name without the id.
+    host: String,
+    /// The other members with that name, at the last check that found any.
+    last_namesakes: Vec<NodeId>,
     /// The epoch of the view at the last check.
     checked_epoch: Option<u64>,
 }
@@ -45,6 +66,8 @@ enum Claim {
     Provisional,
     /// The name is that of the host.
     Established,
+    /// The name is that of the host, with the id.
+    Yielded,
     Final,
 }
 
@@ -54,13 +77,15 @@ impl Naming {
         let identity = &loaded.identity;
         let host = host.and_then(name_of_host);
         let is_new = identity.last_cluster_addr.is_none() && loaded.members.is_empty() && loaded.records.is_empty();
-        let (at_start, claim) = match (identity.name.clone(), host) {
+        let (at_start, claim) = match (identity.name.clone(), host.clone()) {
             (Some(name), Some(host)) if name == host && !is_given => (name, Claim::Established),
+            (Some(name), Some(host)) if identity.node.is_long_name(&host, &name) && !is_given => (name, Claim::Yielded),
             (Some(name), _) => (name, Claim::Final),
             (None, Some(host)) if is_new => (host, Claim::Provisional),
             (None, _) => (with_id("node", identity.node), Claim::Final),
         };
-        Self { name: NodeName { at_start, replacement: Arc::default() }, claim, checked_epoch: None }
+        let name = NodeName { at_start, replacement: Arc::default(), is_replaced: Arc::default() };
+        Self { name, claim, host: host.unwrap_or_default(), last_namesakes: Vec::new(), checked_epoch: None }
     }
 
     pub(super) fn name(&self) -> NodeName {
@@ -68,27 +93,58 @@ impl Naming {
     }
 
     /// Returns the new name, if the node must change it now. `has_conflict` says that the node cannot serve.
-    pub(super) fn poll_new_name(&mut self, membership: &Membership, has_conflict: bool) -> Option<String> {
+    pub(super) fn poll_new_name(
+        &mut self,
+        membership: &Membership,
+        transport: &Transport,
+        has_conflict: bool,
+    ) -> Option<String> {
         let epoch = Some(membership.view_epoch());
         if self.claim == Claim::Final || std::mem::replace(&mut self.checked_epoch, epoch) == epoch && !has_conflict {
             return None;
         }
         let me = membership.me();
-        let is_namesake = |other: &&Member| other.info.node != me.node && other.info.name == me.name;
-        let mut namesakes = membership.view().values().filter(is_namesake);
+        let is_namesake = |other: &&Member| other.info.node != me.node && other.info.name == self.host;
+        let namesakes: Vec<&Member> = membership.view().values().filter(is_namesake).collect();
+        if !namesakes.is_empty() {
+            self.last_namesakes = namesakes.iter().map(|other| other.info.node).collect();
+        }
+        let is_elsewhere =
+            |other: &&Member| transport.listens_at(other.info.node, other.info.cluster_addr) != me.cluster_addr;
         let yields = match self.claim {
-            Claim::Provisional => namesakes.next().is_some(),
-            Claim::Established => has_conflict && namesakes.any(|other| has_precedence(other, me)),
-            Claim::Final => false,
+            Claim::Provisional => namesakes.iter().any(|other| has_conflict || is_elsewhere(other)),
+            Claim::Established => has_conflict && namesakes.iter().any(|other| has_precedence(other, me)),
+            Claim::Yielded if namesakes.is_empty() && self.is_successor(membership) => {
+                info!(
+                    name = self.host.as_str(),
+                    "the member with the name of this host is forgotten, so this node takes it"
+                );
+                self.claim = Claim::Established;
+                return Some(self.name.set(self.host.clone()));
+            }
+            Claim::Yielded | Claim::Final => return None,
         };
         if yields {
-            self.claim = Claim::Final;
-            return Some(self.name.replacement.get_or_init(|| with_id(&me.name, me.node)).clone());
+            let name = with_id(&self.host, me.node);
+            info!(name, "another member has the name of this host, so this node adds its id");
+            self.claim = Claim::Yielded;
+            return Some(self.name.set(name));
         }
         if !me.status.is_starting() {
             self.claim = Claim::Established;
         }
         None
+    }
+
+    /// Whether an operator has forgotten the holder of the name, and no other live node has yielded it.
+    fn is_successor(&self, membership: &Membership) -> bool {
+        let live = || membership.view().values().filter(|member| member.is_live()).map(|member| &member.info);
+        let is_dismissed = |node: &NodeId| {
+            membership.dismissed().contains_key(node) || live().any(|info| info.dismissed.contains_key(node))
+        };
+        let is_rival =
+            |info: &NodeInfo| info.node != membership.me().node && info.node.is_long_name(&self.host, &info.name);
+        self.last_namesakes.iter().any(is_dismissed) && !live().any(is_rival)
     }
 }
 

@@ -206,7 +206,7 @@ impl NodeLoop {
         let mut info_changes = InfoChanges::new();
         self.peer.handle_revoked_tokens(self.services.clock.now(), inputs.revoked_tokens.borrow_and_update().clone());
         let stopped = loop {
-            self.rename_if_name_is_taken();
+            self.update_name();
             if let LoopAction::Stop(why) = self.carry_out_effects() {
                 break why;
             }
@@ -325,11 +325,11 @@ impl NodeLoop {
         stopped
     }
 
-    fn rename_if_name_is_taken(&mut self) {
-        let Some(name) = self.services.naming.poll_new_name(self.peer.membership(), self.conflict.is_some()) else {
+    fn update_name(&mut self) {
+        let IoServices { naming, transport, .. } = &mut self.services;
+        let Some(name) = naming.poll_new_name(self.peer.membership(), transport, self.conflict.is_some()) else {
             return;
         };
-        info!(name, "another member has the name of this host, so this node adds its id");
         self.services.store.set_name(name.clone());
         self.services.executor.rename_node(name.clone());
         self.peer.rename(name);

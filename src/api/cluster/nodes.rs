@@ -129,7 +129,9 @@ fn find_preferred<'a>(
     if let Some(member) = text.parse::<NodeId>().ok().and_then(|node| snapshot.view.get(&node)) {
         return Ok(member);
     }
-    let named = snapshot.view.values().filter(|member| member.info.name == text);
+    let has_name =
+        |member: &&Member| member.info.name == text || member.info.node.is_long_name(&member.info.name, text);
+    let named = snapshot.view.values().filter(has_name);
     let (preferred, others): (Vec<&Member>, Vec<&Member>) = named.partition(|member| is_preferred(member));
     match if preferred.is_empty() { others } else { preferred }.as_slice() {
         [only] => Ok(only),

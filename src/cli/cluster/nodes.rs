@@ -363,7 +363,8 @@ fn preferred<'a>(
     text: &str,
     is_preferred: impl Fn(&NodeView) -> bool,
 ) -> Result<&'a NodeView, Failure> {
-    if let Some(node) = nodes.iter().find(|node| node.id.to_string() == text) {
+    if let Some(node) = nodes.iter().find(|node| node.id.to_string() == text || node.id.is_long_name(&node.name, text))
+    {
         return Ok(node);
     }
     let named = nodes.iter().filter(|node| node.name == text);

@@ -321,7 +321,7 @@ impl Store {
 
     /// Stores the name of the node. The next start finds it in its [`Identity`].
     pub fn set_name(&self, name: String) {
-        // Called at most twice in a run, and the queue has room for that. If the store is closed, the name is not needed.
+        // A name changes seldom, and the queue has room for that. If the store is closed, the name is not needed.
         let _ = self.work.try_send(StoreTask::SetName(name));
     }
 

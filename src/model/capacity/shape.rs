@@ -214,7 +214,8 @@ pub fn has_label(info: &NodeInfo, label: &str, value: &str) -> bool {
 fn has_value(info: &NodeInfo, label: &str, value: &str) -> bool {
     info.labels.get(label).is_some_and(|own| own == value)
         || label == "gpu.model" && info.labels.get(label).is_some_and(|own| own.split('-').any(|word| word == value))
-        || label == "node" && (info.name == value || info.node.to_string() == value)
+        || label == "node"
+            && (info.name == value || info.node.to_string() == value || info.node.is_long_name(&info.name, value))
 }
 
 impl Obstacle {

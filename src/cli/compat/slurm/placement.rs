@@ -60,7 +60,8 @@ fn has_label(node: &NodeView, label: &str, value: &str) -> bool {
     let own = node.labels.get(label).map(String::as_str);
     own == Some(value)
         || label == "gpu.model" && own.is_some_and(|model| model.split('-').any(|word| word == value))
-        || label == "node" && (node.name == value || node.id.to_string() == value)
+        || label == "node"
+            && (node.name == value || node.id.to_string() == value || node.id.is_long_name(&node.name, value))
 }
 
 /// Whether the node could run the job if nothing else ran there.
