@@ -12,6 +12,7 @@ mod coverage;
 mod finding;
 mod monitor;
 mod reason;
+mod replaced;
 mod reporter;
 
 pub use self::coverage::UnreachedJobs;

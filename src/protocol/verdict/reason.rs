@@ -10,6 +10,7 @@ use flockwork_model::time::Timestamp;
 use flockwork_model::verdict::ClusterVerdict;
 
 use super::finding::Finding;
+use super::replaced::describe_silence;
 use crate::state_reason::Names;
 
 /// The most relayed links that a reason names.
@@ -42,7 +43,7 @@ impl Finding {
         let names = Names(view);
         match self {
             Self::SeedsUnanswered(causes) => format!("no seed has answered: {}", causes.join("; ")),
-            Self::OutOfReach(nodes) => format!("{} out of reach: off, or cut off", names.with_verb(nodes, "is", "are")),
+            Self::OutOfReach(nodes) => describe_silence(view, nodes),
             Self::NoCopy(nodes, unreached) => {
                 format!("{}; {}", Self::OutOfReach(nodes.clone()).reason(view), unreached.describe())
             }

@@ -1,0 +1,80 @@
+//! Tells operators which silent members have a successor, as after the reinstallation of a machine.
+//!
+//! - Names are unique among running nodes. So a later node with the name of a down member has replaced that member.
+//! - A later node that has added its id to that name may also be another machine with the same host name.
+
+use flockwork_model::id::NodeId;
+use flockwork_model::member::{ClusterView, Member, NodeInfo};
+
+use crate::state_reason::Names;
+
+/// Says of each of the `silent` members that it is out of reach, or was replaced.
+pub(super) fn describe_silence(view: &ClusterView, silent: &[NodeId]) -> String {
+    let names = Names(view);
+    let is_replaced = |node: &NodeId| successor(view, *node, |old, new| new.name == old.name).is_some();
+    let (replaced, others): (Vec<NodeId>, Vec<NodeId>) = silent.iter().copied().partition(is_replaced);
+    let mut parts = Vec::new();
+    if !others.is_empty() {
+        parts.push(format!("{} out of reach: off, or cut off", names.with_verb(&others, "is", "are")));
+    }
+    if let [node] = others.as_slice()
+        && let Some(new) = successor(view, *node, |old, new| new.node.is_long_name(&old.name, &new.name))
+    {
+        parts.push(format!("if it was replaced by {}, run {}", new.name, forget_command(view, &others)));
+    }
+    if !replaced.is_empty() {
+        let subject = names.with_verb(&replaced, "was", "were");
+        parts.push(format!("{subject} replaced: run {}", forget_command(view, &replaced)));
+    }
+    parts.join("; ")
+}
+
+/// Returns a live member that has started after the down member `node`, and `fits` it.
+fn successor(view: &ClusterView, node: NodeId, fits: fn(&NodeInfo, &NodeInfo) -> bool) -> Option<&NodeInfo> {
+    let old = &view.get(&node).filter(|member| !member.is_live())?.info;
+    let mut live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
+    live.find(|new| new.generation >= old.generation && fits(old, new))
+}
+
+/// For `forget`, a name means the member that is absent. If several are, only the id tells them apart.
+fn forget_command(view: &ClusterView, nodes: &[NodeId]) -> String {
+    let word = |node: &NodeId| {
+        let name = Names(view).of(*node);
+        let is_meant = |member: &&Member| !member.is_live() && member.info.name == name;
+        if view.values().filter(is_meant).count() == 1 { name } else { node.to_string() }
+    };
+    let words: Vec<String> = nodes.iter().map(word).collect();
+    format!("`flockwork forget {}`", words.join(" "))
+}
+
+#[cfg(test)]
+mod tests {
+    use flockwork_model::member::MemberState::{self, Alive, Down, Left, Suspect};
+    use flockwork_model::time::Moment;
+
+    use super::*;
+
+    fn words_on_first(members: &[(&str, MemberState)]) -> String {
+        let mut view = ClusterView::new();
+        for (id, (name, state)) in (1..).zip(members) {
+            let info = NodeInfo { name: (*name).to_owned(), ..NodeInfo::sample(id) };
+            view.insert(info.node, Member { info, state: *state, since: Moment::START });
+        }
+        describe_silence(&view, &[NodeId(1)])
+    }
+
+    #[test]
+    fn advised_command_is_one_that_forget_accepts() {
+        assert_eq!(words_on_first(&[("b", Down), ("b", Alive)]), "b was replaced: run `flockwork forget b`");
+        assert!(words_on_first(&[("b", Down), ("b", Left), ("b", Alive)]).ends_with("forget 00000001`"));
+        assert_eq!(words_on_first(&[("b", Suspect), ("b", Alive)]), "b is out of reach: off, or cut off");
+    }
+
+    #[test]
+    fn same_host_name_alone_proves_no_replacement() {
+        assert_eq!(
+            words_on_first(&[("b", Down), ("b-00000002", Alive)]),
+            "b is out of reach: off, or cut off; if it was replaced by b-00000002, run `flockwork forget b`"
+        );
+    }
+}
