@@ -8,6 +8,7 @@ mod lasting;
 mod leases;
 mod outages;
 mod partitions;
+mod reinstalls;
 mod signals;
 mod thousand_jobs;
 mod vanished_nodes;
