@@ -38,7 +38,6 @@ use bollard::query_parameters::{
 use futures_util::{Stream, StreamExt};
 use rustix::process::Signal;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
-use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::container_activity;
@@ -66,6 +65,7 @@ use crate::sandbox::isolation::Isolation;
 use crate::sandbox::seccomp;
 use crate::sandbox::shares::Shares;
 use crate::supervision::pod_deadlines::{Cause, PodDeadlines, StopStep};
+use crate::supervision::shutdown;
 use crate::tunnels::container::RunningContainer;
 use crate::tunnels::docker_terminal;
 use crate::tunnels::entrance::Inside;
@@ -338,9 +338,13 @@ impl Container<'_> {
                 (Exit::Signal(Signal::KILL.as_raw()), true)
             }
         };
+        let ends_with_node = deadlines.cause().is_none() && shutdown::has_interrupted(self.core, pod, exit).await;
         was_away |= !self.note_reason(pod, spec).await;
         self.remove().await;
         let is_killed = matches!(exit, Exit::Signal(_));
+        if ends_with_node {
+            return PodEnd::Stopped(exit);
+        }
         if deadlines.cause().is_none() && (was_away || was_asked == Some(true)) {
             let cause = if was_away { "Docker stopped answering on this node" } else { "Docker stopped the container" };
             pod.note(format!("{cause} while the job ran"));
