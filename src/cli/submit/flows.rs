@@ -17,6 +17,7 @@ use super::file_defaults::FileDefaults;
 use super::flow_file::Flow;
 use super::input_files::hook_scripts;
 use super::job_options::check;
+use super::lines::with_names_of_columns;
 use super::replace::Replaced;
 use super::report::{report_copies, report_many};
 use super::send::{dry_run, submit_all};
@@ -40,12 +41,12 @@ async fn read(
     defaults: FileDefaults,
 ) -> Result<Flow, Failure> {
     let (name, defaults) = (text::name_of(file), defaults.for_steps());
-    let mut flow = Flow::read(name, text, &defaults)?;
-    flow.hooks = args.options.hooks.or(&flow.hooks);
-    defaults.check_effect(name, &flow.specs())?;
     // A pipe, such as that of `<(...)`, has no directory of its own.
     let directory = Path::new(file).parent().filter(|_| Path::new(file).is_file()).unwrap_or(Path::new(""));
-    flow.store_inputs(client, directory, &args.options).await?;
+    let mut flow = Flow::read(name, text, directory, &defaults).map_err(with_names_of_columns)?;
+    flow.hooks = args.options.hooks.or(&flow.hooks);
+    defaults.check_effect(name, &flow.specs())?;
+    flow.store_inputs(client, directory, &args.options).await.map_err(with_names_of_columns)?;
     Ok(flow)
 }
 

@@ -235,3 +235,24 @@ async fn skipped_step_never_gets_the_files_of_the_step_that_failed() {
     assert_eq!(cluster.ended(0, selected.trim()).await["skipped"], true);
     assert_eq!((flow.retry_with(&cluster, &id, "fixed").await, flow.read("seen").as_str()), (Some(0), "good\n"));
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn steps_take_tables_and_lists_from_beside_the_flow() {
+    let cluster = Cluster::of(1).await;
+    let flow = Flow::new(
+        r#"
+        steps.rows = { table = "rows.csv", run = "echo {title} $YEAR >>DIR/seen", env = { YEAR = "{year}" } }
+        steps.lines = { arg_file = "list", run = "echo {#} {#stem} >>DIR/seen", after = ["rows"] }
+        "#,
+    );
+    let submit = ["submit", "-f", &flow.file, "--cache", "--wait"];
+    std::fs::write(flow.dir.path().join("list"), "\r\nmy dir/it's.txt\r\n").unwrap();
+    std::fs::write(flow.dir.path().join("rows.csv"), "name;year\r\nx;1\r\n").unwrap();
+    let refused = cluster.flockwork(&[0], &submit).await;
+    assert!(refused.err.contains("step rows: table:") && refused.err.contains("no column `title`"), "{refused:?}");
+
+    std::fs::write(flow.dir.path().join("rows.csv"), "\u{feff}title;year\r\nTom & Jerry;1940\r\n").unwrap();
+    cluster.flockwork(&[0], &submit).await.success();
+    assert_eq!(flow.read("seen"), "Tom & Jerry 1940\n2 it's\n");
+}

@@ -5,10 +5,11 @@
 
 mod inputs;
 mod shell_line;
+mod task_list;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use flockwork_model::dependency::Condition;
 use flockwork_model::flow;
@@ -36,6 +37,8 @@ pub(crate) struct Flow {
     pub(crate) name: Option<String>,
     pub(super) hooks: Hooks,
     steps: Vec<Step>,
+    /// The files of `table` and `arg_file`. A new row must not change the project of the other rows.
+    task_lists: Vec<PathBuf>,
 }
 
 #[derive(Debug)]
@@ -70,16 +73,22 @@ struct FlowFile {
 }
 
 impl Flow {
-    /// Reads a flow. Fields that a step does not set come from the options.
-    pub(crate) fn read(file: &str, text: &str, defaults: &FileDefaults) -> Result<Self, Failure> {
+    /// Reads a flow whose paths begin at `directory`. Fields that a step does not set come from the options.
+    pub(crate) fn read(file: &str, text: &str, directory: &Path, defaults: &FileDefaults) -> Result<Self, Failure> {
         let wrong = |why: String| {
             Failure::usage(format!("{file}: {why}"))
                 .with_hint("a step looks like this: [steps.report] run = \"./report\" after = [\"train\"]")
         };
         let flow: FlowFile = toml::from_str(text).map_err(|error| wrong(one_line(&error.to_string())))?;
         let mut steps = BTreeMap::new();
+        let mut task_lists = Vec::new();
         for (name, mut fields) in flow.steps {
             let wrong = |why: String| wrong(format!("step {name}: {why}"));
+            let task_list = task_list::expand(&mut fields, directory).map_err(|failure| Failure {
+                message: format!("{file}: step {name}: {}", failure.message),
+                ..failure
+            })?;
+            task_lists.extend(task_list);
             let first_word = fields.get("run").and_then(|run| run.as_str()?.split_whitespace().next());
             let program = first_word.or_else(|| fields.get("command")?[0].as_str()).map(str::to_owned);
             let mut written_command = None;
@@ -121,7 +130,7 @@ impl Flow {
             steps.insert(name.clone(), Step { name, spec, inputs, written_command, after, files_from });
         }
         let hooks = Hooks { on_failure: flow.on_failure, on_end: flow.on_end };
-        in_order(steps).map(|steps| Self { name: flow.name, hooks, steps }).map_err(wrong)
+        in_order(steps).map(|steps| Self { name: flow.name, hooks, steps, task_lists }).map_err(wrong)
     }
 
     /// Stores the local files of all steps, whose paths begin at `directory`. Without a client, only computes their ids.
@@ -133,7 +142,9 @@ impl Flow {
     ) -> Result<(), Failure> {
         let mut store = Store::new(client, directory);
         if options.project {
-            store.add_project(options.taken_out(), self.steps.iter().map(|step| (&step.spec, &step.inputs))).await?;
+            let mut taken_out = options.taken_out().clone();
+            taken_out.local.extend(self.task_lists.iter().cloned());
+            store.add_project(&taken_out, self.steps.iter().map(|step| (&step.spec, &step.inputs))).await?;
         }
         for step in &mut self.steps {
             step.inputs.add_scripts(self.hooks.scripts(), &step.spec, directory);

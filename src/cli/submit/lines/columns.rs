@@ -19,11 +19,15 @@ const WORKBOOKS: [&str; 4] = [".xlsx", ".xls", ".ods", ".numbers"];
 
 /// Reads the table, and rewrites the names of its columns in the command and the options. Returns a line for each row.
 pub(in crate::submit) fn read_table(args: &mut SubmitArgs, file: &str) -> Result<Vec<String>, Failure> {
+    read_rows(file, args.command.iter_mut().chain(args.options.texts_mut()).collect())
+}
+
+/// Like [`read_table`], for any texts that name columns.
+pub(in crate::submit) fn read_rows(file: &str, mut texts: Vec<&mut String>) -> Result<Vec<String>, Failure> {
     let name = text::name_of(file);
     if WORKBOOKS.iter().any(|ending| file.to_lowercase().ends_with(ending)) {
         return Err(Failure::usage(format!("--table {name}: a workbook is no text")).with_hint("save the sheet as CSV"));
     }
-    let mut texts: Vec<&mut String> = args.command.iter_mut().chain(args.options.texts_mut()).collect();
     let wanted = texts.iter().flat_map(|text| names_in(text).map(|(_, name)| name.to_lowercase())).collect();
     let content = text::read(file, text::LIST)?.text()?;
     let parse =

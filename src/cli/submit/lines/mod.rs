@@ -14,7 +14,7 @@ use flockwork_model::file::listed;
 use flockwork_model::spec::{MAX_SPEC_BYTES, Spec};
 use serde_json::Value;
 
-pub(super) use self::columns::{read_table, with_names_of_columns};
+pub(super) use self::columns::{read_rows, read_table, with_names_of_columns};
 use super::args::{SubmitArgs, with_limits};
 use super::earlier_specs::{EarlierField, exists_with, restore_mark};
 use super::input_files::{Task, hook_scripts};
@@ -54,7 +54,7 @@ pub(super) async fn read_lines(session: &Session, args: &SubmitArgs) -> Result<V
 }
 
 /// The lines that are not blank, with their numbers in the file. A blank line would turn `rm -r work/{}` into `rm -r work/`.
-fn numbered(lines: Vec<String>) -> impl Iterator<Item = Task> {
+pub(super) fn numbered(lines: Vec<String>) -> impl Iterator<Item = Task> {
     (1..).zip(lines).filter(|(_, line)| !line.trim().is_empty())
 }
 
@@ -256,19 +256,26 @@ fn arrays_of(
     let count = arrays.len();
     let mut specs = Vec::with_capacity(count);
     for tasks in arrays {
-        let (numbers, lines): (Vec<u32>, Vec<String>) = tasks.into_iter().unzip();
-        let (first, last) = (numbers[0], numbers[numbers.len() - 1]);
-        let range = match last as usize == lines.len() {
-            true if count == 1 => None,
-            _ if first == last => Some(format!("{first}-{last}")),
-            _ => Some(range_text(&numbers)),
-        };
+        let first = tasks[0].0;
+        let array = Array { tasks_per_job, ..array_of(tasks, count == 1) };
         let key = template.key.as_ref().map(|key| if count > 1 { format!("{key}/{first}") } else { key.clone() });
-        let spec = Spec { array: Some(Box::new(Array { range, lines, tasks_per_job })), key, ..template.clone() };
+        let spec = Spec { array: Some(Box::new(array)), key, ..template.clone() };
         check(&spec)?;
         specs.push(serde_json::to_value(&spec)?);
     }
     Ok(specs)
+}
+
+/// Returns the array of at least one task. `is_whole` says that the list has no further array.
+pub(super) fn array_of(tasks: Vec<Task>, is_whole: bool) -> Array {
+    let (numbers, lines): (Vec<u32>, Vec<String>) = tasks.into_iter().unzip();
+    let (first, last) = (numbers[0], numbers[numbers.len() - 1]);
+    let range = match last as usize == lines.len() {
+        true if is_whole => None,
+        _ if first == last => Some(format!("{first}-{last}")),
+        _ => Some(range_text(&numbers)),
+    };
+    Array { range, lines, tasks_per_job: None }
 }
 
 #[cfg(test)]
