@@ -19,7 +19,7 @@ use super::input_files::hook_scripts;
 use super::job_options::check;
 use super::lines::with_names_of_columns;
 use super::replace::Replaced;
-use super::report::{report_copies, report_many};
+use super::report::{describe_reuse, report_copies, report_many};
 use super::send::{dry_run, submit_all};
 use crate::client::watcher::{Watcher, wait_once};
 use crate::client::{Client, random_key};
@@ -155,6 +155,11 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
     let watcher = Watcher::for_jobs(&client, ids.len()).await;
     let of_steps = report_many(watcher, id.map(short_id), &ids, ids.len(), code).await;
     let of_steps = of_steps.map_err(|failure| failure.while_waiting_for(id.as_slice()))?;
+    if spec.steps.iter().any(|step| step.spec.cache)
+        && let Some(reuse) = with_spinner("counting reused tasks", describe_reuse(&client, &ids)).await
+    {
+        note(&reuse);
+    }
     with_spinner("checking the copies", report_copies(&client, id, &ids)).await;
     let Some(id) = id else { return Ok(of_steps) };
     // Only the flow knows why a step was skipped that also waits for a job outside of it.

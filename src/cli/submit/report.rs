@@ -7,6 +7,7 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_views::{JobView, short_id};
 use futures_util::future::join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use jiff::tz::TimeZoneDatabase;
 
 use super::failure_summary::Failures;
@@ -19,6 +20,8 @@ use crate::jobs::usage::sample_tasks;
 use crate::output::error::{Outcome, exit};
 use crate::output::job::{exit_code_for_shell, has_lacked_copies};
 use crate::output::render::note;
+
+pub(super) const READS_AT_ONCE: usize = 16;
 
 /// Returns the exit code for a job that has ended. Prints the reason if the job did not succeed, and the note of the
 /// executor otherwise.
@@ -62,7 +65,7 @@ pub(super) async fn report_arrays(client: &Client, arrays: &[ObjectId], code: u8
         let (job, _) = wait_for(client, &[id], None).await?.remove(0);
         let (state, reason) = (job.state.as_str(), job.reason.as_str());
         let reused = if job.spec.cache { count_reused(client, id).await } else { None };
-        let reused = reused.map(|count| format!("; {count} reused")).unwrap_or_default();
+        let reused = reused.map(|tasks| format!("; {} reused", tasks.reused)).unwrap_or_default();
         note(&format!("{} {state}: {reason}{reused}", short_id(id)));
         if job.state == JobState::Succeeded && !job.spec.files_out.is_empty() {
             show_notes_of_tasks(client, id).await;
@@ -77,7 +80,6 @@ pub(super) async fn report_arrays(client: &Client, arrays: &[ObjectId], code: u8
 
 /// Warns once if steps of an ended flow have stored files with too few copies.
 pub(super) async fn report_copies(client: &Client, flow: Option<ObjectId>, steps: &[ObjectId]) {
-    const READS_AT_ONCE: usize = 16;
     for chunk in steps.chunks(READS_AT_ONCE) {
         let reads = chunk.iter().map(|&id| async move {
             let Ok(step) = client.job(id).await else { return false };
@@ -91,11 +93,44 @@ pub(super) async fn report_copies(client: &Client, flow: Option<ObjectId>, steps
     }
 }
 
-/// Returns how many tasks of an array did not run because of `--cache`. `None` if the tasks cannot be listed.
-async fn count_reused(client: &Client, array: ObjectId) -> Option<usize> {
-    let mut reused = 0;
-    client.tasks(array).rows().for_each(|task| reused += usize::from(task.reused_from.is_some())).await.ok()?;
-    Some(reused)
+/// Counts the jobs that did not run because of `--cache`.
+#[derive(Debug, Default)]
+struct ReuseCount {
+    reused: usize,
+    all: usize,
+}
+
+impl ReuseCount {
+    fn add(&mut self, is_reused: bool) {
+        self.reused += usize::from(is_reused);
+        self.all += 1;
+    }
+}
+
+/// Returns `None` if the tasks cannot be listed.
+async fn count_reused(client: &Client, array: ObjectId) -> Option<ReuseCount> {
+    let mut tasks = ReuseCount::default();
+    client.tasks(array).rows().for_each(|task| tasks.add(task.reused_from.is_some())).await.ok()?;
+    Some(tasks)
+}
+
+/// Says how many steps of an ended flow were reused, and how many of their tasks. An array counts if none of its tasks ran.
+/// Returns `None` if a step cannot be read.
+pub(super) async fn describe_reuse(client: &Client, ids: &[ObjectId]) -> Option<String> {
+    let (mut steps, mut tasks) = (ReuseCount::default(), ReuseCount::default());
+    let mut reads = stream::iter(ids.to_vec()).map(|id| async move { client.job(id).await }).buffered(READS_AT_ONCE);
+    while let Some(step) = reads.try_next().await.ok()? {
+        if step.tasks.is_none() {
+            steps.add(step.reused_from.is_some());
+            continue;
+        }
+        let own = count_reused(client, step.id).await?;
+        steps.add(step.state == JobState::Succeeded && own.reused == own.all);
+        tasks.reused += own.reused;
+        tasks.all += own.all;
+    }
+    let of_tasks = if tasks.all > 0 { format!(", {} of {} tasks", tasks.reused, tasks.all) } else { String::new() };
+    Some(format!("reused: {} of {} steps{of_tasks}", steps.reused, steps.all))
 }
 
 /// Waits until many jobs have ended, and reports how. `selection` selects them in `ps`. `submitted` is their number, with

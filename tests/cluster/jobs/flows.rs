@@ -254,5 +254,7 @@ async fn steps_take_tables_and_lists_from_beside_the_flow() {
 
     std::fs::write(flow.dir.path().join("rows.csv"), "\u{feff}title;year\r\nTom & Jerry;1940\r\n").unwrap();
     cluster.flockwork(&[0], &submit).await.success();
+    let again = cluster.flockwork(&[0], &submit).await;
+    assert!(again.err.contains("reused: 2 of 2 steps, 2 of 2 tasks"), "{again:?}");
     assert_eq!(flow.read("seen"), "Tom & Jerry 1940\n2 it's\n");
 }
