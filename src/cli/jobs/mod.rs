@@ -379,6 +379,8 @@ async fn wait_and_report(client: &Client, ids: &[ObjectId]) -> Outcome {
         suggest_retry(job);
         if job.state == JobState::Failed && job.tasks.is_some() {
             Failures::of_array(client, job.id).await?.explain(client, &job.short_id()).await;
+        } else if job.state == JobState::Failed {
+            Failures::of_flow(client, job).await.explain(client, &job.short_id()).await;
         }
     }
     Ok(exit_code_of(&jobs))

@@ -1,7 +1,7 @@
 //! Summarises for `submit --wait` why jobs failed.
 //!
-//! The summary has the most frequent reason, the last output line of one job, the first failed jobs, and a command that
-//! lists all of them.
+//! The summary has the most frequent reason, the first failed jobs with their nodes and inputs, the last output line of
+//! a few, and a command that lists all of them. A failed array stands for its failed tasks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,10 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::wire::Stream;
 use flockwork_views::{JobView, short_id};
+use futures_util::future::join_all;
+use futures_util::{StreamExt, TryStreamExt, stream};
 
+use super::report::READS_AT_ONCE;
 use crate::client::Client;
 use crate::client::endpoints::LogQuery;
 use crate::jobs::cancel_and_retry::retry_command;
@@ -19,6 +22,9 @@ use crate::output::render::{printable, shortened, write_stderr};
 
 /// How many failed jobs the summary lists.
 const MAX_LISTED: usize = 10;
+
+/// For so many of them it shows the last line of the output.
+const MAX_QUOTED: usize = 3;
 
 /// How long the summary waits for the last line of a job's output.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,11 +38,13 @@ const OUTPUT_END_BYTES: usize = 4 << 10;
 /// The failed jobs of one submit.
 #[derive(Debug, Default)]
 pub(crate) struct Failures {
-    pub(crate) count: usize,
+    count: usize,
     /// For each reason, the number of jobs, and the id and the short id of the first one.
     reasons: BTreeMap<String, (usize, (ObjectId, String))>,
-    /// The ids and titles of the first failed jobs.
-    listed: Vec<(String, String)>,
+    /// The first failed jobs: the id, the short id and a description of each.
+    listed: Vec<(ObjectId, String, String)>,
+    /// Failed arrays whose tasks are not read yet.
+    arrays: Vec<JobView>,
     /// The command for the first job that has run out of memory or time.
     retry: Option<String>,
     /// The number of failed jobs on each node.
@@ -45,6 +53,14 @@ pub(crate) struct Failures {
 
 impl Failures {
     pub(crate) fn add(&mut self, job: &JobView) {
+        if job.tasks.is_some() && job.array.is_none() && self.arrays.len() < MAX_LISTED {
+            self.arrays.push(job.clone());
+        } else {
+            self.add_itself(job);
+        }
+    }
+
+    fn add_itself(&mut self, job: &JobView) {
         self.count += 1;
         if let Some(attempt) = job.representative_attempt() {
             *self.nodes.entry(attempt.node_name.clone()).or_default() += 1;
@@ -57,19 +73,47 @@ impl Failures {
         let reason = of_attempt.filter(|reason| !reason.is_empty()).unwrap_or(&job.reason);
         self.reasons.entry(reason.to_owned()).or_insert_with(|| (0, (job.id, job.short_id()))).0 += 1;
         if self.listed.len() < MAX_LISTED {
-            self.listed.push((job.short_id(), job.spec.title()));
+            self.listed.push((job.id, job.short_id(), describe(job)));
         }
     }
 
     /// Reads the failed tasks of an array.
     pub(crate) async fn of_array(client: &Client, array: ObjectId) -> Result<Self, Failure> {
         let mut failures = Self::default();
-        client.tasks(array).in_state(JobState::Failed).for_each(|task| failures.add(&task)).await?;
+        client.tasks(array).in_state(JobState::Failed).for_each(|task| failures.add_itself(&task)).await?;
         Ok(failures)
     }
 
+    /// Reads the failed steps of a flow, as far as they are in reach.
+    pub(crate) async fn of_flow(client: &Client, flow: &JobView) -> Self {
+        let mut failures = Self::default();
+        let ids: Vec<ObjectId> = flow.steps.iter().map(|step| step.id).collect();
+        let mut steps = stream::iter(ids).map(|id| async move { client.job(id).await }).buffered(READS_AT_ONCE);
+        while let Ok(Some(step)) = steps.try_next().await {
+            if step.state == JobState::Failed {
+                failures.add(&step);
+            }
+        }
+        failures
+    }
+
+    /// Replaces the arrays by their failed tasks. Returns the selections with which `ps` lists all failures.
+    async fn read_tasks(&mut self, client: &Client, selection: &str) -> Vec<String> {
+        let mut selections = Vec::from_iter((self.count > 0).then(|| selection.to_owned()));
+        for array in std::mem::take(&mut self.arrays) {
+            let before = self.count;
+            let read = client.tasks(array.id).in_state(JobState::Failed).for_each(|task| self.add_itself(&task)).await;
+            if read.is_err() || self.count == before {
+                self.add_itself(&array);
+            }
+            selections.push(array.short_id());
+        }
+        selections
+    }
+
     /// Prints the summary to standard error. With `selection`, `flockwork ps --state failed` lists these jobs.
-    pub(crate) async fn explain(&self, client: &Client, selection: &str) {
+    pub(crate) async fn explain(mut self, client: &Client, selection: &str) {
+        let selections = self.read_tasks(client, selection).await;
         let Some((reason, (count, (example, short_example)))) =
             self.reasons.iter().max_by_key(|(_, (count, _))| *count)
         else {
@@ -81,16 +125,30 @@ impl Failures {
             let share = if *there == self.count { "all".to_owned() } else { format!("{there} of them") };
             text.push_str(&format!("  {} failed, {share} on {}\n", self.count, printable(node)));
         }
-        if let Some(line) = last_line(client, *example).await {
-            text.push_str(&format!("  last output of {}: {}\n", short_example, shortened(&line, MAX_LINE_CHARS)));
+        let others = self.listed.iter().filter(|(id, ..)| id != example).map(|(id, short, _)| (*id, short));
+        let quoted: Vec<(ObjectId, &String)> =
+            [(*example, short_example)].into_iter().chain(others).take(MAX_QUOTED).collect();
+        let lines = join_all(quoted.iter().map(|(id, _)| last_line(client, *id))).await;
+        for ((_, short), line) in quoted.iter().zip(lines) {
+            text.extend(line.map(|line| format!("  last output of {short}: {}\n", shortened(&line, MAX_LINE_CHARS))));
         }
-        for (id, title) in &self.listed {
-            text.push_str(&format!("  failed: {id}  {}\n", shortened(title, 48)));
+        for (_, short, description) in &self.listed {
+            text.push_str(&format!("  failed: {short}  {description}\n"));
         }
-        text.push_str(&format!("  more: flockwork ps --state failed {}\n", printable(selection)));
+        for selection in selections {
+            text.push_str(&format!("  more: flockwork ps --state failed {}\n", printable(&selection)));
+        }
         text.extend(self.retry.iter().map(|command| format!("  try: {command}\n")));
         write_stderr(&text);
     }
+}
+
+/// The title of a step's task names the step.
+fn describe(job: &JobView) -> String {
+    let mut text = shortened(&job.spec.title(), 48);
+    text.extend(job.representative_attempt().map(|attempt| format!("  on {}", printable(&attempt.node_name))));
+    text.extend(job.input().map(|input| format!("  input: {}", shortened(input, MAX_LINE_CHARS))));
+    text
 }
 
 /// Returns the last line of a job's standard error that is not blank, or else of its standard output.
@@ -105,7 +163,8 @@ async fn last_line(client: &Client, job: ObjectId) -> Option<String> {
                 end.drain(..end.len().saturating_sub(OUTPUT_END_BYTES));
             }
             let text = String::from_utf8_lossy(&end);
-            if let Some(line) = text.lines().rev().find(|line| !line.trim().is_empty()) {
+            let text = console::strip_ansi_codes(&text);
+            if let Some(line) = text.rsplit(['\n', '\r']).find(|line| !line.trim().is_empty()) {
                 return Some(line.trim().to_owned());
             }
         }

@@ -144,10 +144,14 @@ pub(super) async fn report_many(
 ) -> Outcome {
     let (client, judged) = (watcher.client, ids.iter().copied().collect());
     let (mut unsuccessful, mut skipped, mut cancelled, mut failures) = (BTreeSet::new(), 0, 0, Failures::default());
+    let mut failed = 0;
     let mut count = |job: JobView, _| {
         match job.state {
             JobState::Succeeded => return,
-            JobState::Failed => failures.add(&job),
+            JobState::Failed => {
+                failed += 1;
+                failures.add(&job);
+            }
             _ if is_skipped_within(&job, &judged) => skipped += 1,
             JobState::Cancelled | JobState::Pending | JobState::Running => cancelled += 1,
         }
@@ -157,13 +161,13 @@ pub(super) async fn report_many(
     // Specs with one key have one id.
     let succeeded = ids.iter().filter(|id| !unsuccessful.contains(id)).count();
     let mut counted = format!("{succeeded} of {submitted} succeeded");
-    for (count, what) in [(failures.count, "failed"), (cancelled, "cancelled"), (skipped, "skipped")] {
+    for (count, what) in [(failed, "failed"), (cancelled, "cancelled"), (skipped, "skipped")] {
         if count > 0 {
             counted.push_str(&format!(", {count} {what}"));
         }
     }
     note(&counted);
-    let selection = selection.unwrap_or_else(|| format!("-n {}", failures.count));
+    let selection = selection.unwrap_or_else(|| format!("-n {failed}"));
     failures.explain(client, &selection).await;
-    Ok(if failures.count + cancelled > 0 { exit::FAILED } else { code })
+    Ok(if failed + cancelled > 0 { exit::FAILED } else { code })
 }

@@ -258,3 +258,20 @@ async fn steps_take_tables_and_lists_from_beside_the_flow() {
     assert!(again.err.contains("reused: 2 of 2 steps, 2 of 2 tasks"), "{again:?}");
     assert_eq!(flow.read("seen"), "Tom & Jerry 1940\n2 it's\n");
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn failed_flow_names_the_input_and_the_error_of_its_task() {
+    let cluster = Cluster::of(1).await;
+    let flow = Flow::new(
+        r#"
+        [steps.filter]
+        array = { lines = ["a.fq", "b.fq"] }
+        run = 'test {} = a.fq || { printf "\033[31mtruncated\033[0m\n" >&2; exit 9; }'
+        "#,
+    );
+    let failed = cluster.flockwork(&[0], &["submit", "-f", &flow.file, "--wait"]).await;
+    for part in ["(1 job): exit code 9", ".2: truncated\n", ".2  filter  on ", "input: b.fq"] {
+        assert!(failed.err.contains(part), "{part}: {failed:?}");
+    }
+}
