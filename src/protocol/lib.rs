@@ -28,11 +28,11 @@ pub use self::clients::{
 pub use self::cluster::{absences, census, failure_detector, membership, ownership, ring};
 pub use self::copies::{agreement, blobs, comparison, convergence, handoff, old_copies, replication, unlisted_holders};
 pub(crate) use self::jobs::hooks;
-pub use self::jobs::state_reason;
 pub use self::jobs::{
     arrays, autoscale, cache_lookups, cancel_order, dependencies, early_claims, flows, lifecycle, pending_reason,
     review_batch, schedules, task_plan,
 };
+pub use self::jobs::{state_reason, task_shapes};
 pub use self::metrics::counters;
 pub use self::metrics::{histogram, job_statistics};
 pub use self::placement::{order, preemption, shares};

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use flockwork_model::array::{COLUMN_PREFIX, Row};
+use flockwork_model::array::{COLUMN_PREFIX, Row, has_placeholder};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::time::{Timestamp, duration};
@@ -125,6 +125,8 @@ async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, arra
     // The page with the last task that was created in its turn. A cancel creates tasks ahead of their turn.
     let (mut page_of_newest, mut has_ended) = (None, false);
     let mut is_table = false;
+    // Tasks that require different nodes are created out of order. These are the numbers of such tasks.
+    let mut awaited: Vec<u32> = Vec::new();
     loop {
         // The owner creates tasks while others run. So the last pages are read again until the array has ended.
         if cursor == page_of_newest {
@@ -132,9 +134,17 @@ async fn logs_of_tasks(session: &Session, args: &LogsArgs, client: &Client, arra
             has_ended = array.state.is_terminal();
             // Only the names of columns in the spec tell the rows of `--table` from lines of JSON.
             is_table = args.tag && serde_json::to_value(&array.spec)?.to_string().contains(COLUMN_PREFIX);
+            let varies =
+                array.spec.require.iter().any(|(label, value)| has_placeholder(label) || has_placeholder(value));
+            let tasks = array.spec.array.as_ref().filter(|_| varies && args.follow && !has_ended);
+            awaited = tasks.and_then(|tasks| tasks.numbers().ok()).unwrap_or_default();
         }
-        let page = client.tasks(array).page(TASKS_PER_PAGE, cursor.as_deref()).await?;
+        let mut page = client.tasks(array).page(TASKS_PER_PAGE, cursor.as_deref()).await?;
         for task in page.jobs {
+            if awaited.get(shown.len()).is_some_and(|next| task.number > Some(*next)) {
+                page.next_cursor = None;
+                break;
+            }
             let input = task
                 .input()
                 .map(|input| printable(&if is_table { Row::shown(input) } else { input.to_owned() }).into_owned());

@@ -12,13 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flockwork_model::array::group::refresh_interval;
-use flockwork_model::array::{ArrayProgress, Halt, TaskCounts};
+use flockwork_model::array::{ArrayProgress, Halt, TaskCounts, TaskOf};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Changes, Job, StopKind, Submission};
+use flockwork_model::member::ClusterView;
 use flockwork_model::shape::Shape;
 use flockwork_model::time::{Moment, Now, Timestamp};
 
 use super::autoscale::WaitingJobs;
+use super::shape_windows::ShapeWindows;
 use super::task_plan::{ARRAY_HALTED, ARRAY_STOPPED, TaskPlan};
 use crate::sabotage::{Bug, Sabotage};
 
@@ -62,6 +64,8 @@ struct RunningArray {
     line_bytes: usize,
     /// The positions in the plan of tasks that may not exist yet.
     missing: std::ops::Range<usize>,
+    /// Replaces `missing` if the tasks require different nodes.
+    windows: Option<ShapeWindows>,
     /// When the present period of `RATE_PERIOD` began, and how many tasks had ended then.
     period: (Moment, u32),
     /// How many tasks ended in the last period.
@@ -127,6 +131,7 @@ impl Arrays {
                 line_bytes,
                 shape: Shape::of(record.spec()),
                 missing: 0..plan.jobs.numbers.len(),
+                windows: ShapeWindows::of(record.spec()),
                 plan,
                 halt: record.halt(),
                 kept_until: None,
@@ -211,6 +216,26 @@ impl Arrays {
             self.changed.insert(array);
         }
         is_running
+    }
+
+    pub(crate) fn handle_task_state(&mut self, task: TaskOf, has_ended: bool) {
+        if let Some(windows) = self.running.get_mut(&task.array).and_then(|array| array.windows.as_mut()) {
+            windows.handle_task(task.number, has_ended);
+        }
+    }
+
+    /// Tells an array whose tasks require different nodes of the members, the sum of their slots, and its unfinished tasks.
+    pub(crate) fn update_windows(
+        &mut self,
+        now: Moment,
+        id: ObjectId,
+        view: &ClusterView,
+        slots: u64,
+        unfinished: impl Iterator<Item = ObjectId>,
+    ) {
+        if let Some(windows) = self.running.get_mut(&id).and_then(|array| array.windows.as_mut()) {
+            windows.update(now, view, slots, unfinished.map(|task| task.task_number()));
+        }
     }
 
     /// Notes whether a task with `cache` has found an equal one.
@@ -337,25 +362,36 @@ impl RunningArray {
             self.period = (now, tasks.ended());
         }
         let wanted = context.slots.saturating_mul(TASKS_PER_SLOT).saturating_add(self.rate.max(self.for_reuse));
-        let wanted = wanted.min(self.parallel.unwrap_or(u32::MAX)).max(1);
-        let mut created = Vec::new();
+        let (plan, most) = (&*self.plan, self.parallel.unwrap_or(u32::MAX).max(1));
+        if let Some(windows) = self.windows.as_mut().filter(|windows| windows.knows_members()) {
+            let exists = |number| exists(plan.array.of_task(number));
+            let numbers = windows.next_tasks(wanted as usize, !context.has_majority, exists);
+            let positions = numbers.filter_map(|number| plan.jobs.position_of(number));
+            return submissions(plan, positions, most.saturating_sub(tasks.unfinished()));
+        }
+        let wanted = wanted.clamp(1, most);
         // New tasks share commits and pushes if they are created only when half of the spare ones have started.
         if tasks.unfinished() > wanted - wanted.saturating_sub(context.slots) / 2 {
-            return created;
+            return Vec::new();
         }
-        let mut bytes = 0;
-        while (created.len() as u32) < wanted.saturating_sub(tasks.unfinished()) && bytes < MAX_CREATED_BYTES {
-            let next = if context.has_majority { self.missing.next() } else { self.missing.next_back() };
-            let Some(at) = next else { break };
-            let task = self.plan.id_at(at);
-            if !exists(task) {
-                let submission = self.plan.submission_at(at);
-                bytes += submission.spec.memory_bytes();
-                created.push((task, submission));
-            }
-        }
-        created
+        let missing = &mut self.missing;
+        let positions = std::iter::from_fn(|| if context.has_majority { missing.next() } else { missing.next_back() });
+        submissions(plan, positions.filter(|at| !exists(plan.id_at(*at))), wanted.saturating_sub(tasks.unfinished()))
     }
+}
+
+/// Returns at most `most` tasks. It takes no position that it does not use.
+fn submissions(plan: &TaskPlan, positions: impl Iterator<Item = usize>, most: u32) -> Vec<(ObjectId, Submission)> {
+    let (mut created, mut bytes) = (Vec::new(), 0);
+    for at in positions.take(most as usize) {
+        let submission = plan.submission_at(at);
+        bytes += submission.spec.memory_bytes();
+        created.push((plan.id_at(at), submission));
+        if bytes >= MAX_CREATED_BYTES {
+            break;
+        }
+    }
+    created
 }
 
 #[cfg(test)]

@@ -12,5 +12,7 @@ pub mod lifecycle;
 pub mod pending_reason;
 pub mod review_batch;
 pub mod schedules;
+mod shape_windows;
 pub mod state_reason;
 pub mod task_plan;
+pub mod task_shapes;

@@ -298,3 +298,49 @@ fn tasks_that_serve_one_port_never_share_a_node() {
     assert_eq!(most, 3);
     world.assert_recovers();
 }
+
+/// An array with `each` tasks for each node, sorted by node.
+fn sorted_by_node(nodes: usize, each: usize, ms: u64) -> Spec {
+    let lines = (0..nodes * each).map(|at| format!("n{}", at / each)).collect();
+    let array = Some(Box::new(Array { lines, ..Array::default() }));
+    Spec { array, require: [("node".to_owned(), "{}".to_owned())].into(), ..work(ms, 0) }
+}
+
+fn assert_sorted_rows_fill_the_slots(nodes: usize, each: usize) {
+    let mut world = cluster_of(Options { slots: 4, ..Options::new(1, nodes) });
+    let id = world.submit(0, sorted_by_node(nodes, each, 2_000));
+    let (begun, ideal) = (world.now, SECOND * 2 * each as u32 / 4);
+    while world.state(id) != Some(JobState::Succeeded) && world.now - begun < ideal * 2 {
+        world.run_for(SECOND / 2);
+    }
+    let busy = ideal.div_duration_f64(world.now - begun);
+    println!("slots busy: {busy:.3}");
+    assert!(busy >= 0.9);
+}
+
+#[test]
+fn rows_that_are_sorted_by_node_keep_all_nodes_busy() {
+    assert_sorted_rows_fill_the_slots(3, 60);
+}
+
+#[test]
+#[ignore = "long"]
+fn ten_thousand_sorted_rows_keep_twenty_nodes_busy() {
+    assert_sorted_rows_fill_the_slots(20, 500);
+}
+
+#[test]
+fn rows_for_a_node_that_is_down_block_no_others() {
+    for parallel in [None, Some(1)] {
+        let mut world = cluster(3);
+        world.kill(0);
+        world.wait_until_down(0);
+        let id = world.submit(1, Spec { parallel, ..sorted_by_node(3, 30, 100) });
+        for number in 31..=90 {
+            world.wait_for(id.of_task(number), JobState::Succeeded);
+        }
+        world.start(0);
+        world.wait_for(id, JobState::Succeeded);
+        world.assert_recovers();
+    }
+}

@@ -1,6 +1,7 @@
 // `ArrayTasks` follows the states of the tasks of one array, for the page of a sweep.
 //
 // - An array creates its tasks in the order of their numbers. So an update continues the list at its last page.
+//   Tasks that require different nodes come out of order, so the page before the first missing task counts as the last.
 // - Before that page, only the tasks that have not ended are read again.
 import { ApiError, ask } from "../api.js";
 import { hasEnded, listAll, nullIfMissing, pagesOf } from "../lists.js";
@@ -64,10 +65,11 @@ export class ArrayTasks {
   async #readChanges(open, onPage) {
     const array = this.job.id;
     const note = (job) => open.delete(Object.assign(this.tasks.get(job.number), { job, state: job.state }));
-    for await (const page of pagesOf({ array, limit: open.size ? 100 : 1_000 }, this.#cursor)) {
+    for await (const page of pagesOf({ array, limit: open.size && !this.job.spec.require ? 100 : 1_000 }, this.#cursor)) {
       if (page.partial) throw new ApiError(`No node answered for some tasks of ${array}.`);
       page.jobs.forEach(note);
-      this.#cursor = page.next_cursor ?? this.#cursor;
+      const hasGap = [...this.tasks.values()].find((task) => !task.job)?.number < page.jobs.at(-1)?.number;
+      if (!hasGap) this.#cursor = page.next_cursor ?? this.#cursor;
       onPage();
     }
     for (const state of ["pending", "running"]) if (open.size) (await listAll({ array, state })).forEach(note);

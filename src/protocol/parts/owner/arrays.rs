@@ -34,6 +34,14 @@ impl Owner {
             has_majority: base.cluster.ring().majority_since().is_some(),
             hold_for: delay_of_new_tasks(base, array),
         };
+        let unfinished = base.replica.records().open_tasks(array);
+        self.arrays.update_windows(
+            now.moment,
+            array,
+            base.cluster.view(),
+            base.cluster.census().slots().all,
+            unfinished,
+        );
         let (tasks, exists) =
             (base.replica.records().task_counts(array), |task| base.replica.records().get(task).is_some());
         let ArraySteps { create, stop, count, again_at } = self.arrays.next_steps(now, array, tasks, context, exists);
@@ -80,8 +88,9 @@ impl Owner {
 
     /// Notes that a task of an array has changed, if this node owns the array.
     pub(crate) fn handle_task_change(&mut self, base: &mut Base, task: &Job) {
-        if let Some(task_of) = &task.submission.task_of
-            && !self.arrays.handle_task_change(task_of.array)
+        let Some(task_of) = task.submission.task_of else { return };
+        self.arrays.handle_task_state(task_of, task.state().is_terminal());
+        if !self.arrays.handle_task_change(task_of.array)
             && base.cluster.decides_for(base.replica.records().partition_of(task.id))
         {
             base.agenda.reconsider(task_of.array);
