@@ -23,6 +23,7 @@ use flockwork_model::shape::Shape;
 use flockwork_model::spec::Spec;
 use flockwork_model::work::Reach;
 use flockwork_protocol::lifecycle::waits_for_jobs;
+use flockwork_protocol::task_shapes::tasks_without_node;
 use flockwork_views::StepView;
 
 /// How long the answer to the submit of a flow waits until its steps are stored.
@@ -36,11 +37,9 @@ pub(crate) fn step_views(record: &Job) -> Vec<StepView> {
 
 /// Returns why no live node can run the job, or one of its steps.
 pub(crate) fn warning(spec: &Spec, view: &ClusterView) -> Option<String> {
-    let of_step = |step: &Step| {
-        Some(format!("step {}: {}", step.name, Shape::of(&step.spec).too_few_nodes(step.spec.nodes, view)?))
-    };
+    let of_step = |step: &Step| Some(format!("step {}: {}", step.name, warning(&step.spec, view)?));
     if spec.steps.is_empty() {
-        Shape::of(spec).too_few_nodes(spec.nodes, view)
+        Shape::of(spec).too_few_nodes(spec.nodes, view).or_else(|| tasks_without_node(spec, view, |_| true))
     } else {
         spec.steps.iter().find_map(of_step)
     }

@@ -535,6 +535,7 @@ fn warnings_of(drafts: &[JobDraft], view: &ClusterView) -> Vec<Option<String>> {
     let warning = |draft: &JobDraft| {
         let shape = (Shape::of(&draft.spec), draft.spec.nodes);
         match &last {
+            _ if draft.spec.array.is_some() => super::flows::warning(&draft.spec, view),
             Some((known, warning)) if *known == shape => warning.clone(),
             _ => {
                 let warning = shape.0.too_few_nodes(draft.spec.nodes, view);

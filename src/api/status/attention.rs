@@ -47,10 +47,13 @@ fn of_jobs(jobs: &Jobs) -> Vec<AttentionView> {
     let superseded = jobs.superseded();
     for job in jobs.iter() {
         let array = job.task_of.map(|task| task.array);
+        let is_told_by_array =
+            array.is_some_and(|array| arrays.get(&array).is_none_or(|array| array.problem.is_some()));
         let problem = job
             .problem
             .as_ref()
             .filter(|_| !superseded.contains(&job.id))
+            .filter(|problem| problem.kind != AttentionKind::NoFittingNode || !is_told_by_array)
             .map(|problem| (problem.kind, array, &*problem.text));
         let ran_twice = (job.overlapping() == Overlapping::Certainly).then_some((AttentionKind::RanTwice, None, ""));
         for key in [problem, ran_twice].into_iter().flatten() {
@@ -67,7 +70,13 @@ fn of_jobs(jobs: &Jobs) -> Vec<AttentionView> {
                 (_, Some(array)) => format!("{} tasks of {}", grouped(count as u64), quoted(array)),
                 (_, None) => format!("{} jobs", grouped(count as u64)),
             };
-            let (text, command) = if kind == AttentionKind::NoFittingNode {
+            let (text, command) = if let (AttentionKind::NoFittingNode, Some(array)) = (kind, array) {
+                // Only the owner can count the tasks that are not created yet.
+                (
+                    format!("tasks of {} wait: {problem}", quoted(array)),
+                    format!("flockwork explain {}", array.short_id()),
+                )
+            } else if kind == AttentionKind::NoFittingNode {
                 let waits = if count == 1 { "waits" } else { "wait" };
                 (format!("{jobs} {waits}: {problem}"), format!("flockwork explain {}", newest.short_id()))
             } else if kind == AttentionKind::RanTwice {

@@ -76,8 +76,8 @@ pub(crate) struct IndexedJob {
     pub(crate) title: Box<str>,
     pub(crate) state: JobState,
     pub(crate) waiting_for: Option<WaitingFor>,
-    /// The reason why no node can run the job, or why the job failed. An array has the first problem for all its tasks.
-    /// The second one belongs to each task that failed.
+    /// The reason why no node can run the job, or why the job failed. An array has the first problem if all its tasks
+    /// have it. The second one belongs to each task that failed.
     pub(super) problem: Option<Problem>,
     pub(crate) ended_at: Option<Timestamp>,
     /// The array to which the job belongs as a task.
@@ -137,7 +137,7 @@ impl IndexedJob {
             state: record.state(),
             waiting_for: pending.as_ref().map(|reason| reason.waiting_for),
             problem: match impossible(record, pending, view) {
-                Some(text) => task_of.is_none().then(|| problem(AttentionKind::NoFittingNode, text)),
+                Some(text) => Some(problem(AttentionKind::NoFittingNode, text)),
                 None => failure(record).map(|text| problem(AttentionKind::Failed, text)),
             },
             ended_at: record.ended_at(),

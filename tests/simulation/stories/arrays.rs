@@ -333,13 +333,15 @@ fn ten_thousand_sorted_rows_keep_twenty_nodes_busy() {
 fn rows_for_a_node_that_is_down_block_no_others() {
     for parallel in [None, Some(1)] {
         let mut world = cluster(3);
-        world.kill(0);
-        world.wait_until_down(0);
-        let id = world.submit(1, Spec { parallel, ..sorted_by_node(3, 30, 100) });
-        for number in 31..=90 {
+        world.kill(1);
+        world.wait_until_down(1);
+        let id = world.submit(0, Spec { parallel, ..sorted_by_node(3, 30, 100) });
+        for number in 61..=90 {
             world.wait_for(id.of_task(number), JobState::Succeeded);
         }
-        world.start(0);
+        let reason = world.explanation(id);
+        assert!(reason.contains("30 tasks wait for n1, which is down"), "{reason}");
+        world.start(1);
         world.wait_for(id, JobState::Succeeded);
         world.assert_recovers();
     }

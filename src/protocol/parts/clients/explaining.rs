@@ -14,6 +14,7 @@ use crate::parts::owner::owner_context;
 use crate::pending_reason::{obstacle_of_tasks, pending_reason, wait_for_nodes};
 use crate::pods::Pods;
 use crate::records::Held;
+use crate::task_shapes::tasks_without_node;
 
 pub(super) fn explain(base: &Base, pods: &Pods, now: Now, job: ObjectId) -> Response {
     let partition = base.replica.records().partition_of(job);
@@ -98,7 +99,13 @@ fn reason_for_state(base: &Base, now: Now, held: &Held<'_>, due_at: Option<Times
         OwnerAction::CancelForToken => TOKEN_REVOKED.into(),
         OwnerAction::RunTasks(_) => {
             let counts = record.counts_text().unwrap_or_else(|| "its first tasks are about to be created".into());
-            [Some(counts), obstacle_of_tasks(record, view)].into_iter().flatten().collect::<Vec<_>>().join("; ")
+            let is_waiting = |number| {
+                let task = base.replica.records().get(record.id.of_task(number));
+                !held.state().is_terminal() && task.is_none_or(|task| task.state() == JobState::Pending)
+            };
+            let obstacle =
+                obstacle_of_tasks(record, view).or_else(|| tasks_without_node(record.spec(), view, is_waiting));
+            [Some(counts), obstacle].into_iter().flatten().collect::<Vec<_>>().join("; ")
         }
         OwnerAction::Nothing => match held.state() {
             JobState::Succeeded => "the job succeeded".into(),
