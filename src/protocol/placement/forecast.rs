@@ -22,6 +22,11 @@ pub(super) struct Occupant {
 }
 
 impl Occupant {
+    /// Whether this is a service that neither has a time limit nor gives way. `part` is its capacity.
+    pub(super) fn stays(&self, part: &Resources) -> bool {
+        !part.ports.is_empty() && self.time.is_none() && !self.is_preemptible
+    }
+
     /// A job that is overdue, for example because its files cannot be stored, has no known end.
     fn end(&self, now: Moment) -> Option<Moment> {
         self.time.map(|time| self.since + time).filter(|end| *end > now)

@@ -39,6 +39,15 @@ async fn signal_follows_the_time_limit_and_reaches_tasks_below_timeout() {
 
 #[tokio::test]
 #[ignore = "CI runs it"]
+async fn exclusive_job_gets_what_a_service_leaves() {
+    let script = r#"flockwork submit --serve web=8080 --cpus 2 -- sleep 600 >&2
+        until flockwork services -o json | grep -q web; do sleep 0.1; done
+        sbatch -WQ --exclusive -o out --wrap 'echo $SLURM_CPUS_ON_NODE'; cat out"#;
+    assert_eq!(with_slurm(&["--cpus 8 --slots 3"], script).await, "6\n");
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
 async fn exclusive_job_gets_its_node() {
     let script = r#"sbatch -WQ --exclusive -n1 -o out --wrap 'echo $SLURM_CPUS_ON_NODE $SLURM_JOB_GPUS; srun -c8 echo ran'
         cat out; flockwork job wrap -o jsonl | grep -o '"slots":[0-9]*'

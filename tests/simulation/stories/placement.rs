@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
+use flockwork_model::service::{Check, Service};
 use flockwork_model::spec::Spec;
 
 use flockwork_protocol::sabotage::Bug;
@@ -303,4 +304,18 @@ fn mixed_day_of_a_lab_leaves_no_usable_slot_idle() {
     };
     assert_eq!([1, 2, 3, 4].map(|seed| violations(seed, None)), [""; 4]);
     assert!((1..=8).any(|seed| violations(seed, Some(Bug::NeverBackfill)).contains("idles")));
+}
+
+#[test]
+fn no_hold_waits_for_a_service() {
+    let mut world = cluster_of(Options { slots: 4, ..Options::new(1, 1) });
+    let serve = vec![Service { name: "web".into(), port: 8_080, check: Check::Tcp }];
+    let service = world.submit(0, Spec { serve, ..work(3_600_000, 0) });
+    world.wait_for_pod(service);
+    let whole = world.submit(0, Spec { slots: 4, ..work(100, 0) });
+    world.run_for(SECOND * 20);
+    let small = world.submit(0, work(100, 0));
+    world.wait_for(small, JobState::Succeeded);
+    world.cancel(0, service).unwrap();
+    world.wait_for(whole, JobState::Succeeded);
 }

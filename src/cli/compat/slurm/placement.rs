@@ -5,9 +5,10 @@
 //! - Nodes with the label `partition=*` stand in for each partition, feature and GPU model that no node has.
 //! - Otherwise a job with an unknown name waits, because an autoscaler may start such a node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flockwork_model::features::EXCLUSION_LEVEL;
+use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::Status;
 use flockwork_views::NodeView;
 
@@ -80,6 +81,29 @@ pub(super) async fn candidates(client: &Client) -> Result<Vec<NodeView>, Failure
     Ok(client.nodes().await?.nodes.into_iter().filter(|node| !node.has_left()).collect())
 }
 
+/// Takes the services that will not end by themselves out of the capacity of their nodes, and returns these nodes.
+pub(super) async fn subtract_services(client: &Client, nodes: &mut [NodeView]) -> BTreeSet<NodeId> {
+    let services = client.services(None).await.map(|list| list.services).unwrap_or_default();
+    let places: BTreeSet<(ObjectId, String)> = services.into_iter().map(|it| (it.job, it.node)).collect();
+    let mut serving = BTreeSet::new();
+    for (job, name) in places {
+        // A job that this user may not read has at least one slot.
+        let spec = client.job(job).await.map(|job| job.spec).unwrap_or_default();
+        let stays = spec.timeout.is_none() && !spec.preemptible;
+        for node in nodes.iter_mut().filter(|node| stays && node.name == name) {
+            let gpus = (f64::from(spec.gpus.millis) / 1_000.0).ceil();
+            node.slots.total = node.slots.total.saturating_sub(spec.slots);
+            node.capacity.cpus -= f64::from(spec.cpus.millis) / 1_000.0;
+            node.capacity.memory.bytes = node.capacity.memory.bytes.saturating_sub(spec.memory.bytes);
+            node.capacity.gpus = (node.capacity.gpus - gpus).max(0.0);
+            node.gpus.retain(|gpu| gpu.withheld.is_none());
+            node.gpus.truncate(node.gpus.len().saturating_sub(gpus as usize));
+            serving.insert(node.id);
+        }
+    }
+    serving
+}
+
 /// The nodes on which a job may run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Placement {
@@ -142,8 +166,14 @@ impl Placement {
         Ok(choices.into_iter().min_by_key(|(rank, _)| *rank).map(|(_, choice)| choice).unwrap_or_default())
     }
 
-    /// Chooses the size that the most idle nodes have, and excludes larger nodes. `None` if no node fits the job.
-    pub(super) fn take_whole_nodes(&mut self, need: &Allocation, nodes: &[NodeView]) -> Option<WholeNodes> {
+    /// Chooses the size that the most idle nodes have, and excludes larger nodes. The `serving` nodes come last.
+    /// `None` if no node fits the job.
+    pub(super) fn take_whole_nodes(
+        &mut self,
+        need: &Allocation,
+        nodes: &[NodeView],
+        serving: &BTreeSet<NodeId>,
+    ) -> Option<WholeNodes> {
         let can_work =
             |node: &&NodeView| node.status != Status::Draining && node.slots.total > 0 && size_of_node(node).cpus > 0;
         let fitting: Vec<&NodeView> =
@@ -154,7 +184,8 @@ impl Placement {
             fitting.iter().map(|node| of_size(size_of_node(node))).filter(|set| set.len() >= need.nodes as usize);
         let idle = |set: &[&NodeView]| set.iter().filter(|node| node.slots.used == 0).count();
         let best = sets.max_by_key(|set| {
-            (idle(set), set.len(), std::cmp::Reverse(size_of_node(set[0]).gpus), size_of_node(set[0]).cpus)
+            let is_whole = set.iter().any(|node| !serving.contains(&node.id));
+            (is_whole, idle(set), set.len(), std::cmp::Reverse(size_of_node(set[0]).gpus), size_of_node(set[0]).cpus)
         });
         let chosen = best.as_ref().unwrap_or(&fitting);
         let size = chosen.iter().map(|node| size_of_node(node)).reduce(NodeSize::common)?;
@@ -238,7 +269,7 @@ mod tests {
         let taken = |options: &str| {
             let flags = sbatch(vec![options.to_owned()]).unwrap().flags;
             let mut placement = Placement::default();
-            let whole = placement.take_whole_nodes(&Allocation::of(&flags).unwrap(), &nodes)?;
+            let whole = placement.take_whole_nodes(&Allocation::of(&flags).unwrap(), &nodes, &BTreeSet::new())?;
             Some((whole.size.cpus, whole.size.gpus, placement.labels.remove("node!"), whole.may_share))
         };
         assert_eq!(taken("-N2"), Some((4, 1, Some("c".to_owned()), false)));

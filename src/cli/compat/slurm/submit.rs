@@ -18,7 +18,7 @@ use super::dependencies::dependencies;
 use super::names::CLUSTER_NAME;
 use super::numbers::JobNumber;
 use super::options::{JobFlags, ParseError, SrunArgs, sbatch, sbatch_with_script};
-use super::placement::{Placement, candidates, fits};
+use super::placement::{Placement, candidates, fits, subtract_services};
 use super::{advise, header, note_ignored, say};
 use crate::client::watcher::wait_once;
 use crate::output::error::{Failure, Outcome, exit};
@@ -224,12 +224,17 @@ async fn spec_of(
         return Err(Failure::usage("--deadline must be after the begin of the job"));
     }
     let mut need = Allocation::of(flags)?;
-    let nodes = match Placement::depends_on_nodes(flags, &need) {
+    let mut nodes = match Placement::depends_on_nodes(flags, &need) {
         true => candidates(&session.client()?.persistent()).await?,
         false => Vec::new(),
     };
     let mut placement = Placement::choose(flags, &need, &nodes)?;
-    let whole = flags.takes_whole_nodes.then(|| placement.take_whole_nodes(&need, &nodes)).flatten();
+    let whole = if flags.takes_whole_nodes {
+        let serving = subtract_services(&session.client()?, &mut nodes).await;
+        placement.take_whole_nodes(&need, &nodes, &serving)
+    } else {
+        None
+    };
     if let Some(whole) = &whole {
         let mut widened = flags.clone();
         widened.mincpus = Some(whole.size.cpus);

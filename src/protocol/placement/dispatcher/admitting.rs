@@ -160,8 +160,13 @@ impl Dispatcher {
         self.occupants.remove(&job);
     }
 
-    /// The jobs that have capacity, as a waiting job with this ticket sees them.
+    /// The jobs whose capacity a waiting job with this ticket can expect.
     fn occupants_for(&self, cx: &Context<'_>, ticket: &Ticket) -> Vec<(Occupant, Resources)> {
+        self.all_occupants(cx, ticket).into_iter().filter(|(occupant, part)| !occupant.stays(part)).collect()
+    }
+
+    /// The jobs that have capacity, as a waiting job with this ticket sees them.
+    fn all_occupants(&self, cx: &Context<'_>, ticket: &Ticket) -> Vec<(Occupant, Resources)> {
         let seen = |(job, part): (ObjectId, &Resources)| {
             let unknown = Occupant { job, since: cx.now.moment, time: None, is_preemptible: false };
             let mut occupant = self.occupants.get(&job).copied().unwrap_or(unknown);
@@ -171,10 +176,15 @@ impl Dispatcher {
         self.reservations.parts().into_iter().filter(|(_, part)| part.slots > 0).map(seen).collect()
     }
 
-    /// Whether waiting helps a job. A service keeps its port for long, so slots for a job that needs this port would stay idle.
+    /// Whether waiting helps a job. A service keeps its port and its capacity, so a hold that needs them would never end.
     pub(super) fn fits_later(&self, cx: &Context<'_>, need: &Resources, ticket: &Ticket) -> bool {
-        ticket.usable(self.without_withheld(cx.me.capacity.clone()), cx.me).fits(need)
-            && (need.ports.is_empty() || self.idle().ports.fits(&need.ports))
+        let capacity = ticket.usable(self.without_withheld(cx.me.capacity.clone()), cx.me);
+        let ports = self.reservations.idle().ports;
+        if ports.is_empty() {
+            return capacity.fits(need);
+        }
+        let services = self.all_occupants(cx, ticket).into_iter().filter(|(occupant, part)| occupant.stays(part));
+        ports.fits(&need.ports) && services.fold(capacity, |left, (_, part)| left.minus(&part)).fits(need)
     }
 
     fn forecast(&self, cx: &Context<'_>, need: &Resources, ticket: &Ticket) -> Option<Forecast> {
