@@ -3,7 +3,7 @@
 //! With `--parallel` or `--halt`, each array waits for the one before it. The nodes then keep the limits without the client.
 
 use flockwork_model::array::Halt;
-use flockwork_model::array::group::GROUP_KEY_PREFIX;
+use flockwork_model::array::group::{self, GROUP_KEY_PREFIX};
 use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::id::ObjectId;
 use flockwork_model::spec::Spec;
@@ -28,8 +28,7 @@ pub(crate) fn random_base(arrays: usize) -> String {
 
 /// Returns how many arrays the group of this one should have, unless the user has chosen its key.
 pub(crate) fn planned_arrays(array: &JobView) -> Option<usize> {
-    let (random, rest) = array.spec.key.as_ref()?.strip_prefix(GROUP_KEY_PREFIX)?.split_once('-')?;
-    rest.split('/').next()?.parse().ok().filter(|_| random.len() == 16)
+    group::planned_arrays(array.spec.key.as_ref()?.rsplit_once('/')?.0)
 }
 
 /// Lets `last` stand for these arrays, and prints the id of their group.

@@ -21,6 +21,13 @@ pub fn is_group_id(text: &str) -> bool {
         .is_some_and(|digits| digits.len() == ID_DIGITS && digits.bytes().all(|it| it.is_ascii_hexdigit()))
 }
 
+/// Returns the number of arrays in a base that the command has generated, or 0 if it was unknown. `None` for a user's key.
+pub fn planned_arrays(base: &str) -> Option<usize> {
+    let (random, arrays) = base.strip_prefix(GROUP_KEY_PREFIX)?.split_once('-')?;
+    let is_generated = random.len() == 16 && random.bytes().all(|digit| digit.is_ascii_hexdigit());
+    if is_generated { arrays.parse().ok() } else { None }
+}
+
 /// Returns the first number in the `range` of an array.
 pub fn first_number(range: &str) -> Option<u32> {
     range.split(|it: char| !it.is_ascii_digit()).next()?.parse().ok()
@@ -37,7 +44,7 @@ impl Spec {
     pub fn group(&self) -> Option<String> {
         let array = self.array.as_ref().filter(|array| !array.lines.is_empty())?;
         let (base, part) = self.key.as_ref()?.rsplit_once('/')?;
-        let is_part = base.starts_with(GROUP_KEY_PREFIX) || part.parse() == Ok(first_number(array.range.as_ref()?)?);
+        let is_part = planned_arrays(base).is_some() || part.parse() == Ok(first_number(array.range.as_ref()?)?);
         // Each user and each queue has its own keys.
         let scope = (base, &self.submitted_by, self.queue.as_ref().map(|queue| &queue.name));
         let hash = blake3::hash(&serde_json::to_vec(&scope).ok()?);
