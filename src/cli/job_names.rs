@@ -255,6 +255,9 @@ async fn find_name(client: &Client, name: &str, intent: Intent, for_task: bool) 
     report_doubts(&pick, name, intent)?;
     match pick.target {
         Target::Group(id) => find_group(client, &id).await,
+        Target::Flow(id) if intent == Intent::Results => {
+            Ok(Some(Named::Job(pick.first_flow.unwrap_or(id).to_string())))
+        }
         Target::Job(id) | Target::Array(id) | Target::Schedule(id) | Target::Flow(id) => {
             Ok(Some(Named::Job(id.to_string())))
         }
@@ -301,7 +304,7 @@ fn candidate_of(job: &JobView, flow: Option<ObjectId>) -> Candidate {
 }
 
 fn report_doubts(
-    Pick { target, unfinished, other_user, rival }: &Pick,
+    Pick { target, unfinished, other_user, rival, passed_over, .. }: &Pick,
     name: &str,
     intent: Intent,
 ) -> Result<(), Failure> {
@@ -319,6 +322,13 @@ fn report_doubts(
     }
     if let Some(rival) = rival.as_ref().filter(|_| intent == Intent::Remove) {
         return Err(needs_id(format!("`{name}` means {id}, but {} has this name too", shown(rival))));
+    }
+    if let Some(newer) = passed_over {
+        let message = format!("`{name}` means {id}, but another OS user has the newer {}", shown(newer));
+        if intent == Intent::Remove {
+            return Err(needs_id(message));
+        }
+        note(&format!("warning: {message}"));
     }
     if unfinished.iter().any(|other| other != target) {
         note(&if intent.changes() {

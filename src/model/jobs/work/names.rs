@@ -1,7 +1,7 @@
 //! `pick` decides which job, flow or long list a name means, and says what leaves a doubt.
 //!
-//! - The jobs of the asking OS user come first. A job without a known OS user counts as everybody's.
-//! - Among these, the name means the newest. A schedule stands for its runs, and for their retries.
+//! - If the asking OS user has a job of this name, the jobs of other OS users are passed over.
+//! - Among the rest, the name means the newest. A schedule stands for its runs, and for their retries.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,6 +47,10 @@ pub struct Pick {
     pub other_user: Option<String>,
     /// The newest job of any OS user, or else the newest flow, if that is not the target. Version 0.4.0 chose it.
     pub rival: Option<Target>,
+    /// A newer job of another OS user.
+    pub passed_over: Option<Target>,
+    /// The oldest flow of this name that the target continues. One retry can continue several flows.
+    pub first_flow: Option<ObjectId>,
 }
 
 /// Returns `None` without candidates. With `wants_all_rows`, an array also stands for the retries of its single tasks.
@@ -54,7 +58,9 @@ pub fn pick(mut candidates: Vec<Candidate>, os_user: &str, wants_all_rows: bool)
     candidates.sort_by_key(|candidate| Reverse((candidate.submitted_at, candidate.job)));
     let rival = candidates.iter().min_by_key(|candidate| matches!(candidate.target, Target::Flow(_)))?.target.clone();
     let is_own = |candidate: &Candidate| candidate.os_user.as_ref().is_none_or(|user| user == os_user);
-    if candidates.iter().any(is_own) {
+    let mut passed_over = None;
+    if candidates.iter().any(|candidate| candidate.os_user.as_deref() == Some(os_user)) {
+        passed_over = candidates.first().filter(|newest| !is_own(newest)).map(|newest| newest.target.clone());
         candidates.retain(is_own);
     }
     let is_parent = |candidate: &&Candidate| match candidate.target {
@@ -75,7 +81,11 @@ pub fn pick(mut candidates: Vec<Candidate>, os_user: &str, wants_all_rows: bool)
     // The end of a schedule ends its flows, but not the retry of a run. So such a retry still leaves a doubt.
     let is_covered = |candidate: &Candidate| matches!(candidate.target, Target::Flow(_)) && is_part(candidate);
     let unfinished = candidates.iter().filter(|candidate| candidate.is_unfinished && !is_covered(candidate));
+    let runs = std::iter::successors(Some(chosen), |run| by_id.get(&run.retry_of?).copied()).take(by_id.len());
+    let flows = runs.filter_map(|run| if let Target::Flow(flow) = run.target { Some(flow) } else { None });
     Some(Pick {
+        passed_over,
+        first_flow: flows.last(),
         target: chosen.target.clone(),
         unfinished: unfinished.map(|candidate| candidate.target.clone()).collect(),
         other_user: chosen.os_user.clone().filter(|_| !is_own(chosen)),
