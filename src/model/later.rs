@@ -20,6 +20,7 @@ use crate::saved_work::{CheckpointFiles, ResumedWork};
 use crate::stored::{FileRequest, FileUses, TimeOrder, Transfer};
 use crate::time::Timestamp;
 use crate::time_spent::FileTimes;
+use crate::work::Origins;
 
 #[cfg(doc)]
 use super::{attempt::Attempt, job::Job, job::Submission, spec::Spec};
@@ -43,7 +44,7 @@ pub struct LaterSpec {
     #[schema(value_type = Vec<Vec<String>>)]
     pub source_groups: Vec<Vec<ObjectId>>,
     /// With `cache`, the job runs although an equal one has succeeded. The node sets it for the retry of a success, and for
-    /// a job that gets the files of a retried array.
+    /// a job that waits for retried work.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub renews_cache: bool,
@@ -104,6 +105,10 @@ pub struct LaterJob {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub uses: Option<FileUses>,
+    /// For an array with `cache` whose tasks have all succeeded: the attempts that they ran or reused.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub task_origins: Option<Origins>,
 }
 
 /// The later fields of an [`Attempt`]. Each merges by the greater encoded value.

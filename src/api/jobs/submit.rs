@@ -369,6 +369,9 @@ pub(super) fn check_secrets(app: &App, spec: &Spec) -> Result<(), ApiError> {
 
 /// Checks the jobs and files that the steps of a flow name.
 async fn check_steps(app: &App, spec: &Spec) -> Result<(), ApiError> {
+    if spec.steps.is_empty() {
+        return Ok(());
+    }
     let checks = check_references(app, spec.steps.iter().map(spec_of_step)).await;
     spec.steps.iter().zip(checks).try_for_each(|(step, check)| check.map_err(|error| errors::of_step(step, error)))
 }
@@ -414,7 +417,7 @@ async fn submit_one(app: &App, draft: JobDraft) -> Result<Response, ApiError> {
     let mut draft = signed(app, draft)?;
     check_references(app, std::iter::once(&draft.spec)).await.into_iter().collect::<Result<(), ApiError>>()?;
     check_steps(app, &draft.spec).await?;
-    Works::new(app).renew_cache_of_reader(&mut draft.spec).await?;
+    Works::new(app).renew_cache(&mut draft.spec).await?;
     let (retry_of, is_flow) = (draft.retry_of, !draft.spec.steps.is_empty() && draft.spec.schedule.is_none());
     let warning = flows::warning(&draft.spec, &app.handle().snapshot().view);
     // A request takes its slot only after all waits, so that slow requests cannot use up the slots.
@@ -494,8 +497,10 @@ pub(super) async fn submit_drafts(
     let works = Works::new(app);
     for draft in read {
         let draft = match draft.and_then(|draft| checks.next().unwrap_or(Ok(())).map(|()| draft)) {
-            Ok(draft) if !draft.spec.steps.is_empty() => check_steps(app, &draft.spec).await.map(|()| draft),
-            Ok(mut draft) => works.renew_cache_of_reader(&mut draft.spec).await.map(|()| draft),
+            Ok(mut draft) => match check_steps(app, &draft.spec).await {
+                Ok(()) => works.renew_cache(&mut draft.spec).await.map(|()| draft),
+                Err(error) => Err(error),
+            },
             refused => refused,
         };
         retried.push(draft.as_ref().ok().and_then(|draft| draft.retry_of));

@@ -67,21 +67,38 @@ impl<'a> Works<'a> {
         }
     }
 
-    /// Stops a job with `cache` from reusing an equal one, if retries may have replaced files of an array that it reads.
-    pub(super) async fn renew_cache_of_reader(&self, spec: &mut Spec) -> Result<(), ApiError> {
-        if !spec.cache || self.reach_of_executors == Reach::Sources {
+    /// Stops a job or step with `cache` from reusing an equal one, if its key misses a change of the work that it waits for.
+    pub(super) async fn renew_cache(&self, spec: &mut Spec) -> Result<(), ApiError> {
+        if self.reach_of_executors == Reach::Sources {
             return Ok(());
         }
-        for source in Vec::from_iter(spec.sources()) {
-            let source = self.app.job(source.into()).await?.record;
-            if source.kind() == Kind::Array
-                && self.members(&source, Reach::Retries).await?.newer_retry(source.id).is_some()
-            {
-                spec.update_later(|later| later.renews_cache = true);
-                break;
+        // A step does not know for which jobs its flow has waited.
+        let has_flow_waited = !spec.after.is_empty();
+        for step in &mut spec.steps {
+            if step.spec.cache && (has_flow_waited || self.awaits_retried_work(&step.spec).await?) {
+                step.spec.update_later(|later| later.renews_cache = true);
             }
         }
+        if spec.cache && self.awaits_retried_work(spec).await? {
+            spec.update_later(|later| later.renews_cache = true);
+        }
         Ok(())
+    }
+
+    async fn awaits_retried_work(&self, spec: &Spec) -> Result<bool, ApiError> {
+        let only_awaited = spec.only_awaited();
+        for after in &spec.after {
+            let job = self.app.job(after.job.into()).await?.record;
+            // The reader of a single job gets the files of just that job.
+            if job.kind() == Kind::Array || only_awaited.contains(&job.id) {
+                let work = self.members(&job, Reach::Retries).await?;
+                let has_retried_step = job.is_flow() && work.members().len() > job.spec().steps.len() + 1;
+                if has_retried_step || work.newer_retry(job.id).is_some() {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 
     pub(super) fn check_complete(self) -> Result<(), ApiError> {

@@ -517,6 +517,11 @@ impl Records {
         self.arrays.get(&task.without_task_number()).copied()
     }
 
+    /// Returns the records of all tasks of an array.
+    pub(crate) fn task_records(&self, array: ObjectId) -> impl Iterator<Item = Arc<Job>> + '_ {
+        self.held.range(array.of_task(0)..=array.of_task(u32::MAX)).map(|(job, entry)| entry.body.record(*job))
+    }
+
     /// Returns the tasks of an array that have not ended, in the order of their numbers.
     pub fn open_tasks(&self, array: ObjectId) -> impl Iterator<Item = ObjectId> + '_ {
         self.open.range(array.of_task(0)..=array.of_task(u32::MAX)).copied()

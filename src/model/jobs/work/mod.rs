@@ -9,6 +9,7 @@
 mod expiry;
 mod fact;
 pub mod names;
+mod origins;
 mod rows;
 mod search;
 mod steps;
@@ -20,6 +21,7 @@ use crate::id::ObjectId;
 
 pub use self::expiry::Keep;
 pub use self::fact::{Fact, Parts, Tasks};
+pub use self::origins::Origins;
 pub use self::rows::{Row, Run, Saved};
 pub use self::search::{Need, Reach, Search};
 

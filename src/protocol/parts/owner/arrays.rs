@@ -11,6 +11,7 @@ use flockwork_model::job::{Changes, Job, JobState};
 use flockwork_model::time::Now;
 
 use super::Owner;
+use super::cached_jobs::task_origins;
 use crate::arrays::{ArrayContext, ArraySteps, MEMORY_CHECK_INTERVAL, TasksToStop};
 use crate::parts::agenda::MAX_WORK_PER_STEP;
 use crate::parts::base::Base;
@@ -62,7 +63,14 @@ impl Owner {
             stop_tasks(base, now, array, &stop);
         }
         if let Some(progress) = count {
-            base.replica.write(&base.cluster, now, array, |record, dot| record.count_tasks(dot, progress));
+            let origins = task_origins(base, array, progress.tasks);
+            base.replica.write(&base.cluster, now, array, |record, dot| {
+                let before = record.clock.clone();
+                record.count_tasks(dot, progress);
+                if origins.is_some() && record.clock != before && record.later().task_origins.is_none() {
+                    record.update_later(|later| later.task_origins = origins);
+                }
+            });
         }
         if let Some(at) = again_at {
             let review = base.replica.records().review_at(array);

@@ -2,10 +2,12 @@
 //!
 //! [`CacheLookups`](crate::cache_lookups::CacheLookups) decides, and this file carries it out.
 
+use flockwork_model::array::TaskCounts;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{CacheKey, Job};
 use flockwork_model::request::{Request, Response};
 use flockwork_model::time::Now;
+use flockwork_model::work::Origins;
 
 use super::Owner;
 use crate::cache_lookups::CacheStep;
@@ -15,7 +17,7 @@ use crate::parts::base::Base;
 impl Owner {
     /// Continues the search for an equal job. Returns `false` if the due job must run.
     pub(super) fn awaits_equal_job(&mut self, base: &mut Base, now: Now, record: &Job) -> bool {
-        if !record.may_reuse() {
+        if !record.spec().cache {
             return false;
         }
         let array = record.submission.task_of.and_then(|task| Some(base.replica.records().get(task.array)?.record()));
@@ -72,6 +74,16 @@ impl Owner {
             equal.attempt.blobs().for_each(|blob| base.replica.note_likely_holder(blob.id, equal.reuse.holder));
         }
     }
+}
+
+/// Returns the origins of an array with `cache`, if all its tasks have succeeded. A retry lacks some tasks of its work.
+pub(super) fn task_origins(base: &Base, array: ObjectId, tasks: TaskCounts) -> Option<Origins> {
+    let records = base.replica.records();
+    if tasks.succeeded < tasks.total() || records.task_counts(array).succeeded < tasks.total() {
+        return None;
+    }
+    let record = records.get(array)?.record();
+    (record.spec().cache && record.submission.retry_of.is_none()).then(|| Origins::of(records.task_records(array)))
 }
 
 /// Answers with an attempt for each key that one of this node's records has. Any complete copy will do.
