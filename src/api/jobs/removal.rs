@@ -83,7 +83,7 @@ async fn reader_of(app: &App, job: &Job, parts: &BTreeSet<ObjectId>) -> Result<O
 async fn runs_for_reader(works: &Works<'_>, array: &Job) -> Result<Vec<Run>, ApiError> {
     let run_of = |row: &Row| {
         let unfinished = row.runs().iter().find(|run| run.member == array.id && !run.state.is_terminal());
-        *unfinished.unwrap_or_else(|| row.for_reader(array.state()))
+        *unfinished.unwrap_or_else(|| row.for_reader(array.id, array.state()))
     };
     Ok(works.with_tasks(array, works.reach_of_executors).await?.rows().iter().map(run_of).collect())
 }

@@ -66,7 +66,7 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
     for id in session.find(&client, &args.array, Intent::Results).await?.with_all_rows(&mut works).await? {
         let array = client.job(&id).await?;
         check_kind(&array)?;
-        tasks.extend(tasks_of(&mut works, &array).await?);
+        tasks.extend(tasks_of(&mut works, &array, false).await?);
     }
     if session.printer.form == OutputForm::Id {
         tasks.iter().try_for_each(|task| session.printer.line(&task.id))?;
@@ -99,7 +99,7 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
 
 /// Returns the number of each task of an array, with the job that has its row.
 pub(super) async fn counted_jobs(works: &mut Works<'_>, array: &JobView) -> Result<Vec<(u32, JobView)>, Failure> {
-    let tasks = tasks_of(works, array).await?;
+    let tasks = tasks_of(works, array, true).await?;
     let retried: Vec<String> = tasks.iter().filter(|task| task.is_retry).map(|task| task.number.to_string()).collect();
     if let Some(numbers) = listed(retried.iter().cloned(), retried.len()) {
         note(&format!("the files of these tasks come from retries: {numbers}"));

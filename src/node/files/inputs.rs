@@ -235,7 +235,7 @@ impl ClusterFiles {
         }
         let mut left = BTreeMap::new();
         for row in work.rows() {
-            let run = row.for_reader(array.state());
+            let run = row.for_reader(array.id, array.state());
             let Some(number) = row.number.filter(|_| run.is_stored) else { continue };
             let layers = match of_tasks.remove(&run.job) {
                 Some(layers) => layers,

@@ -26,7 +26,7 @@ pub(super) struct Task {
 }
 
 /// Returns all tasks of an array. If it is a retry, these are the tasks of the first array.
-pub(super) async fn tasks_of(works: &mut Works<'_>, named: &JobView) -> Result<Vec<Task>, Failure> {
+pub(super) async fn tasks_of(works: &mut Works<'_>, named: &JobView, needs_files: bool) -> Result<Vec<Task>, Failure> {
     let mut work = works.members(named, Reach::Retries).await?;
     if let Some(earlier) = work.expired_source() {
         note(&format!("warning: the array retries some tasks of {earlier}, whose other tasks have expired"));
@@ -46,8 +46,12 @@ pub(super) async fn tasks_of(works: &mut Works<'_>, named: &JobView) -> Result<V
     note_rows(&rows, "warning: the retries of these tasks have not ended", |row| {
         row.runs().len() > 1 && !row.counted().state.is_terminal()
     });
+    note_rows(&rows, "warning: newer runs of these tasks were removed, so their older files count", |row| {
+        needs_files && row.for_fetch(named.id) != row.counted()
+    });
     let task_of = |row: &Row| {
-        let (number, run) = (row.number?, row.counted());
+        let number = row.number?;
+        let run = if needs_files { row.for_fetch(named.id) } else { row.counted() };
         Some(Task {
             number,
             id: run.shown_id(),
@@ -60,7 +64,7 @@ pub(super) async fn tasks_of(works: &mut Works<'_>, named: &JobView) -> Result<V
     Ok(rows.iter().filter_map(task_of).collect())
 }
 
-fn note_rows(rows: &[Row], text: &str, is_meant: fn(&Row) -> bool) {
+fn note_rows(rows: &[Row], text: &str, is_meant: impl Fn(&Row) -> bool) {
     let numbers: Vec<u32> = rows.iter().filter(|row| is_meant(row)).filter_map(|row| row.number).collect();
     if let Some(numbers) = listed(numbers.iter().map(u32::to_string), numbers.len()) {
         note(&format!("{text}: {numbers}"));

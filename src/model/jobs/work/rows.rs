@@ -69,10 +69,27 @@ impl Row {
         self.runs.last().expect("a row is created with a run")
     }
 
-    /// Returns the run whose files a reader of an array gets. An array that has succeeded gives only successes.
-    pub fn for_reader(&self, array: JobState) -> &Run {
-        let success = self.runs.iter().rfind(|run| run.state == JobState::Succeeded && array == JobState::Succeeded);
-        success.or_else(|| self.ended()).unwrap_or_else(|| self.newest())
+    /// Returns the run whose files `fetch` of the member `named` gives.
+    pub fn for_fetch(&self, named: ObjectId) -> &Run {
+        self.unless_removed(self.counted(), named)
+    }
+
+    /// Returns the run whose files a reader of the member `named` gets. If its `state` is a success, it gives only successes.
+    pub fn for_reader(&self, named: ObjectId, state: JobState) -> &Run {
+        let success = self.runs.iter().rfind(|run| run.state == JobState::Succeeded && state == JobState::Succeeded);
+        self.unless_removed(success.or_else(|| self.ended()).unwrap_or_else(|| self.newest()), named)
+    }
+
+    /// Whether the member `named` has a success, and a retry has a newer one.
+    pub fn is_redone(&self, named: ObjectId) -> bool {
+        let successes = self.runs.iter().filter(|run| run.state == JobState::Succeeded);
+        successes.rev().skip(1).any(|run| run.member == named)
+    }
+
+    /// If a redo was removed, the named member gives its own success.
+    fn unless_removed<'a>(&'a self, chosen: &'a Run, named: ObjectId) -> &'a Run {
+        let is_own_success = |run: &&Run| run.member == named && run.state == JobState::Succeeded && !run.is_removed;
+        if chosen.is_removed { self.runs.iter().find(is_own_success).unwrap_or(chosen) } else { chosen }
     }
 
     /// Whether the row has a success whose files are still there.

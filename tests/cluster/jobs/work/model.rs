@@ -72,6 +72,15 @@ impl Model {
         if self.jobs[job].is_array { (1..=TASKS).map(choose).collect() } else { self.own(job).collect() }
     }
 
+    /// In place of a removed run, the named job gives its own success.
+    fn with_files(&self, job: usize, is_reader: bool) -> Vec<Run> {
+        let choose = |run: Run| {
+            let own = self.own(job).find(|own| own.row == run.row && own.state == "succeeded");
+            if self.is_removed(&run) { own.unwrap_or(run) } else { run }
+        };
+        self.counted(job, is_reader).into_iter().map(choose).collect()
+    }
+
     fn files(&self, runs: &[Run]) -> Vec<String> {
         // A cancelled run has the file of the run that it continued.
         let writer = |run: &Run| match run.state {
@@ -132,9 +141,9 @@ impl System for Model {
                 let line = |run: &Run| format!("{} by {} {}", run.row, run.job, run.state);
                 return Some(self.counted(job, false).iter().map(line).collect());
             }
-            Command::Fetch => return Some(self.files(&self.counted(job, false))),
+            Command::Fetch => return Some(self.files(&self.with_files(job, false))),
             Command::Read => {
-                let runs = self.counted(job, true);
+                let runs = self.with_files(job, true);
                 let is_whole = !self.jobs[job].is_removed && !runs.iter().any(|run| self.is_removed(run));
                 return is_whole.then(|| self.files(&runs));
             }

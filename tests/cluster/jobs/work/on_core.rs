@@ -139,8 +139,9 @@ impl Core {
 
     fn files(&self, id: ObjectId, is_reader: bool) -> Response {
         let named = &self.records[&id];
-        let run_of =
-            |row: &Row| &self.records[&if is_reader { row.for_reader(named.fact.state) } else { row.counted() }.job];
+        let run_of = |row: &Row| {
+            &self.records[&if is_reader { row.for_reader(id, named.fact.state) } else { row.for_fetch(id) }.job]
+        };
         let mut runs = if named.fact.tasks().is_some() {
             self.work(id, 0).rows().iter().map(run_of).collect()
         } else {
