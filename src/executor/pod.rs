@@ -91,6 +91,8 @@ pub(super) struct PodFacts {
     pub(super) input_files: OnceLock<u64>,
     /// Why the pod did not get the checkpoint of an earlier attempt.
     pub(super) lost_checkpoint: OnceLock<String>,
+    /// Says which files of `files_from` differ from those that the user may expect.
+    pub(super) input_note: OnceLock<String>,
     /// CPU time and peak memory, if a control group counted them.
     pub(super) usage: OnceLock<Usage>,
     /// When the pod ended, if the node noticed that only later.

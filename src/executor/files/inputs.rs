@@ -54,6 +54,9 @@ pub struct JobInputs {
     /// The bytes that were read from the cluster.
     #[doc(hidden)]
     pub fetched_bytes: Arc<AtomicU64>,
+    /// Sentences about surprising files of other jobs, for the remark of the attempt.
+    #[doc(hidden)]
+    pub notes: Mutex<BTreeSet<String>>,
     files: AtomicUsize,
     /// The number of files and links, without directories.
     written: AtomicUsize,

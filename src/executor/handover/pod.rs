@@ -68,6 +68,8 @@ pub(super) struct CarriedPod {
     input_files: Option<u64>,
     lost_checkpoint: Option<String>,
     #[serde(default)]
+    input_note: Option<String>,
+    #[serde(default)]
     fetching_ms: Option<u64>,
 }
 
@@ -116,6 +118,7 @@ impl CarriedPod {
             displaced,
             input_files,
             lost_checkpoint,
+            input_note,
             cwd: _,
             // These are set at the end.
             out_of_memory: _,
@@ -157,6 +160,7 @@ impl CarriedPod {
             displaced: displaced.get().cloned(),
             input_files: input_files.get().copied(),
             lost_checkpoint: lost_checkpoint.get().cloned(),
+            input_note: input_note.get().cloned(),
         })
     }
 
@@ -191,6 +195,7 @@ impl CarriedPod {
             displaced: once(self.displaced),
             input_files: once(self.input_files),
             lost_checkpoint: once(self.lost_checkpoint),
+            input_note: once(self.input_note),
             ..PodFacts::default()
         };
         *pod.fetching_ms.get_mut() = self.fetching_ms;

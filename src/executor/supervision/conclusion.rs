@@ -39,6 +39,7 @@ pub(crate) struct Circumstances {
     pub(crate) changed_data: bool,
     /// Why the attempt did not get the checkpoint of an earlier one.
     pub(crate) lost_checkpoint: Option<String>,
+    pub(crate) input_note: Option<String>,
 }
 
 impl Circumstances {
@@ -71,6 +72,7 @@ impl Circumstances {
             self.lost_output,
             self.lost_result.map(|why| format!("its result is lost: {why}")),
             self.lost_files,
+            self.input_note,
             displaced,
             self.killed_processes.map(|names| format!("{prefix}killed processes that it left running: {names}")),
             deleted.map(|what| format!("{what}: {DELETED_FILES_HINT}")),

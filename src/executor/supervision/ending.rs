@@ -85,6 +85,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         known.wrote_checkpoint = wrote_checkpoint;
         known.changed_data = changed_data;
         known.lost_checkpoint = ended.facts.lost_checkpoint.get().cloned();
+        known.input_note = ended.facts.input_note.get().cloned();
         let kills = ended.facts.memory_kills.get().copied();
         let seen = || by_itself.and_then(|exit| clearing.cgroups.oom_kills.remark(exit, kills));
         let lack_of_memory = ended.facts.out_of_memory.get().cloned().or_else(seen);

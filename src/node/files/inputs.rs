@@ -16,16 +16,20 @@ use flockwork_executor::{InputFile, JobInputs, Parts};
 use flockwork_io::log::warn;
 use flockwork_model::array::Row;
 use flockwork_model::array::group::source_group;
-use flockwork_model::file::{FileRef, TOP, check_path, usual_mode};
+use flockwork_model::file::{FileRef, TOP, check_path, listed, usual_mode};
+use flockwork_model::file_layers::FileLayers;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::stored::{Contents, MAX_JOB_PATHS, TimeOrder};
+use flockwork_model::work::Fact;
 
 /// The number of directories of tasks that are read at the same time.
 const MAX_PARALLEL_FILES: usize = 8;
 /// A directory of `data` with so many entries is built once. A smaller one is linked for each job in a few milliseconds.
 const MIN_SHARED_ENTRIES: usize = 256;
+/// The leftovers of at most so many tasks are read for a note, because each delays the start of the reader.
+const MAX_CHECKED_LEFTOVERS: usize = 64;
 
 /// The rank of the newest file of a directory, and the modification time that it gets.
 #[derive(Debug, Clone, Copy)]
@@ -153,15 +157,23 @@ impl ClusterFiles {
         let (turn, left) = if found.record.has_tasks() {
             let turn = inputs.uncounted_list.lock().await;
             let mut reader = WorkReader::new(&self.handle);
-            let mut left = self.left_by_array(&mut reader, &found.record).await?;
+            let mut left = self.left_by_array(&mut reader, &found.record, inputs).await?;
             for array in &source_group(&inputs.source_groups, &job)[1..] {
-                left.extend(self.left_by_array(&mut reader, &self.look_up(*array).await?.record).await?);
+                left.extend(self.left_by_array(&mut reader, &self.look_up(*array).await?.record, inputs).await?);
             }
             reader.check_complete()?;
             (Some(turn), left)
         } else {
-            (None, BTreeMap::from([(0, found.record.file_layers())]))
+            (None, BTreeMap::from([(0, found.record.left_files())]))
         };
+        if let Some((task, paths)) = self.first_omission(&left).await {
+            let source = if found.record.has_tasks() { format!("{job}.{task}") } else { found.record.shown_id() };
+            inputs.notes.lock().insert(format!(
+                "its input lacks {paths}, which an interrupted attempt of {source} wrote after its last checkpoint"
+            ));
+        }
+        let left: BTreeMap<u32, Vec<FileRef>> =
+            left.into_iter().map(|(task, layers)| (task, layers.stacked())).collect();
         // Equal tasks have left equal directories.
         let distinct: BTreeSet<_> = left.values().map(|layers| (None, layers.clone())).collect();
         let (spec, mut merged) = (found.record.spec(), self.merge_left(distinct).await?);
@@ -192,6 +204,25 @@ impl ClusterFiles {
         self.write_counted_tree(&all, dir, false, Newest::of(&all), inputs).await
     }
 
+    /// Returns a task, and the paths that only an interrupted attempt of it has. A read that fails only costs the note.
+    async fn first_omission(&self, left: &BTreeMap<u32, FileLayers>) -> Option<(u32, String)> {
+        let mut omitted = Vec::new();
+        for (task, layers) in left {
+            omitted.extend(layers.leftovers.iter().filter(|left| !left.fills_gaps).map(|left| (*task, left.directory)));
+        }
+        omitted.truncate(MAX_CHECKED_LEFTOVERS);
+        for (task, directory) in omitted {
+            let Ok(Some(written)) = self.contents(directory).await else { continue };
+            let (counted, _) = self.combined(left[&task].stacked()).await.ok()?;
+            let lacking = written.named_files().filter(|(path, _)| !counted.tree.files.contains_key(*path));
+            let paths: Vec<String> = lacking.map(|(path, _)| format!("`{path}`")).collect();
+            if let Some(paths) = listed(paths.iter().cloned(), paths.len()) {
+                return Some((task, paths));
+            }
+        }
+        None
+    }
+
     /// Merges directories, each below its number if it has one. Also returns the links that differ. `None` if two files differ.
     async fn merge_left(
         &self,
@@ -220,28 +251,56 @@ impl ClusterFiles {
         &self,
         reader: &mut WorkReader,
         array: &Job,
-    ) -> Result<BTreeMap<u32, Vec<FileRef>>, RequestError> {
+        inputs: &JobInputs,
+    ) -> Result<BTreeMap<u32, FileLayers>, RequestError> {
         let _turn = self.task_list.acquire().await;
         let mut of_tasks = BTreeMap::new();
-        let mut note = |task: &Job| _ = of_tasks.insert(task.id, task.file_layers());
+        // Each row with its number, and the id and the state of the job that the reader names.
+        let mut rows = Vec::new();
         if array.spec().schedule.is_some() {
+            let mut runs = Vec::new();
+            let mut note = |run: &Job| {
+                of_tasks.insert(run.id, run.left_files());
+                runs.push(Fact::of(run, None));
+            };
             reader.for_each_task(array.id, &mut note).await?;
-            return Ok(of_tasks.into_iter().map(|(run, layers)| (run.task_number(), layers)).collect());
-        }
-        let work = reader.with_tasks(array, reader.reach_of_executors(), &mut note).await?;
-        if let Some(earlier) = work.expired_source() {
-            let message = format!("array {} repeats some tasks of {earlier}, which has expired", array.id);
-            return Err(RequestError::new(ErrorCode::NotFound, message));
+            runs.sort_by_key(|run| run.id);
+            for run in runs {
+                let Fact { id, state, .. } = run;
+                rows.extend(reader.row_of_run(run).await?.map(|row| (row, id.task_number(), id, state)));
+            }
+        } else {
+            let mut note = |task: &Job| _ = of_tasks.insert(task.id, task.left_files());
+            let work = reader.with_tasks(array, reader.reach_of_executors(), &mut note).await?;
+            if let Some(earlier) = work.expired_source() {
+                let message = format!("array {} repeats some tasks of {earlier}, which has expired", array.id);
+                return Err(RequestError::new(ErrorCode::NotFound, message));
+            }
+            for row in work.rows() {
+                let Some(number) = row.number else { continue };
+                rows.push((row, number, array.id, array.state()));
+            }
         }
         let mut left = BTreeMap::new();
-        for row in work.rows() {
-            let run = row.for_reader(array.id, array.state());
-            let Some(number) = row.number.filter(|_| run.is_stored) else { continue };
+        let mut redone: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+        for (row, number, named, state) in rows {
+            let run = row.for_reader(named, state);
+            if !run.is_stored {
+                continue;
+            }
+            if row.is_redone(named) {
+                let which = if run.member == named { "files whose redo was removed" } else { "the files of a redo" };
+                redone.entry(which).or_default().push(number);
+            }
             let layers = match of_tasks.remove(&run.job) {
                 Some(layers) => layers,
-                None => self.look_up(run.job).await?.record.file_layers(),
+                None => self.look_up(run.job).await?.record.left_files(),
             };
             left.insert(number, layers);
+        }
+        for (which, numbers) in redone {
+            let numbers = listed(numbers.iter().map(u32::to_string), numbers.len()).unwrap_or_default();
+            inputs.notes.lock().insert(format!("it got {which} for these tasks of {}: {numbers}", array.id));
         }
         Ok(left)
     }

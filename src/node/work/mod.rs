@@ -86,6 +86,16 @@ impl WorkReader {
         Ok(work.row(Some(number)))
     }
 
+    /// Reads the row of a schedule's run. Returns `None` for a flow, which has no files of its own.
+    pub(crate) async fn row_of_run(&mut self, run: Fact) -> Result<Option<Row>, RequestError> {
+        if !run.steps().is_empty() {
+            return Ok(None);
+        }
+        let id = run.id;
+        self.search.handle_job(id, Some(run));
+        Ok(self.members_by_id(id, Reach::Retries).await?.row(None))
+    }
+
     /// Shows `visit` the tasks of an array, or the runs of a schedule.
     pub(crate) async fn for_each_task(
         &mut self,
