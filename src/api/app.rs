@@ -73,6 +73,7 @@ struct Shared {
     index: JobIndex,
     watches: Watches,
     new_retries: NewRetries,
+    retries_of_runs: tokio::sync::Mutex<()>,
     console_name: ConsoleName,
 }
 
@@ -95,6 +96,7 @@ impl App {
             index: JobIndex::default(),
             watches: Watches::default(),
             new_retries: NewRetries::default(),
+            retries_of_runs: tokio::sync::Mutex::default(),
             console_name: ConsoleName::random(),
         }))
     }
@@ -134,6 +136,11 @@ impl App {
     /// Lets the earlier results of these new retries stay as long as theirs.
     pub(super) fn keep_works_of(&self, retries: Vec<ObjectId>) {
         self.0.new_retries.add(self.handle(), retries);
+    }
+
+    /// Orders the requests that retry runs of schedules.
+    pub(super) fn retries_of_runs(&self) -> &tokio::sync::Mutex<()> {
+        &self.0.retries_of_runs
     }
 
     pub(super) fn console_name(&self) -> &ConsoleName {

@@ -1,5 +1,7 @@
 //! Finds the jobs that an argument stands for: an id or its beginning, a group, a name, or `last`. `.N` selects a task of each.
 
+use std::collections::BTreeMap;
+
 use flockwork_model::array::group::{first_number, is_group_id};
 use flockwork_model::file::listed;
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
@@ -270,10 +272,13 @@ async fn candidates_of(client: &Client, name: &str, intent: Intent) -> Result<Ve
     let of_jobs = mine.clone().named(Some(name)).exact(true).for_each(|job| {
         jobs.push(candidate_of(&job, None));
     });
+    let mut lone_retries = BTreeMap::new();
     // Lists have no flows, but the names of their steps begin with theirs.
     let of_steps = mine.named(Some(&format!("{prefix}*"))).for_each(|step| {
         if step.flow.is_some() && step.name.as_ref().is_some_and(|name| name.starts_with(&prefix)) {
             steps.push(candidate_of(&step, step.flow));
+        } else if let Some(old) = step.retry_of {
+            lone_retries.insert(step.id, old);
         }
     });
     let missing = with_spinner("finding the job", async { tokio::try_join!(of_jobs, of_steps) }).await?;
@@ -282,6 +287,9 @@ async fn candidates_of(client: &Client, name: &str, intent: Intent) -> Result<Ve
         check_complete(&missing)?;
     }
     note_missing_jobs(&missing);
+    for step in &mut steps {
+        step.skip_lone_retries(&lone_retries);
+    }
     Ok([jobs, steps].concat())
 }
 

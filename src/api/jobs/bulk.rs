@@ -18,9 +18,10 @@ use serde::Deserialize;
 use super::flows::widen_later_arrays;
 use super::new_inputs::NewInputs;
 use super::read::{DEFAULT_REASON, check_reason};
+use super::retry_dependencies::{self, with_new_ids};
+use super::retry_turns::RetryTurns;
 use super::submit::{
     JobOutcome, MAX_CONCURRENT_JOBS, bulk_response, common_status, key_of, retry_draft, submit_as_flow, submit_drafts,
-    with_new_dependencies,
 };
 use super::work::Works;
 use crate::app::App;
@@ -208,8 +209,9 @@ pub(crate) async fn retry(
     let admit =
         |draft: Result<JobDraft, ApiError>| draft.and_then(|draft| budget.admit_retry(&draft.spec).map(|()| draft));
     let mut drafts: Vec<_> = stream::iter(requests).buffered(MAX_CONCURRENT_JOBS).map(admit).collect().await;
+    let with_new_input = Box::pin(retry_dependencies::update(works, &mut drafts, &replaced, flow)).await?;
     if flow {
-        widen_later_arrays(&app, works, &mut drafts).await?;
+        widen_later_arrays(&app, works, &mut drafts, &with_new_input).await?;
     }
     NewInputs::new(project, files_in).give_to(&app, &mut drafts).await;
     // In a flow, the new limits are for the steps that have failed, and not for those that wait for them.
@@ -224,13 +226,17 @@ pub(crate) async fn retry(
         (spec.timeout, spec.total_timeout) = (timeout.or(spec.timeout), total_timeout.or(spec.total_timeout));
     }
     if resume {
-        super::resuming::resume(&app, works, &mut drafts, flow).await?;
+        super::resuming::resume(&app, works, &mut drafts, &with_new_input, flow).await?;
+    }
+    let mut turns = RetryTurns::new(&app);
+    for draft in drafts.iter_mut().flatten() {
+        Box::pin(turns.enqueue(works, draft)).await?;
     }
     // A step cannot name a group of other steps.
     let has_groups = drafts.iter().flatten().any(|draft| !draft.spec.later().source_groups.is_empty());
     let is_one_flow = flow && !has_groups && fits_one_flow(drafts.iter().flatten().map(|draft| &draft.spec));
     let outcomes = if is_one_flow && !drafts.is_empty() {
-        submit_as_flow(&app, drafts.into_iter().collect::<Result<_, _>>()?, key).await?
+        submit_as_flow(&app, works, drafts.into_iter().collect::<Result<_, _>>()?, key).await?
     } else {
         retry_in_order(&app, drafts, replaced).await?
     };
@@ -263,7 +269,7 @@ async fn retry_in_order(
         let old_ids: Vec<_> =
             ready.values().map(|draft| draft.as_ref().ok().and_then(|draft| draft.retry_of)).collect();
         let places: Vec<usize> = ready.keys().copied().collect();
-        let drafts = ready.into_values().map(|draft| draft.and_then(|draft| with_new_dependencies(draft, &new_ids)));
+        let drafts = ready.into_values().map(|draft| draft.and_then(|draft| with_new_ids(draft, &new_ids)));
         let submitted = submit_drafts(app, drafts.collect()).await?;
         for ((place, old), outcome) in places.into_iter().zip(old_ids).zip(submitted) {
             new_ids.extend(old.map(|old| (old, outcome.job)));

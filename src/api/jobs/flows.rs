@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::Instant;
 
-use super::submit::{MAX_CONCURRENT_JOBS, with_new_dependencies};
+use super::submit::MAX_CONCURRENT_JOBS;
 use super::work::Works;
 use crate::app::App;
 use crate::http::errors::ApiError;
@@ -104,15 +104,18 @@ pub(super) async fn page_of_steps(
 
 /// Returns a draft with the hooks, the name, the person and the planned time of the flow of `step`. It is empty if that flow
 /// has no hooks, and is no run of a schedule.
-pub(super) async fn frame_of_retried_flow(app: &App, step: Option<ObjectId>) -> Result<JobDraft, ApiError> {
+pub(super) async fn frame_of_retried_flow(
+    app: &App,
+    works: &Works<'_>,
+    step: Option<ObjectId>,
+) -> Result<JobDraft, ApiError> {
     let empty = JobDraft { spec: Spec::default(), retry_of: None };
     let Some(step) = step else { return Ok(empty) };
     let step = app.job(step.into()).await?.record;
-    let Some(id) = step.submission.flow else { return Ok(empty) };
-    let flow = match app.job(id.into()).await {
-        Err(error) if error.status == StatusCode::NOT_FOUND => return Ok(empty),
-        answer => answer?.record,
-    };
+    // The step may have been retried alone since.
+    let work = works.members(&step, Reach::Sources).await?;
+    let Some(id) = work.members().iter().rev().find_map(|run| run.fact.flow) else { return Ok(empty) };
+    let Some(flow) = works.stored(id).await? else { return Ok(empty) };
     let Spec { name, mut env, on_end, on_failure, submitted_by, token_id, user, .. } = flow.spec().clone();
     env.retain(|variable, _| variable == PLANNED_AT);
     if !flow.spec().has_hooks() && env.is_empty() || submitted_by != step.spec().submitted_by {
@@ -124,19 +127,19 @@ pub(super) async fn frame_of_retried_flow(app: &App, step: Option<ObjectId>) -> 
     Ok(JobDraft { spec, retry_of: Some(id) })
 }
 
-/// Gives an array all its tasks again if it waits for a job that is retried too. Its earlier tasks had other input.
+/// Gives an array all its tasks again if its input is new.
 pub(super) async fn widen_later_arrays(
     app: &App,
     works: &Works<'_>,
     drafts: &mut [Result<JobDraft, ApiError>],
+    with_new_input: &BTreeSet<ObjectId>,
 ) -> Result<(), ApiError> {
-    let retried: BTreeSet<ObjectId> = drafts.iter().flatten().filter_map(|draft| draft.retry_of).collect();
     let mut budget = SpecBudget::new();
     for draft in drafts.iter_mut().flatten() {
-        if draft.spec.array.is_none() || !draft.spec.after.iter().any(|after| retried.contains(&after.job)) {
+        let Some(old) = draft.retry_of else { continue };
+        if draft.spec.array.is_none() || !with_new_input.contains(&old) {
             continue;
         }
-        let Some(old) = draft.retry_of else { continue };
         let work = works.members(&app.job(old.into()).await?.record, Reach::Sources).await?;
         if let Some(array) = work.expired_source() {
             let message = format!("array {array} has expired, and all its tasks would have to run again");
@@ -151,7 +154,7 @@ pub(super) async fn widen_later_arrays(
 }
 
 /// Returns the steps of a flow that retries these jobs. The name of each step is the id of the job that it retries.
-pub(super) fn steps_of_retries(drafts: Vec<JobDraft>) -> Result<Vec<Step>, ApiError> {
+pub(super) fn steps_of_retries(drafts: Vec<JobDraft>) -> Vec<Step> {
     let mut waiting: BTreeMap<ObjectId, JobDraft> =
         drafts.into_iter().filter_map(|draft| Some((draft.retry_of?, draft))).collect();
     let retried: BTreeMap<ObjectId, String> = waiting.keys().map(|old| (*old, old.to_string())).collect();
@@ -171,8 +174,8 @@ pub(super) fn steps_of_retries(drafts: Vec<JobDraft>) -> Result<Vec<Step>, ApiEr
         let after = of_steps.map(|after| after.to_string()).collect();
         let of_steps = draft.spec.files_from.extract_if(.., |_, job| retried.contains_key(job));
         let files_from = of_steps.map(|(path, job)| (path, job.to_string())).collect();
-        let JobDraft { spec, retry_of } = with_new_dependencies(draft, &BTreeMap::new())?;
+        let JobDraft { spec, retry_of } = draft;
         steps.push(Step { name: old.to_string(), spec, after, files_from, retry_of });
     }
-    Ok(steps)
+    steps
 }

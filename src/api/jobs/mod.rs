@@ -19,6 +19,8 @@ pub(super) mod read;
 pub(super) mod reason;
 pub(super) mod removal;
 mod resuming;
+mod retry_dependencies;
+mod retry_turns;
 pub(super) mod schedules;
 pub(super) mod services;
 pub(super) mod submit;

@@ -29,10 +29,10 @@ pub(super) async fn resume(
     app: &App,
     works: &Works<'_>,
     drafts: &mut [Result<JobDraft, ApiError>],
+    with_new_input: &BTreeSet<ObjectId>,
     is_flow: bool,
 ) -> Result<(), ApiError> {
     require_of_all(&app.handle().snapshot().view, SAVED_WORK_LEVEL, "a retry that resumes")?;
-    let repeated: BTreeSet<ObjectId> = drafts.iter().flatten().filter_map(|draft| draft.retry_of).collect();
     let no_checkpoint = |who: String| {
         ApiError::conflict(format!("{who} no checkpoint"))
             .with_field("resume")
@@ -41,7 +41,7 @@ pub(super) async fn resume(
     for outcome in drafts.iter_mut() {
         let Ok(draft) = outcome else { continue };
         // The input of such a job is made again, so its checkpoint is out of date.
-        if draft.spec.after.iter().any(|after| repeated.contains(&after.job)) {
+        if draft.retry_of.is_some_and(|old| with_new_input.contains(&old)) {
             continue;
         }
         let Some(old) = draft.retry_of else { continue };

@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::flows;
 use super::named_inputs;
 use super::origin::Origin;
+use super::retry_dependencies::drop_ended;
+use super::retry_turns::RetryTurns;
 use super::work::Works;
 use crate::app::App;
 use crate::auth::requester::Requester;
@@ -26,11 +28,11 @@ use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::features::{WORK_LEVEL, lowest_level_of_all};
 use flockwork_model::flow::Step;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
-use flockwork_model::job::{Job, JobState};
+use flockwork_model::job::JobState;
 use flockwork_model::kind::Kind;
 use flockwork_model::member::ClusterView;
 use flockwork_model::request::{ErrorCode, JobDraft, RequestError, Submitted};
-use flockwork_model::schedule::{Overlap, PLANNED_AT};
+use flockwork_model::schedule::PLANNED_AT;
 use flockwork_model::shape::Shape;
 use flockwork_model::spec::Spec;
 use flockwork_views::{BulkView, ErrorBody, OutcomeView, SubmittedView};
@@ -139,7 +141,11 @@ pub(crate) async fn retry(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let key = key_of(&headers)?;
-    let draft = with_new_dependencies(retry_draft(&app, &Works::new(&app), prefix, |_| key).await?, &BTreeMap::new())?;
+    let works = Works::new(&app);
+    let mut draft = retry_draft(&app, &works, prefix, |_| key).await?;
+    drop_ended(&works, &mut draft.spec, &BTreeSet::new()).await?;
+    let mut turns = RetryTurns::new(&app);
+    Box::pin(turns.enqueue(&works, &mut draft)).await?;
     for source in &draft.spec.after {
         if app.job(source.job.into()).await.is_ok_and(|found| source.holds(&found.record) == Some(false)) {
             let (id, verb) = (source.job, source.verb());
@@ -150,39 +156,6 @@ pub(crate) async fn retry(
         }
     }
     submit_one(&app, draft).await
-}
-
-/// Replaces the jobs for which a repeated job waits by their own repetitions, if there are any. The others have ended, so
-/// only those whose files the job uses stay, with their conditions: the files of a failed job may be incomplete.
-///
-/// # Errors
-/// The repetition of such a job was refused: its value in `new_ids` is `None`.
-pub(super) fn with_new_dependencies(
-    mut draft: JobDraft,
-    new_ids: &BTreeMap<ObjectId, Option<ObjectId>>,
-) -> Result<JobDraft, ApiError> {
-    let mut after = Vec::new();
-    for old in std::mem::take(&mut draft.spec.after) {
-        match new_ids.get(&old.job) {
-            Some(Some(job)) => {
-                after.push(Dependency { job: *job, ..old });
-                let sources = draft.spec.files_from.values_mut().filter(|source| **source == old.job);
-                sources.for_each(|source| *source = *job);
-                draft.spec.update_later(|later| {
-                    later.source_groups.iter_mut().flatten().filter(|it| **it == old.job).for_each(|it| *it = *job);
-                });
-            }
-            Some(None) => return Err(ApiError::conflict(format!("job {}, for which it waits, was refused", old.job))),
-            None if draft.spec.sources().any(|source| source == old.job) => after.push(old),
-            // Another run of the same schedule, see `runs_to_await`.
-            None if draft.retry_of.is_some_and(|run| run.without_task_number() == old.job.without_task_number()) => {
-                after.push(old);
-            }
-            None => {}
-        }
-    }
-    draft.spec.after = after;
-    Ok(draft)
 }
 
 /// Creates the draft that repeats an ended job. Its field `after` names the same jobs as before. `key` gets the id of that
@@ -234,23 +207,15 @@ pub(super) async fn retry_draft(
     spec.cache &= !renews_cache || are_all_upgraded(app);
     let renews_cache = renews_cache && spec.cache;
     spec.update_later(|later| (later.resume, later.renews_cache) = (Vec::new(), renews_cache));
-    spec.after.extend(runs_to_await(app, &old).await?);
-    Ok(JobDraft { spec, retry_of: Some(old.id) })
-}
-
-/// If `old` is a run of a schedule that allows no overlap, returns the runs that have not ended.
-async fn runs_to_await(app: &App, old: &Job) -> Result<Vec<Dependency>, ApiError> {
-    let Some(task) = old.submission.task_of else { return Ok(Vec::new()) };
-    let parent = app.job(task.array.into()).await.ok();
-    if parent.and_then(|it| Some(it.record.spec().schedule.as_ref()?.overlap)).is_none_or(|rule| rule == Overlap::Allow)
+    // The cache key of a task covers the jobs for which its array has waited.
+    if spec.cache
+        && let Some(task) = old.submission.task_of
+        && let Some(array) = works.stored(task.array).await?
     {
-        return Ok(Vec::new());
+        let awaited = array.spec().only_awaited();
+        spec.after.extend(awaited.into_iter().map(|job| Dependency { job, condition: Condition::Ended }));
     }
-    let end_of = |run: &Job| Some(Dependency { job: run.id, condition: Condition::Ended });
-    let mut runs = app.tasks(task.array, Some(JobState::Pending), end_of).await?;
-    runs.extend(app.tasks(task.array, Some(JobState::Running), end_of).await?);
-    runs.dedup();
-    Ok(runs)
+    Ok(JobDraft { spec, retry_of: Some(old.id) })
 }
 
 pub(super) fn key_of(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
@@ -383,14 +348,15 @@ fn spec_of_step(step: &Step) -> &Spec {
 /// Submits a flow of retries, and returns the outcomes for its steps, in the order of `drafts`.
 pub(super) async fn submit_as_flow(
     app: &App,
+    works: &Works<'_>,
     drafts: Vec<JobDraft>,
     key: Option<String>,
 ) -> Result<Vec<JobOutcome>, ApiError> {
     let order: Vec<Option<ObjectId>> = drafts.iter().map(|draft| draft.retry_of).collect();
     let durability = drafts.first().map(|draft| draft.spec.durability).unwrap_or_default();
     let ttl = drafts.first().and_then(|draft| draft.spec.ttl);
-    let old = flows::frame_of_retried_flow(app, order.first().copied().flatten()).await?;
-    let spec = Spec { steps: flows::steps_of_retries(drafts)?, key, durability, ttl, ..old.spec };
+    let old = flows::frame_of_retried_flow(app, works, order.first().copied().flatten()).await?;
+    let spec = Spec { steps: flows::steps_of_retries(drafts), key, durability, ttl, ..old.spec };
     // With `retry_of`, the hooks keep the rights of their author if an administrator retries the flow.
     let mut draft = signed(app, JobDraft { spec, retry_of: old.retry_of })?;
     // Only a schedule needs the link between the flows, for its rule for overlaps.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::State;
+use axum::http::StatusCode;
 use serde::Serialize;
 use tokio::sync::Mutex;
 
@@ -11,7 +12,7 @@ use flockwork_model::job::{Job, JobState};
 use flockwork_model::kind::Kind;
 use flockwork_model::schedule::id_of_retry;
 use flockwork_model::spec::Spec;
-use flockwork_model::work::{Reach, Row, Work};
+use flockwork_model::work::{Fact, Graph, Reach, Row, Work};
 use flockwork_node::work::WorkReader;
 use flockwork_views::ErrorBody;
 
@@ -43,6 +44,28 @@ impl<'a> Works<'a> {
     pub(super) async fn with_tasks(&self, job: &Job, reach: Reach) -> Result<Work, ApiError> {
         let (mut reader, _turn) = (self.reader.lock().await, self.app.turn(turns::Work::ManyJobs).await);
         Ok(Box::pin(reader.with_tasks(job, reach, &mut |_| {})).await?)
+    }
+
+    /// Returns `None` if the job has expired.
+    pub(super) async fn stored(&self, job: ObjectId) -> Result<Option<Arc<Job>>, ApiError> {
+        match self.app.job(job.into()).await {
+            Err(error) if error.status == StatusCode::NOT_FOUND => Ok(None),
+            found => Ok(Some(found?.record)),
+        }
+    }
+
+    /// Adds a job with its retries to a graph, unless it is a flow.
+    pub(super) async fn add_step(&self, graph: &mut Graph, job: ObjectId) -> Result<(), ApiError> {
+        if graph.contains(job) {
+            return Ok(());
+        }
+        let Some(job) = self.stored(job).await?.filter(|job| !job.is_flow()) else { return Ok(()) };
+        let mut work = self.members(&job, Reach::Retries).await?;
+        if work.is_spread() {
+            work = self.with_tasks(&job, Reach::Retries).await?;
+        }
+        graph.add_step(Fact::of(&job, None), &work);
+        Ok(())
     }
 
     /// Returns all rows of an array, and only its own row for another job.

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
 use flockwork_model::time::Timestamp;
-use flockwork_model::work::{Fact, Need, Parts, Reach, Row, Search, Tasks, Work};
+use flockwork_model::work::{Fact, Graph, Need, Parts, Reach, Row, Search, Tasks, Work};
 use flockwork_views::{JobView, ShortJobView, short_id};
 use futures_util::{StreamExt, stream};
 
@@ -127,6 +128,45 @@ impl<'a> Works<'a> {
         Ok(work.row(Some(number)))
     }
 
+    /// Adds a step with its retries to a graph, or a flow without its steps.
+    pub(crate) async fn add_to(
+        &mut self,
+        graph: &mut Graph,
+        job: &JobView,
+        with_lone_retries: bool,
+    ) -> Result<(), Failure> {
+        if !job.steps.is_empty() {
+            graph.add_flow(fact_of(job));
+            return Ok(());
+        }
+        let mut work = self.members(job, Reach::Retries).await?;
+        if !with_lone_retries && job.flow.is_some() {
+            let facts = work.members().iter().map(|member| &member.fact);
+            work =
+                Work::of(Vec::from_iter(facts.filter(|fact| fact.flow.is_some() || fact.retry_of.is_none()).cloned()));
+        }
+        if work.members().len() > 1 {
+            self.add_tasks(&mut work).await?;
+        }
+        graph.add_step(fact_of(job), &work);
+        Ok(())
+    }
+
+    /// Whether a step or a flow has succeeded, with its retries.
+    pub(crate) async fn has_succeeded(&mut self, job: &JobView) -> Result<bool, Failure> {
+        if job.state == JobState::Succeeded {
+            return Ok(true);
+        }
+        let mut graph = Graph::default();
+        self.members(job, Reach::Retries).await?;
+        for id in Vec::from_iter(job.steps.iter().map(|step| step.id).chain([job.id])) {
+            if let Some(part) = self.job(id).cloned() {
+                self.add_to(&mut graph, &part, true).await?;
+            }
+        }
+        Ok(graph.has_succeeded(job.id))
+    }
+
     /// Whether retries have done all tasks that did not succeed in this ended array.
     pub(crate) async fn is_repaired(&mut self, array: &JobView) -> Result<bool, Failure> {
         let mut work = self.members(array, Reach::Retries).await?;
@@ -181,7 +221,8 @@ pub(crate) fn fact_of(job: &JobView) -> Fact {
         task_of: job.array,
         flow: job.flow,
         group: job.group.clone().filter(|_| job.flow.is_none()),
-        after: job.spec.after.iter().map(|after| after.job).collect(),
+        after: job.spec.after.iter().map(|after| (after.job, after.condition)).collect(),
+        is_skipped: job.skipped,
         parts,
         is_removed: job.removed,
         ..Fact::new(job.id, job.state, job.submitted_at)

@@ -24,6 +24,10 @@ pub const SAVED_WORK_LEVEL: u16 = 3;
 #[doc(hidden)]
 pub const WORK_LEVEL: u16 = 4;
 
+/// The lowest feature level of nodes that continue a flow from a step that was retried alone.
+#[doc(hidden)]
+pub const RETRIED_STEPS_LEVEL: u16 = 5;
+
 /// The lowest feature level of nodes that gossip [bids](crate::bid), and say when a job fits into the capacity that they hold.
 #[doc(hidden)]
 pub const HOLDS_LEVEL: u16 = 3;

@@ -22,7 +22,7 @@ use crate::client::waiting::wait_for;
 use crate::client::watcher::{EventItem, job_ends};
 use crate::client::work::Works;
 use crate::job_names::{Intent, full_id};
-use crate::jobs::flow_steps::{flow_of, flows_of, newest_steps};
+use crate::jobs::flow_steps::{counted_steps, flow_of, flows_of};
 use crate::jobs::wait_and_report;
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
 use crate::output::render::note;
@@ -173,7 +173,7 @@ impl<'a> Fetch<'a> {
                 scope.add(&mut works, &job).await?;
                 continue;
             }
-            for (_, step) in newest_steps(&mut works, flow_of(self.client, job.id).await?).await? {
+            for (_, step) in counted_steps(&mut works, flow_of(self.client, job.id).await?).await? {
                 scope.add(&mut works, &step).await?;
             }
         }

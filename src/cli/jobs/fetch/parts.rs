@@ -6,7 +6,7 @@ use flockwork_views::JobView;
 
 use super::{Fetch, Layout, copy};
 use crate::client::work::Works;
-use crate::jobs::flow_steps::{flow_of, newest_steps};
+use crate::jobs::flow_steps::{counted_steps, flow_of};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 
@@ -22,7 +22,7 @@ impl Fetch<'_> {
     /// Gives each step a directory. Returns whether there were files.
     pub(super) async fn steps(self, job: &JobView) -> Result<bool, Failure> {
         let (mut works, mut has_copied) = (Works::new(self.client), false);
-        for (name, step) in newest_steps(&mut works, flow_of(self.client, job.id).await?).await? {
+        for (name, step) in counted_steps(&mut works, flow_of(self.client, job.id).await?).await? {
             // Another user may have chosen the name.
             let is_plain = check_path("name", &name).is_ok() && !name.starts_with('.') && !name.contains('/');
             let directory = self.args.to.join(if is_plain { name.clone() } else { step.id.to_string() });
@@ -30,7 +30,8 @@ impl Fetch<'_> {
                 note(&format!("warning: the files of step {name} were removed"));
                 continue;
             }
-            if step.state != JobState::Succeeded && !step.spec.files_out.is_empty() {
+            // Only a warning depends on this read.
+            if !step.spec.files_out.is_empty() && !works.has_succeeded(&step).await.unwrap_or(false) {
                 note(&format!("warning: step {name} has the state {}", step.state.as_str()));
             }
             let sources = match step.tasks {

@@ -41,7 +41,7 @@ impl Work {
         let rows = self.rows();
         let runs = rows.iter().filter_map(Row::ended);
         let mut needed: BTreeSet<ObjectId> = runs.flat_map(|run| [run.job, run.member]).collect();
-        needed.extend(self.newest_steps().into_values());
+        needed.extend(self.counted_steps().into_values());
         for member in self.members.iter().rev() {
             let fact = &member.fact;
             if needed.contains(&fact.id) || !fact.state.is_terminal() || fact.last_hour >= Some(due) {

@@ -1,8 +1,9 @@
 //! A `Fact` is the small extract of a record that the rules of a work need.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::dependency::Condition;
 use crate::id::ObjectId;
 use crate::job::{Job, JobState};
 use crate::kind::Kind;
@@ -23,7 +24,9 @@ pub struct Fact {
     pub flow: Option<ObjectId>,
     /// The long list of an array. A step has none.
     pub group: Option<String>,
-    pub after: BTreeSet<ObjectId>,
+    pub after: BTreeMap<ObjectId, Condition>,
+    /// The job was cancelled, because a condition of `after` cannot hold.
+    pub is_skipped: bool,
     pub parts: Parts,
     pub is_removed: bool,
     /// The job has saved a checkpoint, or has begun with one.
@@ -65,7 +68,8 @@ impl Fact {
             task_of: None,
             flow: None,
             group: None,
-            after: BTreeSet::new(),
+            after: BTreeMap::new(),
+            is_skipped: false,
             parts: Parts::None,
             is_removed: false,
             has_checkpoint: false,
@@ -95,7 +99,8 @@ impl Fact {
             task_of: submission.task_of.map(|task| task.array),
             flow: submission.flow,
             group: spec.group().filter(|_| submission.flow.is_none()),
-            after: spec.after.iter().map(|after| after.job).collect(),
+            after: spec.after.iter().map(|after| (after.job, after.condition)).collect(),
+            is_skipped: job.state() == JobState::Cancelled && job.stop.as_ref().is_some_and(|stop| stop.skipped),
             parts,
             is_removed: job.is_removed(),
             has_checkpoint: job.checkpoint().is_some() || spec.resumed_work().is_some(),

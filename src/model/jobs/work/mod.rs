@@ -4,10 +4,12 @@
 //! - A *row* is one task, step or single job of it. A *run* is a job for a row.
 //! - The answers do not depend on the order of the facts, so all nodes and clients choose the same run.
 //!
-//! [`names`] finds the job that a name means, and [`Search`] the other jobs of its work. Callers do the reading.
+//! [`names`] finds the job that a name means, and [`Search`] the other jobs of its work. [`Graph`] connects works
+//! that wait for each other. Callers do the reading.
 
 mod expiry;
 mod fact;
+mod graph;
 pub mod names;
 mod origins;
 mod rows;
@@ -21,6 +23,7 @@ use crate::id::ObjectId;
 
 pub use self::expiry::Keep;
 pub use self::fact::{Fact, Parts, Tasks};
+pub use self::graph::{Graph, Input};
 pub use self::origins::Origins;
 pub use self::rows::{Row, Run, Saved};
 pub use self::search::{Need, Reach, Search};
@@ -37,6 +40,8 @@ pub struct Member {
     source: Option<ObjectId>,
     /// A job before this one has run again, so the earlier runs of its rows had other input.
     has_new_input: bool,
+    /// The first job is a run of a schedule.
+    is_scheduled: bool,
     /// The submit time in milliseconds, but later than that of the source, whatever the clocks said.
     order: u64,
 }
@@ -136,15 +141,17 @@ impl Member {
     fn new(fact: Arc<Fact>, source: Option<&Self>) -> Self {
         let (old, order) = (fact.retry_of.unwrap_or(fact.id), fact.submitted_at.0);
         let Some(source) = source else {
-            return Self { fact, first: old, number: None, source: None, has_new_input: false, order };
+            let is_scheduled = fact.task_of.is_some();
+            return Self { fact, first: old, number: None, source: None, has_new_input: false, is_scheduled, order };
         };
         // The arrays of a long list and the runs of a schedule wait for each other only to take turns.
-        let takes_turns = fact.group.is_some() || source.fact.task_of.is_some();
+        let takes_turns = fact.group.is_some() || source.is_scheduled;
         Self {
             first: source.first,
             number: if old == source.fact.id { source.number } else { Some(old.task_number()) },
             source: Some(source.fact.id),
-            has_new_input: !takes_turns && !fact.after.is_subset(&source.fact.after),
+            has_new_input: !takes_turns && fact.after.keys().any(|job| !source.fact.after.contains_key(job)),
+            is_scheduled: source.is_scheduled,
             order: order.max(source.order.saturating_add(1)),
             fact,
         }

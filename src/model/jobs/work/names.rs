@@ -27,6 +27,14 @@ pub struct Candidate {
     pub os_user: Option<String>,
 }
 
+impl Candidate {
+    /// Links a step with its last run in a flow. `lone_retries` has the old job for each step that was retried alone.
+    pub fn skip_lone_retries(&mut self, lone_retries: &BTreeMap<ObjectId, ObjectId>) {
+        let runs = std::iter::successors(self.retry_of, |run| lone_retries.get(run).copied());
+        self.retry_of = runs.take(lone_retries.len() + 1).last();
+    }
+}
+
 /// The meaning of a name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {

@@ -6,30 +6,34 @@ use super::{Fact, Work};
 use crate::id::ObjectId;
 
 impl Work {
-    /// Returns the newest run of each step, by the ids of all its runs.
-    ///
-    /// A step that was retried outside of its flow is left out, because the later steps did not follow it.
-    pub fn newest_steps(&self) -> BTreeMap<ObjectId, ObjectId> {
-        // For each run, the first run of its step, and whether a flow has run that step.
-        let mut origins: BTreeMap<ObjectId, (ObjectId, bool)> = BTreeMap::new();
-        let (mut runs, mut newest) = (Vec::new(), BTreeMap::new());
-        for fact in self.members.iter().map(|member| &member.fact).filter(|fact| fact.steps().is_empty()) {
-            let old = fact.retry_of.unwrap_or(fact.id);
-            let (first, was_in_flow) = origins.get(&old).copied().unwrap_or((old, false));
-            origins.insert(fact.id, (first, was_in_flow || fact.flow.is_some()));
-            if fact.flow.is_some() || !was_in_flow {
-                runs.extend([(first, first), (fact.id, first)]);
-                newest.insert(first, fact.id);
-            }
+    /// Returns the job whose files count for each step, by the ids of all its runs. The rows of an array lead on from there.
+    pub fn counted_steps(&self) -> BTreeMap<ObjectId, ObjectId> {
+        let mut chains: BTreeMap<ObjectId, Self> = BTreeMap::new();
+        for member in self.members.iter().filter(|member| member.fact.steps().is_empty() && member.number.is_none()) {
+            chains.entry(member.first).or_default().members.push(member.clone());
         }
-        runs.into_iter().map(|(run, first)| (run, newest[&first])).collect()
+        let mut counted = BTreeMap::new();
+        for (first, chain) in chains {
+            let runs = chain.members.iter().map(|member| &member.fact);
+            let Some(newest_in_flow) = runs.clone().max_by_key(|run| run.flow.is_some()) else { continue };
+            let job = match chain.row(None) {
+                Some(row) if newest_in_flow.tasks().is_none() => row.for_fetch(newest_in_flow.id).job,
+                Some(_) | None => newest_in_flow.id,
+            };
+            counted.extend(runs.map(|run| run.id).chain([first]).map(|run| (run, job)));
+        }
+        counted
     }
 
     /// Returns the oldest stored flow that `flow` continues. Only that one has all steps, and their names.
     pub fn first_flow(&self, flow: ObjectId) -> ObjectId {
         let facts: BTreeMap<ObjectId, &Fact> =
             self.members.iter().map(|member| (member.fact.id, &*member.fact)).collect();
-        let earlier_flow = |step: &ObjectId| facts.get(&facts.get(&facts.get(step)?.retry_of?)?.flow?);
+        // A step may have been retried alone between two flows.
+        let earlier_flow = |step: &ObjectId| {
+            let runs = std::iter::successors(facts.get(step), |run| facts.get(&run.retry_of?));
+            runs.take(facts.len()).skip(1).find_map(|run| facts.get(&run.flow?))
+        };
         let flows = std::iter::successors(facts.get(&flow), |flow| flow.steps().iter().find_map(earlier_flow));
         flows.take(facts.len()).last().map_or(flow, |first| first.id)
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use flockwork_model::dependency::Condition;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::time::Timestamp;
@@ -216,7 +217,7 @@ fn retry_is_newer_than_its_source_whatever_the_clocks_say() {
 fn success_is_void_once_its_input_was_made_again() {
     let (old, retry) = (job(1, JobState::Succeeded, None), job(2, JobState::Failed, Some(1)));
     assert_eq!(counted([old.clone(), retry.clone()]), 1);
-    assert_eq!(counted([old, Fact { after: [ObjectId(7)].into(), ..retry }]), 2);
+    assert_eq!(counted([old, Fact { after: [(ObjectId(7), Condition::Succeeded)].into(), ..retry }]), 2);
 }
 
 #[test]
