@@ -167,6 +167,13 @@ impl<'a> Works<'a> {
         Ok(graph.has_succeeded(job.id))
     }
 
+    /// Returns the job whose files count for a schedule's run: the run itself, or a retry that has ended.
+    pub(crate) async fn counted_run(&mut self, run: JobView) -> Result<JobView, Failure> {
+        let row = self.members(&run, Reach::Retries).await?.row(None);
+        let counted = row.and_then(|row| self.job(row.for_reader(run.id, run.state).job)).cloned();
+        Ok(counted.unwrap_or(run))
+    }
+
     /// Whether retries have done all tasks that did not succeed in this ended array.
     pub(crate) async fn is_repaired(&mut self, array: &JobView) -> Result<bool, Failure> {
         let mut work = self.members(array, Reach::Retries).await?;

@@ -316,7 +316,17 @@ async fn sources_of(works: &mut Works<'_>, job: &JobView, version: Version) -> R
         return Ok(vec![Source::of(job, version)]);
     }
     if !job.is_array() {
-        return tasks_of(works, job.id, version).await;
+        let mut runs = Vec::new();
+        works.for_each_task(job.id, |run| runs.push(run)).await?;
+        // The list of retries for the oldest run serves all.
+        runs.sort_by_key(|run| run.id);
+        let mut sources = Vec::new();
+        for run in runs {
+            let directory = run.number.unwrap_or_default().to_string();
+            let counted = works.counted_run(run).await?;
+            sources.extend(Source::of_task(&counted, version).map(|source| Source { directory, ..source }));
+        }
+        return Ok(sources);
     }
     let jobs = counted_jobs(works, job).await?;
     Ok(jobs

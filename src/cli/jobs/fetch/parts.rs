@@ -5,10 +5,14 @@ use flockwork_model::job::JobState;
 use flockwork_views::JobView;
 
 use super::{Fetch, Layout, copy};
+use crate::client::job_list::note_missing_jobs;
 use crate::client::work::Works;
 use crate::jobs::flow_steps::{counted_steps, flow_of};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
+
+/// One of the newest runs has mostly succeeded.
+const RUNS_PER_PAGE: usize = 16;
 
 impl Fetch<'_> {
     pub(super) fn wants_flow(self, job: &JobView) -> bool {
@@ -43,6 +47,31 @@ impl Fetch<'_> {
         Ok(has_copied)
     }
 
+    /// Returns the newest run that has succeeded with its retries. For a command, that may be the retry.
+    async fn newest_success(self, schedule: &JobView) -> Result<Option<JobView>, Failure> {
+        let mut works = Works::new(self.client);
+        let list = self.client.tasks(schedule.id);
+        let mut cursor: Option<String> = None;
+        loop {
+            let page = list.page(RUNS_PER_PAGE, cursor.as_deref()).await?;
+            note_missing_jobs(&page.missing);
+            for run in page.jobs {
+                if schedule.spec.steps.is_empty() {
+                    let counted = works.counted_run(run).await?;
+                    if counted.state == JobState::Succeeded {
+                        return Ok(Some(counted));
+                    }
+                } else if works.has_succeeded(&self.client.job(run.id).await?).await? {
+                    return Ok(Some(run));
+                }
+            }
+            cursor = page.next_cursor;
+            if cursor.is_none() {
+                return Ok(None);
+            }
+        }
+    }
+
     /// Copies the newest run that has succeeded, and without `--newest` also the others. Returns whether there were files.
     pub(super) async fn runs(self, schedule: &JobView) -> Result<bool, Failure> {
         let copy_job =
@@ -53,8 +82,7 @@ impl Fetch<'_> {
         if !only_newest && (layout != Some(Layout::Numbered) || self.args.version != super::Version::default()) {
             return Ok(layout.is_some());
         }
-        let list = self.client.tasks(schedule.id).in_state(JobState::Succeeded);
-        let Some(run) = list.page(1, None).await?.jobs.pop().filter(|run| !run.removed) else {
+        let Some(run) = self.newest_success(schedule).await?.filter(|run| !run.removed) else {
             let message = format!("{} has no files of a run that has succeeded", schedule.short_id());
             return layout.map(|_| true).ok_or_else(|| Failure::new(Kind::NotFound, message));
         };
