@@ -17,7 +17,7 @@ readonly selected=("$@")
 # Parts of the names of ignored tests that .ci/run skips and .ci/long runs.
 readonly LONG_TESTS=(
     faults:: ::adding:: ::autoscaling:: ::backup:: ::checkpoints:: ::console:: ::containers:: ::ends:: ::kept_work::
-    ::large_trees:: ::networks:: ::random_flows:: ::restarts:: ::space:: ::lost_files_are_named 100_nodes
+    ::large_trees:: ::networks:: ::pipeline_examples:: ::random_flows:: ::restarts:: ::space:: ::lost_files_are_named 100_nodes
     ::service_keeps_the_visible_gpus ::flow_and_status_say
 )
 

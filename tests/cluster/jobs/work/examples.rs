@@ -1,4 +1,4 @@
-//! Tests retries and names where they meet features that the model lacks: caches, schedules, flows, lists and exports.
+//! Tests retries and names where they meet features that the models lack: messages, overlaps, lists and exports.
 
 use reqwest::Method;
 use serde_json::json;
@@ -13,7 +13,7 @@ const SWEEP: &str = r#"echo old > ok1
 /// Writes a table that needs two arrays.
 const LONG_TABLE: &str = "{ echo id,text; for i in $(seq 12); do echo $i,$(printf %0100000d 0); done; } > t.csv";
 
-async fn output_of(script: &str) -> String {
+pub async fn output_of(script: &str) -> String {
     Desk::at(&Cluster::of(1).await).shell(script).await.success()
 }
 

@@ -1,141 +1,171 @@
-//! Compares seeded sequences of users' commands with a reference model: on the pure core, and through the real command.
+//! Compares seeded sequences of users' commands with reference models: on the pure core, through the real command, and
+//! beside the previous release.
 //!
-//! `WORK_SEEDS` is a number of sequences, or a range such as `7..8`. `WORK_BINARY` is another `flockwork` to test.
-//! A failure prints the shortest sequence that still fails.
+//! - The seeds take turns among [`sweeps`], [`pipelines`] and [`cache`]. The models share no code with the product.
+//! - `WORK_SEEDS` is a number of sequences, or a range such as `7..8`.
+//! - `WORK_BINARY` is another `flockwork` to test, or to take as the previous release.
+//! - A difference from a model prints the shortest sequence that still fails.
 
+mod cache;
 mod examples;
-mod model;
-mod on_core;
-mod on_node;
+mod pipeline_examples;
+mod pipelines;
+mod search;
+mod sweeps;
+mod terminal;
 
+use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::ops::Range;
 
 use futures_util::{StreamExt, stream};
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 
-use self::model::Model;
-use crate::cluster::Cluster;
-
-/// Each array has the tasks 1 to this number. A single job has the row 0.
-const TASKS: u32 = 3;
+use self::terminal::{Terminal, has_second_user};
+use crate::compat::upgrades::program_of;
 
 /// A sequence with a real node mostly waits.
 const PARALLEL_SEQUENCES: usize = 8;
 
-/// Jobs are numbered in the order of their submits.
-#[derive(Debug, Clone, Copy)]
-enum Command {
-    /// The new job runs until `End` or `Cancel`.
-    Submit {
-        is_array: bool,
-        name: u8,
-    },
-    /// Responds with the rows of the new job.
-    Retry {
-        task: Option<u32>,
-        resume: bool,
-    },
-    /// The rows with these bits fail, and save a checkpoint. Each leaves a file: "ROW by JOB from CHECKPOINT".
-    End {
-        fails: u8,
-        saves: u8,
-    },
-    Cancel,
-    Remove,
-    /// `update --ttl`. Responds with the rows of an array that then last so long.
-    Keep {
-        days: u32,
-    },
-    Results,
-    Fetch,
-    /// Responds with the files that a job gets with `--files-from`.
-    Read,
-    /// Responds with the job that the name means.
-    Find {
-        name: u8,
-    },
-}
+/// The release whose faults [`Correction`] lists.
+const PREVIOUS_RELEASE: &str = "0.5.0";
 
-/// A command, and how many jobs are newer than the one that it names. So a step stays valid without the earlier ones.
-type Step = (Command, usize);
+/// A rule that the previous release breaks. Nothing else excuses a different response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Correction {
+    /// An array gives its own files if their redo was removed.
+    RemovedRedo,
+    /// The retry of one step counts for its flow.
+    RetriedStep,
+    /// The retry of a run counts for its schedule.
+    RetriedRun,
+    /// Two flows that read one job are retried apart.
+    SharedSource,
+    /// A job without an OS user hides no newer job.
+    JobOfNobody,
+    /// A job is reused only if the work that it waits for is unchanged.
+    ChangedEarlierStep,
+    /// A redo replaces the cached success, also of a job with inputs.
+    RedoWithInputs,
+}
 
 /// The lines of a response, or `None` for a refusal.
 type Response = Option<Vec<String>>;
 
-trait System {
-    async fn run(&mut self, command: Command, job: usize) -> Response;
+pub struct Exchange<C> {
+    command: C,
+    expected: Response,
+    /// The corrected rule on which this response depends.
+    correction: Option<Correction>,
 }
 
-fn random_steps(seed: u64) -> Vec<Step> {
-    let (mut rng, mut steps) = (StdRng::seed_from_u64(seed), Vec::new());
-    while steps.len() < 20 {
-        let end = Command::End { fails: rng.random_range(0..16), saves: rng.random_range(0..16) };
-        let command = match if steps.is_empty() { 0 } else { rng.random_range(0..20) } {
-            0 => Command::Submit { is_array: rng.random_bool(0.8), name: rng.random_range(0..2) },
-            1..=7 => Command::Retry { task: None, resume: rng.random() },
-            8..=10 => Command::Retry { task: Some(rng.random_range(1..=TASKS)), resume: rng.random() },
-            11 => end,
-            12 => Command::Cancel,
-            13 => Command::Remove,
-            14..=15 => Command::Keep { days: rng.random_range(20..90) },
-            16..=18 => Command::Read,
-            _ => Command::Find { name: rng.random_range(0..2) },
-        };
-        steps.push((command, rng.random_range(0..8)));
-        if matches!(command, Command::Submit { .. } | Command::Retry { .. }) && rng.random_bool(0.9) {
-            steps.push((if rng.random_bool(0.9) { end } else { Command::Cancel }, 0));
-        }
-    }
-    steps
+trait System<C> {
+    async fn run(&mut self, command: C) -> Response;
+}
+
+/// A kind of sequences, with its model.
+trait Subject {
+    /// A step stays valid without the earlier ones.
+    type Step: Copy;
+    type Command: Copy + Debug;
+
+    fn random_steps(seed: u64) -> Vec<Self::Step>;
+    /// Returns the commands for the steps that apply, with the responses of the model.
+    fn script(steps: &[Self::Step]) -> Vec<Exchange<Self::Command>>;
+    fn only_reads(command: Self::Command) -> bool;
+    fn on_core(seed: u64) -> impl System<Self::Command>;
+    fn on_node(terminal: Terminal) -> impl System<Self::Command>;
+}
+
+enum Target {
+    Core,
+    Node(Terminal),
+    Releases { present: Terminal, previous: Terminal },
 }
 
 /// Returns the commands up to the first response that differs from that of the model.
-async fn difference(mut system: impl System, steps: &[Step]) -> Option<String> {
-    let (mut model, mut story, mut differs) = (Model::default(), String::new(), false);
-    'steps: for (at, &(command, age)) in steps.iter().enumerate() {
-        let job = (0..model.jobs()).rev().cycle().nth(age).unwrap_or(0);
-        if !model.applies(command, job) {
-            continue;
-        }
-        story += &format!("job {job}: {command:?}\n");
-        // All ids of a work give the same rows, so the checks take turns among them.
-        let other = model.relatives(job).into_iter().cycle().nth(at).unwrap_or(job);
-        for (command, job) in [(command, job), (Command::Results, other), (Command::Fetch, job)] {
-            if model.applies(command, job) {
-                let (expected, got) = (model.run(command, job).await, system.run(command, job).await);
-                differs = expected != got;
-                if differs {
-                    story += &format!("{command:?} of job {job}\n  expected {expected:?}\n  got      {got:?}");
-                    break 'steps;
-                }
-            }
+async fn difference<S: Subject>(mut system: impl System<S::Command>, steps: &[S::Step]) -> Option<String> {
+    let script = S::script(steps);
+    for (at, Exchange { command, expected, .. }) in script.iter().enumerate() {
+        let got = system.run(*command).await;
+        if got != *expected {
+            return Some(format!("{}\n  expected {expected:?}\n  got      {got:?}", story(&script[..=at])));
         }
     }
-    for job in (0..model.jobs()).filter(|job| model.applies(Command::Cancel, *job)) {
-        system.run(Command::Cancel, job).await;
-    }
-    differs.then_some(story)
+    None
 }
 
-async fn compare<S: System>(seeds: Range<u64>, new: impl Fn(u64) -> S) {
-    assert!(!seeds.is_empty(), "WORK_SEEDS names no seed");
-    let check = async |seed| {
-        let mut steps = random_steps(seed);
-        let Some(mut story) = difference(new(seed), &steps).await else { return };
-        let mut length = usize::MAX;
-        while steps.len() < length {
-            length = steps.len();
-            for at in (0..length).rev() {
-                let shorter = [&steps[..at], &steps[at + 1..]].concat();
-                if let Some(shorter_story) = difference(new(seed), &shorter).await {
-                    (steps, story) = (shorter, shorter_story);
-                }
+fn story<C: Debug>(script: &[Exchange<C>]) -> String {
+    Vec::from_iter(script.iter().map(|exchange| format!("{:?}", exchange.command))).join("\n")
+}
+
+async fn compare_with_model<S: Subject, T: System<S::Command>>(seed: u64, new: impl Fn() -> T) {
+    let mut steps = S::random_steps(seed);
+    let Some(mut story) = difference::<S>(new(), &steps).await else { return };
+    println!("seed {seed} fails:\n{story}");
+    let mut length = usize::MAX;
+    while steps.len() < length {
+        length = steps.len();
+        for at in (0..length).rev() {
+            let shorter = [&steps[..at], &steps[at + 1..]].concat();
+            if let Some(shorter_story) = difference::<S>(new(), &shorter).await {
+                (steps, story) = (shorter, shorter_story);
             }
         }
-        panic!("WORK_SEEDS={seed}..{} fails. Its shortest sequence:\n{story}", seed + 1);
-    };
-    stream::iter(seeds).for_each_concurrent(PARALLEL_SEQUENCES, &check).await;
+    }
+    panic!("WORK_SEEDS={seed}..{} fails. Its shortest sequence:\n{story}", seed + 1);
+}
+
+/// Returns an entry for each compared command: the reason for its difference, or `None` if there is no difference.
+async fn compare_releases<S: Subject>(seed: u64, present: Terminal, previous: Terminal) -> Vec<Option<Correction>> {
+    let script = S::script(&S::random_steps(seed));
+    let mut on_present = S::on_node(present.clone());
+    let mut on_previous = S::on_node(previous.clone());
+    let mut outcomes = Vec::new();
+    for (at, Exchange { command, expected, correction }) in script.iter().enumerate() {
+        let (new, old) = tokio::join!(on_present.run(*command), on_previous.run(*command));
+        let context = format!("WORK_SEEDS={seed}..{}:\n{}", seed + 1, story(&script[..=at]));
+        assert_eq!(new, *expected, "the model differs with {context}");
+        let new = (present.exit_codes.take(), new);
+        let old = (previous.exit_codes.take(), old);
+        if new == old {
+            outcomes.push(None);
+            continue;
+        }
+        assert!(correction.is_some(), "the releases differ with {context}\n  previous {old:?}\n  present  {new:?}");
+        outcomes.push(*correction);
+        // The nodes have different jobs from here on.
+        if !S::only_reads(*command) {
+            break;
+        }
+    }
+    outcomes
+}
+
+async fn check<S: Subject>(target: &Target, seed: u64) -> Vec<Option<Correction>> {
+    match target {
+        Target::Core => compare_with_model::<S, _>(seed, || S::on_core(seed)).await,
+        Target::Node(terminal) => compare_with_model::<S, _>(seed, || S::on_node(terminal.another())).await,
+        Target::Releases { present, previous } => {
+            return compare_releases::<S>(seed, present.another(), previous.another()).await;
+        }
+    }
+    Vec::new()
+}
+
+async fn check_all(target: &Target, seeds: Range<u64>) -> Vec<Option<Correction>> {
+    assert!(!seeds.is_empty(), "WORK_SEEDS names no seed");
+    let has_users = matches!(target, Target::Core) || has_second_user();
+    if !has_users {
+        crate::skip::skip("the sequences with two OS users need user namespaces");
+    }
+    let checks = stream::iter(seeds).map(|seed| async move {
+        match seed % 3 {
+            0 => Box::pin(check::<sweeps::Sweeps>(target, seed)).await,
+            1 if has_users => Box::pin(check::<pipelines::Pipelines>(target, seed)).await,
+            _ => Box::pin(check::<cache::Cache>(target, seed)).await,
+        }
+    });
+    checks.buffer_unordered(PARALLEL_SEQUENCES).concat().await
 }
 
 fn seeds(default: u64) -> Range<u64> {
@@ -147,13 +177,28 @@ fn seeds(default: u64) -> Range<u64> {
 #[tokio::test]
 #[ignore = "CI runs it"]
 async fn core_agrees_with_the_model() {
-    compare(seeds(2_000), on_core::Core::new).await;
+    check_all(&Target::Core, seeds(2_000)).await;
 }
 
 #[tokio::test]
 #[ignore = "CI runs it"]
 async fn commands_agree_with_the_model() {
     let binary = std::env::var_os("WORK_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_flockwork").into());
-    let cluster = Cluster::of_program(1, &binary, "--slots 128").await;
-    compare(seeds(3), |_| on_node::User::new(&cluster, &binary)).await;
+    check_all(&Target::Node(Terminal::start(binary).await), seeds(3)).await;
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn version_0_5_differs_only_where_it_was_wrong() {
+    let binary = std::env::var_os("WORK_BINARY").unwrap_or_else(|| program_of(PREVIOUS_RELEASE));
+    crate::harness::admission::admit(2);
+    let previous = Terminal::start(binary).await;
+    let present = Terminal::start(env!("CARGO_BIN_EXE_flockwork").into()).await;
+    let outcomes = check_all(&Target::Releases { present, previous }, seeds(50)).await;
+    let mut differences: BTreeMap<Correction, usize> = BTreeMap::new();
+    for correction in outcomes.iter().flatten() {
+        *differences.entry(*correction).or_default() += 1;
+    }
+    println!("compared {} commands; differences: {differences:?}", outcomes.len());
+    assert!(differences.values().sum::<usize>() <= outcomes.len().div_ceil(5), "too many differences were excused");
 }

@@ -1,6 +1,7 @@
 //! The reference model of jobs and their retries. It shares no code with the product.
 
-use super::{Command, Response, System, TASKS};
+use super::{Command, Response, TASKS};
+use crate::jobs::work::Correction;
 
 #[derive(Clone, Copy)]
 struct Job {
@@ -119,10 +120,16 @@ impl Model {
         self.runs.extend(&runs);
         Some(runs.iter().map(|run| run.row.to_string()).collect())
     }
-}
 
-impl System for Model {
-    async fn run(&mut self, command: Command, job: usize) -> Response {
+    pub fn correction(&self, command: Command, job: usize) -> Option<Correction> {
+        let is_reader = matches!(command, Command::Read);
+        let jobs = |runs: Vec<Run>| Vec::from_iter(runs.iter().map(|run| run.job));
+        let has_files = is_reader || matches!(command, Command::Fetch);
+        let falls_back = has_files && jobs(self.with_files(job, is_reader)) != jobs(self.counted(job, is_reader));
+        falls_back.then_some(Correction::RemovedRedo)
+    }
+
+    pub fn run(&mut self, command: Command, job: usize) -> Response {
         let own = self.runs.iter_mut().filter(|run| run.job == job);
         match command {
             Command::Submit { is_array, name } => {

@@ -9,11 +9,12 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::time::Timestamp;
 use flockwork_model::work::names::{Candidate, Target, pick};
-use flockwork_model::work::{Fact, Need, Parts, Reach, Row, Search, Tasks, Work};
+use flockwork_model::work::{Fact, Parts, Reach, Row, Tasks, Work};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::{Command, Response, System, TASKS};
+use crate::jobs::work::search::search;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const RETENTION_HOURS: u32 = 7 * 24;
@@ -43,28 +44,8 @@ impl Core {
     /// Reads a work as it will be in `hour`.
     fn work(&self, id: ObjectId, hour: u32) -> Work {
         let is_stored = |fact: &&Fact| !fact.state.is_terminal() || fact.last_hour >= Some(hour);
-        let stored = || self.records.values().map(|record| &record.fact).filter(is_stored);
-        let mut search = Search::default();
-        let mut work = loop {
-            match search.work_of(&[id], Reach::Whole) {
-                Ok(work) => break work,
-                Err(Need::Jobs(ids)) => {
-                    for id in ids {
-                        search.handle_job(id, Some(&self.records[&id].fact).filter(is_stored).cloned());
-                    }
-                }
-                Err(Need::Retries(since)) => {
-                    let newer = stored().filter(|fact| fact.submitted_at >= since);
-                    search.handle_retries(since, newer.filter_map(|fact| Some((fact.retry_of?, fact.id))));
-                }
-                Err(Need::Group(group)) => panic!("no job has the group {group}"),
-            }
-        };
-        let arrays = work.arrays();
-        for task in stored().filter(|fact| fact.task_of.is_some_and(|array| arrays.contains(&array))) {
-            work.add_task(task.clone());
-        }
-        work
+        let stored = self.records.values().map(|record| &record.fact).filter(is_stored);
+        search(&Vec::from_iter(stored), id, Reach::Whole)
     }
 
     fn submit(&mut self, name: u8, is_array: bool, retry_of: Option<ObjectId>, rows: &[(u32, Option<usize>)]) {
@@ -160,8 +141,8 @@ impl Core {
     }
 }
 
-impl System for Core {
-    async fn run(&mut self, command: Command, job: usize) -> Response {
+impl System<(Command, usize)> for Core {
+    async fn run(&mut self, (command, job): (Command, usize)) -> Response {
         self.now = self.now + HOUR * 2;
         let id = self.jobs.get(job).map_or(ObjectId(0), |(id, _)| *id);
         match command {

@@ -1,17 +1,13 @@
 //! Carries out commands as a user does, with the real binary and a real node.
 
-use std::ffi::OsStr;
 use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use flockwork_model::array::Array;
 use flockwork_model::id::ObjectId;
 use flockwork_model::time::Timestamp;
-use tempfile::TempDir;
 
-use super::{Command, Response, System, TASKS};
-use crate::cluster::Cluster;
-use crate::harness::program::{Running, program_at};
+use super::{Command, Response, System, TASKS, Terminal};
 
 /// Each run waits until the test has written its script.
 const PROGRAM: &str = "until [ -e $0/$FLOCKWORK_JOB_ID ]; do sleep 0.1; done; . $0/$FLOCKWORK_JOB_ID";
@@ -22,32 +18,24 @@ struct Job {
     runs: Vec<(u32, ObjectId)>,
 }
 
-pub struct User<'a> {
-    cluster: &'a Cluster,
-    binary: &'a OsStr,
-    home: TempDir,
+pub struct User {
+    terminal: Terminal,
     jobs: Vec<Job>,
 }
 
-impl<'a> User<'a> {
-    pub fn new(cluster: &'a Cluster, binary: &'a OsStr) -> Self {
-        Self { cluster, binary, home: TempDir::new().unwrap(), jobs: Vec::new() }
+impl User {
+    pub fn new(terminal: Terminal) -> Self {
+        Self { terminal, jobs: Vec::new() }
     }
 
-    /// Runs a command. `script` becomes the program of a new job.
     async fn flockwork(&self, words: &str, script: Option<&str>) -> Response {
-        let mut command = program_at(self.binary, self.home.path());
-        command.env("FLOCKWORK_ADDR", self.cluster.node(0).http_addr()).current_dir(self.home.path());
-        let program =
-            script.into_iter().flat_map(|script| ["--", "sh", "-c", script, self.home.path().to_str().unwrap()]);
-        let result = Running::start(command, words.split_whitespace().chain(program)).finish().await;
-        assert!(matches!(result.code, Some(0..=4)), "{words}: {result:?}");
-        (result.code == Some(0)).then(|| result.out.lines().map(str::to_owned).collect())
+        let (code, lines) = self.terminal.run_as(0, words, script).await;
+        (code == 0).then_some(lines)
     }
 
     /// Notes a new job when all its runs have begun, and returns its rows. `row` is that of a single job.
     async fn add(&mut self, id: String, row: u32) -> Vec<String> {
-        let job = self.cluster.job(0, &id).await;
+        let job = self.terminal.cluster.job(0, &id).await;
         let whole: ObjectId = id.parse().unwrap();
         let runs = match serde_json::from_value::<Option<Array>>(job["spec"]["array"].clone()).unwrap() {
             Some(array) => array.numbers().unwrap().into_iter().map(|row| (row, whole.of_task(row))).collect(),
@@ -55,7 +43,7 @@ impl<'a> User<'a> {
         };
         for (row, run) in &runs {
             let run = if *run == whole { id.clone() } else { format!("{id}.{row}") };
-            self.cluster.job_where(0, &run, |job| job["started_at"].is_string()).await;
+            self.terminal.cluster.job_where(0, &run, |job| job["started_at"].is_string()).await;
         }
         let rows = runs.iter().map(|(row, _)| row.to_string()).collect();
         self.jobs.push(Job { id, runs });
@@ -67,7 +55,7 @@ impl<'a> User<'a> {
         let soon = (SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + u64::from(days) * 86_400) * 1_000;
         let mut lines = Vec::new();
         for (row, run) in (1..).zip(self.flockwork(&format!("results {id} -o id"), None).await?) {
-            let (job, run) = (self.number_of(&run)?, self.cluster.job(0, &run).await);
+            let (job, run) = (self.number_of(&run)?, self.terminal.cluster.job(0, &run).await);
             if run["ended_at"].is_null() {
                 lines.push(format!("{row} by {job} open"));
             } else if serde_json::from_value::<Timestamp>(run["kept_until"].clone()).unwrap() > Timestamp(soon) {
@@ -81,32 +69,27 @@ impl<'a> User<'a> {
         self.jobs.iter().position(|job| run.starts_with(&job.id))
     }
 
-    /// All sequences share the node, so each has its own names.
-    fn name(&self, name: u8) -> String {
-        format!("n{name}{}", self.home.path().file_name().unwrap().display())
-    }
-
     fn release(&self, job: usize, fails: u8, saves: u8) {
         for (row, run) in &self.jobs[job].runs {
             let mut script =
                 format!("echo {row} by {job} from $(cat \"$FLOCKWORK_CHECKPOINT_FILE\" || echo None) >r{row}\n");
             if saves >> row & 1 == 1 {
-                script += &format!("echo 'Some({job})' | '{}' pod checkpoint -\n", self.binary.display());
+                script += &format!("echo 'Some({job})' | '{}' pod checkpoint -\n", self.terminal.binary.display());
             }
-            let draft = self.home.path().join("draft");
+            let draft = self.terminal.home.path().join("draft");
             fs::write(&draft, format!("{script}exit {}", fails >> row & 1)).unwrap();
             fs::rename(&draft, draft.with_file_name(run.to_string())).unwrap();
         }
     }
 }
 
-impl System for User<'_> {
-    async fn run(&mut self, command: Command, job: usize) -> Response {
+impl System<(Command, usize)> for User {
+    async fn run(&mut self, (command, job): (Command, usize)) -> Response {
         let id = self.jobs.get(job).map(|job| job.id.clone()).unwrap_or_default();
         match command {
             Command::Submit { is_array, name } => {
                 let array = if is_array { format!("--array 1-{TASKS}") } else { String::new() };
-                let submit = format!("submit {array} --name {} --own-dir --out r*", self.name(name));
+                let submit = format!("submit {array} --name {} --own-dir --out r*", self.terminal.name(name));
                 let new = self.flockwork(&submit, Some(PROGRAM)).await?.pop()?;
                 self.add(new, 0).await;
             }
@@ -120,11 +103,11 @@ impl System for User<'_> {
             }
             Command::End { fails, saves } => {
                 self.release(job, fails, saves);
-                self.cluster.ended(0, &id).await;
+                self.terminal.cluster.ended(0, &id).await;
             }
             Command::Cancel => {
                 self.flockwork(&format!("cancel {id}"), None).await?;
-                self.cluster.ended(0, &id).await;
+                self.terminal.cluster.ended(0, &id).await;
             }
             Command::Remove => _ = self.flockwork(&format!("rm {id}"), None).await?,
             Command::Keep { days } => {
@@ -134,7 +117,8 @@ impl System for User<'_> {
             Command::Results => return self.rows(&id, 0).await,
             Command::Fetch => {
                 let paths = self.flockwork(&format!("fetch {id} --to fetched"), None).await.unwrap_or_default();
-                let content = |path| fs::read_to_string(self.home.path().join(path)).unwrap().trim().to_owned();
+                let content =
+                    |path| fs::read_to_string(self.terminal.home.path().join(path)).unwrap().trim().to_owned();
                 return Some(paths.iter().map(content).collect());
             }
             Command::Read => {
@@ -143,7 +127,7 @@ impl System for User<'_> {
                     .await;
             }
             Command::Find { name } => {
-                let found = self.flockwork(&format!("job {} -o id", self.name(name)), None).await?.pop()?;
+                let found = self.flockwork(&format!("job {} -o id", self.terminal.name(name)), None).await?.pop()?;
                 return Some(vec![self.number_of(&found)?.to_string()]);
             }
         }
