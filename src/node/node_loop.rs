@@ -236,6 +236,7 @@ impl NodeLoop {
                 changed = inputs.node_infos.changed() => {
                     if changed.is_err() { break Stopped::Failed("the gossip task has stopped".to_owned()); }
                     let node_infos = info_changes.take(Arc::clone(&inputs.node_infos.borrow_and_update()));
+                    self.report_followed_addresses();
                     self.peer.handle_node_infos(self.services.clock.now(), node_infos);
                     self.peer.handle_sync_reports(self.services.gossip.sync_reports());
                 }
@@ -697,7 +698,14 @@ impl NodeLoop {
         self.services.gossip.warning().into_iter().chain(self.services.seeds.warning())
     }
 
+    fn report_followed_addresses(&mut self) {
+        let mut addresses = BTreeMap::new();
+        self.services.transport.update_followed_addresses(&mut addresses);
+        self.peer.handle_followed_addresses(addresses);
+    }
+
     fn publish_assessment(&mut self) {
+        self.report_followed_addresses();
         self.peer.handle_relayed_links(self.services.transport.detours());
         self.peer.handle_seed_search(self.services.seeds.search());
         let assessment = Arc::new(self.peer.assess(self.services.clock.now()));

@@ -231,6 +231,11 @@ impl Peer {
         self.verdict.handle_relayed_links(relayed);
     }
 
+    /// Sets the members whose machines have got another address since their start. The ranks of jobs meet there.
+    pub fn handle_followed_addresses(&mut self, addresses: BTreeMap<NodeId, SocketAddr>) {
+        self.base.cluster.handle_followed_addresses(addresses);
+    }
+
     pub fn handle_seed_search(&mut self, seeds: SeedSearch) {
         self.verdict.handle_seed_search(seeds);
     }

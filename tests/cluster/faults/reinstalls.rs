@@ -130,3 +130,12 @@ async fn moved_node_relays_a_broken_link() {
     site.prints(1, "flockwork status", "talk through host1").await;
     assert_eq!(site.run_on(0, "host2").await, "host2");
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn ranks_meet_at_the_present_address_of_a_moved_node() {
+    let Some(site) = Site::found(2, 2).await else { return };
+    site.renumber(1, "10.77.0.12", 0).await;
+    let printed = site.hosts.run(0, "flockwork run --nodes 2 -- printenv FLOCKWORK_HOSTS").await.success();
+    assert!(printed.contains("10.77.0.12"), "{printed}");
+}

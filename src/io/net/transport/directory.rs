@@ -127,7 +127,9 @@ impl Transport {
     #[doc(hidden)]
     pub fn update_followed_addresses(&self, addresses: &mut BTreeMap<NodeId, SocketAddr>) {
         let directory = self.shared.directory.lock();
-        for (node, entry) in &directory.others {
+        let hello = &self.shared.config.hello;
+        let own = Entry { cluster_addr: hello.cluster_addr, reach: directory.own.clone(), info: None };
+        for (node, entry) in directory.others.iter().chain([(&hello.node, &own)]) {
             match entry.dialled_at().filter(|addr| *addr != entry.cluster_addr) {
                 Some(addr) => addresses.insert(*node, addr),
                 None => addresses.remove(node),

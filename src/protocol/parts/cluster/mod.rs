@@ -70,6 +70,8 @@ pub(crate) struct Cluster {
     path_checks: PathChecks,
     /// The members in the last [`Effect::IgnoreGossip`].
     ignored_in_gossip: BTreeMap<NodeId, SocketAddr>,
+    /// The members that no longer listen at their cluster address, with the present one.
+    followed_addresses: BTreeMap<NodeId, SocketAddr>,
     ring: Ring,
     ownership: Ownership,
     absences: Absences,
@@ -124,6 +126,7 @@ impl Cluster {
             membership,
             path_checks: PathChecks::default(),
             ignored_in_gossip: BTreeMap::new(),
+            followed_addresses: BTreeMap::new(),
             ring,
             ownership: Ownership::default(),
             absences: Absences::default(),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use flockwork_model::id::NodeId;
+use flockwork_model::member::NodeInfo;
 use flockwork_model::reach::PADDING_BYTES;
 use flockwork_model::sync_report::Defects;
 use flockwork_model::time::{Moment, Now};
@@ -62,6 +63,14 @@ impl Cluster {
         }
         doubted.remove(&self.me.node);
         doubted
+    }
+
+    pub(crate) fn handle_followed_addresses(&mut self, addresses: BTreeMap<NodeId, SocketAddr>) {
+        self.followed_addresses = addresses;
+    }
+
+    pub(crate) fn present_address(&self, member: &NodeInfo) -> SocketAddr {
+        self.followed_addresses.get(&member.node).copied().unwrap_or(member.cluster_addr)
     }
 
     pub(crate) fn handle_checked_path(&mut self, now: Moment, to: NodeId) {

@@ -104,7 +104,8 @@ pub(crate) fn claim_job(base: &mut Base, pods: &Pods, now: Now, job: ObjectId, n
     let actor_of = |info: &NodeInfo| Actor { node: info.node, generation: info.generation };
     let rank_on = |info: &&NodeInfo| {
         // A node that cannot be dialled gets only rounds with one rank.
-        let address = node_of_alias(info.cluster_addr).map_or(info.cluster_addr.ip(), |_| Ipv4Addr::LOCALHOST.into());
+        let present = base.cluster.present_address(info);
+        let address = node_of_alias(present).map_or(present.ip(), |_| Ipv4Addr::LOCALHOST.into());
         Rank::new(actor_of(info), address.to_string())
     };
     let ranks = infos.iter().filter(|_| record.spec().nodes.is_some()).map(rank_on).collect();
