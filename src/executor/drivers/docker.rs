@@ -139,7 +139,12 @@ impl Docker {
         });
         // Docker may not answer for some of them, so the calls run at the same time.
         let removals = listed.into_iter().map(async |container| {
-            let mark = PodMarker::parse(container.labels?.get(LABEL_OF_POD)?).filter(&doomed)?;
+            let mark = PodMarker::parse(container.labels?.get(LABEL_OF_POD)?)?;
+            if !doomed(&mark) {
+                // Its pod may have failed to remove it, and still store its files.
+                self.may_have_leftovers.store(true, Ordering::Relaxed);
+                return None;
+            }
             self.remove(&client, &container.id?).await.then_some(mark)
         });
         futures_util::future::join_all(removals).await.into_iter().flatten().collect()
