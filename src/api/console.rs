@@ -19,7 +19,7 @@ const CSS: &str = "text/css; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, content type and text of each file besides the document itself.
-const FILES: [(&str, &str, &str); 34] = [
+const FILES: [(&str, &str, &str); 38] = [
     ("/console/console.css", CSS, include_str!("console/console.css")),
     ("/console/main.js", JAVASCRIPT, include_str!("console/main.js")),
     ("/console/api.js", JAVASCRIPT, include_str!("console/api.js")),
@@ -51,6 +51,10 @@ const FILES: [(&str, &str, &str); 34] = [
     ("/console/views/ring.js", JAVASCRIPT, include_str!("console/views/ring.js")),
     ("/console/views/merges.js", JAVASCRIPT, include_str!("console/views/merges.js")),
     ("/console/views/sweep.js", JAVASCRIPT, include_str!("console/views/sweep.js")),
+    ("/console/views/flow.js", JAVASCRIPT, include_str!("console/views/flow.js")),
+    ("/console/flow/layout.js", JAVASCRIPT, include_str!("console/flow/layout.js")),
+    ("/console/flow/steps.js", JAVASCRIPT, include_str!("console/flow/steps.js")),
+    ("/console/vendor/dagre.js", JAVASCRIPT, include_str!("console/vendor/dagre.js")),
     ("/console/vendor/uplot.css", CSS, include_str!("console/vendor/uplot.css")),
     ("/console/vendor/uplot.js", JAVASCRIPT, include_str!("console/vendor/uplot.js")),
     ("/console/vendor/preact-htm.js", JAVASCRIPT, include_str!("console/vendor/preact-htm.js")),

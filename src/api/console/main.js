@@ -5,7 +5,8 @@
 // - `timeline.js` draws attempts over time. `parts.js` and `format.js` have what several views use.
 // - `attention.js` lists the problems, `use.js` shows what running jobs use, and `viewer.js` knows the role of the person.
 // - `sweep/` merges, tabulates and plots the tasks of an array. `files.js` shows the files of a job, and `lists.js` reads long lists.
-// - `vendor/` has Preact with htm, and uPlot. There is no build step.
+// - `flow/` reads and places the steps of a flow.
+// - `vendor/` has Preact with htm, uPlot and dagre. There is no build step.
 import { html, render, useEffect, useRef, useState } from "./vendor/preact-htm.js";
 import { connection, start, useConnectionLost, useData } from "./api.js";
 import { clock, noteNodeTime } from "./format.js";

@@ -3,13 +3,13 @@ import { html, useEffect, useRef, useState } from "./vendor/preact-htm.js";
 import { clock, shortId, size } from "./format.js";
 
 // Colour is never the only sign, so each state also has its own symbol.
-const SYMBOLS = {
+export const SYMBOLS = {
   pending: "○", running: "▸", succeeded: "✓", failed: "✕", cancelled: "–",
   claimed: "○", lost: "⤳", returned: "↩", stopped: "–",
   alive: "●", suspect: "?", draining: "◐", down: "✕", left: "–",
   equal: "=", behind: "<", concurrent: "∥", missing: "✕", unknown: "?",
 };
-const TONES = {
+export const TONES = {
   pending: "warn", running: "busy", succeeded: "good", failed: "bad", cancelled: "quiet",
   claimed: "busy", lost: "warn", returned: "quiet", stopped: "quiet",
   alive: "good", suspect: "warn", draining: "warn", down: "bad", left: "quiet",

@@ -430,3 +430,54 @@ async fn failure_needs_attention_until_a_retry_repairs_it() {
     }
     browser.check_messages();
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn graph_of_a_flow_is_live_and_leads_to_the_failed_task() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let cluster = Cluster::of(1).await;
+    let index = json!({"command": ["true"], "cache": true});
+    let earlier = cluster.submit(0, index.clone()).await;
+    cluster.ended(0, &earlier).await;
+    let script = "test {} = a.fq || { echo truncated | tr a-z A-Z >&2; exit 9; }";
+    let steps = json!([
+        {"name": "index", "spec": index},
+        {"name": "<i>gate", "spec": {"command": ["sleep", long_sleep()]}, "after": ["index"]},
+        {"name": "filter", "spec": {"command": ["sh", "-c", script], "array": {"lines": ["a.fq", "b.fq"]}}, "after": ["<i>gate:any"]},
+    ]);
+    let flow = cluster.submit(0, json!({"steps": steps})).await;
+    browser.open(&cluster.node(0).url(&format!("/#/jobs/{flow}"))).await;
+    browser.wait_for("document.querySelector('.step[data-state=running]')?.innerText.includes('<i>gate')").await;
+    browser.wait_for_text("succeeded · reused").await;
+    assert_eq!(browser.evaluate("document.querySelectorAll('.flow .arrow').length").await, 2);
+
+    cluster.cancel(0, &text(&cluster.job(0, &flow).await["steps"][1]["id"]), "opens the gate").await;
+    browser.wait_for_text("1/2 · 1 failed").await;
+    browser.evaluate("document.querySelector('.step[title^=filter]').click()").await;
+    browser.wait_for_text("TRUNCATED").await;
+    browser.wait_for("document.querySelector('[aria-label=Input]').innerText.includes('b.fq')").await;
+    browser.evaluate("document.querySelector('.path a:last-of-type').click()").await;
+    browser.wait_for(&format!("document.querySelector('.path a[href$=\"{flow}\"]') !== null")).await;
+    browser.check_messages();
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn graph_of_200_steps_fits_the_width_without_overlaps() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let cluster = Cluster::of(1).await;
+    let mut steps = vec![json!({"name": "split", "spec": {"command": ["true"], "delay": "1h"}})];
+    steps.extend(
+        (1..200).map(|at| json!({"name": format!("part-{at}"), "spec": {"command": ["true"]}, "after": ["split"]})),
+    );
+    let flow = cluster.submit(0, json!({"steps": steps})).await;
+    browser.set_window(1400, 900, "light").await;
+    browser.open(&cluster.node(0).url(&format!("/#/jobs/{flow}"))).await;
+    browser.wait_for_text("200 pending").await;
+    let boxes = "[...document.querySelectorAll('.step')].map((step) => step.getBoundingClientRect())";
+    let is_apart = "a === b || a.right < b.left || b.right < a.left || a.bottom < b.top || b.bottom < a.top";
+    let readable =
+        format!("{boxes}.filter((a, _, all) => a.right < innerWidth && all.every((b) => {is_apart})).length");
+    assert_eq!(browser.evaluate(&readable).await, 200);
+    browser.check_messages();
+}

@@ -5,13 +5,16 @@ import { Copies } from "../copies.js";
 import { Files } from "../files.js";
 import { asTyped, clock, counted, moment, nameOf, nodeNow, shellWord, size, span } from "../format.js";
 import { Badge, checkpointText, Command, Confirm, JobLink, Loaded, Panel, Problem, Progress, TaskBar, useTicks, useWidth } from "../parts.js";
+import { inputCells } from "../sweep/cells.js";
 import { UseOfAttempt } from "../use.js";
 import { mayChangeJobOf } from "../viewer.js";
+import { FlowGraph } from "./flow.js";
 import { Tasks } from "./jobs.js";
 import { isSweep, SweepView } from "./sweep.js";
 
 const MAX_LOG_CHARACTERS = 200_000;
 const MAX_SPEC_CHARACTERS = 20_000;
+const COLOUR_CODES = new RegExp(`${String.fromCharCode(27)}\\[[\\d;]*m`, "g");
 const ENDED = ["succeeded", "failed", "cancelled"];
 
 /** The attempts as bars, from the submit to the end of the job. The outline before the first bar is the time it waited. */
@@ -65,7 +68,7 @@ function useLog(id) {
       for (let part = await reader.read(); !part.done; part = await reader.read()) {
         const { value } = part;
         setLog((old) => {
-          const text = old.text + value;
+          const text = (old.text + value).replace(COLOUR_CODES, "");
           return { ...old, text: text.slice(-MAX_LOG_CHARACTERS), isCut: old.isCut || text.length > MAX_LOG_CHARACTERS };
         });
       }
@@ -108,6 +111,10 @@ function Result({ job }) {
   const text = typeof result === "string" ? result : null;
   return html`<dt>result</dt><dd>${size(job.result_bytes)}, from attempt ${job.result_attempt}${text !== null && html`<pre>${text.slice(0, 4_000)}</pre>`}</dd>`;
 }
+
+/** The line of a task, or the cells of its row. @param {{ line: string }} props */
+const Input = ({ line }) => html`<${Panel} title="Input"><dl class="details">
+  ${[...inputCells(line)].map(([path, text]) => html`<dt>${JSON.parse(path).join(".")}</dt><dd>${text.slice(0, 4_000)}</dd>`)}</dl><//>`;
 
 function Actions({ job }) {
   const [isAsking, setAsking] = useState(false);
@@ -172,13 +179,14 @@ export function Job({ id, filters }) {
     const title = asTyped(data.name ?? spec.handler ?? (spec.command ?? []).join(" ")).slice(0, 200) || data.id;
     const explanation = data.waiting_for && data.waiting_for !== "time" && html`<${Explanation} id=${data.id} />`;
     return html`
-      <p class="path"><a href="#/jobs">Jobs</a> / ${array && html`<a href=${`#/jobs/${array}`}>${array.slice(0, 8)}</a> / task `}<code>${array ? data.number : data.id}</code></p>
+      <p class="path"><a href="#/jobs">Jobs</a> / ${data.flow && html`<a href=${`#/jobs/${data.flow}`}>flow ${data.flow.slice(0, 8)}</a> / `}${array && html`<a href=${`#/jobs/${array}`}>${array.slice(0, 8)}</a> / task `}<code>${array ? data.number : data.id}</code></p>
       ${isSweep(data) ? html`<${SweepView} job=${data} title=${title} filters=${filters}>${explanation}<//>` : html`
         <div class="title"><h1>${title}</h1>${mayChangeJobOf(spec.submitted_by) && html`<${Actions} job=${data} />`}</div>
         <p class="reason" data-state=${data.state}><${Badge} state=${data.state} /> ${data.reason}</p>
         ${tasks ? html`<${TaskBar} tasks=${tasks} />` : html`<${Progress} progress=${data.progress} />`}
-        ${explanation}
-        ${tasks && html`<${Tasks} array=${data.id} title=${spec.schedule ? "Runs" : "Tasks"} filters=${filters} />`}`}
+        ${array && spec.env?.FLOCKWORK_INPUT && html`<${Input} line=${spec.env.FLOCKWORK_INPUT} />`}
+        ${data.steps ? html`<${FlowGraph} flow=${data} />` : explanation}
+        ${tasks && !data.steps && html`<${Tasks} array=${data.id} title=${spec.schedule ? "Runs" : "Tasks"} filters=${filters} />`}`}
       ${spec.files_out && data.attempts.length > 0 && !data.removed && ENDED.includes(data.state) && html`<${Files} job=${data} />`}
       ${data.attempts.length > 0 && html`<${Panel} title="Attempts"><${Attempts} job=${data} /><//>
         ${data.attempts.filter((attempt) => attempt.phase === "running" && !spec.handler).map((attempt) =>
