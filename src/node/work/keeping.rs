@@ -1,6 +1,7 @@
 //! Moves the dates of records as [`Work::to_keep`](flockwork_model::work::Work::to_keep) says: after a retry, and hourly.
 //!
 //! Dates only grow, so several nodes may do this at once. The hourly round also covers the retries of older versions.
+//! A node can fail right after it has accepted a retry, so a change of the members causes a round too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use flockwork_io::clock;
 use flockwork_io::log::warn;
 use flockwork_model::config::MIN_RETENTION;
 use flockwork_model::features::{SAVED_WORK_LEVEL, lowest_level_of_all};
-use flockwork_model::id::{ObjectId, Partition};
+use flockwork_model::id::{Generation, NodeId, ObjectId, Partition};
 use flockwork_model::member::Fingerprint;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::Spec;
@@ -32,6 +33,13 @@ const STABLE_RING_TIME: Duration = Duration::from_secs(60);
 /// The most such waits before a round, because the members of some clusters change all the time.
 const MAX_RING_WAITS: u32 = 10;
 
+/// The time between two looks at the members, and between two tries for a new retry. It outlasts a usual takeover.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_TRIES: u32 = 12;
+
+/// The pause after a round that has not reached all records.
+const FAILED_ROUND_PAUSE: Duration = Duration::from_mins(4);
+
 /// The number of records that one request to their owner names.
 pub const MAX_JOBS_PER_CALL: usize = 1_000;
 
@@ -47,12 +55,20 @@ pub struct NewRetries {
 
 impl NewRetries {
     pub fn add(&self, handle: &Handle, retries: Vec<ObjectId>) {
-        let (Self { waiting, turn }, mut reader) = (self.clone(), WorkReader::new(handle));
+        let (Self { waiting, turn }, handle) = (self.clone(), handle.clone());
         tokio::spawn(async move {
             waiting.lock().await.extend(retries);
-            let _turn = turn.lock().await;
+            let first_turn = turn.lock().await;
             let retries = std::mem::take(&mut *waiting.lock().await);
-            keep_works(&mut reader, retries, &Settled::new()).await;
+            let mut failed = keep_works(&mut WorkReader::new(&handle), retries, &mut Settled::new()).await;
+            drop(first_turn);
+            for _ in 1..MAX_TRIES {
+                if failed.is_empty() {
+                    return;
+                }
+                sleep(CHECK_INTERVAL).await;
+                failed = keep_works(&mut WorkReader::new(&handle), failed, &mut Settled::new()).await;
+            }
         });
     }
 }
@@ -62,16 +78,34 @@ pub(crate) async fn keep_all_hourly(handle: Handle) {
     let mut settled = Settled::new();
     loop {
         wait_for_stable_ring(STABLE_RING_TIME, || handle.snapshot().placement.fingerprint()).await;
-        if owns_first_partition(&handle).await {
-            let mut reader = WorkReader::new(&handle);
-            match reader.read_retries(Timestamp(0)).await {
-                Ok(retries) => settled = keep_works(&mut reader, retries, &settled).await,
-                Err(error) => {
-                    warn!(%error, "cannot list the retries to keep their results; the next try is in an hour");
-                }
-            }
+        let members = live_members(&handle);
+        let mut pause = HOUR - STABLE_RING_TIME;
+        if owns_first_partition(&handle).await && !keep_all(&handle, &mut settled).await {
+            pause = FAILED_ROUND_PAUSE;
         }
-        sleep(HOUR - STABLE_RING_TIME).await;
+        let change = async {
+            while live_members(&handle) == members {
+                sleep(CHECK_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(pause, change).await;
+    }
+}
+
+fn live_members(handle: &Handle) -> Vec<(NodeId, Generation)> {
+    let snapshot = handle.snapshot();
+    snapshot.view.values().filter(|member| member.is_live()).map(|it| (it.info.node, it.info.generation)).collect()
+}
+
+/// Returns whether all works are settled.
+async fn keep_all(handle: &Handle, settled: &mut Settled) -> bool {
+    let mut reader = WorkReader::new(handle);
+    match reader.read_retries(Timestamp(0)).await {
+        Ok(retries) => keep_works(&mut reader, retries, settled).await.is_empty() && reader.check_complete().is_ok(),
+        Err(error) => {
+            warn!(%error, "cannot list the retries to keep their results yet");
+            false
+        }
     }
 }
 
@@ -92,11 +126,12 @@ async fn owns_first_partition(handle: &Handle) -> bool {
     snapshot.placement.owner(Partition(0)) == Some(snapshot.node)
 }
 
-/// Returns the works that are settled now. Those of `before` need no list of their tasks.
-async fn keep_works(reader: &mut WorkReader, retries: Vec<ObjectId>, before: &Settled) -> Settled {
-    let (mut open, mut settled) = (BTreeSet::from_iter(retries), Settled::new());
+/// Returns the retries for which it has failed, and renews `settled`. The works in it need no list of their tasks.
+async fn keep_works(reader: &mut WorkReader, retries: Vec<ObjectId>, settled: &mut Settled) -> Vec<ObjectId> {
+    let before = std::mem::take(settled);
+    let (mut open, mut failed) = (BTreeSet::from_iter(retries), Vec::new());
     if lowest_level_of_all(&reader.handle.snapshot().view) < SAVED_WORK_LEVEL {
-        return settled;
+        return failed;
     }
     while let Some(retry) = open.pop_first() {
         let keeping = async {
@@ -116,10 +151,11 @@ async fn keep_works(reader: &mut WorkReader, retries: Vec<ObjectId>, before: &Se
             Ok::<(), RequestError>(())
         };
         if let Err(error) = keeping.await {
-            warn!(%retry, %error, "cannot keep the earlier results of a retry; the next try is within an hour");
+            warn!(%retry, %error, "cannot keep the earlier results of a retry yet");
+            failed.push(retry);
         }
     }
-    settled
+    failed
 }
 
 async fn keep(handle: &Handle, Keep { last_hour, jobs }: Keep) -> Result<(), RequestError> {

@@ -9,6 +9,7 @@ mod leases;
 mod outages;
 mod partitions;
 mod reinstalls;
+mod retried_results;
 mod signals;
 mod thousand_jobs;
 mod vanished_nodes;
