@@ -1,9 +1,13 @@
 //! Tests that each command says what it lacks after nodes have vanished with all copies of some jobs.
 
+use std::time::Duration;
+
+use axum::http::{Method, Uri};
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::net::TcpListener;
 
-use crate::cluster::{Cluster, text};
+use crate::cluster::{Cluster, http_client, text};
 
 /// Kills three of five nodes. They have all copies of about a tenth of the records.
 async fn lose_guests(cluster: &mut Cluster) {
@@ -69,8 +73,54 @@ async fn fetch_copies_the_files_that_are_left_and_names_the_others() {
     lose_guests(&mut cluster).await;
 
     let to = TempDir::new().unwrap();
-    let fetched = cluster.flockwork(&[0], &["fetch", &array, "--to", to.path().to_str().unwrap()]).await;
+    // The command first waits a minute, in which the nodes could restart.
+    let fetching = cluster.begin(&[0], &["fetch", &array, "--to", to.path().to_str().unwrap()]);
+    let fetched = fetching.finish_within(Duration::from_mins(3)).await;
     let copied = (1..=100).filter(|task| to.path().join(format!("{task}/o")).exists()).count();
     assert!(copied > 0 && fetched.code != Some(0), "{fetched:?}");
     assert_eq!(copied + fetched.err.matches("not copied: ").count(), 100, "{fetched:?}");
+}
+
+/// Returns the address of a proxy for node 0, in whose lists of tasks no node has answered for task 2.
+async fn start_proxy_without_second_task(cluster: &Cluster) -> String {
+    let base = cluster.node(0).url("");
+    let http = http_client().build().unwrap();
+    let router = axum::Router::new().fallback(move |method: Method, uri: Uri| {
+        let request = http.request(method, format!("{base}{uri}"));
+        async move {
+            let response = request.send().await.unwrap();
+            let status = response.status();
+            let mut body = response.bytes().await.unwrap().to_vec();
+            if uri.query().is_some_and(|query| query.contains("array=")) {
+                let mut page: Value = serde_json::from_slice(&body).unwrap();
+                page["jobs"].as_array_mut().unwrap().retain(|task| task["number"] != 2);
+                page["partial"] = json!(true);
+                page["missing"] = json!(["b0b0b0b0"]);
+                body = page.to_string().into_bytes();
+            }
+            (status, body)
+        }
+    });
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move { axum::serve(listener, router).await });
+    address
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn fetch_copies_the_tasks_of_an_incomplete_list_and_names_the_others() {
+    let cluster = Cluster::of(1).await;
+    let submit = ["submit", "-o", "id", "--array", "1-3", "--own-dir", "--out", "o", "--", "sh", "-c", "echo {} >o"];
+    let submitted = cluster.flockwork(&[0], &submit).await.success();
+    let array = submitted.trim();
+    cluster.flockwork(&[0], &["wait", array]).await.success();
+
+    let proxy = start_proxy_without_second_task(&cluster).await;
+    let to = TempDir::new().unwrap();
+    let fetched =
+        cluster.flockwork(&[0], &["--addr", &proxy, "fetch", array, "--to", to.path().to_str().unwrap()]).await;
+    assert_eq!(fetched.code, Some(5), "{fetched:?}");
+    assert!(fetched.err.contains(&format!("not copied: the files of {array:.12}.2\n")), "{fetched:?}");
+    assert_eq!(["1/o", "2/o", "3/o"].map(|file| to.path().join(file).exists()), [true, false, true]);
 }
