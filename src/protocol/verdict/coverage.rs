@@ -88,7 +88,13 @@ impl Coverage {
             return Some(preferred.iter().copied().collect());
         }
         // A submit waits for a majority of the copies. Fewer holders have a record that is on its way, or has expired.
-        (!has_live_copy && silent.len() as u32 >= ring.majority_of(partition)).then_some(silent)
+        if has_live_copy || (silent.len() as u32) < ring.majority_of(partition) {
+            return None;
+        }
+        // The return of a mere executor must not close the gap.
+        let replicas: BTreeSet<NodeId> =
+            silent.iter().copied().filter(|node| ring.should_keep(*node, partition)).collect();
+        Some(if replicas.is_empty() { silent } else { replicas })
     }
 
     pub(super) fn unreached_jobs(&self, view: &ClusterView) -> UnreachedJobs {
