@@ -18,7 +18,8 @@ readonly selected=("$@")
 readonly LONG_TESTS=(
     faults:: ::adding:: ::autoscaling:: ::backup:: ::checkpoints:: ::console:: ::containers:: ::ends:: ::kept_work::
     ::large_trees:: ::networks:: ::pipeline_examples:: ::random_flows:: ::restarts:: ::space:: ::lost_files_are_named 100_nodes
-    ::service_keeps_the_visible_gpus ::flow_and_status_say
+    ::service_manager:: ::flow_and_status_say files::returning:: files::projects:: ::node_caches:: ::sweeps:: ::finding::
+    ::ordinary_programs:: ::slurm_resources::
 )
 
 # step NAME COMMAND...: runs a step, and adds its result to the summary. Its output is also in $logs/NAME.
