@@ -187,6 +187,8 @@ pub(super) async fn retry_draft(
         ))
         .with_hint(if old.stop.is_some() {
             "it is stopping: `flockwork wait` waits for its end"
+        } else if old.kind() == Kind::Schedule {
+            "it is a schedule: retry one of its runs, which `flockwork ps ID` lists"
         } else {
             "cancel it first, or wait until it ends"
         }));

@@ -257,6 +257,19 @@ fn cancel_bar(jobs: usize) -> ProgressBar {
     bar
 }
 
+/// Names the newest failed run, if the refused job is a schedule that goes on.
+async fn with_failed_run(client: &Client, job: Option<&JobView>, failure: Failure) -> Failure {
+    let is_refused = failure.kind == Kind::Refused;
+    if let Some(schedule) = job.filter(|job| is_refused && job.is_schedule() && !job.state.is_terminal())
+        && let Ok(page) = client.tasks(schedule.id).in_state(JobState::Failed).page(1, None).await
+        && let Some(run) = page.jobs.first()
+    {
+        let run = run.short_id();
+        return failure.with_hint(format!("it is a schedule: `flockwork retry {run}` retries its newest failed run"));
+    }
+    failure
+}
+
 pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     let client = session.client()?;
     let (mut ids, mut group) = (Vec::new(), None);
@@ -316,7 +329,10 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     if let Some(group) = group {
         new = group.submit(session, &client, body).await?;
     } else if let ([id], false, false, false) = (ids.as_slice(), is_selection, is_flow, body != json!({})) {
-        let answer = client.retry(id).raw().await?;
+        let answer = match client.retry(id).raw().await {
+            Ok(answer) => answer,
+            Err(failure) => return Err(with_failed_run(&client, samples.first(), failure).await),
+        };
         new.push(print_retried(session, &answer.read()?, &answer.body)?);
     } else {
         // The node connects the new jobs of one request with each other.

@@ -48,14 +48,17 @@ impl Fetch<'_> {
     }
 
     /// Returns the newest run that has succeeded with its retries. For a command, that may be the retry.
+    /// Warns of the newest failure since then.
     async fn newest_success(self, schedule: &JobView) -> Result<Option<JobView>, Failure> {
         let mut works = Works::new(self.client);
         let list = self.client.tasks(schedule.id);
         let mut cursor: Option<String> = None;
+        let mut has_warned = false;
         loop {
             let page = list.page(RUNS_PER_PAGE, cursor.as_deref()).await?;
             note_missing_jobs(&page.missing);
             for run in page.jobs {
+                let (id, has_failed) = (run.short_id(), run.state == JobState::Failed);
                 if schedule.spec.steps.is_empty() {
                     let counted = works.counted_run(run).await?;
                     if counted.state == JobState::Succeeded {
@@ -63,6 +66,10 @@ impl Fetch<'_> {
                     }
                 } else if works.has_succeeded(&self.client.job(run.id).await?).await? {
                     return Ok(Some(run));
+                }
+                if has_failed && !has_warned {
+                    note(&format!("warning: run {id} has failed, and no later run has succeeded"));
+                    has_warned = true;
                 }
             }
             cursor = page.next_cursor;
