@@ -7,7 +7,7 @@ use std::fmt::Display;
 use std::path::Path;
 
 use clap::Args;
-use flockwork_model::array::{fill_text, has_placeholder};
+use flockwork_model::array::{COLUMN_PREFIX, fill_text, has_placeholder};
 use flockwork_model::file::{listed, plain_path};
 use flockwork_model::job::JobState;
 use flockwork_views::JobView;
@@ -95,7 +95,12 @@ fn scan_project(old: &[JobView], new: &LocalInputs) -> Result<Project, Failure> 
 
 fn remark_of_old_files(kept: &BTreeSet<&str>) -> Option<String> {
     let shown = |name: &&str| if *name == PROJECT { "the project" } else { name }.to_owned();
-    let names = listed(kept.iter().map(shown), kept.len())?;
+    let (of_rows, plain): (Vec<&str>, Vec<&str>) = kept.iter().copied().partition(|name| name.contains(COLUMN_PREFIX));
+    if plain.is_empty() && !of_rows.is_empty() {
+        return Some("the retry uses the old copy of each task's files; a new submit sends today's".to_owned());
+    }
+    let names = listed(plain.iter().map(shown), plain.len())?;
+    let names = if of_rows.is_empty() { names } else { format!("{names}, and of each task's files") };
     let option = if kept.contains(PROJECT) { "--project" } else { "--in PATH" };
     Some(format!("the retry uses the old copy of {names}; `retry {option}` sends today's"))
 }
