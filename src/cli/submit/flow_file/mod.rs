@@ -89,6 +89,7 @@ impl Flow {
                 ..failure
             })?;
             task_lists.extend(task_list);
+            task_list::warn_of_missing_table(&name, &fields);
             let first_word = fields.get("run").and_then(|run| run.as_str()?.split_whitespace().next());
             let program = first_word.or_else(|| fields.get("command")?[0].as_str()).map(str::to_owned);
             let mut written_command = None;

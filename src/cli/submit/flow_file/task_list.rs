@@ -59,6 +59,14 @@ pub(super) fn expand(fields: &mut Map<String, Value>, directory: &Path) -> Resul
     Ok(Some(path))
 }
 
+/// Warns of a column in `require` if the step has no tasks. In a command, braces often mean something else.
+pub(super) fn warn_of_missing_table(step: &str, fields: &Map<String, Value>) {
+    let Some(Value::Object(require)) = fields.get("require").filter(|_| !fields.contains_key("array")) else { return };
+    for value in require.values().filter_map(Value::as_str).filter(|value| value.contains('{') && value.contains('}')) {
+        warn(format!("step {step}: require: {value} stays text, because the step has no `table`"));
+    }
+}
+
 /// Also rewrites the names of the columns in the fields.
 fn rows_for(fields: &mut Map<String, Value>, file: &str) -> Result<Vec<String>, Failure> {
     let mut texts = Vec::new();
