@@ -88,7 +88,7 @@ pub(crate) async fn submit_all(
         bar.set_position(outcomes.len() as u64);
     }
     bar.finish_and_clear();
-    print_warnings(&outcomes);
+    print_warnings(client, &outcomes).await;
     if let Some(newest) = outcomes.iter().rev().find_map(|outcome| outcome.id().ok())
         && let Err(error) = session.state.remember_last(newest)
     {
@@ -136,15 +136,28 @@ async fn submit_batch(client: &Client, batch: Vec<Value>, is_single: bool) -> Re
 }
 
 /// Prints how many jobs no live node can run, one line for each reason.
-fn print_warnings(outcomes: &[SubmittedJob]) {
+async fn print_warnings(client: &Client, outcomes: &[SubmittedJob]) {
     let mut jobs_by_warning: BTreeMap<&str, usize> = BTreeMap::new();
     for warning in outcomes.iter().filter_map(SubmittedJob::warning) {
         *jobs_by_warning.entry(warning).or_default() += 1;
     }
     for (warning, jobs) in jobs_by_warning {
         let of_many = if outcomes.len() > 1 { format!("{jobs} of {} jobs: ", outcomes.len()) } else { String::new() };
-        note(&format!("warning: {of_many}{warning} (more: `flockwork explain last`)"));
+        let job = match warning.strip_prefix("step ") {
+            Some(text) => Box::pin(warned_step(client, outcomes, text)).await,
+            None => Some("last".to_owned()),
+        };
+        let more = job.map(|job| format!(" (more: `flockwork explain {job}`)")).unwrap_or_default();
+        note(&format!("warning: {of_many}{warning}{more}"));
     }
+}
+
+/// Returns the id of the step with whose name the text begins. The steps of a schedule have none yet.
+async fn warned_step(client: &Client, outcomes: &[SubmittedJob], text: &str) -> Option<String> {
+    let [flow] = outcomes else { return None };
+    let id = flow.id().ok()?;
+    let steps = client.job(id).await.ok()?.steps;
+    steps.into_iter().find(|step| text.starts_with(&format!("{}: ", step.name))).map(|step| short_id(step.id))
 }
 
 /// Returns a spinner for one job, or a progress bar for many jobs. It is hidden if standard error is no terminal.
