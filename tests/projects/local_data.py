@@ -46,13 +46,26 @@ def main():
             (folder / f"own-{number}.fq").write_text(reads(90))
 
         expect(hosts, "the first run", 15, "0 of 3 steps, 0 of 12 tasks")
-        expect(hosts, "no change", 15, "3 of 3 steps, 12 of 12 tasks")
+        expect(hosts, "no change", 15, "2 of 3 steps, 12 of 12 tasks")
         hosts.run("sed -i 's/-L 50/-L 80/' flow.toml")
         expect(hosts, "a change of the first step", 9, "0 of 3 steps, 0 of 12 tasks")
+        hosts.run("sed -i 's/-L 80/-L 50/' flow.toml")
+        expect(hosts, "that change is undone", 15, "2 of 3 steps, 12 of 12 tasks")
+        (folders[0] / "own-1.fq").touch()
+        expect(hosts, "a touched file after that", 15, "0 of 3 steps, 5 of 12 tasks")
         hosts.run("sed -i 's/print sum/print 2 * sum/' flow.toml")
-        expect(hosts, "a change of the last step", 18, "2 of 3 steps, 12 of 12 tasks")
+        expect(hosts, "a change of the last step", 30, "2 of 3 steps, 12 of 12 tasks")
         (folders[2] / "own-3.fq").write_text(reads(90, 90))
-        expect(hosts, "a changed file", 20, "0 of 3 steps, 5 of 12 tasks")
+        expect(hosts, "a changed file", 32, "0 of 3 steps, 5 of 12 tasks")
+        for file in list(folders[1].glob("*.clean.*")):
+            file.unlink()
+        hosts.run("flockwork retry --wait reads/filter")
+        expect(hosts, "a retry has replaced deleted files", 32, "1 of 3 steps, 6 of 12 tasks")
+        hosts.daemons[2].terminate()
+        hosts.daemons[2].wait(timeout=60)
+        output = hosts.run("./run.sh /srv 2>&1 || echo failed")
+        assert output.endswith("2 of 3 hosts have listed their files\nfailed\n"), output
+        print("ok: a host is off")
 
 
 if __name__ == "__main__":
