@@ -103,7 +103,7 @@ impl PathChecks {
         for (node, check) in &mut self.checks {
             let member = &view[node];
             // A member that refutes one suspicion after another may be suspect at the start of each round.
-            let seems_alive = member.state == MemberState::Alive || member.since > last_round;
+            let seems_alive = member.state == MemberState::Alive || member.is_live() && member.since > last_round;
             let limit = if reported.contains(node) { FAILED_ROUNDS_IF_REPORTED } else { PATH_CHECK_ROUNDS };
             match &mut check.stage {
                 Stage::Idle => continue,
@@ -260,6 +260,17 @@ mod tests {
     fn down_members_and_old_versions_are_not_checked() {
         assert_eq!(Node::waiting_for(MemberState::Down, PATH_CHECKS_LEVEL).run(100, false), 0);
         assert_eq!(Node::waiting_for(MemberState::Alive, PATH_CHECKS_LEVEL - 1).run(100, false), 0);
+    }
+
+    #[test]
+    fn member_that_is_declared_down_in_the_last_round_fails_no_check() {
+        let mut node = Node::waiting_for(MemberState::Alive, PATH_CHECKS_LEVEL);
+        node.run(PATH_CHECK_ROUNDS + 1, false);
+        let member = node.view.get_mut(&OTHER).unwrap();
+        member.state = MemberState::Down;
+        member.since = node.checks.round_began_at + timeouts::MIN_PATH_CHECK_ROUND;
+        node.run(1, false);
+        assert_eq!(node.checks.without_path().count(), 0);
     }
 
     #[test]
