@@ -6,7 +6,6 @@
 mod copying;
 mod destination;
 mod follow;
-mod losses;
 pub(crate) mod named;
 mod parts;
 mod staging;
@@ -31,9 +30,9 @@ use globset::{GlobBuilder, GlobMatcher};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use self::copying::{Copier, Wanted};
-use self::losses::Losses;
 use self::staging::Staging;
 use self::version::Version;
+use super::losses::{Losses, has_no_copy};
 use super::results::counted_jobs;
 use crate::client::Client;
 use crate::client::work::{Works, note_newer_retry};
@@ -189,12 +188,12 @@ impl Fetch<'_> {
             for id in further {
                 match client.job(id).await {
                     Ok(array) => sources.extend(self.sources(&mut works, &array).await?),
-                    Err(failure) => self.losses.add(client, format!("the files of {id}"), failure).await?,
+                    Err(failure) => self.losses.add(client, format!("the files of {id}"), None, failure).await?,
                 }
             }
             copy(self, job, &sources, &args.to).await?.is_some()
         };
-        self.losses.report()?;
+        self.losses.report("not copied")?;
         if has_copied { Ok(()) } else { Err(args.version.nothing_in(job)) }
     }
 
@@ -209,7 +208,7 @@ impl Fetch<'_> {
             let id = job.short_id();
             let tasks = listed(lacking.iter().map(|number| format!("{id}.{number}")), lacking.len());
             let tasks = tasks.unwrap_or_else(|| format!("further tasks of {id}"));
-            self.losses.add(self.client, format!("the files of {tasks}"), failure).await?;
+            self.losses.add(self.client, format!("the files of {tasks}"), None, failure).await?;
         }
         Ok(sources)
     }
@@ -228,8 +227,10 @@ async fn copy(
     for source in sources {
         listing.push(async move {
             match files_of(client, source, job.tasks.is_some()).await {
-                Err(failure) if has_others => {
-                    losses.add(client, format!("the files of {}", source.short_id), failure).await?;
+                Err(failure) if has_others || has_no_copy(&failure) => {
+                    losses
+                        .add(client, format!("the files of {}", source.short_id), Some(&source.short_id), failure)
+                        .await?;
                     Ok((FileList::default(), Vec::new()))
                 }
                 listed => listed,

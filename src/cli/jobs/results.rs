@@ -20,6 +20,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use self::sheet::{Sheet, read_json};
 use self::tasks::{Task, check_kind, tasks_of};
 use super::fetch::{MAX_PARALLEL_READS, tasks_bar};
+use super::losses::{Losses, has_no_copy};
 use crate::client::Client;
 use crate::client::call::Download;
 use crate::client::endpoints::FileVersion;
@@ -34,7 +35,7 @@ use crate::submit::input_files::Written;
 const MAX_RESULT_BYTES: u64 = 1 << 20;
 
 /// The most results that a node returns at once.
-const TASKS_PER_REQUEST: usize = 200;
+pub(crate) const TASKS_PER_REQUEST: usize = 200;
 
 /// The node works on the next request while the command reads a response.
 const MAX_PARALLEL_REQUESTS: usize = 2;
@@ -72,8 +73,8 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
         tasks.iter().try_for_each(|task| session.printer.line(&task.id))?;
         return Ok(exit::SUCCESS);
     }
-    let bar = tasks_bar(tasks.len());
-    let reading = stream::iter(tasks.chunks(TASKS_PER_REQUEST)).map(|tasks| results_of(&client, tasks));
+    let (bar, losses) = (tasks_bar(tasks.len()), Losses::default());
+    let reading = stream::iter(tasks.chunks(TASKS_PER_REQUEST)).map(|tasks| results_of(&client, tasks, &losses));
     let reading = reading.buffered(MAX_PARALLEL_REQUESTS).inspect_ok(|found| bar.inc(found.len() as u64));
     let found: Vec<Found> = reading.try_concat().await?;
     bar.finish_and_clear();
@@ -94,6 +95,7 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
         }
     }
     note_gaps(&tasks, &found);
+    losses.report("not read")?;
     Ok(exit::SUCCESS)
 }
 
@@ -136,14 +138,14 @@ fn note_gaps(tasks: &[Task], found: &[Found]) {
 }
 
 /// Reads the results of tasks with one request. The unusual ones, and all from nodes before 0.4.0, are read one by one.
-async fn results_of(client: &Client, tasks: &[Task]) -> Result<Vec<Found>, Failure> {
+async fn results_of(client: &Client, tasks: &[Task], losses: &Losses) -> Result<Vec<Found>, Failure> {
     let ended = tasks.iter().filter_map(|task| task.job.as_ref()).filter(|job| job.state.is_terminal());
     let ids: Vec<ObjectId> = ended.map(|job| job.id).collect();
     let mut served = BTreeMap::new();
     if !ids.is_empty() {
         match client.results(&ids).await {
             Ok(ResultsView { results }) => served.extend(ids.into_iter().zip(results)),
-            Err(failure) if failure.kind == Kind::Unreachable => return Err(failure),
+            Err(failure) if failure.kind == Kind::Unreachable && !client.has_live_node().await => return Err(failure),
             Err(_) => {}
         }
     }
@@ -152,7 +154,14 @@ async fn results_of(client: &Client, tasks: &[Task]) -> Result<Vec<Found>, Failu
             Ok(Found::Text(text.clone()))
         }
         Some(ResultView { gap: Some(Word::Known(Gap::NoResult)), .. }) => Ok(NO_RESULT),
-        Some(_) | None => result_of(client, task.job.as_ref()).await,
+        Some(_) | None => match result_of(client, task.job.as_ref()).await {
+            Err(failure) => {
+                let id = task.job.as_ref().map_or_else(|| task.id.clone(), JobView::short_id);
+                losses.add(client, format!("the result of {id}"), Some(&id), failure).await?;
+                Ok(Found::Nothing("whose files are missing"))
+            }
+            found => found,
+        },
     });
     reading.buffered(MAX_PARALLEL_READS).try_collect().await
 }
@@ -192,7 +201,7 @@ async fn read_text(download: Download<'_>) -> Result<Found, Failure> {
     let (mut content, mut bytes) = (download.open().await, Vec::new());
     loop {
         let mut open = match content {
-            Err(failure) if failure.kind == Kind::NotFound => return Ok(NO_RESULT),
+            Err(failure) if failure.kind == Kind::NotFound && !has_no_copy(&failure) => return Ok(NO_RESULT),
             content => content?,
         };
         content = match open.next().await {

@@ -15,12 +15,12 @@ use indicatif::ProgressBar;
 use tokio::io::{AsyncSeek, AsyncSeekExt, AsyncWrite, AsyncWriteExt};
 
 use super::destination::{Destination, Partial};
-use super::losses::Losses;
 use super::staging::{Staged, Staging};
 use super::{MAX_PARALLEL_READS, Source, cannot_write};
 use crate::client::Client;
 use crate::client::call::Download;
 use crate::client::compression::ReadError;
+use crate::jobs::losses::Losses;
 use crate::output::error::{Failure, Kind};
 
 /// The delay after a download has broken off without progress.
@@ -66,7 +66,8 @@ impl Copier<'_> {
         let copying = groups_of(&mut files).map(|group| async move {
             let Err(failure) = self.copy(group, staging).await else { return Ok(BTreeSet::new()) };
             let names = group.iter().map(|file| format!("`{}` of {}", file.name, file.source.short_id));
-            losses.add(self.client, listed(names, group.len()).unwrap_or_default(), failure).await?;
+            let what = listed(names, group.len()).unwrap_or_default();
+            losses.add(self.client, what, Some(&group[0].source.short_id), failure).await?;
             Ok::<_, Failure>(group.iter().map(|file| file.path.clone()).collect())
         });
         copying.buffer_unordered(MAX_PARALLEL_READS).try_concat().await
