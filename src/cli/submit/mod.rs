@@ -17,6 +17,7 @@ pub(crate) mod long_lists;
 mod old_nodes;
 pub(super) mod replace;
 mod report;
+mod reused_files;
 pub(super) mod run;
 pub(super) mod send;
 mod spec_file;
