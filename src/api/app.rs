@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use axum::http::StatusCode;
 use futures_util::future::BoxFuture;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -23,6 +24,7 @@ use flockwork_model::id::{JobIdPrefix, ObjectId};
 use flockwork_model::job::{Job, JobState, Version};
 use flockwork_model::request::{ErrorCode, JobFilter, JobPage, JobSnapshot, ListCursor, RequestError};
 use flockwork_model::roster::Role;
+use flockwork_model::verdict::ClusterState;
 use flockwork_model::wire::MAX_LIST_RECORDS;
 use flockwork_node::files::ClusterFiles;
 use flockwork_node::handle::Handle;
@@ -278,12 +280,19 @@ impl App {
     /// Reads a job. A stored file counts as unknown: its id is a hash of the content, and others could find out whether a
     /// certain file is stored.
     pub(super) async fn job(&self, prefix: JobIdPrefix) -> Result<JobSnapshot, ApiError> {
-        let answer = self.answer(self.handle().job(prefix)).await?;
-        if answer.record.is_file() {
-            Err(unknown_job(prefix, &self.handle().snapshot().view).into())
-        } else {
-            Ok(answer)
+        match self.answer(self.handle().job(prefix)).await {
+            Ok(answer) if answer.record.is_file() => Err(unknown_job(prefix, &self.handle().snapshot().view).into()),
+            Err(error) if error.status == StatusCode::NOT_FOUND && self.seeks_cluster() => Err(error.with_hint(
+                "this answer is incomplete: the node has not reached its cluster; `flockwork status` says why",
+            )),
+            answer => answer,
         }
+    }
+
+    /// Whether the node is split from a cluster of which it knows no member, as when no seed has answered.
+    pub(super) fn seeks_cluster(&self) -> bool {
+        let assessment = self.handle().assessment();
+        assessment.verdict.state == ClusterState::Split && assessment.verdict.nodes.is_empty()
     }
 
     /// Returns the whole id of a job that the sender of the current request wants to change.

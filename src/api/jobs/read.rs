@@ -216,7 +216,7 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         let assessment = app.handle().assessment();
         absent.extend(assessment.unreached.holders.iter().map(|node| node_ref(*node, Names(&snapshot.view))));
     }
-    let partial = !missing.is_empty() || !absent.is_empty();
+    let partial = !missing.is_empty() || !absent.is_empty() || filter.array.is_none() && app.seeks_cluster();
     let empty: ListView = ListView { next_cursor: next.map(cursor_text), partial, missing, absent, jobs: Vec::new() };
     let empty = serde_json::to_vec(&empty).map_err(cannot_write)?;
     let (head, tail) = empty.split_at(empty.len() - "]}".len());

@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 use flockwork_model::file::listed;
 use flockwork_model::id::NodeId;
 use flockwork_model::job::JobState;
-use flockwork_views::{JobView, ListView, NodeRef, ShortJobView};
+use flockwork_views::{JobView, ListView, ShortJobView};
 use serde::de::DeserializeOwned;
 
 use super::call::Call;
@@ -120,8 +120,8 @@ impl<'a, J: DeserializeOwned + 'a> JobList<'a, J> {
         let (mut missing, mut cursor) = (Vec::new(), None);
         loop {
             let page = self.page(PAGE_SIZE, cursor.as_deref()).await?;
+            warn_of_absent_holders(&page);
             missing.extend(page.missing);
-            warn_of_absent_holders(&page.absent);
             if self.needs_all {
                 missing.extend(page.absent.iter().map(|holder| holder.node));
             }
@@ -137,11 +137,13 @@ impl<'a, J: DeserializeOwned + 'a> JobList<'a, J> {
 }
 
 /// Warns once if nodes are away with the only copies of some jobs.
-pub(crate) fn warn_of_absent_holders(absent: &[NodeRef]) {
+pub(crate) fn warn_of_absent_holders<J>(ListView { partial, missing, absent, .. }: &ListView<J>) {
     let mut names: Vec<String> = absent.iter().map(|holder| printable(&holder.name).into_owned()).collect();
     names.sort();
     if let Some(names) = listed(names, absent.len()) {
         warn(format!("the list is incomplete: it lacks any jobs that only these absent nodes have: {names}"));
+    } else if *partial && missing.is_empty() {
+        warn("the list is incomplete: the node has not reached its cluster; `flockwork status` says why".to_owned());
     }
 }
 

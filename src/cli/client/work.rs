@@ -242,7 +242,7 @@ async fn list(list: JobList<'_, JobView>, since: Timestamp) -> Result<Vec<ShortJ
     loop {
         let page = list.page(PAGE_SIZE, cursor.as_deref()).await?;
         note_missing_jobs(&page.missing);
-        warn_of_absent_holders(&page.absent);
+        warn_of_absent_holders(&page);
         jobs.extend(page.jobs);
         match page.next_cursor.filter(|_| jobs.last().is_none_or(|job| job.submitted_at >= since)) {
             Some(next) => cursor = Some(next),

@@ -258,9 +258,9 @@ async fn read_entries(
         let reading = tokio::task::spawn_blocking(move || entries_of(printer, &body, is_short, has_rows));
         let (page, following) = tokio::join!(reading, following);
         let page = page.map_err(|error| Failure::internal(error.to_string()))??;
+        warn_of_absent_holders(&page);
         entries.extend(page.jobs);
         missing.extend(page.missing);
-        warn_of_absent_holders(&page.absent);
         let Some(cursor) = page.next_cursor.filter(|_| entries.len() < wanted) else { break };
         body = match following? {
             Some(body) => body,
