@@ -148,3 +148,18 @@ async fn token_of_a_node_without_root_warns_in_each_output_form() {
         assert!(created.out.contains("fwt_") && !created.out.contains("warning"), "{}", created.out);
     }
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn answers_are_incomplete_until_a_seed_answers() {
+    let Some(mut hosts) = Hosts::connect(2) else { return };
+    let line = format!("flockwork node --insecure --seed {SEED}");
+    hosts.start(1, &line).await;
+    hosts.reports(1, "/v1/jobs", |list| list["partial"] == true).await;
+    for (command, code) in [("flockwork ps -a", 0), ("flockwork job 0123456789ab", 3)] {
+        let answer = hosts.run(1, command).await;
+        assert!(answer.code == Some(code) && answer.err.contains("incomplete: the node has not reached"), "{answer:?}");
+    }
+    hosts.start(0, &line).await;
+    hosts.reports(1, "/v1/jobs", |list| list["partial"] == false).await;
+}

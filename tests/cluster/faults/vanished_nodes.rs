@@ -81,6 +81,53 @@ async fn fetch_copies_the_files_that_are_left_and_names_the_others() {
     assert_eq!(copied + fetched.err.matches("not copied: ").count(), 100, "{fetched:?}");
 }
 
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn lost_results_are_named_with_the_retry_that_makes_them_again() {
+    let mut cluster = Cluster::with(2, |_| "--replicas 1 --slots 4".to_owned()).await;
+    let sweep = async |cluster: &Cluster, round: u32| {
+        let script = format!("echo {{}}0{round} >r.json");
+        let options = "submit -o id --array 1-24 --own-dir --out r.json --cache --wait -- sh -c";
+        cluster.flockwork(&[0], &options.split(' ').chain([script.as_str()]).collect::<Vec<_>>()).await
+    };
+    // The record of the array must outlast node 1.
+    let mut round = 0;
+    let array = loop {
+        let array = sweep(&cluster, round).await.success().trim().to_owned();
+        if cluster.get(0, &format!("/v1/jobs/{array}/where")).await.1["owner"]["name"] == "node-0" {
+            break array;
+        }
+        round += 1;
+        assert!(round < 30, "node 0 owns no array");
+    };
+    cluster.kill(1).await;
+    cluster.sees(0, 1, "down").await;
+    let before = cluster.begin(&[0], &["results", &array]).finish_within(Duration::from_mins(3)).await;
+    cluster.flockwork(&[0], &["forget", "node-1"]).await.success();
+    cluster.agree().await;
+    let after = cluster.flockwork(&[0], &["results", &array]).await;
+    for table in [&before, &after] {
+        let values = table.out.lines().filter(|row| row.ends_with(&format!("0{round}"))).count();
+        assert_eq!(values + table.err.matches("not read: ").count(), 24, "{table:?}");
+    }
+
+    let retry_in = |err: &str| err.split('`').find(|part| part.starts_with("flockwork retry ")).expect(err).to_owned();
+    let (retry, dir) = (retry_in(&after.err), TempDir::new().unwrap());
+    let (words, to) = (retry.split(' ').skip(1).chain(["--wait"]).collect::<Vec<_>>(), dir.path().to_str().unwrap());
+    let all = cluster.flockwork(&[0], &["fetch", &array, "--to", to]).await;
+    let one = cluster.flockwork(&[0], &["fetch", words[1], "--to", to]).await;
+    let again = sweep(&cluster, round).await;
+    for failed in [&before, &after, &all, &one, &again] {
+        assert!(failed.code != Some(0) && failed.err.contains("are down or forgotten"), "{failed:?}");
+    }
+    assert_eq!(retry_in(&all.err), retry);
+    assert_eq!(retry_in(&again.err).len(), retry.len());
+
+    cluster.flockwork(&[0], &words).await.success();
+    cluster.flockwork(&[0], &["results", &array]).await.success();
+    sweep(&cluster, round).await.success();
+}
+
 /// Returns the address of a proxy for node 0, in whose lists of tasks no node has answered for task 2.
 async fn start_proxy_without_second_task(cluster: &Cluster) -> String {
     let base = cluster.node(0).url("");
