@@ -19,7 +19,7 @@ readonly LONG_TESTS=(
     faults:: ::adding:: ::autoscaling:: ::backup:: ::checkpoints:: ::console:: ::containers:: ::ends:: ::kept_work::
     ::large_trees:: ::networks:: ::pipeline_examples:: ::random_flows:: ::restarts:: ::space:: ::lost_files_are_named 100_nodes
     ::service_manager:: ::flow_and_status_say files::returning:: files::projects:: ::node_caches:: ::sweeps:: ::finding::
-    ::ordinary_programs:: ::slurm_resources::
+    ::ordinary_programs:: ::slurm_resources:: ::trees:: _long_list_ ::long_list_ ::parallel_and_last ::identical_insecure_nodes
 )
 
 # step NAME COMMAND...: runs a step, and adds its result to the summary. Its output is also in $logs/NAME.
