@@ -34,6 +34,8 @@ use crate::world::{Node, Process, WRITE_TIMEOUT, World};
 /// How long the cluster may take to come to rest after the last fault, in addition to the time that its slots need for
 /// the open jobs. The longest jobs of the clients take less than half of it, with all their attempts.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
+/// The longest time for which the repair of large pieces may wait.
+const MAX_DEFERRAL: Duration = Duration::from_mins(10);
 
 /// How long after a fault a job may run twice at once because of it: an owner that was cut off, or a suspicion, may be
 /// that old.
@@ -143,7 +145,8 @@ impl World {
             }
             self.drain(node, false);
         }
-        let until = self.now + RECOVERY_TIMEOUT + self.work_left();
+        let mut until = self.now + RECOVERY_TIMEOUT + self.work_left();
+        let deferrals_end = until + MAX_DEFERRAL;
         let mut waited_seconds = BTreeMap::new();
         loop {
             // Nodes do not learn at once that a fault has ended.
@@ -155,10 +158,20 @@ impl World {
                 self.start_awaited_nodes();
             }
             if self.now >= until || self.is_at_rest() {
-                break;
+                if self.now >= deferrals_end || !self.has_deferred_pieces() {
+                    break;
+                }
+                until = until.max(self.now + RECOVERY_TIMEOUT);
             }
         }
         self.judge();
+    }
+
+    /// Whether a replica waits for the return of a stopped node, before it makes the third copy of a large piece.
+    fn has_deferred_pieces(&self) -> bool {
+        let mut assessments =
+            self.up().into_iter().filter_map(|node| Some(self.peer(node)?.assess(self.local_now(node))));
+        assessments.any(|seen| seen.reports.values().any(|report| report.backlog.deferred_bytes > 0))
     }
 
     /// Starts the stopped nodes for which exclusive jobs wait after a stop of the cluster. That wait has no time limit, and
