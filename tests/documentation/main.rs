@@ -251,6 +251,8 @@ fn without_effect(words: &[String]) -> (Vec<&str>, i32) {
     let words: Vec<&str> = words.iter().map(|word| example_value(word)).collect();
     match words.first().copied().unwrap_or_default() {
         "run" | "submit" | "parallel" if words.contains(&"--dry-run") => (words, 0),
+        // This option has no dry run.
+        "run" if words.contains(&"--each-node") => (with_help(&words), 0),
         "run" | "submit" | "parallel" => ([&words[..1], &["--dry-run"], &words[1..]].concat(), 0),
         // `config show` does not have this option.
         "node" if words.contains(&"--enable-fault-injection") => (with_help(&words), 0),
@@ -333,6 +335,7 @@ fn program_understands_every_command() {
     }
     fs::write(home.path().join("flow.toml"), "[steps.only]\nrun = \"true\"\n").unwrap();
     fs::write(home.path().join("params.csv"), "lr,seed\n0.1,1\n").unwrap();
+    fs::write(home.path().join("files.tsv"), "node\tfile\na\tb\n").unwrap();
     let server = start_empty_server();
     let (mut count, mut errors) = (0, Vec::new());
     let mut check = |page: &Page, arguments: &[&str], expected: i32| {
