@@ -18,8 +18,12 @@ from builds import HERE, ROOT, Build
 RUNS = 3
 # The clock of an ended job has entries only until the job is final, so a slower machine sees none.
 CLOCK_ENTRY = ".clock.*"
-# Only a slow machine shows these: a listed job is final already, or a member was suspected.
-SLOW_ONLY = {"json of `ps` $[].kept_until: string", "json of `status` $.member_changes[].was: string"}
+# Only a slow machine shows these: a listed job is final already, a member was suspected, or a copy came late.
+SLOW_ONLY = {
+    "json of `ps` $[].kept_until: string",
+    "json of `status` $.member_changes[].was: string",
+    "exit code of `submit -a, of a long list` = 6",
+}
 
 
 def describe_interfaces(build: Build) -> str:
