@@ -76,6 +76,10 @@ finish() {
     if grep -qE '^[^ ]+ +FAILED' "$logs/summary"; then
         printf '\n=== failures\n'
         grep -ahE -d skip -A 3 "^thread '.* panicked at " "$logs"/* | sed -nE 's/^(.{250}).+(.{250})$/\1 ... \2/; 1,14p'
+        # Scripts have no such form. Their last lines name the cause.
+        while read -r name _; do
+            grep -aqs ' panicked at ' "$logs/$name" || tail -n 25 "$logs/$name" | cut -c 1-300 | sed "s/^/$name: /"
+        done < <(grep -E '^[^ ]+ +FAILED ' "$logs/summary")
     fi
     printf '\n=== summary, after %d s\n' "$SECONDS"
     cat "$logs/summary"
