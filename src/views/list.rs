@@ -17,7 +17,7 @@ pub struct ListView<J = ListedJobView> {
     /// The `cursor` of the next page. Null on the last page. This field comes first, so that a client can request the next
     /// page while it reads the jobs.
     pub next_cursor: Option<String>,
-    /// True if `missing` or `absent` names nodes. The list may then lack jobs.
+    /// True if `missing` or `absent` names nodes, or if the node has not reached its cluster. The list may then lack jobs.
     #[serde(default)]
     #[schema(required)]
     pub partial: bool,

@@ -2,10 +2,12 @@
 
 use std::fmt::Display;
 use std::marker::PhantomData;
+use std::time::Instant;
 
 use flockwork_model::file::listed;
 use flockwork_model::id::NodeId;
 use flockwork_model::job::JobState;
+use flockwork_model::timeouts::BUSY_RETRY_TIMEOUT;
 use flockwork_views::{JobView, ListView, ShortJobView};
 use serde::de::DeserializeOwned;
 
@@ -110,6 +112,18 @@ impl<'a, J: DeserializeOwned + 'a> JobList<'a, J> {
         self.client.call(self.request.clone().query("limit", limit).optional("cursor", cursor))
     }
 
+    /// Reads a page, and asks again for a while if busy nodes have not answered in time.
+    pub(crate) async fn whole_page(&self, limit: usize, cursor: Option<&str>) -> Result<ListView<J>, Failure> {
+        let deadline = Instant::now() + BUSY_RETRY_TIMEOUT;
+        loop {
+            let page = self.page(limit, cursor).await?;
+            if page.missing.is_empty() || Instant::now() >= deadline {
+                warn_of_absent_holders(&page);
+                return Ok(page);
+            }
+        }
+    }
+
     /// Reads all pages, and calls `take` for each job. Returns the nodes for whose jobs no node answered.
     pub(crate) async fn for_each(self, mut take: impl FnMut(J)) -> Result<Vec<NodeId>, Failure> {
         self.read_pages(&mut take).await
@@ -119,8 +133,7 @@ impl<'a, J: DeserializeOwned + 'a> JobList<'a, J> {
     async fn read_pages(self, take: &mut dyn FnMut(J)) -> Result<Vec<NodeId>, Failure> {
         let (mut missing, mut cursor) = (Vec::new(), None);
         loop {
-            let page = self.page(PAGE_SIZE, cursor.as_deref()).await?;
-            warn_of_absent_holders(&page);
+            let page = self.whole_page(PAGE_SIZE, cursor.as_deref()).await?;
             missing.extend(page.missing);
             if self.needs_all {
                 missing.extend(page.absent.iter().map(|holder| holder.node));

@@ -12,7 +12,7 @@ use flockwork_views::{JobView, ShortJobView, short_id};
 use futures_util::{StreamExt, stream};
 
 use super::Client;
-use super::job_list::{JobList, PAGE_SIZE, note_missing_jobs, warn_of_absent_holders};
+use super::job_list::{JobList, PAGE_SIZE};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 
@@ -86,13 +86,13 @@ impl<'a> Works<'a> {
                     }
                 }
                 Err(Need::Group(group)) => {
-                    let arrays = list(client.jobs().in_group(&group), Timestamp(0)).await?;
+                    let arrays = self.list(client.jobs().in_group(&group), Timestamp(0)).await?;
                     self.search.handle_group(group, arrays.iter().map(|array| array.id).collect());
                 }
                 Err(Need::Retries(since)) => {
-                    let jobs = match list(client.jobs().retries(), since).await {
+                    let jobs = match self.list(client.jobs().retries(), since).await {
                         // Nodes up to version 0.4.0 do not know the parameter.
-                        Err(failure) if failure.kind != Kind::Unreachable => list(client.jobs(), since).await?,
+                        Err(failure) if failure.kind != Kind::Unreachable => self.list(client.jobs(), since).await?,
                         retries => retries?,
                     };
                     self.search.handle_retries(since, jobs.iter().filter_map(|job| Some((job.retry_of?, job.id))));
@@ -184,6 +184,23 @@ impl<'a> Works<'a> {
         Ok(work.open_tasks(array.id).is_empty())
     }
 
+    /// Reads a list at least back to the time `since`. Without a retry that it lacks, an old result would count.
+    async fn list(&self, list: JobList<'_, JobView>, since: Timestamp) -> Result<Vec<ShortJobView>, Failure> {
+        let (list, mut jobs, mut cursor) = (list.rows(), Vec::new(), None);
+        loop {
+            let page = list.whole_page(PAGE_SIZE, cursor.as_deref()).await?;
+            if !page.missing.is_empty() {
+                let message = "some nodes did not answer, so a retry or an array of this work may be missing";
+                self.handle_gap(Failure::new(Kind::Unreachable, message).with_hint("try again"))?;
+            }
+            jobs.extend(page.jobs);
+            match page.next_cursor.filter(|_| jobs.last().is_none_or(|job| job.submitted_at >= since)) {
+                Some(next) => cursor = Some(next),
+                None => return Ok(jobs),
+            }
+        }
+    }
+
     fn add(&mut self, job: JobView) {
         let fact = fact_of(&job);
         self.jobs.insert(fact.id, job);
@@ -233,20 +250,5 @@ pub(crate) fn fact_of(job: &JobView) -> Fact {
         parts,
         is_removed: job.removed,
         ..Fact::new(job.id, job.state, job.submitted_at)
-    }
-}
-
-/// Reads a list at least back to the time `since`.
-async fn list(list: JobList<'_, JobView>, since: Timestamp) -> Result<Vec<ShortJobView>, Failure> {
-    let (list, mut jobs, mut cursor) = (list.rows(), Vec::new(), None);
-    loop {
-        let page = list.page(PAGE_SIZE, cursor.as_deref()).await?;
-        note_missing_jobs(&page.missing);
-        warn_of_absent_holders(&page);
-        jobs.extend(page.jobs);
-        match page.next_cursor.filter(|_| jobs.last().is_none_or(|job| job.submitted_at >= since)) {
-            Some(next) => cursor = Some(next),
-            None => return Ok(jobs),
-        }
     }
 }

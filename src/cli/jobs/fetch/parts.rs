@@ -55,7 +55,7 @@ impl Fetch<'_> {
         let mut cursor: Option<String> = None;
         let mut has_warned = false;
         loop {
-            let page = list.page(RUNS_PER_PAGE, cursor.as_deref()).await?;
+            let page = list.whole_page(RUNS_PER_PAGE, cursor.as_deref()).await?;
             note_missing_jobs(&page.missing);
             for run in page.jobs {
                 let (id, has_failed) = (run.short_id(), run.state == JobState::Failed);
