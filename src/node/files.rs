@@ -489,5 +489,5 @@ fn unreadable(error: io::Error) -> RequestError {
 /// The error does not name the id of the file. Others can read it in the reason of a job, and could then read the file.
 fn no_such_file() -> RequestError {
     RequestError::new(ErrorCode::NotFound, "there is no stored file with this id")
-        .with_hint("an upload expires after a day if no job uses it")
+        .with_hint("an upload expires after a day if no job uses it; `flockwork status` says whether copies are lost")
 }

@@ -56,7 +56,7 @@ impl Losses {
     }
 }
 
-pub(crate) const NO_COPY: &str = "the nodes that stored them are down or forgotten";
+const NO_COPY: &str = "the nodes that stored them are down or forgotten";
 
 /// Whether a node has found no copy of a file that a job names. Only the text tells this from a wrong path or a busy node.
 pub(super) fn has_no_copy(failure: &Failure) -> bool {
@@ -64,7 +64,7 @@ pub(super) fn has_no_copy(failure: &Failure) -> bool {
 }
 
 /// Says how to get the missing files of these jobs.
-pub(crate) fn remedy(makers: &BTreeSet<String>) -> String {
+fn remedy(makers: &BTreeSet<String>) -> String {
     let waiting = "if `flockwork nodes` shows nodes that are down, try again when they are back";
     let ids = makers.iter().take(MAX_NAMED).map(String::as_str).collect::<Vec<_>>().join(" ");
     match makers.len() {

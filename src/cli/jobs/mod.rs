@@ -9,7 +9,7 @@ pub(super) mod fetch;
 pub(super) mod flow_steps;
 mod last_output;
 pub(super) mod logs;
-pub(super) mod losses;
+mod losses;
 pub(super) mod ps;
 pub(super) mod queue;
 pub(super) mod results;

@@ -35,7 +35,7 @@ use crate::submit::input_files::Written;
 const MAX_RESULT_BYTES: u64 = 1 << 20;
 
 /// The most results that a node returns at once.
-pub(crate) const TASKS_PER_REQUEST: usize = 200;
+const TASKS_PER_REQUEST: usize = 200;
 
 /// The node works on the next request while the command reads a response.
 const MAX_PARALLEL_REQUESTS: usize = 2;

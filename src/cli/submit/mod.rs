@@ -17,7 +17,6 @@ pub(crate) mod long_lists;
 mod old_nodes;
 pub(super) mod replace;
 mod report;
-mod reused_files;
 pub(super) mod run;
 pub(super) mod send;
 mod spec_file;

@@ -11,7 +11,6 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use jiff::tz::TimeZoneDatabase;
 
 use super::failure_summary::Failures;
-use super::reused_files;
 use crate::client::Client;
 use crate::client::waiting::{Wanted, wait_for, wait_for_each};
 use crate::client::watcher::Watcher;
@@ -66,14 +65,10 @@ pub(super) async fn report_arrays(client: &Client, arrays: &[ObjectId], code: u8
         let (job, _) = wait_for(client, &[id], None).await?.remove(0);
         let (state, reason) = (job.state.as_str(), job.reason.as_str());
         let reused = if job.spec.cache { count_reused(client, id).await } else { None };
-        let has_reused = reused.as_ref().is_some_and(|tasks| tasks.reused > 0);
         let reused = reused.map(|tasks| format!("; {} reused", tasks.reused)).unwrap_or_default();
         note(&format!("{} {state}: {reason}{reused}", short_id(id)));
         if job.state == JobState::Succeeded && !job.spec.files_out.is_empty() {
             show_notes_of_tasks(client, id).await;
-            if has_reused && reused_files::report_lost(client, id).await {
-                first_failure.get_or_insert(exit::FAILED);
-            }
         }
         if job.state != JobState::Succeeded {
             Failures::of_array(client, id).await?.explain(client, &short_id(id)).await;

@@ -63,7 +63,7 @@ pub enum Requester {
     Dependency(ObjectId),
     /// The owner of this flow.
     Flow(ObjectId, FlowQuestion),
-    /// The owner of due jobs with `cache`. It reads one of their inputs, or with `None` searches equal jobs.
+    /// The owner of due jobs with `cache`. It reads an input or a reused file, or with `None` searches equal jobs.
     Cache(Option<ObjectId>),
     /// The owner of this failed array or flow. It searches a failed task or step for the hooks.
     Hook(ObjectId),

@@ -174,6 +174,9 @@ impl CacheLookups {
 
     /// Handles the answer about an input. Returns the jobs that waited for it.
     pub fn handle_input(&mut self, id: ObjectId, response: &Response) -> BTreeSet<ObjectId> {
+        if !matches!(self.inputs.get(&id), Some(Input::Requested(_))) {
+            return BTreeSet::new();
+        }
         let input = if let Response::Job(answer) = response { input_of(&answer.record) } else { Input::Opaque };
         if let Some(Input::Requested(jobs)) = self.inputs.insert(id, input) { jobs } else { BTreeSet::new() }
     }

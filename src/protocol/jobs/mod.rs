@@ -10,6 +10,7 @@ pub mod flows;
 pub(crate) mod hooks;
 pub mod lifecycle;
 pub mod pending_reason;
+pub(crate) mod reuse_checks;
 pub mod review_batch;
 pub mod schedules;
 mod shape_windows;

@@ -114,3 +114,21 @@ async fn lost_files_are_named_and_the_others_are_copied() {
         assert_eq!(desk.path(&task).exists(), !is_named);
     }
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn cache_runs_only_the_tasks_again_whose_files_are_lost() {
+    let mut cluster = Cluster::with(2, |_| "--replicas 1 --slots 4".to_owned()).await;
+    let submit = "flockwork submit --cache --array 1-60 --own-dir --out '*' --wait -- sh -c 'echo {} > {}'";
+    // The successes must outlive node 1, which has about half of the files.
+    let owner = &cluster.node(0).name;
+    let first =
+        format!("until flockwork where $({submit}) -o json | grep -A2 '\"owner\"' | grep -q {owner}; do :; done");
+    Desk::at(&cluster).shell(&first).await.success();
+    cluster.kill(1).await;
+    cluster.sees(0, 1, "down").await;
+    let desk = Desk::at(&cluster);
+    let again = desk.shell(&format!("flockwork fetch $({submit})")).await;
+    assert!(again.err.contains(" reused") && !again.err.contains("; 0 reused"), "{}", again.err);
+    assert_eq!(again.success().lines().count(), 60);
+}

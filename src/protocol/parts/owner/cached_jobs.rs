@@ -20,12 +20,15 @@ impl Owner {
         if !record.spec().cache {
             return false;
         }
+        if self.reuse_checks.is_checking(record.id) {
+            return true;
+        }
         let array = record.submission.task_of.and_then(|task| Some(base.replica.records().get(task.array)?.record()));
         match self.cache_lookups.next_step(record, array.as_deref()) {
             CacheStep::Run => return false,
             CacheStep::Wait(inputs) => {
                 for input in inputs {
-                    base.request(now.moment, Requester::Cache(Some(input)), Request::Job(input.into()), None);
+                    self.read_for_cache(base, now, input);
                 }
             }
             CacheStep::StoreInputsHash(hash) => {
@@ -42,7 +45,7 @@ impl Owner {
         true
     }
 
-    /// Handles the answer about an input of due jobs, or without `input` that about equal jobs.
+    /// Handles the answer about an input or a reused file, or without `input` that about equal jobs.
     pub(crate) fn handle_cache_answer(
         &mut self,
         base: &mut Base,
@@ -55,9 +58,27 @@ impl Owner {
             for job in self.cache_lookups.handle_input(input, response) {
                 base.replica.schedule_review(job, Some(now.moment));
             }
-            return;
+            self.cache_reads.remove(&input);
+            self.reuse_checks.handle_response(input, response);
+        } else {
+            for (job, equal) in self.cache_lookups.handle_response(response) {
+                self.reuse_checks.handle_offer(job, equal.cloned());
+            }
         }
-        for (job, equal) in self.cache_lookups.handle_response(response) {
+        self.continue_reuse_checks(base, now);
+    }
+
+    fn read_for_cache(&mut self, base: &mut Base, now: Now, record: ObjectId) {
+        if self.cache_reads.insert(record) {
+            base.request(now.moment, Requester::Cache(Some(record)), Request::Job(record.into()), None);
+        }
+    }
+
+    fn continue_reuse_checks(&mut self, base: &mut Base, now: Now) {
+        while let Some(file) = self.reuse_checks.poll_request() {
+            self.read_for_cache(base, now, file);
+        }
+        while let Some((job, equal)) = self.reuse_checks.poll_decision() {
             base.agenda.reconsider(job);
             if let Some(array) = base.replica.records().array_of_task(job) {
                 self.arrays.handle_lookup(array, equal.is_some());
@@ -66,7 +87,7 @@ impl Owner {
             base.count_work(job);
             base.replica.write(&base.cluster, now, job, |record, dot| {
                 let mut reusing = record.clone();
-                reusing.reuse(dot, equal);
+                reusing.reuse(dot, &equal);
                 if reusing.is_reusable() && reusing.validate().is_ok() {
                     *record = reusing;
                 }

@@ -15,7 +15,7 @@ pub(crate) mod schedules;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flockwork_model::attempt::LostMark;
@@ -35,6 +35,7 @@ use crate::dependencies::Dependencies;
 use crate::early_claims::TaskRates;
 use crate::flows::Flows;
 use crate::hooks::FailureSearches;
+use crate::jobs::reuse_checks::ReuseChecks;
 use crate::lifecycle::{OwnerAction, OwnerContext, TOKEN_REVOKED, due_at, owner_decides};
 use crate::parts::base::Base;
 use crate::pods::Pods;
@@ -54,6 +55,9 @@ pub(crate) struct Owner {
     flows: Flows,
     dependencies: Dependencies,
     cache_lookups: CacheLookups,
+    reuse_checks: ReuseChecks,
+    /// The records with an open request. Both `cache_lookups` and `reuse_checks` may wait for one.
+    cache_reads: BTreeSet<ObjectId>,
     failure_searches: FailureSearches,
 }
 
@@ -93,6 +97,7 @@ impl Owner {
         if does != OwnerAction::Place {
             unqueue(base, pods, now, job);
             self.cache_lookups.remove(job);
+            self.reuse_checks.remove(job);
         }
         if !matches!(does, OwnerAction::AwaitJobs(_)) {
             self.dependencies.remove(job);
@@ -173,6 +178,7 @@ impl Owner {
         self.task_rates.remove_array(job);
         self.dependencies.remove(job);
         self.cache_lookups.remove(job);
+        self.reuse_checks.remove(job);
         base.replica.schedule_review(job, None);
         self.pending_claims.remove(&job);
     }
