@@ -20,6 +20,7 @@ pub mod invariants;
 pub mod lasting_faults;
 pub mod network;
 pub mod pods;
+mod prices;
 pub mod processors;
 pub mod queues;
 pub mod relays;

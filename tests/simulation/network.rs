@@ -16,6 +16,7 @@ use flockwork_model::sequence_numbers::NUMBERS_PER_RUN;
 use flockwork_model::time::Now;
 use flockwork_model::wire::{Message, Probe};
 
+use crate::prices;
 use crate::relays::Relays;
 use crate::world::{SimEvent, World};
 
@@ -156,6 +157,8 @@ impl World {
     /// Sends a packet, which may arrive once, twice or not at all.
     pub(crate) fn transmit(&mut self, from: usize, to: usize, packet: Packet) {
         self.count(|| kind_of(&packet));
+        self.charge_handshake(from, to);
+        self.charge(from, || prices::of_packet(&packet));
         if !self.network.delivers(from, to, packet.by_link()) {
             self.note_packet(from, to, &packet, ", which is blocked");
             if matches!(&packet, Packet::Message { message, .. } if matches!(**message, Message::Compare { .. })) {

@@ -46,6 +46,7 @@ use crate::clients::{ClientRequest, Clients};
 use crate::disk::{Disk, Write};
 use crate::network::{Network, Packet, describe};
 use crate::pods::Ledger;
+use crate::prices;
 use crate::processors::Processors;
 use crate::rounds::Rounds;
 use crate::running_work::RunningWork;
@@ -319,6 +320,12 @@ pub enum SimEvent {
     /// The [processor](Processors) of a node is free again.
     TurnEnds {
         node: usize,
+    },
+    /// The request of a client waits for the processor of its coordinator.
+    Request {
+        node: usize,
+        id: RequestId,
+        what: ClientRequest,
     },
     /// The clients send their next request.
     ClientStep,
@@ -666,6 +673,7 @@ impl World {
                 }
                 return;
             }
+            SimEvent::Request { node, .. } => (*node, None),
             SimEvent::TurnEnds { node } => return self.take_turn(*node),
             SimEvent::ClientStep => return self.client_step(),
             SimEvent::RepeatSubmit { key } => {
@@ -684,6 +692,15 @@ impl World {
             return;
         }
         if self.processors.is_some() {
+            return self.queue_input(node, what);
+        }
+        self.deliver(node, what);
+        self.pump(node);
+    }
+
+    /// Lets `node` handle an input at once, unless its work has a price.
+    fn pass_input(&mut self, node: usize, what: SimEvent) {
+        if self.has_fixed_prices() {
             return self.queue_input(node, what);
         }
         self.deliver(node, what);
@@ -741,6 +758,11 @@ impl World {
                 let from = self.nodes[from].id;
                 self.call(node, |p| p.handle_blob(now, from, blob, fetched));
             }
+            SimEvent::Request { id, what, .. } => self.call(node, |peer| match what {
+                ClientRequest::Submit(drafts) => peer.handle_submit(now, id, drafts),
+                ClientRequest::File(content, blob) => peer.handle_file(now, id, content, blob),
+                ClientRequest::Other(request) => peer.handle_request(now, id, request, None),
+            }),
             SimEvent::DiskDone { .. }
             | SimEvent::PodReports { .. }
             | SimEvent::BlobAsked { .. }
@@ -778,6 +800,7 @@ impl World {
                 polled < MAX_EFFECTS_AT_ONCE,
                 "the Peer of n{node} returns more than {MAX_EFFECTS_AT_ONCE} effects at one instant"
             );
+            self.charge(node, || prices::of_effect(&effect));
             self.execute_effect(node, effect);
         }
         self.check_invariants(node);
@@ -1035,6 +1058,9 @@ impl World {
             self.schedule(after, SimEvent::RepeatSubmit { key });
         }
         self.network.forget_process(process.number);
+        if let Some(processors) = &mut self.processors {
+            processors.end_process(node);
+        }
         if !self.nodes[node].powered_off {
             for other in self.up() {
                 let delay = self.rng.ms(0.2, 2.0);
@@ -1068,11 +1094,12 @@ impl World {
         let stalled = std::mem::take(&mut process.stalled);
         self.log_fault(|| format!("n{node} is resumed, and receives {} delayed events", stalled.len()));
         for what in stalled {
-            self.deliver(node, what);
-            self.pump(node);
+            self.pass_input(node, what);
         }
         self.pump(node);
-        self.check_resumed(node, paused_for);
+        if !self.has_fixed_prices() {
+            self.check_resumed(node, paused_for);
+        }
     }
 
     /// Asks the node to hand off its records and to leave the cluster.
@@ -1116,14 +1143,8 @@ impl World {
         let process = self.process(node).filter(|process| !process.paused)?.number;
         let id = RequestId(self.next_request);
         self.next_request += 1;
-        let now = self.local_now(node);
         self.clients.opened(id, self.now, process, what.clone());
-        self.call(node, |peer| match what {
-            ClientRequest::Submit(drafts) => peer.handle_submit(now, id, drafts),
-            ClientRequest::File(content, blob) => peer.handle_file(now, id, content, blob),
-            ClientRequest::Other(request) => peer.handle_request(now, id, request, None),
-        });
-        self.pump(node);
+        self.pass_input(node, SimEvent::Request { node, id, what });
         Some(id)
     }
 

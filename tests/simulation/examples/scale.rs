@@ -108,7 +108,7 @@ fn busy_share(world: &mut World, arguments: &Arguments, form: Form) -> anyhow::R
         Form::Array => vec![Spec { array: Some(Box::new(Array { lines, ..Array::default() })), ..sleep("{}") }],
         Form::Single => lines.iter().map(|time| sleep(time)).collect(),
     };
-    let charge = || Processors::new(nodes, f64::from(arguments.charge) / 100.0);
+    let charge = || Processors::with_real_time(nodes, f64::from(arguments.charge) / 100.0);
     let (begun, before) = (world.now, Vec::from_iter(world.processors.get_or_insert_with(charge).spent()));
     for some in specs.chunks(JOBS_PER_REQUEST) {
         some[0].validate()?;

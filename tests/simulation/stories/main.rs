@@ -21,6 +21,7 @@ mod locality;
 mod members;
 mod on_partition;
 mod outages;
+mod overload;
 mod part_time;
 mod partitions;
 mod piece_repair;
