@@ -203,6 +203,11 @@ fn of_nodes(snapshot: &Snapshot, assessment: &Assessment) -> Vec<AttentionView> 
             entries.push(about(AttentionKind::DiskFull, node, text, "flockwork df"));
         }
     }
+    let slow = reports.iter().filter(|(node, report)| report.defects.has_slow_writes && !is_stalled(*node));
+    for member in slow.filter_map(|(node, _)| snapshot.view.get(node)).filter(|member| member.is_live()) {
+        let text = format!("The disk of {} is slow: recent writes took over 2 s each.", member.info.name);
+        entries.push(about(AttentionKind::Warning, Some(node_ref(member.info.node, names)), text, "flockwork top"));
+    }
     if let Some(hold) = &snapshot.hold_back
         && let Some(first) = hold.awaited.first()
     {

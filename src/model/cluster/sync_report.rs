@@ -46,6 +46,9 @@ pub struct SyncReport {
 #[serde(default)]
 pub struct Defects {
     pub disk: DiskPace,
+    /// Whether several commits in a row have lately taken seconds.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_slow_writes: bool,
     /// The members to which the direct link fails, each with the member that relays it.
     pub relayed: BTreeMap<NodeId, NodeId>,
     /// The members whose probes arrive, and to which no path carries records.

@@ -79,6 +79,7 @@ impl Repair {
             waits: self.waits(base),
             defects: Defects {
                 disk: base.replica.disk_pace(),
+                has_slow_writes: base.replica.has_slow_writes(),
                 without_path: base.cluster.without_path().take(MAX_LISTED_PATHS).collect(),
                 ..Defects::default()
             },

@@ -80,6 +80,10 @@ impl Replica {
         self.slow_disk.pace()
     }
 
+    pub(crate) fn has_slow_writes(&self) -> bool {
+        self.slow_disk.has_slow_writes()
+    }
+
     /// Gives up the pieces in commit `number`, because they would fill the disk.
     pub(crate) fn refuse_pieces(&mut self, cluster: &Cluster, now: Now, number: u64) {
         self.storage_queue.handle_commit_failed(number);

@@ -2,6 +2,7 @@
 //!
 //! - The disk is *stalled* after [`STALLED_AFTER`] in one commit, or in a row of slow ones.
 //! - That holds only while at least half of the members have quick disks. If all are slow, no node would do better.
+//! - A stalled disk stays so while its commit hangs, whatever the other disks do.
 //! - A read-only node gets no work to fail at. So it makes trial commits, and returns when they have been quick for a while.
 //! - A commit that hangs may still succeed, so it never counts as failed.
 
@@ -34,6 +35,9 @@ pub(crate) struct SlowDisk {
     slow_row: (u64, Duration),
     slow_at: Moment,
     reported_until: Moment,
+    /// The number of the last commit that was reported.
+    reported_commit: Option<u64>,
+    warns_until: Moment,
     next_trial_at: Moment,
     probation: Probation,
 }
@@ -43,13 +47,19 @@ impl SlowDisk {
         self.pace
     }
 
+    /// Whether two commits in a row were reported lately. A single one is no reason to warn an operator.
+    pub(crate) fn has_slow_writes(&self) -> bool {
+        self.updated_at < self.warns_until
+    }
+
     /// Call this regularly, with the number of the commit in progress. `others` are the disks of the other replicas.
     pub(crate) fn update(&mut self, now: Moment, commit: Option<u64>, others: impl Iterator<Item = DiskPace>) {
         let slow_for = self.time_commit(now, commit);
         let was_stalled = self.pace == DiskPace::Stalled;
         let lacks_proof =
             was_stalled && (commit.is_some() || now.since(self.slow_at) < PROOF_TIME * self.probation.factor());
-        let is_stalled = (slow_for >= STALLED_AFTER || lacks_proof) && are_half_quick(others);
+        let still_hangs = was_stalled && !slow_for.is_zero();
+        let is_stalled = still_hangs || (slow_for >= STALLED_AFTER || lacks_proof) && are_half_quick(others);
         match (was_stalled, is_stalled) {
             (false, true) => self.probation.handle_failure(now),
             (true, false) => self.probation.handle_recovery(now),
@@ -75,6 +85,9 @@ impl SlowDisk {
         self.commit = Some((number, took));
         if took >= REPORTED_COMMIT {
             self.reported_until = now + REPORTED_FOR;
+            if self.reported_commit.replace(number).is_some_and(|last| last + 1 == number) {
+                self.warns_until = self.reported_until;
+            }
         }
         if took < SLOW_COMMIT {
             return Duration::ZERO;
@@ -144,7 +157,25 @@ mod tests {
         let disk = &mut SlowDisk::default();
         assert_eq!(run(disk, 60, Some(1), &[]), Slow);
         assert_eq!(run(disk, 1, Some(1), &[Quick, Quick, Stalled]), Stalled);
-        assert_eq!(run(disk, 1, Some(1), &[Quick, Slow, Stalled]), Slow);
+        assert_eq!(run(disk, 1, None, &[Quick, Slow, Stalled]), Slow);
+    }
+
+    #[test]
+    fn slow_write_elsewhere_does_not_revive_a_hung_disk() {
+        let disk = &mut SlowDisk::default();
+        assert_eq!(run(disk, 20, Some(1), &[Quick, Quick]), Stalled);
+        assert_eq!(run(disk, 60, Some(1), &[Quick, Slow]), Stalled);
+    }
+
+    #[test]
+    fn warning_needs_two_long_commits_in_a_row_and_expires() {
+        let disk = &mut SlowDisk::default();
+        for (seconds, commit, warns) in
+            [(4, Some(1), false), (4, Some(3), false), (4, Some(4), true), (60, None, false)]
+        {
+            run(disk, seconds, commit, &[Quick]);
+            assert_eq!(disk.has_slow_writes(), warns);
+        }
     }
 
     #[test]
