@@ -54,9 +54,9 @@ impl RequestSlot {
     }
 }
 
-/// State that all handlers share.
+/// State that all handlers share, and the own handle of a request that waits for slow replicas.
 #[derive(Debug, Clone)]
-pub(crate) struct App(Arc<Shared>);
+pub(crate) struct App(Arc<Shared>, Option<Arc<Handle>>);
 
 #[derive(Debug)]
 struct Shared {
@@ -83,28 +83,35 @@ impl App {
     pub(super) fn new(handle: Handle, config: ApiConfig, stop: CancellationToken) -> Self {
         let config = limit_by_open_files(config);
         let semaphore = |permits: usize| Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
-        Self(Arc::new(Shared {
-            files: ClusterFiles::new(handle.clone()),
-            handle,
-            short: semaphore(config.max_requests),
-            of_strangers: semaphore(config.max_requests.div_ceil(STRANGERS_SHARE)),
-            submits: Admission::new(Instant::now()),
-            long: semaphore(config.max_long_requests),
-            body_bytes: semaphore(config.max_body_bytes_in_all),
-            remotes: Remotes::new(&config),
-            config,
-            stop,
-            counts: Counts::default(),
-            index: JobIndex::default(),
-            watches: Watches::default(),
-            new_retries: NewRetries::default(),
-            retries_of_runs: tokio::sync::Mutex::default(),
-            console_name: ConsoleName::random(),
-        }))
+        Self(
+            Arc::new(Shared {
+                files: ClusterFiles::new(handle.clone()),
+                handle,
+                short: semaphore(config.max_requests),
+                of_strangers: semaphore(config.max_requests.div_ceil(STRANGERS_SHARE)),
+                submits: Admission::new(Instant::now()),
+                long: semaphore(config.max_long_requests),
+                body_bytes: semaphore(config.max_body_bytes_in_all),
+                remotes: Remotes::new(&config),
+                config,
+                stop,
+                counts: Counts::default(),
+                index: JobIndex::default(),
+                watches: Watches::default(),
+                new_retries: NewRetries::default(),
+                retries_of_runs: tokio::sync::Mutex::default(),
+                console_name: ConsoleName::random(),
+            }),
+            None,
+        )
+    }
+
+    pub(super) fn with_patience(&self, patience: Duration) -> Self {
+        Self(Arc::clone(&self.0), Some(Arc::new(self.0.handle.with_patience(patience))))
     }
 
     pub(super) fn handle(&self) -> &Handle {
-        &self.0.handle
+        self.1.as_deref().unwrap_or(&self.0.handle)
     }
 
     pub(super) fn config(&self) -> &ApiConfig {
@@ -137,7 +144,7 @@ impl App {
 
     /// Lets the earlier results of these new retries stay as long as theirs.
     pub(super) fn keep_works_of(&self, retries: Vec<ObjectId>) {
-        self.0.new_retries.add(self.handle(), retries);
+        self.0.new_retries.add(&self.0.handle, retries);
     }
 
     /// Orders the requests that retry runs of schedules.
@@ -162,7 +169,7 @@ impl App {
     }
 
     pub(super) fn files(&self) -> ClusterFiles {
-        self.0.files.with_own_limits()
+        self.0.files.with_own_limits(self.handle().clone())
     }
 
     pub(super) fn remotes(&self) -> &Remotes {
@@ -256,7 +263,7 @@ impl App {
         self.ask(Some(Work::ManyJobs), Box::pin(request)).await
     }
 
-    /// Waits for an answer of the node, at most for `answer_timeout`.
+    /// Waits for an answer of the node, at most for `answer_timeout` and the patience of the client.
     pub(super) async fn in_time<T>(
         &self,
         request: impl Future<Output = Result<T, RequestError>> + Send,
@@ -271,7 +278,7 @@ impl App {
             Some(work) => self.turn(work).await,
             None => None,
         };
-        match timeout(self.config().answer_timeout, request).await {
+        match timeout(self.config().answer_timeout + self.handle().patience(), request).await {
             Ok(answer) => answer.map_err(ApiError::from),
             Err(_) => Err(ApiError::unavailable("the node did not answer in time")),
         }

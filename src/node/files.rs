@@ -93,10 +93,11 @@ impl ClusterFiles {
         }
     }
 
-    /// Returns a clone that shares only the recently read directories.
+    /// Returns a clone that shares only the recently read directories. `handle` must belong to the same node.
     #[doc(hidden)]
-    pub fn with_own_limits(&self) -> Self {
-        Self { recent: Arc::clone(&self.recent), ..Self::new(self.handle.clone()) }
+    #[must_use]
+    pub fn with_own_limits(&self, handle: Handle) -> Self {
+        Self { recent: Arc::clone(&self.recent), ..Self::new(handle) }
     }
 
     /// Returns a clone that uses the limits of the job's owner.

@@ -32,6 +32,7 @@ use flockwork_model::roster::Permission;
 use flockwork_model::schedule::ScheduleAction;
 use flockwork_model::spec::Spec;
 use flockwork_model::stored::{FileRequest, MAX_SMALL_BLOB_BYTES};
+use flockwork_model::sync_report::DiskPace;
 use flockwork_model::time::Timestamp;
 use flockwork_model::wire::{LogChunk, LogRequest};
 use flockwork_protocol::membership::MembershipReport;
@@ -58,15 +59,15 @@ const MAX_SMALL_PIECE_BYTES: usize = 8 << 20;
 #[doc(hidden)]
 pub type ReplySender<T> = oneshot::Sender<Result<T, RequestError>>;
 
-/// A request to the node's loop.
+/// A request to the node's loop. The duration in `Submit` and `Ask` is the [patience](Handle::patience).
 #[derive(Debug)]
 pub(crate) enum Command {
     /// Submit jobs. The answer is [`Response::Submitted`], with one outcome for each job in the same order.
-    Submit(Vec<JobDraft>, ReplySender<Response>),
+    Submit(Vec<JobDraft>, Duration, ReplySender<Response>),
     /// Store a part of a file. The answer is that of a submit with one job.
     StoreFile(FileContent, Option<Blob>, ReplySender<Response>),
     /// Ask the nodes that can answer, or only the given node.
-    Ask(Request, Option<NodeId>, ReplySender<Response>),
+    Ask(Request, Option<NodeId>, Duration, ReplySender<Response>),
     /// Read a part of a log, from the node that ran the attempt.
     ReadLog(NodeId, LogRequest, ReplySender<LogChunk>),
     /// Read what the running attempts of a node use: all of them, or those of a job and its tasks.
@@ -111,6 +112,7 @@ pub struct Handle {
     transfers: Weak<Transfers>,
     config: Option<Arc<Config>>,
     assessments: Option<watch::Receiver<Arc<Assessment>>>,
+    patient_until: Option<Instant>,
 }
 
 impl Handle {
@@ -138,6 +140,7 @@ impl Handle {
             transfers: Weak::new(),
             config: None,
             assessments: None,
+            patient_until: None,
         }
     }
 
@@ -162,12 +165,25 @@ impl Handle {
         self.calls.upgrade().ok_or_else(shutting_down)
     }
 
+    /// Returns a handle whose requests wait for slow replicas, together for at most `patience` from now.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_patience(&self, patience: Duration) -> Self {
+        Self { patient_until: Some(Instant::now() + patience), ..self.clone() }
+    }
+
+    /// How long requests may still wait for slow replicas.
+    #[doc(hidden)]
+    pub fn patience(&self) -> Duration {
+        self.patient_until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
+    }
+
     /// Submits jobs. If the outer result is an error, no job was accepted.
     ///
     /// # Errors
     /// The node is too busy, not ready, or shutting down.
     pub async fn submit(&self, drafts: Vec<JobDraft>) -> Result<Vec<Result<Submitted, RequestError>>, RequestError> {
-        submitted(self.send(|answer| Command::Submit(drafts, answer)).await?)
+        submitted(self.send(|answer| Command::Submit(drafts, self.patience(), answer)).await?)
     }
 
     /// How long this node keeps ended jobs without a `ttl`.
@@ -245,11 +261,23 @@ impl Handle {
             if let Some(piece) = blob.as_ref().filter(|blob| blob.size() > MAX_SMALL_BLOB_BYTES)
                 && let Some(stored) = transfers.store(piece, &request).await
             {
-                return stored;
+                return Ok(handle.await_slow_disks(content.id(), request, stored?).await);
             }
             handle.store_file_at(None, content, blob, request).await
         });
         storing.await.map_err(|_| shutting_down())?
+    }
+
+    /// Returns a better receipt for a piece whose bytes have arrived, if the replicas only need time to commit it.
+    async fn await_slow_disks(&self, piece: ObjectId, request: FileRequest, receipt: Receipt) -> Receipt {
+        if receipt.stored >= receipt.wanted
+            || self.patience().is_zero()
+            || !self.assessment().reports.values().any(|report| report.defects.disk == DiskPace::Slow)
+        {
+            return receipt;
+        }
+        let later = self.use_file(None, piece, FileRequest { is_repeated: true, ..request }).await;
+        later.ok().filter(|later| later.stored >= later.wanted).unwrap_or(receipt)
     }
 
     /// Whether all members record who uses a file.
@@ -273,7 +301,7 @@ impl Handle {
         };
         let file = JobToCreate { id, submission: Arc::new(submission), blob, imported: None };
         let request = Request::StoreFile { file, usage: Some(usage), accept_without_ownership: true };
-        receipt_in(self.send(|answer| Command::Ask(request, to, answer)).await?)
+        receipt_in(self.send(|answer| Command::Ask(request, to, self.patience(), answer)).await?)
     }
 
     /// Has the replica `to`, or the owner, add a use to a file that it has.
@@ -283,18 +311,20 @@ impl Handle {
         file: ObjectId,
         usage: FileRequest,
     ) -> Result<Receipt, RequestError> {
-        receipt_in(self.send(|answer| Command::Ask(Request::UseFile { file, usage }, to, answer)).await?)
+        receipt_in(
+            self.send(|answer| Command::Ask(Request::UseFile { file, usage }, to, self.patience(), answer)).await?,
+        )
     }
 
     /// Sends a request to the nodes that can answer it.
     pub(crate) async fn request(&self, request: Request) -> Result<Response, RequestError> {
-        self.send(|answer| Command::Ask(request, None, answer)).await
+        self.send(|answer| Command::Ask(request, None, self.patience(), answer)).await
     }
 
     /// Sends a request to one node.
     #[doc(hidden)]
     pub async fn request_from(&self, node: NodeId, request: Request) -> Result<Response, RequestError> {
-        self.send(|answer| Command::Ask(request, Some(node), answer)).await
+        self.send(|answer| Command::Ask(request, Some(node), self.patience(), answer)).await
     }
 
     async fn ask_about_job(&self, request: Request) -> Result<JobSnapshot, RequestError> {

@@ -421,17 +421,19 @@ impl NodeLoop {
     fn handle_command(&mut self, command: Command, snapshot: &mut Option<Arc<Snapshot>>) {
         let now = self.services.clock.now();
         match command {
-            Command::Submit(drafts, answer) => {
+            Command::Submit(drafts, patience, answer) => {
                 let id = self.expect_reply(answer);
                 self.peer.handle_submit(now, id, drafts);
+                self.peer.extend_request(now, id, patience);
             }
             Command::StoreFile(content, blob, answer) => {
                 let id = self.expect_reply(answer);
                 self.peer.handle_file(now, id, content, blob);
             }
-            Command::Ask(request, to, answer) => {
+            Command::Ask(request, to, patience, answer) => {
                 let id = self.expect_reply(answer);
                 self.peer.handle_request(now, id, request, to);
+                self.peer.extend_request(now, id, patience);
             }
             Command::ReadLog(node, request, answer) => self.read_log(node, request, answer),
             Command::ReadActivity(node, job, answer) => self.read_activity(node, job, answer),

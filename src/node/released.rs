@@ -46,8 +46,8 @@ pub enum Command {
 impl handle::Command {
     fn into_released(self) -> Option<Command> {
         Some(match self {
-            Self::Ask(request, to, answer) => Command::Ask(request.into_released()?, to, answer),
-            Self::Submit(first, answer) => Command::Submit(first, answer),
+            Self::Ask(request, to, _, answer) => Command::Ask(request.into_released()?, to, answer),
+            Self::Submit(first, _, answer) => Command::Submit(first, answer),
             Self::StoreFile(first, second, answer) => Command::StoreFile(first, second, answer),
             Self::ReadLog(first, second, answer) => Command::ReadLog(first, second, answer),
             Self::ReadActivity(first, second, answer) => Command::ReadActivity(first, second, answer),

@@ -6,6 +6,7 @@ pub(super) mod errors;
 pub(super) mod input;
 pub(super) mod json;
 pub(super) mod openapi;
+pub(super) mod patience;
 pub(super) mod server;
 mod timeout_stream;
 pub(super) mod waiting;

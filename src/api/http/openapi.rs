@@ -6,17 +6,21 @@
 //! - the errors that any request can cause
 //! - the list of results that a request for many jobs can have instead of one error
 //! - a description for each answer that has none
+//! - the header with which a request waits for slow replicas
 //! - the later fields of a spec
 //! - the schema names of version 0.1.0, which generated clients use for their types
 
 use std::collections::BTreeMap;
 
 use flockwork_model::later::LaterSpec;
+use flockwork_model::timeouts::WAIT_HEADER;
 use utoipa::ToSchema;
-use utoipa::openapi::path::{Operation, ParameterIn};
+use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn};
 use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Type};
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
-use utoipa::openapi::{ContentBuilder, Deprecated, OpenApi, Ref, RefOr, Response, ResponseBuilder, Schema};
+use utoipa::openapi::{ContentBuilder, Deprecated, OpenApi, Ref, RefOr, Required, Response, ResponseBuilder, Schema};
+
+use super::patience;
 
 /// Status, name of the answer in the document, and description.
 type CommonError = (&'static str, &'static str, &'static str);
@@ -81,6 +85,11 @@ pub(crate) fn complete(document: &mut OpenApi) {
     {
         let Some(operation) = operation else { continue };
         add_errors(operation, is_change);
+        if operation.operation_id.as_deref().is_some_and(|id| patience::OPERATIONS.contains(&id)) {
+            let header = ParameterBuilder::new().name(WAIT_HEADER).parameter_in(ParameterIn::Header);
+            let header = header.required(Required::False).description(Some(patience::DESCRIPTION));
+            operation.parameters.get_or_insert_default().push(RefOr::T(header.build()));
+        }
         for parameter in operation.parameters.iter_mut().flatten() {
             // The generator marks an optional header as nullable. But a header is either a text or absent.
             if let RefOr::T(parameter) = parameter

@@ -29,6 +29,7 @@ use crate::auth::requester::checked_for_change;
 use crate::http::errors::ApiError;
 use crate::http::input::{MAX_JOBS_PER_REQUEST, NoQuery, read_json};
 use crate::http::json::Json;
+use crate::http::patience::Patient;
 use crate::limits::spec_limits::SpecBudget;
 use crate::limits::turns::Work;
 use flockwork_model::file::FileRef;
@@ -184,7 +185,7 @@ pub(crate) async fn cancel(State(app): State<App>, _: NoQuery, body: Bytes) -> R
         (status = 422, description = "An id is invalid. No job was submitted", body = ErrorBody),
     ))]
 pub(crate) async fn retry(
-    State(app): State<App>,
+    Patient(app): Patient,
     _: NoQuery,
     headers: HeaderMap,
     body: Bytes,

@@ -20,6 +20,7 @@ use crate::http::compression;
 use crate::http::errors::ApiError;
 use crate::http::input::{self, JobPath, NoQuery, Query};
 use crate::http::json::Json;
+use crate::http::patience::Patient;
 use crate::limits::turns::Work;
 use flockwork_executor::FileStore;
 use flockwork_io::compression::ZSTD;
@@ -48,7 +49,7 @@ const MIN_UPLOAD_BYTES: u64 = 256 << 10;
         (status = 507, description = "The disks of the nodes are full", body = ErrorBody),
     ))]
 pub(crate) async fn store(
-    State(app): State<App>,
+    Patient(app): Patient,
     mut query: Query,
     headers: HeaderMap,
     body: Body,
@@ -109,7 +110,7 @@ pub(super) fn created(files: &dyn FileStore, stored: FileRef) -> Response {
         (status = 409, description = "A node of the cluster is too old for `attributes`", body = ErrorBody),
     ))]
 pub(crate) async fn store_directory(
-    State(app): State<App>,
+    Patient(app): Patient,
     _: NoQuery,
     body: axum::body::Bytes,
 ) -> Result<Response, ApiError> {

@@ -17,6 +17,7 @@ use crate::app::App;
 use crate::http::errors::ApiError;
 use crate::http::input::{NoQuery, read_json};
 use crate::http::json::Json;
+use crate::http::patience::Patient;
 use crate::limits::turns::Work;
 use flockwork_model::blob::BlobRef;
 use flockwork_model::file::{FileContent, FileRef, MAX_ASKED_PIECES, MAX_PIECES, PIECE_BYTES};
@@ -92,7 +93,7 @@ async fn is_stored(app: &App, id: ObjectId, free_bytes: &Semaphore) -> bool {
         (status = 404, description = "A piece is not stored", body = ErrorBody),
         (status = 422, description = "A piece has the wrong size", body = ErrorBody),
     ))]
-pub(crate) async fn join(State(app): State<App>, _: NoQuery, body: Bytes) -> Result<Response, ApiError> {
+pub(crate) async fn join(Patient(app): Patient, _: NoQuery, body: Bytes) -> Result<Response, ApiError> {
     let ids = read_ids(&body, MAX_PIECES)?;
     if ids.len() < 2 {
         return Err(ApiError::invalid("pieces", "must have at least 2 entries: a single piece is a file already"));

@@ -22,6 +22,7 @@ use crate::cluster::nodes::find_node;
 use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery, Query};
 use crate::http::json::Json;
+use crate::http::patience::Patient;
 use crate::jobs::views::{
     job_row, listed_job_view, node_ref, node_refs, row_with_usage, short_job_view, whole_job_view,
 };
@@ -294,7 +295,7 @@ fn cannot_write(error: impl Display) -> ApiError {
     params(("id" = String, Path, description = "ID of the job, or its first digits")),
     responses((status = 200, body = JobView)))]
 pub(crate) async fn read(
-    State(app): State<App>,
+    Patient(app): Patient,
     JobPath(prefix): JobPath,
     _: NoQuery,
 ) -> Result<Json<JobView>, ApiError> {

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use axum::body::Bytes;
-use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::{self, StreamExt};
@@ -22,6 +21,7 @@ use crate::cluster::secrets;
 use crate::http::errors::{self, ApiError};
 use crate::http::input::{JobPath, NoQuery, format_of, is_list, read_many, read_one};
 use crate::http::json::Json;
+use crate::http::patience::Patient;
 use crate::jobs::views::submitted_view;
 use crate::limits::turns::Work;
 use flockwork_model::dependency::{Condition, Dependency};
@@ -84,7 +84,7 @@ pub(crate) enum SubmitAnswer {
         (status = 507, description = "The disk of the node is full", body = ErrorBody),
     ))]
 pub(crate) async fn submit(
-    State(app): State<App>,
+    Patient(app): Patient,
     _: NoQuery,
     headers: HeaderMap,
     body: Bytes,
@@ -135,7 +135,7 @@ pub(super) fn are_all_upgraded(app: &App) -> bool {
         (status = 507, description = "The disk of the node is full", body = ErrorBody),
     ))]
 pub(crate) async fn retry(
-    State(app): State<App>,
+    Patient(app): Patient,
     JobPath(prefix): JobPath,
     _: NoQuery,
     headers: HeaderMap,

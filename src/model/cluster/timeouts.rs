@@ -73,6 +73,10 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 pub const SUBMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for a piece of a file, whose bytes each replica copies.
 pub const FILE_TIMEOUT: Duration = Duration::from_secs(30);
+/// With this header, a client lets a request wait so many seconds for replicas that are slow but alive.
+pub const WAIT_HEADER: &str = "Flockwork-Wait";
+/// The longest wait that a client can ask for.
+pub const MAX_REPLICA_WAIT: Duration = Duration::from_secs(60);
 /// How long a client waits for one answer, unless the request has its own timeout.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// How much longer than requested a client waits for the answer to a long poll.

@@ -841,6 +841,9 @@ pub struct RequestError {
     pub field: Option<String>,
 }
 
+/// Released nodes distinguish a slow disk from a full one only by these words.
+const LATE_WRITE: &str = "to its disk in time";
+
 impl RequestError {
     /// Creates an error without hint and field.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
@@ -851,6 +854,18 @@ impl RequestError {
     #[must_use]
     pub fn with_hint(self, hint: impl Into<String>) -> Self {
         Self { hint: Some(hint.into()), ..self }
+    }
+
+    /// The error for a "job" or "file" that is in memory, and on no disk yet.
+    #[doc(hidden)]
+    pub fn late_write(kind: &str) -> Self {
+        Self::new(ErrorCode::Full, format!("no node could write the {kind} {LATE_WRITE}"))
+    }
+
+    /// Whether a longer wait may turn this error into a receipt.
+    #[doc(hidden)]
+    pub fn is_late_write(&self) -> bool {
+        self.code == ErrorCode::Full && self.message.ends_with(LATE_WRITE)
     }
 
     /// The error for an id that no job has.

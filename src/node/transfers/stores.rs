@@ -23,6 +23,7 @@ use flockwork_model::call::{Answer, Route, StorePiece};
 use flockwork_model::file::{FileContent, PIECE_BYTES};
 use flockwork_model::request::{ErrorCode, Receipt, RequestError};
 use flockwork_model::stored::FileRequest;
+use flockwork_model::timeouts::MAX_REPLICA_WAIT;
 
 /// The pieces that share the link at a time. If all did, they would end together, and the link would idle while they are
 /// copied.
@@ -154,12 +155,16 @@ impl Transfers {
         let mut last_progress = Instant::now();
         let mut request = request.clone();
         loop {
-            let receipt =
-                self.handle.store_file_at(Some(me), content.clone(), Some(piece.clone()), request.clone()).await?;
+            let stored =
+                self.handle.store_file_at(Some(me), content.clone(), Some(piece.clone()), request.clone()).await;
+            request.is_repeated = true;
+            let receipt = match stored {
+                Err(error) if error.is_late_write() && begun.elapsed() < MAX_REPLICA_WAIT => continue,
+                stored => stored?,
+            };
             if receipt.stored >= receipt.wanted || begun.elapsed() > COPY_TIMEOUT {
                 return Ok(receipt);
             }
-            request.is_repeated = true;
             if self.is_being_copied(piece.reference(), &receipt).await {
                 last_progress = Instant::now();
             } else if last_progress.elapsed() > RECEIPT_TIMEOUT {

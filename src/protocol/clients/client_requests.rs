@@ -12,6 +12,7 @@
 //! - If the owner has no space for a job, the next active replica is asked to store it.
 //! - Just after a network partition, an owner may not know the jobs of the other side. Its "no such job" is asked again.
 //! - Each request has a deadline. After that the client gets the answers that have arrived, or an error.
+//! - A client can [extend](ClientRequests::extend) its request, which then waits for replicas that are slow but alive.
 //! - Repeating a call is always safe. A submit carries the IDs of its jobs, so it creates the same jobs however often
 //!   it arrives.
 //! - Calls to this node itself take the same path as calls to other nodes.
@@ -19,6 +20,7 @@
 //! **A new kind of request** needs a variant of [`Request`], a line in `route`, and an arm in `Clients::serve_now`.
 
 mod calls;
+mod extension;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::iter;
@@ -45,6 +47,7 @@ use flockwork_model::timeouts::{FILE_TIMEOUT, GATHER_TIMEOUT, REQUEST_TIMEOUT, S
 use flockwork_model::wire::MAX_SUBMIT_JOBS;
 
 use self::calls::{Call, CallState, Calls, EarlierCalls};
+use self::extension::Extension;
 use crate::flows::FlowQuestion;
 use crate::sabotage::{Bug, Sabotage};
 
@@ -169,9 +172,25 @@ struct OpenRequest {
     answer: Option<Response>,
     /// The replicas of partitions for which no node could answer.
     unreachable: BTreeSet<NodeId>,
+    extension: Option<Extension>,
 }
 
 impl OpenRequest {
+    /// Returns the end of the extension, if the nodes that owe an answer are only slow.
+    fn extended_until(&self, now: Moment, routing: Routing<'_>) -> Option<Moment> {
+        let extension = self.extension.as_ref()?;
+        // A retry, a flow and a job with `after` also read jobs, and those answers wait for the same disks.
+        let read = if let Request::Job(job) = &self.request {
+            Some(job.low)
+        } else if let Request::List { filter, .. } = &self.request {
+            filter.array
+        } else {
+            None
+        };
+        let mut awaited = self.without_outcome(&self.written).copied().chain(read);
+        awaited.any(|id| extension.expects_answer(now, id, routing)).then_some(extension.until())
+    }
+
     /// Returns those of the request's `records` that no node has written or refused yet.
     fn without_outcome<'a, T>(&'a self, records: &'a [T]) -> impl Iterator<Item = &'a T> {
         let outcomes = if let Some(Response::Submitted(outcomes)) = &self.answer { &outcomes[..] } else { &[] };
@@ -260,6 +279,13 @@ impl ClientRequests {
         self.reply_if_complete(requester);
     }
 
+    /// Lets an open request wait for slow replicas, at most `until` this time.
+    pub(crate) fn extend(&mut self, requester: Requester, until: Moment) {
+        if let Some(open) = self.open.get_mut(&requester) {
+            open.extension = Some(Extension::new(until, &open.request));
+        }
+    }
+
     /// Handles a change of the members or of the ring: calls to nodes that are no longer alive are sent again, to other
     /// nodes if possible.
     pub fn handle_view_change(&mut self, now: Moment, routing: Routing<'_>) {
@@ -301,9 +327,14 @@ impl ClientRequests {
             (Part::Jobs(jobs), Some(Response::Submitted(outcomes)), Response::Submitted(new)) => {
                 earlier.unresponsive.insert(from);
                 let (mut without_owner, mut without_space) = (Vec::new(), Vec::new());
+                let mut without_copies = Vec::new();
                 for (at, outcome) in jobs.iter().zip(new.into_iter().chain(iter::repeat(SubmitOutcome::NotOwner))) {
                     if outcome == SubmitOutcome::NotOwner {
                         without_owner.push(*at);
+                    } else if let Some(extension) = &mut open.extension
+                        && extension.handle_outcome(now, *at, open.written[*at], &outcome, routing)
+                    {
+                        without_copies.push(*at);
                     } else if is_full(&outcome) && has_other_replica(open.written[*at], &earlier.unresponsive, routing)
                     {
                         without_space.push(*at);
@@ -313,6 +344,9 @@ impl ClientRequests {
                 }
                 if !without_owner.is_empty() {
                     self.wait_for_owner(now, requester, Part::Jobs(without_owner), routing);
+                }
+                if !without_copies.is_empty() {
+                    self.wait_for_copies(now, requester, without_copies, from);
                 }
                 if !without_space.is_empty() {
                     self.ask(now, requester, Part::Jobs(without_space), &earlier, routing);
@@ -363,7 +397,15 @@ impl ClientRequests {
     /// Repeats unanswered calls, and replies to requests whose deadline has passed.
     pub fn handle_timeout(&mut self, now: Moment, routing: Routing<'_>) {
         while let Some((_, requester)) = self.deadlines.first().copied().filter(|(at, _)| *at <= now) {
-            self.reply_with_gathered(requester);
+            if let Some(open) = self.open.get_mut(&requester)
+                && let Some(until) = open.extended_until(now, routing)
+            {
+                self.deadlines.remove(&(open.deadline, requester));
+                open.deadline = until.min(now + self.acknowledge_timeout);
+                self.deadlines.insert((open.deadline, requester));
+            } else {
+                self.reply_with_gathered(requester);
+            }
         }
         while let Some((_, call)) = self.calls.next_resend().filter(|(at, _)| *at <= now) {
             self.resend(now, call, routing);
@@ -373,7 +415,7 @@ impl ClientRequests {
     fn open(&mut self, requester: Requester, deadline: Moment, request: Request, answer: Option<Response>) {
         self.deadlines.insert((deadline, requester));
         let (written, unreachable) = (request.written_ids(), BTreeSet::new());
-        self.open.insert(requester, OpenRequest { written, request, deadline, answer, unreachable });
+        self.open.insert(requester, OpenRequest { written, request, deadline, answer, unreachable, extension: None });
     }
 
     /// Sends a part of a request to the nodes that should answer it, except for the unresponsive ones.
@@ -468,6 +510,22 @@ impl ClientRequests {
         self.calls.add(Call { requester, part, asked: routing.me, earlier: EarlierCalls::default(), state });
     }
 
+    /// Asks the node that has written these records to wait once more for their copies.
+    fn wait_for_copies(&mut self, now: Moment, requester: Requester, positions: Vec<usize>, node: NodeId) {
+        let Some(open) = self.open.get(&requester) else {
+            return;
+        };
+        let mut request = open.request.for_positions(&positions, true);
+        if let Request::StoreFile { usage: Some(usage), .. } | Request::UseFile { usage, .. } = &mut request {
+            usage.is_repeated = true;
+        }
+        // The node has just answered, and pushes the records. An early call to another replica would only add work.
+        let state = CallState::Sent(now + self.acknowledge_timeout * 2);
+        let part = Part::Jobs(positions);
+        let number = self.calls.add(Call { requester, part, asked: node, earlier: EarlierCalls::default(), state });
+        self.to_send.push_back((node, number, request));
+    }
+
     /// Repeats a call that got no answer or reached a node that is not the owner. Asks another node if possible.
     fn resend(&mut self, now: Moment, call: u64, routing: Routing<'_>) {
         let Some(Call { requester, part, asked, mut earlier, .. }) = self.calls.take_for_resend(call) else {
@@ -555,6 +613,9 @@ impl ClientRequests {
         let mut response = open.answer.take().unwrap_or_else(|| Response::Refused(unavailable()));
         match (&mut response, &open.request) {
             (Response::Submitted(outcomes), _) => {
+                if let Some(extension) = open.extension.take() {
+                    extension.complete(outcomes);
+                }
                 for outcome in outcomes.iter_mut().filter(|outcome| **outcome == SubmitOutcome::NotOwner) {
                     *outcome = SubmitOutcome::Refused(unavailable().with_hint(MAY_BE_STORED));
                 }

@@ -142,7 +142,9 @@ fn is_skipped(step: &Job) -> bool {
 fn outcome_of_submit(response: &Response) -> Option<Result<(), (usize, String)>> {
     let Response::Submitted(outcomes) = response else { return None };
     let refused = outcomes.iter().enumerate().find_map(|(position, outcome)| match outcome {
-        SubmitOutcome::Refused(error) if !matches!(error.code, ErrorCode::Unavailable | ErrorCode::SlowDown) => {
+        SubmitOutcome::Refused(error)
+            if !matches!(error.code, ErrorCode::Unavailable | ErrorCode::SlowDown) && !error.is_late_write() =>
+        {
             Some(Err((position, error.message.clone())))
         }
         SubmitOutcome::Refused(_) | SubmitOutcome::Written(_) | SubmitOutcome::NotOwner => None,

@@ -162,6 +162,13 @@ impl Peer {
         self.base.request(now.moment, Requester::Client(id), request, to);
     }
 
+    /// Lets an open request wait for slow replicas, for at most `patience`.
+    pub fn extend_request(&mut self, now: Now, id: RequestId, patience: Duration) {
+        if !patience.is_zero() {
+            self.base.client_requests.extend(Requester::Client(id), now.moment + patience);
+        }
+    }
+
     /// Sets whether a client of this node follows the events of the cluster.
     pub fn set_listening(&mut self, now: Now, on: bool) {
         if self.clients.set_listening(on) {

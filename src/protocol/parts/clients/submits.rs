@@ -156,7 +156,9 @@ impl Clients {
         let is_of_submitter = |held: &Held<'_>| held.record().spec().submitted_by == submission.spec.submitted_by;
         if let Some(held) = base.replica.records().get(id).filter(is_of_submitter) {
             let existed = held.record().submission != submission;
-            return Ok(base.replica.ensure_pushed(&base.cluster, now, id, wanted, existed));
+            // Each revision has the submission. On slow disks, the newest one of a running array never has its copies.
+            let written = base.replica.ensure_pushed(&base.cluster, now, id, wanted, existed);
+            return Ok(WrittenRecord { revision: 1, ..written });
         }
         if submission.spec.key.is_some() {
             let (low, high) = id.key_range();

@@ -77,7 +77,7 @@ impl Replica {
         for waited in self.replication.satisfied_among(now.moment, job, cluster.id(), is_full_time) {
             match waited.token {
                 CopyWaiter::Submit { submit, at, existed } => {
-                    let outcome = self.submit_outcome(cluster, job, waited.replicas, waited.wanted, existed);
+                    let outcome = self.submit_outcome(cluster, now, job, waited.replicas, waited.wanted, existed);
                     self.events.push_back(ReplicaEvent::SubmitCopied { submit, at, outcome });
                 }
                 CopyWaiter::Pod(answer) => self.answer_pod(cluster, job, answer, waited.replicas, waited.wanted),
@@ -96,6 +96,7 @@ impl Replica {
     fn submit_outcome(
         &self,
         cluster: &Cluster,
+        now: Now,
         job: ObjectId,
         replicas: Vec<NodeId>,
         wanted: u32,
@@ -109,10 +110,13 @@ impl Replica {
         let stored = replicas.len() as u32;
         if stored == 0 {
             if self.records.get(job).is_some_and(|held| held.summary.is_file()) {
+                if !self.full_disk.is_full() && !self.full_disk.is_nearly_full(now.moment) {
+                    return SubmitOutcome::Refused(RequestError::late_write("file"));
+                }
                 let reason = "no disk has space for it, or no node could write it in time";
                 return SubmitOutcome::Refused(RequestError::new(ErrorCode::Full, reason));
             }
-            let error = RequestError::new(ErrorCode::Full, "no node could write the job to its disk in time");
+            let error = RequestError::late_write("job");
             let hint = "the job may still run: submit it again with the same key to find out";
             return SubmitOutcome::Refused(error.with_hint(hint));
         }
