@@ -49,6 +49,8 @@ LONG_POLL = 10
 RETRY_TIMEOUT = 60
 # How long the first request is repeated if a node is busy or not ready, in seconds.
 BUSY_RETRY_TIMEOUT = 10
+# The part of a time limit in which a node may wait for slow replicas. The rest is for its answer.
+REPLICA_WAIT_SHARE = 0.75
 # A node refuses a larger body unread and closes the connection, so its answer could be lost.
 MAX_JSON_BYTES = 16 << 20
 
@@ -452,6 +454,8 @@ class AsyncClient:
                 hint = "send large inputs with `store` and `files_in`"
                 raise FlockworkError(f"the request is larger than {MAX_JSON_BYTES >> 20} MiB\nhint: {hint}")
             headers = {"Content-Type": "application/json", **(headers or {})}
+        if method == "POST":  # older nodes, and routes that store no job or file, ignore this header
+            headers = {"Flockwork-Wait": str(int(timeout * REPLICA_WAIT_SHARE)), **(headers or {})}
         request = Request(method, f"{path}?{urlencode(params)}" if params else path, headers or {}, content, timeout)
         connection, failing_since, delay = None, None, 0.1
         while True:

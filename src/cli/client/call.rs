@@ -38,6 +38,11 @@ impl<T> Call<'_, T> {
         Self { request: self.request.answer_within(timeout), ..self }
     }
 
+    /// Lets the node wait for slow replicas.
+    pub(crate) fn patient(self) -> Self {
+        Self { request: self.request.patient(), ..self }
+    }
+
     /// Adds an idempotency key.
     pub(crate) fn with_key(self, key: &str) -> Self {
         Self { request: self.request.with_key(key), ..self }

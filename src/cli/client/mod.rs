@@ -20,6 +20,7 @@ mod known_nodes;
 mod race;
 mod request;
 mod reserved_port;
+mod slow_notice;
 pub(super) mod task_names;
 pub(crate) mod task_remarks;
 mod tunnel;
@@ -195,7 +196,10 @@ impl Client {
     /// The future is boxed, because it is large and nearly every future of a command contains it.
     fn ask_for_bytes<'a>(&'a self, request: &'a Request) -> LocalBoxFuture<'a, Result<(StatusCode, Vec<u8>), Failure>> {
         Box::pin(self.try_addresses(request, async move |base| {
-            let response = self.send(base, request, Some(request.answer_within)).await?;
+            let response = tokio::select! {
+                response = self.send(base, request, Some(request.timeout())) => response?,
+                never = slow_notice::show(), if request.is_patient => match never {},
+            };
             let status = response.status();
             if response.headers().contains_key(flockwork_model::stored::FEW_COPIES_HEADER) {
                 crate::submit::warnings::warn(

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flockwork_model::timeouts::ANSWER_TIMEOUT;
+use flockwork_model::timeouts::{ANSWER_TIMEOUT, MAX_REPLICA_WAIT, WAIT_HEADER};
 use indicatif::ProgressBar;
 use reqwest::Method;
 use serde_json::Value;
@@ -36,6 +36,8 @@ pub(super) struct Request {
     pub(super) moves_file: bool,
     pub(super) accept: &'static str,
     pub(super) answer_within: Duration,
+    /// Whether the node may wait for slow replicas.
+    pub(super) is_patient: bool,
     pub(super) repeat: RetrySafety,
 }
 
@@ -51,6 +53,7 @@ impl Request {
             moves_file: false,
             accept: "application/json",
             answer_within: ANSWER_TIMEOUT,
+            is_patient: false,
             repeat,
         }
     }
@@ -114,6 +117,16 @@ impl Request {
     /// Adds this idempotency key, so that the request can safely be sent again.
     pub(super) fn with_key(self, key: &str) -> Self {
         Self { repeat: RetrySafety::Freely, ..self.header("Idempotency-Key", key) }
+    }
+
+    /// Asks the node to wait for slow replicas. Older nodes ignore the header.
+    pub(super) fn patient(self) -> Self {
+        Self { is_patient: true, ..self.header(WAIT_HEADER, MAX_REPLICA_WAIT.as_secs()) }
+    }
+
+    /// The time limit for the answer, which outlasts the wait that the request asks for.
+    pub(super) fn timeout(&self) -> Duration {
+        if self.is_patient { self.answer_within.max(MAX_REPLICA_WAIT + ANSWER_TIMEOUT) } else { self.answer_within }
     }
 
     pub(super) fn answer_within(self, answer_within: Duration) -> Self {

@@ -52,14 +52,14 @@ pub(super) async fn flows_of(client: &Client, steps: &[impl Display]) -> Result<
 
 /// Whether the job with this id is a flow. If no node can tell, the next request reports that.
 pub(super) async fn is_flow(client: &Client, id: &str) -> bool {
-    client.job(id).await.is_ok_and(|job| !job.steps.is_empty())
+    client.job(id).patient().await.is_ok_and(|job| !job.steps.is_empty())
 }
 
 /// Returns the ids of the steps to run again, of the flows of these jobs. Each follows those for which it waits.
 pub(super) async fn to_retry(client: &Client, jobs: &[String]) -> Result<Vec<String>, Failure> {
     let mut named = Vec::new();
     for job in jobs {
-        named.push(client.job(job).await?);
+        named.push(client.job(job).patient().await?);
     }
     let graph = read_connected(client, &named).await?;
     let chosen = graph.to_retry(&Vec::from_iter(named.iter().map(|job| job.id))).map_err(|(job, state)| {
@@ -124,7 +124,7 @@ async fn read_connected(client: &Client, named: &[JobView]) -> Result<Graph, Fai
         // A list has no ids of steps, and no lines of arrays.
         let job = match dependents.remove(&id).filter(|job| job.spec.steps.is_empty() && !job.is_array()) {
             Some(job) => job,
-            None => match client.job(id).await {
+            None => match client.job(id).patient().await {
                 Ok(job) if is_of_submitters(&job) => job,
                 Ok(_) => continue,
                 // The job has expired. The new jobs do not wait for it.

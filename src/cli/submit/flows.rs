@@ -183,7 +183,7 @@ async fn submit_whole(
         let [outcome] = outcomes.as_slice() else {
             return Err(Failure::internal("the node did not answer with exactly one job"));
         };
-        let flow = client.job(outcome.id()?).await?;
+        let flow = client.job(outcome.id()?).patient().await?;
         submits += 1;
         if flow.state != JobState::Pending || submits == MAX_SUBMITS {
             if outcome.is_below_durability {

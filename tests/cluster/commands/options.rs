@@ -129,13 +129,19 @@ async fn spec_with_too_many_input_files_is_refused() {
     let cluster = Cluster::of(1).await;
     let file = store(&cluster, 0, "text").await;
     let files: BTreeMap<String, &Value> = (0..10_000).map(|number| (number.to_string(), &file)).collect();
-    let request = cluster.request(0, Method::POST, "/v1/directories").json(&json!({"files": files}));
-    let (_, dir) = send_request(request).await;
+    // On a busy machine, so large a directory takes longer than `acknowledge_within`.
+    let post = async |path: &str, body: Value| {
+        let request = cluster.request(0, Method::POST, path).header("Flockwork-Wait", "60");
+        let (status, answer) = send_request(request.json(&body)).await;
+        assert_eq!(status, 201, "{answer}");
+        answer
+    };
+    let dir = post("/v1/directories", json!({"files": files})).await;
     let spec = |copies: usize| {
         let entry = |number| (format!("{number}/"), json!({"id": text(&dir["id"]), "size": dir["size"]}));
         json!({"command": ["true"], "delay": "1day", "files_in": (0..copies).map(entry).collect::<BTreeMap<_, _>>()})
     };
-    cluster.submit(0, spec(199)).await;
+    post("/v1/jobs", spec(199)).await;
     let (status, answer) = cluster.post(0, &spec(200)).await;
     assert!(status == 422 && text(&answer["error"]["message"]).contains("2000200 files"), "{answer}");
 }

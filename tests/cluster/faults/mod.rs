@@ -11,5 +11,6 @@ mod partitions;
 mod reinstalls;
 mod retried_results;
 mod signals;
+mod slow_disks;
 mod thousand_jobs;
 mod vanished_nodes;

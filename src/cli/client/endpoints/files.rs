@@ -40,7 +40,7 @@ pub(crate) struct LogQuery<'a> {
 
 impl Client {
     pub(crate) fn store_bytes(&self, bytes: Vec<u8>) -> Call<'_, FileRef> {
-        self.call(Request::post("/v1/files", Freely).bytes(bytes).moving_file())
+        self.call(Request::post("/v1/files", Freely).bytes(bytes).moving_file()).patient()
     }
 
     /// `bar` counts the bytes that were sent.
@@ -49,7 +49,7 @@ impl Client {
     }
 
     pub(crate) fn store_directory(&self, directory: &DirectoryBody) -> Call<'_, FileRef> {
-        self.call(Request::post("/v1/directories", Freely).json(&json!(directory)))
+        self.call(Request::post("/v1/directories", Freely).json(&json!(directory))).patient()
     }
 
     pub(crate) fn missing_pieces(&self, pieces: &[ObjectId]) -> Call<'_, MissingView> {
@@ -57,7 +57,7 @@ impl Client {
     }
 
     pub(crate) fn join_pieces(&self, pieces: &[ObjectId]) -> Call<'_, FileRef> {
-        self.call(Request::post("/v1/pieces/join", Freely).json(&json!({"pieces": pieces})))
+        self.call(Request::post("/v1/pieces/join", Freely).json(&json!({"pieces": pieces}))).patient()
     }
 
     pub(crate) fn stored_file(&self, file: ObjectId) -> Download<'_> {

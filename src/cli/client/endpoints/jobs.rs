@@ -66,12 +66,12 @@ impl Client {
     }
 
     pub(crate) fn retry(&self, job: impl Display) -> Call<'_, SubmittedView> {
-        self.call(Request::post(format!("/v1/jobs/{job}/retry"), Freely)).with_key(&random_key())
+        self.call(Request::post(format!("/v1/jobs/{job}/retry"), Freely)).with_key(&random_key()).patient()
     }
 
     /// `body` has the jobs, and the changes for all of them. With one key, each job is retried only once.
     pub(crate) fn retry_many(&self, body: &Value, key: &str) -> Call<'_, BulkView> {
-        self.call(Request::post("/v1/jobs/retry", Freely).json(body)).with_key(key).within(BULK_TIMEOUT)
+        self.call(Request::post("/v1/jobs/retry", Freely).json(body)).with_key(key).patient()
     }
 
     pub(crate) fn update(&self, job: impl Display, values: &Value) -> Call<'_, JobView> {
@@ -115,7 +115,7 @@ impl Client {
 }
 
 fn submit_request(body: &Value) -> Request {
-    let mut request = Request::post("/v1/jobs", Freely).json(body).answer_within(BULK_TIMEOUT);
+    let mut request = Request::post("/v1/jobs", Freely).json(body).patient();
     let user = os_user::user();
     if HeaderValue::from_str(&user).is_ok() {
         request = request.header(OS_USER_HEADER, user);

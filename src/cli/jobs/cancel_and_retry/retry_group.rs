@@ -32,7 +32,7 @@ impl GroupRetry {
     pub(super) async fn read(client: &Client, parts: &[ListPart]) -> Result<Self, Failure> {
         let (mut works, mut arrays) = (Works::new(client), Vec::<OldArray>::new());
         for &part in parts {
-            let job = client.job(part.id).await?;
+            let job = client.job(part.id).patient().await?;
             if !job.state.is_terminal() {
                 let message = format!("array {} of the list is {}", job.short_id(), job.state.as_str());
                 return Err(

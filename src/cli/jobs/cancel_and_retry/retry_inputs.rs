@@ -128,7 +128,7 @@ pub(super) fn add_sample(samples: &mut Vec<JobView>, job: JobView) {
 
 /// Reads the first of the jobs. The retry itself reports a job that cannot be read.
 pub(super) async fn read_samples(client: &Client, ids: &[impl Display]) -> Vec<JobView> {
-    let reading = ids.iter().take(MAX_SAMPLES).map(async |id| client.job(id).await);
+    let reading = ids.iter().take(MAX_SAMPLES).map(async |id| client.job(id).patient().await);
     join_all(reading).await.into_iter().flatten().collect()
 }
 

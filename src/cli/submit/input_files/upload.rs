@@ -103,7 +103,7 @@ pub(super) async fn upload(
             return Ok(Uploaded { file, packed, new_bytes });
         }
         let (storing, packed) = if let Source::File((_, file)) = source {
-            (client.store_file(&file.path, bar.clone()), Vec::new())
+            (client.store_file(&file.path, bar.clone()).patient(), Vec::new())
         } else {
             source
                 .read_whole()
