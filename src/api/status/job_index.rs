@@ -6,6 +6,7 @@
 //! - Entries are computed from the merged records that [`Handle::list`](flockwork_node::handle::Handle::list) returns. An
 //!   event only says which job to read again.
 //! - The task reads only after a request, and for at most a fifth of the time, however many jobs change.
+//! - The records of a page are decoded one at a time. A decoded record is many times as large as its entry.
 //! - The number of entries has a limit. [`Jobs::complete`] is false if there may be jobs without an entry.
 //!
 //! One task fills the index. A round reads the list of all jobs, and the tasks of each array that changed. If there are
@@ -246,6 +247,10 @@ pub(crate) struct Jobs {
 }
 
 impl Jobs {
+    fn unread() -> Self {
+        Self { counting: true, ..Self::default() }
+    }
+
     /// Returns all entries, newest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &IndexedJob> {
         self.entries.values().rev().map(|(_, job)| job)
@@ -333,7 +338,7 @@ struct Shared {
     /// Whether the task runs.
     is_maintained: Mutex<bool>,
     /// Lets one reader compute at a time. Each computation goes through all jobs of the index.
-    computing: tokio::sync::Mutex<()>,
+    computing: Arc<tokio::sync::Mutex<()>>,
     /// Wakes the task.
     wanted: Notify,
     /// Grows by one when the task begins to read, and again when it has read. So it is odd while the task reads.
@@ -344,9 +349,9 @@ impl Default for JobIndex {
     fn default() -> Self {
         let reads = watch::channel(0).0;
         Self(Arc::new(Shared {
-            jobs: RwLock::default(),
+            jobs: RwLock::new(Jobs::unread()),
             is_maintained: Mutex::default(),
-            computing: tokio::sync::Mutex::default(),
+            computing: Arc::default(),
             wanted: Notify::new(),
             reads,
         }))
@@ -356,36 +361,56 @@ impl Default for JobIndex {
 impl JobIndex {
     /// Returns what `compute` makes of the entries, with the changes until now. If reading these takes too long, the
     /// result is based on older entries.
-    pub(crate) async fn read<T>(&self, app: &App, compute: impl FnOnce(&Jobs) -> T) -> T {
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        app: &App,
+        compute: impl FnOnce(&Jobs) -> T + Send + 'static,
+    ) -> T {
         let mut reads = self.0.reads.subscribe();
         let before = *reads.borrow_and_update();
         self.0.wanted.notify_one();
         if !std::mem::replace(&mut *self.is_maintained(), true) {
-            self.update(|jobs| jobs.counting = true);
             tokio::spawn(maintain(app.clone(), self.clone()));
         }
         // A read that has already begun may have missed the latest changes, so the next one counts.
         let next_read = before + 2 + before % 2;
         let _ = timeout(MAX_WAIT, reads.wait_for(|reads| *reads >= next_read)).await;
         let _turn = app.turn(Work::ManyJobs).await;
-        let _computing = self.0.computing.lock().await;
-        beside_runtime(|| compute(&self.0.jobs.read()))
+        let computing = Arc::clone(&self.0.computing).lock_owned().await;
+        let shared = Arc::clone(&self.0);
+        beside_runtime(move || {
+            let _computing = computing;
+            compute(&shared.jobs.read())
+        })
+        .await
     }
 
     fn is_maintained(&self) -> MutexGuard<'_, bool> {
         self.0.is_maintained.lock()
     }
 
-    fn update<T>(&self, change: impl FnOnce(&mut Jobs) -> T) -> T {
-        beside_runtime(|| change(&mut self.0.jobs.write()))
+    async fn update<T: Send + 'static>(&self, change: impl FnOnce(&mut Jobs) -> T + Send + 'static) -> T {
+        let shared = Arc::clone(&self.0);
+        beside_runtime(move || change(&mut shared.jobs.write())).await
+    }
+
+    /// Only the task writes, so it never waits here.
+    fn count(&self) -> usize {
+        self.0.jobs.read().entries.len()
     }
 }
 
-/// Runs work that takes long, or waits for the lock of the index. Another thread meanwhile runs the other tasks and reads the
-/// sockets, if the runtime allows that.
-fn beside_runtime<T>(work: impl FnOnce() -> T) -> T {
-    let has_threads = tokio::runtime::Handle::current().runtime_flavor() == tokio::runtime::RuntimeFlavor::MultiThread;
-    if has_threads { tokio::task::block_in_place(work) } else { work() }
+/// Runs work that takes long, or waits for the lock of the index.
+///
+/// `block_in_place` would move the node's other tasks to another thread each time. The allocator keeps a heap for each
+/// thread, so the node's memory would spread over all of them.
+async fn beside_runtime<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => result,
+        Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+        // The runtime shuts down, and drops this task too.
+        Err(_) => std::future::pending().await,
+    }
 }
 
 /// Fills the index until no client has asked for [`IDLE_TIMEOUT`], or until the node stops.
@@ -402,18 +427,18 @@ async fn maintain(app: App, index: JobIndex) {
             is_wanted = changes.collect_until(wanted) => is_wanted,
         };
         if !is_wanted {
+            index.update(|jobs| *jobs = Jobs::unread()).await;
             *index.is_maintained() = false;
-            index.update(|jobs| *jobs = Jobs::default());
             return;
         }
         let begun = Instant::now();
         index.0.reads.send_modify(|reads| *reads += 1);
-        let has_few_jobs = index.update(|jobs| jobs.entries.len() < PAGE as usize);
+        let has_few_jobs = index.count() < PAGE as usize;
         if has_few_jobs || begun >= next_round || changes.missed_events || changes.jobs.len() > MAX_CHANGED {
             changes.jobs.clear();
             changes.missed_events = false;
             let complete = read_all(&app, &index).await;
-            index.update(|jobs| jobs.end_round(complete));
+            index.update(move |jobs| jobs.end_round(complete)).await;
             let pause = complete.map_or(Duration::ZERO, |_| ROUND_INTERVAL.max(begun.elapsed() * 10));
             next_round = Instant::now() + pause;
         } else {
@@ -456,7 +481,7 @@ impl Changes {
 /// Reads all jobs, newest first. If there are too many, it also reads older ones that matter most to users. Returns
 /// whether these are all, or `None` if nodes did not answer.
 async fn read_all(app: &App, index: &JobIndex) -> Option<bool> {
-    index.update(|jobs| jobs.round += 1);
+    index.update(|jobs| jobs.round += 1).await;
     let snapshot = app.handle().snapshot();
     let replicas = snapshot.node_info.cluster.replicas as usize;
     let live = snapshot.view.values().filter(|member| member.is_live()).count();
@@ -469,11 +494,11 @@ async fn read_all(app: &App, index: &JobIndex) -> Option<bool> {
     }
     // A merge can add an attempt to a task without changing the counts of its array.
     read_list(app, index, JobFilter { overlapped: true, ..JobFilter::default() }, most / 4).await;
-    for (array, tasks) in index.update(|jobs| jobs.with_changed_tasks()) {
-        let left = most.saturating_sub(index.update(|jobs| jobs.entries.len()));
+    for (array, tasks) in index.update(|jobs| jobs.with_changed_tasks()).await {
+        let left = most.saturating_sub(index.count());
         let has_all = read_list(app, index, JobFilter { array: Some(array), ..JobFilter::default() }, left).await;
         if has_all == Some(true) {
-            index.update(|jobs| jobs.tasks_read.insert(array, (jobs.round, tasks)));
+            index.update(move |jobs| jobs.tasks_read.insert(array, (jobs.round, tasks))).await;
         }
         complete = complete.zip(has_all).map(|(all_jobs, all_tasks)| all_jobs && all_tasks);
     }
@@ -484,14 +509,18 @@ async fn read_all(app: &App, index: &JobIndex) -> Option<bool> {
 async fn read_list(app: &App, index: &JobIndex, filter: JobFilter, most: usize) -> Option<bool> {
     let (mut after, mut count, mut all_answered) = (None, 0, true);
     while count < most {
-        let listing = app.list(filter.clone(), after, PAGE).await.ok()?;
-        let snapshot = app.handle().snapshot();
-        index.update(|jobs| {
-            listing.records.iter().for_each(|record| jobs.insert(record, &snapshot.view, snapshot.now.wall));
-        });
+        let listing = app.answer_about_many(app.handle().list_encoded(filter.clone(), after, PAGE)).await.ok()?;
         all_answered &= listing.missing.is_empty();
         count += listing.records.len();
         after = listing.next();
+        let snapshot = app.handle().snapshot();
+        let insert_all = move |jobs: &mut Jobs| {
+            for record in &listing.records {
+                jobs.insert(&record.decode().ok()?, &snapshot.view, snapshot.now.wall);
+            }
+            Some(())
+        };
+        index.update(insert_all).await?;
         if after.is_none() {
             return all_answered.then_some(true);
         }
@@ -505,10 +534,10 @@ async fn read_changed(app: &App, index: &JobIndex, changed: BTreeSet<ObjectId>) 
     while let Some(answer) = answers.next().await {
         let snapshot = app.handle().snapshot();
         if let Ok(answer) = answer {
-            index.update(|jobs| jobs.insert(&answer.record, &snapshot.view, snapshot.now.wall));
+            index.update(move |jobs| jobs.insert(&answer.record, &snapshot.view, snapshot.now.wall)).await;
         }
     }
-    if index.update(|jobs| jobs.has_pending()) {
+    if index.update(|jobs| jobs.has_pending()).await {
         let pending = JobFilter { state: Some(JobState::Pending), ..JobFilter::default() };
         read_list(app, index, pending, PAGE as usize).await;
     }

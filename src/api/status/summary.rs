@@ -1,5 +1,7 @@
 //! Answers with the state of the whole cluster in one sentence, a few numbers, and a list of problems.
 
+use std::sync::Arc;
+
 use axum::extract::State;
 
 use super::headline::{DownNode, Health, MovedJobs, as_sentence, headline};
@@ -89,11 +91,19 @@ pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<S
     let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
     let assessment = app.handle().assessment();
     let verdict = assessment.verdict.clone();
-    let report = app.answer(app.handle().members()).await?;
+    let report = Arc::new(*app.answer(app.handle().members()).await?);
     let names = Names(&snapshot.view);
-    let compute = |jobs: &Jobs| {
+    let facts = (Arc::clone(&snapshot), Arc::clone(&assessment), Arc::clone(&report));
+    let compute = move |jobs: &Jobs| {
+        let (snapshot, assessment, report) = facts;
         let (attention, omitted) = attention::list(jobs, &snapshot, &assessment);
-        (health(jobs, &snapshot, &report, &verdict), job_numbers(jobs), task_numbers(jobs), attention, omitted)
+        (
+            health(jobs, &snapshot, &report, &assessment.verdict),
+            job_numbers(jobs),
+            task_numbers(jobs),
+            attention,
+            omitted,
+        )
     };
     let (health, mut jobs, tasks, attention, attention_omitted) = app.index().read(&app, compute).await;
     jobs.complete &= assessment.unreached.holders.is_empty();
@@ -204,8 +214,6 @@ fn moved_jobs(jobs: &Jobs, node: NodeId, down_since: Timestamp) -> MovedJobs {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use super::*;
     use flockwork_model::id::{Actor, Dot, Generation, ObjectId};
     use flockwork_model::job::{Job, Submission};

@@ -139,7 +139,7 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Jso
     }
     let members = app.answer(app.handle().members()).await?;
     let limit = limit.unwrap_or(DEFAULT_LIMIT);
-    let compute = |jobs: &Jobs| (jobs.complete, select(jobs, period, limit));
+    let compute = move |jobs: &Jobs| (jobs.complete, select(jobs, period, limit));
     let (complete, Selection { total, attempts, density }) = app.index().read(&app, compute).await;
     let mut absences = absences(&members.history, Names(&snapshot.view));
     absences.retain(|absence| absence.from < to && absence.until.is_none_or(|until| until > period.from));

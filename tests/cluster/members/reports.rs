@@ -158,3 +158,25 @@ async fn nodes_name_the_protocol_that_a_firewall_blocks() {
 fn text_or_empty(value: &Value) -> String {
     if value.is_null() { String::new() } else { text(value) }
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn summary_of_a_long_list_of_jobs_takes_little_memory() {
+    let mut cluster = Cluster::of(1).await;
+    // The node keeps these records packed. Decoded, they take at least 32 bytes for each word, and 48 MB together.
+    let spec = json!({"command": vec!["true"; 1_500], "delay": "1h"});
+    for _ in 0..10 {
+        cluster.submit_all(0, &vec![spec.clone(); 100], false).await;
+    }
+    cluster.kill(0).await;
+    cluster.restart(&[0]).await;
+    cluster.converge().await;
+    let before = cluster.node(0).peak_memory();
+    eventually("the summary counts all jobs", seconds(120), async || {
+        let (_, summary) = cluster.get(0, "/v1/summary").await;
+        if summary["jobs"]["total"] == 1_000 { Ok(()) } else { Err(summary.to_string()) }
+    })
+    .await;
+    let growth = cluster.node(0).peak_memory().saturating_sub(before);
+    assert!(growth < 30 << 20, "{growth}");
+}
