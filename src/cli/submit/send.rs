@@ -13,7 +13,7 @@ use flockwork_views::{OutcomeView, ReceiptView, SubmittedView, short_id};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
-use super::old_nodes;
+use super::{idle_slots, old_nodes};
 use crate::client::{Client, random_key};
 use crate::output::error::{Failure, Outcome, exit};
 use crate::output::render::{OutputForm, add_bar, joined, note};
@@ -68,6 +68,7 @@ pub(crate) async fn submit_all(
     show: &ShowJobs<'_>,
 ) -> Result<Vec<SubmittedJob>, Failure> {
     old_nodes::check_placeholders(client, &specs).await?;
+    idle_slots::advise(client, &specs).await;
     for spec in &mut specs {
         ensure_key(spec);
     }

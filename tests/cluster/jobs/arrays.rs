@@ -155,3 +155,14 @@ async fn job_with_several_tasks_continues_after_its_last_checkpoint() {
     let (begun, _) = read_ledger(ledger.path());
     assert_eq!((begun.len(), begun[&1], begun[&2]), (100, 1, 1), "tasks in the checkpoint ran once: {begun:?}");
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn submit_names_the_tasks_per_job_that_fill_the_slots() {
+    let cluster = Cluster::with(1, |_| "--slots 1000".to_owned()).await;
+    for (range, is_advised) in [("1-70000", true), ("1-70000%50", false), ("1-100000", false)] {
+        let done = cluster.flockwork(&[0], &["submit", "--delay", "1h", "--array", range, "--", "true"]).await;
+        assert_eq!(done.err.contains("--tasks-per-job"), is_advised, "{done:?}");
+        done.success();
+    }
+}
