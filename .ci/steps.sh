@@ -18,7 +18,7 @@ readonly selected=("$@")
 readonly LONG_TESTS=(
     faults:: ::adding:: ::autoscaling:: ::backup:: ::checkpoints:: ::console:: ::containers:: ::ends:: ::kept_work::
     ::large_trees:: ::networks:: ::pipeline_examples:: ::random_flows:: ::restarts:: ::space:: ::lost_files_are_named 100_nodes
-    ::service_manager:: ::flow_and_status_say files::returning:: files::projects:: ::node_caches:: ::sweeps:: ::finding::
+    ::priorities:: ::service_manager:: ::flow_and_status_say files::returning:: files::projects:: ::node_caches:: ::sweeps:: ::finding::
     ::ordinary_programs:: ::slurm_resources:: ::trees:: _long_list_ ::long_list_ ::parallel_and_last ::identical_insecure_nodes
 )
 

@@ -118,7 +118,7 @@ pub struct Executor {
 impl Executor {
     fn start_anew(start: ExecutorStart) -> io::Result<Self> {
         let executor = Self::of(Core::start(start, None)?);
-        executor.start_cleanups();
+        executor.start_background_tasks();
         Ok(executor)
     }
 
@@ -130,10 +130,11 @@ impl Executor {
         }
     }
 
-    fn start_cleanups(&self) {
+    fn start_background_tasks(&self) {
         let core = &self.core;
         core.tasks.spawn(cleanup::watch_for_escaped_processes(Arc::clone(core)));
         core.tasks.spawn(cleanup::watch_for_leftover_containers(Arc::clone(core)));
+        core.tasks.spawn(supervision::cpu_priority::keep_node_first(Arc::clone(core)));
         core.tasks.spawn(core.caches.clone().keep_trimming(core.tasks.closing.clone()));
         core.tasks.spawn(Arc::clone(&core.reaping.children).keep_reaping(core.tasks.closing.clone()));
     }

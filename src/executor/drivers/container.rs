@@ -64,6 +64,7 @@ use crate::reaping::pod_marker::{self, PodMarker};
 use crate::sandbox::isolation::Isolation;
 use crate::sandbox::seccomp;
 use crate::sandbox::shares::Shares;
+use crate::supervision::oom_scores;
 use crate::supervision::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use crate::supervision::shutdown;
 use crate::tunnels::container::RunningContainer;
@@ -632,8 +633,7 @@ fn container_request<'a>(
             security_opt: is_apart.then(|| security_options(isolation, is_root)),
             // Files of an image can carry capabilities, which `no-new-privileges` does not always stop.
             cap_drop: (is_apart && !is_root).then(|| vec!["ALL".to_owned()]),
-            // See `steps::raise_oom_score`.
-            oom_score_adj: is_apart.then_some(500),
+            oom_score_adj: Some(oom_scores::of_job(isolation).into()),
             cpu_shares: is_apart.then_some(CPU_SHARES_APART),
             // The node reads the output and keeps it in its own log.
             log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),

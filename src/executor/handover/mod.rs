@@ -165,7 +165,7 @@ impl Executor {
             }
         };
         spawn_blocking(adopt).await.map_err(io::Error::other)?;
-        self.start_cleanups();
+        self.start_background_tasks();
         Ok(())
     }
 

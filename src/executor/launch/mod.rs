@@ -59,12 +59,13 @@ use super::sandbox::planted_paths::OtherUsers;
 use super::sandbox::private_mounts::PrivateMounts;
 use super::sandbox::steps::{self, Mounts, Process, StartSteps};
 use super::sandbox::user_locks;
+use super::supervision::oom_scores;
 use super::tunnels::entrance::Surroundings;
 use super::tunnels::process_io::ProcessIo;
 use super::tunnels::pty::give_terminal;
 use crate::files::unstored::{self, Stage};
 use flockwork_io::crash_points::{self, CrashPoint};
-use flockwork_io::private;
+use flockwork_io::{priority, private};
 use flockwork_model::blob::Blob;
 use flockwork_model::pod::{PodEnd, PodStart};
 use flockwork_model::spec::{Driver, ISOLATED_USER, Limit, OnPartition, Spec};
@@ -372,6 +373,9 @@ impl Launch<'_> {
         if leased && core.was_frozen(pod) {
             // The node was frozen before the guard knew the pod.
             kill(group);
+        }
+        if identity.is_none() {
+            priority::set_oom_score_adj(group, oom_scores::of_job(isolation));
         }
         let environment = command.get_envs().filter_map(|(name, value)| Some((name.into(), value?.into()))).collect();
         let has_own_mounts = self.mounts.private.is_some() || self.mounts.data.is_some();

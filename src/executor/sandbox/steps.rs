@@ -33,6 +33,7 @@ use super::starting::{IdReport, StartingProcess};
 use crate::cgroups::cgroup_entry::CgroupJoin;
 use crate::launch::account::Rights;
 use crate::pod::Pod;
+use crate::supervision::oom_scores;
 use flockwork_io::open_files;
 use flockwork_model::spec::{Limit, Spec};
 
@@ -92,6 +93,7 @@ pub(crate) struct StartSteps {
     /// `None` if the process keeps the user of the node.
     other_user: Option<OtherUser>,
     isolation: Isolation,
+    oom_score: String,
     leaves_terminal: bool,
     umask: Option<Mode>,
     /// The soft limit of open files, if the node has raised its own.
@@ -139,13 +141,13 @@ impl StartSteps {
         if self.has_terminal {
             take_terminal()?;
         }
+        set_oom_score_adj(&self.oom_score);
         if let Some(user) = &self.other_user {
             // A domain forbids further mounts.
             if let Some(domain) = &user.domain {
                 domain.enter()?;
             }
             if is_apart {
-                raise_oom_score();
                 set_idle_priority();
             }
             // The steps above use files of the node. No step below may use one.
@@ -188,7 +190,7 @@ impl StartSteps {
         Ok(())
     }
 
-    /// Whether [`run`](Self::run) would do nothing.
+    /// Whether [`run`](Self::run) would only set the OOM score, which the node can do after the start.
     fn is_empty(&self) -> bool {
         // A process with another user, a terminal or joined namespaces leads a session.
         let Self { cgroup, mounts, leads_session, isolation, leaves_terminal, umask, limits, socket, .. } = self;
@@ -257,6 +259,7 @@ impl StartSteps {
             leaves_terminal: *HAS_TERMINAL && !leads_session,
             other_user,
             isolation,
+            oom_score: oom_scores::of_job(isolation).to_string(),
             umask: spec.umask_bits().map(Mode::from_bits_truncate),
             open_files: open_files::limit_of_jobs(),
             limits: others.map(|(limit, value)| (resource(*limit), *value)).chain(processes).collect(),
@@ -332,15 +335,14 @@ fn forbid_new_rights() -> io::Result<()> {
     rustix::thread::set_no_new_privs(true).map_err(Into::into)
 }
 
-/// If the machine has no free memory, the kernel ends this process before the node and the jobs of administrators.
-/// Otherwise a job of many small processes would end the node. Only root could lower the value again.
-fn raise_oom_score() {
+/// See [`oom_scores`]. If root sets the score, only root can lower it again.
+fn set_oom_score_adj(score: &str) {
     #[expect(unsafe_code, reason = "the step makes system calls that Rust cannot check")]
     // SAFETY: `open`, `write` and `close` are async-signal-safe, and the text outlives the call.
     unsafe {
         let file = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
         if file >= 0 {
-            libc::write(file, c"500".as_ptr().cast(), 3);
+            libc::write(file, score.as_ptr().cast(), score.len());
             libc::close(file);
         }
     }

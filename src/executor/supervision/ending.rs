@@ -93,6 +93,9 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
             clearing.registry.report(PodEvent::OutOfMemory { key });
         }
         known.remark = lack_of_memory.or_else(|| ended.facts.remark.get().cloned());
+        if known.remark.is_none() && by_itself.is_some_and(|exit| exit != Exit::Code(0)) {
+            known.remark = clearing.cgroups.oom_kills.kills_since(kills);
+        }
         known.killed_processes = ended.facts.killed_processes.get().cloned();
         known.displaced = ended.facts.displaced.get().cloned();
         if by_itself.is_some_and(|exit| exit != Exit::Code(0))

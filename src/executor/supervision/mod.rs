@@ -2,8 +2,10 @@
 
 pub(super) mod activity;
 pub(super) mod conclusion;
+pub(super) mod cpu_priority;
 pub(super) mod ending;
 pub(super) mod oom_kills;
+pub(super) mod oom_scores;
 pub(super) mod pod_deadlines;
 pub(super) mod run;
 pub(super) mod service_checks;

@@ -2,7 +2,7 @@
 //!
 //! If the kernel kills a pod to free memory, the pod ends by SIGKILL, as if a person had killed it. The kernel does not
 //! say which process it chose, but it counts its kills. The executor reads the count when a pod starts (at most once a
-//! second) and again when a pod was killed. If the count has increased, it says so in a note, but does not claim that
+//! second) and again when a pod has failed. If the count has increased, it says so in a note, but does not claim that
 //! this pod was the victim.
 
 use std::time::Duration;
@@ -56,10 +56,16 @@ impl MemoryWatch {
         if !was_killed {
             return None;
         }
+        self.kills_since(at_start).map(|kills| format!("out of memory: {kills}"))
+    }
+
+    /// Describes the kills since a pod started. A job that loses one of its processes can fail with any exit code. Blocks
+    /// briefly.
+    pub(crate) fn kills_since(&self, at_start: Option<u64>) -> Option<String> {
         let (before, after) = (at_start?, self.kills.count()?);
         let victims = after.checked_sub(before).filter(|victims| *victims > 0)?;
         let processes = if victims == 1 { "process" } else { "processes" };
         let scope = self.kills.scope;
-        Some(format!("out of memory: the kernel killed {victims} {processes} {scope} to free memory while the job ran"))
+        Some(format!("the kernel killed {victims} {processes} {scope} to free memory while the job ran"))
     }
 }

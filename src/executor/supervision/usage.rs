@@ -15,6 +15,7 @@ use rustix::process::Pid;
 use tokio::time::Instant;
 
 use super::activity::MIN_PERIOD;
+use super::oom_scores;
 use crate::pod::Pod;
 use flockwork_io::procfs::{self, Stat, Status};
 use flockwork_model::attempt::Usage;
@@ -24,7 +25,7 @@ use flockwork_model::attempt::Usage;
 const FIRST_SAMPLE: Duration = Duration::from_millis(50);
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of processes and threads after which a sample ends.
-const MAX_SAMPLED: usize = 1_024;
+pub(super) const MAX_SAMPLED: usize = 1_024;
 
 /// The peak memory of a pod, as far as samples have seen it.
 #[derive(Debug, Default)]
@@ -39,7 +40,14 @@ impl MemorySamples {
         loop {
             tokio::time::sleep(interval).await;
             let with_cpu = recorded_at.elapsed() >= MIN_PERIOD;
-            let tree = tokio::task::spawn_blocking(move || use_of_tree(leader, with_cpu)).await.unwrap_or_default();
+            let may_lack_scores = interval == FIRST_SAMPLE && pod.sandbox.user().is_none();
+            let sampling = tokio::task::spawn_blocking(move || {
+                if may_lack_scores {
+                    oom_scores::raise_for_early_children(leader);
+                }
+                use_of_tree(leader, with_cpu)
+            });
+            let tree = sampling.await.unwrap_or_default();
             self.peak_bytes.fetch_max(tree.memory_bytes.max(tree.single_peak_bytes), Ordering::Relaxed);
             if let Some(cpu_ms) = pod.worker.own_part_of(Usage { cpu_ms: tree.cpu_ms, ..Usage::default() }).cpu_ms {
                 pod.activity.record(cpu_ms, tree.memory_bytes);
@@ -87,14 +95,26 @@ struct TreeUse {
     cpu_ms: Option<u64>,
 }
 
+/// Lists a process and its descendants, each with its threads. Ends after `left` processes and threads. Blocks.
+pub(super) fn process_tree(leader: Pid, mut left: usize) -> impl Iterator<Item = (Pid, Vec<Pid>)> {
+    let mut waiting = vec![leader];
+    std::iter::from_fn(move || {
+        left = left.checked_sub(1)?;
+        let process = waiting.pop()?;
+        let threads: Vec<Pid> = procfs::threads_of(process).take(left).collect();
+        left -= threads.len();
+        for thread in &threads {
+            let children = procfs::read(process, &format!("task/{thread}/children")).unwrap_or_default();
+            waiting.extend(children.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)));
+        }
+        Some((process, threads))
+    })
+}
+
 /// Samples a process and its descendants. Blocks.
 fn use_of_tree(leader: Pid, with_cpu: bool) -> TreeUse {
-    let (mut waiting, mut left) = (vec![leader], MAX_SAMPLED);
     let (mut private, mut shared, mut single_peak, mut ticks) = (0, 0, 0, 0);
-    while left > 0
-        && let Some(process) = waiting.pop()
-    {
-        left -= 1;
+    for (process, _) in process_tree(leader, MAX_SAMPLED) {
         let Some(status) = Status::of(process) else { continue };
         let bytes = |label| size_in(&status, label).unwrap_or(0);
         private += bytes("RssAnon:");
@@ -103,12 +123,6 @@ fn use_of_tree(leader: Pid, with_cpu: bool) -> TreeUse {
         single_peak = bytes("VmHWM:").max(single_peak);
         if with_cpu {
             ticks += Stat::of(process).and_then(|stat| stat.cpu_ticks_with_children()).unwrap_or(0);
-        }
-        for thread in procfs::threads_of(process).take(left) {
-            left -= 1;
-            let children =
-                procfs::read(process, &format!("task/{}/children", thread.as_raw_nonzero())).unwrap_or_default();
-            waiting.extend(children.split_whitespace().filter_map(|child| Pid::from_raw(child.parse().ok()?)));
         }
     }
     let cpu_ms = with_cpu.then(|| ticks * 1_000 / rustix::param::clock_ticks_per_second());

@@ -103,6 +103,14 @@ impl Entrance {
         *self.inside.lock() = Some(inside);
     }
 
+    /// `None` for a container, and if the pod does not run.
+    pub(crate) fn first_process(&self) -> Option<Pid> {
+        match self.inside.lock().as_ref()? {
+            Inside::Process(leader) => Some(*leader),
+            Inside::Container(_) => None,
+        }
+    }
+
     /// Begins a visit, which lasts until the token is dropped. `None` if the pod does not run.
     pub(super) fn enter(&self) -> Option<(Inside, TaskTrackerToken)> {
         self.inside.lock().as_ref().map(|inside| (inside.clone(), self.visits.token()))

@@ -12,6 +12,7 @@ pub mod journal;
 pub mod locked_file;
 pub mod machine;
 pub mod open_files;
+pub mod priority;
 pub mod private;
 pub mod procfs;
 pub mod routes;

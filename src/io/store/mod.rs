@@ -286,7 +286,10 @@ impl Store {
         let (work, tasks) = sync_channel(MAX_WAITING_COMMITS + MAX_READS + 2);
         let thread = std::thread::Builder::new()
             .name("store".to_owned())
-            .spawn(move || run_tasks(database, &tasks, done))
+            .spawn(move || {
+                crate::priority::raise_io_of_this_thread();
+                run_tasks(database, &tasks, done);
+            })
             .map_err(|error| StoreError::Refused {
                 doing: "start the thread that writes to",
                 path: dir.to_owned(),

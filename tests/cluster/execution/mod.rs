@@ -9,3 +9,4 @@ mod limits;
 mod misbehaving_jobs;
 mod ordinary_programs;
 mod output;
+mod priorities;

@@ -23,8 +23,10 @@ use crate::launch::{AttemptPaths, job_variables};
 use crate::output::streams;
 use crate::pod::Pod;
 use crate::sandbox::isolation::Isolation;
+use crate::supervision::oom_scores;
 use flockwork_io::log::{debug, warn};
-use flockwork_io::procfs::{self, Stat, Status};
+use flockwork_io::priority::set_oom_score_adj;
+use flockwork_io::procfs::{Stat, Status};
 use flockwork_model::attempt::Usage;
 use flockwork_model::pod::PodStart;
 use flockwork_model::spec::Spec;
@@ -34,9 +36,6 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long an idle worker may take to exit, for example to write its buffers. Then it is killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// If the memory runs out, the kernel kills processes with this `oom_score_adj` first.
-const IDLE_OOM_SCORE: &str = "1000";
 
 /// The parts of a worker that stay the same for all its attempts.
 #[derive(Debug)]
@@ -51,8 +50,6 @@ pub(super) struct Worker {
     linked_files: Vec<Arc<CachedFile>>,
     /// The processor time of the attempts that have ended, in milliseconds.
     used_cpu_ms: u64,
-    /// The `oom_score_adj` with which the process has started.
-    oom_score: Option<String>,
 }
 
 /// The process of a worker between two attempts.
@@ -84,7 +81,6 @@ impl Worker {
             work_dir: pod.take_work_dir(),
             linked_files: std::mem::take(&mut *pod.linked_files.lock()),
             used_cpu_ms: 0,
-            oom_score: None,
         }
     }
 
@@ -115,8 +111,7 @@ impl Worker {
         let leader = process.group;
         // An error means that the worker has ended, which the next attempt notices.
         let _ = rustix::process::kill_process_group(leader, Signal::STOP);
-        self.oom_score = self.oom_score.or_else(|| procfs::read(leader, "oom_score_adj"));
-        write_setting(leader, "oom_score_adj", IDLE_OOM_SCORE);
+        set_oom_score_adj(leader, oom_scores::OF_IDLE_WORKER);
         let stat = Stat::of(leader);
         let ticks = stat.as_ref().and_then(Stat::cpu_ticks_with_children);
         let cpu_ms = ticks.map(|ticks| ticks * 1_000 / rustix::param::clock_ticks_per_second());
@@ -246,9 +241,7 @@ impl IdleWorker {
             tmp: work_dir.own(),
         };
         process.channel.send_attempt(&job_variables(core, pod, start, places), &files)?;
-        if let Some(score) = &worker.oom_score {
-            write_setting(process.group, "oom_score_adj", score);
-        }
+        set_oom_score_adj(process.group, oom_scores::of_job(pod.sandbox.isolation()));
         rustix::process::kill_process_group(process.group, Signal::CONT)?;
         let control = process.control.as_ref().filter(|_| pod.sandbox.isolation() >= Isolation::Apart);
         let watched = control.and_then(PodCgroup::unified_dir).and_then(|dir| OpenCgroup::open(dir).ok());

@@ -1,0 +1,134 @@
+//! Tests that a node comes before its jobs, for the CPUs, the disk and the OOM killer.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::process::Command;
+
+use rustix::process::{Pid, geteuid, getpriority_process};
+use tempfile::TempDir;
+
+use crate::cluster::Cluster;
+use crate::processes::{long_sleep, wait_for_one};
+use crate::skip::skip;
+use crate::{eventually, seconds};
+
+fn nice_of(process: u32) -> i32 {
+    getpriority_process(Pid::from_raw(process.cast_signed())).unwrap()
+}
+
+fn oom_score_of(process: u32) -> i32 {
+    fs::read_to_string(format!("/proc/{process}/oom_score_adj")).unwrap().trim().parse().unwrap()
+}
+
+/// Starts a node with a shell command, to which the binary and its arguments are appended.
+async fn node_behind(prefix: &str) -> (Cluster, TempDir) {
+    let dir = TempDir::new().unwrap();
+    let script = dir.path().join("flockwork");
+    fs::write(&script, format!("#!/bin/sh\n{prefix} {} \"$@\"\n", env!("CARGO_BIN_EXE_flockwork"))).unwrap();
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    (Cluster::of_program(1, script.as_os_str(), "--slots 8").await, dir)
+}
+
+/// Starts a job that runs `script` beside a sleeping child, and returns that child.
+async fn start_job(cluster: &Cluster, script: &str) -> u32 {
+    let sleep = long_sleep();
+    cluster.shell(0, &format!("sleep {sleep} & {script} wait")).await;
+    wait_for_one(&sleep, seconds(60)).await
+}
+
+/// Crowds the one CPU of a node. Returns the nice values of the node, the busy job, an idle job and a later job.
+async fn nice_values_under_load(wrapper: &str) -> Option<[i32; 4]> {
+    if !geteuid().is_root() || nice_of(std::process::id()) != 0 {
+        skip("this test needs root, and the nice value 0");
+        return None;
+    }
+    let prefix = format!("exec taskset -c {} {wrapper}", rustix::thread::sched_getcpu());
+    let (cluster, _dir) = node_behind(&prefix).await;
+    let idle = start_job(&cluster, "").await;
+    assert_eq!([cluster.pid(0), idle].map(nice_of), [0, 0]);
+    let busy = start_job(&cluster, "for n in $(seq 24); do while :; do :; done & done;").await;
+    eventually("the node acts", seconds(60), async || {
+        cluster.get(0, "/v1/nodes").await;
+        let log = cluster.node(0).log();
+        if log.contains("the threads of jobs delay this node") { Ok(()) } else { Err(log) }
+    })
+    .await;
+    let values = [cluster.pid(0), busy, idle].map(nice_of);
+    let group = rustix::process::getpgid(Pid::from_raw(busy.cast_signed())).unwrap();
+    rustix::process::kill_process_group(group, rustix::process::Signal::STOP).unwrap();
+    Some([values[0], values[1], values[2], nice_of(start_job(&cluster, "").await)])
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn delayed_node_raises_only_its_own_priority() {
+    if Command::new("nice").args(["-n", "-15", "nice"]).output().unwrap().stdout != b"-15\n" {
+        return skip("this test needs CAP_SYS_NICE");
+    }
+    let Some(values) = nice_values_under_load("").await else { return };
+    assert_eq!(values, [-15, 0, 0, 0]);
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn delayed_node_without_privileges_lowers_only_the_busy_job() {
+    let Some(values) = nice_values_under_load("setpriv --bounding-set -sys_nice").await else { return };
+    assert_eq!(values, [0, 15, 0, 0]);
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn jobs_come_after_the_node_for_the_disk_and_the_oom_killer() {
+    let cluster = Cluster::of(1).await;
+    let node = cluster.pid(0);
+    let child = start_job(&cluster, "").await;
+    eventually("the child has a higher OOM score", seconds(30), async || {
+        let scores = [node, child].map(oom_score_of);
+        if scores[0] < scores[1] { Ok(()) } else { Err(format!("{scores:?}")) }
+    })
+    .await;
+    let io_priorities = |process: u32| {
+        let threads = fs::read_dir(format!("/proc/{process}/task")).unwrap().map(|thread| thread.unwrap().file_name());
+        String::from_utf8(Command::new("ionice").arg("-p").args(threads).output().unwrap().stdout).unwrap()
+    };
+    assert_eq!([node, child].map(|process| io_priorities(process).contains("best-effort: prio 0")), [true, false]);
+}
+
+/// A cgroup that stands for a machine with little memory.
+struct SmallMachine(PathBuf);
+
+impl SmallMachine {
+    fn new() -> Option<Self> {
+        let own = fs::read_to_string("/proc/self/cgroup").ok()?;
+        let (parent, limit, swap) = match own.lines().find_map(|line| line.split_once(":memory:")) {
+            Some((_, path)) => (format!("memory{path}"), "memory.limit_in_bytes", "memory.swappiness"),
+            None => (String::new(), "memory.max", "memory.swap.max"),
+        };
+        let machine = Self(format!("/sys/fs/cgroup/{parent}/small-machine-{}", std::process::id()).into());
+        fs::create_dir(&machine.0).ok()?;
+        // Only a cgroup with the controller has this file already.
+        fs::metadata(machine.0.join(limit)).ok()?;
+        fs::write(machine.0.join(limit), "600M").ok()?;
+        let _ = fs::write(machine.0.join(swap), "0");
+        Some(machine)
+    }
+}
+
+impl Drop for SmallMachine {
+    fn drop(&mut self) {
+        let _ = Command::new("find").arg(&self.0).args(["-type", "d", "-delete"]).output();
+    }
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn job_of_many_small_processes_fails_for_lack_of_memory_and_its_node_stays() {
+    let Some(machine) = SmallMachine::new() else { return skip("this test needs a cgroup with a limit of memory") };
+    let (mut cluster, _dir) = node_behind(&format!("echo $$ > {}/cgroup.procs; exec", machine.0.display())).await;
+    // Like a pool of workers, the job exits with 1 when it has lost one.
+    let script = "perl -e 'for (1..80) { fork or do { $x = 1; $x x= 1e7; sleep 100; exit } } wait; exit 1'";
+    let job = cluster.ended(0, &cluster.shell(0, script).await).await;
+    assert!(job["reason"].to_string().contains("to free memory"), "{job}");
+    cluster.leave(0).await;
+}
