@@ -1,4 +1,4 @@
-"""Builds hosts with limited links on one machine, for the benchmarks of file transfers.
+"""Builds hosts with limited links on one machine, for benchmarks and tests with real nodes.
 
 - Each host has a network namespace and a home. All are at one bridge, and no traffic leaves it.
 - The nodes run without root, and cannot see the folder of the user, who sits on host 1.
@@ -32,6 +32,10 @@ class Failed(Exception):
     """A command has failed, or a wait has timed out."""
 
 
+def can_isolate() -> bool:
+    return subprocess.call("unshare --net ip link add bridge0 type bridge", shell=True, stderr=subprocess.DEVNULL) == 0
+
+
 def isolate() -> None:
     """Runs this script again in namespaces of its own, so that no link, mount or process outlasts it."""
     if os.environ.get("FLOCKWORK_BENCH_ISOLATED"):
@@ -52,8 +56,8 @@ def as_root(host: int) -> list[str]:
     return ["nsenter", f"--net=/run/netns/h{host}"]
 
 
-def wait_until(what: str, is_done: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
+def wait_until(what: str, is_done: Callable[[], bool], seconds: float = TIMEOUT_SECONDS) -> None:
+    deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         with suppress(Failed):
             if is_done():
@@ -100,13 +104,13 @@ class Hosts:
             daemon = subprocess.Popen(hidden, cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         self.daemons.append(daemon)
 
-    def start_nodes(self, program: Path, slots: int = 8) -> None:
+    def start_nodes(self, program: Path, slots: int = 8, variables: Sequence[str] = ()) -> None:
         shutil.copy(program, self.folder / "bin" / "flockwork")
         seed = f"{address(USER_HOST)}:7071"
         invite = self.run(f"flockwork invite --new-cluster {seed} -o id").strip()
         for host in self.numbers:
             node = f"FLOCKWORK_JOIN={invite} flockwork node --name n{host} --seed {seed} --slots {slots}"
-            self.start_daemon(host, [*self.as_user(host), *node.split()])
+            self.start_daemon(host, [*self.as_user(host), *variables, *node.split()])
         wait_until("the cluster converges", self.is_converged)
 
     def is_converged(self) -> bool:
@@ -114,9 +118,9 @@ class Hosts:
             return False
         return bool(json.loads(self.run("flockwork debug -o json"))["verdict"]["state"] == "converged")
 
-    def limit_links(self, mbit: int) -> None:
+    def limit_links(self, mbit: int, queue_ms: int = 20) -> None:
         # A smaller bucket than the bytes of two milliseconds would lower the speed.
-        shape = f"root tbf rate {mbit}mbit burst {max(32, mbit // 4)}k latency 20ms"
+        shape = f"root tbf rate {mbit}mbit burst {max(32, mbit // 4)}k latency {queue_ms}ms"
         for host in self.numbers:
             subprocess.run(f"tc qdisc add dev v{host} {shape}".split(), check=True)
             subprocess.run(f"tc -n h{host} qdisc add dev eth0 {shape}".split(), check=True)
