@@ -134,6 +134,7 @@ pub(crate) const PS: &str = "\
 Examples:
   flockwork ps                                  # the newest 50 jobs
   flockwork ps --state failed --all             # all failed jobs
+  flockwork ps --state failed --since 16h       # last night's, with their users
   flockwork ps --name 'get *'                   # * and ? are wildcards
   flockwork ps --node node-2                    # jobs that node-2 runs or ran
   flockwork ps --mine -o wide                   # your jobs, with all columns

@@ -39,7 +39,7 @@ use flockwork_model::time::{Timestamp, duration};
 use flockwork_model::wire::TYPICAL_RECORD_BYTES;
 use flockwork_protocol::pending_reason::WaitingFor;
 use flockwork_protocol::snapshot::Snapshot;
-use flockwork_views::{ExplanationView, FitView, JobView, ListView, ListedJobView, NodeRef};
+use flockwork_views::{ExplanationView, FitView, JobSelection, JobView, ListView, ListedJobView, NodeRef};
 
 /// The reason of a cancel or a retirement, if the client gives none.
 pub(super) const DEFAULT_REASON: &str = "a client requested it";
@@ -82,6 +82,7 @@ struct Sieve {
     is_mine: bool,
     is_dependent: bool,
     is_retry: bool,
+    selection: JobSelection,
 }
 
 /// Jobs as JSON, each followed by a comma.
@@ -90,6 +91,8 @@ struct WrittenJobs {
     json: Vec<u8>,
     /// The number of jobs that were written, or left out because of their name or kind.
     count: usize,
+    /// The number of jobs in `json`.
+    shown: usize,
 }
 
 /// List jobs
@@ -105,6 +108,8 @@ struct WrittenJobs {
         ("overlapped" = Option<bool>, Query, description = "Only jobs with attempts that ran, or may have run, at the same time, also tasks of arrays"),
         ("fields" = Option<String>, Query, description = "`short` returns only the most important fields of each job. `row` also leaves out the reason, and is the fastest. `usage` adds to `row` what each attempt has used"),
         ("mine" = Option<bool>, Query, description = "`true`: only jobs that were submitted with a token of the same name as that of this request, or likewise without a token"),
+        ("user" = Option<String>, Query, description = "Only jobs that were submitted with a token of this name. `(no token)` selects those without a token"),
+        ("since" = Option<String>, Query, description = "Only jobs that have ended within this much of the past, such as `12h` or a number of seconds, and jobs that have not ended"),
         ("array" = Option<String>, Query, description = "Only the tasks of this array (its ID, or the first digits), in the order of their numbers, or the runs of this schedule, the last one first, or the steps of this flow. Other lists have no tasks, except for `overlapped`, and for `node` with `state=running`"),
         ("group" = Option<String>, Query, description = "Only the arrays of this group, which hold one long list"),
         ("queue" = Option<String>, Query, description = "Only jobs in the queue with this name"),
@@ -119,6 +124,14 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
     let array = query.take("array", |text| text.parse::<JobIdPrefix>().map_err(|error| error.to_string()))?;
     let (is_dependent, is_retry) = (query.take_flag("dependent")?, query.take_flag("retry")?);
     let has_index_of_retries = array.is_none() && lowest_level_of_all(&snapshot.view) >= WORK_LEVEL;
+    let is_mine = query.take_flag("mine")?;
+    let selection = JobSelection {
+        since: query.take("since", duration::parse)?.map(|period| flockwork_io::clock::wall() - period),
+        user: query.take("user", |text| match text.len() {
+            0..=MAX_PATTERN_BYTES => Ok(text.to_owned()),
+            _ => Err(format!("must have at most {MAX_PATTERN_BYTES} bytes")),
+        })?,
+    };
     let mut flow = None;
     let filter = JobFilter {
         state: query.take("state", state_of)?,
@@ -150,7 +163,11 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         queue: query.take("queue", |text| Ok(text.to_owned()))?,
         dependent: is_dependent || is_retry && has_index_of_retries,
         unfinished: false,
-        person: query.take_flag("mine")?.then(|| Requester::current().name().to_owned()),
+        person: if is_mine {
+            Some(Requester::current().name().to_owned())
+        } else {
+            selection.token_name().map(str::to_owned)
+        },
     };
     // Each name matches itself as a pattern. So the nodes search for the pattern, and this one leaves out other names.
     let exact_name = match (query.take_flag("exact")?, &filter.name) {
@@ -162,7 +179,9 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
             .then(|| text.to_ascii_lowercase())
             .ok_or_else(|| "must be `g` and 12 hexadecimal digits".to_owned())
     })?;
-    let sieve = Sieve { exact_name, group, is_mine: filter.person.is_some(), is_dependent, is_retry };
+    // A job of any age may have ended lately, so the search for a few of them reads whole parts.
+    let is_sparse = selection.since.is_some();
+    let sieve = Sieve { exact_name, group, is_mine, is_dependent, is_retry, selection };
     let fields = query.take("fields", |text| match text {
         "short" => Ok(Fields::Short),
         "row" => Ok(Fields::Row),
@@ -181,7 +200,7 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
     let _turn = app.turn(Work::ManyJobs).await;
     let (mut jobs, mut missing) = (WrittenJobs::default(), BTreeSet::new());
     let read = async |after, left: usize| {
-        let limit = MAX_LIMIT.min(left as u32);
+        let limit = if is_sparse { MAX_LIMIT } else { MAX_LIMIT.min(left as u32) };
         match &flow {
             Some(flow) => flows::page_of_steps(&app, flow, &filter, after, limit).await.map(Arc::new),
             None => app.in_time(app.handle().list_encoded(filter.clone(), after, limit)).await.map(Arc::new),
@@ -192,22 +211,24 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
     let mut part = read(after, limit).await?;
     let next = loop {
         // The nodes search the next part while this one is written.
-        let left = limit.saturating_sub(jobs.count + part.records.len());
+        let room = limit - jobs.shown;
+        let left = if is_sparse { room } else { limit.saturating_sub(jobs.count + part.records.len()) };
         let goes_on = left > 0
             && part.records.len() == MAX_LIMIT as usize
             && jobs.json.len() < MAX_LIST_BYTES / 2
             && Instant::now() < until;
         let following = OptionFuture::from(part.next().filter(|_| goes_on).map(|after| read(Some(after), left)));
         let (following, written) =
-            tokio::join!(following, write_page(&part, &snapshot, fields.unwrap_or(Fields::All), &sieve));
-        let WrittenJobs { json, count } = written?;
+            tokio::join!(following, write_page(&part, &snapshot, fields.unwrap_or(Fields::All), &sieve, room));
+        let WrittenJobs { json, count, shown } = written?;
         jobs.json.extend(json);
         jobs.count += count;
+        jobs.shown += shown;
         missing.extend(part.missing.iter().copied());
         match following {
             _ if count < part.records.len() => break Some(part.records[count - 1].position()),
-            Some(following) => part = following?,
-            None => break part.next(),
+            Some(following) if shown < room => part = following?,
+            Some(_) | None => break part.next(),
         }
     };
     let missing = Vec::from_iter(missing);
@@ -225,45 +246,54 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
     Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
 }
 
-/// Writes the jobs of a page, or the first ones if they are large. Two threads share the work for long lists.
+/// Writes up to `room` jobs of a page, or fewer if they are large. Two threads share the work for long lists.
 async fn write_page(
     page: &Arc<JobPage<EncodedJob>>,
     snapshot: &Arc<Snapshot>,
     fields: Fields,
     sieve: &Sieve,
+    room: usize,
 ) -> Result<WrittenJobs, ApiError> {
     let write = async |range: Range<usize>| {
         let (page, snapshot, requester) = (Arc::clone(page), Arc::clone(snapshot), Requester::current());
         let sieve = sieve.clone();
-        let writing = move || requester.calls(|| write_jobs(&page.records[range], &snapshot, fields, &sieve));
+        let writing = move || requester.calls(|| write_jobs(&page.records[range], &snapshot, fields, &sieve, room));
         tokio::task::spawn_blocking(writing).await.map_err(cannot_write)?
     };
     let count = page.records.len();
-    if count < MIN_JOBS_FOR_TWO_THREADS {
+    if count < MIN_JOBS_FOR_TWO_THREADS || count > room {
         return write(0..count).await;
     }
     let (mut first, second) = tokio::try_join!(write(0..count / 2), write(count / 2..count))?;
     if first.json.len() + second.json.len() <= MAX_LIST_BYTES {
         first.json.extend(second.json);
         first.count += second.count;
+        first.shown += second.shown;
     }
     Ok(first)
 }
 
-/// Writes jobs until they exceed [`MAX_LIST_BYTES`].
+/// Writes up to `room` jobs, until they exceed [`MAX_LIST_BYTES`].
 fn write_jobs(
     records: &[EncodedJob],
     snapshot: &Snapshot,
     fields: Fields,
-    Sieve { exact_name, group, is_mine, is_dependent, is_retry }: &Sieve,
+    Sieve { exact_name, group, is_mine, is_dependent, is_retry, selection }: &Sieve,
+    room: usize,
 ) -> Result<WrittenJobs, ApiError> {
     // Nodes of version 0.2.0 send the jobs of all people.
     let filter = JobFilter { person: is_mine.then(|| Requester::current().name().to_owned()), ..JobFilter::default() };
-    let mut written = WrittenJobs { json: Vec::with_capacity(records.len() * TYPICAL_RECORD_BYTES), count: 0 };
-    while let Some(record) = records.get(written.count).filter(|_| written.json.len() <= MAX_LIST_BYTES) {
+    let mut written =
+        WrittenJobs { json: Vec::with_capacity(records.len() * TYPICAL_RECORD_BYTES), count: 0, shown: 0 };
+    for record in records {
+        if written.shown == room || written.json.len() > MAX_LIST_BYTES {
+            break;
+        }
         let record = record.decode()?;
         written.count += 1;
+        let changed_at = record.ended_at().unwrap_or(record.submission.submitted_at);
         if !record.is_listed()
+            || !selection.accepts(record.state(), changed_at, record.spec().submitted_by.as_deref())
             || !filter.accepts_person_of(record.spec())
             || exact_name.is_some() && record.spec().name != *exact_name
             || *is_dependent && !record.is_dependent()
@@ -280,6 +310,7 @@ fn write_jobs(
         };
         serde_json::to_writer(&mut written.json, &view).map_err(cannot_write)?;
         written.json.push(b',');
+        written.shown += 1;
     }
     Ok(written)
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 use std::marker::PhantomData;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use flockwork_model::file::listed;
 use flockwork_model::id::NodeId;
@@ -82,6 +82,16 @@ impl<'a> JobList<'a, JobView> {
 
     pub(crate) fn mine(self, only_mine: bool) -> Self {
         self.with("mine", only_mine.then_some(true))
+    }
+
+    /// Nodes up to 0.5.0 refuse this filter.
+    pub(crate) fn since(self, period: Option<Duration>) -> Self {
+        self.with("since", period.as_ref().map(Duration::as_secs_f64))
+    }
+
+    /// Nodes up to 0.5.0 refuse this filter.
+    pub(crate) fn of_user(self, user: Option<&str>) -> Self {
+        self.with("user", user)
     }
 
     /// Counts the absent nodes that have the only copies of jobs as nodes that did not answer.

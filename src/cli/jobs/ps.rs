@@ -1,14 +1,16 @@
 //! `flockwork ps` lists jobs, tasks or steps.
 
+use std::cell::Cell;
 use std::collections::HashSet;
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use flockwork_model::id::NodeId;
 use flockwork_model::job::JobState;
-use flockwork_model::time::Timestamp;
-use flockwork_views::{JobView, ListView, ShortJobView, short_id_of};
+use flockwork_model::time::{Timestamp, duration};
+use flockwork_views::{JobSelection, JobView, ListView, ShortJobView, short_id_of};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -64,6 +66,12 @@ pub(crate) struct PsArgs {
     /// List only the jobs that were submitted with your token's name, or like you without a token
     #[arg(long)]
     mine: bool,
+    /// List only the jobs of this user, as `usage` names them
+    #[arg(long, value_name = "NAME", conflicts_with = "mine", value_parser = NonEmptyStringValueParser::new())]
+    user: Option<String>,
+    /// Leave out the jobs that ended more than this long ago, such as 12h, and show the user of each job
+    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
+    since: Option<Duration>,
     /// List at most this many jobs, newest first
     #[arg(short = 'n', long, value_name = "N", default_value_t = 50, conflicts_with = "all")]
     limit: usize,
@@ -76,6 +84,16 @@ pub(crate) struct PsArgs {
     /// Print the list again after each change, until Ctrl-C
     #[arg(short, long)]
     watch: bool,
+}
+
+impl PsArgs {
+    fn selection(&self) -> JobSelection {
+        JobSelection { since: self.since.map(|period| now() - period), user: self.user.clone() }
+    }
+
+    fn shows_users(&self, form: OutputForm) -> bool {
+        form == OutputForm::Wide || self.since.is_some()
+    }
 }
 
 /// A job state, as a value of `--state`.
@@ -125,6 +143,14 @@ pub(crate) async fn ps(session: &Session, args: &PsArgs) -> Outcome {
         note_cut(&client, args, &arrays, &shown).await?;
     }
     note_missing_jobs(&missing);
+    let asks_for_failures = args.since.is_some() && args.state == Some(StateName::Failed);
+    if asks_for_failures && printer.is_for_people() && arrays.is_empty() && !args.tasks {
+        // A schedule stays pending when its run fails.
+        let (failed_tasks, _) = read_all_tasks(&client, args, 1, OutputForm::Id).await?;
+        if !failed_tasks.is_empty() {
+            note("tasks of arrays or runs of schedules have failed; --tasks lists them");
+        }
+    }
     if printer.is_for_people()
         && std::io::stdout().is_terminal()
         && let Some(reason) = split_reason(&client).await
@@ -166,12 +192,12 @@ async fn list(
     };
     missing.sort();
     missing.dedup();
-    Ok((table_of(entries, form), missing))
+    Ok((table_of(entries, args.shows_users(form)), missing))
 }
 
-fn table_of(entries: Vec<Entry>, form: OutputForm) -> List {
+fn table_of(entries: Vec<Entry>, shows_users: bool) -> List {
     let mut header = vec!["ID", "STATE", "NODE", "ATTEMPT", "AGE", "TIME"];
-    header.extend((form == OutputForm::Wide).then_some("PERSON"));
+    header.extend(shows_users.then_some("PERSON"));
     header.push("JOB");
     if entries.iter().any(|entry| entry.row.split('\t').count() > header.len()) {
         header.push("INPUT");
@@ -187,7 +213,13 @@ async fn read_all_tasks(
     form: OutputForm,
 ) -> Result<(Vec<Entry>, Vec<NodeId>), Failure> {
     let mut arrays = Vec::new();
-    let missing = client.jobs().rows().for_each(|job| arrays.extend(job.tasks.map(|_| job.id.to_string()))).await?;
+    let selection = args.selection();
+    let add = |job: ShortJobView| {
+        if job.tasks.is_some() && selection.accepts_row(&job) {
+            arrays.push(job.id.to_string());
+        }
+    };
+    let missing = client.jobs().rows().for_each(add).await?;
     let (entries, without_answer) = read_tasks(client, args, &arrays, wanted, form).await?;
     Ok((entries, [missing, without_answer].concat()))
 }
@@ -238,14 +270,25 @@ async fn read_entries(
         .on_node(args.node.as_deref())
         .in_queue(args.queue.as_deref())
         .mine(args.mine);
-    let read = async |cursor: Option<&str>, count: usize| {
-        let limit = count.min(page_size);
-        if is_short {
+    let selected = list.clone().since(args.since).of_user(args.user.as_deref());
+    // A node up to 0.5.0 refuses these two filters. It then sends all jobs, and this program selects.
+    let is_old_node = Cell::new(false);
+    let read = async |cursor: Option<&str>, count: usize| loop {
+        let sends_filters = !is_old_node.get();
+        let (list, limit) = if sends_filters { (&selected, count.min(page_size)) } else { (&list, page_size) };
+        let body = if is_short {
             list.clone().rows().page(limit, cursor).bytes().await
         } else {
             list.page(limit, cursor).bytes().await
+        };
+        if !sends_filters
+            || !body.as_ref().is_err_and(|failure| matches!(failure.field.as_deref(), Some("since" | "user")))
+        {
+            break body;
         }
+        is_old_node.set(true);
     };
+    let layout = RowLayout { printer, shows_users: args.shows_users(form) };
     let (mut entries, mut missing) = (Vec::with_capacity(wanted.min(MAX_RESERVED_ENTRIES)), Vec::new());
     let mut body = read(None, wanted).await?;
     loop {
@@ -255,11 +298,14 @@ async fn read_entries(
             let Some(cursor) = early_cursor else { return Ok(None) };
             read(Some(&cursor), wanted).await.map(Some)
         };
-        let reading = tokio::task::spawn_blocking(move || entries_of(printer, &body, is_short, has_rows));
+        let selection = is_old_node.get().then(|| args.selection());
+        let reading =
+            tokio::task::spawn_blocking(move || entries_of(layout, &body, is_short, has_rows, selection.as_ref()));
         let (page, following) = tokio::join!(reading, following);
         let page = page.map_err(|error| Failure::internal(error.to_string()))??;
         warn_of_absent_holders(&page);
         entries.extend(page.jobs);
+        entries.truncate(wanted);
         missing.extend(page.missing);
         let Some(cursor) = page.next_cursor.filter(|_| entries.len() < wanted) else { break };
         body = match following? {
@@ -272,11 +318,12 @@ async fn read_entries(
 
 /// Prints a row for each array of a group.
 pub(super) async fn show_arrays(session: &Session, client: &Client, arrays: &[String]) -> Outcome {
+    let layout = RowLayout { printer: session.printer, shows_users: session.printer.form == OutputForm::Wide };
     let mut entries = Vec::new();
     for id in arrays {
-        entries.push(entry_of(session.printer, now(), client.job(id).await?.into(), Value::Null));
+        entries.push(entry_of(layout, now(), client.job(id).await?.into(), Value::Null));
     }
-    table_of(entries, session.printer.form).print(session.printer)?;
+    table_of(entries, layout.shows_users).print(session.printer)?;
     Ok(exit::SUCCESS)
 }
 
@@ -286,32 +333,50 @@ fn leading_cursor(body: &[u8]) -> Option<String> {
     String::deserialize(&mut serde_json::Deserializer::from_slice(value)).ok()
 }
 
+/// How a job becomes a row of the table.
+#[derive(Clone, Copy)]
+struct RowLayout {
+    printer: Printer,
+    shows_users: bool,
+}
+
 /// Reads a page, and converts its jobs to entries of the list.
-fn entries_of(printer: Printer, body: &[u8], is_short: bool, has_rows: bool) -> Result<ListView<Entry>, Failure> {
+fn entries_of(
+    layout: RowLayout,
+    body: &[u8],
+    is_short: bool,
+    has_rows: bool,
+    selection: Option<&JobSelection>,
+) -> Result<ListView<Entry>, Failure> {
     let now = now();
-    if is_short && has_rows {
-        return read_page(body, |job| Ok(entry_of(printer, now, job, Value::Null)));
+    let reads_fields = has_rows || selection.is_some();
+    let selected = |job: ShortJobView, raw: Value| {
+        selection.is_none_or(|selection| selection.accepts_row(&job)).then(|| entry_of(layout, now, job, raw))
+    };
+    if is_short && reads_fields {
+        return read_page(body, |job| Ok(selected(job, Value::Null)));
     }
     let entry = |raw: Value| {
-        if has_rows {
-            return Ok(entry_of(printer, now, ShortJobView::from(read_item::<JobView>(&raw)?), raw));
+        if reads_fields {
+            return Ok(selected(ShortJobView::from(read_item::<JobView>(&raw)?), raw));
         }
         let id = raw["id"].as_str().unwrap_or_default().to_owned();
-        Ok(Entry { id, raw, row: String::new(), state: 0 })
+        Ok(Some(Entry { id, raw, row: String::new(), state: 0 }))
     };
     read_page(body, entry)
 }
 
 fn read_page<T: DeserializeOwned>(
     body: &[u8],
-    entry: impl Fn(T) -> Result<Entry, Failure>,
+    entry: impl Fn(T) -> Result<Option<Entry>, Failure>,
 ) -> Result<ListView<Entry>, Failure> {
     let ListView { jobs, next_cursor, partial, missing, absent } = read_answer(body)?;
-    Ok(ListView { jobs: jobs.into_iter().map(entry).collect::<Result<_, _>>()?, next_cursor, partial, missing, absent })
+    let jobs = jobs.into_iter().map(entry).filter_map(Result::transpose).collect::<Result<_, _>>()?;
+    Ok(ListView { jobs, next_cursor, partial, missing, absent })
 }
 
 /// Returns a job as an entry of the list. `raw` is the answer that describes it.
-fn entry_of(printer: Printer, now: Timestamp, job: ShortJobView, raw: Value) -> Entry {
+fn entry_of(RowLayout { printer, shows_users }: RowLayout, now: Timestamp, job: ShortJobView, raw: Value) -> Entry {
     let what = if job.tasks_per_job > Some(1) { "jobs" } else { "tasks" };
     let place = match (&job.tasks, &job.node, job.next_run) {
         (Some(tasks), _, _) if job.paused && job.started_at.is_some() => {
@@ -348,7 +413,7 @@ fn entry_of(printer: Printer, now: Timestamp, job: ShortJobView, raw: Value) -> 
         span(now.since(job.submitted_at)),
         span_between(job.started_at, ran_until),
     ];
-    row.extend((printer.form == OutputForm::Wide).then(|| shown(job.submitted_by.as_deref().unwrap_or("-"))));
+    row.extend(shows_users.then(|| shown(job.submitted_by.as_deref().unwrap_or("-"))));
     row.push(shown(&job.group.as_ref().map_or_else(|| job.title.clone(), |group| format!("{group}: {}", job.title))));
     row.extend(job.input.as_deref().map(shown));
     Entry { id: job.id.to_string(), raw, row: row.join("\t"), state }

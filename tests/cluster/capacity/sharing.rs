@@ -57,6 +57,29 @@ async fn priority_and_second_person_pass_a_backlog() {
 
 #[tokio::test]
 #[ignore = "CI runs it"]
+async fn list_selects_by_end_and_user_and_reveals_nothing_more() {
+    let cluster = Cluster::of(1).await;
+    let script = r#"
+        al=$(flockwork token create al -o id); bo=$(flockwork token create bo -o id)
+        flockwork wait $(FLOCKWORK_TOKEN=$al flockwork submit --own-dir --env WORD=private -- false) >&2 || true
+        flockwork submit --name waits --require no=node -- true >&2
+        for job in 1 2 3; do flockwork run -- true; done
+        flockwork ps --state failed --since 1h | grep -c ' al  *false$'
+        flockwork ps --since 0s -n 1 | grep -c waits
+        flockwork ps --since 1h -n 2 -q | wc -l
+        flockwork ps --user '(no token)' -q | wc -l
+        flockwork ps --user bo -q | wc -l
+        flockwork ps --user al -o jsonl | grep -c private
+        export FLOCKWORK_TOKEN=$bo
+        flockwork ps --state failed -o wide | grep -c ' al  *false$'
+        flockwork ps --user al --since 1h -o jsonl > seen
+        wc -l < seen; grep private seen | wc -l
+    "#;
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "1\n1\n2\n4\n0\n1\n1\n1\n0\n");
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
 async fn job_without_limits_reports_its_usage_and_shares_survive_a_restart() {
     let mut cluster = Cluster::of(1).await;
     // The kernel reports a peak that exceeds the size of the node, however short it is.
