@@ -272,6 +272,7 @@ class Launcher:
         sys_path = [os.path.abspath(entry) for entry in sys.path] if shares_paths else []
         work = {"calls": [], "seconds": seconds, "cwd": self._cwd, "submitter_cwd": cwd or "", "sys_path": sys_path}
         # The results are read at once, so the nodes need not keep these jobs for a week.
+        # `Job::retention` of the nodes knows this value and the command, and keeps a failed job like any other.
         spec: SpecArgs = {"name": name, "ttl": "1day", **self._spec}
         if directory := self._cwd or cwd:
             spec["env"] = {**spec.get("env", {}), "FLOCKRUN_PATH": ":".join([directory, *sys_path])}

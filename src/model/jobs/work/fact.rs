@@ -105,7 +105,7 @@ impl Fact {
             is_removed: job.is_removed(),
             has_checkpoint: job.checkpoint().is_some() || spec.resumed_work().is_some(),
             last_hour: job.last_hour(retention),
-            retention: spec.ttl.or(retention).unwrap_or_default(),
+            retention: job.retention(retention.unwrap_or_default()),
             ..Self::new(job.id, job.state(), submission.submitted_at)
         }
     }
@@ -121,11 +121,29 @@ impl Fact {
     }
 }
 
+/// The `ttl` that an `Executor` of the Python package gives to its jobs, and the arguments that start its worker.
+const PYTHON_TTL: Duration = Duration::from_secs(86_400);
+const PYTHON_WORKERS: [&str; 2] = ["flockrun.worker", ".flockrun.zip"];
+
 impl Job {
+    /// Returns how long the job stays after its end. `of_node` applies to jobs without a `ttl`.
+    ///
+    /// It also applies to a failed job with the default `ttl` of a Python `Executor`. That program may be gone by then, and a
+    /// mark in its specs would make them differ from those that `key` and `cache` know.
+    #[doc(hidden)]
+    pub fn retention(&self, of_node: Duration) -> Duration {
+        let spec = self.spec();
+        let is_failed_call = spec.ttl == Some(PYTHON_TTL)
+            && self.state() == JobState::Failed
+            && spec.command.iter().any(|word| PYTHON_WORKERS.contains(&word.as_str()));
+        if is_failed_call { of_node.max(PYTHON_TTL) } else { spec.ttl.unwrap_or(of_node) }
+    }
+
     /// Returns the hour after which the job expires, also before its seal. `retention` is that of the node.
     #[doc(hidden)]
     pub fn last_hour(&self, retention: Option<Duration>) -> Option<u32> {
-        let after_end = || self.ended_at().zip(self.spec().ttl.or(retention)).map(|(end, ttl)| end + ttl);
+        let ttl = retention.map(|of_node| self.retention(of_node)).or(self.spec().ttl);
+        let after_end = || self.ended_at().zip(ttl).map(|(end, ttl)| end + ttl);
         self.expires_hour().or_else(|| after_end().max(self.kept_until).map(Timestamp::hour))
     }
 }

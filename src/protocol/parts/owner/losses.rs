@@ -70,7 +70,7 @@ pub(super) fn inquire_about_executors(base: &mut Base, now: Now, record: &Job) {
 
 pub(crate) fn pause_if_expired(base: &mut Base, pods: &Pods, now: Now, old_disk: &OldDisk, job: ObjectId) {
     let Some(record) = base.replica.records().get(job).map(|held| held.record()) else { return };
-    let retention = record.spec().ttl.unwrap_or(base.cluster.config().retention);
+    let retention = record.retention(base.cluster.config().retention);
     if record.state().is_terminal() || record.stop.is_some() || !old_disk.may_have_expired(retention) {
         return;
     }

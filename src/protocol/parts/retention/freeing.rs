@@ -143,7 +143,7 @@ pub(super) fn release_files_of_expired(base: &mut Base, expired: &[ObjectId]) {
     let owned = expired.iter().filter(|job| base.cluster.decides_for(records.partition_of(**job)));
     for held in owned.filter_map(|job| records.get(*job)).filter(|held| held.is_final() && held.summary.names_files()) {
         let record = held.record();
-        if record.spec().ttl.unwrap_or(config.retention) < config.file_retention {
+        if record.retention(config.retention) < config.file_retention {
             claims.extend(record.attempts.keys());
         }
     }

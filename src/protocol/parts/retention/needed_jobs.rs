@@ -110,7 +110,7 @@ impl Retention {
         let Some((job, with_files)) = self.needed_jobs.to_keep.pop_first() else { return false };
         let Some(record) = base.replica.records().get(job).map(|held| held.record()) else { return true };
         base.count_work(job);
-        let retention = record.spec().ttl.unwrap_or(base.cluster.config().retention);
+        let retention = record.retention(base.cluster.config().retention);
         let keep = retention.max(MIN_KEEP);
         let (half, until) = (base.cluster.clock().latest(now) + keep / 2, base.cluster.clock().latest(now) + keep);
         let expires_soon = |hour: u32| hour < half.hour();

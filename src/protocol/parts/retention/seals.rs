@@ -136,7 +136,7 @@ impl Retention {
     fn seal(&mut self, base: &mut Base, now: Now, job: ObjectId) {
         self.agreement.forget(job);
         let Some(record) = base.replica.records().get(job).map(|held| held.record()) else { return };
-        let keep = record.spec().ttl.unwrap_or(base.cluster.config().retention);
+        let keep = record.retention(base.cluster.config().retention);
         let keep_also = if absent_node_may_hold(base, now, job) {
             base.cluster.config().cluster.forget_after.saturating_mul(EXTRA_RETENTION_FACTOR)
         } else {
