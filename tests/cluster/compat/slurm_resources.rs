@@ -74,3 +74,13 @@ async fn unset_reaches_other_nodes() {
         sbatch -WQ -N2 -o out --wrap 'unset MASTER_ADDR; srun sh task; srun --export=NONE sh task'; sort out"#;
     assert_eq!(with_slurm(&["--cpus 2"; 2], script).await, "0 none\n0 none port\n1 none\n1 none port\n");
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn plain_step_is_told_of_all_cpus_of_its_job() {
+    let script = r#"for size in --cpus-per-gpu=3 --mincpus=5; do
+            sbatch -WQ -G2 $size -o out --wrap 'for step in "" "-n1 -G1" -c2; do srun $step printenv SLURM_CPUS_ON_NODE; done'
+            xargs < out
+        done"#;
+    assert_eq!(with_slurm(&["--cpus 8 --gpus 0,1"], script).await, "6 3 2\n5 1 2\n");
+}

@@ -107,6 +107,38 @@ fn inherit(args: &mut SrunArgs, job: &Share) -> Result<(), Failure> {
     Ok(())
 }
 
+/// What the caller of `srun` has said about the size of the step.
+#[derive(Debug, Clone, Copy)]
+enum StatedSize {
+    Nothing,
+    Tasks,
+    Cpus,
+}
+
+impl StatedSize {
+    fn of(flags: &JobFlags) -> Self {
+        let cpus = flags.cpus_per_task.or(flags.cpus_per_gpu).or_else(|| number("SRUN_CPUS_PER_TASK"));
+        if cpus.is_some() || variable("SLURM_STEP_ID").is_some() {
+            Self::Cpus
+        } else if flags.ntasks.or(flags.ntasks_per_node).is_some() {
+            Self::Tasks
+        } else {
+            Self::Nothing
+        }
+    }
+
+    /// Returns the CPUs that the step may use on a node. It reserves only those of its tasks, so others can run beside it.
+    fn usable_cpus(self, asked: &Allocation, job: &Share) -> u32 {
+        match (self, asked.gpus, number("SLURM_CPUS_PER_GPU")) {
+            (Self::Nothing | Self::Tasks, gpus @ 1.., Some(each)) => {
+                each.saturating_mul(gpus).min(job.cpus).max(asked.cpus)
+            }
+            (Self::Nothing, ..) => job.cpus,
+            (Self::Tasks | Self::Cpus, ..) => asked.cpus,
+        }
+    }
+}
+
 /// Runs the tasks of a step, and returns their highest exit code.
 pub(super) async fn run(identity: &JobIdentity, mut args: SrunArgs) -> Outcome {
     if args.pty {
@@ -114,6 +146,7 @@ pub(super) async fn run(identity: &JobIdentity, mut args: SrunArgs) -> Outcome {
     }
     let job = JobLimits::of_this_job().map_or_else(share_of_older_job, JobLimits::into_share);
     let job_nodes = JobNodes::of_this_job();
+    let stated_size = StatedSize::of(&args.flags);
     let ranks = choose_nodes(&mut args.flags, job_nodes.as_ref())?;
     inherit(&mut args, &job)?;
     let asked = Allocation::of(&args.flags)?;
@@ -131,7 +164,8 @@ pub(super) async fn run(identity: &JobIdentity, mut args: SrunArgs) -> Outcome {
         false => steps.reserve(need, nodes, &ranks).await?,
     };
     let tasks_on_nodes = spread(tasks, asked.nodes);
-    let environment = environment_of(&args, &tasks_on_nodes, &step, job_nodes.as_ref());
+    let mut environment = environment_of(&args, &tasks_on_nodes, &step, job_nodes.as_ref());
+    environment.insert("SLURM_CPUS_ON_NODE".into(), stated_size.usable_cpus(&asked, &job).to_string().into());
     let gpus_per_task = args.flags.gpus_per_task.as_ref().map(|text| gpus_of("--gpus-per-task", text)).transpose()?;
     let hides_gpus = args.flags.gres.as_ref().is_some_and(|list| list.eq_ignore_ascii_case("none"));
     let places =
@@ -255,7 +289,6 @@ fn environment_of(
         hosts.map(|hosts| hosts.join(",")).or_else(|| variable("SLURM_JOB_NODELIST")).unwrap_or_default(),
     );
     set("SLURM_LAUNCH_NODE_IPADDR", job_nodes.map_or("127.0.0.1", |nodes| &nodes.addresses[0]).to_owned());
-    set("SLURM_CPUS_ON_NODE", step.shares.first().map_or(0, |(_, share)| share.cpus).to_string());
     set("SLURM_CPUS_PER_TASK", args.flags.cpus_per_task.unwrap_or(1).to_string());
     environment
 }
