@@ -52,3 +52,13 @@ fn endless_line_is_refused_with_little_memory() {
         assert!(matches!(output.status.code(), Some(1 | 2)) && error.contains("has more than"), "{line}: {error}");
     }
 }
+
+#[test]
+#[ignore = "CI runs it"]
+fn parallel_refuses_a_file_above_the_limit_of_lines() {
+    let list = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&list, "\n".repeat(10_000_001)).unwrap();
+    let words = ["parallel", "--dry-run", "true", "::::", list.path().to_str().unwrap()];
+    let error = stderr_of(&Home::new().flockwork(&words).assert().failure());
+    assert!(error.contains("a list may have 10000000 lines"), "{error}");
+}

@@ -4,7 +4,7 @@
 //! - Lines may end as on Unix, on Windows or on the old Mac OS.
 //! - A line or list that is too long is refused as soon as it passes its limit. The rest of the file is not read.
 
-use std::io::{self, Read};
+use std::io::{self, BufRead, BufReader, Read};
 
 use flockwork_model::resources::Memory;
 use flockwork_model::spec::MAX_SPEC_BYTES;
@@ -16,7 +16,7 @@ const PART_BYTES: u64 = 64 << 10;
 
 /// The limits of any list, because commands keep it in memory.
 pub(crate) const MAX_LIST_BYTES: usize = 1 << 30;
-const MAX_LIST_LINES: usize = 10_000_000;
+pub(crate) const MAX_LIST_LINES: usize = 10_000_000;
 
 /// How much of a file is read.
 #[derive(Debug, Clone, Copy)]
@@ -77,11 +77,7 @@ pub(crate) fn read_from(name: &str, mut source: impl Read, limit: SizeLimit) -> 
         }
         if let Some(end) = ends.last() {
             lines += bytes[known..].iter().filter(|byte| *byte == end).count();
-            if lines > MAX_LIST_LINES || bytes.len() >= MAX_LIST_BYTES {
-                let message =
-                    format!("{name}: a list may have {MAX_LIST_LINES} lines and {} GiB", MAX_LIST_BYTES >> 30);
-                return Err(Failure::usage(message).with_hint("split it"));
-            }
+            check_list_size(name, lines, bytes.len())?;
         }
         let is_utf16 = matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
         if bytes.len() - line_start > if is_utf16 { 2 * most } else { most } {
@@ -93,6 +89,38 @@ pub(crate) fn read_from(name: &str, mut source: impl Read, limit: SizeLimit) -> 
                 SizeLimit::Value(_) => format!("{name}: a value has more than {most}"),
                 SizeLimit::File(_) => format!("{name}: it has more than {most}"),
             }));
+        }
+    }
+}
+
+fn check_list_size(name: &str, lines: usize, bytes: usize) -> Result<(), Failure> {
+    if lines > MAX_LIST_LINES || bytes >= MAX_LIST_BYTES {
+        let message = format!("{name}: a list may have {MAX_LIST_LINES} lines and {} GiB", MAX_LIST_BYTES >> 30);
+        return Err(Failure::usage(message).with_hint("split it"));
+    }
+    Ok(())
+}
+
+/// Refuses a list above the limits, without keeping it in memory. `end` follows each value.
+pub(crate) fn check_list(name: &str, source: impl Read, end: &[u8]) -> Result<(), Failure> {
+    let Some(last) = end.last() else { return Ok(()) };
+    let mut source = BufReader::new(source);
+    let mut part = Vec::new();
+    let mut lines = 0;
+    let mut bytes = 0;
+    loop {
+        let read = source.by_ref().take(PART_BYTES).read_until(*last, &mut part);
+        let count = read.map_err(|error| Failure::usage(format!("cannot read {name}: {error}")))?;
+        if count == 0 {
+            return Ok(());
+        }
+        bytes += count;
+        check_list_size(name, lines + 1, bytes)?;
+        if part.ends_with(end) {
+            lines += 1;
+            part.clear();
+        } else {
+            part.drain(..part.len().saturating_sub(end.len()));
         }
     }
 }

@@ -31,6 +31,14 @@ pub(super) struct Source {
 impl Source {
     /// Opens a file, or standard input for `-`.
     pub(super) fn open(file: &str, args: &InputArgs) -> Result<Self, Failure> {
+        // All values of a regular file are in memory before the first task starts. With `-E`, only a part is read.
+        let path = if file == "-" { "/dev/stdin" } else { file };
+        if args.end_marker.is_none()
+            && std::fs::metadata(path).is_ok_and(|found| found.is_file() && found.len() > text::MAX_LIST_LINES as u64)
+            && let Ok(list) = File::open(path)
+        {
+            text::check_list(text::name_of(file), list, delimiter(args).as_bytes())?;
+        }
         let reader: Box<dyn Read + Send> = match file {
             "-" => Box::new(io::stdin()),
             _ => Box::new(File::open(file).map_err(|error| Failure::usage(format!("cannot read {file}: {error}")))?),
