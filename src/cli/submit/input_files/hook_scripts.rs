@@ -69,8 +69,8 @@ fn read_missing(spec: &Value, base: &Path) -> Map<String, Value> {
             }
             continue;
         };
-        match text::read(&file.to_string_lossy(), SizeLimit::File(space)).and_then(Content::exact_text) {
-            Ok(text) if text.len() <= space => {
+        match text::read(&file.to_string_lossy(), SizeLimit::File(space)).map(Content::script).map(String::from_utf8) {
+            Ok(Ok(text)) if text.len() <= space => {
                 space -= text.len();
                 scripts.insert(script, text.into());
             }
@@ -119,4 +119,17 @@ fn steps_of(spec: &Value) -> impl Iterator<Item = &Value> {
 
 fn warn_of(script: &str, why: &str) {
     warn(format!("every node needs the script {script} of the hook. It is not sent, because {why}"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn script_from_windows_gets_the_line_ends_of_unix() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("tell.sh"), "#!/bin/sh\r\ntrue\r\n").unwrap();
+        let scripts = read_missing(&serde_json::json!({"on_end": "./tell.sh"}), dir.path());
+        assert_eq!(scripts["tell.sh"], "#!/bin/sh\ntrue\n");
+    }
 }

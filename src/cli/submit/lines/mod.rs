@@ -1,6 +1,7 @@
 //! Turns the lines of `submit -a`, the rows of `--table` and the numbers of `--array` into the tasks of arrays.
 
 mod columns;
+mod odd_rows;
 mod records;
 mod table;
 

@@ -8,6 +8,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use super::odd_rows;
 use super::records::{Record, records_of};
 use crate::settings::text::MAX_LIST_BYTES;
 use flockwork_model::array::Row;
@@ -146,7 +147,10 @@ impl Table {
         }
         let mut doubts = doubts_about(reading, &rows, wanted);
         let of_others = readings.iter().find_map(|other| other.rival).filter(|_| header.cells.len() == 1);
-        if let Some(rival) = reading.rival.or(of_others).filter(|rival| *rival != header.line) {
+        let below = if reading.matches == 0 { odd_rows::header_below(header, &rows) } else { None };
+        if let Some(rival) =
+            reading.rival.or(of_others).or(below.map(|row| row.line)).filter(|rival| *rival != header.line)
+        {
             let line = header.line;
             doubts.push(format!(
                 "line {line}: it counts as the header; if line {rival} is, name one of its columns in the command"
@@ -215,12 +219,16 @@ fn doubts_about(reading: &Reading, rows: &[Record], wanted: &BTreeSet<String>) -
     let joins_cells = |row: &&Record| {
         row.cells.len() < header.cells.len() && row.cells.iter().any(|cell| cell.contains(reading.separator))
     };
+    let repeats_names = |row: &Record| {
+        row.cells.len() == header.cells.len()
+            && row.cells.iter().zip(&header.cells).all(|(cell, name)| cell.trim().eq_ignore_ascii_case(name.trim()))
+    };
     let is_like_header =
-        |row: &&Record| row.cells == header.cells || reading.matches > 0 && matches_in(row, wanted) >= reading.matches;
+        |row: &&Record| repeats_names(row) || reading.matches > 0 && matches_in(row, wanted) >= reading.matches;
     // Some programs end each row with a separator.
     let is_longer = |row: &&Record| row.cells.len() > header.cells.len();
     let longer = rows.iter().find(is_longer).filter(|_| !rows.iter().all(|row| is_longer(&row)));
-    let found = [
+    let mut found = vec![
         (
             Some(header).filter(|header| reading.matches == 0 && header.has_number_at(0)),
             "it begins with a number, but counts as the header",
@@ -245,6 +253,18 @@ fn doubts_about(reading: &Reading, rows: &[Record], wanted: &BTreeSet<String>) -
             "a cell in quotes continues in the next line, which is no task of its own",
         ),
     ];
+    for (odd, doubt) in [
+        (odd_rows::totals(rows), "it looks like a row of totals, but runs as a task"),
+        (
+            odd_rows::words_among_numbers(rows, header.cells.len()),
+            "it has words where other rows have numbers, but runs as a task; delete it if it has units or names",
+        ),
+    ] {
+        let line = odd.map(|row| row.line);
+        if found.iter().all(|(named, _)| named.map(|row| row.line) != line) {
+            found.push((odd, doubt));
+        }
+    }
     found.into_iter().filter_map(|(row, doubt)| Some(format!("line {}: {doubt}", row?.line))).collect()
 }
 
@@ -377,6 +397,27 @@ mod tests {
         for row in ["#2,3", "[64,64],", "[64,64]", "1,5,", "b,a", "\"x\" y,1", "1,\"x\n2,y\""] {
             let table = Table::parse(&format!("a,b\n0,1\n{row}\n"), &["a".to_owned()].into(), usize::MAX).unwrap();
             assert!(table.rows.len() == 2 && table.doubts.concat().starts_with("line 3: "), "{table:?}");
+        }
+    }
+
+    #[test]
+    fn rows_for_readers_get_one_warning() {
+        for (text, start) in [
+            ("name,n\na,1\nb,2\nTotal:,3\n", "line 4: it looks like a row of totals"),
+            ("name;n\na;0,1\nb;0,2\n;0,3\n", "line 4: it looks like a row of totals"),
+            ("name,mass\n,kg\na,1\nb,2\n", "line 2: it has words"),
+            ("lr,seed\n1,2\n3,4\nrate,run\n5,6\n", "line 4: it has words"),
+            ("opt,size\nadam,small\nOpt,Size\n", "line 3: it looks like a header"),
+            ("Sweep, May\nopt,size\nadam,small\n", "line 1: it counts as the header; if line 2"),
+            ("Samples\n\nname\nliver\n", "line 1: it counts as the header; if line 3"),
+            ("My samples\nname\nliver\n", "line 1: it counts as the header; if line 2"),
+            ("pool,seed\nmax,1\nsum,1\nmean,1\n", ""),
+            ("depth\n3\n5\nNone\n", ""),
+            ("file name\na.txt\nb.txt\n", ""),
+        ] {
+            let doubts = Table::parse(text, &BTreeSet::new(), usize::MAX).unwrap().doubts;
+            assert_eq!(doubts.len(), usize::from(!start.is_empty()), "{text:?}: {doubts:?}");
+            assert!(doubts.concat().starts_with(start), "{text:?}: {doubts:?}");
         }
     }
 
