@@ -197,7 +197,8 @@ fn pulls_image(headers: &HeaderMap) -> bool {
 }
 
 fn refuse_without_token(app: &App, connection: Connection, own: u32) -> ApiError {
-    let login = "log in with `flockwork login TOKEN`, or set FLOCKWORK_TOKEN";
+    let login = "an administrator makes one with `flockwork token create NAME`; log in with `flockwork login TOKEN`, set \
+                 FLOCKWORK_TOKEN, or send the header `Authorization: Bearer TOKEN`";
     match connection.client {
         Client::User(user) => ApiError::unauthorized(format!(
             "this node needs a token: it answers only the OS user who started it ({own}) and root without one, not the \

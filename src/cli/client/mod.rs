@@ -431,7 +431,7 @@ impl Client {
         let address: SocketAddr = base.strip_prefix("http://").filter(|_| self.has_guessed_addresses)?.parse().ok()?;
         match user_of_listener(address).ok()? {
             Some(user) if user == 0 || user == rustix::process::geteuid().as_raw() => None,
-            Some(user) => Some(format!("a program of the OS user {user} answers there: use --addr if you trust it")),
+            Some(user) => Some(format!("a program of the OS user {user} {OF_OTHER_USER}")),
             // Another user could begin to listen between this check and the connection.
             None => address.ip().is_loopback().then(|| "Connection refused".to_owned()),
         }
@@ -533,6 +533,9 @@ fn parse_answer(status: StatusCode, body: &[u8]) -> Result<(StatusCode, Value), 
     Err(Failure { kind, ..error.into() })
 }
 
+/// The end of the reason for an address at which a program of another OS user listens.
+const OF_OTHER_USER: &str = "answers there: use --addr if you trust it";
+
 /// Returns the failure if no address gave an answer, with the reason for each address.
 fn no_answer_failure(errors: Vec<(&str, AddressError)>, is_logged_in: bool) -> Failure {
     // An overloaded cluster refuses requests. It is not unreachable, so the exit code differs.
@@ -564,6 +567,9 @@ fn no_answer_failure(errors: Vec<(&str, AddressError)>, is_logged_in: bool) -> F
     }
     Failure::new(Kind::Unreachable, message).with_hint(if is_logged_in {
         "these addresses are from `flockwork login`; name another node with --addr HOST:PORT, or use `flockwork logout`"
+    } else if errors.iter().any(|(_, error)| matches!(error, AddressError::Unsent(why) if why.ends_with(OF_OTHER_USER)))
+    {
+        "if that is a node, ask its user to run `flockwork token create NAME`, and log in with `flockwork login TOKEN`"
     } else {
         "start a cluster with `flockwork up`, or name a node with --addr HOST:PORT or FLOCKWORK_ADDR"
     })
@@ -613,7 +619,8 @@ pub(crate) fn base_of(address: &str, login: Option<&Login>) -> Result<String, Fa
     }
     if scheme == Some("https") && login.is_none() {
         return Err(Failure::usage(format!("{address} needs a token"))
-            .with_hint("log in with `flockwork login TOKEN`, or set FLOCKWORK_TOKEN"));
+            .with_hint("an administrator makes one with `flockwork token create NAME`; log in with `flockwork login TOKEN`, or set \
+             FLOCKWORK_TOKEN"));
     }
     let text = text.trim_end_matches('/');
     if text.is_empty() || text.contains(['/', '?', '#', '@']) || text.contains(char::is_whitespace) {
