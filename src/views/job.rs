@@ -40,6 +40,10 @@ pub struct JobView {
     #[serde(default)]
     #[schema(required, example = "attempt 2 runs on node-b")]
     pub reason: String,
+    /// Why the job waits until a person acts: no live node fits, or the job or its queue is paused. Clients should show
+    /// it. Only the answers of `GET /v1/jobs/{id}` and its `/wait` have it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
     /// The condition that a pending job waits for. Null in every other state.
     #[schema(value_type = Option<WaitingFor>)]
     pub waiting_for: Option<Word<WaitingFor>>,

@@ -27,7 +27,7 @@ pub struct SubmittedView {
     #[serde(default)]
     #[schema(required)]
     pub receipt: ReceiptView,
-    /// Why no live node can run the job at present. The job is still accepted, and runs when a suitable node joins.
+    /// Why the job waits until a person acts: no live node fits, or its queue is paused. The job is still accepted.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(example = "no live node can run this job: 3 of 3 have no label gpu=yes")]
     pub warning: Option<String>,

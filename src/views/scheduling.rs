@@ -30,13 +30,6 @@ pub struct ExplanationView {
     pub nodes: Vec<FitView>,
 }
 
-impl ExplanationView {
-    /// True if no live node can run the job, even without other jobs.
-    pub fn is_stuck(&self) -> bool {
-        self.nodes.iter().all(|node| !node.fits)
-    }
-}
-
 /// Whether a node can run a job.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct FitView {

@@ -28,5 +28,6 @@ pub(super) mod tunnels;
 mod unstored;
 pub(super) mod updates;
 pub(super) mod views;
+pub(super) mod warnings;
 pub(super) mod watches;
 pub(crate) mod work;

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use super::flows;
 use super::reason::Names;
+use super::warnings::{self, QUEUE_OWNER_TIMEOUT};
 use crate::app::App;
 use crate::auth::requester::Requester;
 use crate::cluster::nodes::find_node;
@@ -49,9 +50,6 @@ const MAX_LIMIT: u32 = 1_000;
 
 /// The highest `limit` with `fields=row`. The node reads such a page in parts of [`MAX_LIMIT`] jobs.
 const MAX_LIMIT_OF_ROWS: u32 = 10_000;
-
-/// How long the answer about a job in a queue waits for the reason that the owner gives.
-const OWNER_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// After this time, a page gets no further part.
 const MAX_PAGE_TIME: Duration = Duration::from_secs(1);
@@ -521,7 +519,7 @@ async fn with_queue_setting(app: &App, view: JobView) -> JobView {
     if view.waiting_for != Some(WaitingFor::Queue.into()) {
         return view;
     }
-    match tokio::time::timeout(OWNER_REASON_TIMEOUT, app.answer(app.handle().explain(view.id.into()))).await {
+    match tokio::time::timeout(QUEUE_OWNER_TIMEOUT, app.answer(app.handle().explain(view.id.into()))).await {
         Ok(Ok(Explanation { state: JobState::Pending, reason, .. })) => JobView { reason, ..view },
         Ok(_) | Err(_) => view,
     }
@@ -530,7 +528,9 @@ async fn with_queue_setting(app: &App, view: JobView) -> JobView {
 /// Returns the view of a job with its result. If no node that has the result answers, the view has only the size of the
 /// result.
 async fn view_with_result(app: &App, answer: &JobSnapshot) -> JobView {
-    let view = with_queue_setting(app, view(app, answer)).await;
+    let (view, warning) =
+        tokio::join!(with_queue_setting(app, view(app, answer)), warnings::of_job(app, &answer.record));
+    let view = JobView { warning, ..view };
     let Some((_, result)) = answer.record.result() else {
         let Ok(Some(large)) = super::files::large_result(app, &answer.record).await else { return view };
         let result_attempt = answer.record.representative_attempt().map(|attempt| attempt.claim.number);

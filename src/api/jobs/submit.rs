@@ -14,6 +14,7 @@ use super::named_inputs;
 use super::origin::Origin;
 use super::retry_dependencies::drop_ended;
 use super::retry_turns::RetryTurns;
+use super::warnings;
 use super::work::Works;
 use crate::app::App;
 use crate::auth::requester::Requester;
@@ -387,7 +388,8 @@ async fn submit_one(app: &App, draft: JobDraft) -> Result<Response, ApiError> {
     check_steps(app, &draft.spec).await?;
     Works::new(app).renew_cache(&mut draft.spec).await?;
     let (retry_of, is_flow) = (draft.retry_of, !draft.spec.steps.is_empty() && draft.spec.schedule.is_none());
-    let warning = flows::warning(&draft.spec, &app.handle().snapshot().view);
+    let mut warning = flows::warning(&draft.spec, &app.handle().snapshot().view);
+    let queue = warnings::queue_of(&draft.spec);
     // A request takes its slot only after all waits, so that slow requests cannot use up the slots.
     let turn = app.turn(Work::Submit).await;
     let admitted = app.submit_slot()?;
@@ -404,9 +406,14 @@ async fn submit_one(app: &App, draft: JobDraft) -> Result<Response, ApiError> {
     if retry_of.is_some() {
         app.keep_works_of(vec![submitted.id]);
     }
+    let mut queued: Vec<(String, ObjectId)> = queue.into_iter().map(|queue| (queue, submitted.id)).collect();
     // The flow is stored, whether or not this wait succeeds.
     if is_flow && let Ok(flow) = flows::await_steps(app, submitted.id).await {
         submitted.state = flow.state();
+        queued.extend(flow.steps().into_iter().filter_map(|(id, step)| Some((warnings::queue_of(&step.spec)?, id))));
+    }
+    if warning.is_none() {
+        warning = warnings::of_queues(app, queued).await.pop().map(|(_, pause)| pause);
     }
     let mut response = (status, Json(submitted_view(submitted, retry_of, warning))).into_response();
     if let Ok(location) = HeaderValue::from_str(&location) {
@@ -474,9 +481,19 @@ pub(super) async fn submit_drafts(
         retried.push(draft.as_ref().ok().and_then(|draft| draft.retry_of));
         refused.push(draft.map(|draft| drafts.push(draft)).err());
     }
-    let mut warnings = warnings_of(&drafts, &app.handle().snapshot().view).into_iter();
-    let _turn = app.turn(Work::ManyJobs).await;
+    let misfits = warnings_of(&drafts, &app.handle().snapshot().view);
+    let queues: Vec<Option<String>> = drafts.iter().map(|draft| warnings::queue_of(&draft.spec)).collect();
+    let turn = app.turn(Work::ManyJobs).await;
     let submitted = if drafts.is_empty() { Vec::new() } else { app.in_time(app.handle().submit(drafts)).await? };
+    drop(turn);
+    let queued: Vec<(String, ObjectId)> = queues
+        .iter()
+        .zip(&submitted)
+        .filter_map(|(queue, job)| Some((queue.clone()?, job.as_ref().ok()?.id)))
+        .collect();
+    let pauses: BTreeMap<String, String> = warnings::of_queues(app, queued).await.into_iter().collect();
+    let mut warnings =
+        misfits.into_iter().zip(queues).map(|(misfit, queue)| misfit.or_else(|| pauses.get(&queue?).cloned()));
     let mut submitted = submitted.into_iter();
     let mut outcomes = Vec::with_capacity(refused.len());
     for (refused, retry_of) in refused.into_iter().zip(retried) {

@@ -267,6 +267,7 @@ fn job_view(record: &Job, snapshot: &Snapshot, now: Timestamp, most_attempts: us
     let tasks = tasks_of(record);
     let pending = pending_reason(record, names.0, now, None);
     JobView {
+        warning: None,
         id: record.id,
         name: record.spec().name.clone(),
         state,

@@ -15,6 +15,7 @@ use crate::jobs::views::node_ref;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::{Member, MemberState, Status, majority_in_reach};
 use flockwork_model::part_time::full_time_members;
+use flockwork_model::queue::QueueStatus;
 use flockwork_model::sync_report::DiskPace;
 use flockwork_model::verdict::ClusterState;
 use flockwork_protocol::absences::Evidence;
@@ -29,8 +30,14 @@ pub(super) const MAX_ENTRIES: usize = 20;
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 5_000;
 
 /// Returns the entries of nodes and of jobs, each in the order of [`AttentionKind`], and the number of further ones.
-pub(crate) fn list(jobs: &Jobs, snapshot: &Snapshot, assessment: &Assessment) -> (Vec<AttentionView>, usize) {
+pub(crate) fn list(
+    jobs: &Jobs,
+    snapshot: &Snapshot,
+    assessment: &Assessment,
+    queues: &[QueueStatus],
+) -> (Vec<AttentionView>, usize) {
     let (mut of_jobs, mut entries) = (of_jobs(jobs), of_nodes(snapshot, assessment));
+    entries.extend(queues.iter().filter(|queue| queue.limit == 0 && queue.set_by.is_some()).map(of_paused_queue));
     let omitted = (entries.len() + of_jobs.len()).saturating_sub(MAX_ENTRIES);
     // The failures of a week must not hide a node that is down.
     of_jobs.truncate(MAX_ENTRIES - entries.len().min(MAX_ENTRIES / 2));
@@ -99,6 +106,18 @@ fn of_jobs(jobs: &Jobs) -> Vec<AttentionView> {
     // The problems that affect most jobs come first.
     entries.sort_by_key(|entry| (entry.kind.known(), std::cmp::Reverse(entry.count)));
     entries
+}
+
+fn of_paused_queue(queue: &QueueStatus) -> AttentionView {
+    AttentionView {
+        kind: Word::Known(AttentionKind::Warning),
+        text: format!("Queue {} is paused, so none of its jobs starts.", queue.name),
+        count: None,
+        job: None,
+        array: None,
+        node: None,
+        command: format!("flockwork queue resume {}", queue.name),
+    }
 }
 
 /// Whether an absent member may be running where this node cannot reach it.

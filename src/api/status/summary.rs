@@ -16,6 +16,7 @@ use crate::http::input::NoQuery;
 use crate::http::json::Json;
 use crate::jobs::reason::Names;
 use crate::jobs::views::node_ref;
+use crate::jobs::warnings::QUEUE_OWNER_TIMEOUT;
 use flockwork_model::attempt::Phase;
 use flockwork_model::id::NodeId;
 use flockwork_model::job::JobState;
@@ -92,11 +93,14 @@ pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<S
     let assessment = app.handle().assessment();
     let verdict = assessment.verdict.clone();
     let report = Arc::new(*app.answer(app.handle().members()).await?);
+    // The summary must also come if some owners are out of reach.
+    let queues = tokio::time::timeout(QUEUE_OWNER_TIMEOUT, app.answer_about_many(app.handle().queues())).await;
+    let queues = queues.ok().and_then(Result::ok).unwrap_or_default();
     let names = Names(&snapshot.view);
     let facts = (Arc::clone(&snapshot), Arc::clone(&assessment), Arc::clone(&report));
     let compute = move |jobs: &Jobs| {
         let (snapshot, assessment, report) = facts;
-        let (attention, omitted) = attention::list(jobs, &snapshot, &assessment);
+        let (attention, omitted) = attention::list(jobs, &snapshot, &assessment, &queues);
         (
             health(jobs, &snapshot, &report, &assessment.verdict),
             job_numbers(jobs),

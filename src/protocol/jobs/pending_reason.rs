@@ -37,9 +37,7 @@ impl PendingReason {
         let Some(queue) = &record.spec().queue else { return sentence };
         let name = &queue.name;
         match (waiting_for, queues.limit(queue)) {
-            (WaitingFor::Queue | WaitingFor::Resources, 0) => {
-                format!("waits in queue {name}, which is paused until `flockwork queue resume {name}`")
-            }
+            (WaitingFor::Queue | WaitingFor::Resources, 0) => paused_queue_reason(name),
             (WaitingFor::Queue, _) if queues.starts_left(name, now) == Some(0) => {
                 format!("{sentence}, which has started as many jobs as its rate allows")
             }
@@ -48,6 +46,11 @@ impl PendingReason {
             _ => sentence,
         }
     }
+}
+
+/// Returns the reason of a job in a paused queue. Nodes of other versions recognize the pause by these words.
+pub fn paused_queue_reason(name: &str) -> String {
+    format!("waits in queue {name}, which is paused until `flockwork queue resume {name}`")
 }
 
 /// Returns the reason why the job is pending, or `None` if the job is not pending.

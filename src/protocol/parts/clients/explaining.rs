@@ -11,7 +11,7 @@ use crate::lifecycle::{OwnerAction, TOKEN_REVOKED, due_at, owner_decides};
 use crate::membership::Protocol;
 use crate::parts::base::Base;
 use crate::parts::owner::owner_context;
-use crate::pending_reason::{obstacle_of_tasks, pending_reason, wait_for_nodes};
+use crate::pending_reason::{obstacle_of_tasks, paused_queue_reason, pending_reason, wait_for_nodes};
 use crate::pods::Pods;
 use crate::records::Held;
 use crate::task_shapes::tasks_without_node;
@@ -105,7 +105,14 @@ fn reason_for_state(base: &Base, now: Now, held: &Held<'_>, due_at: Option<Times
             };
             let obstacle =
                 obstacle_of_tasks(record, view).or_else(|| tasks_without_node(record.spec(), view, is_waiting));
-            [Some(counts), obstacle].into_iter().flatten().collect::<Vec<_>>().join("; ")
+            let has_pending = record.tasks.as_ref().is_none_or(|progress| progress.tasks.pending > 0);
+            let pause = match &record.spec().queue {
+                Some(queue) if has_pending && base.replica.records().queues().limit(queue) == 0 => {
+                    Some(paused_queue_reason(&queue.name))
+                }
+                Some(_) | None => None,
+            };
+            [Some(counts), obstacle, pause].into_iter().flatten().collect::<Vec<_>>().join("; ")
         }
         OwnerAction::Nothing => match held.state() {
             JobState::Succeeded => "the job succeeded".into(),

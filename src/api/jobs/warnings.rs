@@ -1,0 +1,60 @@
+//! Decides which waits of a job need a person, for the field `warning` that every client shows.
+//!
+//! These waits are: no live node fits, the job is paused, or its queue is paused. All others end by themselves.
+
+use std::time::Duration;
+
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::spec::Spec;
+use flockwork_protocol::pending_reason::{WaitingFor, obstacle_of_tasks, paused_queue_reason, pending_reason};
+use futures_util::future::join_all;
+
+use crate::app::App;
+
+/// How long an answer waits for the owner of a queue, which alone knows the queue's pause and limit.
+pub(crate) const QUEUE_OWNER_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) async fn of_job(app: &App, record: &Job) -> Option<String> {
+    let snapshot = app.handle().snapshot();
+    let obstacle = match pending_reason(record, &snapshot.view, snapshot.now.wall, None) {
+        Some(reason) => {
+            matches!(reason.waiting_for, WaitingFor::FittingNode | WaitingFor::Resume).then_some(reason.sentence)
+        }
+        None if record.has_tasks() && record.state() == JobState::Running && record.stop.is_none() => {
+            obstacle_of_tasks(record, &snapshot.view)
+        }
+        None => return None,
+    };
+    if obstacle.is_some() {
+        return obstacle;
+    }
+    of_queue(app, record.id, &queue_of(record.spec())?).await
+}
+
+/// Returns the queue in which a job can wait. The record of a queue's setting never runs.
+pub(super) fn queue_of(spec: &Spec) -> Option<String> {
+    spec.queue.as_ref().filter(|queue| !queue.for_all).map(|queue| queue.name.clone())
+}
+
+/// Asks the owner whether a pause of `queue` holds the job back. Owners of all versions say so only in a sentence.
+pub(super) async fn of_queue(app: &App, job: ObjectId, queue: &str) -> Option<String> {
+    let asking = Box::pin(app.handle().explain(job.into()));
+    let explanation = tokio::time::timeout(QUEUE_OWNER_TIMEOUT, asking).await.ok()?.ok()?;
+    let warning = paused_queue_reason(queue);
+    explanation.reason.contains(&warning).then_some(warning)
+}
+
+/// Returns the paused queues among those of new jobs, each with its warning. Asks about one job of each queue.
+pub(super) async fn of_queues(app: &App, mut jobs: Vec<(String, ObjectId)>) -> Vec<(String, String)> {
+    jobs.sort_by(|one, other| one.0.cmp(&other.0));
+    jobs.dedup_by(|one, other| one.0 == other.0);
+    let mut questions = Vec::new();
+    for (queue, job) in jobs.into_iter().take(super::submit::MAX_CONCURRENT_JOBS) {
+        questions.push(async move {
+            let warning = of_queue(app, job, &queue).await?;
+            Some((queue, warning))
+        });
+    }
+    join_all(questions).await.into_iter().flatten().collect()
+}
