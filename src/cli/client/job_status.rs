@@ -7,7 +7,7 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_views::{JobView, short_id};
 
-use super::Client;
+use super::{Client, job_warnings};
 use crate::output::render::{note, printable};
 
 /// How often `run` reads the state and progress of the job. Nodes forward progress once a second.
@@ -34,18 +34,15 @@ pub(crate) async fn show_status(
             shown_fault = Some(fault);
         }
         if job.state == JobState::Pending {
-            let asked = client.explain(id).await;
-            if let Ok(explained) = asked
+            let Some(spinner) = bar.filter(|bar| !bar.is_finished() && bar.length().is_none()) else {
+                job_warnings::show(&job);
+                continue;
+            };
+            if let Ok(explained) = client.explain(id).await
                 && shown_reason.as_ref() != Some(&explained.reason)
             {
                 let id = short_id(id);
-                let text = format!("{id} is pending: {} (more: `flockwork explain {id}`)", explained.reason);
-                match bar.filter(|bar| !bar.is_finished() && bar.length().is_none()) {
-                    Some(spinner) => spinner.set_message(text),
-                    // Without a spinner, only a reason that will not pass by itself is worth a line.
-                    None if explained.is_stuck() => note(&text),
-                    None => {}
-                }
+                spinner.set_message(format!("{id} is pending: {} (more: `flockwork explain {id}`)", explained.reason));
                 shown_reason = Some(explained.reason);
             }
             continue;

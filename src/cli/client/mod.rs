@@ -16,6 +16,7 @@ pub(super) mod endpoints;
 pub(super) mod events;
 pub(super) mod job_list;
 pub(super) mod job_status;
+pub(super) mod job_warnings;
 mod known_nodes;
 mod race;
 mod request;

@@ -17,7 +17,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use super::events::Event;
-use super::{Client, Stream};
+use super::{Client, Stream, job_warnings};
 use crate::output::error::{Failure, Kind};
 
 /// The maximum number of long polls at once. For so few jobs, no event stream is needed.
@@ -221,7 +221,7 @@ async fn next_item((mut open, client): Listener<'_>) -> Option<(EventItem, Liste
     Some((item, (open, client)))
 }
 
-/// Returns the job as soon as it has ended, or its present state after `timeout`.
+/// Returns the job as soon as it has ended, or its present state after `timeout`. Shows the warnings of the node.
 pub(crate) async fn wait_once(
     client: &Client,
     id: ObjectId,
@@ -240,6 +240,7 @@ pub(crate) async fn wait_once(
             answer => answer?,
         };
         let job = answer.read()?;
+        job_warnings::show(&job);
         if job.state.is_terminal() || timeout.is_some_and(|timeout| begun.elapsed() >= timeout) {
             return Ok((job, answer.body));
         }

@@ -51,6 +51,7 @@ use crate::job_names::{Intent, full_id};
 use crate::output::job::{exit_code_for_shell, gap_in_resumed_files, shortfall_of_copies, with_other_nodes};
 use crate::output::render::joined;
 use crate::submit::failure_summary::Failures;
+use crate::submit::sigterm::OnSigterm;
 
 /// The arguments of commands about one job.
 #[derive(Debug, Clone, Args)]
@@ -329,13 +330,16 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
     }
     if args.flow {
         ids = flows_of(&client, &ids).await?;
-    } else if args.jobs.len() == 1 && ids.len() > 1 && args.timeout.is_none() {
+    }
+    OnSigterm::Continue.watch(&ids);
+    let with_hint = |failure: Failure| failure.while_waiting_for(&ids);
+    if !args.flow && args.jobs.len() == 1 && ids.len() > 1 && args.timeout.is_none() {
         // This shows the progress of a group.
         for array in &ids {
-            wait_for(&client, &[*array], None).await?;
+            wait_for(&client, &[*array], None).await.map_err(with_hint)?;
         }
     }
-    let jobs = wait_with_status(&client, &ids, args.timeout).await?;
+    let jobs = wait_with_status(&client, &ids, args.timeout).await.map_err(with_hint)?;
     let unfinished = jobs.iter().filter(|(job, _)| !job.state.is_terminal()).count();
     for (job, raw) in &jobs {
         match session.printer.form {
@@ -374,7 +378,7 @@ fn exit_code_of(jobs: &[(JobView, Value)]) -> u8 {
 
 /// Like `wait`, but writes only to standard error.
 async fn wait_and_report(client: &Client, ids: &[ObjectId]) -> Outcome {
-    let jobs = wait_with_status(client, ids, None).await?;
+    let jobs = wait_with_status(client, ids, None).await.map_err(|failure| failure.while_waiting_for(ids))?;
     for (job, _) in &jobs {
         note(&format!("{} {}: {}", job.short_id(), job.state.as_str(), job.reason));
         suggest_retry(job);

@@ -21,6 +21,7 @@ use super::lines::with_names_of_columns;
 use super::replace::Replaced;
 use super::report::{describe_reuse, report_copies, report_many};
 use super::send::{dry_run, submit_all};
+use super::sigterm::OnSigterm;
 use crate::client::watcher::{Watcher, wait_once};
 use crate::client::{Client, random_key};
 use crate::jobs::flow_steps::knows_flows;
@@ -152,6 +153,7 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
         return Ok(code);
     }
     let ids: Vec<ObjectId> = steps.into_iter().map(|(_, id)| id).collect();
+    OnSigterm::Continue.watch(if id.is_some() { id.as_slice() } else { ids.as_slice() });
     let watcher = Watcher::for_jobs(&client, ids.len()).await;
     let of_steps = report_many(watcher, id.map(short_id), &ids, ids.len(), code).await;
     let of_steps = of_steps.map_err(|failure| failure.while_waiting_for(id.as_slice()))?;

@@ -20,6 +20,7 @@ pub(super) mod replace;
 mod report;
 pub(super) mod run;
 pub(super) mod send;
+pub(super) mod sigterm;
 mod spec_file;
 mod spec_sources;
 mod stdin_hint;
@@ -36,6 +37,7 @@ use self::lines::{
 use self::replace::Replaced;
 use self::report::{report_arrays, report_end, report_many, report_schedule};
 use self::send::{dry_run, print_submitted, submit_all};
+use self::sigterm::OnSigterm;
 use self::spec_file::SpecFile;
 use self::spec_sources::{prepare_replacement, spec_of_command, specs_of_file};
 use super::local::node_process::quoted;
@@ -141,6 +143,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     input_files::hook_scripts::add_to(&client, &mut specs, args.file.as_deref()).await?;
     if args.wait {
         client = client.persistent();
+        OnSigterm::Continue.watch(&[]);
     }
     let mut watcher = Watcher::for_jobs(&client, if args.wait && !is_array { specs.len() } else { 0 }).await;
     let submitted = async {
@@ -181,6 +184,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     if !args.wait {
         return Ok(code);
     }
+    OnSigterm::Continue.watch(&ids);
     let waited = match ids.as_slice() {
         [] => Ok(code),
         arrays if is_array => report_arrays(&client, arrays, code).await,

@@ -15,10 +15,13 @@ use super::input_files::hook_scripts;
 use super::job_options::{JobOptions, check};
 use super::report::report_end;
 use super::send::{SubmittedJob, dry_run, print_submitted, submit_all};
+use super::sigterm::{OnSigterm, cancel_and_die};
 use super::{stdin_hint, task_dirs, terminal_job, warnings};
+use crate::client::Client;
 use crate::client::job_status::{show_status, spinner_text};
 use crate::client::waiting::wait_for;
 use crate::client::watcher::wait_once;
+use crate::compat::parallel::termination::Termination;
 use crate::jobs::logs::{LogReader, show_output_with_tags};
 use crate::json::spec_of;
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
@@ -85,15 +88,20 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
         outcomes.iter().try_for_each(|outcome| outcome.id().map(drop))?;
         return Ok(if outcomes.iter().any(|job| job.is_below_durability) { exit::LESS_DURABLE } else { exit::SUCCESS });
     }
-    run_spec(session, &spec, has_input).await
+    run_spec(session, &spec, has_input, OnSigterm::Continue).await
 }
 
 /// Submits a job, shows its output, and returns its exit code. `has_input` says whether the job gets standard input.
-pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) -> Outcome {
+pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool, on_sigterm: OnSigterm) -> Outcome {
     let (is_held, has_terminal, spec) = (spec.hold, spec.terminal, serde_json::to_value(spec)?);
     let client = session.client()?.persistent();
     // Ctrl-C is handled before the submit, because the job may run before the answer arrives.
     let mut ctrl_c = CtrlC::listen()?;
+    let mut termination = Termination::listen(false)?;
+    // A job with a terminal cannot continue without its client, and the terminal must be restored.
+    if !has_terminal {
+        on_sigterm.watch(&[]);
+    }
     let Some(outcomes) = ctrl_c.defer(submit_all(session, &client, vec![spec], &|_| Ok(()))).await else {
         return Ok(exit::CANCELLED);
     };
@@ -109,12 +117,22 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) ->
         note(&format!("{0} is paused: this command waits until `flockwork resume {0}` lets it run", short_id(id)));
     }
     if has_terminal {
-        return Box::pin(terminal_job::attach(&client, id, has_input, ctrl_c)).await;
+        return Box::pin(terminal_job::attach(&client, id, has_input, ctrl_c, termination)).await;
     }
+    on_sigterm.watch(&[id]);
+    tokio::select! {
+        code = Box::pin(follow(session, &client, outcome, has_input, ctrl_c)) => code,
+        _ = termination.next(), if on_sigterm == OnSigterm::Cancel => match cancel_and_die(&client, id).await {},
+    }
+}
+
+/// Shows the output of a submitted job, and returns its exit code.
+async fn follow(session: &Session, client: &Client, outcome: &SubmittedJob, has_input: bool, ctrl_c: CtrlC) -> Outcome {
+    let id = outcome.id()?;
     if !session.printer.is_for_people() {
         let (job, raw) = tokio::select! {
-            ended = wait_once(&client, id, None) => ended?,
-            () = ctrl_c.cancels(&client, std::slice::from_ref(&id)) => return Ok(exit::CANCELLED),
+            ended = wait_once(client, id, None) => ended.map_err(|failure| failure.while_waiting_for(&[id]))?,
+            () = ctrl_c.cancels(client, std::slice::from_ref(&id)) => return Ok(exit::CANCELLED),
         };
         match session.printer.form {
             OutputForm::Id => session.printer.line(&id.to_string())?,
@@ -124,7 +142,7 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) ->
         }
         return Ok(exit_code_for_shell(&job));
     }
-    let mut reader = LogReader::new(&client, id, OutputForm::Table);
+    let mut reader = LogReader::new(client, id, OutputForm::Table);
     reader.attempts = Some("all".to_owned());
     if std::io::stderr().is_terminal() {
         let spinner = add_bar(indicatif::ProgressBar::new_spinner().with_message(spinner_text(id)));
@@ -139,7 +157,7 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) ->
         }
     };
     tokio::select! {
-        never = show_status(&client, id, bar.as_ref(), outcome.warning().map(str::to_owned)) => match never {},
+        never = show_status(client, id, bar.as_ref(), outcome.warning().map(str::to_owned)) => match never {},
         never = unread_input => match never {},
         ended = reader.follow() => match ended {
             Ok(job) => {
@@ -165,7 +183,7 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool) ->
             }
             Err(failure) => Err(failure),
         },
-        () = ctrl_c.cancels(&client, std::slice::from_ref(&id)) => Ok(exit::CANCELLED),
+        () = ctrl_c.cancels(client, std::slice::from_ref(&id)) => Ok(exit::CANCELLED),
     }
 }
 
@@ -197,8 +215,9 @@ async fn run_on_each_node(session: &Session, spec: Spec) -> Outcome {
     let Some(id) = outcomes?.first().map(|outcome| outcome.id()).transpose()? else {
         return Err(Failure::internal("the node did not answer with a job"));
     };
+    OnSigterm::Continue.watch(&[id]);
     tokio::select! {
-        shown = show_output_with_tags(session, &client, id) => shown?,
+        shown = show_output_with_tags(session, &client, id) => shown.map_err(|failure| failure.while_waiting_for(&[id]))?,
         () = ctrl_c.cancels(&client, std::slice::from_ref(&id)) => return Ok(exit::CANCELLED),
     }
     let (job, _) = wait_for(&client, &[id], None).await?.remove(0);

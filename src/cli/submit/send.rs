@@ -14,7 +14,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
 use super::{idle_slots, old_nodes};
-use crate::client::{Client, random_key};
+use crate::client::{Client, job_warnings, random_key};
 use crate::output::error::{Failure, Outcome, exit};
 use crate::output::render::{OutputForm, add_bar, joined, note};
 use crate::session::Session;
@@ -42,7 +42,7 @@ impl SubmittedJob {
         Ok(accepted(&self.answer)?.id)
     }
 
-    /// Why no live node can run the job.
+    /// Why the job waits until a person acts.
     pub(super) fn warning(&self) -> Option<&str> {
         accepted(&self.answer).ok()?.warning.as_deref()
     }
@@ -136,13 +136,14 @@ async fn submit_batch(client: &Client, batch: Vec<Value>, is_single: bool) -> Re
     Ok(answers)
 }
 
-/// Prints how many jobs no live node can run, one line for each reason.
+/// Prints how many jobs wait until a person acts, one line for each reason.
 async fn print_warnings(client: &Client, outcomes: &[SubmittedJob]) {
     let mut jobs_by_warning: BTreeMap<&str, usize> = BTreeMap::new();
     for warning in outcomes.iter().filter_map(SubmittedJob::warning) {
         *jobs_by_warning.entry(warning).or_default() += 1;
     }
     for (warning, jobs) in jobs_by_warning {
+        job_warnings::remember(warning);
         let of_many = if outcomes.len() > 1 { format!("{jobs} of {} jobs: ", outcomes.len()) } else { String::new() };
         let job = match warning.strip_prefix("step ") {
             Some(text) => Box::pin(warned_step(client, outcomes, text)).await,

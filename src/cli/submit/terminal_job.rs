@@ -10,9 +10,11 @@ use serde_json::json;
 
 use super::ctrl_c::CtrlC;
 use super::report::report_end;
+use super::sigterm::cancel_and_die;
 use crate::client::Client;
 use crate::client::job_status::show_status;
 use crate::client::watcher::wait_once;
+use crate::compat::parallel::termination::Termination;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{add_bar, note};
 use crate::tunnels::remote_process::{Ending, Streams, connect, lost_connection};
@@ -22,13 +24,23 @@ use crate::tunnels::terminal::own_terminal;
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 
 /// Returns the exit code of the job.
-pub(super) async fn attach(client: &Client, id: ObjectId, has_input: bool, mut ctrl_c: CtrlC) -> Outcome {
+pub(super) async fn attach(
+    client: &Client,
+    id: ObjectId,
+    has_input: bool,
+    mut ctrl_c: CtrlC,
+    mut termination: Termination,
+) -> Outcome {
     let spinner = add_bar(indicatif::ProgressBar::new_spinner().with_message(format!("{}: starting", short_id(id))));
     spinner.enable_steady_tick(Duration::from_millis(120));
     let started = tokio::select! {
         started = await_start(client, id) => Some(started),
         never = show_status(client, id, Some(&spinner).filter(|bar| !bar.is_hidden()), None) => match never {},
         () = ctrl_c.pressed() => None,
+        _ = termination.next() => {
+            spinner.finish_and_clear();
+            match cancel_and_die(client, id).await {}
+        }
     };
     spinner.finish_and_clear();
     let Some(started) = started else {

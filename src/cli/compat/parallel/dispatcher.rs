@@ -152,6 +152,9 @@ async fn dispatch(session: &Session, client: &Client, plan: Plan, report: Report
                     if failure.kind == Kind::OutputClosed {
                         dispatcher.cancel("the output of the command was closed").await?;
                     }
+                    if failure.kind == Kind::Unreachable {
+                        return Err(failure.with_hint("the submitted tasks are not affected: `flockwork wait last` waits again"));
+                    }
                     return Err(failure);
                 }
             },

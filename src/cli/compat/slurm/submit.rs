@@ -30,6 +30,7 @@ use crate::submit::context::SubmitContext;
 use crate::submit::job_options::{check, read_stdin};
 use crate::submit::run::run_spec;
 use crate::submit::send::submit_all;
+use crate::submit::sigterm::OnSigterm;
 
 /// How long `srun` waits for the first byte of a pipe. Many callers leave a pipe open and never write to it.
 const FIRST_INPUT_TIMEOUT: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
@@ -112,7 +113,8 @@ pub(super) async fn run_sbatch(session: &Session, arguments: Vec<String>) -> Res
     if !args.wait {
         return Ok(exit::SUCCESS);
     }
-    let ended = wait_once(&client, id, None).await?.0;
+    OnSigterm::Continue.watch(&[id]);
+    let ended = wait_once(&client, id, None).await.map_err(|failure| failure.while_waiting_for(&[id]))?.0;
     if ended.tasks.is_none() || ended.state != JobState::Failed {
         return Ok(exit_code_for_shell(&ended));
     }
@@ -138,7 +140,7 @@ pub(super) async fn run_srun(session: &Session, args: SrunArgs) -> Outcome {
         let job = BatchJob { arguments: args.command.clone(), has_terminal: true, ..BatchJob::default() };
         let spec = Spec { terminal: true, ..spec_of(session, "srun", &args.flags, job, name).await? };
         check(&spec)?;
-        return run_spec(session, &spec, true).await;
+        return run_spec(session, &spec, true, OnSigterm::Cancel).await;
     }
     // An `srun` within the job starts the tasks. The job already has the exported variables.
     let mut step = vec!["srun".to_owned(), format!("--ntasks={tasks}"), "--export=ALL".to_owned()];
@@ -161,7 +163,7 @@ pub(super) async fn run_srun(session: &Session, args: SrunArgs) -> Outcome {
     let job = BatchJob { arguments: [step, args.command.clone()].concat(), input, ..BatchJob::default() };
     let spec = spec_of(session, "srun", &args.flags, job, name).await?;
     check(&spec)?;
-    run_spec(session, &spec, true).await
+    run_spec(session, &spec, true, OnSigterm::Cancel).await
 }
 
 /// Reads all of standard input, which the job gets with its submit. A terminal and a silent pipe give nothing.
