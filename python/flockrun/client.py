@@ -18,6 +18,7 @@ import time
 import uuid
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
+from contextvars import ContextVar
 from json import dumps, loads
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -28,6 +29,7 @@ from .background import in_thread, iterate, run
 from .connection import Busy, Connection, message_of
 from .directories import store_directory
 from .errors import ClusterUnreachable, FlockworkError, JobFailed
+from .notices import Notices
 from .project import PROJECT, Project, mode_of, plain_path
 from .settings import named_addresses, read_settings, store_token
 from .tokens import Token
@@ -49,10 +51,15 @@ LONG_POLL = 10
 RETRY_TIMEOUT = 60
 # How long the first request is repeated if a node is busy or not ready, in seconds.
 BUSY_RETRY_TIMEOUT = 10
+# After how many seconds without an answer the user hears that futures wait on.
+OUTAGE_NOTICE_AFTER = BUSY_RETRY_TIMEOUT
 # The part of a time limit in which a node may wait for slow replicas. The rest is for its answer.
 REPLICA_WAIT_SHARE = 0.75
 # A node refuses a larger body unread and closes the connection, so its answer could be lost.
 MAX_JSON_BYTES = 16 << 20
+
+# Whether the requests of the current task have no `RETRY_TIMEOUT`.
+_outlasts_outages = ContextVar("outlasts_outages", default=False)
 
 
 class JobInfo:
@@ -112,7 +119,13 @@ class AsyncJob(JobInfo):
         deadline = None if timeout is None else time.monotonic() + timeout
         while True:
             left = LONG_POLL if deadline is None else max(0, min(LONG_POLL, deadline - time.monotonic()))
-            self._answer = await self._client._read("GET", f"/v1/jobs/{self.id}/wait", params={"timeout": f"{left}"})
+            route, params = f"/v1/jobs/{self.id}/wait", {"timeout": f"{left}"}
+            try:
+                self._answer = await self._client._read("GET", route, params=params, is_long_poll=True)
+            except ClusterUnreachable as error:
+                error.args = (f'{error}\nhint: the job is not affected: client.job("{self.id}").wait() waits again',)
+                raise
+            self._client._notices.handle_job(self._answer)
             if self.state not in ("pending", "running"):
                 return self
             if deadline is not None and time.monotonic() >= deadline:
@@ -258,6 +271,9 @@ class AsyncClient:
         self._connection: Connection | None = None
         self._is_connected = False
         self._retry_timeout = 0
+        self._has_answer = False
+        self._was_closed = False
+        self._notices = Notices()
 
     async def __aenter__(self) -> Self:
         return self
@@ -268,7 +284,16 @@ class AsyncClient:
     async def close(self) -> None:
         if self._connection is not None and self._loop is asyncio.get_running_loop():
             self._connection.close()
-        self._is_connected = False
+        self._is_connected, self._was_closed = False, True
+
+    @property
+    def _is_in_use(self) -> bool:
+        """Whether silence means an outage, and neither a wrong address nor the end of the cluster of `up`."""
+        return self._has_answer and not self._was_closed
+
+    def _outlast_outages(self) -> None:
+        """Lets the requests of the current task, and of the tasks that it starts, wait until a node answers again."""
+        _outlasts_outages.set(True)
 
     async def submit(
         self, command: Sequence[str], *, project: Directory | None = None, **spec: Unpack[SpecArgs]
@@ -283,6 +308,7 @@ class AsyncClient:
         if spec.get("name"):
             headers["Flockwork-Os-User"] = system.os_user()
         answer = await self._read("POST", "/v1/jobs", json=_body(command, spec), headers=headers)
+        self._notices.handle_job(answer)
         return AsyncJob(self, {"name": spec.get("name"), **answer})
 
     async def run(
@@ -446,6 +472,7 @@ class AsyncClient:
         headers: Mapping[str, str] | None = None,
         timeout: float = 2 * LONG_POLL,
         stream: bool = False,
+        is_long_poll: bool = False,
     ) -> Response:
         """Sends a request until a node answers. Raises the error in the answer."""
         if json is not None:
@@ -458,21 +485,31 @@ class AsyncClient:
             headers = {"Flockwork-Wait": str(int(timeout * REPLICA_WAIT_SHARE)), **(headers or {})}
         request = Request(method, f"{path}?{urlencode(params)}" if params else path, headers or {}, content, timeout)
         connection, failing_since, delay = None, None, 0.1
+        has_waited_on = False
         while True:
             try:
                 connection = await self._connect(connection)
                 response = await connection.send(request, stream=stream)
                 break
             except ClusterUnreachable as error:
-                failing_since = failing_since or time.monotonic()
+                # A node that refuses a log or a result may do so for ever, because their node is lost.
+                is_outage = is_long_poll or not isinstance(error, Busy)
+                waits_on = is_outage and self._is_in_use and _outlasts_outages.get()
+                if failing_since is None or waits_on != has_waited_on:
+                    failing_since, has_waited_on = time.monotonic(), waits_on
                 patience = max(self._retry_timeout, BUSY_RETRY_TIMEOUT if isinstance(error, Busy) else 0)
-                if time.monotonic() - failing_since + delay > patience:
+                if waits_on:
+                    if time.monotonic() - failing_since >= OUTAGE_NOTICE_AFTER:
+                        self._notices.handle_outage(error)
+                elif time.monotonic() - failing_since + delay > patience:
                     raise
                 if isinstance(error, Busy):
                     connection = None  # the addresses are still right
             await asyncio.sleep(delay)
             delay = min(2 * delay, 2)
         self._retry_timeout = RETRY_TIMEOUT
+        self._has_answer = True
+        self._notices.handle_answer()
         if response.status >= 300:
             refusal = FlockworkError(message_of(response))
             refusal.status = response.status

@@ -6,6 +6,7 @@
   again.
 - Few jobs exist at a time: two for each slot of the cluster. All other calls wait here and can be cancelled.
 - If a node is lost, its jobs run again elsewhere. So a call may run more than once.
+- If the network is lost, the futures wait until it is back.
 - `launch` builds the jobs, and `worker` runs them.
 """
 
@@ -36,7 +37,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 from . import pickles
 from .background import event_loop, run
 from .earlier_jobs import EarlierJobs
-from .errors import FlockworkError, JobFailed, VersionMismatch
+from .errors import ClusterUnreachable, FlockworkError, JobFailed, VersionMismatch
 from .journal import MAGIC, Journal, Summary
 from .launch import UV_FAILED, Launcher, Reuse, Setup, other_inputs
 from .notebook import ProgressBar, in_notebook
@@ -341,8 +342,13 @@ class Executor(StandardExecutor):
         if self._max_workers is not None:
             return self._max_workers
         if time.monotonic() > self._slots_read_at + SLOTS_VALID_FOR:
-            nodes = await self._client.nodes()
-            self._slots = sum(node["slots"]["total"] for node in nodes if node["state"] == "alive")
+            try:
+                nodes = await self._client.nodes()
+                self._slots = sum(node["slots"]["total"] for node in nodes if node["state"] == "alive")
+            except ClusterUnreachable:
+                # The jobs wait for the end of an outage, because Ctrl-C can cancel them.
+                if not self._client._is_in_use:
+                    raise
             self._slots_read_at = time.monotonic()
         # The first jobs have one call each, because the executor has measured nothing yet. So few of them are better.
         jobs_per_slot = 1 if self._seconds_per_call is None else 2
@@ -375,6 +381,7 @@ class Executor(StandardExecutor):
 
     async def _run(self, bundle: Bundle) -> None:
         """Makes calls in one job."""
+        self._client._outlast_outages()
         try:
             launcher, first = self._launcher, bundle.calls[0]
             work = first.name, [call.pickled for call in bundle.calls], 2 * self._job_seconds
