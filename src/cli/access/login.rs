@@ -164,7 +164,8 @@ fn is_loopback(address: &str) -> bool {
 pub(crate) async fn curl_config(session: &Session) -> Outcome {
     let Some(login) = &session.login else {
         return Err(Failure::usage("there is no token for curl").with_hint(format!(
-            "log in with `flockwork login TOKEN`; on the machine of a node, its OS user needs neither: \
+            "an administrator makes one with `flockwork token create NAME`; \
+             log in with `flockwork login TOKEN`; on the machine of a node, its OS user needs neither: \
              curl http://127.0.0.1:7070{JOBS_PATH}"
         )));
     };
