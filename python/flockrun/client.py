@@ -31,6 +31,7 @@ from .directories import store_directory
 from .errors import ClusterUnreachable, FlockworkError, JobFailed
 from .notices import Notices
 from .project import PROJECT, Project, mode_of, plain_path
+from .selection import Period, Selection
 from .settings import named_addresses, read_settings, store_token
 from .tokens import Token
 from .transport import Content, NoAnswer, Request, Response
@@ -90,6 +91,12 @@ class JobInfo:
     @property
     def exit_code(self) -> int | None:
         return self._answer.get("exit_code")
+
+    @property
+    def user(self) -> str | None:
+        """The name of the token with which the job was submitted, if it had one."""
+        user: str | None = self._answer["spec"].get("submitted_by")
+        return user
 
     @property
     def kept_until(self) -> str | None:
@@ -328,13 +335,32 @@ class AsyncClient:
         """Returns the job with this id, or the beginning of an id."""
         return AsyncJob(self, await self._read("GET", f"/v1/jobs/{quote(id, safe='')}"))
 
-    async def jobs(self, *, state: State | None = None, name: str | None = None) -> AsyncIterator[AsyncJob]:
-        """Returns all jobs, newest first. `name` may contain `*` and `?`."""
+    async def jobs(
+        self,
+        *,
+        state: State | None = None,
+        name: str | None = None,
+        since: Period | None = None,
+        user: str | None = None,
+    ) -> AsyncIterator[AsyncJob]:
+        """Returns all jobs, newest first. `name` may contain `*` and `?`.
+
+        `since`, such as "12h", leaves out the jobs that ended earlier. `user` is a name that `flockwork usage` shows.
+        """
         params = {key: value for key, value in {"state": state, "name": name}.items() if value is not None}
+        selection = Selection(since, user)
+        is_old_node = False
         while True:
-            page = await self._read("GET", "/v1/jobs", params=params)
+            try:
+                page = await self._read("GET", "/v1/jobs", params=params if is_old_node else params | selection.params)
+            except FlockworkError as error:
+                if is_old_node or not selection.is_unknown_to_node(error):
+                    raise
+                is_old_node = True
+                continue
             for job in page["jobs"]:
-                yield AsyncJob(self, job)
+                if not is_old_node or selection.accepts(job):
+                    yield AsyncJob(self, job)
             if not page.get("next_cursor"):
                 return
             params["cursor"] = page["next_cursor"]
@@ -561,9 +587,20 @@ class Client:
         """Returns the job with this id, or the beginning of an id."""
         return Job(self._async, run(self._async.job(id))._answer)
 
-    def jobs(self, *, state: State | None = None, name: str | None = None) -> Iterator[Job]:
-        """Returns all jobs, newest first. `name` may contain `*` and `?`."""
-        return (Job(self._async, job._answer) for job in iterate(self._async.jobs(state=state, name=name)))
+    def jobs(
+        self,
+        *,
+        state: State | None = None,
+        name: str | None = None,
+        since: Period | None = None,
+        user: str | None = None,
+    ) -> Iterator[Job]:
+        """Returns all jobs, newest first. `name` may contain `*` and `?`.
+
+        `since`, such as "12h", leaves out the jobs that ended earlier. `user` is a name that `flockwork usage` shows.
+        """
+        jobs = self._async.jobs(state=state, name=name, since=since, user=user)
+        return (Job(self._async, job._answer) for job in iterate(jobs))
 
     def nodes(self) -> list[Node]:
         return run(self._async.nodes())

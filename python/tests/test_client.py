@@ -5,6 +5,7 @@ import socket
 import subprocess
 import sys
 import time
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
 import pytest
@@ -130,6 +131,27 @@ def test_job_can_be_followed_and_read(client: Client) -> None:
     assert job.result() == bytes(100_000)
     assert [found.id for found in client.jobs(name="follow*", state="succeeded")] == [job.id]
     assert "follow me" in job._repr_html_()
+
+
+def test_jobs_are_selected_by_their_end_and_user(client: Client) -> None:
+    early = client.submit(["sleep", "600"], name="selected")
+    late = client.submit(["true"], name="selected").wait()
+    assert [job.id for job in client.jobs(name="selected", since=0)] == [early.id]
+    early.cancel()
+    for since in ["1h", 3600, timedelta(hours=1)]:
+        assert {job.id for job in client.jobs(name="selected", since=since, user="(no token)")} == {early.id, late.id}
+    assert late.user is None and not list(client.jobs(user="nobody"))
+    with pytest.raises(FlockworkError, match="yesterday"):
+        list(client.jobs(since="yesterday"))
+
+
+def test_failed_call_stays_as_long_as_other_jobs(client: Client) -> None:
+    for name, text, options, days in [("good", "1", {}, 1), ("bad", "x", {}, 7), ("own", "x", {"ttl": "2days"}, 2)]:
+        with flockrun.Executor(client, name=f"kept-{name}", **options) as executor:
+            executor.submit(int, text).exception()
+        [job] = client.jobs(name=f"kept-{name}")
+        until = datetime.fromisoformat(str(client.job(job.id).kept_until).replace("Z", "+00:00"))
+        assert round((until - datetime.now(timezone.utc)) / timedelta(days=1)) == days
 
 
 def test_job_can_be_cancelled_and_retried(client: Client) -> None:
