@@ -28,7 +28,7 @@ pub use self::deprecated::record;
 
 #[doc(hidden)]
 pub use self::capacity::bid;
-pub use self::capacity::{activity, sharing};
+pub use self::capacity::{activity, daily_usage, sharing};
 pub use self::capacity::{gpu, ports, resources, shape};
 pub use self::cluster::{config, features, invite, member, part_time, ring, roster, scale};
 pub use self::cluster::{reach, restart, spreading, sync_report, timeouts, verdict};

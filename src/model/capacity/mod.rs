@@ -3,6 +3,7 @@
 pub mod activity;
 #[doc(hidden)]
 pub mod bid;
+pub mod daily_usage;
 pub mod gpu;
 pub mod ports;
 pub mod resources;

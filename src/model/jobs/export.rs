@@ -5,6 +5,8 @@
 //! ```
 //!
 //! - An entry is its length in four bytes, big-endian, and an [`Entry`] as MessagePack. Entries have no certain order.
+//! - Only the pieces before [`Entry::Start`] are special: each is a page of usage counters. Releases before 0.6.0 take
+//!   them for unused files.
 //! - The last entry has the hash of all bytes before it. So a reader notices a truncated or damaged file.
 //! - Records have the form in which nodes store them, so later releases read them.
 //! - [`FORMAT_VERSION`] grows when an older release would misread a file.

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::activity::NodeActivity;
 use crate::blob::{BlobId, BlobRef};
+use crate::daily_usage::UsageExchange;
 use crate::file::FileRef;
 use crate::id::{AttemptKey, ObjectId};
 use crate::job::CacheKey;
@@ -90,6 +91,8 @@ calls! {
     Restart(RestartOrder) -> RestartState;
     /// Opens a tunnel into an attempt.
     OpenTunnel(TunnelRequest) -> ();
+    /// Compares and merges the usage counters of two nodes.
+    ExchangeUsage(UsageExchange) -> UsageExchange;
 }
 
 /// How a call travels, and how long its caller waits.
@@ -110,7 +113,7 @@ impl Call {
             Self::ReadLog(request) => {
                 Route::Link { timeout: Duration::from_millis(request.wait_ms.into()) + LOG_TIMEOUT }
             }
-            Self::ReadActivity(_) => Route::Link { timeout: ACTIVITY_TIMEOUT },
+            Self::ReadActivity(_) | Self::ExchangeUsage(_) => Route::Link { timeout: ACTIVITY_TIMEOUT },
             Self::ReadBlobPart(_) | Self::ReadLinkLoad(_) => Route::Link { timeout: BLOB_PART_TIMEOUT },
             Self::ReadBlob(_) | Self::EndWorkers(_) | Self::OpenTunnel(_) => Route::Connection,
             Self::StorePiece(_)

@@ -19,6 +19,7 @@ use crdts::CmRDT;
 use flockwork_model::array::{Array, ArrayProgress, TaskCounts};
 use flockwork_model::attempt::{AttemptOutcome, Claim, Exit, LostMark, Overlap, Phase, Usage};
 use flockwork_model::blob::{Blob, BlobRef};
+use flockwork_model::daily_usage::{DailyUsage, UsageCounts};
 use flockwork_model::features::FEATURE_LEVEL;
 use flockwork_model::id::{Actor, Dot, Generation, Incarnation, KeyId, NodeId, ObjectId, Partition};
 use flockwork_model::job::{Job, JobState, Seal, StopKind, StopRequest, Submission};
@@ -898,4 +899,49 @@ fn record_without_newer_fields_is_still_read() {
         assert!(!is_written, "{added} is written only if it has a value");
     }
     assert_eq!(rmp_serde::from_slice::<Job>(&packed).unwrap(), record);
+}
+
+fn daily_usage() -> impl Strategy<Value = DailyUsage> {
+    let number = (any::<u64>(), 14..64_u32).prop_map(|(bits, shift)| bits >> shift);
+    let counters = prop::collection::vec((0..2_u32, 1..3_u64, 0..12_u8, prop::array::uniform4(number)), 0..20);
+    let time = || prop::option::of((0..9_u64).prop_map(Timestamp));
+    (counters, time(), time()).prop_map(|(counters, first_use, uncounted_until)| {
+        let mut usage = DailyUsage { first_use, uncounted_until, ..DailyUsage::default() };
+        for (node, generation, person, [jobs, slot_ms, cpu_ms, gpu_ms]) in counters {
+            let actor = Actor { node: NodeId(node), generation: Generation(generation) };
+            usage.starts.insert(actor.node, Timestamp(jobs));
+            usage
+                .counters
+                .entry(actor)
+                .or_default()
+                .insert(person.to_string(), UsageCounts { jobs, slot_ms, cpu_ms, gpu_ms });
+        }
+        usage
+    })
+}
+
+proptest! {
+    #![proptest_config(merge_cases())]
+
+    #[test]
+    fn usage_merges_by_the_laws_also_in_pages(a in daily_usage(), b in daily_usage(), c in daily_usage()) {
+        let stored = |usage: &DailyUsage| DailyUsage::unpack(&usage.clone().pack()).unwrap();
+        let join = |one: &DailyUsage, other: &DailyUsage| {
+            let mut both = one.clone();
+            both.merge(other.clone());
+            both
+        };
+        prop_assert_eq!(join(&a, &b), join(&b, &a));
+        prop_assert_eq!(join(&join(&a, &b), &c), join(&a, &join(&b, &c)));
+        prop_assert_eq!(&join(&a, &a), &a);
+        prop_assert_eq!(join(&stored(&a), &stored(&b)).pack(), join(&a, &b).pack());
+        let read = stored(&a);
+        for (actor, people) in &a.counters {
+            for (person, exact) in people {
+                let rounded = read.counters[actor][person];
+                prop_assert_eq!(rounded.jobs, exact.jobs);
+                prop_assert!((exact.cpu_ms - exact.cpu_ms / 500_000..=exact.cpu_ms).contains(&rounded.cpu_ms));
+            }
+        }
+    }
 }
