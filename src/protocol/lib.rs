@@ -19,6 +19,7 @@ pub mod sabotage;
 pub mod snapshot;
 mod storage;
 pub mod storage_queue;
+pub mod usage;
 pub mod verdict;
 
 pub use self::attempts::{pods, ranks, reported_outcomes};

@@ -41,6 +41,7 @@ use rand::{Rng, SeedableRng};
 
 use flockwork_model::blob::{Blob, BlobId, BlobRef};
 use flockwork_model::config::Config;
+use flockwork_model::daily_usage::{DailyUsage, USAGE_RETENTION, day_of};
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{Actor, KeyId, NodeId, ObjectId};
 use flockwork_model::member::{NodeInfo, Status};
@@ -351,6 +352,16 @@ impl Peer {
 
     pub fn handle_pod(&mut self, now: Now, event: PodEvent) {
         self.runner.handle_pod(&mut self.base, now, event);
+    }
+
+    /// Returns this start's usage counters for the days that have changed since the last call.
+    pub fn poll_usage(&mut self, now: Now) -> Vec<DailyUsage> {
+        self.runner.poll_usage(&self.base, now)
+    }
+
+    /// The first day whose usage counters are kept.
+    pub fn first_usage_day(&self, now: Now) -> Timestamp {
+        day_of(self.base.cluster.clock().earliest(now) - USAGE_RETENTION)
     }
 
     /// Lets people with the role `submit` ask for this `ttl`, also if the retention is shorter.

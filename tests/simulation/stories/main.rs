@@ -34,6 +34,7 @@ mod schedules;
 mod seals;
 mod sharing;
 mod stops;
+mod usage;
 mod verdicts;
 
 use flockwork_model::id::ObjectId;

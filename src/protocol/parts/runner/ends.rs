@@ -10,6 +10,7 @@ use flockwork_model::time::{Now, Timestamp};
 use flockwork_model::time_spent::FileTimes;
 
 use super::Runner;
+use super::metering::clocks_at;
 use super::ranks::handle_end_of_follower;
 use crate::effect::{Effect, PodArtifacts, PodEnd, PodEvent};
 use crate::parts::base::Base;
@@ -119,6 +120,7 @@ impl Runner {
         self.release_start_checkpoint(base, key);
         let follower = self.follower_number(base, key);
         let pod = self.pods.remove(key.claim);
+        self.meter.handle_end(clocks_at(base, now, ending.at), key.claim, left.usage.and_then(|usage| usage.cpu_ms));
         if ending.cause != Some(EndCause::NodeLost) {
             base.dispatcher.end_use(now.moment, key.job);
         }

@@ -3,6 +3,7 @@
 mod early_claims;
 mod ends;
 mod kept_work;
+mod metering;
 mod ranks;
 mod reports;
 pub(crate) mod restarting;
@@ -24,6 +25,7 @@ use crate::early_claims::EarlyClaims;
 use crate::effect::PodEvent;
 use crate::parts::base::Base;
 use crate::pods::Pods;
+use crate::usage::UsageMeter;
 
 /// The pods of this node, and the claims that wait for one.
 #[derive(Debug)]
@@ -31,6 +33,7 @@ pub(crate) struct Runner {
     pods: Pods,
     own_ranks: OwnRanks,
     early_claims: EarlyClaims,
+    meter: UsageMeter,
     /// How the pods of this node's earlier runs ended.
     previous_run: PreviousRunOutcomes,
 }
@@ -41,6 +44,7 @@ impl Runner {
             pods: Pods::default(),
             own_ranks: OwnRanks::default(),
             early_claims: EarlyClaims::default(),
+            meter: UsageMeter::default(),
             previous_run,
         }
     }
@@ -50,6 +54,7 @@ impl Runner {
             PodEvent::Postponed { key } => self.handle_postponed_pod(base, now, key),
             PodEvent::Started { key, at } => {
                 base.counters.started += 1;
+                self.start_meter(base, now, key, at);
                 base.dispatcher.handle_program_start(now.moment, key.job);
                 self.release_start_checkpoint(base, key);
                 if self.follower_number(base, key).is_none() {

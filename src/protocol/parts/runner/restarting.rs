@@ -20,7 +20,7 @@ use flockwork_model::resources::Resources;
 use flockwork_model::restart::{AwaitedJob, RestartStage};
 use flockwork_model::service::ServiceInstance;
 use flockwork_model::spec::OnPartition;
-use flockwork_model::time::Now;
+use flockwork_model::time::{Now, Timestamp};
 
 use super::Runner;
 use crate::attempts::intake::reason_to_await;
@@ -48,6 +48,9 @@ pub struct CarriedPeer {
     pods: Vec<CarriedPod>,
     #[serde(default)]
     hold: Option<SuspendedHold>,
+    /// The previous start has counted the usage of its pods up to this time.
+    #[serde(default)]
+    counted_until: Option<Timestamp>,
 }
 
 impl CarriedPeer {
@@ -143,6 +146,7 @@ impl Runner {
                 || base.cluster.status().is_starting() && base.cluster.intake().was_draining(),
             pods: self.pods.iter().map(describe).collect::<Option<_>>()?,
             hold: base.dispatcher.suspended_hold().cloned(),
+            counted_until: Some(now.wall),
         })
     }
 
@@ -163,6 +167,7 @@ impl Runner {
             pod.is_preemptible = record.spec().preemptible;
             base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.handle_start(cx, &record));
             base.dispatcher.handle_program_start(now.moment - age, key.job);
+            self.start_meter(base, now, key, carried.counted_until.unwrap_or(now.wall - now.moment.since_start()));
             base.agenda.reconsider(key.job);
         }
         base.dispatcher.restore_hold(carried.hold);
