@@ -11,7 +11,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::app::App;
-use super::cluster::{autoscale, impact, invites, nodes, restarts, secrets, shares, tokens};
+use super::cluster::{autoscale, impact, invites, nodes, restarts, secrets, shares, tokens, usage};
 use super::console;
 use super::diagnostics::{copies, debug, faults, health};
 use super::http::errors::ApiError;
@@ -85,6 +85,7 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(read::explain))
         .routes(routes!(queues::list))
         .routes(routes!(shares::list))
+        .routes(routes!(usage::history))
         .routes(routes!(services::list))
         .routes(routes!(nodes::list))
         .routes(routes!(autoscale::autoscale))

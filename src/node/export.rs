@@ -17,6 +17,7 @@ use super::files::{ClusterFiles, MAX_PARALLEL_PIECES};
 use super::handle::Handle;
 use super::work::WorkReader;
 use flockwork_executor::FileStore;
+use flockwork_model::blob::Blob;
 use flockwork_model::export::records::ExportedJob;
 use flockwork_model::export::{Entry, Writer};
 use flockwork_model::file::{FileContent, FileRef};
@@ -62,6 +63,7 @@ pub async fn export(handle: Handle, files: ClusterFiles, sender: mpsc::Sender<By
         stored_files: BTreeSet::new(),
         reported: BTreeSet::new(),
     };
+    export.add_usage().await?;
     export.send(&Entry::Start(flockwork_io::clock::wall())).await?;
     export.check_members().await?;
     export.add_unfinished().await?;
@@ -108,6 +110,19 @@ impl Export {
             self.send(&entry).await?;
         }
         Ok(())
+    }
+
+    /// `check_members` reports the members that are absent.
+    async fn add_usage(&mut self) -> Result<(), Closed> {
+        match patiently(|| crate::usage::collect(&self.handle)).await {
+            Ok((pages, _)) => {
+                for page in pages {
+                    self.send(&Entry::Piece(Blob::new(page))).await?;
+                }
+                Ok(())
+            }
+            Err(error) => self.send(&Entry::Gap(format!("the usage cannot be read: {}", error.message))).await,
+        }
     }
 
     async fn add_unfinished(&mut self) -> Result<(), Closed> {

@@ -32,6 +32,7 @@ mod scrubbing;
 mod seeds;
 mod start;
 mod transfers;
+pub mod usage;
 pub mod work;
 
 use std::io;

@@ -9,6 +9,7 @@ mod blobs;
 mod calls;
 mod handover;
 mod protocol_log;
+mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -466,6 +467,7 @@ impl NodeLoop {
             }
             Command::Snapshot(answer) => {
                 if snapshot.is_none() {
+                    self.count_usage(now);
                     self.publish_assessment();
                 }
                 let fresh = Arc::clone(snapshot.get_or_insert_with(|| Arc::new(self.snapshot())));
@@ -719,6 +721,7 @@ impl NodeLoop {
     }
 
     fn publish_snapshot(&mut self) {
+        self.count_usage(self.services.clock.now());
         self.publish_assessment();
         let snapshot = self.snapshot();
         self.peer.handle_clock_skews(snapshot.now, snapshot.clock_skews_ms.iter().map(|(_, skew)| *skew));
@@ -795,6 +798,7 @@ impl NodeLoop {
 
     /// Announces that this node leaves. Each announcement goes to some other nodes, so it is repeated.
     async fn announce_leaving(&mut self) -> Stopped {
+        self.hand_off_usage().await;
         let now = self.services.clock.now();
         let jobs = self.peer.count_too_few_copies();
         if jobs > 0 {
@@ -817,6 +821,8 @@ impl NodeLoop {
     }
 
     async fn close(mut self) {
+        self.count_usage(self.services.clock.now());
+        self.save_usage(&self.services.tracker);
         let sharing = self.peer.membership().me().load.sharing.as_deref();
         self.services.saved_shares.save(sharing, true, &self.services.tracker);
         self.services.executor.shut_down().await;

@@ -30,6 +30,7 @@ mod selection;
 mod space;
 mod spec;
 mod summary;
+mod usage;
 mod word;
 
 pub use self::access::*;
@@ -52,4 +53,5 @@ pub use self::selection::*;
 pub use self::space::*;
 pub use self::spec::*;
 pub use self::summary::*;
+pub use self::usage::*;
 pub use self::word::*;

@@ -172,6 +172,10 @@ impl From<JobView> for ShortJobView {
 /// The resources that one attempt has reserved and used.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct UsedView {
+    /// ID of the node that ran the attempt.
+    #[serde(default)]
+    #[schema(value_type = String)]
+    pub node: Option<NodeId>,
     /// Start of the attempt.
     #[schema(value_type = String, format = DateTime)]
     pub started_at: Timestamp,

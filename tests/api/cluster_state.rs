@@ -261,6 +261,7 @@ async fn openapi_document_has_every_route() {
         "get /v1/summary",
         "get /v1/tokens",
         "get /v1/top",
+        "get /v1/usage",
         "post /debug/faults",
         "post /v1/directories",
         "post /v1/files",

@@ -9,3 +9,4 @@ pub(super) mod restarts;
 pub(super) mod secrets;
 pub(super) mod shares;
 pub(super) mod tokens;
+pub(super) mod usage;

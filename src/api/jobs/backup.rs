@@ -20,6 +20,7 @@ use crate::http::input::{self, NoQuery};
 use flockwork_io::clock;
 use flockwork_io::log::info;
 use flockwork_model::blob::Blob;
+use flockwork_model::daily_usage::DailyUsage;
 use flockwork_model::export::records::ExportedJob;
 use flockwork_model::export::{Entry, MAX_ENTRY_BYTES, Reader};
 use flockwork_model::features::{fit_to_members, require_imports};
@@ -89,8 +90,11 @@ pub(crate) async fn import(State(app): State<App>, _: NoQuery, body: Body) -> Re
             MAX_ENTRY_BYTES >> 20
         ))
     })?;
-    let Part { files, jobs } = input::parse(&app, true, move || Part::read(&body)).await?;
+    let Part { files, jobs, usage } = input::parse(&app, true, move || Part::read(&body)).await?;
     require_imports(&app.handle().snapshot().view)?;
+    if !usage.is_empty() {
+        app.in_time(flockwork_node::usage::import(app.handle(), usage)).await?;
+    }
     let storing = stream::iter(files).map(|(content, blob)| {
         let store = app.files();
         async move { store.store_part(content, blob).await.map(drop) }
@@ -147,22 +151,32 @@ async fn existing(app: App, id: ObjectId, is_task: bool) -> Result<Option<Submit
 struct Part {
     files: Vec<(FileContent, Option<Blob>)>,
     jobs: Vec<ExportedJob>,
+    usage: Vec<DailyUsage>,
 }
 
 impl Part {
     fn read(body: &[u8]) -> Result<Self, ApiError> {
         let malformed = |error| ApiError::malformed(format!("the body {error}"));
+        let whole_export = || ApiError::malformed("the body is a whole export").with_hint("use `flockwork import`");
         let (mut reader, mut part) = (Reader::default(), Self::default());
         reader.handle_bytes(body);
         while let Some((_, entry)) = reader.poll_entry().map_err(malformed)? {
+            if !part.usage.is_empty() {
+                return Err(whole_export());
+            }
             match entry {
+                Entry::Start(_) if !part.files.is_empty() => {
+                    let pages = part.files.drain(..).map(|(_, blob)| DailyUsage::unpack(blob?.bytes()));
+                    let days: Option<Vec<_>> = pages.collect();
+                    part.usage = days.ok_or_else(|| ApiError::malformed("a page of usage counters is damaged"))?;
+                }
                 Entry::Job(job) => part.jobs.push(*job),
                 Entry::Piece(blob) => part.files.push((FileContent::Piece(blob.reference()), Some(blob))),
                 Entry::Parts(FileContent::Piece(_)) => return Err(ApiError::malformed("a piece lacks its bytes")),
                 Entry::Parts(content) => part.files.push((content, None)),
                 // Only a whole export has these entries. Its jobs would start before those for which they wait.
                 Entry::Start(_) | Entry::Gap(_) | Entry::Warning(_) | Entry::End(_) => {
-                    return Err(ApiError::malformed("the body is a whole export").with_hint("use `flockwork import`"));
+                    return Err(whole_export());
                 }
             }
         }

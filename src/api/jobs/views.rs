@@ -54,6 +54,7 @@ pub(super) fn row_with_usage(record: &Job, snapshot: &Snapshot) -> ShortJobView 
     let used = own.filter_map(|(claim, attempt)| {
         let usage = attempt.usage.as_deref().copied().unwrap_or_default();
         Some(UsedView {
+            node: Some(attempt.claim.executor.node),
             started_at: attempt.started_at?,
             ended_at: (!attempt.is_live()).then_some(attempt.outcome.at),
             slots: record.spec().slots.saturating_mul(nodes),

@@ -8,6 +8,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::restarts::Order;
 use crate::transfers::Transfers;
+use crate::usage::UsageStore;
 use flockwork_executor::Executor;
 use flockwork_io::blob_parts::PartReader;
 use flockwork_io::calls::CallConnection;
@@ -38,6 +39,7 @@ pub(crate) struct CallServer {
     transfers: Weak<Transfers>,
     restart_orders: Option<mpsc::Sender<Order>>,
     places: Arc<Places>,
+    usage: Arc<UsageStore>,
 }
 
 #[derive(Debug)]
@@ -52,6 +54,7 @@ impl CallServer {
         executor: Executor,
         transfers: &Arc<Transfers>,
         restart_orders: Option<mpsc::Sender<Order>>,
+        usage: Arc<UsageStore>,
     ) -> Self {
         let places = Arc::new(Places {
             log_calls: Semaphore::new(MAX_LOG_CALLS),
@@ -59,11 +62,15 @@ impl CallServer {
             activity_calls: Semaphore::new(MAX_ACTIVITY_CALLS),
         });
         let parts = PartReader::new(transfers.reader.clone());
-        Self { executor, parts, transfers: Arc::downgrade(transfers), restart_orders, places }
+        Self { executor, parts, transfers: Arc::downgrade(transfers), restart_orders, places, usage }
     }
 
     pub(crate) fn executor(&self) -> &Executor {
         &self.executor
+    }
+
+    pub(crate) fn usage(&self) -> &Arc<UsageStore> {
+        &self.usage
     }
 
     /// Answers a call that no bytes follow.
@@ -93,6 +100,7 @@ impl CallServer {
                     self.executor.end_workers(workers.spec).await;
                     Answer::EndWorkers(())
                 }
+                Call::ExchangeUsage(theirs) => Answer::ExchangeUsage(self.usage.answer(&theirs)?),
                 Call::Restart(order) => Answer::Restart(self.pass_order(order).await?),
                 Call::ReadBlob(_) | Call::StorePiece(_) | Call::OpenTunnel(_) => {
                     return Err(RequestError::new(ErrorCode::Internal, "this call needs a connection of its own"));

@@ -13,7 +13,10 @@ use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::wire::{Frame, LogChunk, LogRequest};
 
 impl NodeLoop {
-    pub(super) fn answer_call(&self, from: NodeId, id: u64, call: Call) {
+    pub(super) fn answer_call(&mut self, from: NodeId, id: u64, call: Call) {
+        if matches!(call, Call::ExchangeUsage(_)) {
+            self.count_usage(self.services.clock.now());
+        }
         if let Call::ReadBlobPart(wanted) = &call
             && let Some(blob) = self.peer.unstored_blob(wanted.blob)
         {

@@ -25,7 +25,9 @@ impl NodeLoop {
                 if let LoopAction::Stop(why) = self.finish_commits(inputs).await {
                     return Err(why);
                 }
-                let carried = self.peer.hand_over(self.services.clock.now()).filter(|carried| carried.pods() == pods);
+                let now = self.services.clock.now();
+                self.count_usage(now);
+                let carried = self.peer.hand_over(now).filter(|carried| carried.pods() == pods);
                 return Ok(carried.zip(Some(answer)));
             }
         }
@@ -56,6 +58,7 @@ impl NodeLoop {
         let (sharing, writes) =
             (self.peer.membership().me().load.sharing.as_deref(), tokio_util::task::TaskTracker::new());
         self.services.saved_shares.save(sharing, true, &writes);
+        self.save_usage(&writes);
         let store = self.services.store;
         writes.spawn_blocking(move || store.close());
         writes.close();

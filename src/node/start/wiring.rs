@@ -14,6 +14,7 @@ use crate::node_loop::{Inputs, IoServices, NodeLoop, Outputs};
 use crate::released::CommandSender;
 use crate::restarts::Restarts;
 use crate::transfers::Transfers;
+use crate::usage::{UsageStore, save_regularly};
 use crate::{Node, StartError, address, gpu_watch};
 use flockwork_executor::PreparedExecutor;
 use flockwork_io::calls::Caller;
@@ -40,7 +41,14 @@ struct Front {
 }
 
 impl Front {
-    fn new(start: &Start, peer: &Peer, network: &Network, blobs: BlobReader, executor: PreparedExecutor) -> Self {
+    fn new(
+        start: &Start,
+        peer: &Peer,
+        network: &Network,
+        blobs: BlobReader,
+        executor: PreparedExecutor,
+        usage: Arc<UsageStore>,
+    ) -> Self {
         let (now, transport) = (start.clock.now(), &network.transport);
         let mut snapshot = peer.snapshot(now);
         address::add_paths(&mut snapshot, transport, &network.datagrams);
@@ -67,7 +75,11 @@ impl Front {
                 start.options.config.clone(),
             );
             let executor = executor.build(Arc::new(ClusterFiles::new(handle.clone())), Arc::new(handle.clone()));
-            Calls::new(caller, CallServer::new(executor, &transfers, start.restart_orders.clone()), handle.snapshots())
+            Calls::new(
+                caller,
+                CallServer::new(executor, &transfers, start.restart_orders.clone(), usage),
+                handle.snapshots(),
+            )
         });
         transport.serve_tunnels(Box::new(calls.server.clone()));
         Self { handle, commands, outputs, transfers, calls }
@@ -82,8 +94,9 @@ pub(super) async fn run(
     pods: Pods,
     network: Network,
 ) -> Result<Node, StartError> {
+    let usage = UsageStore::load(&start.options.data_dir).await;
     let Front { handle, commands, outputs, transfers, calls } =
-        Front::new(&start, &peer, &network, data.blobs, pods.executor);
+        Front::new(&start, &peer, &network, data.blobs, pods.executor, usage);
     network.follow_address(&start, handle.clone());
     let executor = calls.server.executor().clone();
     // No step after this one can fail.
@@ -142,6 +155,7 @@ pub(super) async fn run(
         saved_shares: data.saved_shares,
     };
     start.tracker.spawn(start.stop.clone().run_until_cancelled_owned(crate::work::keep_all_hourly(handle.clone())));
+    start.tracker.spawn(start.stop.clone().run_until_cancelled_owned(save_regularly(handle.clone())));
     let node_loop = NodeLoop::new(peer, services, outputs, pods.config.retention);
     let stopped = supervise(tokio::spawn(node_loop.run(inputs)), start.stop, start.tracker);
     let (id, cluster_addr) = (identity.transport.hello.node, identity.dialled_at);

@@ -192,3 +192,38 @@ async fn desktop_returns_its_job_when_its_command_fails_and_when_it_is_drained()
     desk.shell("flockwork drain desktop --now && flockwork undrain desktop").await.success();
     assert_continued(&cluster, &id, "drained with --now").await;
 }
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn usage_outlives_its_job_its_node_and_its_cluster() {
+    let usage = async |cluster: &Cluster, via: usize| {
+        let printed = cluster.flockwork(&[via], &["usage", "--since", "30days", "-o", "json"]).await.success();
+        let usage: Value = serde_json::from_str(&printed).unwrap();
+        assert!(usage["complete_since"].is_string() && usage["people"][0]["jobs"] == 1, "{usage}");
+        usage["people"][0]["slot_seconds"].clone()
+    };
+    let mut cluster = Cluster::of(2).await;
+    let id = cluster.submit(0, json!({"command": ["sleep", "600"]})).await;
+    let executor = cluster.runs_on(0, &id).await;
+    let other = 1 - executor;
+    cluster.job_where(0, &id, |job| job["attempts"][0]["started_at"].is_string()).await;
+    cluster.cancel(0, &id, "enough").await;
+    cluster.job_where(0, &id, |job| job["attempts"][0]["ended_at"].is_string()).await;
+    let counted = usage(&cluster, other).await;
+    assert!(counted.as_f64() > Some(0.0));
+    cluster.flockwork(&[0], &["rm", &id]).await.success();
+    assert_eq!(usage(&cluster, other).await, counted);
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("backup").display().to_string();
+    cluster.flockwork(&[0], &["export", &file]).await.success();
+    cluster.leave(executor).await;
+    assert_eq!(usage(&cluster, other).await, counted);
+
+    let mut new = Cluster::of(1).await;
+    for _ in 0..2 {
+        new.flockwork(&[0], &["import", &file]).await.success();
+    }
+    new.kill(0).await;
+    new.restart(&[0]).await;
+    assert_eq!(usage(&new, 0).await, counted);
+}

@@ -7,6 +7,7 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::work::names::{JOB_HEADER, OS_USER_HEADER};
 use flockwork_views::{
     BulkView, CancelledView, ExplanationView, JobView, QueuesView, ServicesView, SharesView, SubmittedView, TopView,
+    UsageHistoryView,
 };
 use reqwest::header::HeaderValue;
 use serde_json::{Value, json};
@@ -94,6 +95,10 @@ impl Client {
 
     pub(crate) fn queues(&self) -> Call<'_, QueuesView> {
         self.call(Request::get("/v1/queues"))
+    }
+
+    pub(crate) fn usage(&self, period: Duration) -> Call<'_, UsageHistoryView> {
+        self.call(Request::get("/v1/usage").query("since", format!("{}ms", period.as_millis())))
     }
 
     pub(crate) fn shares(&self) -> Call<'_, SharesView> {

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_model::daily_usage::MAX_PAGES;
 use flockwork_model::export::{Entry, ReadError, Reader, Writer};
 use flockwork_model::id::ObjectId;
 use flockwork_model::time::Timestamp;
@@ -115,6 +116,8 @@ struct Export {
     jobs: Vec<Item>,
     /// The parts of stored files.
     parts: Vec<Range<u64>>,
+    /// The pages of usage counters.
+    usage: Vec<Range<u64>>,
     /// The secrets that unfinished jobs name.
     secrets: BTreeSet<String>,
     gaps: Vec<String>,
@@ -133,6 +136,7 @@ impl Export {
             started_at: Timestamp(0),
             jobs: Vec::new(),
             parts: Vec::new(),
+            usage: Vec::new(),
             secrets: BTreeSet::new(),
             gaps: Vec::new(),
             warnings: Vec::new(),
@@ -164,7 +168,10 @@ impl Export {
                         self.jobs.push(Item::new(record, at));
                     }
                     Entry::Piece(_) | Entry::Parts(_) => self.parts.push(at),
-                    Entry::Start(at) => self.started_at = at,
+                    Entry::Start(at) => {
+                        self.started_at = at;
+                        self.usage = std::mem::take(&mut self.parts);
+                    }
                     Entry::Gap(gap) => self.gaps.push(gap),
                     Entry::Warning(warning) => self.warnings.push(warning),
                     Entry::End(_) => {}
@@ -228,6 +235,7 @@ async fn send_all(client: &Client, export: &Export, bar: &ProgressBar) -> Result
         let hint = failure.hint.as_ref().map_or_else(|| INCOMPLETE.to_owned(), |hint| format!("{hint}; {INCOMPLETE}"));
         failure.with_hint(hint)
     };
+    send_usage(client, export, bar).await.map_err(interrupted)?;
     for parts in requests(&export.parts, |at| at) {
         let entries = parts.iter().map(|at| export.entry(at)).collect::<Result<_, _>>()?;
         send(client, entries).await.map_err(interrupted)?;
@@ -251,6 +259,22 @@ async fn send_all(client: &Client, export: &Export, bar: &ProgressBar) -> Result
         }
     }
     Ok(report)
+}
+
+async fn send_usage(client: &Client, export: &Export, bar: &ProgressBar) -> Result<(), Failure> {
+    if !export.usage.is_empty()
+        && client.usage(Duration::from_secs(1)).await.is_err_and(|failure| failure.kind == Kind::NotFound)
+    {
+        note("warning: this node is too old for the usage counters: upgrade it, and import again");
+        return Ok(());
+    }
+    for pages in export.usage.chunks(MAX_PAGES) {
+        let mut entries: Vec<Entry> = pages.iter().map(|at| export.entry(at)).collect::<Result<_, _>>()?;
+        entries.push(Entry::Start(export.started_at));
+        send(client, entries).await?;
+        bar.inc(pages.iter().map(|at| at.end - at.start).sum());
+    }
+    Ok(())
 }
 
 impl Report {

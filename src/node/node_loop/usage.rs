@@ -1,0 +1,28 @@
+//! The node loop passes the usage of its pods to the `UsageStore`.
+
+use std::sync::Arc;
+
+use tokio_util::task::TaskTracker;
+
+use super::NodeLoop;
+use crate::usage::{PATIENCE, copy_to_partners};
+use flockwork_model::time::Now;
+
+impl NodeLoop {
+    pub(super) fn count_usage(&mut self, now: Now) {
+        self.services.calls.server.usage().note(self.peer.poll_usage(now), self.peer.first_usage_day(now));
+    }
+
+    pub(super) fn save_usage(&self, writes: &TaskTracker) {
+        let store = Arc::clone(self.services.calls.server.usage());
+        writes.spawn_blocking(move || store.save());
+    }
+
+    /// Copies the last counters of a leaving node, whose disk may never return.
+    pub(super) async fn hand_off_usage(&mut self) {
+        self.count_usage(self.services.clock.now());
+        let me = self.peer.membership().me().node;
+        let view = self.peer.membership().view().clone();
+        copy_to_partners(&self.services.calls, me, &view, PATIENCE / 3).await;
+    }
+}
