@@ -1,19 +1,20 @@
 // Draws which node ran which attempt at which time.
 //
 // - Each node has a lane, each attempt a bar. An arc leads from an attempt to the one that replaced it.
-// - Stripes in a lane mark the time in which the node was away. A hatched bar ran at the same time as another attempt of
+// - Stripes in a lane mark the time in which the node was down. A hatched bar ran at the same time as another attempt of
 //   its job.
 // - If there are too many attempts, the node sends their number over time instead, and the lanes show that.
 //
 // `layOut` computes all positions. The components only draw them.
 import { html, useMemo, useRef, useState } from "./vendor/preact-htm.js";
-import { byName, clock, count, counted, nodeNow, span } from "./format.js";
+import { byName, clock, count, counted, moment, nodeNow, span } from "./format.js";
 import { Badge, JobLink, useTicks, useWidth } from "./parts.js";
 
 const MAX_LANES = 30;
 const TOP = 24;
 const GAP = 8;
 const DENSITY_HEIGHT = 44;
+const DOWN_LABEL_HEIGHT = 16;
 const MAX_LABEL_WIDTH = 160;
 const NODE_FONT = "600 13px system-ui, sans-serif";
 const BAR_FONT = "11px system-ui, sans-serif";
@@ -56,12 +57,12 @@ export function layOut(data, nodes, { width, now, search = "" }) {
   const x = (time) => left + ((Math.min(Math.max(time, from), until) - from) / (until - from)) * (width - left - 1);
 
   const byNode = Map.groupBy(attempts, (attempt) => attempt.node);
-  const awayOf = Map.groupBy(data.absences, (absence) => absence.node);
+  const downOf = Map.groupBy(data.absences, (absence) => absence.node);
   const isNotable = (attempt) => attempt.ran_twice || attempt.phase === "lost" || attempt.phase === "failed";
   const rank = (node) => {
     const own = byNode.get(node.id) ?? [];
     const dense = (data.density?.[node.id] ?? []).reduce((sum, [running]) => sum + running, 0);
-    return [awayOf.has(node.id) ? 1 : 0, own.filter(isNotable).length, own.length + dense];
+    return [downOf.has(node.id) ? 1 : 0, own.filter(isNotable).length, own.length + dense];
   };
   const matching = nodes.filter((node) => node.name.includes(search));
   const ranked = matching.map((node) => ({ node, rank: rank(node) }));
@@ -73,7 +74,8 @@ export function layOut(data, nodes, { width, now, search = "" }) {
   const lanes = shown.map((node) => {
     const rows = packRows(byNode.get(node.id) ?? [], until);
     const pitch = rows.length > 12 ? 9 : 19;
-    const height = data.density ? DENSITY_HEIGHT : Math.max(30, rows.length * pitch + 7);
+    const labelHeight = downOf.has(node.id) ? DOWN_LABEL_HEIGHT : 0;
+    const height = Math.max(30, (data.density ? DENSITY_HEIGHT : rows.length * pitch + 7) + labelHeight);
     rows.forEach((row, at) => row.forEach((attempt, nth) => {
       const [start, end] = [x(Date.parse(attempt.started_at)), x(attempt.ended_at ? Date.parse(attempt.ended_at) : until)];
       const next = row[nth + 1];
@@ -82,11 +84,11 @@ export function layOut(data, nodes, { width, now, search = "" }) {
         room: (next ? x(Date.parse(next.started_at)) : width) - start,
       });
     }));
-    const away = (awayOf.get(node.id) ?? []).map(({ from: begin, until: end }) => {
+    const down = (downOf.get(node.id) ?? []).map(({ from: begin, until: end }) => {
       const [start, stop] = [x(Date.parse(begin)), x(end ? Date.parse(end) : until)];
-      return { x: start, width: Math.max(stop - start, 2), text: end ? `${node.name} was away` : `${node.name} is away since ${clock(begin)}` };
+      return { x: start, width: Math.max(stop - start, 2), text: end ? `${node.name} was down` : `${node.name} is down since ${moment(begin)}` };
     });
-    const lane = { node, y: top, height, away, density: data.density && (data.density[node.id] ?? []) };
+    const lane = { node, y: top, height, down, labels: placeLabels(down, left, width), density: data.density && (data.density[node.id] ?? []) };
     top += height + GAP;
     return lane;
   });
@@ -94,6 +96,17 @@ export function layOut(data, nodes, { width, now, search = "" }) {
     left, width, height: top, from, until, lanes, bars, ticks: ticks(from, until).map((time) => ({ time, x: x(time) })),
     arcs: arcsBetween(bars), hidden: matching.length - shown.length,
   };
+}
+
+/** Places the labels of a lane's stripes in a row of their own. If two would overlap, the later one stays. */
+function placeLabels(stripes, left, right) {
+  const labels = [];
+  for (const stripe of stripes.toReversed()) {
+    const width = widthOf(stripe.text, BAR_FONT);
+    const x = Math.min(stripe.x + 4, right - width - 5);
+    if (x >= left && x + width + GAP < (labels.at(-1)?.x ?? Infinity)) labels.push({ x, text: stripe.text });
+  }
+  return labels;
 }
 
 /** Puts attempts into as few rows as possible, so that those of one row do not overlap. */
@@ -140,7 +153,7 @@ function describe({ attempt, node }, names) {
   const { title, number, phase, started_at: start, ended_at: end, replaced_by: next } = attempt;
   const length = span((end ? Date.parse(end) : nodeNow()) - Date.parse(start));
   const successor = next ? `, then attempt ${next.number} on ${names.get(next.node) ?? next.node}` : "";
-  return `${title}: attempt ${number} on ${node.name}, ${phase}, from ${clock(start)} for ${length}${successor}`
+  return `${title}: attempt ${number} on ${node.name}, ${phase}, from ${moment(start)} for ${length}${successor}`
     + (attempt.ran_twice ? "; ran at the same time as another attempt" : "");
 }
 
@@ -164,10 +177,10 @@ export function Timeline({ data, nodes }) {
 }
 
 const Legend = ({ dense }) => dense
-  ? html`<span>${"area: running attempts"}</span> <span><b data-tone="bad">✕</b> failed attempts</span> <span><i class="swatch away"></i> node was away</span>`
+  ? html`<span>${"area: running attempts"}</span> <span><b data-tone="bad">✕</b> failed attempts</span> <span><i class="swatch down"></i> node was down</span>`
   : html`<span><i class="swatch running"></i> running</span> <span><i class="swatch succeeded"></i> succeeded</span>
     <span><i class="swatch failed"></i> ✕ failed</span> <span><i class="swatch lost"></i> lost, an arc leads to the next attempt</span>
-    <span><i class="swatch twice"></i> ran twice</span> <span><i class="swatch away"></i> node was away</span>`;
+    <span><i class="swatch twice"></i> ran twice</span> <span><i class="swatch down"></i> node was down</span>`;
 
 function Drawing({ plan, names, onPoint }) {
   const { left, width, height, lanes, bars, arcs, ticks: times } = plan;
@@ -193,13 +206,13 @@ function Drawing({ plan, names, onPoint }) {
   return html`
     <svg width=${width} height=${height} role="group" aria-label="Attempts by node. The arrow keys move between attempts.">
       <defs>
-        <pattern id="away" width="9" height="9" patternUnits="userSpaceOnUse" patternTransform="rotate(45)"><rect class="stripe" width="3.5" height="9" /></pattern>
+        <pattern id="down" width="9" height="9" patternUnits="userSpaceOnUse" patternTransform="rotate(45)"><rect class="stripe" width="3.5" height="9" /></pattern>
         <pattern id="twice" width="6" height="6" patternUnits="userSpaceOnUse" patternTransform="rotate(45)"><rect class="hatch" width="2" height="6" /></pattern>
       </defs>
       ${lanes.map((lane) => html`
         <g key=${lane.node.id}>
           <rect class="lane" x=${left} y=${lane.y} width=${width - left - 1} height=${lane.height} />
-          ${lane.away.map((away) => html`<rect class="away" x=${away.x} y=${lane.y} width=${away.width} height=${lane.height} fill="url(#away)" />`)}
+          ${lane.down.map((down) => html`<rect class="down" x=${down.x} y=${lane.y} width=${down.width} height=${lane.height} fill="url(#down)" />`)}
           <a href=${`#/nodes?node=${encodeURIComponent(lane.node.name)}`}><title>${lane.node.name}</title>
             <text class="node" x="0" y=${lane.y + 18}>${fitted(lane.node.name, left - 8, NODE_FONT)}</text></a>
           ${lane.density && html`<${Density} lane=${lane} plan=${plan} />`}
@@ -210,8 +223,8 @@ function Drawing({ plan, names, onPoint }) {
         ${bars.map((bar) => html`<${Bar} key=${keyOf(bar)} id=${keyOf(bar)} bar=${bar} text=${describe(bar, names)} onPoint=${onPoint}
           isReachable=${bar === reachable} onFocus=${() => setCurrent(keyOf(bar))} />`)}
       </g>
-      ${lanes.flatMap((lane) => lane.away.filter((away) => away.width > widthOf(away.text, BAR_FONT) + 24).map((away) =>
-        html`<text class="away-text" x=${away.x + 18} y=${lane.y + lane.height - 7}>${away.text}</text>`))}
+      ${lanes.flatMap((lane) => lane.labels.map((label) =>
+        html`<text class="down-text" x=${label.x} y=${lane.y + lane.height - 5}>${label.text}</text>`))}
       ${arcs.map((arc) => html`<g class="arc" key=${`${arc.job}${arc.path}`}><path d=${arc.path} /><path class="head" d=${`M${arc.x} ${arc.y}l-6 -3.5v7z`} /></g>`)}
     </svg>`;
 }
@@ -240,8 +253,8 @@ function Density({ lane, plan }) {
   const { left, width, lanes } = plan;
   const most = Math.max(1, ...lanes.flatMap((other) => other.density.map(([running]) => running)));
   const step = (width - left - 1) / Math.max(lane.density.length, 1);
-  const bottom = lane.y + lane.height;
-  const y = (running) => bottom - (running / most) * (lane.height - 12);
+  const bottom = lane.y + DENSITY_HEIGHT;
+  const y = (running) => bottom - (running / most) * (DENSITY_HEIGHT - 12);
   const outline = lane.density.map(([running], at) => `V${y(running)}H${left + (at + 1) * step}`).join("");
   const peak = Math.max(0, ...lane.density.map(([running]) => running));
   return html`
@@ -260,7 +273,7 @@ function Table({ attempts, names }) {
         <tbody>${attempts.map((attempt) => html`<tr key=${`${attempt.job}${attempt.number}${attempt.node}`}>
           <td><${JobLink} id=${attempt.job}>${attempt.title.slice(0, 60)}<//></td><td>${attempt.number}</td>
           <td>${names.get(attempt.node) ?? attempt.node}</td><td><${Badge} state=${attempt.phase} />${attempt.ran_twice && " ran twice"}</td>
-          <td>${clock(attempt.started_at)}</td><td>${clock(attempt.ended_at)}</td>
+          <td>${moment(attempt.started_at)}</td><td>${moment(attempt.ended_at)}</td>
           <td>${attempt.replaced_by && `${attempt.replaced_by.number} on ${names.get(attempt.replaced_by.node) ?? attempt.replaced_by.node}`}</td></tr>`)}</tbody>
       </table></div>`}
     </details>`;

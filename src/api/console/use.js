@@ -24,7 +24,7 @@ export function RunningOn({ node }) {
   return html`<${Panel} title=${`Running on ${node.name}`} aside=${all}><${Loaded} from=${top}>${({ attempts, omitted, missing }) => html`
     <${Missing} missing=${missing} />
     ${attempts.length === 0 ? missing.length === 0 && html`<p class="quiet">No job runs there now.</p>` : html`<table class="running">
-      <thead><tr><th>job</th><th>processors</th><th>memory</th><th>runs for</th></tr></thead>
+      <thead><tr><th>job</th><th>CPUs</th><th>memory</th><th>runs for</th></tr></thead>
       <tbody>${attempts.slice(0, MAX_ROWS).map((attempt) => html`<tr key=${`${attempt.id}${attempt.attempt}`}>
         <td class="title"><${JobLink} id=${attempt.id}>${attempt.title || nameOf(attempt)}<//>
           <small>${[nameOf(attempt), attempt.submitted_by && `by ${attempt.submitted_by}`, ...attempt.gpus.map(gpuText)].filter(Boolean).join(" · ")}</small></td>
@@ -54,7 +54,7 @@ export function UseOfAttempt({ job, attempt }) {
     const running = attempts.find((other) => other.attempt === attempt.number);
     if (!running?.history.length) return missing.length ? html`<${Missing} missing=${missing} />` : html`<p class="quiet">There are no figures yet.</p>`;
     return html`<div class="columns">
-      <${Curve} name="processors" samples=${running.history} field="cpus" now=${running.cpus} least=${1} text=${processors} />
+      <${Curve} name="CPUs" samples=${running.history} field="cpus" now=${running.cpus} least=${1} text=${processors} />
       <${Curve} name="memory" samples=${running.history} field="memory_bytes" now=${running.memory_bytes} least=${1} text=${size} /></div>
       ${running.gpus.length > 0 && html`<p>${running.gpus.map(gpuText).join("; ")}</p>`}`;
   }}<//><//>`;

@@ -111,12 +111,12 @@ impl Health {
             awaited: sum.awaited + absence.jobs.awaited,
         });
         Some(match others {
-            [] => format!("{} has been away for {}. {}", latest.name, span(latest.since), jobs.describe("Its")),
+            [] => format!("{} has been down for {}. {}", latest.name, span(latest.since), jobs.describe("Its")),
             _ => {
                 let names: Vec<&str> = self.down.iter().take(3).map(|absence| absence.name.as_str()).collect();
                 let more = if self.down.len() > names.len() { " and others" } else { "" };
                 let count = self.down.len();
-                format!("{count} nodes are away: {}{more}. {}", names.join(", "), jobs.describe("Their"))
+                format!("{count} nodes are down: {}{more}. {}", names.join(", "), jobs.describe("Their"))
             }
         })
     }
@@ -215,7 +215,7 @@ mod tests {
         let text = "node-3 does not answer. The nodes decide within 4 s.";
         assert_eq!(suspect.describe(), (Condition::MemberSuspect, text.to_owned()));
         let down = Health { down: vec![away("node-3", 12, 3, 0, 0)], ..suspect };
-        let text = "node-3 has been away for 12 s. Its 3 jobs run elsewhere.";
+        let text = "node-3 has been down for 12 s. Its 3 jobs run elsewhere.";
         assert_eq!(down.describe(), (Condition::MemberDown, text.to_owned()));
         let alone = Health { members: 5, alive: 2, ..down };
         let text = "node-1 reaches 2 of 5 nodes. The others may run the same jobs.";
@@ -226,14 +226,14 @@ mod tests {
     fn jobs_of_a_node_that_is_down_are_described_by_what_became_of_them() {
         let with = |down: Vec<DownNode>| Health { alive: 2, down, ..three_nodes() }.describe().1;
         let one = |running, ended, waiting| with(vec![away("n", 200, running, ended, waiting)]);
-        assert_eq!(one(0, 0, 0), "n has been away for 3 min. No job was interrupted.");
-        assert_eq!(one(1, 0, 0), "n has been away for 3 min. Its job runs elsewhere.");
-        assert_eq!(one(0, 2, 0), "n has been away for 3 min. Its 2 jobs continued elsewhere, and ended.");
-        assert_eq!(one(1, 2, 3), "n has been away for 3 min. Its 6 jobs: 1 run elsewhere, 2 ended, 3 wait.");
+        assert_eq!(one(0, 0, 0), "n has been down for 3 min. No job was interrupted.");
+        assert_eq!(one(1, 0, 0), "n has been down for 3 min. Its job runs elsewhere.");
+        assert_eq!(one(0, 2, 0), "n has been down for 3 min. Its 2 jobs continued elsewhere, and ended.");
+        assert_eq!(one(1, 2, 3), "n has been down for 3 min. Its 6 jobs: 1 run elsewhere, 2 ended, 3 wait.");
         let awaited = DownNode { jobs: MovedJobs { awaited: 2, ..MovedJobs::default() }, ..away("n", 5, 0, 0, 0) };
-        assert_eq!(with(vec![awaited]), "n has been away for 5 s. Its 2 jobs may still run there.");
+        assert_eq!(with(vec![awaited]), "n has been down for 5 s. Its 2 jobs may still run there.");
         let both = with(vec![away("a", 1, 1, 0, 0), away("b", 9, 1, 0, 0)]);
-        assert_eq!(both, "2 nodes are away: a, b. Their 2 jobs run elsewhere.");
+        assert_eq!(both, "2 nodes are down: a, b. Their 2 jobs run elsewhere.");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `flockwork merges` shows which nodes were away, and which attempts of a job overlapped.
+//! `flockwork merges` shows which nodes were down, and which attempts of a job overlapped.
 
 use std::time::Duration;
 
@@ -34,12 +34,12 @@ pub(crate) async fn merges(session: &Session, _: MergesArgs) -> Outcome {
 fn format_report(printer: Printer, report: &MergesView, now: Timestamp) -> String {
     let mut text = format!("as seen by {}\n\n", printable(&report.node.name));
     if report.absences.is_empty() {
-        text.push_str("no node was away, as far as this node remembers");
+        text.push_str("no node was down, as far as this node remembers");
     } else {
         let rows = report.absences.iter().map(|absence| {
             let (length, is_back) = match absence.until {
                 Some(until) => (span(until.since(absence.from)), printer.paint("is back", Tone::Good)),
-                None => (span(now.since(absence.from)), printer.paint("is away", Tone::Bad)),
+                None => (span(now.since(absence.from)), printer.paint("is down", Tone::Bad)),
             };
             vec![
                 printable(&absence.node.name).into_owned(),

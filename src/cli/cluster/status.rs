@@ -100,7 +100,7 @@ mod tests {
         let by_state = [(JobState::Running, 3), (JobState::Succeeded, 198)].into();
         let summary = json!({
             "condition": "member_down",
-            "sentence": "node-3 has been away for 12 s. Its 3 jobs run elsewhere.",
+            "sentence": "node-3 has been down for 12 s. Its 3 jobs run elsewhere.",
             "jobs": JobNumbersView { complete: true, by_state, ran_twice: 6, ..JobNumbersView::default() },
             "node": {"node": "0000000a", "name": "node-1"}, "as_of": "2026-01-01T00:00:00Z",
             "members": 3, "members_alive": 2, "member_changes": [],
@@ -109,7 +109,7 @@ mod tests {
         });
         let text =
             format_summary(Printer::plain(OutputForm::Table), &serde_json::from_value(summary).expect("a summary"));
-        let expected = "node-3 has been away for 12 s. Its 3 jobs run elsewhere.\n\npending      0\nrunning      3\n\
+        let expected = "node-3 has been down for 12 s. Its 3 jobs run elsewhere.\n\npending      0\nrunning      3\n\
                         succeeded  198\nfailed       0\ncancelled    0\nran twice    6\n\nneeds attention\n\
                         -  6 jobs ran twice at the same time\n     flockwork merges";
         assert_eq!(text, expected);

@@ -328,7 +328,7 @@ mod tests {
         assert_eq!(cluster.verdict(), "converged: all 3 nodes agree");
         cluster.report(3, ProblemKind::Commit, &[], true);
         cluster.member(3).state = MemberState::Down;
-        assert_eq!(cluster.verdict(), "split: n3 is out of reach: off, or cut off");
+        assert_eq!(cluster.verdict(), "split: n3 is down: off, or cut off");
         assert_eq!(cluster.facts().disagreement(), None);
         cluster.stopped.insert(NodeId(3));
         assert_eq!(cluster.verdict(), "converged: both running nodes agree; n3 has stopped");
@@ -341,7 +341,7 @@ mod tests {
             cluster.member(node).state = MemberState::Down;
             cluster.stopped.insert(NodeId(node));
         }
-        assert_eq!(cluster.verdict(), "split: n2 and n3 are out of reach: off, or cut off");
+        assert_eq!(cluster.verdict(), "split: n2 and n3 are down: off, or cut off");
     }
 
     #[test]

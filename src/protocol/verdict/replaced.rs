@@ -8,14 +8,18 @@ use flockwork_model::member::{ClusterView, Member, NodeInfo};
 
 use crate::state_reason::Names;
 
-/// Says of each of the `silent` members that it is out of reach, or was replaced.
+/// Says of each of the `silent` members that it is down or suspect, or was replaced.
 pub(super) fn describe_silence(view: &ClusterView, silent: &[NodeId]) -> String {
     let names = Names(view);
     let is_replaced = |node: &NodeId| successor(view, *node, |old, new| new.name == old.name).is_some();
     let (replaced, others): (Vec<NodeId>, Vec<NodeId>) = silent.iter().copied().partition(is_replaced);
     let mut parts = Vec::new();
-    if !others.is_empty() {
-        parts.push(format!("{} out of reach: off, or cut off", names.with_verb(&others, "is", "are")));
+    let (suspect, down): (Vec<NodeId>, Vec<NodeId>) =
+        others.iter().copied().partition(|node| view.get(node).is_some_and(Member::is_live));
+    for (nodes, state) in [(down, "down"), (suspect, "suspect")] {
+        if !nodes.is_empty() {
+            parts.push(format!("{} {state}: off, or cut off", names.with_verb(&nodes, "is", "are")));
+        }
     }
     if let [node] = others.as_slice()
         && let Some(new) = successor(view, *node, |old, new| new.node.is_long_name(&old.name, &new.name))
@@ -67,14 +71,14 @@ mod tests {
     fn advised_command_is_one_that_forget_accepts() {
         assert_eq!(words_on_first(&[("b", Down), ("b", Alive)]), "b was replaced: run `flockwork forget b`");
         assert!(words_on_first(&[("b", Down), ("b", Left), ("b", Alive)]).ends_with("forget 00000001`"));
-        assert_eq!(words_on_first(&[("b", Suspect), ("b", Alive)]), "b is out of reach: off, or cut off");
+        assert_eq!(words_on_first(&[("b", Suspect), ("b", Alive)]), "b is suspect: off, or cut off");
     }
 
     #[test]
     fn same_host_name_alone_proves_no_replacement() {
         assert_eq!(
             words_on_first(&[("b", Down), ("b-00000002", Alive)]),
-            "b is out of reach: off, or cut off; if it was replaced by b-00000002, run `flockwork forget b`"
+            "b is down: off, or cut off; if it was replaced by b-00000002, run `flockwork forget b`"
         );
     }
 }

@@ -25,7 +25,7 @@ const VIEWS: [(&str, &str); 6] = [
     ("jobs", "of 12 tasks succeeded"),
     ("nodes", "this page"),
     ("ring", "Who decides"),
-    ("merges", "Nodes that were away"),
+    ("merges", "Nodes that were down"),
     ("elsewhere", "does not exist"),
 ];
 
@@ -60,7 +60,7 @@ async fn console_says_that_a_node_died_and_that_its_jobs_moved() {
     assert!(number_on(victim) > 0, "six jobs need more than the slots of one node: {places:?}");
     cluster.kill(victim).await;
     let name = cluster.node(victim).name.clone();
-    browser.wait_for_text(&format!("{name} has been away for")).await;
+    browser.wait_for_text(&format!("{name} has been down for")).await;
     browser.wait_for("/jobs? runs? elsewhere/.test(document.querySelector('h1').innerText)").await;
 
     // Each lost attempt and its successor are bars, and an arc leads from one to the other, on the first screen.
@@ -70,8 +70,14 @@ async fn console_says_that_a_node_died_and_that_its_jobs_moved() {
     // The tasks of the array have bars, too.
     browser.wait_for("document.querySelectorAll('.timeline [aria-label^=\"frame 12\"]').length === 1").await;
     browser.wait_for_text("check data failed: exit code 3").await;
+    assert_eq!(browser.evaluate("/away|out of reach/.test(document.body.textContent)").await, false);
+    browser.wait_for_text(&format!("{name} is down since")).await;
+    let label = "document.querySelector('.down-text').getBBox()";
+    let bars = "[...document.querySelectorAll('.timeline .bar')].map((bar) => bar.getBBox())";
+    let is_apart = format!("bar.y + bar.height <= {label}.y || bar.y >= {label}.y + {label}.height");
+    assert_eq!(browser.evaluate(&format!("{bars}.every((bar) => {is_apart})")).await, true);
     let status = cluster.flockwork(&[0], &["status"]).await.success();
-    assert!(status.contains(&format!("{name} has been away for")) && status.contains(" elsewhere."), "{status}");
+    assert!(status.contains(&format!("{name} has been down for")) && status.contains(" elsewhere."), "{status}");
     browser.check_messages();
     if let Some(path) = std::env::var_os(PICTURE) {
         // The bars of the new attempts grow until their names fit.
@@ -247,6 +253,7 @@ async fn console_counts_tasks_and_shows_what_a_node_and_a_job_use() {
     browser.wait_for_text("4 pending tasks").await;
     browser.open(&cluster.node(0).url("/#/nodes")).await;
     browser.wait_for_text("this page").await;
+    browser.wait_for("/ of [0-9.]+ CPUs? reserved/.test(document.querySelector('.nodes').innerText)").await;
     browser.evaluate("document.querySelector('.nodes a[href$=node-0]').click()").await;
     browser.wait_for("document.querySelectorAll('.running tbody tr').length === 9").await;
     browser.wait_for("document.querySelector('.running tbody a').innerText === 'busy'").await;

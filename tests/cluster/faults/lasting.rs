@@ -37,9 +37,9 @@ cases! {
     };
     machine_off: async |lab| {
         lab.hosts.machines.disconnect(3);
-        works(lab, "host3 is out of reach", false).await;
+        works(lab, "host3 is down", false).await;
     };
-    hears_nothing: async |lab| host_loses(lab, "", "host3 is out of reach").await;
+    hears_nothing: async |lab| host_loses(lab, "", "host3 is down").await;
     no_udp: async |lab| host_loses(lab, "ip protocol udp", "all 4 nodes agree").await;
     no_tcp: async |lab| host_loses(lab, "ip protocol tcp", "probes of host3 reach").await;
     large_packets_vanish: async |lab| host_loses(lab, "ip length > 1300", "probes of host3 reach").await;

@@ -26,10 +26,10 @@ async fn every_view_of_a_cut_names_the_other_side() {
     wait_for_verdict(&cluster, 0, "split", &[2]).await;
     wait_for_verdict(&cluster, 2, "split", &[0, 1]).await;
 
-    let line = format!("split: {alone} is out of reach");
+    let lines = ["suspect", "down"].map(|state| format!("split: {alone} is {state}: off, or cut off"));
     for command in [&["status"][..], &["debug"], &["debug", &shared]] {
         let output = cluster.flockwork(&[0], command).await.out;
-        assert!(output.starts_with(&line), "{command:?}: {output}");
+        assert!(lines.iter().any(|line| output.starts_with(line)), "{command:?}: {output}");
     }
     assert_eq!(cluster.metric(0, "flockwork_cluster_state{state=\"split\"}").await, 1.0);
     let copies = cluster.flockwork(&[2], &["debug", &shared]).await.success();

@@ -57,9 +57,9 @@ export function Merges() {
           <ul class="possible">${possible.slice(0, MAX_PAIRS).map((job) => html`<li key=${job.id}><${JobLink} id=${job.id}>${job.title.slice(0, 80)}<//> <span class="quiet">${describeRuns(job.overlaps[0])}</span></li>`)}</ul><//>`}
         ${queues.length > 0 && html`<${Panel} title="Queues in which too many jobs ran"><ul class="possible">${queues.map((excess) => html`
           <li key=${excess.queue}><b>${excess.queue}</b> ${excess.running} jobs ran at once, and ${excess.limit} may <span class="quiet">from ${moment(excess.from)}${excess.until && ` to ${clock(excess.until)}`}</span></li>`)}</ul><//>`}
-        <${Panel} title="Nodes that were away">${absences.length ? html`<table><thead><tr><th>node</th><th>from</th><th>until</th><th>for</th><th>reason</th></tr></thead>
+        <${Panel} title="Nodes that were down">${absences.length ? html`<table><thead><tr><th>node</th><th>from</th><th>until</th><th>for</th><th>reason</th></tr></thead>
           <tbody>${absences.toReversed().map((absence) => html`<tr key=${`${absence.node}${absence.from}`}><td>${absence.name}</td><td>${moment(absence.from)}</td>
             <td>${absence.until ? clock(absence.until) : html`<${Badge} state="down" />`}</td><td>${span((absence.until ? Date.parse(absence.until) : nodeNow()) - Date.parse(absence.from))}</td>
-            <td class="reason">${absence.reason}</td></tr>`)}</tbody></table>` : html`<p class="quiet">No node was away, as far as this node remembers.</p>`}<//>`;
+            <td class="reason">${absence.reason}</td></tr>`)}</tbody></table>` : html`<p class="quiet">No node was down, as far as this node remembers.</p>`}<//>`;
     }}<//>`;
 }

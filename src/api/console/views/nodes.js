@@ -69,10 +69,10 @@ function NodeRow({ node, isMarked }) {
       ${isGone ? html`<td colspan="4" class="quiet">Its jobs run on other nodes.</td>` : html`
         <td><${Meter} reserved=${slots.used} capacity=${slots.total} text=${`${slots.used} of ${counted(slots.total, "slot")}`}
           usedText=${node.backlog ? `${counted(node.backlog, "job")} waiting` : ""} />
-          ${capacity.gpus > 0 && html`<${Meter} reserved=${load.used.gpus} capacity=${capacity.gpus} text=${`${+load.used.gpus.toFixed(2)} of ${counted(capacity.gpus, "GPU")}`} />`}</td>
-        <td><${Meter} reserved=${load.used.cpus} capacity=${capacity.cpus} text=${`${+load.used.cpus.toFixed(2)} of ${counted(capacity.cpus, "processor")}`}
+          ${capacity.gpus > 0 && html`<${Meter} reserved=${load.used.gpus} capacity=${capacity.gpus} text=${`${+load.used.gpus.toFixed(2)} of ${counted(capacity.gpus, "GPU")} reserved`} />`}</td>
+        <td><${Meter} reserved=${load.used.cpus} capacity=${capacity.cpus} text=${`${+load.used.cpus.toFixed(2)} of ${counted(capacity.cpus, "CPU")} reserved`}
           used=${load.cpu} usedText=${`${Math.round(load.cpu * 100)} % in use`} /></td>
-        <td><${Meter} reserved=${bytes(load.used.memory)} capacity=${bytes(capacity.memory)} text=${`${size(bytes(load.used.memory))} of ${size(bytes(capacity.memory))}`}
+        <td><${Meter} reserved=${bytes(load.used.memory)} capacity=${bytes(capacity.memory)} text=${`${size(bytes(load.used.memory))} of ${size(bytes(capacity.memory))} reserved`}
           used=${1 - load.memory_available_bytes / Math.max(bytes(capacity.memory), 1)} usedText=${`${size(load.memory_available_bytes)} free`} /></td>
         <td>${disk && html`<${Meter} reserved=${disk.stored_bytes} capacity=${disk.size_bytes} text=${`${size(disk.stored_bytes)} of ${size(disk.size_bytes)}`}
           used=${1 - disk.free_bytes / Math.max(disk.size_bytes, 1)} usedText=${`${size(disk.free_bytes)} free`} />`}</td>`}
@@ -89,13 +89,13 @@ export function Nodes({ filters }) {
   }, [marked]);
   return html`
     <h1>Nodes</h1>
-    <p class="lead">All nodes are equal. Jobs <i class="swatch reserved"></i> reserve slots, processors and memory, and keep files on the disks. The thin line <i class="swatch used"></i> is what the whole machine uses.</p>
+    <p class="lead">All nodes are equal. Jobs <i class="swatch reserved"></i> reserve slots, CPUs and memory, and keep files on the disks. The thin line <i class="swatch used"></i> is what the whole machine uses.</p>
     <${Links} />
     <${Loaded} from=${nodes}>${({ nodes: list, warnings }) => html`
       ${warnings.map((warning) => html`<p class="notice" key=${warning}>${warning}</p>`)}
       ${list.filter((node) => node.name === marked && node.state !== "left").map((node) => html`<${RunningOn} key=${node.id} node=${node} />`)}
       <section class="panel"><table class="nodes">
-        <thead><tr><th>node</th><th>state</th><th>slots</th><th>processors</th><th>memory</th><th>disk</th><th>labels</th><th><span class="only-read">action</span></th></tr></thead>
+        <thead><tr><th>node</th><th>state</th><th>slots</th><th>CPUs</th><th>memory</th><th>disk</th><th>labels</th><th><span class="only-read">action</span></th></tr></thead>
         <tbody>${[...list].sort((a, b) => byName(a.name, b.name)).map((node) => html`<${NodeRow} key=${node.id} node=${node} isMarked=${node.name === marked} />`)}</tbody>
       </table></section>`}<//>`;
 }

@@ -2,12 +2,12 @@
 import { html, useState } from "../vendor/preact-htm.js";
 import { useData } from "../api.js";
 import { Attention } from "../attention.js";
-import { clock, count, counted, nodeNow } from "../format.js";
+import { count, counted, moment, nodeNow } from "../format.js";
 import { Badge, Command, Loaded, Panel, Problem } from "../parts.js";
 import { Timeline } from "../timeline.js";
 import { JobRows } from "./jobs.js";
 
-const PERIODS = [[1, "1 min"], [10, "10 min"], [60, "1 h"], [720, "12 h"]];
+const PERIODS = [[1, "1 min"], [10, "10 min"], [60, "1 h"], [720, "12 h"], [1440, "24 h"]];
 
 // How many jobs a narrow screen shows instead of the timeline.
 const RECENT_JOBS = 8;
@@ -38,7 +38,7 @@ function Counts({ jobs, tasks }) {
 }
 
 const Changes = ({ changes }) => (changes.length ? html`<ol class="changes">
-  ${changes.map((change) => html`<li key=${`${change.at}${change.node}${change.is}`}><time>${clock(change.at)}</time>
+  ${changes.map((change) => html`<li key=${`${change.at}${change.node}${change.is}`}><time>${moment(change.at)}</time>
     <span>${change.name} ${change.is ? html`is <${Badge} state=${change.is} />` : "was removed"}${change.reason && `: ${change.reason}`}</span></li>`)}</ol>`
   : html`<p class="quiet">No node has come or gone.</p>`);
 
@@ -50,9 +50,10 @@ function TimelinePanel() {
   const periods = html`<span class="choice" role="group" aria-label="Period">${PERIODS.map(([length, text]) => html`
     <button type="button" key=${length} aria-pressed=${length === minutes} onClick=${() => setMinutes(length)}>${text}</button>`)}</span>`;
   const { data } = attempts;
+  const hasLane = (node) => node.state !== "left" || data.density?.[node.id] || data.attempts?.some((attempt) => attempt.node === node.id);
   return html`<${Panel} title="Attempts by node" aside=${html`${data && html`<span class="quiet">${counted(data.total, "attempt")}</span>`}${periods}`}>
     <${Problem} error=${attempts.error ?? nodes.error} />
-    ${data && nodes.data ? html`<${Timeline} data=${data} nodes=${nodes.data.nodes.filter((node) => node.state !== "left")} />` : html`<p class="loading">Loading…</p>`}
+    ${data && nodes.data ? html`<${Timeline} data=${data} nodes=${nodes.data.nodes.filter(hasLane)} />` : html`<p class="loading">Loading…</p>`}
   <//>`;
 }
 

@@ -64,7 +64,7 @@ const Moves = ({ moving, missing_copies: missing, misplaced_copies: misplaced, p
   ${moving && html`<li>${counted(moving.records_left || moving.waiting_to_be_sent, "job record")} of ${count(moving.records)} still to move since ${clock(moving.since)}${
     moving.records_per_second > 0 && moving.records_left > 0 ? `, about ${span((moving.records_left / moving.records_per_second) * 1000)} left` : ""}.</li>`}
   ${!moving && misplaced > 0 && html`<li>${counted(misplaced, "job record")} to hand to other nodes.</li>`}
-  ${missing.objects > 0 && html`<li>${counted(missing.objects, "job record")} ${missing.objects === 1 ? "has" : "have"} too few copies, because a node is away. ${
+  ${missing.objects > 0 && html`<li>${counted(missing.objects, "job record")} ${missing.objects === 1 ? "has" : "have"} too few copies, because a node is down. ${
     missing.copied_from === null ? "No other node can take a copy." : Date.parse(missing.copied_from) > nodeNow() ? `Other nodes begin to copy them at ${clock(missing.copied_from)}, unless it returns.` : "They are being copied."}</li>`}</ul>`;
 
 export function Ring() {
