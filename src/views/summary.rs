@@ -176,6 +176,9 @@ pub struct AttentionView {
     /// ID of the newest job with this problem.
     #[schema(value_type = Option<String>)]
     pub job: Option<ObjectId>,
+    /// Up to five of the jobs, latest first. Each user gets one place before any user gets a second.
+    #[serde(default)]
+    pub examples: Vec<AffectedJobView>,
     /// ID of the array, if the entry is about its tasks.
     #[schema(value_type = Option<String>)]
     pub array: Option<ObjectId>,
@@ -184,6 +187,21 @@ pub struct AttentionView {
     /// A command that shows more, or that solves the problem.
     #[schema(example = "flockwork explain 3f2a9c04")]
     pub command: String,
+}
+
+/// A job in an entry of the attention list.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct AffectedJobView {
+    /// ID of the job.
+    #[schema(value_type = String)]
+    pub id: ObjectId,
+    /// The first 60 characters of the job's name, or of its command.
+    pub title: String,
+    /// Name of the token that submitted the job. Null without a token.
+    pub submitted_by: Option<String>,
+    /// When the job failed, or began to run twice. For a waiting job, the time of its submit.
+    #[schema(value_type = String, format = DateTime)]
+    pub at: Timestamp,
 }
 
 /// The kind of an entry in the attention list.

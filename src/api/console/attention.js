@@ -1,7 +1,7 @@
 // Lists what a person should look at. This browser remembers the dismissed entries while their problem stays the same.
 import { html, useEffect, useState } from "./vendor/preact-htm.js";
-import { count } from "./format.js";
-import { Command } from "./parts.js";
+import { NO_TOKEN, count, moment } from "./format.js";
+import { Command, JobLink } from "./parts.js";
 
 const STORAGE_KEY = "dismissed";
 
@@ -41,6 +41,12 @@ function useDismissed() {
   return [dismissed, replace];
 }
 
+/** The jobs of an entry, each with its user and its time. */
+const Examples = ({ entry: { kind, examples, count: total } }) => html`<div class="examples">
+  ${examples.map((job) => html`<p key=${job.id}><${JobLink} id=${job.id}>${job.title}<//> by <b>${job.submitted_by ?? NO_TOKEN}</b>
+    ${kind === "no_fitting_node" ? ", submitted at " : " at "}<time datetime=${job.at}>${moment(job.at)}</time></p>`)}
+  ${total > examples.length && html`<p>and ${count(total - examples.length)} more</p>`}</div>`;
+
 /** The entries of a summary, each with one action. */
 export function Attention({ summary }) {
   const { attention: entries, attention_omitted: omitted } = summary;
@@ -59,7 +65,8 @@ export function Attention({ summary }) {
       const action = ACTIONS[entry.kind]?.(entry);
       return html`<li key=${keyOf(entry)} data-kind=${entry.kind}>
         <span>${entry.text.split("`").map((part, at) => (at % 2 ? html`<b>${part}</b>` : part))}</span>${action ? html`<a href=${action[0]}>${action[1]}</a>` : html`<${Command} text=${entry.command} />`}
-        <button type="button" class="link" aria-label=${`Dismiss: ${entry.text}`} onClick=${() => replace([...dismissed, [keyOf(entry), entry.count ?? 0]])}>dismiss</button></li>`;
+        <button type="button" class="link" aria-label=${`Dismiss: ${entry.text}`} onClick=${() => replace([...dismissed, [keyOf(entry), entry.count ?? 0]])}>dismiss</button>
+        ${entry.examples.length > 0 && html`<${Examples} entry=${entry} />`}</li>`;
     })}
     ${omitted > 0 && html`<li class="quiet">and ${count(omitted)} more</li>`}
     ${hidden > 0 && html`<li><button type="button" class="link" onClick=${() => replace([])}>show ${count(hidden)} dismissed</button></li>`}

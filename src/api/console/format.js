@@ -11,6 +11,9 @@ export function noteNodeTime(time) {
 /** Returns the present time of the node, in milliseconds since 1970. */
 export const nodeNow = () => Date.now() + clockOffset;
 
+/** Stands for the user of a job that was submitted without a token. */
+export const NO_TOKEN = "(no token)";
+
 const pad = (number) => String(number).padStart(2, "0");
 
 /** Returns the time of day, as 16:29:02. @param {string | number | null} time */

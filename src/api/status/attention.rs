@@ -4,6 +4,7 @@
 //! - Jobs with the same problem share one entry.
 //! - All functions here are pure.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -17,14 +18,18 @@ use flockwork_model::member::{Member, MemberState, Status, majority_in_reach};
 use flockwork_model::part_time::full_time_members;
 use flockwork_model::queue::QueueStatus;
 use flockwork_model::sync_report::DiskPace;
+use flockwork_model::time::Timestamp;
 use flockwork_model::verdict::ClusterState;
 use flockwork_protocol::absences::Evidence;
 use flockwork_protocol::snapshot::Snapshot;
 use flockwork_protocol::verdict::Assessment;
-use flockwork_views::{AttentionKind, AttentionView, Word};
+use flockwork_views::{AffectedJobView, AttentionKind, AttentionView, Word};
 
 /// Most entries in the list.
 pub(super) const MAX_ENTRIES: usize = 20;
+
+/// Most jobs that one entry names.
+const MAX_EXAMPLES: usize = 5;
 
 /// Clocks that differ by more than this are listed.
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 5_000;
@@ -49,8 +54,8 @@ pub(crate) fn list(
 fn of_jobs(jobs: &Jobs) -> Vec<AttentionView> {
     let arrays: BTreeMap<ObjectId, &IndexedJob> =
         jobs.iter().filter(|job| job.tasks.is_some()).map(|job| (job.id, job)).collect();
-    // The jobs with one problem, or the tasks of one array with one problem: their number, and the newest one of them.
-    let mut problems: BTreeMap<(AttentionKind, Option<ObjectId>, &str), (usize, &IndexedJob)> = BTreeMap::new();
+    // The jobs with one problem, or the tasks of one array with one problem, newest first.
+    let mut problems: BTreeMap<(AttentionKind, Option<ObjectId>, &str), Vec<&IndexedJob>> = BTreeMap::new();
     let superseded = jobs.superseded();
     for job in jobs.iter() {
         let array = job.task_of.map(|task| task.array);
@@ -64,13 +69,16 @@ fn of_jobs(jobs: &Jobs) -> Vec<AttentionView> {
             .map(|problem| (problem.kind, array, &*problem.text));
         let ran_twice = (job.overlapping() == Overlapping::Certainly).then_some((AttentionKind::RanTwice, None, ""));
         for key in [problem, ran_twice].into_iter().flatten() {
-            problems.entry(key).or_insert((0, job)).0 += 1;
+            problems.entry(key).or_default().push(job);
         }
     }
-    let quoted = |job: &IndexedJob| format!("`{}`", job.title.chars().take(60).collect::<String>());
+    let quoted = |job: &IndexedJob| format!("`{}`", short_title(job));
     let mut entries: Vec<AttentionView> = problems
         .into_iter()
-        .map(|((kind, array, problem), (count, newest))| {
+        .map(|((kind, array, problem), affected)| {
+            let count = affected.len();
+            let newest = affected[0];
+            let examples = examples(kind, affected, if array.is_some() { 1 } else { MAX_EXAMPLES });
             let array = array.and_then(|array| arrays.get(&array));
             let jobs = match (count, array) {
                 (1, _) => quoted(newest),
@@ -97,14 +105,15 @@ fn of_jobs(jobs: &Jobs) -> Vec<AttentionView> {
                 text,
                 count: Some(count),
                 job: Some(newest.id),
+                examples,
                 array,
                 node: None,
                 command,
             }
         })
         .collect();
-    // The problems that affect most jobs come first.
-    entries.sort_by_key(|entry| (entry.kind.known(), std::cmp::Reverse(entry.count)));
+    // The problems that affect most jobs come first, and among equals the latest one.
+    entries.sort_by_key(|entry| (entry.kind.known(), Reverse((entry.count, entry.examples.first().map(|job| job.at)))));
     entries
 }
 
@@ -114,10 +123,42 @@ fn of_paused_queue(queue: &QueueStatus) -> AttentionView {
         text: format!("Queue {} is paused, so none of its jobs starts.", queue.name),
         count: None,
         job: None,
+        examples: Vec::new(),
         array: None,
         node: None,
         command: format!("flockwork queue resume {}", queue.name),
     }
+}
+
+fn short_title(job: &IndexedJob) -> String {
+    job.title.chars().take(60).collect()
+}
+
+fn time_of_problem(kind: AttentionKind, job: &IndexedJob) -> Timestamp {
+    let time = if kind == AttentionKind::RanTwice {
+        let overlapping = job.attempts.iter().filter(|attempt| attempt.overlap == Overlapping::Certainly);
+        overlapping.map(|attempt| attempt.started_at).max()
+    } else {
+        job.ended_at
+    };
+    time.unwrap_or(job.submitted_at)
+}
+
+/// Chooses the jobs that an entry names. The many failures of one user must not hide the single one of another.
+fn examples(kind: AttentionKind, mut jobs: Vec<&IndexedJob>, limit: usize) -> Vec<AffectedJobView> {
+    jobs.sort_by_key(|job| Reverse(time_of_problem(kind, job)));
+    let mut users = BTreeSet::new();
+    let (latest_of_user, others): (Vec<&IndexedJob>, Vec<&IndexedJob>) =
+        jobs.into_iter().partition(|&job| users.insert(job.submitted_by.as_deref()));
+    let view = |job: &IndexedJob| AffectedJobView {
+        id: job.id,
+        title: short_title(job),
+        submitted_by: job.submitted_by.as_deref().map(str::to_owned),
+        at: time_of_problem(kind, job),
+    };
+    let mut examples: Vec<AffectedJobView> = latest_of_user.into_iter().chain(others).take(limit).map(view).collect();
+    examples.sort_by_key(|example| Reverse(example.at));
+    examples
 }
 
 /// Whether an absent member may be running where this node cannot reach it.
@@ -175,6 +216,7 @@ fn of_nodes(snapshot: &Snapshot, assessment: &Assessment) -> Vec<AttentionView> 
         text,
         count: None,
         job: None,
+        examples: Vec::new(),
         array: None,
         node,
         command: command.to_owned(),
@@ -299,7 +341,6 @@ mod tests {
     use flockwork_model::job::{Job, Submission};
     use flockwork_model::member::ClusterView;
     use flockwork_model::spec::Spec;
-    use flockwork_model::time::Timestamp;
 
     const ME: Actor = Actor { node: NodeId(1), generation: Generation(1) };
 
@@ -327,6 +368,21 @@ mod tests {
         };
         job.advance(dot(2), outcome);
         job
+    }
+
+    #[test]
+    fn many_failures_of_one_user_do_not_hide_that_of_another() {
+        let failure = |number: u128| {
+            let mut record = job(ObjectId(number << 96), &format!("job {number}"), None);
+            let user = if number == 1 { "bob" } else { "ann" };
+            Arc::make_mut(&mut record.submission).spec.submitted_by = Some(user.to_owned());
+            failed(record, 1)
+        };
+        let records: Vec<Job> = (1..=9).map(failure).collect();
+        let entries = of_jobs(&Jobs::of(&records, &ClusterView::new(), Timestamp(9)));
+        assert_eq!((entries[0].count, entries[0].examples.len()), (Some(9), MAX_EXAMPLES));
+        let of_bob = entries[0].examples.iter().find(|job| job.submitted_by.as_deref() == Some("bob")).unwrap();
+        assert_eq!((&*of_bob.title, of_bob.at), ("job 1", Timestamp(4)));
     }
 
     #[test]

@@ -75,6 +75,8 @@ const MAX_WAIT: Duration = Duration::from_millis(400);
 pub(crate) struct IndexedJob {
     pub(crate) id: ObjectId,
     pub(crate) title: Box<str>,
+    pub(super) submitted_by: Option<Box<str>>,
+    pub(super) submitted_at: Timestamp,
     pub(crate) state: JobState,
     pub(crate) waiting_for: Option<WaitingFor>,
     /// The reason why no node can run the job, or why the job failed. An array has the first problem if all its tasks
@@ -135,6 +137,8 @@ impl IndexedJob {
         Self {
             id: record.id,
             title: record.spec().title().into(),
+            submitted_by: record.spec().submitted_by.as_deref().map(Box::from),
+            submitted_at: record.submission.submitted_at,
             state: record.state(),
             waiting_for: pending.as_ref().map(|reason| reason.waiting_for),
             problem: match impossible(record, pending, view) {

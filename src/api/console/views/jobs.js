@@ -1,7 +1,7 @@
 // The view of all jobs. The address has the filters, so that people can share them.
 import { html, useEffect, useState } from "../vendor/preact-htm.js";
 import { ask, refresh, useData, useRepeated } from "../api.js";
-import { ago, counted, moment, nameOf, nodeNow, span } from "../format.js";
+import { NO_TOKEN, ago, counted, moment, nameOf, nodeNow, span } from "../format.js";
 import { pagesOf } from "../lists.js";
 import { Badge, Confirm, JobLink, Loaded, Panel, Progress, TaskBar, useTicks } from "../parts.js";
 import { mayChangeJobOf } from "../viewer.js";
@@ -10,8 +10,6 @@ const PAGE = 100;
 const STATES = ["pending", "running", "succeeded", "failed", "cancelled"];
 const ENDED = ["succeeded", "failed", "cancelled"];
 const SEARCH_DELAY_MS = 300;
-/** Stands for the user of jobs that were submitted without a token. */
-const NO_TOKEN = "(no token)";
 /** The search for the jobs of a user reads at most this many pages for one page of its own. */
 const MAX_SEARCHED_PAGES = 20;
 
