@@ -19,7 +19,7 @@ const CSS: &str = "text/css; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, content type and text of each file besides the document itself.
-const FILES: [(&str, &str, &str); 38] = [
+const FILES: [(&str, &str, &str); 39] = [
     ("/console/console.css", CSS, include_str!("console/console.css")),
     ("/console/main.js", JAVASCRIPT, include_str!("console/main.js")),
     ("/console/api.js", JAVASCRIPT, include_str!("console/api.js")),
@@ -44,6 +44,7 @@ const FILES: [(&str, &str, &str); 38] = [
     ("/console/sweep/sheet.js", JAVASCRIPT, include_str!("console/sweep/sheet.js")),
     ("/console/sweep/sweep.js", JAVASCRIPT, include_str!("console/sweep/sweep.js")),
     ("/console/sweep/table.js", JAVASCRIPT, include_str!("console/sweep/table.js")),
+    ("/console/load-failure.js", JAVASCRIPT, include_str!("console/load-failure.js")),
     ("/console/views/now.js", JAVASCRIPT, include_str!("console/views/now.js")),
     ("/console/views/jobs.js", JAVASCRIPT, include_str!("console/views/jobs.js")),
     ("/console/views/job.js", JAVASCRIPT, include_str!("console/views/job.js")),

@@ -320,7 +320,7 @@ async fn console_loads_its_files_and_nothing_from_other_hosts() {
         // Addresses of XML name spaces are names, and load nothing.
         let text = text.replace("http://www.w3.org/", "");
         assert!(!text.contains("https://"), "{path} names another host");
-        // The document names its files by absolute paths, the modules by relative ones.
+        // All paths are relative, so that they also hold below the path of a proxy.
         let folder = path.rsplit_once('/').map_or("", |(folder, _)| folder);
         for quoted in text.split('"').skip(1).step_by(2) {
             let file = if let Some(name) = quoted.strip_prefix("./") {

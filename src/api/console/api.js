@@ -8,6 +8,9 @@ import { useEffect, useState } from "./vendor/preact-htm.js";
 const MIN_INTERVAL_MS = 1_000;
 const RECONNECT_DELAY_MS = 2_000;
 
+/** Returns the URL of a route, relative to the page: a proxy may serve the node below a path. @param {string} path */
+export const urlOf = (path) => `.${path}`;
+
 /** An error answer of the node, or a lost connection. */
 export class ApiError extends Error {
   constructor(message, { hint = null, status = 0 } = {}) {
@@ -45,7 +48,7 @@ async function send(path, { method = "GET", body = undefined } = {}, read = (ans
   const headers = { accept: "application/json", "flockwork-packs": "1", ...(body ? { "content-type": "application/json" } : {}) };
   let answer, content;
   try {
-    answer = await fetch(path, { method, headers, cache: "no-store", body: body && JSON.stringify(body) });
+    answer = await fetch(urlOf(path), { method, headers, cache: "no-store", body: body && JSON.stringify(body) });
     content = await (answer.ok ? read(answer) : answer.text());
   } catch {
     connection.lose();
@@ -188,7 +191,7 @@ function listen() {
   events?.close();
   events = null;
   if (document.hidden) return;
-  events = new EventSource("/v1/events?summary=true");
+  events = new EventSource(urlOf("/v1/events?summary=true"));
   events.addEventListener("open", refresh);
   events.addEventListener("changes", refresh);
   events.addEventListener("lagged", refresh);

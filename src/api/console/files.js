@@ -3,7 +3,7 @@
 // - A file never runs as a page or a script. It becomes a picture only if it begins like a PNG or JPEG file.
 // - Any other file is shown as text or not at all, whatever its name is.
 import { html, useEffect, useState } from "./vendor/preact-htm.js";
-import { askForBytes, filePath, useData } from "./api.js";
+import { askForBytes, filePath, urlOf, useData } from "./api.js";
 import { counted, nameOf, size } from "./format.js";
 import { Command, Loaded, Panel, Problem } from "./parts.js";
 
@@ -51,7 +51,7 @@ function Preview({ id, file }) {
 function Entry({ id, file, startsOpen }) {
   const [isOpen, setOpen] = useState(startsOpen);
   return html`<li>
-    <p><a href=${filePath(id, file.path)} download=${file.path.split("/").pop()} title="Download">${file.path}</a>
+    <p><a href=${urlOf(filePath(id, file.path))} download=${file.path.split("/").pop()} title="Download">${file.path}</a>
       <span class="quiet">${size(file.size)}</span>
       ${file.size > 0 && html`<button type="button" aria-expanded=${isOpen} aria-label=${`Preview ${file.path}`} onClick=${() => setOpen(!isOpen)}>${isOpen ? "hide" : "preview"}</button>`}</p>
     ${isOpen && html`<${Preview} id=${id} file=${file} />`}</li>`;

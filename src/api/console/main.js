@@ -104,7 +104,7 @@ function Console() {
     <footer>
       <span>${summary.data && `as ${summary.data.node.name} sees it`}</span>
       <button type="button" class="link" onClick=${() => showKeys(true)}>keys: ?</button>
-      <a href="/openapi.json">HTTP interface</a>
+      <a href="./openapi.json">HTTP interface</a>
     </footer>
     <${Announcer} text=${sentence} />
     ${areKeysShown && html`<${Confirm} title="Keys" onClose=${() => showKeys(false)}><${KeyList} /><//>`}`;

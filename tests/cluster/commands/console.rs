@@ -7,6 +7,9 @@
 
 use std::path::Path;
 
+use axum::Router;
+use axum::body::Body;
+use axum::http::{HeaderMap, StatusCode, Uri};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -325,6 +328,50 @@ async fn console_has_buttons_only_for_what_the_token_may_do() {
         browser.wait_for(&format!("{} === '{title}'", texts_of(".jobs .title a"))).await;
     }
     browser.check_messages();
+}
+
+/// Starts a reverse proxy for the GET requests of node 0 below a path, and returns the URL of the console there.
+async fn start_proxy(cluster: &Cluster, passes_host: bool) -> String {
+    let client = cluster.request(0, Method::GET, "/").build_split().0;
+    let node = cluster.node(0).url("");
+    let forward = move |uri: Uri, mut headers: HeaderMap| {
+        if !passes_host {
+            headers.remove("host");
+        }
+        let request = client.get(format!("{node}{uri}")).headers(headers);
+        async move {
+            let response = request.send().await.map_err(|_| StatusCode::BAD_GATEWAY)?;
+            let status = response.status();
+            let headers = response.headers().clone();
+            Ok::<_, StatusCode>((status, headers, Body::from_stream(response.bytes_stream())))
+        }
+    };
+    let router: Router = Router::new().nest_service("/user/ann", axum::routing::get(forward));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/user/ann/", listener.local_addr().unwrap());
+    tokio::spawn(async move { axum::serve(listener, router).await });
+    url
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn console_works_below_the_path_of_a_proxy_or_names_the_missing_header() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let cluster = Cluster::of(1).await;
+    let spec = json!({"command": ["sh", "-c", "echo proxied | tr a-z A-Z | tee out.txt"], "files_out": ["out.txt"]});
+    let id = cluster.submit(0, spec).await;
+    cluster.ended(0, &id).await;
+    let url = start_proxy(&cluster, true).await;
+    browser.open(&format!("{url}#/jobs/{id}")).await;
+    browser.wait_for("document.querySelector('[aria-label=Output]')?.innerText.includes('PROXIED')").await;
+    browser.wait_for("document.querySelector('.files [download]')").await;
+    assert_eq!(browser.evaluate(&format!("[...document.links].every((a) => a.href.startsWith('{url}'))")).await, true);
+    browser.check_messages();
+
+    browser.open(url.trim_end_matches('/')).await;
+    browser.wait_for_text("must end with a slash").await;
+    browser.open(&start_proxy(&cluster, false).await).await;
+    browser.wait_for_text("must pass the browser's Host header").await;
 }
 
 /// Returns an expression for the texts of the matching elements, with commas between them.

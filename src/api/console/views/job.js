@@ -1,6 +1,6 @@
 // The view of one job. It says why the job failed, or why it waits.
 import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact-htm.js";
-import { ask, refresh, useData } from "../api.js";
+import { ask, refresh, urlOf, useData } from "../api.js";
 import { Copies } from "../copies.js";
 import { Files } from "../files.js";
 import { asTyped, clock, counted, moment, nameOf, nodeNow, shellWord, size, span } from "../format.js";
@@ -62,7 +62,7 @@ function useLog(id) {
   useEffect(() => {
     const reading = new AbortController();
     const read = async () => {
-      const answer = await fetch(`/v1/jobs/${id}/logs?follow&attempt=all`, { signal: reading.signal });
+      const answer = await fetch(urlOf(`/v1/jobs/${id}/logs?follow&attempt=all`), { signal: reading.signal });
       if (!answer.ok) throw new Error((await answer.json()).error.message);
       const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
       for (let part = await reader.read(); !part.done; part = await reader.read()) {
