@@ -19,7 +19,7 @@ const CSS: &str = "text/css; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, content type and text of each file besides the document itself.
-const FILES: [(&str, &str, &str); 39] = [
+const FILES: [(&str, &str, &str); 40] = [
     ("/console/console.css", CSS, include_str!("console/console.css")),
     ("/console/main.js", JAVASCRIPT, include_str!("console/main.js")),
     ("/console/api.js", JAVASCRIPT, include_str!("console/api.js")),
@@ -45,6 +45,7 @@ const FILES: [(&str, &str, &str); 39] = [
     ("/console/sweep/sweep.js", JAVASCRIPT, include_str!("console/sweep/sweep.js")),
     ("/console/sweep/table.js", JAVASCRIPT, include_str!("console/sweep/table.js")),
     ("/console/load-failure.js", JAVASCRIPT, include_str!("console/load-failure.js")),
+    ("/console/views/usage.js", JAVASCRIPT, include_str!("console/views/usage.js")),
     ("/console/views/now.js", JAVASCRIPT, include_str!("console/views/now.js")),
     ("/console/views/jobs.js", JAVASCRIPT, include_str!("console/views/jobs.js")),
     ("/console/views/job.js", JAVASCRIPT, include_str!("console/views/job.js")),

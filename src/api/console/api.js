@@ -100,14 +100,14 @@ const readers = new Set();
 
 /** Calls `load` for JSON text again and again, and passes each new answer on. */
 class Reader {
-  constructor(load, interval, update) {
-    Object.assign(this, { load, interval, update, text: null, timer: null, isReading: false, isWanted: false, readAt: 0 });
+  constructor(load, interval, minInterval, update) {
+    Object.assign(this, { load, interval, minInterval, update, text: null, timer: null, isReading: false, isWanted: false, readAt: 0 });
     readers.add(this);
     this.readSoon();
   }
 
   // At most one request runs, and at most one waits. So a burst of events causes no burst of requests.
-  readSoon(delay = Math.max(0, this.readAt + MIN_INTERVAL_MS - Date.now())) {
+  readSoon(delay = Math.max(0, this.readAt + (this.text === null ? MIN_INTERVAL_MS : this.minInterval) - Date.now())) {
     if (document.hidden || !readers.has(this)) return;
     if (this.isReading) {
       this.isWanted = true;
@@ -176,10 +176,13 @@ export function useRepeated(load, interval, key) {
   }, interval, key);
 }
 
-function useReader(load, interval, key) {
+/** Like `useData`, for a costly route: events cause no earlier read. @param {string} path @param {number} interval */
+export const usePolled = (path, interval) => useReader(() => send(path), interval, path, interval);
+
+function useReader(load, interval, key, minInterval = MIN_INTERVAL_MS) {
   const [state, setState] = useState({ data: null, error: null });
   useEffect(() => {
-    const reader = new Reader(load, interval, (outcome) => setState((old) => ({ ...old, ...outcome })));
+    const reader = new Reader(load, interval, minInterval, (outcome) => setState((old) => ({ ...old, ...outcome })));
     return () => reader.stop();
   }, [key, interval]);
   return state;

@@ -3,10 +3,10 @@ import { html } from "./vendor/preact-htm.js";
 
 const KEYS = [
   ["j, k", "next and previous row"], ["Enter", "open the row"], ["x", "select the row"], ["Esc", "back"], ["/", "search"],
-  ["g then n, j, o, r, m", "go to Now, Jobs, Nodes, Ring or Merges"], ["arrow keys", "move between the bars of the timeline"],
+  ["g then n, j, o, u, r, m", "go to Now, Jobs, Nodes, Usage, Ring or Merges"], ["arrow keys", "move between the bars of the timeline"],
   ["?", "this list"],
 ];
-const PLACES = { n: "#/", j: "#/jobs", o: "#/nodes", r: "#/ring", m: "#/merges" };
+const PLACES = { n: "#/", j: "#/jobs", o: "#/nodes", u: "#/usage", r: "#/ring", m: "#/merges" };
 
 export const KeyList = () => html`<dl class="keys">${KEYS.map(([key, meaning]) => html`<div key=${key}><dt><kbd>${key}</kbd></dt><dd>${meaning}</dd></div>`)}</dl>`;
 

@@ -19,8 +19,9 @@ import { Merges } from "./views/merges.js";
 import { Nodes } from "./views/nodes.js";
 import { Now } from "./views/now.js";
 import { Ring } from "./views/ring.js";
+import { Usage } from "./views/usage.js";
 
-const VIEWS = [["", "Now", Now], ["jobs", "Jobs", Jobs], ["nodes", "Nodes", Nodes], ["ring", "Ring", Ring], ["merges", "Merges", Merges]];
+const VIEWS = [["", "Now", Now], ["jobs", "Jobs", Jobs], ["nodes", "Nodes", Nodes], ["usage", "Usage", Usage], ["ring", "Ring", Ring], ["merges", "Merges", Merges]];
 const ANNOUNCEMENT_INTERVAL_MS = 10_000;
 
 /** Returns the view, the id and the filters in the address, for instance `#/jobs?state=failed` or `#/jobs/3f2a9c04`. */

@@ -23,10 +23,11 @@ use crate::{eventually, seconds};
 const PICTURE: &str = "FLOCKWORK_CONSOLE_PICTURE";
 
 /// The address of each view, with a text that it shows when its data have arrived.
-const VIEWS: [(&str, &str); 6] = [
+const VIEWS: [(&str, &str); 7] = [
     ("", "Needs attention"),
     ("jobs", "of 12 tasks succeeded"),
     ("nodes", "this page"),
+    ("usage", "Show each day"),
     ("ring", "Who decides"),
     ("merges", "Nodes that were down"),
     ("elsewhere", "does not exist"),
@@ -372,6 +373,39 @@ async fn console_works_below_the_path_of_a_proxy_or_names_the_missing_header() {
     browser.wait_for_text("must end with a slash").await;
     browser.open(&start_proxy(&cluster, false).await).await;
     browser.wait_for_text("must pass the browser's Host header").await;
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn console_says_whose_jobs_failed_and_who_used_the_cluster() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let cluster = Cluster::of(1).await;
+    let mut ended_at = Value::Null;
+    for user in ["ann", "bob"] {
+        let token = cluster.flockwork(&[0], &["token", "create", user, "--role", "admin", "-o", "id"]).await.success();
+        let spec = json!({"command": ["sh", "-c", "sleep 0.1; exit 3"], "name": format!("<i>{user}-job")});
+        let request = cluster.request(0, Method::POST, "/v1/jobs").bearer_auth(token.trim()).json(&spec);
+        let receipt: Value = request.send().await.unwrap().json().await.unwrap();
+        ended_at = cluster.ended(0, &text(&receipt["id"])).await["ended_at"].take();
+    }
+    browser.set_window(1400, 900, "light").await;
+    browser.open(&cluster.node(0).url("/")).await;
+    browser.wait_for_text("<i>ann-job by ann at ").await;
+    browser.wait_for_text("<i>bob-job by bob at ").await;
+    assert_eq!(browser.evaluate("document.querySelector('.examples time').dateTime").await, ended_at);
+
+    click(&mut browser, "[aria-label=Period] :last-child").await;
+    let hours = "Math.round((Date.now() - Date.parse(new URL(name).searchParams.get('from'))) / 3600000)";
+    browser.wait_for(&format!("performance.getEntriesByType('resource').some(({{name}}) => {hours} === 24)")).await;
+
+    click(&mut browser, "nav [href$=usage]").await;
+    for user in ["ann", "bob"] {
+        let is_drawn = format!("bar.textContent.startsWith('{user}, ') && bar.getBBox().height > 0");
+        browser
+            .wait_for(&format!("[...document.querySelectorAll('.usage-chart rect')].some((bar) => {is_drawn})"))
+            .await;
+    }
+    browser.check_messages();
 }
 
 /// Returns an expression for the texts of the matching elements, with commas between them.
