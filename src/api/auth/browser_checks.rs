@@ -59,7 +59,9 @@ pub(super) fn refusal(request: &Request, error: ApiError) -> Response {
         return error.into_response();
     }
     let error = if is_from_browser(request.headers()) {
-        error.with_hint("open this address with https://, and enter a token as the password; a proxy must pass the Host header unchanged")
+        error.with_hint(
+            "open this address with https://, and enter a token as the password; a proxy must pass the Host header",
+        )
     } else {
         error
     };
@@ -86,7 +88,7 @@ fn check_origin(request: &Request, host: &str) -> Result<(), ApiError> {
         return Ok(());
     }
     Err(ApiError::forbidden(format!("web pages of `{origin}` may not send requests to this node"))
-        .with_hint("use the web page of the node itself, or a client outside the browser; a proxy must pass the Host header unchanged")
+        .with_hint("use the web page of the node, or a client outside the browser; a proxy must pass the Host header")
         .with_field("Origin"))
 }
 

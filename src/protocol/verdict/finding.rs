@@ -331,7 +331,7 @@ mod tests {
         assert_eq!(cluster.verdict(), "split: n3 is down: off, or cut off");
         assert_eq!(cluster.facts().disagreement(), None);
         cluster.stopped.insert(NodeId(3));
-        assert_eq!(cluster.verdict(), "converged: both running nodes agree; n3 has stopped");
+        assert_eq!(cluster.verdict(), "converged: both running nodes agree; n3 is down");
     }
 
     #[test]

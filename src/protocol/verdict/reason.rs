@@ -102,7 +102,7 @@ fn agreement(
         count => format!("all {count} {node}s agree"),
     }];
     if !stopped.is_empty() {
-        parts.push(format!("{} stopped", names.with_verb(stopped, "has", "have")));
+        parts.push(format!("{} down", names.with_verb(stopped, "is", "are")));
     }
     if deferred_bytes > 0 {
         parts.push(format!("{} of files lack a copy", Memory { bytes: deferred_bytes }.rounded()));

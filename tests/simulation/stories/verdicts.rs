@@ -46,7 +46,7 @@ fn stopped_node_splits_the_cluster_only_when_its_machine_falls_silent() {
     world.kill(2);
     world.run_for(SECOND * 5);
     settle_at(&mut world, Converged);
-    assert_eq!(world.verdict(0).reason, "both running nodes agree; n2 has stopped");
+    assert_eq!(world.verdict(0).reason, "both running nodes agree; n2 is down");
     world.power_off(2);
     settle_at(&mut world, Split);
     world.assert_recovers();

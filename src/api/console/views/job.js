@@ -34,7 +34,7 @@ function Attempts({ job }) {
       const waitedFrom = at === 0 ? from : Date.parse(job.attempts[at - 1].ended_at ?? attempt.claimed_at);
       return html`<li key=${`${attempt.number}${attempt.node}${attempt.claimed_at}`}>
         <p><b>${attempt.number}</b> on ${(attempt.ranks ?? [attempt]).map((rank) => rank.node_name).join(", ")} <${Badge} state=${attempt.phase} />
-          <span class="quiet">${clock(start)}${attempt.ended_at && ` to ${clock(end)}`}, ${span(end - start)}${attempt.usage?.cpu_ms !== undefined && attempt.usage?.cpu_ms !== null && `, ${span(attempt.usage.cpu_ms)} of processor time`}${attempt.usage?.peak_memory_bytes && `, ${size(attempt.usage.peak_memory_bytes)} of memory`}</span></p>
+          <span class="quiet">${clock(start)}${attempt.ended_at && ` to ${clock(end)}`}, ${span(end - start)}${attempt.usage?.cpu_ms !== undefined && attempt.usage?.cpu_ms !== null && `, ${span(attempt.usage.cpu_ms)} of CPU time`}${attempt.usage?.peak_memory_bytes && `, ${size(attempt.usage.peak_memory_bytes)} of memory`}</span></p>
         <svg width=${width} height="14" aria-hidden="true">
           <rect class="waited" x=${x(waitedFrom) + 0.5} y="3.5" width=${Math.max(x(Math.min(start, claimed)) - x(waitedFrom), 0)} height="7" rx="2" />
           <g class="bar" data-phase=${attempt.phase}><rect x=${x(start)} y="1" width=${Math.max(x(end) - x(start), 2)} height="12" rx="2.5" /></g>
