@@ -2,7 +2,6 @@
 import { html, useEffect, useState } from "../vendor/preact-htm.js";
 import { ask, refresh, useData, useRepeated } from "../api.js";
 import { NO_TOKEN, ago, counted, moment, nameOf, nodeNow, span } from "../format.js";
-import { pagesOf } from "../lists.js";
 import { Badge, Confirm, JobLink, Loaded, Panel, Progress, TaskBar, useTicks } from "../parts.js";
 import { mayChangeJobOf } from "../viewer.js";
 
@@ -10,8 +9,6 @@ const PAGE = 100;
 const STATES = ["pending", "running", "succeeded", "failed", "cancelled"];
 const ENDED = ["succeeded", "failed", "cancelled"];
 const SEARCH_DELAY_MS = 300;
-/** The search for the jobs of a user reads at most this many pages for one page of its own. */
-const MAX_SEARCHED_PAGES = 20;
 
 /** Returns the address of a list with some filters changed. An empty value removes a filter. */
 export function addressWith(filters, changes, base = "#/jobs") {
@@ -98,19 +95,10 @@ export function Tasks({ array, title, filters }) {
 
 const userOf = (job) => job.submitted_by ?? NO_TOKEN;
 
-/** Reads a page of the list. The API has no parameter for a user, so this function searches its pages. @param {URLSearchParams} filters */
+/** Reads a page of the list. @param {URLSearchParams} filters */
 async function readJobs(filters) {
-  const { user, cursor, ...others } = Object.fromEntries(filters);
-  const jobs = [];
-  const missing = new Set();
-  let pages = 0;
-  for await (const page of pagesOf({ fields: "short", limit: user ? 5 * PAGE : PAGE, ...others }, cursor)) {
-    jobs.push(...page.jobs.filter((job) => !user || userOf(job) === user));
-    page.missing.forEach((node) => missing.add(node));
-    page.absent?.forEach(({ name }) => missing.add(name));
-    pages += 1;
-    if (!user || !page.next_cursor || jobs.length >= PAGE || pages === MAX_SEARCHED_PAGES) return { jobs, next: page.next_cursor, missing: [...missing] };
-  }
+  const { jobs, next_cursor: next, missing, absent = [] } = await ask(addressOf(filters));
+  return { jobs, next, missing: [...new Set([...missing, ...absent.map(({ name }) => name)])] };
 }
 
 /** Takes any name, and suggests the users of the listed jobs. */
