@@ -2,6 +2,8 @@
 //!
 //! As an input, a script would move the job out of the user's directory, and change what its key compares.
 
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use flockwork_model::features::WORK_LEVEL;
@@ -56,7 +58,15 @@ pub(crate) async fn add_to(client: &Client, specs: &mut [Value], file: Option<&s
 /// Returns the texts of the scripts that the spec lacks, by their paths.
 fn read_missing(spec: &Value, base: &Path) -> Map<String, Value> {
     let (mut scripts, mut space) = (Map::new(), MAX_SCRIPT_BYTES);
-    for script in scripts_in(spec).filter(|script| spec[FIELD].is_null() && !is_input(spec, script)) {
+    for script in scripts_in(spec).filter(|_| spec[FIELD].is_null()) {
+        if find(spec, base, &script).is_some_and(|file| fails_for_line_ends(&file)) {
+            warn(format!(
+                "the script {script} of the hook has the line ends of Windows, and can fail; dos2unix converts it"
+            ));
+        }
+        if is_input(spec, &script) {
+            continue;
+        }
         if is_elsewhere_at_home(&script) {
             warn_of(&script, "its path is not relative and below the current directory");
         }
@@ -78,6 +88,16 @@ fn read_missing(spec: &Value, base: &Path) -> Map<String, Value> {
         }
     }
     scripts
+}
+
+/// Whether the kernel or a shell would read a carriage return as a part of a word. Only the copy in the spec is converted:
+/// a node that has the user's file, or gets it as an input, runs it as it is.
+fn fails_for_line_ends(file: &Path) -> bool {
+    let Ok(opened) = File::open(file) else { return false };
+    let mut first = Vec::new();
+    BufReader::new(opened).take(MAX_SCRIPT_BYTES as u64).read_until(b'\n', &mut first).is_ok()
+        && first.ends_with(b"\r\n")
+        && (first.starts_with(b"#!") || file.extension().is_some_and(|extension| extension == "sh"))
 }
 
 fn find(spec: &Value, base: &Path, script: &str) -> Option<PathBuf> {
@@ -130,6 +150,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("tell.sh"), "#!/bin/sh\r\ntrue\r\n").unwrap();
         let scripts = read_missing(&serde_json::json!({"on_end": "./tell.sh"}), dir.path());
+        assert!(fails_for_line_ends(&dir.path().join("tell.sh")));
         assert_eq!(scripts["tell.sh"], "#!/bin/sh\ntrue\n");
     }
 }

@@ -25,7 +25,7 @@ fn number_at(row: &Record, at: usize) -> Option<f64> {
 /// Returns a row that is labelled as a total, or a last row with the sum or the mean of a column.
 pub(super) fn totals(rows: &[Record]) -> Option<&Record> {
     let (last, above) = rows.split_last()?;
-    let label = rows[0].cells.iter().position(|cell| !cell.trim().is_empty())?;
+    let label = rows.iter().filter_map(|row| row.cells.iter().position(|cell| !cell.trim().is_empty())).min()?;
     let has_label = |row: &Record, words: &[&str]| row.cells.get(label).is_some_and(|cell| is_among(cell, words));
     let sums_up = |at: usize| {
         let Some(value) = number_at(last, at) else { return false };

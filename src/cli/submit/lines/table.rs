@@ -404,6 +404,7 @@ mod tests {
     fn rows_for_readers_get_one_warning() {
         for (text, start) in [
             ("name,n\na,1\nb,2\nTotal:,3\n", "line 4: it looks like a row of totals"),
+            ("name,n\n,0\na,1\nTotal,1\n", "line 4: it looks like a row of totals"),
             ("name;n\na;0,1\nb;0,2\n;0,3\n", "line 4: it looks like a row of totals"),
             ("name,mass\n,kg\na,1\nb,2\n", "line 2: it has words"),
             ("lr,seed\n1,2\n3,4\nrate,run\n5,6\n", "line 4: it has words"),
