@@ -10,14 +10,14 @@ use crate::ShortJobView;
 pub struct JobSelection {
     /// The job had not ended before this time.
     pub since: Option<Timestamp>,
-    /// The user, as `flockwork usage` names them.
+    /// The user, as `flockwork usage` or `flockwork ps` names them.
     pub user: Option<String>,
 }
 
 impl JobSelection {
     /// The name of the user's token. It is empty for the jobs without a token.
     pub fn token_name(&self) -> Option<&str> {
-        self.user.as_deref().map(|user| if user == "(no token)" { "" } else { user })
+        self.user.as_deref().map(|user| if matches!(user, "(no token)" | "-") { "" } else { user })
     }
 
     /// Whether a job with these properties is listed. `changed_at` is its end, or its submit if no end is known.

@@ -126,8 +126,8 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
     let selection = JobSelection {
         since: query.take("since", duration::parse)?.map(|period| flockwork_io::clock::wall() - period),
         user: query.take("user", |text| match text.len() {
-            0..=MAX_PATTERN_BYTES => Ok(text.to_owned()),
-            _ => Err(format!("must have at most {MAX_PATTERN_BYTES} bytes")),
+            1..=MAX_PATTERN_BYTES => Ok(text.to_owned()),
+            _ => Err(format!("must have 1 to {MAX_PATTERN_BYTES} bytes")),
         })?,
     };
     let mut flow = None;
