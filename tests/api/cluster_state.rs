@@ -322,6 +322,8 @@ async fn console_loads_its_files_and_nothing_from_other_hosts() {
         assert!(!text.contains("https://"), "{path} names another host");
         // All paths are relative, so that they also hold below the path of a proxy.
         let folder = path.rsplit_once('/').map_or("", |(folder, _)| folder);
+        // A link that a module renders is relative to the document.
+        let text = text.replace("<a href=\"./", "<a href=\"/");
         for quoted in text.split('"').skip(1).step_by(2) {
             let file = if let Some(name) = quoted.strip_prefix("./") {
                 format!("{folder}/{name}")
