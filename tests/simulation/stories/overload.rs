@@ -22,18 +22,17 @@ struct Lab {
     /// The submits without an answer, each with its coordinator.
     open: BTreeMap<RequestId, usize>,
     acknowledged: usize,
-    refused: usize,
 }
 
 impl Lab {
-    fn new(seed: u64, nodes: usize, slowdown: f64) -> Self {
+    fn new(nodes: usize, slowdown: f64) -> Self {
         let options = Options {
             slots: 8,
             partitions: 1_024,
             skew_ms: 50,
             repair_after: SECOND * 60,
             is_benchmark: true,
-            ..Options::new(seed, nodes)
+            ..Options::new(1, nodes)
         };
         let mut world = World::new(options);
         world.network.mutes_gossip = true;
@@ -46,7 +45,7 @@ impl Lab {
         world.processors = Some(Processors::with_fixed_prices(nodes));
         world.run_unchecked_for(SECOND * 10);
         assert!((0..nodes).all(|node| world.status(node) == Status::Serving));
-        let mut lab = Self { world, open: BTreeMap::new(), acknowledged: 0, refused: 0 };
+        let mut lab = Self { world, open: BTreeMap::new(), acknowledged: 0 };
         lab.set_slowdown(slowdown);
         lab
     }
@@ -87,7 +86,6 @@ impl Lab {
             let Response::Submitted(outcomes) = response else { panic!("unexpected answer {response:?}") };
             let written = outcomes.iter().filter(|outcome| matches!(outcome, SubmitOutcome::Written(_))).count();
             self.acknowledged += written;
-            self.refused += outcomes.len() - written;
         }
     }
 
@@ -102,59 +100,27 @@ impl Lab {
     }
 }
 
-// TEMPORARY
 #[test]
-#[ignore = "temporary"]
-fn experiment() {
-    let Ok(script) = std::env::var("SCRIPT") else { return };
-    let mut lab = Lab::new(1, 1, 1.0);
-    for step in script.split(';') {
-        let mut words = step.split_whitespace();
-        let verb = words.next().unwrap();
-        let n: Vec<usize> = words.map(|word| word.parse().unwrap()).collect();
-        match verb {
-            "new" => lab = Lab::new(n[0] as u64, n[1], n[2] as f64),
-            "slow" => lab.set_slowdown(n[0] as f64),
-            "one" => lab.world.set_slowdown(n[0], n[1] as f64),
-            "burst" => lab.submit(0, n[0]),
-            "array" => {
-                let array = Some(Box::new(flockwork_model::array::Array::of_range(format!("1-{}", n[0]))));
-                lab.world.ask_to_submit(
-                    0,
-                    Spec { array, command: vec!["sleep".into(), n[1].to_string()], ..Spec::default() },
-                );
-            }
-            "pause" => n.iter().for_each(|node| lab.world.pause(*node)),
-            "resume" => n.iter().for_each(|node| lab.world.resume(*node)),
-            "kill" => lab.world.kill(n[0]),
-            "trace" => lab.world.trace = flockwork_simulation::world::Trace::Print,
-            "count" => println!("@ {:?}", lab.world.counts.replace(BTreeMap::new())),
-            _ => {
-                for _ in 0..n.get(2).copied().unwrap_or(1) {
-                    let started = lab.run(SECOND * n[0] as u32, n[1] as u32);
-                    if verb == "quiet" {
-                        continue;
-                    }
-                    let w = &lab.world;
-                    let sum = |name| w.up().into_iter().map(|node| w.counter(node, name)).sum::<u64>();
-                    println!(
-                        "@ t{} +{started} all {} twice {} ack {} ref {} open {} downs {} refut {} late {} takeov {} claims {} conv {} cpu {}",
-                        w.now.as_secs() - 27,
-                        lab.started(),
-                        w.ledger.runs.len() - lab.started(),
-                        lab.acknowledged,
-                        lab.refused,
-                        lab.open.len(),
-                        lab.downs(),
-                        sum("refutations"),
-                        sum("late_ticks"),
-                        sum("takeovers_total"),
-                        sum("attempts_claimed_total"),
-                        w.up().into_iter().filter(|node| w.converged(*node)).count(),
-                        w.processors.as_ref().unwrap().spent().sum::<Duration>().as_millis()
-                    );
-                }
-            }
-        }
+fn three_nodes_keep_working_at_two_and_ten_times_their_capacity() {
+    let mut lab = Lab::new(3, 30.0);
+    let capacity = 40;
+    let peak = lab.run(SECOND * 10, capacity);
+    assert!(peak > 350, "{peak} jobs");
+    for factor in [2, 10] {
+        let started = lab.run(SECOND * 10, capacity * factor);
+        assert!(started * 4 >= peak * 3, "{started} jobs at {factor} times the capacity, {peak} at the peak");
     }
+    assert_eq!(lab.downs(), 0);
+}
+
+#[test]
+fn three_nodes_recover_under_load_from_a_slow_minute() {
+    let mut lab = Lab::new(3, 300.0);
+    lab.run(SECOND * 60, 40);
+    lab.set_slowdown(10.0);
+    lab.run(SECOND * 10, 40);
+    let started = lab.run(SECOND * 5, 40);
+    assert!((190..=210).contains(&started), "{started} of 200 jobs");
+    assert!(lab.acknowledged <= lab.started() + 10, "no backlog is left");
+    assert_eq!(lab.downs(), 0);
 }
