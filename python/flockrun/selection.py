@@ -12,7 +12,7 @@ from .errors import FlockworkError
 
 Period = str | float | timedelta
 
-NO_TOKEN = "(no token)"
+NO_TOKEN = ("(no token)", "-")
 SECONDS_OF_UNITS = {"": 1, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400, "day": 86400, "days": 86400}
 
 
@@ -30,7 +30,8 @@ class Selection:
 
     def accepts(self, job: Mapping[str, Any]) -> bool:
         """The rule of `src/views/selection.rs`."""
-        if self.params.get("user") not in (None, job["spec"].get("submitted_by") or NO_TOKEN):
+        names = (user,) if (user := job["spec"].get("submitted_by")) else NO_TOKEN
+        if self.params.get("user") not in (None, *names):
             return False
         if "since" not in self.params or job["state"] in ("pending", "running"):
             return True
