@@ -33,7 +33,7 @@ TABLE: dict[str, dict[str, tuple[str, int | None, str]]] = {
         "run": ("`flockwork logs -f", 5, "open"),
         "submit": ("`flockwork wait", 5, "open"),
         "wait": ("`flockwork wait", 5, "open"),
-        "srun": ("`flockwork logs -f", 5, "open"),
+        "srun": ("`flockwork logs -f", 1, "open"),
         "parallel": ("`flockwork wait last`", 255, "open"),
         "job": (".wait() waits again", 1, "open"),
         "executor": ("the futures wait", WAITS, "open"),
