@@ -34,7 +34,7 @@ TABLE: dict[str, dict[str, tuple[str, int | None, str]]] = {
         "submit": ("`flockwork wait", 5, "open"),
         "wait": ("`flockwork wait", 5, "open"),
         "srun": ("`flockwork logs -f", 1, "open"),
-        "parallel": ("`flockwork wait last`", 255, "open"),
+        "parallel": ("`flockwork wait last`", 5, "open"),
         "job": (".wait() waits again", 1, "open"),
         "executor": ("the futures wait", WAITS, "open"),
     },
