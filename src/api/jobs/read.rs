@@ -398,7 +398,8 @@ pub(crate) async fn wait(
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
             let view = with_queue_setting(&app, view(&app, &answer)).await;
-            return Ok(Json(JobView { timed_out: true, ..view }).into_response());
+            let warning = warnings::of_job(&app, &answer.record).await;
+            return Ok(Json(JobView { timed_out: true, warning, ..view }).into_response());
         }
         if let Some(changed) = app.wait_for_change(answer.record.id, Some(answer.version), left).await? {
             answer = changed;
