@@ -22,6 +22,7 @@ const POD_START: Duration = Duration::from_micros(500);
 pub(crate) const HANDSHAKE: Duration = Duration::from_micros(1_000);
 pub(crate) const RING_CHANGE: Duration = Duration::from_micros(1_000);
 
+#[expect(clippy::wildcard_enum_match_arm, reason = "all other kinds have one price")]
 pub(crate) fn of_input(input: &SimEvent) -> Duration {
     match input {
         SimEvent::Arrival { packet, .. } => of_packet(packet),
@@ -32,6 +33,7 @@ pub(crate) fn of_input(input: &SimEvent) -> Duration {
 }
 
 /// Packets are paid when they enter the network, because gossip sends some without an effect.
+#[expect(clippy::wildcard_enum_match_arm, reason = "all other kinds have one price")]
 pub(crate) fn of_effect(effect: &Effect) -> Duration {
     match effect {
         Effect::Commit(commit) => COMMIT + RECORD * commit.put.len() as u32,
@@ -51,6 +53,7 @@ pub(crate) fn of_packet(packet: &Packet) -> Duration {
     PACKET + content
 }
 
+#[expect(clippy::wildcard_enum_match_arm, reason = "all other kinds have one price")]
 fn of_content(message: &Message) -> Duration {
     match message {
         Message::Push { records, .. } | Message::Fetched { records, .. } => RECORD * records.len() as u32,

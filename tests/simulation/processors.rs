@@ -30,6 +30,7 @@ enum Lane {
 impl Lane {
     const ALL: [Self; 5] = [Self::Gossip, Self::ProbesAndCommits, Self::Links, Self::PodsAndClients, Self::Timers];
 
+    #[expect(clippy::wildcard_enum_match_arm, reason = "all other inputs share one queue")]
     fn of(input: &SimEvent) -> Self {
         match input {
             SimEvent::Arrival { packet: Packet::Gossip { .. }, .. } => Self::Gossip,
