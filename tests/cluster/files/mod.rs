@@ -24,6 +24,7 @@ use serde_json::json;
 use crate::cluster::{Cluster, last_attempt, send_request};
 use crate::faults::disks::TinyDisk;
 use crate::program::{CommandResult, Running, program_at};
+use crate::{eventually, seconds};
 
 /// A directory in which a user types commands for a cluster.
 pub struct Desk<'a> {
@@ -247,7 +248,6 @@ async fn invalid_files_are_refused_or_make_the_job_fail() {
     for (field, value) in [
         ("files_in", json!({"../up": unknown})),
         ("files_in", json!({"/etc/passwd": unknown})),
-        ("files_in", json!({"data": unknown})),
         ("files_out", json!(["/etc/*"])),
         ("files_out", json!(["[a"])),
         ("keep_output", json!("much")),
@@ -255,6 +255,14 @@ async fn invalid_files_are_refused_or_make_the_job_fail() {
         let (status, answer) = cluster.post(0, &json!({"command": ["true"], field: value})).await;
         assert_eq!((status, &answer["error"]["field"]), (422, &json!(field)), "{answer}");
     }
+    // While a possible holder is suspected, a node cannot know that a file is missing, and accepts the job.
+    let lacks_input = json!({"command": ["true"], "delay": "1h", "files_in": {"data": unknown}});
+    let (status, answer) = eventually("a refusal", seconds(30), async || match cluster.post(0, &lacks_input).await {
+        (201 | 202, answer) => Err(answer.to_string()),
+        refusal => Ok(refusal),
+    })
+    .await;
+    assert_eq!((status, &answer["error"]["field"]), (422, &json!("files_in")), "{answer}");
     let empty = empty_directory(&cluster).await;
     let id = cluster.submit(0, json!({"command": ["true"], "files_in": {"data": empty}})).await;
     let job = cluster.ended(1, &id).await;
