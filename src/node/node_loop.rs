@@ -798,7 +798,7 @@ impl NodeLoop {
 
     /// Announces that this node leaves. Each announcement goes to some other nodes, so it is repeated.
     async fn announce_leaving(&mut self) -> Stopped {
-        self.hand_off_usage().await;
+        self.hand_off_usage();
         let now = self.services.clock.now();
         let jobs = self.peer.count_too_few_copies();
         if jobs > 0 {

@@ -22,8 +22,8 @@ use flockwork_protocol::usage::{SAVE_INTERVAL, UsageLedger};
 
 const DIR_NAME: &str = "usage";
 
-/// How long a client or a leaving node waits for a comparison. The next one continues where this one has ended.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(3);
+/// How long a client waits for a comparison. The next one continues where this one has ended.
+const PATIENCE: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub(crate) struct UsageStore {
@@ -72,6 +72,14 @@ impl UsageStore {
     pub(crate) fn answer(&self, theirs: &UsageExchange) -> Result<UsageExchange, RequestError> {
         self.with_ledger(|ledger| ledger.handle_exchange(theirs))
             .ok_or_else(|| RequestError::new(ErrorCode::Internal, "a page of usage counters is damaged"))
+    }
+
+    /// Returns the members that need a copy, and the newest pages for them.
+    pub(crate) fn last_copy(&self, me: NodeId, view: &ClusterView) -> (Vec<NodeId>, UsageExchange) {
+        self.with_ledger(|ledger| {
+            let pages = ledger.pages().into_iter().rev().take(MAX_PAGES).collect();
+            (ledger.poll_partners(me, view), UsageExchange { pages, ..ledger.opening() })
+        })
     }
 
     /// Writes the changed days, and blocks meanwhile. Returns whether all are on the disk.
@@ -131,7 +139,7 @@ async fn compare(calls: &Calls, member: &NodeInfo, patience: Duration) -> bool {
     tokio::time::timeout(patience, turns).await.unwrap_or(false)
 }
 
-pub(crate) async fn copy_to_partners(calls: &Calls, me: NodeId, view: &ClusterView, patience: Duration) {
+async fn copy_to_partners(calls: &Calls, me: NodeId, view: &ClusterView, patience: Duration) {
     let store = calls.server.usage();
     let mut comparisons = Vec::new();
     for partner in store.with_ledger(|ledger| ledger.poll_partners(me, view)) {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use tokio_util::task::TaskTracker;
 
 use super::NodeLoop;
-use crate::usage::{PATIENCE, copy_to_partners};
 use flockwork_model::time::Now;
+use flockwork_model::wire::Frame;
 
 impl NodeLoop {
     pub(super) fn count_usage(&mut self, now: Now) {
@@ -18,11 +18,13 @@ impl NodeLoop {
         writes.spawn_blocking(move || store.save());
     }
 
-    /// Copies the last counters of a leaving node, whose disk may never return.
-    pub(super) async fn hand_off_usage(&mut self) {
+    /// Copies the last counters of a leaving node, whose disk may never return. The loop has ended, and reads no answer.
+    pub(super) fn hand_off_usage(&mut self) {
         self.count_usage(self.services.clock.now());
         let me = self.peer.membership().me().node;
-        let view = self.peer.membership().view().clone();
-        copy_to_partners(&self.services.calls, me, &view, PATIENCE / 3).await;
+        let (partners, pages) = self.services.calls.server.usage().last_copy(me, self.peer.membership().view());
+        for partner in partners {
+            self.send(partner, &Frame::Call { id: u64::MAX, call: pages.clone().into() });
+        }
     }
 }
