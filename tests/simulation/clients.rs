@@ -36,6 +36,8 @@ const EXTRA_ANSWER_DELAY: Duration = Duration::from_millis(500);
 pub struct Clients {
     /// The mean time between two requests, in milliseconds. If it is `None`, the clients send none.
     pub pace_ms: Option<f64>,
+    /// How long a submit waits for slow replicas, as with the header `Flockwork-Wait`.
+    pub patience: Duration,
     /// Jobs that were acknowledged.
     pub jobs: BTreeMap<ObjectId, Tracked>,
     pub keys: BTreeMap<String, Keyed>,
@@ -93,7 +95,7 @@ impl Clients {
             | ClientRequest::Other(Request::StoreFile { .. } | Request::Keep { .. } | Request::Remove { .. }) => {
                 FILE_TIMEOUT
             }
-            ClientRequest::Submit(_) => SUBMIT_TIMEOUT,
+            ClientRequest::Submit(_) => SUBMIT_TIMEOUT + self.patience,
             ClientRequest::Other(Request::List { .. } | Request::Copy(_) | Request::NodeImpact(_)) => GATHER_TIMEOUT,
             ClientRequest::Other(request) => request.patience() + REQUEST_TIMEOUT,
         };

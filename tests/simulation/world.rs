@@ -758,11 +758,17 @@ impl World {
                 let from = self.nodes[from].id;
                 self.call(node, |p| p.handle_blob(now, from, blob, fetched));
             }
-            SimEvent::Request { id, what, .. } => self.call(node, |peer| match what {
-                ClientRequest::Submit(drafts) => peer.handle_submit(now, id, drafts),
-                ClientRequest::File(content, blob) => peer.handle_file(now, id, content, blob),
-                ClientRequest::Other(request) => peer.handle_request(now, id, request, None),
-            }),
+            SimEvent::Request { id, what, .. } => {
+                let patience = self.clients.patience;
+                self.call(node, |peer| match what {
+                    ClientRequest::Submit(drafts) => {
+                        peer.handle_submit(now, id, drafts);
+                        peer.extend_request(now, id, patience);
+                    }
+                    ClientRequest::File(content, blob) => peer.handle_file(now, id, content, blob),
+                    ClientRequest::Other(request) => peer.handle_request(now, id, request, None),
+                });
+            }
             SimEvent::DiskDone { .. }
             | SimEvent::PodReports { .. }
             | SimEvent::BlobAsked { .. }
