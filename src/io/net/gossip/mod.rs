@@ -310,7 +310,7 @@ impl Gossip {
     /// # Errors
     /// The node info is too large for gossip, or cannot be encoded. The previously published node info remains.
     pub async fn publish(&self, info: &NodeInfo, urgent: bool) -> Result<(), GossipError> {
-        self.publish_keys(node_info::encode(info)?, urgent).await;
+        self.publish_keys(info, node_info::encode(info)?, urgent).await;
         Ok(())
     }
 
@@ -326,21 +326,28 @@ impl Gossip {
     ) -> Result<(), GossipError> {
         let mut keys = node_info::encode(info)?;
         node_info::add_report(&mut keys, report)?;
-        self.publish_keys(keys, urgent).await;
+        self.publish_keys(info, keys, urgent).await;
         Ok(())
     }
 
-    async fn publish_keys(&self, mut keys: Keys, urgent: bool) {
-        {
+    async fn publish_keys(&self, info: &NodeInfo, mut keys: Keys, urgent: bool) {
+        let may_stay_quiet = !urgent && !self.shared.scale().is_quick();
+        let before = {
             let mut published = lock(&self.shared.published);
             // Keys are never deleted. A key that is no longer needed holds an empty object.
             for old in published.keys() {
                 keys.entry(old.clone()).or_insert_with(|| "{}".to_owned());
             }
             node_info::add_reach(&mut keys, self.shared.wire.transport().own_reach().as_ref());
-            published.clone_from(&keys);
+            std::mem::replace(&mut *published, keys.clone())
+        };
+        if may_stay_quiet && node_info::is_idle_change_of_keys(&before, &keys, info) {
+            // The next regular comparison carries the change.
+            let Some(handle) = self.shared.handle() else { return };
+            self.shared.set(&handle, &keys).await;
+        } else {
+            self.shared.spread(&keys, urgent).await;
         }
-        self.shared.spread(&keys, urgent).await;
     }
 
     /// The latest sync reports of the other nodes. A change wakes the receivers of [`shared_infos`](Self::shared_infos).
@@ -653,7 +660,7 @@ impl Shared {
             } else {
                 self.compare(Spreading::handle_growth);
             }
-        } else if changes.info {
+        } else if changes.significant || changes.info && self.scale().is_quick() {
             self.compare(Spreading::handle_change);
         }
         if changes.info {

@@ -362,6 +362,24 @@ pub(super) fn update(info: &NodeInfo, keys: &Keys) -> Result<NodeInfo, DecodeNod
     Ok(info)
 }
 
+/// Whether the node runs no job, and the infos differ at most in the CPU load and the free memory of its machine.
+/// No decision depends on such a change.
+pub(super) fn is_idle_change(before: &NodeInfo, after: &NodeInfo) -> bool {
+    if !after.load.used.is_zero() || before.ring != after.ring {
+        return false;
+    }
+    let mut expected = before.clone();
+    expected.load.cpu_permille = after.load.cpu_permille;
+    expected.load.memory_available_bytes = after.load.memory_available_bytes;
+    expected == *after
+}
+
+/// Like [`is_idle_change`], for two versions of this node's keys. `info` belongs to `after`.
+pub(super) fn is_idle_change_of_keys(before: &Keys, after: &Keys, info: &NodeInfo) -> bool {
+    after.iter().all(|(key, value)| key == LOAD || before.get(key) == Some(value))
+        && update(info, before).is_ok_and(|earlier| is_idle_change(&earlier, info))
+}
+
 fn json<T: Serialize>(key: &str, value: &T) -> Result<String, EncodeNodeInfoError> {
     serde_json::to_string(value)
         .map_err(|error| EncodeNodeInfoError::Unencodable { key: key.to_owned(), reason: error.to_string() })
@@ -507,6 +525,23 @@ pub(super) mod tests {
         let keys = encode(&info).unwrap();
         let kept = decode(NodeId(1), Generation(2), &keys).unwrap().suspicions;
         assert!(kept.len() > 50 && kept.keys().copied().eq((0..kept.len() as u32).map(NodeId)));
+    }
+
+    #[test]
+    fn only_the_machine_load_of_a_node_without_jobs_is_an_idle_change() {
+        let is_idle = |used_slots, change: fn(&mut NodeInfo)| {
+            let mut before = info(1, 2, addr());
+            before.load.used.slots = used_slots;
+            let mut after = before.clone();
+            change(&mut after);
+            is_idle_change_of_keys(&encode(&before).unwrap(), &encode(&after).unwrap(), &after)
+        };
+        assert!(is_idle(0, |info| info.load.cpu_permille = 950));
+        assert!(is_idle(0, |info| info.load.memory_available_bytes = 1));
+        assert!(!is_idle(1, |info| info.load.cpu_permille = 950));
+        assert!(!is_idle(1, |info| info.load.used.slots = 0));
+        assert!(!is_idle(0, |info| info.load.backlog = 0));
+        assert!(!is_idle(0, |info| info.services.clear()));
     }
 
     #[test]

@@ -102,6 +102,8 @@ impl KnownNode {
 pub(super) struct Changes {
     /// The info of some node has changed.
     pub(super) info: bool,
+    /// A change is more than the machine load of an idle node, so decisions may depend on it.
+    pub(super) significant: bool,
     /// An urgent key has changed and should be sent on at once.
     pub(super) urgent: bool,
     /// The change is more than a join, so it cannot wait even on a busy machine.
@@ -171,17 +173,21 @@ impl GossipView {
                     let reach = if are_changes { seen.reach.clone() } else { node_info::decode_reach(&keys) };
                     if reach != seen.reach {
                         (seen.reach, changes.info, changes.pressing) = (reach, true, true);
+                        changes.significant = true;
                         self.news.insert(run);
                     }
                     let report = node_info::decode_report(&keys);
                     if report.is_some() && report != seen.report {
                         (seen.report, changes.info) = (report, true);
+                        changes.significant = true;
                     }
                     if std::mem::replace(&mut seen.urgent, urgent) < urgent {
                         urgent_changes.push((run, seen.info.clone(), Arc::clone(&info)));
                     }
                     if seen.info.as_ref() != Some(&info) {
                         changes.info = true;
+                        changes.significant = changes.significant
+                            || seen.info.as_ref().is_none_or(|before| !node_info::is_idle_change(before, &info));
                         seen.info = Some(info);
                     }
                     seen.decode_error = None;
@@ -310,7 +316,10 @@ mod tests {
     fn latest_complete_run_of_a_node_is_reported() {
         let (mut view, now) = (GossipView::default(), Instant::now());
         let both = [listed(run(5, 0), 6, 3, keys(5)), listed(run(6, 0), 6, 3, keys(6))];
-        assert_eq!(view.update(both, now), Changes { info: true, urgent: true, pressing: true, forgotten: Vec::new() });
+        assert_eq!(
+            view.update(both, now),
+            Changes { info: true, significant: true, urgent: true, pressing: true, forgotten: Vec::new() }
+        );
         assert_eq!(view.node_infos()[0].generation, Generation(6));
         // A later run that is incomplete does not hide the info that is known.
         let mut half = keys(7);
@@ -359,6 +368,18 @@ mod tests {
         let keys = node_info::encode(&refuted).unwrap();
         assert!(view.update([listed(run(5, 0), 7, 7, keys.clone())], now).urgent);
         assert!(!view.update([listed(run(5, 0), 8, 7, keys)], now).urgent);
+    }
+
+    #[test]
+    fn machine_load_of_an_idle_node_is_reported_but_not_significant() {
+        let (mut view, now) = (GossipView::default(), Instant::now());
+        view.update([listed(run(5, 0), 6, 3, keys(5))], now);
+        let mut info = some_info(1, 5, addr());
+        info.load.cpu_permille = 950;
+        let changes = view.update([listed(run(5, 0), 7, 3, node_info::encode(&info).unwrap())], now);
+        assert_eq!(changes, Changes { info: true, ..Changes::default() });
+        info.load.used.slots = 1;
+        assert!(view.update([listed(run(5, 0), 8, 3, node_info::encode(&info).unwrap())], now).significant);
     }
 
     #[test]
