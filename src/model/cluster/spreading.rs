@@ -20,6 +20,7 @@ use rand::{RngExt, SeedableRng};
 use crate::id::{Generation, Incarnation, NodeId};
 use crate::member::{ClusterView, MAX_VOTES_PER_SUSPECT, MemberState, NodeInfo};
 use crate::scale::{SMALL_CLUSTER, Scale};
+use crate::timeouts::FORGET_NODE_DELAY;
 
 /// The time between two rounds of a small cluster, in gossip intervals.
 pub const INTERVALS_PER_ROUND: u32 = 4;
@@ -31,8 +32,11 @@ const DISTANT_NEIGHBOURS: usize = 2;
 const REFERRALS: usize = 2;
 /// After this many rounds without a change, a large cluster is quiet.
 const ROUNDS_UNTIL_QUIET: u32 = 8;
-/// The time between two comparisons in a quiet cluster, in rounds of a small one.
+/// The time between two comparisons in a quiet cluster of up to 32 members, in rounds.
 const QUIET_ROUNDS: u32 = 4;
+/// The time between two comparisons in a larger quiet cluster. Comparisons carry the heartbeats, and gossip omits a node
+/// whose heartbeat stands still for half of [`FORGET_NODE_DELAY`]. A new heartbeat can take eight of these intervals.
+pub const QUIET_INTERVAL: Duration = Duration::from_secs(FORGET_NODE_DELAY.as_secs() / 2 / 9);
 
 /// The other nodes that have not left, sorted by id.
 #[derive(Debug, Clone, Default)]
@@ -107,7 +111,11 @@ impl Spreading {
     pub fn handle_round(&mut self, others: &Others) -> Vec<NodeId> {
         let scale = others.scale();
         self.rounds_since_change = self.rounds_since_change.wrapping_add(1);
-        let every = (f64::from(QUIET_ROUNDS) * self.round.div_duration_f64(self.round(scale))).ceil() as u32;
+        let every = if scale.is_quick() {
+            QUIET_ROUNDS
+        } else {
+            (QUIET_INTERVAL.div_duration_f64(self.round(scale)) as u32).max(1)
+        };
         let mut called = if scale.is_small() {
             self.some(others)
         } else if self.is_quiet(scale) && !self.rounds_since_change.is_multiple_of(every) {
@@ -230,7 +238,9 @@ mod tests {
 
     #[test]
     fn only_a_large_cluster_gets_quiet_and_one_change_wakes_it() {
-        for (size, busy, quiet, woken) in [(16, 24, 24, 0), (50, 8, 2, 4), (200, 8, 4, 4)] {
+        for (size, busy, quiet, woken) in
+            [(16, 24, 24, 0), (32, 8, 2, 4), (50, 8, 1, 4), (200, 8, 2, 4), (1_000, 8, 8, 4)]
+        {
             let (mut node, others) =
                 (Spreading::new(NodeId(0), Duration::from_millis(250), 1), others(NodeId(0), size));
             let calls = |node: &mut Spreading| (0..8).flat_map(|_| node.handle_round(&others)).count();
