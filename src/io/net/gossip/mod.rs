@@ -27,6 +27,7 @@
 //! This module does not decide which nodes are down. If a node is missing from the list of node infos, the library has
 //! only forgotten it. The membership decides whether the node is down.
 
+mod calls;
 #[cfg(test)]
 mod growth_tests;
 mod hubs;
@@ -77,6 +78,7 @@ use crate::log::{error, warn};
 
 /// The shortest time between two of the library's own rounds. In them it notices silent nodes, and compares with three
 /// random ones. The library cannot change this time while it runs, so `spreading` begins the frequent rounds.
+/// In a large cluster, `calls` drops most of the library's comparisons.
 const LIBRARY_ROUND: Duration = Duration::from_secs(30);
 
 /// For how long a large cluster collects changed infos, for each member.
@@ -750,6 +752,7 @@ impl Shared {
         };
         let others = addresses.into_iter().filter(|addr| *addr != self.addr);
         for addr in others.sample(&mut rand::rng(), MAX_CALLS_AT_ONCE) {
+            lock(&self.wire.calls).handle_request(Instant::now(), addr);
             // Fails only if the library's task has ended. `supervise` notices that too.
             let _ = handle.gossip(addr);
         }

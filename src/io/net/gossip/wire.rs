@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use chitchat::transport::Socket;
@@ -32,9 +32,10 @@ use crate::limits::throttle::Throttle;
 use crate::transport::{GossipFrame, Transport};
 use flockwork_model::id::NodeId;
 use flockwork_model::reach::{alias, node_of_alias};
-use flockwork_model::scale::QUICK_CLUSTER;
+use flockwork_model::scale::{QUICK_CLUSTER, Scale};
 use flockwork_model::wire::Frame;
 
+use super::calls::Calls;
 use super::message_check::{
     CheckedMessage, Introduction, MAX_MESSAGE_BYTES, MessageCheck, NodeRun, digest_entries_of_call,
 };
@@ -63,6 +64,7 @@ pub(super) struct Wire {
     refusals: Throttle,
     busy_answers: Throttle,
     lone_answers: Throttle,
+    pub(super) calls: Mutex<Calls>,
     /// The members whose messages are dropped.
     pub(super) ignored: Mutex<BTreeMap<NodeId, SocketAddr>>,
     /// Whether news has arrived since the view was updated.
@@ -197,6 +199,7 @@ impl Wire {
             refusals: Throttle::default(),
             busy_answers: Throttle::new(BUSY_ANSWER_INTERVAL),
             lone_answers: Throttle::new(LONE_ANSWER_INTERVAL),
+            calls: Mutex::default(),
             ignored: Mutex::default(),
             has_got_news: AtomicBool::new(false),
             reading_compressed: Mutex::default(),
@@ -455,7 +458,11 @@ impl chitchat::transport::Transport for Sockets {
 impl Socket for Sockets {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         let plain = message.serialize_to_vec();
-        if !news::is_empty(&plain) {
+        let is_needed = match digest_entries_of_call(&plain) {
+            0 => !news::is_empty(&plain),
+            runs => self.0.calls.lock().admit(Instant::now(), to, Scale(runs)),
+        };
+        if is_needed {
             self.0.send(&[to], &plain);
         }
         Ok(())
