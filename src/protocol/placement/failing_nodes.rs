@@ -5,7 +5,7 @@
 //! - A success there ends this. So does an attempt that runs much longer than the failed ones.
 //! - A wrong command fails on all nodes, so it pauses none.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flockwork_model::attempt::{Attempt, Phase};
@@ -74,6 +74,8 @@ pub(super) fn has_failed(attempt: &Attempt) -> Option<bool> {
 #[derive(Debug, Default)]
 pub(super) struct FailingNodes {
     groups: BTreeMap<Group, BTreeMap<NodeId, History>>,
+    /// The histories with at least `MAX_FAILURES`. Each queued job looks for one, and a group may run on all nodes.
+    failing: BTreeSet<(Group, NodeId)>,
     running: BTreeMap<ObjectId, (Group, NodeId, Moment)>,
     forgotten_at: Option<Moment>,
 }
@@ -130,12 +132,14 @@ impl FailingNodes {
         if !has_failed? {
             (history.has_succeeded, history.failures, history.longest_failure) = (true, 0, Duration::ZERO);
             (history.failing_since, history.unstartable_since, history.pause) = (None, None, Duration::ZERO);
+            self.failing.remove(&(group, node));
             return None;
         }
         history.failures += 1;
         history.longest_failure = history.longest_failure.max(now.since(since));
         history.failing_since.get_or_insert(since);
         let further_failures = history.failures.checked_sub(MAX_FAILURES)?;
+        self.failing.insert((group, node));
         let is_proven = self.is_cause(group, node);
         let history = self.groups.get_mut(&group)?.get_mut(&node)?;
         history.pause = if is_proven {
@@ -180,7 +184,7 @@ impl FailingNodes {
     }
 
     pub(super) fn has_failing_node(&self, group: Group) -> bool {
-        self.groups.get(&group).is_some_and(|nodes| nodes.values().any(|history| history.failures >= MAX_FAILURES))
+        self.failing.range((group, NodeId(0))..=(group, NodeId(u32::MAX))).next().is_some()
     }
 
     /// Whether the group runs or has succeeded on another node, without a failure since.
@@ -226,6 +230,7 @@ impl FailingNodes {
             it.running > 0 || it.ended_at.is_some_and(|at| now.since(at) < kept_for)
         };
         self.groups.retain(|_, nodes| nodes.values().any(matters));
+        self.failing.retain(|(group, _)| self.groups.contains_key(group));
     }
 }
 
@@ -281,6 +286,23 @@ mod tests {
         }
         fail(&mut nodes, BAD, 12);
         assert!(nodes.is_paused(NOW + MAX_PAUSE / 2, GROUP, BAD));
+    }
+
+    #[test]
+    fn group_has_a_failing_node_until_it_succeeds_there_or_is_forgotten() {
+        let mut nodes = FailingNodes::default();
+        fail(&mut nodes, BAD, 2);
+        assert!(!nodes.has_failing_node(GROUP));
+        fail(&mut nodes, BAD, 1);
+        assert!(nodes.has_failing_node(GROUP) && !nodes.has_failing_node(Group(0)));
+        nodes.handle_claim(NOW, GROUP, ObjectId(1), BAD);
+        nodes.handle_end(NOW, ObjectId(1), Some(false));
+        assert!(!nodes.has_failing_node(GROUP));
+        fail(&mut nodes, BAD, 3);
+        nodes.forget_old(NOW);
+        assert!(nodes.has_failing_node(GROUP));
+        nodes.forget_old(NOW + MAX_PAUSE);
+        assert!(!nodes.has_failing_node(GROUP));
     }
 
     #[test]
