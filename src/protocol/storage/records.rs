@@ -12,8 +12,8 @@
 //! - [`Held::record`] reads a record. If the record is packed, the caller gets an unpacked copy, and the cache does not
 //!   change.
 //! - [`Records::unpack_cached`] puts the record into the cache. Call it before changing a record.
-//! - The cache has room for the open tasks of an array. [`Records::evict_idle`] packs those that were not used since its
-//!   last call.
+//! - The cache has room for the open tasks of an array. [`Records::evict_idle`] packs the other records that were
+//!   not used since its last call.
 //! - *Heavy* records are always packed. [`HeavyRecords`] keeps copies of a few.
 
 mod entry;
@@ -351,10 +351,12 @@ impl Records {
     }
 
     /// Packs the cached records that were not used since the last call, except for `MIN_UNPACKED_RECORDS`.
+    ///
+    /// Open tasks stay until the cache is full. An array creates few for each slot, and each of them will change again.
     pub fn evict_idle(&mut self) {
         self.heavy.evict_older();
         for _ in MIN_UNPACKED_RECORDS..self.cached.len() {
-            self.refresh_cache_entry();
+            self.refresh_cache_entry(|summary| summary.is_task() && !summary.state.is_terminal());
         }
     }
 
@@ -366,12 +368,12 @@ impl Records {
 
     fn evict_excess(&mut self) {
         while self.cached.len() > self.max_cached {
-            self.refresh_cache_entry();
+            self.refresh_cache_entry(|_| false);
         }
     }
 
-    /// Checks the cached record that was checked longest ago. Packs it if it was not used since.
-    fn refresh_cache_entry(&mut self) {
+    /// Checks the cached record that was checked longest ago. Packs it if it was not used since, unless it `stays`.
+    fn refresh_cache_entry(&mut self, stays: fn(Summary) -> bool) {
         let Some(job) = self.cached.pop_front() else {
             return;
         };
@@ -379,7 +381,7 @@ impl Records {
             return;
         };
         if let Body::Unpacked(record) = &entry.body {
-            if std::mem::take(&mut entry.was_used) {
+            if std::mem::take(&mut entry.was_used) || stays(entry.summary) {
                 self.cached.push_back(job);
             } else {
                 let packed = Body::Packed(self.packer.pack(record));
@@ -643,6 +645,7 @@ impl Records {
 mod tests {
     use super::lists::{MAX_LIST_EFFORT, UNPACKING_EFFORT};
     use super::*;
+    use flockwork_model::array::TaskOf;
     use flockwork_model::id::{Actor, Dot, Generation, KeyId, NodeId};
     use flockwork_model::job::{Seal, StopKind, StopRequest, Submission};
     use flockwork_model::request::JobFilter;
@@ -760,6 +763,21 @@ mod tests {
         records.put(NOW, Arc::new(changed.clone()));
         assert!(is_unpacked(&records, changed.id));
         assert_eq!(*records.get(changed.id).unwrap().record(), changed);
+    }
+
+    #[test]
+    fn open_tasks_are_packed_only_if_the_cache_is_full() {
+        let task = |number: u32| {
+            let mut task = record(1);
+            Arc::make_mut(&mut task.submission).task_of = Some(TaskOf { array: task.id, number });
+            task.id = task.id.of_task(number);
+            task
+        };
+        let mut records = held((0..MAX_UNPACKED_RECORDS as u32 + 10).map(task));
+        records.put(NOW, Arc::new(cancelled(task(100))));
+        (0..3).for_each(|_| records.evict_idle());
+        assert!(!is_unpacked(&records, task(100).id));
+        assert_eq!(count_unpacked(&records), MAX_UNPACKED_RECORDS - 1);
     }
 
     #[test]
