@@ -201,7 +201,7 @@ fn is_converged_now(base: &Base, behind: &Differences) -> bool {
 
 /// Returns whether the partition has open jobs. Their records change often, so copies differ for a moment.
 fn is_busy(base: &Base, partition: Partition) -> bool {
-    base.replica.records().in_partition(partition).any(|(_, held)| !held.state().is_terminal())
+    base.replica.records().open_in(partition) > 0
 }
 
 fn count_misplaced_copies(base: &Base, pods: &Pods) -> u64 {
