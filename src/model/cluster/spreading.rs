@@ -36,7 +36,7 @@ const ROUNDS_UNTIL_QUIET: u32 = 8;
 const QUIET_ROUNDS: u32 = 4;
 /// The time between two comparisons in a larger quiet cluster. Comparisons carry the heartbeats, and gossip omits a node
 /// whose heartbeat stands still for half of [`FORGET_NODE_DELAY`]. A new heartbeat can take eight of these intervals.
-pub const QUIET_INTERVAL: Duration = Duration::from_secs(FORGET_NODE_DELAY.as_secs() / 2 / 9);
+pub const QUIET_INTERVAL: Duration = Duration::from_secs(FORGET_NODE_DELAY.as_secs() / 2 / 11);
 
 /// The other nodes that have not left, sorted by id.
 #[derive(Debug, Clone, Default)]
@@ -239,7 +239,7 @@ mod tests {
     #[test]
     fn only_a_large_cluster_gets_quiet_and_one_change_wakes_it() {
         for (size, busy, quiet, woken) in
-            [(16, 24, 24, 0), (32, 8, 2, 4), (50, 8, 1, 4), (200, 8, 2, 4), (1_000, 8, 8, 4)]
+            [(16, 24, 24, 0), (32, 8, 2, 4), (50, 8, 1, 4), (200, 8, 3, 4), (1_000, 8, 8, 4)]
         {
             let (mut node, others) =
                 (Spreading::new(NodeId(0), Duration::from_millis(250), 1), others(NodeId(0), size));
