@@ -57,6 +57,20 @@ async fn priority_and_second_person_pass_a_backlog() {
 
 #[tokio::test]
 #[ignore = "CI runs it"]
+async fn usage_of_a_node_outlasts_its_leave() {
+    let mut cluster = Cluster::of(2).await;
+    cluster.flockwork(&[0], &["run", "--require", "node=node-1", "--", "true"]).await.success();
+    // A request for the usage would copy the counters too, so none comes before the leave.
+    cluster.leave(1).await;
+    eventually("the other node has the counters", seconds(30), async || {
+        let usage = cluster.get(0, "/v1/usage").await.1;
+        if usage["days"][0].is_object() { Ok(()) } else { Err(usage.to_string()) }
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
 async fn list_selects_by_end_and_user_and_reveals_nothing_more() {
     let cluster = Cluster::of(1).await;
     let script = r#"
