@@ -69,7 +69,7 @@ const MAX_RELAYS: usize = 256;
 const MAX_ANSWER_AGE_INTERVALS: u32 = 10;
 /// The longest wait for an answer, in probe intervals, however slow the member was before.
 const MAX_WAIT_INTERVALS: u32 = 3;
-/// The shortest wait for an answer in a large cluster, in the slowest recent round trips with any member.
+/// The shortest wait for an answer, in the slowest recent round trips with any member.
 const CONGESTED_ROUND_TRIPS: u32 = 12;
 /// A protocol counts as blocked if it has failed for this many probe intervals, while it was tried repeatedly.
 const BLOCKED_AFTER_INTERVALS: u32 = 20;
@@ -411,10 +411,9 @@ impl FailureDetector {
             self.begin_probe(now, node, false);
         }
         let patience = self.patience(node) * self.health.multiplier();
-        let is_large = !self.scale().is_quick();
         if let Some(active) = self.active_probes.get_mut(&node) {
             active.refused_since.get_or_insert(now);
-            if is_large && let Stage::Direct { until } = &mut active.stage {
+            if let Stage::Direct { until } = &mut active.stage {
                 // A busy process does not refuse connections.
                 *until = (*until).min(now.max(active.started + patience));
             }
@@ -657,13 +656,18 @@ impl FailureDetector {
         }
     }
 
-    /// The longest of the latest round trips with any members. Zero with few members, because the round trips with each
-    /// member are recent enough.
+    /// The longest of the latest round trips with any members. A single slow one counts only in a large cluster, where
+    /// a false suspicion costs most.
     pub(super) fn slowest_round_trip(&self) -> Duration {
-        if self.scale().is_quick() { Duration::ZERO } else { self.congestion.slowest() }
+        if self.scale().is_quick() { self.lasting_round_trip() } else { self.congestion.slowest() }
     }
 
-    /// The shortest wait for an answer in a large cluster. If most members answer slowly, the busiest ones are many times slower.
+    /// Zero without trusted members, because no answer would correct the estimate.
+    pub(super) fn lasting_round_trip(&self) -> Duration {
+        if self.has_trusted_members() { self.congestion.lasting() } else { Duration::ZERO }
+    }
+
+    /// The shortest wait for an answer. If most members answer slowly, the busiest ones are many times slower.
     fn congested_patience(&self) -> Duration {
         let longest = self.scale().for_calls(self.timing.probe_interval * MAX_WAIT_INTERVALS);
         (self.slowest_round_trip() * CONGESTED_ROUND_TRIPS).min(longest)

@@ -211,6 +211,8 @@ struct LocalKnowledge {
     /// The latest earlier start at another address. It may still run, if the current start is a copy.
     earlier_start: Option<Box<NodeInfo>>,
     contact: Contact,
+    /// When the member last turned out to be alive, after it was declared down.
+    cleared_at: Option<Moment>,
 }
 
 /// A later start of a member at another address, while the current start still answers.

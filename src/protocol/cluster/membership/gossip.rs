@@ -98,6 +98,7 @@ impl Membership {
             later_start: None,
             earlier_start: None,
             contact,
+            cleared_at: None,
         };
         self.known.insert(node, known);
         self.epoch += 1;

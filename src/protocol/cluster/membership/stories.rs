@@ -115,6 +115,40 @@ fn node_refutes_after_a_short_pause_and_is_never_down() {
 
 #[test]
 #[ignore = "CI runs it"]
+fn node_that_stalls_just_after_its_return_is_not_down_again() {
+    for_each_seed("node_that_stalls_just_after_its_return_is_not_down_again", 3, |seed| {
+        let mut world = World::running(seed, 10);
+        world.freeze(4);
+        world.run_until_agreed(secs(6))?;
+        world.thaw(4);
+        world.run_until_agreed(secs(5))?;
+        world.downs.clear();
+        world.freeze(4);
+        world.run(secs(4));
+        ensure(world.downs.is_empty(), "the node has the longest grace period")?;
+        world.run_until_agreed(secs(10)).map(drop)
+    });
+}
+
+#[test]
+#[ignore = "CI runs it"]
+fn lag_excuses_a_silent_node_and_no_killed_one() {
+    for_each_seed("lag_excuses_a_silent_node_and_no_killed_one", 3, |seed| {
+        let mut world = World::running(seed, 10);
+        world.network.slowness = ms(600);
+        world.run(secs(30));
+        world.downs.clear();
+        world.freeze(4);
+        world.run(secs(12));
+        ensure(world.downs.is_empty(), "the frozen node may be only slow")?;
+        world.run_until_agreed(secs(30))?;
+        world.crash(5);
+        world.run_until_agreed(secs(10)).map(drop)
+    });
+}
+
+#[test]
+#[ignore = "CI runs it"]
 fn paused_node_declares_no_member_down() {
     for_each_seed("paused_node_declares_no_member_down", 20, |seed| {
         let mut world = World::running(seed, 10);

@@ -30,13 +30,15 @@ pub(super) struct Suspicion {
     pub(super) voters: BTreeSet<NodeId>,
     /// A complete probe of this node has failed during the suspicion, and no later one was answered.
     pub(super) silent: bool,
+    /// The member has just returned after it was declared down, so it is probably only slow.
+    pub(super) is_repeated: bool,
     /// Since when the suspect's machine refuses connections.
     pub(super) refused_since: Option<Moment>,
 }
 
 impl Suspicion {
     pub(super) fn new(cause: Cause, since: Moment) -> Self {
-        Self { cause, since, voters: BTreeSet::new(), silent: false, refused_since: None }
+        Self { cause, since, voters: BTreeSet::new(), silent: false, is_repeated: false, refused_since: None }
     }
 
     /// Restarts the grace period, because this node could not receive answers for a while.
@@ -66,6 +68,8 @@ impl Suspicion {
     /// When the grace period ends, if `possible` further voters could confirm the first vote.
     pub(super) fn until(&self, timing: &Timing, possible: usize) -> Moment {
         let grace = match (self.cause, self.voters.len()) {
+            // All nodes call a member that returns, which makes it slow. Their votes then prove nothing.
+            _ if self.is_repeated && self.refused_since.is_none() => timing.suspicion_max,
             (Cause::Remembered, 0) => timing.suspicion_max,
             (Cause::Remembered | Cause::Votes, voters) => grace(
                 timing.suspicion_min,

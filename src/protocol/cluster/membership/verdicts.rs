@@ -5,6 +5,7 @@
 //! repeated messages do no harm.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use flockwork_model::id::{Generation, Incarnation, NodeId};
 use flockwork_model::member::{MAX_VOTES_PER_SUSPECT, Member, MemberState};
@@ -19,7 +20,7 @@ use super::{LaterStart, Membership, MembershipOutput, Opinion};
 const MAX_GOSSIPED_VOTES: usize = 128;
 /// The shortest grace period of an isolated node, in multiples of `suspicion_max`.
 const ISOLATED_GRACE_FACTOR: u32 = 8;
-/// The shortest grace period in a large cluster, in its slowest round trips. A vote and its refutation pass several nodes.
+/// The shortest grace period, in the slowest round trips. A vote and its refutation pass several nodes.
 const REFUTATION_ROUND_TRIPS: u32 = 16;
 /// The largest factor by which bad local health extends a grace period.
 const MAX_GRACE_FACTOR: u32 = 3;
@@ -181,6 +182,11 @@ impl Membership {
         changed
     }
 
+    /// How much longer than usual this node waits for members, because their answers are slow. Zero in a healthy cluster.
+    pub(crate) fn lag(&self) -> Duration {
+        (self.detector.lasting_round_trip() * REFUTATION_ROUND_TRIPS).saturating_sub(self.timing.suspicion_min)
+    }
+
     /// When a suspect will be down: at the end of its grace period. `None` if this node has no evidence of its own.
     pub(super) fn down_at(&self, node: NodeId, possible: usize) -> Option<Moment> {
         match &self.known.get(&node)?.opinion {
@@ -189,10 +195,16 @@ impl Membership {
         }
     }
 
-    /// When the grace period of a suspicion ends. An isolated node waits longer, but not forever, because it may be
+    /// When the grace period of a suspicion ends. A busy process does not refuse connections, so the lag excuses no refusal.
+    pub(super) fn grace_ends(&self, suspicion: &Suspicion, possible: usize) -> Moment {
+        let lag = if suspicion.refused_since.is_none() { self.lag() } else { Duration::ZERO };
+        self.grace_ends_without_lag(suspicion, possible).max(suspicion.until(&self.timing, possible) + lag)
+    }
+
+    /// An isolated node waits longer than the votes demand, but not forever, because it may be
     /// the only survivor. A node with bad local health waits longer too, if few nodes confirm the suspicion. It
     /// multiplies the grace period like its other timeouts. Lifeguard (section IV-A) multiplies only those.
-    pub(super) fn grace_ends(&self, suspicion: &Suspicion, possible: usize) -> Moment {
+    fn grace_ends_without_lag(&self, suspicion: &Suspicion, possible: usize) -> Moment {
         let mut until = suspicion.until(&self.timing, possible);
         if suspicion.refused_since.is_none() {
             let for_refutation = self.detector.slowest_round_trip() * REFUTATION_ROUND_TRIPS;
@@ -266,7 +278,9 @@ impl Membership {
         self.view.values().filter(|member| member.is_live()).take(MAX_CONFIRMATIONS + 2).count().saturating_sub(2)
     }
 
-    fn start_suspicion(&mut self, now: Now, node: NodeId, suspicion: Suspicion, reason: &str) {
+    fn start_suspicion(&mut self, now: Now, node: NodeId, mut suspicion: Suspicion, reason: &str) {
+        let cleared_at = self.known.get(&node).and_then(|known| known.cleared_at);
+        suspicion.is_repeated = cleared_at.is_some_and(|at| now.moment < at + self.timing.suspicion_max);
         self.counters.suspicions += 1;
         self.set_opinion(now, node, Opinion::Suspected(suspicion), reason);
     }
@@ -329,6 +343,8 @@ impl Membership {
         let was_live = member.is_live();
         if was == MemberState::Alive {
             known.contact.silent_since = now.moment;
+        } else if was == MemberState::Down {
+            known.cleared_at = Some(now.moment);
         }
         member.state = opinion.state();
         known.contact.has_refused &= member.state != MemberState::Alive;
