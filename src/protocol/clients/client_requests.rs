@@ -147,6 +147,7 @@ fn route(request: &Request, routing: Routing<'_>) -> (Part, Duration, Option<Res
 pub struct ClientRequests {
     resend_after: Duration,
     acknowledge_timeout: Duration,
+    lag: Duration,
     /// The latest submit time that was given to a job with an idempotency key, to make sure that two submits never get
     /// the same time. Old entries are removed.
     submitted_at: BTreeMap<ObjectId, Timestamp>,
@@ -214,6 +215,7 @@ impl ClientRequests {
         Self {
             resend_after,
             acknowledge_timeout,
+            lag: Duration::ZERO,
             submitted_at: BTreeMap::new(),
             open: BTreeMap::new(),
             deadlines: BTreeSet::new(),
@@ -284,6 +286,11 @@ impl ClientRequests {
         if let Some(open) = self.open.get_mut(&requester) {
             open.extension = Some(Extension::new(until, &open.request));
         }
+    }
+
+    /// Gives the calls of extended requests this much more time.
+    pub(crate) fn set_lag(&mut self, lag: Duration) {
+        self.lag = lag;
     }
 
     /// Handles a change of the members or of the ring: calls to nodes that are no longer alive are sent again, to other
@@ -408,8 +415,18 @@ impl ClientRequests {
             }
         }
         while let Some((_, call)) = self.calls.next_resend().filter(|(at, _)| *at <= now) {
-            self.resend(now, call, routing);
+            if self.calls.get(call).is_some_and(|call| self.may_lag(call)) {
+                self.calls.wait_longer(call, now + self.lag);
+            } else {
+                self.resend(now, call, routing);
+            }
         }
+    }
+
+    /// A request without an extension must try the next replica before its deadline.
+    fn may_lag(&self, call: &Call) -> bool {
+        let is_extended = self.open.get(&call.requester).is_some_and(|open| open.extension.is_some());
+        is_extended && matches!(call.state, CallState::Sent(_))
     }
 
     fn open(&mut self, requester: Requester, deadline: Moment, request: Request, answer: Option<Response>) {

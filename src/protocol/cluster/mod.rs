@@ -7,5 +7,6 @@ pub mod failure_detector;
 pub mod membership;
 pub mod ownership;
 pub(crate) mod path_checks;
+pub(crate) mod pauses;
 pub(crate) mod probation;
 pub mod ring;

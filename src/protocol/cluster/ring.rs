@@ -127,6 +127,11 @@ impl Ring {
         (self.epoch, self.members, self.majority_since) = (None, None, None);
     }
 
+    /// Lets the present majority count only from `now`.
+    pub(crate) fn doubt_majority(&mut self, now: Moment) {
+        self.majority_since = self.majority_since.map(|_| now);
+    }
+
     /// Updates which nodes are missing from their preference lists, and which partitions wait for them. Returns the
     /// partitions that waited before.
     fn update_delays(&mut self, now: Moment) -> PartitionSet {

@@ -61,6 +61,7 @@ pub enum Purpose {
 #[derive(Debug)]
 pub struct Comparison {
     answer_timeout: Duration,
+    lag: Duration,
     numbers: SequenceNumbers,
     wanted: BTreeMap<NodeId, BTreeMap<Partition, Purpose>>,
     rounds: BTreeMap<NodeId, Round>,
@@ -161,6 +162,7 @@ impl Comparison {
     pub fn new(start: Generation, answer_timeout: Duration) -> Self {
         Self {
             answer_timeout,
+            lag: Duration::ZERO,
             numbers: SequenceNumbers::of(start),
             wanted: BTreeMap::new(),
             rounds: BTreeMap::new(),
@@ -172,6 +174,11 @@ impl Comparison {
             is_limited: false,
             last_asked: NodeId(0),
         }
+    }
+
+    /// Gives all answers this much more time.
+    pub(crate) fn set_lag(&mut self, lag: Duration) {
+        self.lag = lag;
     }
 
     pub(crate) fn set_scale(&mut self, scale: Scale) {
@@ -463,7 +470,7 @@ impl Comparison {
     }
 
     pub fn poll_timeout(&self) -> Option<Moment> {
-        self.rounds.values().map(|round| round.give_up_at).min()
+        self.rounds.values().map(|round| round.give_up_at + self.lag).min()
     }
 
     /// Repeats unanswered requests. Restarts rounds that had no answer for too long, or that stopped while fetching.
@@ -471,7 +478,7 @@ impl Comparison {
         let late: Vec<(NodeId, bool)> = self
             .rounds
             .iter()
-            .filter(|(_, round)| round.give_up_at <= now)
+            .filter(|(_, round)| round.give_up_at + self.lag <= now)
             .map(|(peer, round)| (*peer, round.fetching || round.requests_sent >= MAX_REQUESTS_PER_ROUND))
             .collect();
         for (peer, is_over) in late {

@@ -46,6 +46,7 @@ const HANDOFF_BYTES_PER_SECOND: u64 = 24 << 20;
 #[derive(Debug)]
 pub struct Replication<W> {
     resend_after: Duration,
+    lag: Duration,
     push_numbers: SequenceNumbers,
     spreads: BTreeMap<ObjectId, Spread<W>>,
     queues: Outbox,
@@ -143,6 +144,7 @@ impl<W> Replication<W> {
     pub fn new(start: Generation, resend_after: Duration) -> Self {
         Self {
             resend_after,
+            lag: Duration::ZERO,
             push_numbers: SequenceNumbers::of(start),
             spreads: BTreeMap::new(),
             queues: Outbox::default(),
@@ -413,9 +415,14 @@ impl<W> Replication<W> {
         }
     }
 
+    /// Gives all confirmations this much more time.
+    pub(crate) fn set_lag(&mut self, lag: Duration) {
+        self.lag = lag;
+    }
+
     /// Returns when the next push must be repeated, the next handoff may be sent, or the next waiter's deadline passes.
     pub fn poll_timeout(&self) -> Option<Moment> {
-        let resend = self.resends.first().map(|(at, _)| *at);
+        let resend = self.resends.first().map(|(at, _)| *at + self.lag);
         let deadline = self.deadlines.first().map(|(at, _)| *at);
         [resend, deadline, self.queues.poll_timeout()].into_iter().flatten().min()
     }
@@ -423,7 +430,7 @@ impl<W> Replication<W> {
     /// Queues the records of unanswered pushes again. Returns the jobs with a waiter whose deadline has passed.
     pub fn handle_timeout(&mut self, now: Moment) -> Vec<ObjectId> {
         self.queues.handle_timeout(now);
-        while let Some((at, seq)) = self.resends.first().copied().filter(|(at, _)| *at <= now) {
+        while let Some((at, seq)) = self.resends.first().copied().filter(|(at, _)| *at + self.lag <= now) {
             self.resends.remove(&(at, seq));
             let Some(push) = self.take_unconfirmed(seq, |_| true) else { continue };
             self.resend_timers.entry(push.to).or_default().unanswered += 1;
@@ -619,6 +626,18 @@ mod tests {
         match replication.poll_push(at, records, &mut Blobs::new())? {
             (_, Message::Push { seq, records, .. }) => Some((seq, records.len())),
             (_, other) => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn push_is_repeated_later_only_while_the_lag_lasts() {
+        let (mut replication, records) = written(1);
+        push(&mut replication, after(0), &records).unwrap();
+        for (lag_ms, is_repeated) in [(2_000, false), (0, true)] {
+            replication.set_lag(Duration::from_millis(lag_ms));
+            assert_eq!(replication.poll_timeout(), Some(after(300 + lag_ms)));
+            replication.handle_timeout(after(1_000));
+            assert_eq!(push(&mut replication, after(1_000), &records).is_some(), is_repeated);
         }
     }
 

@@ -56,7 +56,7 @@ pub(super) fn cluster_with(others: &[NodeId]) -> Cluster {
     let mut cluster = joining_cluster(false);
     cluster.set_status(NOW, Status::Serving);
     cluster.handle_node_infos(NOW, others.iter().copied().map(info).collect());
-    cluster.read_membership();
+    cluster.read_membership(NOW.moment);
     while cluster.poll_event().is_some() {}
     cluster.update_ring(NOW.moment);
     cluster.update_absences(NOW);

@@ -59,6 +59,7 @@ impl Peer {
     pub fn handle_timeout(&mut self, now: Now) {
         let moment = now.moment;
         self.base.cluster.handle_timeout(now);
+        self.share_lag();
         self.base.replica.handle_timeout(&self.base.cluster, now);
         self.hand_out(now);
         self.repair.handle_timeout(moment);
@@ -87,9 +88,18 @@ impl Peer {
         }
     }
 
+    /// Delays the timeouts whose end would add work to members that are already slow.
+    fn share_lag(&mut self) {
+        let lag = self.base.cluster.membership().lag();
+        self.base.client_requests.set_lag(lag);
+        self.base.replica.set_lag(lag);
+        self.base.dispatcher.set_lag(lag);
+        self.repair.set_lag(lag);
+    }
+
     /// Gives each part a turn. Returns whether any had something to do.
     fn run_internal_steps(&mut self, now: Now) -> bool {
-        let mut progress = self.base.cluster.read_membership() | self.hand_out(now);
+        let mut progress = self.base.cluster.read_membership(now.moment) | self.hand_out(now);
         if self.base.cluster.update_hold_back() {
             self.base.reconcile_open_jobs(Concerned::AllJobs);
             self.base.replica.save_changed_members(&self.base.cluster);

@@ -27,6 +27,7 @@ pub struct Reservations {
     in_use: BTreeMap<Dot, (ObjectId, Arc<Resources>)>,
     reserved: BTreeMap<ObjectId, (Resources, Moment)>,
     used: Resources,
+    lag: Duration,
 
     /// Whether an attempt has taken capacity since the last call of [`Reservations::take_activity`].
     was_taken: bool,
@@ -42,6 +43,7 @@ impl Reservations {
             in_use: BTreeMap::new(),
             reserved: BTreeMap::new(),
             used,
+            lag: Duration::ZERO,
             was_taken: false,
             sabotage: Sabotage::default(),
         }
@@ -178,13 +180,18 @@ impl Reservations {
 
     /// Returns when the next reservation expires.
     pub fn poll_timeout(&self) -> Option<Moment> {
-        self.reserved.values().map(|(_, until)| *until).min()
+        self.reserved.values().map(|(_, until)| *until + self.lag).min()
+    }
+
+    /// Gives all claims this much more time.
+    pub(crate) fn set_lag(&mut self, lag: Duration) {
+        self.lag = lag;
     }
 
     /// Removes the reservations that have expired. Returns whether there were any.
     pub fn handle_timeout(&mut self, now: Moment) -> bool {
         let expired: Vec<ObjectId> =
-            self.reserved.iter().filter(|(_, (_, until))| *until <= now).map(|(job, _)| *job).collect();
+            self.reserved.iter().filter(|(_, (_, until))| *until + self.lag <= now).map(|(job, _)| *job).collect();
         for job in &expired {
             self.cancel(*job);
         }

@@ -128,6 +128,7 @@ struct FullQueue {
 pub struct Scheduler {
     /// Whether a waiting job may fit on a node now, so that a new pass is useful.
     pub is_due: bool,
+    lag: Duration,
     classes: BTreeMap<Arc<JobClass>, BTreeSet<Position>>,
     waiting: BTreeMap<ObjectId, WaitingJob>,
     /// The first job of each class that may start.

@@ -38,6 +38,8 @@ pub(super) struct EarlierCalls {
 pub(super) enum CallState {
     /// The answer is due by this time.
     Sent(Moment),
+    /// The answer is late, as all answers are at present. It has until this time.
+    Lagging(Moment),
     /// No owner is ready. The part is sent again at this time.
     Postponed(Moment),
     Overdue,
@@ -46,7 +48,7 @@ pub(super) enum CallState {
 impl CallState {
     fn resend_at(self) -> Option<Moment> {
         match self {
-            Self::Sent(at) | Self::Postponed(at) => Some(at),
+            Self::Sent(at) | Self::Lagging(at) | Self::Postponed(at) => Some(at),
             Self::Overdue => None,
         }
     }
@@ -112,10 +114,16 @@ impl Calls {
         }
     }
 
+    pub(super) fn wait_longer(&mut self, number: u64, until: Moment) {
+        if let Some(call) = self.remove(number) {
+            self.insert(number, Call { state: CallState::Lagging(until), ..call });
+        }
+    }
+
     /// Returns a call for its replacement. If it lacks an answer, it stays as an overdue call.
     pub(super) fn take_for_resend(&mut self, number: u64) -> Option<Call> {
         let mut call = self.remove(number)?;
-        if matches!(call.state, CallState::Sent(_)) {
+        if matches!(call.state, CallState::Sent(_) | CallState::Lagging(_)) {
             let (part, earlier) = (call.part.clone(), call.earlier.clone());
             self.insert(number, Call { part, earlier, state: CallState::Overdue, ..call });
             call.earlier.overdue.insert(number, call.asked);

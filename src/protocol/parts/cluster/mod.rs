@@ -27,6 +27,7 @@ use crate::attempts::intake::Intake;
 use crate::census::Census;
 use crate::cluster::clock::ClusterClock;
 use crate::cluster::path_checks::PathChecks;
+use crate::cluster::pauses::{Doubt, Pauses};
 use crate::copies::old_disk::OldDisk;
 use crate::effect::Effect;
 use crate::membership::{CannotForget, Membership, MembershipOutput};
@@ -68,6 +69,7 @@ pub(crate) struct Cluster {
     /// With the epoch of the view that it has counted.
     census: (u64, Census),
     path_checks: PathChecks,
+    pauses: Pauses,
     /// The members in the last [`Effect::IgnoreGossip`].
     ignored_in_gossip: BTreeMap<NodeId, SocketAddr>,
     /// The members that no longer listen at their cluster address, with the present one.
@@ -125,6 +127,7 @@ impl Cluster {
             census: (membership.view_epoch(), Census::of(membership.view())),
             membership,
             path_checks: PathChecks::default(),
+            pauses: Pauses::default(),
             ignored_in_gossip: BTreeMap::new(),
             followed_addresses: BTreeMap::new(),
             ring,
@@ -181,7 +184,7 @@ impl Cluster {
     }
 
     /// Turns the outputs of the membership into events. Returns whether there were any.
-    pub(crate) fn read_membership(&mut self) -> bool {
+    pub(crate) fn read_membership(&mut self, now: Moment) -> bool {
         self.update_census(&[]);
         let mut progress = false;
         while let Some(output) = self.membership.poll_output() {
@@ -214,16 +217,25 @@ impl Cluster {
                     self.events.push_back(ClusterEvent::MembersChanged(EventKind::Forgotten { node, name }));
                 }
                 MembershipOutput::LateTick { by } => {
-                    // A member must be silent for a whole grace period before others take over its decisions. A short
-                    // pause therefore changes nothing, and busy machines often cause one.
-                    if by >= self.membership.timing().suspicion_min / 2 && !self.sabotage.has(Bug::TrustViewAfterPause)
-                    {
-                        self.take_over_again();
-                    }
+                    let doubt = self.pauses.handle_pause(by, self.membership.timing(), self.membership.lag());
+                    self.handle_doubt(now, doubt);
                 }
             }
         }
+        if progress {
+            let doubt = self.pauses.handle_incarnation(self.membership.me().incarnation);
+            self.handle_doubt(now, doubt);
+        }
         progress
+    }
+
+    fn handle_doubt(&mut self, now: Moment, doubt: Doubt) {
+        match doubt {
+            _ if self.sabotage.has(Bug::TrustViewAfterPause) => {}
+            Doubt::Nothing => {}
+            Doubt::Majority => self.ring.doubt_majority(now),
+            Doubt::Partitions => self.take_over_again(),
+        }
     }
 
     /// Forgets a member that is down or has left, before `forget_after` has passed.

@@ -33,7 +33,8 @@ impl Cluster {
         waits: &[(Wait, u64)],
         reports: impl Iterator<Item = (NodeId, &'a Defects)>,
     ) {
-        if self.path_checks.is_round_due(now, &self.config.timing, self.scale()) {
+        // A slow member owes answers to all nodes, and their large messages would make it slower.
+        if self.path_checks.is_round_due(now - self.membership.lag(), &self.config.timing, self.scale()) {
             let reported = self.doubted_paths(reports);
             for to in self.path_checks.begin_round(now, self.membership.view(), waits, &reported, self.sabotage) {
                 let message = Message::CheckPath { padding: vec![0; PADDING_BYTES] };

@@ -30,7 +30,7 @@ fn a_drain_can_end_unless_the_node_leaves() {
 fn a_new_member_is_reported_and_changes_the_ring_once() {
     let mut cluster = cluster_with(&[]);
     cluster.handle_node_infos(NOW, vec![info(OTHER)]);
-    cluster.read_membership();
+    cluster.read_membership(NOW.moment);
     assert!(std::iter::from_fn(|| cluster.poll_event()).any(|event| matches!(event, ClusterEvent::MemberBack(OTHER))));
     assert!(cluster.update_ring(NOW.moment).is_some_and(|change| change.former.is_some()));
     assert!(cluster.update_ring(NOW.moment).is_none());
@@ -42,9 +42,24 @@ fn a_long_pause_ends_all_ownership() {
     cluster.handle_timeout(NOW);
     assert!(cluster.decides_for(Partition(0)));
     cluster.notice_pause(after(config().timing.suspicion_max * 10));
-    cluster.read_membership();
+    cluster.read_membership(NOW.moment);
     assert!(!cluster.decides_for(Partition(0)));
     assert!(std::iter::from_fn(|| cluster.poll_event()).any(|event| matches!(event, ClusterEvent::PartitionsLost)));
+}
+
+#[test]
+fn frequent_short_pauses_keep_the_partitions_and_restart_the_majority() {
+    let mut cluster = cluster_with(&[OTHER]);
+    let timing = config().timing;
+    for (number, is_excused) in [(1, false), (2, false), (3, true), (4, true)] {
+        let now = after((timing.probe_interval + timing.suspicion_min) * number);
+        cluster.notice_pause(now);
+        cluster.read_membership(now.moment);
+        cluster.update_ring(now.moment);
+        let events = Vec::from_iter(std::iter::from_fn(|| cluster.poll_event()));
+        assert_eq!(events.iter().any(|event| matches!(event, ClusterEvent::PartitionsLost)), !is_excused);
+        assert_eq!(cluster.ring().majority_since(), Some(now.moment));
+    }
 }
 
 #[test]

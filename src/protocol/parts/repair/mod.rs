@@ -9,6 +9,7 @@ mod ring_changes;
 mod tests;
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use flockwork_model::config::Config;
 use flockwork_model::id::{Actor, NodeId};
@@ -81,6 +82,10 @@ impl Repair {
 
     pub(crate) fn start_over(&mut self) {
         self.comparison.start_over();
+    }
+
+    pub(crate) fn set_lag(&mut self, lag: Duration) {
+        self.comparison.set_lag(lag);
     }
 
     pub(crate) fn handle_timeout(&mut self, now: Moment) {

@@ -245,6 +245,10 @@ impl Replica {
         timeouts.into_iter().flatten().min()
     }
 
+    pub(crate) fn set_lag(&mut self, lag: Duration) {
+        self.replication.set_lag(lag);
+    }
+
     pub(crate) fn handle_timeout(&mut self, cluster: &Cluster, now: Now) {
         for job in self.replication.handle_timeout(now.moment) {
             self.check_copies(cluster, now, job);

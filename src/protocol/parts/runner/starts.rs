@@ -285,7 +285,7 @@ fn view_is_fresh_enough_to_start(base: &mut Base, now: Now, record: &Job) -> boo
         return true;
     }
     base.cluster.notice_pause(now);
-    base.cluster.read_membership();
+    base.cluster.read_membership(now.moment);
     let caught_up_after =
         base.cluster.scale().for_news(base.cluster.config().timing.gossip_interval * VIEW_UPDATE_GOSSIP_INTERVALS);
     let is_alone = base.cluster.view().len() == 1;

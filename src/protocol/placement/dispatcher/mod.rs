@@ -265,6 +265,11 @@ impl Dispatcher {
             .min()
     }
 
+    pub(crate) fn set_lag(&mut self, lag: Duration) {
+        self.scheduler.set_lag(lag);
+        self.reservations.set_lag(lag);
+    }
+
     pub(crate) fn handle_timeout(&mut self, cx: &Context<'_>) {
         let now = cx.now.moment;
         for (job, node) in self.scheduler.handle_timeout(now) {

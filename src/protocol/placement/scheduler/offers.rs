@@ -77,11 +77,16 @@ impl Scheduler {
         jobs
     }
 
+    /// Gives the answers to all offers this much more time.
+    pub(crate) fn set_lag(&mut self, lag: Duration) {
+        self.lag = lag;
+    }
+
     /// Ends the offers that were not answered in time, as if they had been declined. Returns their jobs and nodes.
     pub fn handle_timeout(&mut self, now: Moment) -> Vec<(ObjectId, NodeId)> {
         self.is_due |= self.declined.extract_if(.., |_, until| *until <= now).count() > 0;
         let mut overdue = Vec::new();
-        while let Some((job, offer)) = self.offers.take_overdue(now) {
+        while let Some((job, offer)) = self.offers.take_overdue(now - self.lag) {
             self.declined.extend(offer.awaited.into_iter().map(|node| (node, now + DECLINED_DELAY)));
             overdue.extend(offer.to.into_iter().map(|node| (job, node)));
         }
@@ -96,7 +101,7 @@ impl Scheduler {
 
     /// When the next offer is overdue, or a node that declined may get another offer.
     pub fn poll_timeout(&self) -> Option<Moment> {
-        let overdue = self.offers.poll_timeout();
+        let overdue = self.offers.poll_timeout().map(|at| at + self.lag);
         let again =
             self.declined.values().min().copied().filter(|_| !self.heads.is_empty() || !self.hook_heads.is_empty());
         [overdue, again].into_iter().flatten().min()
