@@ -35,6 +35,7 @@ impl Lab {
             ..Options::new(1, nodes)
         };
         let mut world = World::new(options);
+        world.clients.patience = SECOND * 60;
         world.network.mutes_gossip = true;
         (0..nodes).for_each(|node| world.start(node));
         for _ in 0..8 {
@@ -123,4 +124,56 @@ fn three_nodes_recover_under_load_from_a_slow_minute() {
     assert!((190..=210).contains(&started), "{started} of 200 jobs");
     assert!(lab.acknowledged <= lab.started() + 10, "no backlog is left");
     assert_eq!(lab.downs(), 0);
+}
+
+#[test]
+fn burst_on_24_slow_nodes_is_acknowledged_without_needless_repetitions() {
+    let mut lab = Lab::new(24, 60.0);
+    lab.run(SECOND * 3, 0);
+    lab.world.counts = Some(BTreeMap::new());
+    lab.submit(0, 1_100);
+    lab.run(SECOND * 45, 0);
+    assert_eq!((lab.acknowledged, lab.started(), lab.world.ledger.runs.len(), lab.downs()), (1_100, 1_100, 1_100, 0));
+    // Each limit is exceeded if the timeout behind that message ignores the lag.
+    let sent = lab.world.counts.unwrap();
+    for (kind, limit) in [("Request", 1_500), ("CancelOffer", 2_000), ("Compare", 1_500), ("CheckPath", 700)] {
+        assert!(sent[kind] < limit, "too many of {kind}: {sent:?}");
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn many_nodes_keep_working_at_two_and_ten_times_their_capacity() {
+    let mut lab = Lab::new(24, 60.0);
+    let capacity = 90;
+    let started = [1, 2, 10].map(|factor| lab.run(SECOND * 20, capacity * factor));
+    println!("jobs at 1, 2 and 10 times the capacity: {started:?}");
+    assert!(started[0] > 1_500 && started.iter().all(|jobs| jobs * 2 >= started[0]));
+    assert_eq!(lab.downs(), 0);
+}
+
+#[test]
+#[ignore = "long"]
+fn many_nodes_recover_under_load_from_a_slow_minute() {
+    let mut lab = Lab::new(24, 300.0);
+    lab.run(SECOND * 60, 100);
+    lab.set_slowdown(10.0);
+    lab.run(SECOND * 10, 100);
+    let started = lab.run(SECOND * 5, 100);
+    assert!((480..=520).contains(&started), "{started} of 500 jobs");
+    assert!(lab.acknowledged <= lab.started() + 20, "no backlog is left");
+}
+
+#[test]
+#[ignore = "long"]
+fn three_of_200_slow_nodes_wake_without_further_verdicts() {
+    let mut lab = Lab::new(200, 20.0);
+    lab.run(SECOND * 3, 0);
+    (5..8).for_each(|node| lab.world.pause(node));
+    lab.run(SECOND * 15, 0);
+    assert_eq!(lab.downs(), 3 * 197);
+    (5..8).for_each(|node| lab.world.resume(node));
+    lab.submit(0, 400);
+    lab.run(SECOND * 20, 0);
+    assert_eq!((lab.acknowledged, lab.started(), lab.downs()), (400, 400, 3 * 197));
 }
