@@ -144,12 +144,16 @@ fn burst_on_24_slow_nodes_is_acknowledged_without_needless_repetitions() {
 #[test]
 #[ignore = "long"]
 fn many_nodes_keep_working_at_two_and_ten_times_their_capacity() {
-    let mut lab = Lab::new(24, 60.0);
-    let capacity = 90;
-    let started = [1, 2, 10].map(|factor| lab.run(SECOND * 20, capacity * factor));
+    // A short run would reach more, because the seals come later.
+    let capacity = 60;
+    let started = [1, 2, 10].map(|factor| {
+        let mut lab = Lab::new(24, 60.0);
+        let started = lab.run(SECOND * 60, capacity * factor);
+        assert_eq!(lab.downs(), 0);
+        started
+    });
     println!("jobs at 1, 2 and 10 times the capacity: {started:?}");
-    assert!(started[0] > 1_500 && started.iter().all(|jobs| jobs * 2 >= started[0]));
-    assert_eq!(lab.downs(), 0);
+    assert!(started[0] > 3_500 && started.iter().all(|jobs| jobs * 3 >= started[0] * 2));
 }
 
 #[test]
@@ -173,7 +177,7 @@ fn three_of_200_slow_nodes_wake_without_further_verdicts() {
     lab.run(SECOND * 15, 0);
     assert_eq!(lab.downs(), 3 * 197);
     (5..8).for_each(|node| lab.world.resume(node));
-    lab.submit(0, 400);
-    lab.run(SECOND * 20, 0);
+    lab.run(SECOND * 10, 40);
+    lab.run(SECOND * 10, 0);
     assert_eq!((lab.acknowledged, lab.started(), lab.downs()), (400, 400, 3 * 197));
 }
