@@ -82,7 +82,7 @@ fn idle_second_of_a_node_with_records() {
         &mut world,
         "idle second",
         50 * 60,
-        &[("Commit", 0.0), ("Gossip", 0.8), ("Probe", 8.1), ("other", 0.1)],
+        &[("Commit", 0.0), ("Gossip", 0.4), ("Probe", 8.1), ("other", 0.1)],
     );
     world.assert_recovers();
 }
