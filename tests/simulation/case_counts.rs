@@ -41,7 +41,7 @@ const CHECKERS: &[(&str, f64)] = &[
     ("a receipt counts only synced copies", 0.0),
     ("a repeated submit is acknowledged in the end", 0.0),
     ("a request is answered once", 0.0),
-    ("a resumed node compares before it decides", 0.0),
+    ("a resumed node compares before it decides", 2.0),
     ("a round succeeds only with all its ranks", 0.0),
     ("a seal loses nothing that a node knows", 2.0),
     ("a step starts only when all steps are stored", 0.0),

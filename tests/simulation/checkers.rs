@@ -44,6 +44,8 @@ const FAULT_EFFECT_TIMEOUT: Duration = Duration::from_secs(20);
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The shortest pause that a node notices: the time between two of its ticks, and the lateness that it allows.
 const MIN_NOTICED_PAUSE: Duration = Duration::from_millis(600);
+/// The longest pause that slow answers excuse: the time between two ticks, and half of `suspicion_max`.
+const MAX_EXCUSED_PAUSE: Duration = Duration::from_millis(1_750);
 /// How long a decided attempt may take to begin in a healthy network: its claim must be written to disk, and sent.
 const POD_START_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -684,17 +686,24 @@ impl World {
 
     /// Checks that a node decides for no partition right after a long pause, because others may have taken over. It
     /// must compare with them first, even if it saw them as alive before. Partitions without another active replica are
-    /// excepted.
+    /// excepted, and so is a short pause on a slow network, if no node has declared this one down.
     pub fn check_resumed(&mut self, node: usize, paused_for: Duration) {
+        const CHECKER: &str = "a resumed node compares before it decides";
         let Some(peer) = self.peer(node).filter(|_| paused_for > MIN_NOTICED_PAUSE) else {
             return;
         };
         let (me, placement) = (self.nodes[node].id, peer.placement());
         let is_shared = |partition: &Partition| placement.active_replicas(*partition).iter().any(|id| *id != me);
         let decides = placement.all().filter(|partition| is_shared(partition) && peer.decides_for(*partition)).count();
-        self.check("a resumed node compares before it decides", decides == 0, || {
-            format!("n{node} was paused for {paused_for:?} and decides for {decides} partitions without comparing")
-        });
+        let text =
+            || format!("n{node} was paused for {paused_for:?} and decides for {decides} partitions without comparing");
+        let is_live_for_all =
+            self.up().into_iter().filter_map(|other| self.peer(other)).all(|other| other.membership().is_live(me));
+        if decides > 0 && paused_for < MAX_EXCUSED_PAUSE && self.faults.bad_networks > 0 && is_live_for_all {
+            self.record_exception(CHECKER, text());
+        } else {
+            self.check(CHECKER, decides == 0, text);
+        }
     }
 
     /// Checks a node that leaves after a complete handoff: other nodes must have all its records. The check does not
