@@ -504,6 +504,10 @@ impl FailureDetector {
         self.active_probes.clear();
         self.sent.clear();
         self.relays.clear();
+        self.handle_lateness(late_by);
+    }
+
+    pub(super) fn handle_lateness(&mut self, late_by: Duration) {
         self.congestion.observe(late_by);
         let intervals = late_by.as_nanos() / self.timing.probe_interval.as_nanos().max(1);
         self.health.worsen(1 + intervals.min(3) as u32);

@@ -19,8 +19,8 @@
 //! - A decision concerns one (generation, incarnation). A member that reports a newer one is alive.
 //! - `Down` needs a valid vote and a complete failed probe of this node. If only the path between two nodes is broken,
 //!   neither is declared down, because other nodes answer for them.
-//! - After a pause of its own process, a node starts all grace periods again. Messages that are missing from that time
-//!   are no evidence.
+//! - After a pause of its own process, a node starts all grace periods again, unless its lag explains the pause. Messages
+//!   that are missing from that time are no evidence.
 //! - A vote is valid while its voter is live and neither the voter nor the suspect has said otherwise. The voter keeps
 //!   its vote against a `Down` member until the member returns or is forgotten, so the decision spreads.
 //! - `Left` is final for a generation, and so is being forgotten.
@@ -37,6 +37,7 @@ mod duplicate;
 mod gone;
 mod gossip;
 mod report;
+mod roll_call;
 mod silence;
 mod suspicion;
 mod verdicts;
@@ -70,6 +71,7 @@ use flockwork_model::member::{
 use flockwork_model::part_time;
 use flockwork_model::scale::{Scale, timing_for};
 use flockwork_model::time::{Moment, Now, Timestamp};
+use flockwork_model::timeouts::LEASE_TIMEOUT;
 use flockwork_model::wire::{Probe, ProbeBody};
 
 use super::failure_detector::FailureDetector;
@@ -81,6 +83,7 @@ use self::dismissal::RemovalReason;
 pub use self::duplicate::explain_duplicate;
 use self::duplicate::{Duplicates, Role};
 pub use self::report::{MemberReport, MembershipReport, SuspicionReport, Verdict};
+use self::roll_call::RollCall;
 pub use self::silence::{Contact, Witnesses};
 use self::suspicion::{Cause, Suspicion};
 use self::votes::{SuspicionVotes, Votes};
@@ -169,6 +172,7 @@ pub struct Membership {
     epoch: u64,
     known: BTreeMap<NodeId, LocalKnowledge>,
     detector: FailureDetector,
+    roll_call: RollCall,
     votes: Votes,
     /// This node's own votes. It gossips at most `MAX_GOSSIPED_VOTES` of them.
     own_votes: SuspicionVotes,
@@ -274,6 +278,7 @@ impl Membership {
             epoch: 0,
             known: BTreeMap::new(),
             detector,
+            roll_call: RollCall::default(),
             votes: Votes::default(),
             own_votes: SuspicionVotes::new(),
             rules: Rules::default(),
@@ -357,6 +362,7 @@ impl Membership {
         }
         self.return_to_earlier_start(now, probe.from, probe.generation);
         self.note_heard(now, probe.from);
+        self.roll_call.handle_probe(now.moment, &probe, &self.view);
         if let ProbeBody::IndirectAck { seq, target, generation, .. } = probe.body
             && target == self.me
         {
@@ -447,6 +453,7 @@ impl Membership {
                 self.fetch_refutations(now);
             }
             self.detect_isolation(now);
+            self.call_roll(now);
         }
         self.process_findings(now);
     }
@@ -727,9 +734,19 @@ impl Membership {
         }
         self.counters.late_ticks += 1;
         self.next_tick = now.moment + self.timing.probe_interval;
-        self.detector.handle_pause(late_by);
-        self.no_verdicts_before = now.moment + self.timing.probe_interval * self.detector.multiplier();
-        self.restart_grace_periods(now, |_| true);
+        // The waits already allow for the lag. If each such pause began them anew, a slow node would never find a failure.
+        if late_by < self.lag().min(self.timing.suspicion_max) / 2 {
+            self.detector.handle_lateness(late_by);
+        } else {
+            self.detector.handle_pause(late_by);
+            self.no_verdicts_before = now.moment + self.timing.probe_interval * self.detector.multiplier();
+            self.restart_grace_periods(now, |_| true);
+        }
+        if late_by >= LEASE_TIMEOUT {
+            // The guard has ended all exclusive pods.
+            self.roll_call.restart(now.moment);
+        }
+        self.call_roll(now);
         self.outputs.push_back(MembershipOutput::LateTick { by: late_by });
     }
 
@@ -812,6 +829,7 @@ impl Membership {
         self.known.remove(&node);
         self.suspects.remove(&node);
         self.detector.remove_target(node);
+        self.roll_call.forget(node);
         self.withdraw_vote(node);
         let known = (member.info.generation, member.info.incarnation);
         let until = now.moment + self.settings.forget_after;

@@ -147,6 +147,48 @@ fn lag_excuses_a_silent_node_and_no_killed_one() {
     });
 }
 
+/// Lets the hosts run only for a moment in each second.
+fn starve(world: &mut World, hosts: &[HostId], seconds: u32) {
+    for _ in 0..seconds {
+        for host in hosts {
+            world.freeze(*host);
+        }
+        world.run(ms(950));
+        for host in hosts {
+            world.thaw(*host);
+        }
+        world.run(ms(50));
+    }
+}
+
+#[test]
+fn starved_minority_loses_its_majority_before_exclusive_jobs_move() {
+    for_each_seed("starved_minority_loses_its_majority_before_exclusive_jobs_move", 3, |seed| {
+        for size in [1, 2] {
+            let (small, large) = [0, 1, 2, 3, 4].split_at(size);
+            let mut world = World::running(seed, 5);
+            starve(&mut world, small, 20);
+            let has_majority = |world: &mut World, host: &HostId| majority_in_reach(world.member(*host).view());
+            ensure(small.iter().all(|host| has_majority(&mut world, host)), "slowness alone costs no majority")?;
+            world.cut(small, large, true);
+            starve(&mut world, small, 8);
+            ensure(!small.iter().any(|host| has_majority(&mut world, host)), "the small side has no majority")?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn starved_nodes_find_a_killed_one() {
+    for_each_seed("starved_nodes_find_a_killed_one", 3, |seed| {
+        let mut world = World::running(seed, 4);
+        starve(&mut world, &[0, 1, 2, 3], 20);
+        world.crash(3);
+        starve(&mut world, &[0, 1, 2], 30);
+        ensure(world.member(0).view().values().filter(|member| member.is_live()).count() == 3, "one node is down")
+    });
+}
+
 #[test]
 #[ignore = "CI runs it"]
 fn paused_node_declares_no_member_down() {

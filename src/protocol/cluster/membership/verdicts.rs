@@ -79,7 +79,7 @@ impl Membership {
     }
 
     /// Adds evidence of this node's own against `node`: suspects the member, and votes against it.
-    fn add_evidence(&mut self, now: Now, node: NodeId, evidence: impl FnOnce(&mut Suspicion)) {
+    pub(super) fn add_evidence(&mut self, now: Now, node: NodeId, evidence: impl FnOnce(&mut Suspicion)) {
         self.votes.mark_changed(node);
         let Some(known) = self.known.get_mut(&node) else { return };
         match &mut known.opinion {
