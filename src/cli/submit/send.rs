@@ -168,7 +168,7 @@ fn submit_progress(jobs: usize) -> ProgressBar {
         return ProgressBar::hidden();
     }
     if jobs == 1 {
-        let spinner = add_bar(ProgressBar::new_spinner());
+        let spinner = add_bar(ProgressBar::new_spinner().with_message("submitting"));
         spinner.enable_steady_tick(Duration::from_millis(120));
         return spinner;
     }
