@@ -66,11 +66,12 @@ impl Repair {
                 && base.replica.records().in_partition(partition).all(is_tracked)
             {
                 // An executor has few records of a partition, and the answer would list all. A push brings back what is newer.
+                // An outdated copy also needs that: it waits for the confirmation of an executor that has dropped the job.
                 let running = base
                     .replica
                     .records()
                     .in_partition(partition)
-                    .filter(|(_, held)| held.runs_on(base.cluster.info()));
+                    .filter(|(_, held)| !held.live_executors().is_empty());
                 for job in running.map(|(job, _)| job).collect::<Vec<_>>() {
                     base.replica.push_once(job, peer);
                 }

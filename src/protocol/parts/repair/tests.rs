@@ -1,9 +1,9 @@
-use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::id::{Actor, NodeId, ObjectId};
 use flockwork_model::job::Version;
 use flockwork_model::wire::Message;
 
 use super::Repair;
-use crate::parts::testing::{JOB, ME, NOW, OTHER, base_with, config, info, messages, record};
+use crate::parts::testing::{JOB, ME, NOW, OTHER, base_with, commit, config, info, job, messages, record};
 
 #[test]
 fn a_takeover_by_a_live_member_ends_the_decisions_of_this_node() {
@@ -38,4 +38,22 @@ fn only_the_latest_fetch_of_a_node_is_answered() {
         panic!("no answer")
     };
     assert_eq!(*records, [record(&base)]);
+}
+
+#[test]
+fn a_large_cluster_refreshes_a_misplaced_copy_that_names_another_executor() {
+    let (mut repair, mut base) = (Repair::new(NOW, ME, &config()), base_with(&Vec::from_iter((2..20).map(NodeId))));
+    let mut copy = job(base.replica.next_dot());
+    let is_misplaced = |id: &ObjectId| !base.cluster.ring().is_replica(base.replica.records().partition_of(*id));
+    let id = (1..16).map(|number| ObjectId(number << 124)).find(is_misplaced).unwrap();
+    copy.id = id;
+    copy.claim(base.replica.next_dot(), Actor { node: OTHER, ..ME }, NOW.wall);
+    base.replica.absorb(&base.cluster, NOW, OTHER, copy.into()).unwrap();
+    for _ in 0..100 {
+        repair.compare_with_random_member(&mut base, NOW);
+    }
+    commit(&mut base.replica, &base.cluster);
+    base.replica.send_pushes(&base.cluster, NOW.moment);
+    let has_copy = |message: &Message| matches!(message, Message::Push { records, .. } if records[0].id == id);
+    assert!(messages(&mut base).iter().any(has_copy));
 }
