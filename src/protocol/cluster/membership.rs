@@ -743,7 +743,7 @@ impl Membership {
             self.restart_grace_periods(now, |_| true);
         }
         if late_by >= LEASE_TIMEOUT {
-            // The guard has ended all exclusive pods.
+            // If the whole process stood still, the guard has ended all exclusive pods.
             self.roll_call.restart(now.moment);
         }
         self.call_roll(now);
