@@ -63,7 +63,9 @@ impl Membership {
     /// Runs at each tick, also at a late one.
     pub(super) fn call_roll(&mut self, now: Now) {
         let had_pinged = std::mem::take(&mut self.roll_call.has_pinged);
-        if self.detector.health() == 0 || !self.scale.is_quick() || !majority_in_reach(&self.view) {
+        // Broken links worsen the health too. Such a node needs its helpers, which these pings do not ask.
+        let is_slow = self.detector.health() > 0 && !self.lag().is_zero();
+        if !is_slow || !self.scale.is_quick() || !majority_in_reach(&self.view) {
             return;
         }
         let limit = exclusive_start_delay(&self.timing, self.scale.0 as u32).saturating_sub(POD_STOP_TIMEOUT);
