@@ -170,7 +170,9 @@ async fn note_cut(client: &Client, args: &PsArgs, arrays: &[String], shown: &Has
         let entries = list(client, &args, arrays, OutputForm::Id).await?.0.entries;
         let count = entries.iter().filter(|entry| !shown.contains(&entry.id)).count();
         let bound = if entries.len() < args.limit { "" } else { "at least " };
-        counts.extend((count > 0).then(|| format!("{bound}{count} {}", JobState::from(state).as_str())));
+        if count > 0 {
+            counts.push(format!("{bound}{count} {}", JobState::from(state).as_str()));
+        }
     }
     let among = if counts.is_empty() { String::new() } else { format!(", among them {}", counts.join(" and ")) };
     note(&format!("there are more jobs{among}; --all lists them"));
