@@ -744,7 +744,7 @@ impl Membership {
         }
         if late_by >= LEASE_TIMEOUT {
             // If the whole process stood still, the guard has ended all exclusive pods.
-            self.roll_call.restart(now.moment);
+            self.roll_call.handle_long_pause(now.moment, self.me, &self.view);
         }
         self.call_roll(now);
         self.outputs.push_back(MembershipOutput::LateTick { by: late_by });

@@ -2,7 +2,7 @@
 
 use super::simulation::{HostId, World, ms, secs};
 use super::soak::check_no_false_downs;
-use super::stories::{ensure, for_each_seed};
+use super::stories::{check_starved_minority, ensure, for_each_seed};
 use super::*;
 
 const MEMBERS: usize = 40;
@@ -56,5 +56,13 @@ fn smaller_side_loses_its_majority_within_a_probe_interval_for_each_member() {
             world.run_until_agreed(secs(60))?;
         }
         Ok(())
+    });
+}
+
+#[test]
+#[ignore = "CI runs it"]
+fn starved_minority_of_a_large_cluster_loses_its_majority_in_time() {
+    for_each_seed("starved_minority_of_a_large_cluster_loses_its_majority_in_time", 1, |seed| {
+        [1, 3, 4].into_iter().try_for_each(|size| check_starved_minority(seed, MEMBERS, size, secs(2), 11))
     });
 }

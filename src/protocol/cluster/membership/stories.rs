@@ -147,13 +147,13 @@ fn lag_excuses_a_silent_node_and_no_killed_one() {
     });
 }
 
-/// Lets the hosts run only for a moment in each second.
-fn starve(world: &mut World, hosts: &[HostId], seconds: u32) {
-    for _ in 0..seconds {
+/// Lets the hosts run only for a moment in each `period`.
+fn starve(world: &mut World, hosts: &[HostId], period: Duration, periods: u32) {
+    for _ in 0..periods {
         for host in hosts {
             world.freeze(*host);
         }
-        world.run(ms(950));
+        world.run(period - ms(50));
         for host in hosts {
             world.thaw(*host);
         }
@@ -161,30 +161,44 @@ fn starve(world: &mut World, hosts: &[HostId], seconds: u32) {
     }
 }
 
+/// Starves the first `size` members, cuts them off, and checks that they have noticed it after so many `periods`.
+pub(super) fn check_starved_minority(
+    seed: u64,
+    members: usize,
+    size: usize,
+    period: Duration,
+    periods: u32,
+) -> Result<(), String> {
+    let hosts: Vec<HostId> = (0..members).collect();
+    let (small, large) = hosts.split_at(size);
+    let mut world = World::running(seed, members);
+    let has_majority = |world: &mut World, host: &HostId| majority_in_reach(world.member(*host).view());
+    starve(&mut world, small, period, 20);
+    ensure(small.iter().all(|host| has_majority(&mut world, host)), "slowness alone costs no majority")?;
+    world.cut(small, large, true);
+    starve(&mut world, small, period, periods);
+    ensure(!small.iter().any(|host| has_majority(&mut world, host)), &format!("a side of {size} has no majority"))
+}
+
 #[test]
 fn starved_minority_loses_its_majority_before_exclusive_jobs_move() {
     for_each_seed("starved_minority_loses_its_majority_before_exclusive_jobs_move", 3, |seed| {
-        for size in [1, 2] {
-            let (small, large) = [0, 1, 2, 3, 4].split_at(size);
-            let mut world = World::running(seed, 5);
-            starve(&mut world, small, 20);
-            let has_majority = |world: &mut World, host: &HostId| majority_in_reach(world.member(*host).view());
-            ensure(small.iter().all(|host| has_majority(&mut world, host)), "slowness alone costs no majority")?;
-            world.cut(small, large, true);
-            starve(&mut world, small, 8);
-            ensure(!small.iter().any(|host| has_majority(&mut world, host)), "the small side has no majority")?;
-        }
-        Ok(())
+        [1, 2].into_iter().try_for_each(|size| check_starved_minority(seed, 5, size, secs(1), 8))
     });
+}
+
+#[test]
+fn repeated_long_stalls_do_not_hide_a_cut() {
+    for_each_seed("repeated_long_stalls_do_not_hide_a_cut", 3, |seed| check_starved_minority(seed, 5, 1, secs(5), 3));
 }
 
 #[test]
 fn starved_nodes_find_a_killed_one() {
     for_each_seed("starved_nodes_find_a_killed_one", 3, |seed| {
         let mut world = World::running(seed, 4);
-        starve(&mut world, &[0, 1, 2, 3], 20);
+        starve(&mut world, &[0, 1, 2, 3], secs(1), 20);
         world.crash(3);
-        starve(&mut world, &[0, 1, 2], 30);
+        starve(&mut world, &[0, 1, 2], secs(1), 30);
         ensure(world.member(0).view().values().filter(|member| member.is_live()).count() == 3, "one node is down")
     });
 }
