@@ -1,6 +1,6 @@
 //! `Processors` charges each node virtual time for its work, so that a busy node gets its inputs later and together.
 //!
-//! - Stories of overload charge fixed [prices](crate::prices), so their runs repeat exactly.
+//! - Stories of overload charge fixed [prices], so their runs repeat exactly.
 //! - The benchmark of scale charges the real CPU time of each `Peer`, and keeps the inputs in the order of their arrival.
 
 use std::collections::{BTreeSet, VecDeque};
