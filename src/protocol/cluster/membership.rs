@@ -503,7 +503,7 @@ impl Membership {
         if after == before {
             return;
         }
-        if after.weight != before.weight || after.drivers != before.drivers {
+        if changes_placement(&before, &after) {
             self.epoch += 1;
         }
         *self.own_mut() = after;
@@ -550,7 +550,7 @@ impl Membership {
     }
 
     /// A number that grows with each change on which the placement of records and jobs depends: the members, their
-    /// states, generations, statuses, weights, capacities, labels and drivers.
+    /// states, generations, statuses, weights, names, capacities, labels and drivers.
     pub fn view_epoch(&self) -> u64 {
         self.epoch
     }
@@ -882,6 +882,16 @@ pub(crate) fn wall_time(now: Now, moment: Moment) -> Timestamp {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let ago = ms(now.moment.since(moment));
     Timestamp(now.wall.unix_ms().saturating_add(ms(moment.since(now.moment))).saturating_sub(ago))
+}
+
+/// Whether a change of a member's node info needs a new [`Membership::view_epoch`].
+fn changes_placement(before: &NodeInfo, after: &NodeInfo) -> bool {
+    before.status != after.status
+        || before.weight != after.weight
+        || before.name != after.name
+        || before.capacity != after.capacity
+        || before.labels != after.labels
+        || before.drivers != after.drivers
 }
 
 fn status_name(status: Status) -> &'static str {

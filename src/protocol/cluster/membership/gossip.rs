@@ -17,7 +17,9 @@ use flockwork_model::time::Now;
 use flockwork_model::wire::{Probe, ProbeBody};
 
 use super::admission::IncompatibleNode;
-use super::{Contact, LaterStart, LocalKnowledge, Membership, MembershipOutput, Opinion, status_name};
+use super::{
+    Contact, LaterStart, LocalKnowledge, Membership, MembershipOutput, Opinion, changes_placement, status_name,
+};
 
 /// The maximum number of nodes with other cluster settings that are kept for warnings.
 const MAX_INCOMPATIBLE_NODES: usize = 64;
@@ -133,10 +135,7 @@ impl Membership {
         }
         let before = member.info.status;
         let (was, after) = (member.state, node_info.status);
-        let offers_the_same = member.info.capacity == node_info.capacity
-            && member.info.drivers == node_info.drivers
-            && member.info.labels == node_info.labels;
-        if before != after || member.info.weight != node_info.weight || !offers_the_same {
+        if changes_placement(&member.info, &node_info) {
             self.epoch += 1;
         }
         self.votes.update(node, &member.info.suspicions, &node_info.suspicions);

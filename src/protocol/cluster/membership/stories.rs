@@ -715,3 +715,16 @@ fn update_own_keeps_the_fields_that_the_membership_sets() {
     world.member(0).update_own(|own| own.weight = 3);
     assert_eq!(world.member(0).view_epoch(), epoch + 1);
 }
+
+/// A job that requires the name fits nowhere until then, and is tried again only in a new epoch.
+#[test]
+fn new_name_begins_an_epoch_on_each_node() {
+    let mut world = World::running(1, 2);
+    world.run(secs(3));
+    let epochs = |world: &mut World| [0, 1].map(|host| world.member(host).view_epoch());
+    let before = epochs(&mut world);
+    world.member(0).update_own(|own| own.name = "successor".to_owned());
+    world.drain(0);
+    world.run(secs(3));
+    assert_eq!(epochs(&mut world), before.map(|epoch| epoch + 1));
+}
