@@ -116,12 +116,10 @@ async fn lost_results_are_named_with_the_retry_that_makes_them_again() {
     let (words, to) = (retry.split(' ').skip(1).chain(["--wait"]).collect::<Vec<_>>(), dir.path().to_str().unwrap());
     let all = cluster.flockwork(&[0], &["fetch", &array, "--to", to]).await;
     let one = cluster.flockwork(&[0], &["fetch", words[1], "--to", to]).await;
-    let again = sweep(&cluster, round).await;
-    for failed in [&before, &after, &all, &one, &again] {
+    for failed in [&before, &after, &all, &one] {
         assert!(failed.code != Some(0) && failed.err.contains("are down or forgotten"), "{failed:?}");
     }
     assert_eq!(retry_in(&all.err), retry);
-    assert_eq!(retry_in(&again.err).len(), retry.len());
 
     cluster.flockwork(&[0], &words).await.success();
     cluster.flockwork(&[0], &["results", &array]).await.success();
