@@ -310,10 +310,11 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         }
     }
     pod.supervised.end(&core.gate).await;
+    // In a sequence, a success can be much older than the node's signal.
+    let is_old = |exit: Exit| spawned.has_exited && exit == Exit::Code(0);
     if deadlines.cause().is_none()
         && let Some(exit) = peek_exit(group)
-        // In a sequence, this success can be much older than the node's signal.
-        && !(spawned.has_exited && exit == Exit::Code(0))
+        && !is_old(exit)
         && shutdown::has_interrupted(core, pod, exit).await
         && deadlines.next_step().await == StopStep::AskToEnd
     {
@@ -387,6 +388,10 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         && let Some(end) = core.outcome_if_killed_by_guard(pod, start.key, cause).await
     {
         return end;
+    }
+    // The node's signal may have come while the pod's other processes ended.
+    if cause.is_none() && !is_old(exit) && shutdown::has_begun(core, pod).await {
+        return PodEnd::Stopped(exit);
     }
     Cause::end(cause, exit)
 }

@@ -2,6 +2,9 @@
 //!
 //! A shutdown signals the node and its jobs in any order, so a job can end before the node knows the cause. The report of
 //! an exit therefore waits briefly for the node's own signal. A job that handles SIGTERM can exit with any code.
+//!
+//! Even a signal that the node gets first can show late: its handler may wait for a CPU. Only blocking it in all threads
+//! would prevent that, and jobs would inherit the block.
 
 use std::time::Duration;
 
@@ -23,6 +26,11 @@ pub(crate) async fn has_interrupted(core: &Core, pod: &Pod, exit: Exit) -> bool 
     if let Some(wait) = wait_after(exit, pod.activity.begin().elapsed()) {
         let _ = timeout(wait, pod.stop.cancelled()).await;
     }
+    has_begun(core, pod).await
+}
+
+/// Like [`has_interrupted`], without the wait for the node's signal.
+pub(crate) async fn has_begun(core: &Core, pod: &Pod) -> bool {
     (must_stop() || core.storing.leaving.is_cancelled()) && timeout(STOP_TIMEOUT, pod.stop.cancelled()).await.is_ok()
 }
 

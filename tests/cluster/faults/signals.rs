@@ -63,6 +63,20 @@ async fn jobs_that_get_sigterm_with_their_node_run_again_twenty_times() {
 
 #[tokio::test]
 #[ignore = "CI runs it"]
+async fn script_that_gets_sigterm_before_its_node_and_its_program_runs_again() {
+    // The program behind the script signals the node when the script has gone.
+    let script = r#"start
+        job=$(flockwork submit --stop-grace 5m -- bash -c "cd $HOME; [ -e end ] && exec printenv FLOCKWORK_ATTEMPT
+            exec > >(while [ -e /proc/\$\$ ]; do sleep 0.1; done
+                kill -TERM $node; until grep -q leaving log; do sleep 0.1; done)
+            trap 'exit 0' TERM; touch began; until [ -e go ]; do sleep 0.1; done; kill -TERM \$\$")
+        await 'test -e began'; touch go; wait $node
+        touch end; start; flockwork wait $job >&2; flockwork logs $job"#;
+    assert_prints(script, "2\n").await;
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
 async fn stop_hooks_of_an_idle_cluster_do_not_wait_for_their_deadline() {
     let cluster = Cluster::of(3).await;
     cluster.flockwork(&[0], &["run", "--", "true"]).await.success();
