@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, VecDeque};
 use flockwork_model::attempt::Attempt;
 use flockwork_model::id::{Dot, NodeId, ObjectId};
 use flockwork_model::job::{Job, StopRequest};
-use flockwork_model::report::LogTails;
 use flockwork_model::time::Timestamp;
 use flockwork_model::unknown::Extended;
 
@@ -34,7 +33,8 @@ pub struct ReportedOutcomes {
 pub struct JobOutcomes {
     pub(crate) submission: (Timestamp, NodeId),
     stop: Option<Box<Extended<StopRequest>>>,
-    /// The attempts by claim, without progress, result, log tails and usage.
+    /// The attempts by claim, without progress and usage. They name their result and log tails, because the older copy may
+    /// name earlier ones, which would pass for the last.
     attempts: BTreeMap<Dot, Attempt>,
 }
 
@@ -83,7 +83,7 @@ impl ReportedOutcomes {
         if record.stop > known.stop {
             known.stop.clone_from(&record.stop);
         }
-        let end = Attempt { progress: None, result: None, tails: LogTails::default(), usage: None, ..attempt.clone() };
+        let end = Attempt { progress: None, usage: None, ..attempt.clone() };
         if known.attempts.insert(claim, end).is_none() {
             self.in_order.push_back((job, claim));
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
-use flockwork_model::job::JobState;
+use flockwork_model::job::{Job, JobState};
 use flockwork_model::member::Status;
 use flockwork_model::request::Request;
 use flockwork_model::spec::Spec;
@@ -70,6 +70,33 @@ fn executor_reports_the_outcome_again_to_a_replica_with_a_running_copy() {
     let others: Vec<ObjectId> = (0..4).map(|_| world.submit(2, on_n2(20_000))).collect();
     world.wait_until("n2 has no free slots", |world| others.iter().all(|other| world.pods(*other) == 1));
     assert_learns_success_from_n2(world, away, job);
+}
+
+#[test]
+fn outcome_that_is_reported_again_names_the_last_output_and_result() {
+    let mut world = cluster(5);
+    let on_n2 = Spec { require: [("place".to_owned(), "n2".to_owned())].into(), ..work(4_000, 0) };
+    let (job, away) = loop {
+        let job = world.submit(0, on_n2.clone());
+        let preferred = world.merged(job).expect("a node holds the job").submission.preference_list.clone();
+        if !preferred.contains(&world.nodes[2].id) {
+            break (job, world.place_of(preferred[2]).expect("the id belongs to a machine"));
+        }
+        world.cancel(0, job).expect("the job is cancelled");
+    };
+    // By now the pod has reported some output and a provisional result.
+    world.run_for(SECOND * 3);
+    world.kill(away);
+    let ended = world.wait_for(job, JobState::Succeeded);
+    world.wait_until("n2 has handed off the record", |world| !world.has(2, job));
+    world.partition_network(&[2, away]);
+    world.start(away);
+    let copy = world.poll_until_some("the returning node knows that the job succeeded", |world| {
+        Some(world.peer(away)?.records().get(job)?.record()).filter(|copy| copy.state() == JobState::Succeeded)
+    });
+    let output = |record: &Job| record.last_attempt().map(|attempt| (attempt.tails, attempt.result));
+    assert_eq!(output(&copy), output(&ended));
+    world.assert_recovers();
 }
 
 #[test]
