@@ -26,9 +26,9 @@ mod version;
 #[expect(deprecated, reason = "exports the old name")]
 pub use self::deprecated::record;
 
-#[doc(hidden)]
-pub use self::capacity::bid;
 pub use self::capacity::{activity, daily_usage, sharing};
+#[doc(hidden)]
+pub use self::capacity::{bid, load};
 pub use self::capacity::{gpu, ports, resources, shape};
 pub use self::cluster::{config, features, invite, member, part_time, ring, roster, scale};
 pub use self::cluster::{reach, restart, spreading, sync_report, timeouts, verdict};

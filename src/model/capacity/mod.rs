@@ -5,6 +5,8 @@ pub mod activity;
 pub mod bid;
 pub mod daily_usage;
 pub mod gpu;
+#[doc(hidden)]
+pub mod load;
 pub mod ports;
 pub mod resources;
 pub mod shape;

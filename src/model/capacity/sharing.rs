@@ -17,6 +17,7 @@ use crate::id::Generation;
 use crate::id::{NodeId, ObjectId};
 use crate::job::Job;
 use crate::jobs::driver::Driver;
+use crate::load::OtherUse;
 use crate::member::NodeInfo;
 use crate::resources::Memory;
 use crate::restart::{RestartStage, SavedClock};
@@ -206,6 +207,11 @@ pub struct Sharing {
     /// The GPUs that the node does not give out.
     #[serde(skip_serializing_if = "is_default")]
     pub withheld_gpus: WithheldGpus,
+    #[serde(skip_serializing_if = "is_default")]
+    pub other_use: OtherUse,
+    /// Whether an autoscaler asks this node how many nodes the jobs need.
+    #[serde(skip_serializing_if = "is_default")]
+    pub has_autoscaler: bool,
     /// The disk of the data directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk: Option<Disk>,
