@@ -114,6 +114,8 @@ pub enum Bug {
     ReturnWithoutProof,
     /// A node keeps its duties while its disk hangs.
     ServeWithStalledDisk,
+    /// An owner takes the first proposed node that has room, whatever its load is.
+    IgnoreLoad,
 }
 
 impl Bug {

@@ -6,14 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flockwork_model::features::{lowest_level, lowest_level_of_all};
 use flockwork_model::id::NodeId;
+use flockwork_model::load::{NodeLoad, Share};
 use flockwork_model::member::{ClusterView, Member};
 
 #[derive(Debug, Default, PartialEq)]
 pub struct Census {
     /// A member that takes no work has no slots here.
-    workers: BTreeMap<NodeId, Slots>,
+    workers: BTreeMap<NodeId, (Slots, Share)>,
     slots: Slots,
-    with_free_slot: BTreeSet<NodeId>,
+    /// Ordered by their loads.
+    with_free_slot: BTreeSet<(Share, NodeId)>,
+    with_autoscaler: BTreeSet<NodeId>,
     with_backlog: BTreeSet<NodeId>,
     lowest_level: u16,
     lowest_level_of_all: u16,
@@ -44,11 +47,17 @@ impl Census {
         if member.takes_work() {
             slots = Slots { used: load.used.slots.into(), all: member.info.capacity.slots.into() };
         }
-        let before = self.workers.insert(node, slots).unwrap_or_default();
+        let share = NodeLoad::of(&member.info).at_least();
+        let (before, share_before) = self.workers.insert(node, (slots, share)).unwrap_or_default();
+        self.with_free_slot.remove(&(share_before, node));
+        if slots.used < slots.all {
+            self.with_free_slot.insert((share, node));
+        }
+        let has_autoscaler = load.sharing.as_ref().is_some_and(|sharing| sharing.has_autoscaler);
         self.slots =
             Slots { used: self.slots.used - before.used + slots.used, all: self.slots.all - before.all + slots.all };
         for (nodes, belongs) in [
-            (&mut self.with_free_slot, slots.used < slots.all),
+            (&mut self.with_autoscaler, member.is_live() && has_autoscaler),
             (&mut self.with_backlog, member.is_live() && load.backlog > 0),
         ] {
             if belongs {
@@ -65,12 +74,21 @@ impl Census {
     }
 
     pub(crate) fn slots_of(&self, node: NodeId) -> Slots {
-        self.workers.get(&node).copied().unwrap_or_default()
+        self.workers.get(&node).map(|(slots, _)| *slots).unwrap_or_default()
     }
 
-    /// The members that report a free slot, in the order of their ids from `first` on.
-    pub(crate) fn with_free_slot(&self, first: NodeId) -> impl Iterator<Item = NodeId> {
-        self.with_free_slot.range(first..).chain(self.with_free_slot.range(..first)).copied()
+    /// The members that report a free slot, each with [its load](NodeLoad::at_least), the lowest first. Those with the
+    /// lowest load are in the order of their ids from `first` on.
+    pub(crate) fn least_loaded(&self, first: NodeId) -> impl Iterator<Item = (Share, NodeId)> {
+        let all = &self.with_free_slot;
+        let lowest = all.first().map_or(Share::ZERO, |(share, _)| *share);
+        let (start, higher) = ((lowest, first), (lowest + Share(1), NodeId(0)));
+        all.range(start..higher).chain(all.range(..start)).chain(all.range(higher..)).copied()
+    }
+
+    /// Whether an autoscaler watches the cluster.
+    pub(crate) fn is_autoscaled(&self) -> bool {
+        !self.with_autoscaler.is_empty()
     }
 
     /// The live members on which jobs wait.

@@ -3,6 +3,7 @@
 pub mod absences;
 pub mod census;
 pub(crate) mod clock;
+pub(crate) mod direct_loads;
 pub mod failure_detector;
 pub mod membership;
 pub mod ownership;

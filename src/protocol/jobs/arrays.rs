@@ -331,6 +331,17 @@ impl Arrays {
         }
         steps
     }
+
+    /// Returns how many further tasks could start at once, beside the existing `tasks`.
+    pub(crate) fn uncreated_ready_tasks(&self, id: ObjectId, tasks: TaskCounts) -> u32 {
+        let Some(array) = self.running.get(&id) else { return 0 };
+        // Other tasks may need other nodes.
+        if array.is_held || array.windows.is_some() {
+            return 0;
+        }
+        let uncreated = (array.plan.jobs.numbers.len() as u32).saturating_sub(tasks.total());
+        uncreated.min(array.parallel.unwrap_or(u32::MAX).saturating_sub(tasks.unfinished()))
+    }
 }
 
 /// Whether a task has started, whether one has failed, and whether the array is halted.

@@ -13,8 +13,9 @@ use std::time::Duration;
 
 use flockwork_model::gpu::GpuShares;
 use flockwork_model::id::NodeId;
+use flockwork_model::load::SPARE_MEMORY_DIVISOR;
 use flockwork_model::member::{
-    ClusterView, MAX_DEMANDS, Member, MemberState, Status, WaitingDemand, majority_in_reach,
+    ClusterView, MAX_DEMANDS, Member, MemberState, NodeInfo, Status, WaitingDemand, majority_in_reach,
 };
 use flockwork_model::part_time::is_part_time_in;
 use flockwork_model::queue::Queue;
@@ -190,12 +191,18 @@ fn merge_demands<'a>(
 /// more than 90% of the processors, or all but 5% of the memory.
 fn free_resources(member: &Member) -> Resources {
     let (info, load) = (&member.info, &member.info.load);
-    let is_busy = load.cpu_permille > 900 || load.memory_available_bytes < info.capacity.memory.bytes / 20;
+    let is_busy =
+        load.cpu_permille > 900 || load.memory_available_bytes < info.capacity.memory.bytes / SPARE_MEMORY_DIVISOR;
     let runs_jobs = !load.used.is_zero();
     if info.status == Status::ReadOnly || runs_jobs && is_busy {
         return Resources::default();
     }
     info.capacity.minus(&load.used)
+}
+
+/// Whether the node has the label `autoscale=keep`.
+pub(crate) fn is_kept(info: &NodeInfo) -> bool {
+    info.labels.get("autoscale").is_some_and(|value| value == "keep")
 }
 
 /// Returns the nodes that can be removed if the jobs need `needed` nodes. First come those that are draining already:
@@ -209,7 +216,7 @@ fn removable(
 ) -> Vec<NodeId> {
     let is_idle = |member: &&Member| member.info.idle_since.is_some_and(|at| since(member, at) >= idle);
     let with_status = |status| view.values().filter(move |member| member.is_live() && member.info.status == status);
-    let may_go = |member: &&Member| member.info.labels.get("autoscale").is_none_or(|value| value != "keep");
+    let may_go = |member: &&Member| !is_kept(&member.info);
     let draining = with_status(Status::Draining).filter(is_idle).filter(may_go).map(|member| member.info.node);
     let is_part_time = is_part_time_in(view);
     let (part_time, full_time): (Vec<&Member>, Vec<&Member>) =

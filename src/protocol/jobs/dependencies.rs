@@ -139,14 +139,14 @@ impl Dependencies {
     }
 
     /// Returns the node that has produced most bytes of the job's large inputs.
-    pub(crate) fn producer_for(&self, record: &Job) -> Option<NodeId> {
+    pub(crate) fn producer_for(&self, record: &Job) -> Option<(NodeId, u64)> {
         let outputs = self.outputs.get(&record.id)?;
         let mut by_node: BTreeMap<NodeId, u64> = BTreeMap::new();
         for output in record.spec().sources().filter_map(|source| outputs.get(&source)) {
             let bytes = by_node.entry(output.node).or_default();
             *bytes = bytes.saturating_add(output.bytes);
         }
-        by_node.into_iter().max_by_key(|(_, bytes)| *bytes).map(|(node, _)| node)
+        by_node.into_iter().max_by_key(|(_, bytes)| *bytes)
     }
 
     /// Forgets a job that does not wait any more, or that another node owns now.

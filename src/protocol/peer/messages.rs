@@ -1,7 +1,7 @@
 //! `Peer` passes each message of a member to the part that it concerns.
 
 use flockwork_model::id::NodeId;
-use flockwork_model::member::{Load, Status};
+use flockwork_model::member::Status;
 use flockwork_model::time::Now;
 use flockwork_model::wire::Message;
 
@@ -83,9 +83,7 @@ impl Peer {
             | Message::Preempt { .. }
             | Message::CannotPreempt { .. } => {
                 if let Message::OfferAnswer { load, .. } = &message {
-                    let sharing =
-                        self.base.cluster.view().get(&from).and_then(|member| member.info.load.sharing.clone());
-                    self.base.cluster.update_load(from, Load { sharing, ..load.clone() });
+                    self.base.cluster.handle_answered_load(now.moment, from, load);
                 }
                 self.base
                     .dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.handle_message(cx, from, message));

@@ -284,6 +284,16 @@ impl Peer {
         self.base.cluster.handle_machine_load(cpu_permille, memory_available_bytes);
     }
 
+    /// Handles a measurement of what other programs use of the machine.
+    pub fn handle_other_use(&mut self, measured: flockwork_model::load::OtherUse) {
+        self.base.dispatcher.handle_other_use(measured, &self.base.cluster.info().capacity);
+    }
+
+    /// Notes that a client has asked how many nodes the jobs need.
+    pub fn handle_scaling_request(&mut self, now: Now) {
+        self.base.dispatcher.handle_scaling_request(now.moment);
+    }
+
     /// Changes the name of this node, and tells the other members at once.
     pub fn rename(&mut self, name: String) {
         self.base.cluster.rename(name);

@@ -1,11 +1,17 @@
 //! Decides which job starts on which node. `Peer` knows only the [`Dispatcher`](dispatcher::Dispatcher).
 
+mod choices;
 pub(crate) mod dispatcher;
 mod failing_nodes;
 mod forecast;
 pub(crate) mod holds;
+mod memory_waits;
 pub mod order;
+mod other_use;
 pub mod preemption;
+mod rented;
 pub mod reservations;
 pub mod scheduler;
 pub mod shares;
+mod short_jobs;
+mod spread;

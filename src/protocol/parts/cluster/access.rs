@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use flockwork_model::config::Config;
 use flockwork_model::id::{Actor, KeyId, NodeId, Partition};
-use flockwork_model::member::{AbsentMembers, ClusterView, Load, NodeInfo, PartitionSet};
+use flockwork_model::member::{AbsentMembers, ClusterView, NodeInfo, PartitionSet};
 use flockwork_model::restart::RestartStage;
 use flockwork_model::scale::Scale;
 use flockwork_model::spec::Driver;
@@ -129,12 +129,6 @@ impl Cluster {
         self.sabotage = sabotage;
     }
 
-    pub(crate) fn handle_node_infos(&mut self, now: Now, node_infos: Vec<NodeInfo>) {
-        let nodes: Vec<NodeId> = node_infos.iter().map(|info| info.node).collect();
-        self.membership.handle_node_infos(now, node_infos);
-        self.update_census(&nodes);
-    }
-
     pub(crate) fn handle_refused(&mut self, now: Now, node: NodeId) {
         self.membership.handle_refused(now, node);
     }
@@ -157,16 +151,12 @@ impl Cluster {
 
     pub(crate) fn handle_timeout(&mut self, now: Now) {
         self.membership.handle_timeout(now);
+        self.return_to_gossiped_loads(now.moment);
     }
 
     #[cfg(test)]
     pub(crate) fn set_status(&mut self, now: Now, status: flockwork_model::member::Status) {
         self.membership.set_status(now, status);
-    }
-
-    pub(crate) fn update_load(&mut self, node: NodeId, load: Load) {
-        self.membership.update_load(node, load);
-        self.update_census(&[node]);
     }
 
     pub(crate) fn probe_soon(&mut self, now: Now, node: NodeId) {

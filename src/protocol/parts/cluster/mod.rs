@@ -4,6 +4,7 @@
 
 mod access;
 mod clocks;
+mod loads;
 pub(crate) mod own_info;
 mod paths;
 pub(crate) mod roles;
@@ -26,6 +27,7 @@ use crate::absences::{Absences, Concerned};
 use crate::attempts::intake::Intake;
 use crate::census::Census;
 use crate::cluster::clock::ClusterClock;
+use crate::cluster::direct_loads::DirectLoads;
 use crate::cluster::path_checks::PathChecks;
 use crate::cluster::pauses::{Doubt, Pauses};
 use crate::copies::old_disk::OldDisk;
@@ -68,6 +70,7 @@ pub(crate) struct Cluster {
     membership: Membership,
     /// With the epoch of the view that it has counted.
     census: (u64, Census),
+    direct_loads: DirectLoads,
     path_checks: PathChecks,
     pauses: Pauses,
     /// The members in the last [`Effect::IgnoreGossip`].
@@ -126,6 +129,7 @@ impl Cluster {
             has_seeds,
             census: (membership.view_epoch(), Census::of(membership.view())),
             membership,
+            direct_loads: DirectLoads::default(),
             path_checks: PathChecks::default(),
             pauses: Pauses::default(),
             ignored_in_gossip: BTreeMap::new(),

@@ -70,6 +70,6 @@ fn census_follows_loads_and_members() {
         (other.load.used.slots, other.load.backlog) = (used, backlog);
         cluster.handle_node_infos(NOW, vec![other.clone()]);
         assert_eq!(*cluster.census(), crate::census::Census::of(cluster.view()));
-        assert_eq!(cluster.census().with_free_slot(OTHER).any(|node| node == OTHER), used == 0);
+        assert_eq!(cluster.census().least_loaded(OTHER).any(|(_, node)| node == OTHER), used == 0);
     }
 }

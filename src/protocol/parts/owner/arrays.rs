@@ -58,6 +58,8 @@ impl Owner {
             base.replica.repeat_reported_outcomes(&base.cluster, now, id);
             base.count_work(id);
         }
+        let uncreated = self.arrays.uncreated_ready_tasks(array, base.replica.records().task_counts(array));
+        base.dispatcher.expect_tasks(array, uncreated);
         self.hold_surplus_tasks(base, array);
         if let Some(stop) = stop {
             stop_tasks(base, now, array, &stop);

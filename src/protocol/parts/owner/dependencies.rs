@@ -22,8 +22,8 @@ impl Owner {
         base.agenda.defer(Action::KeepDependenciesOf(record.id));
         match self.dependencies.next_step(record) {
             DependencyStep::Start => {
-                if let Some(node) = self.dependencies.producer_for(record) {
-                    base.dispatcher.prefer_producer(now.moment, record, node);
+                if let Some((node, bytes)) = self.dependencies.producer_for(record) {
+                    base.dispatcher.prefer_producer(now.moment, record, node, bytes);
                 }
                 let at = base.cluster.clock().corrected(now).wall;
                 base.replica.write(&base.cluster, now, record.id, |record, dot| record.release(dot, at));

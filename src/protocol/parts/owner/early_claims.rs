@@ -57,25 +57,20 @@ impl Owner {
     }
 
     /// Handles new ends of attempts that node `from` ran: it has free capacity again, unless an early claim takes it.
-    /// Gossip would bring this later.
+    /// The next pass offers that capacity, after queue limits, `halt` and a cancel have seen the end.
     pub(crate) fn handle_ends_on(&mut self, base: &mut Base, now: Now, from: NodeId, before: &Job, after: &Job) {
         let was_live = |claim: &Dot| before.attempts.get(claim).is_some_and(|attempt| attempt.is_live());
         let ended = after
             .attempts
             .iter()
             .filter(|(claim, attempt)| attempt.claim.executor.node == from && !attempt.is_live() && was_live(claim));
-        let mut freed = 0;
         for (_, attempt) in ended {
             let has_successor = self.task_rates.handle_end(now.moment, group_of(after), attempt);
-            freed += usize::from(!has_successor);
+            if !has_successor {
+                base.cluster.handle_freed_capacity(now.moment, from, &after.need());
+                base.dispatcher.handle_freed_capacity(from);
+            }
             base.dispatcher.wake();
-        }
-        if freed > 0
-            && let Some(member) = base.cluster.view().get(&from)
-        {
-            let (mut load, need) = (member.info.load.clone(), after.need());
-            load.used = (0..freed).fold(load.used, |used, _| used.minus(&used.choose(&need)));
-            base.cluster.update_load(from, load);
         }
     }
 }

@@ -12,6 +12,7 @@ use flockwork_model::sharing::{Head, Ticket, weight_of};
 use flockwork_model::time::Moment;
 use flockwork_model::wire::Message;
 
+use crate::early_claims::run_time;
 use crate::placement::dispatcher::{Context, Dispatcher};
 use crate::placement::failing_nodes::has_failed;
 use crate::placement::forecast::{Forecast, Occupant, Wait};
@@ -151,6 +152,9 @@ impl Dispatcher {
     pub(crate) fn handle_outcome(&mut self, now: Moment, record: &Job, attempt: &Attempt) {
         if let Some(has_failed) = has_failed(attempt).filter(|_| record.spec().gpus.millis > 0) {
             self.gpu_failures.add(now, has_failed);
+        }
+        if let Some(time) = run_time(attempt) {
+            self.short_jobs.handle_end(now, time);
         }
     }
 

@@ -1,4 +1,4 @@
-//! Tells users why a job does not start: who is ahead of it, which nodes it avoids, and which make room for it.
+//! Tells users why a job has started where it did, or why it does not start: who is ahead of it, and which nodes it avoids.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,13 +7,16 @@ use flockwork_model::attempt::Phase;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{Job, JobState};
+use flockwork_model::load::Share;
 use flockwork_model::member::{Member, NodeInfo};
 use flockwork_model::resources::Resources;
 use flockwork_model::shape::Shape;
 use flockwork_model::sharing::{Lane, PersonUse};
 
+use crate::placement::choices::{Choice, Reason};
 use crate::placement::dispatcher::{Context, Dispatcher};
 use crate::placement::order::{Candidate, Source};
+use crate::placement::rented::is_rented;
 use crate::placement::scheduler::UNTRIED_NODE_TIMEOUT;
 use crate::placement::shares::{score, sum_of_members};
 
@@ -33,6 +36,7 @@ impl Dispatcher {
         let view = cx.view;
         let name = |node: NodeId| view.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone());
         let mut sentences = Vec::from_iter(Self::explain_preemption(record, name));
+        sentences.extend(self.explain_choice(cx, record, name));
         let tasks = record.has_tasks().then(|| cx.records.open_tasks(record.id)).into_iter().flatten();
         let waiting = [record.id].into_iter().chain(tasks).find_map(|job| Some((job, self.scheduler.ticket_of(job)?)));
         let Some((job, ticket)) = waiting else { return sentences };
@@ -63,6 +67,10 @@ impl Dispatcher {
             avoided
                 .map(|nodes| format!("it avoids {nodes}, where it or others of its submit have failed or were lost")),
         );
+        if let Some(nodes) = names(self.nodes_without_memory(cx, job)) {
+            sentences
+                .push(format!("it waits for the end of other tasks, because other programs use the memory of {nodes}"));
+        }
         // Only jobs that can run on one of the same nodes compete with this one.
         let shape = Shape::of_job(record);
         let nodes: Vec<&Member> = view.values().filter(|member| shape.fits(member)).collect();
@@ -84,6 +92,47 @@ impl Dispatcher {
         let reason = |other: &Candidate<'_>| reason_to_be_ahead(other.lane, &ticket.lane, |person| sums.get(person));
         sentences.extend(ahead.take(MAX_EXPLAINED_LANES).map(reason));
         sentences
+    }
+
+    /// Says why the last attempt of a job, or the latest task of an array, has got its node.
+    fn explain_choice(&self, cx: &Context<'_>, record: &Job, name: impl Fn(NodeId) -> String) -> Option<String> {
+        let (subject, Choice { candidate, reason }) = if record.has_tasks() {
+            let (task, choice) = self.choices.latest_task(record.id)?;
+            (format!("task {}", task.task_number()), choice)
+        } else {
+            let node = record.last_attempt().filter(|_| record.state() != JobState::Pending)?.claim.executor.node;
+            ("it".to_owned(), self.choices.claimed(record.id, node)?)
+        };
+        let (load, owner) = (candidate.load, &cx.me.name);
+        let why = match reason {
+            Reason::Load { .. } if candidate.node == cx.me.node => {
+                format!("that is its owner, and no node was a whole job less loaded ({load})")
+            }
+            Reason::Load { owner_load: Some(own) } if own > load => {
+                format!("that had a load of {load}, and its owner {owner} had {own}")
+            }
+            Reason::Load { owner_load: Some(_) } => format!("its owner {owner} lacked the memory"),
+            Reason::Load { owner_load: None } => {
+                format!("that had a load of {load}, and its owner {owner} could not take it")
+            }
+            Reason::Producer => "that has produced its large inputs".to_owned(),
+            Reason::Input => "jobs with the same large input prefer that node".to_owned(),
+            Reason::FreeSlot => "that had the next free slot".to_owned(),
+            Reason::Hold => "that held capacity for it".to_owned(),
+            Reason::Gpus => "that had the fewest free GPUs on which it fits".to_owned(),
+            Reason::Ranks => format!("that had the least load ({load})"),
+            Reason::ShortJobs | Reason::EarlyClaim => "that was ending short jobs quickly".to_owned(),
+        };
+        let mut text = format!("{subject} went to {} because {why}", name(candidate.node));
+        let is_spared = |member: &Member| member.info.node != cx.me.node && is_rented(&member.info, cx.census);
+        if matches!(reason, Reason::Load { .. }) && load > Share::ZERO && cx.view.values().any(is_spared) {
+            text.push_str("; nodes that are removed when idle count as full");
+        }
+        if candidate.lacks_memory {
+            let memory = record.spec().memory.rounded();
+            text.push_str(&format!("; warning: other programs left no node with room {memory} of memory"));
+        }
+        Some(text)
     }
 
     /// Says that the last attempt of a job is being stopped or was preempted. `name` returns the name of a node.

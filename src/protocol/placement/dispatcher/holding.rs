@@ -140,7 +140,7 @@ impl Dispatcher {
             && !self.hold_requests.values().any(HoldRequest::is_active);
         cx.view.values().any(|member| {
             (is_starved && is_older(member) || self.outlook_on(cx, job, member).is_some())
-                && self.scheduler.may_run_on(cx.now.moment, job, member.info.node, cx.view)
+                && self.may_run_later_on(cx, job, member.info.node)
         })
     }
 
@@ -175,8 +175,7 @@ impl Dispatcher {
                 info.node,
             ))
         };
-        let fitting =
-            cx.view.values().filter(|member| self.scheduler.may_run_on(cx.now.moment, job, member.info.node, cx.view));
+        let fitting = cx.view.values().filter(|member| self.may_run_later_on(cx, job, member.info.node));
         let mut nodes: Vec<_> = fitting.filter_map(rated).collect();
         nodes.sort_unstable();
         nodes.get(..class.width()).unwrap_or_default().iter().map(|(.., node)| *node).collect()

@@ -2,8 +2,9 @@
 //!
 //! | file | role of this node | decides |
 //! |---|---|---|
-//! | `offering` | owner | to which nodes a job is offered. This node may be one of them |
-//! | `locality` | owner | whether a job goes to the node that has produced its inputs |
+//! | `offering` | owner | when a job is offered, and when it is claimed |
+//! | `choosing` | owner | to which nodes a job is offered. This node may be one of them |
+//! | `locality` | owner | which node has the large inputs of a job |
 //! | `holding` | owner | which nodes hold capacity for a job that fits nowhere, and for how long |
 //! | `admitting` | executor | whether an offer is accepted, and for which job capacity is held |
 //! | `pulling` | executor | which owner is asked for work |
@@ -13,6 +14,7 @@
 //! The caller carries out all [`Action`]s after each input. `docs/guide/scheduling.md` describes the result.
 
 mod admitting;
+mod choosing;
 mod explaining;
 mod holding;
 mod locality;
@@ -35,14 +37,19 @@ use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::Message;
 
 use crate::census::Census;
+use crate::placement::choices::Choices;
 use crate::placement::failing_nodes::Streak;
 use crate::placement::forecast::Occupant;
 use crate::placement::holds::Holds;
+use crate::placement::memory_waits::MemoryWaits;
 use crate::placement::order::{Haste, OtherOwners};
+use crate::placement::other_use::OtherUseFilter;
 use crate::placement::preemption::PreemptionRequests;
+use crate::placement::rented::ScalingRequests;
 use crate::placement::reservations::Reservations;
 use crate::placement::scheduler::Scheduler;
 use crate::placement::shares::Shares;
+use crate::placement::short_jobs::ShortJobs;
 use crate::pods::Pods;
 use crate::records::Records;
 use crate::sabotage::Sabotage;
@@ -82,12 +89,19 @@ pub(crate) enum Action {
     Claim(ObjectId, Vec<NodeId>),
     /// The caller enqueues the job again, if it is still due.
     Reconsider(ObjectId),
+    /// The node will release these resources, because an offer was withdrawn.
+    Freed(NodeId, Box<Resources>),
     Preempt(AttemptKey),
 }
 
 #[derive(Debug)]
 pub(crate) struct Dispatcher {
     scheduler: Scheduler,
+    choices: Choices,
+    memory_waits: MemoryWaits,
+    short_jobs: ShortJobs,
+    /// Arrays with the number of their tasks that could start now if they existed, by the common part of the tasks' ids.
+    uncreated_tasks: BTreeMap<u128, (ObjectId, u32)>,
     producers: BTreeMap<ObjectId, Producer>,
     hold_requests: BTreeMap<ObjectId, HoldRequest>,
     preemption_requests: PreemptionRequests,
@@ -96,6 +110,8 @@ pub(crate) struct Dispatcher {
     occupants: BTreeMap<ObjectId, Occupant>,
     withheld_gpus: WithheldGpus,
     disk: Option<Disk>,
+    other_use: OtherUseFilter,
+    scaling_requests: ScalingRequests,
     gpu_failures: Streak,
     holds: Holds,
     bid: Option<Bid>,
@@ -122,6 +138,10 @@ impl Dispatcher {
     pub(crate) fn new(now: Now, capacity: Resources, saved: Option<&Sharing>, seed: u64) -> Self {
         Self {
             scheduler: Scheduler::default(),
+            choices: Choices::default(),
+            memory_waits: MemoryWaits::default(),
+            short_jobs: ShortJobs::default(),
+            uncreated_tasks: BTreeMap::new(),
             producers: BTreeMap::new(),
             hold_requests: BTreeMap::new(),
             preemption_requests: PreemptionRequests::default(),
@@ -129,6 +149,8 @@ impl Dispatcher {
             occupants: BTreeMap::new(),
             withheld_gpus: WithheldGpus::default(),
             disk: None,
+            other_use: OtherUseFilter::default(),
+            scaling_requests: ScalingRequests::default(),
             gpu_failures: Streak::default(),
             holds: Holds::default(),
             bid: None,
@@ -173,14 +195,17 @@ impl Dispatcher {
                     let ticket = ticket.unwrap_or(Ticket { rank: cx.now.wall.to_secs().into(), ..Ticket::default() });
                     self.handle_hold(cx, from, job, need, ticket);
                 }
-                self.send(cx, from, Message::OfferAnswer { job, accepted, load: self.load(cx) });
+                self.send(cx, from, Message::OfferAnswer { job, accepted, load: self.load_to_answer(cx) });
             }
             Message::OfferAnswer { job, accepted, .. } => self.handle_answer(cx, from, job, accepted),
             Message::CancelOffer { job } => {
                 self.reservations.cancel(job);
                 self.wake();
             }
-            Message::RequestWork { free } => _ = self.offer_work(cx, from, free, None, u32::MAX),
+            Message::RequestWork { free } => {
+                let free = self.scheduler.without_offers(from, free);
+                self.offer_work(cx, from, free, None, u32::MAX);
+            }
             Message::RequestTurn { free, until, jobs } => self.handle_request_turn(cx, from, free, &until, jobs),
             Message::Heads { has_offered, revision, heads } => {
                 self.handle_heads(cx, from, has_offered, revision, &heads);
@@ -291,6 +316,7 @@ impl Dispatcher {
         self.scheduler.is_due |= self.holds.expire(now);
         self.scheduler.review(now, cx.view);
         self.review_full_queues(cx);
+        self.review_choices(cx);
         self.update_forecast(cx);
         let heads = self.update_heads(cx);
         self.update_bid(cx);

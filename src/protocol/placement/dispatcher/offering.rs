@@ -1,8 +1,6 @@
 //! Offers the waiting jobs of this owner to nodes, and has them claimed when all their nodes have accepted.
 //!
-//! - A job with GPUs goes to the nodes with the fewest free GPUs, so that whole nodes stay free.
-//! - Another job runs on its owner if it fits there, and else on the next node of the ring that is below its fair share.
-//! - The producer of large inputs comes before the owner. For GPUs and for several nodes, it only breaks ties.
+//! - `choosing` says which nodes a job gets. A job that has waited takes the first node that asks for work.
 //! - If one node of a job declines, the other offers are taken back.
 
 use crate::early_claims::group_of;
@@ -15,14 +13,10 @@ use flockwork_model::sharing::Ticket;
 use flockwork_model::time::{Moment, Timestamp};
 use flockwork_model::wire::Message;
 
+use crate::placement::choices::{Choice, Reason};
+use crate::placement::dispatcher::choosing::Chosen;
 use crate::placement::dispatcher::{Action, Context, Dispatcher};
 use crate::placement::scheduler::Answer;
-
-/// The start of the walk on the ring for all jobs with GPUs. So all owners fill the same one of several idle nodes first.
-const PACKING_ORIGIN: ObjectId = ObjectId(0);
-
-/// How many nodes of the ring a job tries, before it takes any with a free slot.
-const MAX_WALKED_NODES: usize = 8;
 
 impl Dispatcher {
     /// See [`Scheduler::enqueue`](crate::placement::scheduler::Scheduler::enqueue).
@@ -54,8 +48,21 @@ impl Dispatcher {
 
     /// Removes a job that is claimed for `node`.
     pub(crate) fn handle_claim(&mut self, cx: &Context<'_>, record: &Job, node: NodeId) {
+        // Only an early claim is for a job that still waits.
+        if let Some(need) = self.scheduler.need_of(record.id)
+            && let Some(candidate) = self.candidate(cx, node, (&need).into())
+        {
+            self.note_choice(cx, record.id, &need, Choice { candidate, reason: Reason::EarlyClaim });
+        }
+        self.choices.handle_claim(record.id);
         self.scheduler.handle_claim(cx.now.moment, record, node);
         self.end_hold_request(cx, record.id);
+    }
+
+    /// Handles the end of a job on another node, as a request of that node for work.
+    pub(crate) fn handle_freed_capacity(&mut self, node: NodeId) {
+        self.scheduler.handle_freed_capacity(node);
+        self.wake();
     }
 
     /// Handles a changed record without a live attempt. Returns the jobs to enqueue again.
@@ -115,87 +122,35 @@ impl Dispatcher {
             self.scheduler.jobs_for(cx.now.moment, node, free.clone(), cx.view, until).into_iter().take(most as usize)
         {
             // A failing node gets one job at a time.
-            has_offered |=
-                self.scheduler.may_run_on(cx.now.moment, job, node, cx.view) && self.offer_packed(cx, job, node, &free);
+            has_offered |= self.may_run_on(cx, job, node) && self.offer_on_request(cx, job, node, &free);
         }
         has_offered
     }
 
-    /// Offers a job to `node`, which has `free` resources, unless its producer has room, or its GPUs fit on a fuller node.
-    pub(super) fn offer_packed(&mut self, cx: &Context<'_>, job: ObjectId, node: NodeId, free: &Resources) -> bool {
+    /// Offers a job to `node`, which has asked for work with `free` resources. The job goes elsewhere if its producer has
+    /// room, if its GPUs fit on a fuller node, or if this node asks itself and another is less loaded.
+    pub(super) fn offer_on_request(&mut self, cx: &Context<'_>, job: ObjectId, node: NodeId, free: &Resources) -> bool {
         let is_packed = self.scheduler.class_of(job).is_some_and(|class| !class.shape.need.gpus.is_empty());
-        let is_fuller = |nodes: &Vec<NodeId>| {
-            self.room_on(cx, job, nodes[0]).is_some_and(|room| room.gpus.total() <= free.gpus.total())
+        let is_fuller = |chosen: &Chosen| {
+            self.room_on(cx, job, chosen.nodes[0]).is_some_and(|room| room.gpus.total() <= free.gpus.total())
         };
         let may_run_here = node == cx.me.node || !self.is_contested();
-        if !is_packed && let Some(producer) = self.producer_with_room(cx, job, may_run_here) {
-            return self.offer(cx, job, vec![producer]);
-        }
-        let fuller = is_packed.then(|| self.choose_nodes(cx, job, may_run_here)).flatten().filter(is_fuller);
-        self.offer(cx, job, fuller.unwrap_or_else(|| vec![node]))
-    }
-
-    /// Returns what a node seems to have free for a waiting job, if the job could start there.
-    pub(super) fn room_on(&self, cx: &Context<'_>, job: ObjectId, node: NodeId) -> Option<Resources> {
-        let (class, member) = (self.scheduler.class_of(job)?, cx.view.get(&node)?);
-        let need = &class.shape.need;
-        let room = if node == cx.me.node {
-            let is_open = cx.takes_jobs && (class.width() == 1 || !self.scheduler.has_declined(node));
-            is_open.then(|| self.room(cx, Some(job), self.scheduler.ticket_of(job).as_ref()))?
-        } else if self.hold_requests.get(&job).is_some_and(|request| request.fits_on(node)) {
-            return Some(need.clone());
-        } else if self.scheduler.has_declined(node)
-            || member.info.load.used.slots.saturating_add(need.slots) > member.info.capacity.slots
-        {
-            return None;
+        let other = if is_packed {
+            self.choose_nodes(cx, job, may_run_here).filter(is_fuller)
+        } else if node == cx.me.node {
+            self.choose_nodes(cx, job, true)
         } else {
-            class.ticket.usable(self.scheduler.free_on(member), &member.info)
+            self.producer_with_room(cx, job, may_run_here).and_then(|node| self.chosen(cx, job, node, Reason::Producer))
         };
-        (room.fits(need) && self.scheduler.may_run_on(cx.now.moment, job, node, cx.view)).then_some(room)
-    }
-
-    /// Returns as many nodes as the job needs, or `None` if it cannot start now.
-    pub(super) fn choose_nodes(&self, cx: &Context<'_>, job: ObjectId, may_run_here: bool) -> Option<Vec<NodeId>> {
-        let (class, me) = (self.scheduler.class_of(job).filter(|_| !cx.changed.contains(&job))?, cx.me.node);
-        let room_on = |node: NodeId| (node != me || may_run_here).then(|| self.room_on(cx, job, node)).flatten();
-        let holding = || self.hold_requests.get(&job).into_iter().flat_map(|request| request.nodes());
-        let is_packed = !class.shape.need.gpus.is_empty();
-        if class.width() == 1 && !is_packed {
-            let (fits, mut walk) = (|node: &NodeId| room_on(*node).is_some(), cx.ring.walk_lazily(job));
-            let on_ring = || {
-                if class.is_of_hooks() {
-                    walk.find(fits)
-                } else {
-                    let others = cx.census.with_free_slot(NodeId(crc32fast::hash(&job.0.to_le_bytes())));
-                    let walk = walk.take(MAX_WALKED_NODES).chain(others);
-                    self.scheduler.choose_among(cx.now.moment, job, walk, me, cx.view, cx.census)
-                }
-            };
-            let preferred = holding().find(fits).or_else(|| self.producer_with_room(cx, job, may_run_here));
-            return preferred.or_else(|| Some(me).filter(fits)).or_else(on_ring).map(|node| vec![node]);
-        }
-        let rated = |node: NodeId| {
-            let (room, info) = (room_on(node)?, &cx.view.get(&node)?.info);
-            let cost =
-                if is_packed { room.gpus.total().millis.into() } else { info.load.used.permille_of(&info.capacity) };
-            let is_failing = is_packed && info.load.sharing.as_ref().is_some_and(|sharing| sharing.fails_gpu_jobs);
-            let is_part_time = class.width() > 1 && cx.ring.is_part_time(node);
-            Some((
-                (!holding().any(|it| it == node), class.unsuitable.contains(&node) || is_failing, is_part_time, cost),
-                node,
-            ))
-        };
-        let mut nodes: Vec<_> =
-            cx.ring.walk_lazily(if is_packed { PACKING_ORIGIN } else { job }).filter_map(rated).collect();
-        let producer = self.producer_of(job);
-        nodes.sort_by_key(|(rating, node)| (*rating, Some(*node) != producer));
-        Some(nodes.get(..class.width())?.iter().map(|(_, node)| *node).collect())
+        let chosen = other.or_else(|| self.chosen(cx, job, node, Reason::FreeSlot));
+        chosen.is_some_and(|chosen| self.offer(cx, job, chosen))
     }
 
     /// Every start but an early claim passes here. Returns `false` if the job must wait for its queue.
-    fn offer(&mut self, cx: &Context<'_>, job: ObjectId, mut nodes: Vec<NodeId>) -> bool {
+    fn offer(&mut self, cx: &Context<'_>, job: ObjectId, Chosen { mut nodes, choice }: Chosen) -> bool {
         let Some(need) = self.scheduler.need_of(job).filter(|_| self.has_place_in_queue(cx, job)) else { return false };
         let (ticket, me) = (self.scheduler.ticket_of(job), cx.me.node);
+        self.note_choice(cx, job, &need, choice);
         self.scheduler.offer(cx.now.moment, job, nodes.clone());
         if nodes == [me] {
             // The order was applied when this node was chosen.
@@ -220,12 +175,24 @@ impl Dispatcher {
         match self.scheduler.handle_answer(cx.now.moment, job, from, accepted) {
             Answer::Unexpected if accepted => self.send(cx, from, Message::CancelOffer { job }),
             Answer::Unexpected | Answer::Incomplete => {}
+            Answer::Accepted(_) if self.is_mistaken(cx, job, from) => self.withdraw(cx, job, from),
             Answer::Accepted(nodes) => self.actions.push_back(Action::Claim(job, nodes)),
             Answer::Declined(nodes) => {
                 nodes.into_iter().for_each(|node| self.send(cx, node, Message::CancelOffer { job }));
                 self.actions.push_back(Action::Reconsider(job));
             }
         }
+    }
+
+    /// Takes back an offer that `node` has accepted, so that the job chooses again.
+    fn withdraw(&mut self, cx: &Context<'_>, job: ObjectId, node: NodeId) {
+        if let Some(class) = self.scheduler.class_of_offer(job) {
+            self.actions.push_back(Action::Freed(node, Box::new(class.shape.need.clone())));
+        }
+        self.scheduler.remove(job);
+        self.choices.handle_withdrawal(cx.now.moment, job);
+        self.send(cx, node, Message::CancelOffer { job });
+        self.actions.push_back(Action::Reconsider(job));
     }
 
     /// Whether a waiting task may be claimed for `node` before a slot is free there.
@@ -240,7 +207,7 @@ impl Dispatcher {
         } else {
             cx.view.get(&node).and_then(Bid::of).is_none_or(|bid| bid.holder.is_none())
         };
-        is_open && self.scheduler.may_run_on(cx.now.moment, task, node, cx.view) && !self.scheduler.doubts(task, node)
+        is_open && self.may_run_on(cx, task, node) && !self.scheduler.doubts(task, node)
     }
 
     /// Whether the job may start as far as its queue is concerned: fewer jobs of the queue run than its limit, and

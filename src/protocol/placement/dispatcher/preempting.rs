@@ -79,9 +79,7 @@ impl Dispatcher {
                     continue;
                 };
                 let need = class.shape.need.clone();
-                let fits = |node: NodeId, room: &Resources| {
-                    room.fits(&need) && scheduler.may_run_on(cx.now.moment, job, node, view)
-                };
+                let fits = |node: NodeId, room: &Resources| room.fits(&need) && self.may_run_later_on(cx, job, node);
                 let Some((node, room)) = rooms.iter_mut().find(|(node, room)| fits(*node, room)) else { break };
                 if let Some(queue) = scheduler.queue_of(job) {
                     let requested = of_queues.entry(&queue.name).or_default();

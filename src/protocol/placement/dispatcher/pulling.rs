@@ -79,7 +79,10 @@ impl Dispatcher {
         let own_fits = |job| {
             let waiting = self.scheduler.class_of(job).zip(self.scheduler.ticket_of(job));
             waiting.is_some_and(|(class, ticket)| has_room(Some(job), &class.shape.need, &ticket))
-                && self.scheduler.may_run_on(cx.now.moment, job, cx.me.node, cx.view)
+                && match fit {
+                    Fit::Now => self.may_run_on(cx, job, cx.me.node),
+                    Fit::Later => self.may_run_later_on(cx, job, cx.me.node),
+                }
         };
         let offered =
             offer.map(|(_, ticket)| Candidate { source: Source::Offer, lane: &ticket.lane, rank: ticket.rank_ms() });
@@ -135,7 +138,7 @@ impl Dispatcher {
                     self.has_yielded = true;
                     return false;
                 }
-                Some(Turn::Own(job)) => _ = self.offer_packed(cx, job, cx.me.node, &self.idle()),
+                Some(Turn::Own(job)) => _ = self.offer_on_request(cx, job, cx.me.node, &self.idle()),
                 Some(Turn::Owner(owner, head, jobs)) => {
                     let free = self.room(cx, None, Some(&head.ticket));
                     // Held capacity is only for jobs that are no worse than this one.

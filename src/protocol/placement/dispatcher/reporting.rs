@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::load::OtherUse;
 use flockwork_model::member::Load;
+use flockwork_model::resources::Resources;
 use flockwork_model::stored::Disk;
 use flockwork_model::time::{Moment, Timestamp};
 
@@ -40,6 +42,14 @@ impl Dispatcher {
         self.disk = self.disk.filter(|known| !known.differs_from(disk)).or(Some(disk));
     }
 
+    pub(crate) fn handle_other_use(&mut self, measured: OtherUse, capacity: &Resources) {
+        self.other_use.handle_measurement(measured, capacity.memory.bytes);
+    }
+
+    pub(crate) fn handle_scaling_request(&mut self, now: Moment) {
+        self.scaling_requests.handle_request(now);
+    }
+
     /// Reads what a member has gossiped about its waiting and its preemptible jobs.
     pub(crate) fn read_sharing_of(&mut self, cx: &Context<'_>, node: NodeId) {
         let member = cx.view.get(&node).filter(|member| member.is_live() && node != cx.me.node);
@@ -61,6 +71,15 @@ impl Dispatcher {
         Load { used: cx.me.capacity.minus(&self.room(cx, None, None)), backlog, sharing: None, ..cx.me.load }
     }
 
+    /// Returns the load for the answer to an offer.
+    pub(super) fn load_to_answer(&self, cx: &Context<'_>) -> Load {
+        let (mut load, other_use) = (self.load(cx), self.other_use.present());
+        if other_use != OtherUse::default() {
+            load.sharing = Some(Arc::new(Sharing { other_use, ..Sharing::default() }));
+        }
+        load
+    }
+
     /// Returns since when no job has run on this node, or `None` while one runs or holds capacity.
     pub(crate) fn idle_since(&mut self, cx: &Context<'_>) -> Option<Timestamp> {
         let has_run_job = self.reservations.take_activity();
@@ -78,6 +97,7 @@ impl Dispatcher {
         let complete = |(_, job, head)| {
             let is_passive = self.hold_requests.get(&job).is_some_and(|request| request.is_pausing(cx.now.moment));
             let mut avoids = self.scheduler.avoided_nodes(cx.now.moment, job, cx.view);
+            avoids.extend(self.nodes_without_memory(cx, job));
             avoids.truncate(MAX_AVOIDED_NODES);
             (job, Head { is_passive, avoids, ..head })
         };
@@ -138,6 +158,9 @@ impl Dispatcher {
             }
         }
         sharing.disk = self.disk;
+        sharing.other_use =
+            self.other_use.poll_gossip(cx.now.moment, scale.pace(UPDATE_INTERVAL), cx.me.capacity.memory.bytes);
+        sharing.has_autoscaler = self.scaling_requests.has_autoscaler(cx.now.moment);
         sharing.fails_gpu_jobs = self.gpu_failures.is_long(cx.now.moment);
         (sharing.bid, sharing.widest, sharing.withheld_gpus) =
             (self.bid, self.scheduler.widest(cx.view), self.withheld_gpus);

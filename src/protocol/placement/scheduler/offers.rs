@@ -1,21 +1,19 @@
 //! Tracks the open offers of a [`Scheduler`], and what they leave of the free capacity of other nodes.
-//!
-//! A node is below its *fair share* if it has at most (1+ε) of the mean load (Mirrokni, Thorup and Zadimoghaddam, "Consistent
-//! Hashing with Bounded Loads", SODA 2018).
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::load::NodeLoad;
 use flockwork_model::member::{ClusterView, Member};
 use flockwork_model::resources::Resources;
 use flockwork_model::time::Moment;
 
 use crate::census::{Census, Slots};
-use crate::placement::scheduler::Scheduler;
+use crate::placement::scheduler::{JobClass, Scheduler};
+use crate::placement::spread::{self, Candidate};
 
-/// ε: how far above the mean load a node may be after it accepts another offer, in percent.
-const EPSILON_PERCENT: u64 = 25;
 /// How long an offer may go unanswered.
 const OFFER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long a node that declined an offer gets no other one.
@@ -60,7 +58,16 @@ impl Scheduler {
     }
 
     pub(crate) fn awaits_answer_of(&self, node: NodeId) -> bool {
-        self.offers.slots_unanswered_by(node) > 0
+        self.offers.sum_unanswered_by(node).slots > 0
+    }
+
+    pub(crate) fn class_of_offer(&self, job: ObjectId) -> Option<&JobClass> {
+        self.offers.get(job).map(|offer| &*offer.class)
+    }
+
+    /// Handles the end of a job on `node`. The node gets offers again, also if it has just declined one.
+    pub(crate) fn handle_freed_capacity(&mut self, node: NodeId) {
+        self.declined.remove(&node);
     }
 
     pub(crate) fn has_declined(&self, node: NodeId) -> bool {
@@ -107,44 +114,60 @@ impl Scheduler {
         [overdue, again].into_iter().flatten().min()
     }
 
-    /// Returns the first node of `walk`, without this node, that may run the job, has free capacity and is below its fair share.
+    /// Applies the [rule](spread) to the nodes of `walk` that may run the job and have free capacity, without this node.
     pub fn choose_among(
         &self,
         now: Moment,
         job: ObjectId,
-        mut walk: impl Iterator<Item = NodeId>,
+        walk: impl Iterator<Item = NodeId>,
         me: NodeId,
         view: &ClusterView,
         census: &Census,
     ) -> Option<NodeId> {
         let need = &self.class_of(job)?.shape.need;
-        let (cluster, more) = (census.slots(), u64::from(need.slots));
-        let load = cluster.used + self.offers.unanswered_slots() + more;
-        walk.find(|node| {
-            let Some(Slots { used, all }) = self.open_slots(*node, me, census) else { return false };
-            // Its part of (1+ε) of all load, rounded up.
-            let share = load.saturating_mul((100 + EPSILON_PERCENT) * all).div_ceil(cluster.all.max(1) * 100);
-            used + more <= share
-                && view.get(node).is_some_and(|member| self.free_on(member).fits(need))
-                && self.may_run_on(now, job, *node, view)
-        })
+        let is_open = |node: &NodeId| *node != me && self.has_open_slot(*node, census);
+        let members =
+            walk.filter(|node| is_open(node) && self.may_run_on(now, job, *node, view)).map(|node| &view[&node]);
+        let with_room = members.filter(|member| self.free_on(member).fits(need));
+        let proposed: Vec<_> =
+            with_room.map(|member| Candidate::new(member.info.node, self.load_on(member), need.into())).collect();
+        Some(proposed[spread::choose(&proposed)?].node)
     }
 
     /// Whether any other live node seems to have a free slot. If none has, a pass over the classes is useless.
     pub fn others_have_free_slots(&self, me: NodeId, census: &Census) -> bool {
-        census.with_free_slot(me).any(|node| self.open_slots(node, me, census).is_some())
+        census.least_loaded(me).any(|(_, node)| node != me && self.has_open_slot(node, census))
     }
 
-    /// Returns the slots of another node with those of its offers, if it may get a further offer.
-    fn open_slots(&self, node: NodeId, me: NodeId, census: &Census) -> Option<Slots> {
-        let mut slots = Some(census.slots_of(node)).filter(|slots| slots.used < slots.all)?;
-        slots.used += self.offers.slots_unanswered_by(node);
-        (slots.used < slots.all && node != me && !self.has_declined(node)).then_some(slots)
+    /// Whether another node has a slot beside those of its offers, and may get a further offer.
+    pub(crate) fn has_open_slot(&self, node: NodeId, census: &Census) -> bool {
+        let Slots { used, all } = census.slots_of(node);
+        used < all && used + self.offers.sum_unanswered_by(node).slots < all && !self.has_declined(node)
+    }
+
+    /// The number of waiting jobs of this class.
+    pub(crate) fn jobs_of(&self, class: &JobClass) -> usize {
+        self.classes.get(class).map_or(0, BTreeSet::len)
+    }
+
+    /// The slots of the cluster that no job has, and for which no offer is on its way.
+    pub(crate) fn open_slots(&self, census: &Census) -> u64 {
+        let Slots { used, all } = census.slots();
+        all.saturating_sub(used + self.offers.unanswered_slots())
+    }
+
+    /// The load that a node reports, with the offers that it may not have counted yet.
+    pub(crate) fn load_on(&self, member: &Member) -> NodeLoad {
+        NodeLoad::of(&member.info).with(self.offers.sum_unanswered_by(member.info.node))
     }
 
     /// The resources that a node reports as free, without those of offers that it may not have counted yet.
     pub fn free_on(&self, member: &Member) -> Resources {
-        let offered = self.offers.unanswered_by(member.info.node);
-        offered.fold(member.info.free(), |free, class| free.minus(&free.choose(&class.shape.need)))
+        self.without_offers(member.info.node, member.info.free())
+    }
+
+    /// Takes the offers that a node has not answered from the resources that it has reported as `free`.
+    pub(crate) fn without_offers(&self, node: NodeId, free: Resources) -> Resources {
+        self.offers.unanswered_by(node).fold(free, |free, class| free.minus(&free.choose(&class.shape.need)))
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::load::Amounts;
 use flockwork_model::time::Moment;
 
 use super::JobClass;
@@ -29,7 +30,7 @@ pub(super) struct OpenOffers {
 #[derive(Debug, Default)]
 struct Unanswered {
     jobs: BTreeMap<ObjectId, Arc<JobClass>>,
-    slots: u64,
+    sum: Amounts,
 }
 
 impl OpenOffers {
@@ -37,7 +38,7 @@ impl OpenOffers {
         for node in &to {
             let unanswered = self.unanswered.entry(*node).or_default();
             unanswered.jobs.insert(job, Arc::clone(&class));
-            unanswered.slots += u64::from(class.shape.need.slots);
+            unanswered.sum = unanswered.sum + (&class.shape.need).into();
             self.unanswered_slots += u64::from(class.shape.need.slots);
         }
         self.deadlines.insert((until, job));
@@ -49,9 +50,9 @@ impl OpenOffers {
             offer.awaited.retain(|node| *node != from);
         }
         let Some(unanswered) = self.unanswered.get_mut(&from) else { return };
-        let slots = unanswered.jobs.remove(&job).map_or(0, |class| u64::from(class.shape.need.slots));
-        unanswered.slots -= slots;
-        self.unanswered_slots -= slots;
+        let need = unanswered.jobs.remove(&job).map_or(Amounts::default(), |class| (&class.shape.need).into());
+        unanswered.sum = unanswered.sum - need;
+        self.unanswered_slots -= need.slots;
         if unanswered.jobs.is_empty() {
             self.unanswered.remove(&from);
         }
@@ -87,8 +88,8 @@ impl OpenOffers {
         self.unanswered.get(&node).into_iter().flat_map(|unanswered| unanswered.jobs.values())
     }
 
-    pub(super) fn slots_unanswered_by(&self, node: NodeId) -> u64 {
-        self.unanswered.get(&node).map_or(0, |unanswered| unanswered.slots)
+    pub(super) fn sum_unanswered_by(&self, node: NodeId) -> Amounts {
+        self.unanswered.get(&node).map(|unanswered| unanswered.sum).unwrap_or_default()
     }
 
     pub(super) fn unanswered_slots(&self) -> u64 {

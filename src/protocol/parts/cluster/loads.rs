@@ -1,0 +1,64 @@
+//! `Cluster` keeps the loads of the other members as new as it can: from their gossip, their answers and their ends.
+
+use std::sync::Arc;
+
+use flockwork_model::id::NodeId;
+use flockwork_model::load::OtherUse;
+use flockwork_model::member::{Load, NodeInfo};
+use flockwork_model::resources::Resources;
+use flockwork_model::spreading::INTERVALS_PER_ROUND;
+use flockwork_model::time::{Moment, Now};
+
+use super::Cluster;
+
+/// The rounds of gossip after which all members have a node's load, in a small cluster.
+const GOSSIP_AGE_ROUNDS: u32 = 2;
+
+impl Cluster {
+    pub(crate) fn handle_node_infos(&mut self, now: Now, mut node_infos: Vec<NodeInfo>) {
+        let nodes: Vec<NodeId> = node_infos.iter().map(|info| info.node).collect();
+        for info in &mut node_infos {
+            if let Some(known) = self.membership.view().get(&info.node) {
+                self.direct_loads.handle_gossip(&known.info, info);
+            }
+        }
+        self.membership.handle_node_infos(now, node_infos);
+        self.update_census(&nodes);
+    }
+
+    /// Handles the load in the answer to an offer. Of `sharing`, an answer has only the use by other programs.
+    pub(crate) fn handle_answered_load(&mut self, now: Moment, node: NodeId, load: &Load) {
+        let Some(member) = self.view().get(&node) else { return };
+        let other_use_in = |load: &Load| load.sharing.as_ref().map_or(OtherUse::default(), |sharing| sharing.other_use);
+        let mut sharing = member.info.load.sharing.clone();
+        if other_use_in(load) != other_use_in(&member.info.load) {
+            Arc::make_mut(sharing.get_or_insert_default()).other_use = other_use_in(load);
+        }
+        self.set_direct_load(now, node, Load { sharing, ..load.clone() });
+    }
+
+    /// Handles the news that a job with this need no longer has capacity on a member.
+    pub(crate) fn handle_freed_capacity(&mut self, now: Moment, node: NodeId, need: &Resources) {
+        let Some(member) = self.view().get(&node) else { return };
+        let load = &member.info.load;
+        let used = load.used.minus(&load.used.choose(need));
+        self.set_direct_load(now, node, Load { used, ..load.clone() });
+    }
+
+    fn set_direct_load(&mut self, now: Moment, node: NodeId, load: Load) {
+        let Some(member) = self.membership.view().get(&node).filter(|_| node != self.me.node) else { return };
+        let age = self.config.timing.gossip_interval * INTERVALS_PER_ROUND * GOSSIP_AGE_ROUNDS;
+        self.direct_loads.handle_direct_load(&member.info, now + self.scale().for_comparisons(age));
+        self.membership.update_load(node, load);
+        self.update_census(&[node]);
+    }
+
+    pub(super) fn return_to_gossiped_loads(&mut self, now: Moment) {
+        for (node, generation, load) in self.direct_loads.take_ended(now) {
+            if self.view().get(&node).is_some_and(|member| member.info.generation == generation) {
+                self.membership.update_load(node, load);
+                self.update_census(&[node]);
+            }
+        }
+    }
+}
