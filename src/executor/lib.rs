@@ -85,6 +85,8 @@ pub use reaping::cleanup::remove_work_dirs_of;
 pub use reaping::guard::{GUARD_ARGUMENT, GuardProgram, guard_main};
 pub use sandbox::shares::MAX_PROCESSES_APART;
 pub use start::{ExecutorStart, PreparedExecutor};
+#[doc(hidden)]
+pub use supervision::activity::PodsUse;
 
 use self::context::Core;
 use self::drivers::sequence;
@@ -233,6 +235,12 @@ impl Executor {
         let mut unstored = files::unstored::jobs(Arc::clone(&self.core)).await;
         unstored.truncate(MAX_ACTIVE_ATTEMPTS);
         NodeActivity { attempts, omitted, unstored }
+    }
+
+    /// Returns what the pods have used since the last call.
+    #[doc(hidden)]
+    pub fn take_use(&self) -> PodsUse {
+        self.core.registry.take_use()
     }
 
     /// The GPUs that running pods have, as `CUDA_VISIBLE_DEVICES` names them.

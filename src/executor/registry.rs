@@ -8,10 +8,12 @@ use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::cgroups::node_cgroup::Tick;
 use super::output::log::AttemptLog;
 use super::pod::Pod;
+use super::supervision::activity::PodsUse;
 use crate::PodEvents;
 use flockwork_io::clock;
 use flockwork_io::log::error;
@@ -32,6 +34,9 @@ struct State {
     /// Logs of ended attempts, until their last bytes are stored with the job.
     ended: BTreeMap<AttemptKey, Arc<AttemptLog>>,
     shutting_down: bool,
+    /// The time of the last [`Registry::take_use`], and the use by the pods that have ended since.
+    use_taken_at: Option<Instant>,
+    use_of_ended: PodsUse,
 }
 
 impl Registry {
@@ -62,6 +67,10 @@ impl Registry {
     pub(super) fn retire(&self, pod: &Pod, key: AttemptKey, end: PodEnd, left: PodArtifacts) {
         let mut state = self.state.lock();
         state.pods.remove(&key);
+        if let Some(since) = state.use_taken_at {
+            state.use_of_ended.cpu_ms +=
+                pod.activity.cpu_ms_until_end(since, left.usage.and_then(|usage| usage.cpu_ms));
+        }
         if pod.log.lengths() != [0, 0] {
             state.ended.insert(key, Arc::clone(&pod.log));
         }
@@ -71,6 +80,18 @@ impl Registry {
         if state.pods.is_empty() {
             self.idle.notify_waiters();
         }
+    }
+
+    /// Returns what the pods have used since the last call.
+    pub(super) fn take_use(&self) -> PodsUse {
+        let mut state = self.state.lock();
+        let now = Instant::now();
+        let since = state.use_taken_at.replace(now).unwrap_or(now);
+        let mut sum = std::mem::take(&mut state.use_of_ended);
+        for pod in state.pods.values() {
+            pod.activity.add_use_since(since, &mut sum);
+        }
+        sum
     }
 
     /// Removes a pod of a sequence that has not started. The first pod of the sequence must still be in the registry.

@@ -96,6 +96,8 @@ pub(crate) enum Command {
     Snapshot(ReplySender<Arc<Snapshot>>),
     /// Read the state of each member, with the reasons.
     Members(ReplySender<Box<MembershipReport>>),
+    /// Note that a client has asked how many nodes the jobs need.
+    NoteScalingRequest,
 }
 
 /// Sends requests to a node in the same process.
@@ -646,6 +648,12 @@ impl Handle {
     /// The node is too busy, or shutting down.
     pub async fn fresh_snapshot(&self) -> Result<Arc<Snapshot>, RequestError> {
         self.send(Command::Snapshot).await
+    }
+
+    /// Tells placement that an autoscaler may be watching. A busy node drops this; the autoscaler will ask again.
+    #[doc(hidden)]
+    pub fn note_scaling_request(&self) {
+        _ = self.commands.try_send(Command::NoteScalingRequest);
     }
 
     /// Reads the state of each member, with the reasons.

@@ -8,6 +8,7 @@
 mod blobs;
 mod calls;
 mod handover;
+mod other_use;
 mod protocol_log;
 mod usage;
 
@@ -22,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::blobs::BlobNews;
+use self::other_use::OtherUseMeter;
 use self::protocol_log::ProtocolLog;
 use super::restarts::RestartCommand;
 use crate::calls::{Calls, unsupported};
@@ -72,7 +74,7 @@ const MAX_INPUTS_PER_ROUND: usize = 512;
 /// How long the loop may run round after round. The runtime reads sockets only when its thread is free, so a busy loop could
 /// otherwise keep probes and requests from arriving.
 const YIELD_INTERVAL: Duration = Duration::from_millis(20);
-/// The time between two measurements of the machine's load. In a large cluster it is longer, because all nodes hear of a change.
+/// The time between two measurements of the machine's load. A large cluster gossips them less often, because all nodes hear of a change.
 const MACHINE_LOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum age of the published snapshot.
 const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
@@ -205,6 +207,7 @@ impl NodeLoop {
         let mut commands = Vec::with_capacity(MAX_INPUTS_PER_ROUND);
         let (mut yielded_at, mut next_load_at) = (Instant::now(), Instant::now());
         let mut info_changes = InfoChanges::new();
+        let mut other_use = OtherUseMeter::new();
         self.peer.handle_revoked_tokens(self.services.clock.now(), inputs.revoked_tokens.borrow_and_update().clone());
         let stopped = loop {
             self.update_name();
@@ -262,9 +265,12 @@ impl NodeLoop {
                 () = inputs.leave.cancelled(), if self.leave_deadline.is_none() => self.begin_leaving(),
                 () = tokio::time::sleep_until(wake.into()) => {}
                 _ = machine.tick() => {
+                    let load = self.services.machine.sample();
+                    let (jobs, capacity) = (self.services.executor.take_use(), &self.peer.membership().me().capacity);
+                    let measured = other_use.measure(&self.services.machine, load, jobs, capacity.memory);
+                    self.peer.handle_other_use(measured);
                     if next_load_at <= Instant::now() + MACHINE_LOAD_INTERVAL / 2 {
                         next_load_at = Instant::now() + self.peer.membership().scale().pace(MACHINE_LOAD_INTERVAL);
-                        let load = self.services.machine.sample();
                         self.peer.handle_machine_load(load.cpu_permille, load.memory_available_bytes);
                     }
                     self.peer.withhold_gpus(*inputs.withheld_gpus.borrow());
@@ -451,6 +457,7 @@ impl NodeLoop {
                 self.peer.set_open(now, is_open);
                 send_reply(answer, Ok(()));
             }
+            Command::NoteScalingRequest => self.peer.handle_scaling_request(now),
             Command::Forget(node, answer) => send_reply(answer, self.peer.forget(now, node)),
             Command::Invite(valid_for, answer) => {
                 self.change_roster(answer, move |transport| transport.invite(valid_for));

@@ -14,11 +14,25 @@ use flockwork_model::activity::{AttemptActivity, GpuSample, MAX_GPU_SAMPLES, MAX
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::Submission;
 use flockwork_model::pod::PodStart;
+use flockwork_model::spec::Driver;
 
 /// The shortest time between two samples. The kernel counts processor time in steps of 10 ms.
 pub(crate) const MIN_PERIOD: Duration = Duration::from_millis(500);
 
+/// A pod that has no sample after this time will probably never have one.
+const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
+
 const MAX_TITLE_CHARS: usize = 120;
+
+/// What all pods have used in a period, estimated from their latest samples. Handlers count as the node's own process.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PodsUse {
+    pub cpu_ms: u64,
+    /// For how much of the period a pod ran that has no sample yet.
+    pub unmeasured: Duration,
+    /// The memory that the pods use now, each up to its reservation.
+    pub reserved_memory_bytes: u64,
+}
 
 /// The description and the samples of one pod.
 #[derive(Debug)]
@@ -69,6 +83,26 @@ impl Activity {
         }
     }
 
+    /// Adds the use of this running pod to `sum`.
+    pub(crate) fn add_use_since(&self, since: Instant, sum: &mut PodsUse) {
+        let Some((began, history)) = &*self.running.lock() else { return };
+        let (spec, time) = (&self.submission.spec, since.max(*began).elapsed());
+        if let Some(latest) = history.latest {
+            sum.cpu_ms += cpu_ms_in(time, latest);
+            sum.reserved_memory_bytes += latest.memory_bytes.min(spec.memory.bytes);
+        } else if spec.driver != Driver::Handler && began.elapsed() < FIRST_SAMPLE_TIMEOUT {
+            sum.unmeasured = sum.unmeasured.max(time);
+        }
+    }
+
+    /// Returns the CPU time from `since` to the end of the pod. `total_ms` is that of the whole pod.
+    pub(crate) fn cpu_ms_until_end(&self, since: Instant, total_ms: Option<u64>) -> u64 {
+        match &*self.running.lock() {
+            Some((began, History { latest: Some(latest), .. })) => cpu_ms_in(since.max(*began).elapsed(), *latest),
+            Some(_) | None => total_ms.unwrap_or(0),
+        }
+    }
+
     /// Describes the pod if it runs, and if it belongs to `wanted` or to one of its tasks. The GPUs have no figures yet.
     pub(crate) fn describe(&self, wanted: Option<ObjectId>) -> Option<AttemptActivity> {
         let Submission { spec, task_of, .. } = &*self.submission;
@@ -99,6 +133,10 @@ pub(crate) struct CarriedActivity {
     /// A reading of the monotonic clock.
     began: Duration,
     history: History,
+}
+
+fn cpu_ms_in(time: Duration, sample: Sample) -> u64 {
+    (time.as_secs_f64() * sample.cpu_millis as f64) as u64
 }
 
 fn monotonic() -> Duration {

@@ -170,6 +170,13 @@ impl Machine {
     }
 }
 
+/// The CPU time of this process, without that of its children.
+#[doc(hidden)]
+pub fn own_cpu_ms() -> u64 {
+    let ticks = Stat::of(rustix::process::getpid()).and_then(|stat| stat.cpu_ticks()).unwrap_or(0);
+    ticks * 1_000 / rustix::param::clock_ticks_per_second()
+}
+
 /// The number of processors that this process may run on. The list in `/proc` would include those that are offline.
 fn allowed_processors() -> u64 {
     match rustix::thread::sched_getaffinity(Some(rustix::process::getpid())) {
