@@ -27,7 +27,8 @@ pub struct SubmittedView {
     #[serde(default)]
     #[schema(required)]
     pub receipt: ReceiptView,
-    /// Why the job waits until a person acts: no live node fits, or its queue is paused. The job is still accepted.
+    /// Why the job waits until a person acts: no live node fits, or its queue is paused. Or that other programs use
+    /// the memory which the job reserves. The job is still accepted.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(example = "no live node can run this job: 3 of 3 have no label gpu=yes")]
     pub warning: Option<String>,

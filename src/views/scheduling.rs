@@ -44,6 +44,13 @@ pub struct FitView {
     #[serde(default)]
     #[schema(required)]
     pub free: bool,
+    /// The load by which placement orders the nodes for this job, in percent: reserved capacity, plus `others_percent`.
+    /// Null from nodes before version 0.7.0.
+    #[serde(default)]
+    pub load_percent: Option<u32>,
+    /// The part of the load that other programs cause.
+    #[serde(default)]
+    pub others_percent: Option<u32>,
     /// Why the node cannot run the job. Null if it can.
     pub obstacle: Option<String>,
 }

@@ -20,6 +20,8 @@ const DEFAULT_IDLE: Duration = Duration::from_secs(600);
 ///
 /// The answer is an absolute number: a program that starts and stops machines can ask as often as it wants. A side of a
 /// network partition without a majority of the members answers with their number from before.
+///
+/// While a program asks regularly, jobs fill the nodes that stay before those that could be removed.
 #[utoipa::path(get, path = "/v1/autoscale", tag = "nodes", operation_id = "get_autoscale", security(("token" = ["read"])),
     params(("idle" = Option<String>, Query, description = "How long a node must have been idle until it can be removed. The default is 10 minutes", example = "10m"),
         ("without_gpus" = Option<bool>, Query, description = "New nodes have no GPUs, so jobs that need GPUs do not count")),
@@ -28,6 +30,7 @@ pub(crate) async fn autoscale(State(app): State<App>, mut query: Query) -> Resul
     let idle = query.take("idle", duration::parse)?.unwrap_or(DEFAULT_IDLE);
     let without_gpus = query.take_flag("without_gpus")?;
     query.finish()?;
+    app.handle().note_scaling_request();
     let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
     let ScalingPlan { nodes, joining, needed, has_majority, reason, removable } =
         snapshot.plan_scaling(idle, !without_gpus);

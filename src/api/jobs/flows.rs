@@ -16,6 +16,7 @@ use crate::limits::spec_limits::SpecBudget;
 use flockwork_model::flow::Step;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, JobState};
+use flockwork_model::load::memory_warning;
 use flockwork_model::member::ClusterView;
 use flockwork_model::request::{EncodedJob, JobDraft, JobFilter, JobPage, ListCursor};
 use flockwork_model::schedule::PLANNED_AT;
@@ -39,7 +40,9 @@ pub(crate) fn step_views(record: &Job) -> Vec<StepView> {
 pub(crate) fn warning(spec: &Spec, view: &ClusterView) -> Option<String> {
     let of_step = |step: &Step| Some(format!("step {}: {}", step.name, warning(&step.spec, view)?));
     if spec.steps.is_empty() {
-        Shape::of(spec).too_few_nodes(spec.nodes, view).or_else(|| tasks_without_node(spec, view, |_| true))
+        let shape = Shape::of(spec);
+        let misfit = shape.too_few_nodes(spec.nodes, view).or_else(|| tasks_without_node(spec, view, |_| true));
+        misfit.or_else(|| memory_warning(&shape, view))
     } else {
         spec.steps.iter().find_map(of_step)
     }

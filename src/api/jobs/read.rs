@@ -32,6 +32,7 @@ use flockwork_model::array::group::is_group_id;
 use flockwork_model::features::{WORK_LEVEL, lowest_level_of_all};
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
 use flockwork_model::job::{JobState, MAX_REASON_BYTES};
+use flockwork_model::load::NodeLoad;
 use flockwork_model::request::{
     EncodedJob, Explanation, JobFilter, JobPage, JobSnapshot, ListCursor, Listed, MAX_PATTERN_BYTES,
 };
@@ -496,14 +497,24 @@ pub(crate) async fn explain(
     let (prefix, need) = (record.id.into(), record.need());
     let Explanation { id, state, reason, owner, due_at, ahead, nodes } =
         app.answer(app.handle().explain(prefix)).await?;
-    let snapshot = app.handle().snapshot();
+    // The published snapshot may be older than the start of the job.
+    let snapshot = match state {
+        JobState::Running => app.handle().fresh_snapshot().await.unwrap_or_else(|_| app.handle().snapshot()),
+        JobState::Pending | JobState::Succeeded | JobState::Failed | JobState::Cancelled => app.handle().snapshot(),
+    };
     let names = Names(&snapshot.view);
-    let fit = |(node, obstacle): (NodeId, Option<String>)| FitView {
-        node,
-        name: names.of(node),
-        fits: obstacle.is_none(),
-        free: obstacle.is_none() && snapshot.view.get(&node).is_some_and(|member| member.info.free().fits(&need)),
-        obstacle,
+    let fit = |(node, obstacle): (NodeId, Option<String>)| {
+        let info = snapshot.view.get(&node).map(|member| &member.info);
+        let load = info.map(NodeLoad::of);
+        FitView {
+            node,
+            name: names.of(node),
+            fits: obstacle.is_none(),
+            free: obstacle.is_none() && info.is_some_and(|info| info.free().fits(&need)),
+            load_percent: load.map(|load| load.for_job((&need).into()).percent()),
+            others_percent: load.map(|load| load.of_others().percent()),
+            obstacle,
+        }
     };
     let (owner, nodes) = (node_ref(owner, names), nodes.into_iter().map(fit).collect());
     Ok(Json(ExplanationView { id, state, reason, owner, due_at, ahead, nodes }))

@@ -31,6 +31,7 @@ use flockwork_model::flow::Step;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
 use flockwork_model::job::JobState;
 use flockwork_model::kind::Kind;
+use flockwork_model::load::memory_warning;
 use flockwork_model::member::ClusterView;
 use flockwork_model::request::{ErrorCode, JobDraft, RequestError, Submitted};
 use flockwork_model::schedule::PLANNED_AT;
@@ -528,7 +529,7 @@ fn warnings_of(drafts: &[JobDraft], view: &ClusterView) -> Vec<Option<String>> {
             _ if draft.spec.array.is_some() => super::flows::warning(&draft.spec, view),
             Some((known, warning)) if *known == shape => warning.clone(),
             _ => {
-                let warning = shape.0.too_few_nodes(draft.spec.nodes, view);
+                let warning = shape.0.too_few_nodes(draft.spec.nodes, view).or_else(|| memory_warning(&shape.0, view));
                 last = Some((shape, warning.clone()));
                 warning
             }

@@ -8,6 +8,8 @@ use super::render::{Printer, Tone, printable};
 
 /// How many items of a list are shown. The others are only counted.
 const MAX_ITEMS: usize = 24;
+/// A table shows this unit in the cells of a column, and not in its title.
+const PERCENT_SUFFIX: &str = "_percent";
 
 /// Returns `value` as text: plain values first, then lists and objects under their own headings.
 pub(crate) fn format_answer(printer: Printer, value: &Value) -> String {
@@ -55,12 +57,19 @@ fn table(printer: Printer, value: &Value) -> String {
             columns.push(name);
         }
     }
-    // Columns with names and numbers come first.
-    columns.sort_by_key(|name| !matches!(name.as_str(), "name" | "node_name" | "number"));
-    let header: Vec<String> = columns.iter().map(|name| printable(name).replace('_', " ").to_uppercase()).collect();
+    // Columns with names and numbers come first, and the long text of an obstacle last.
+    columns.sort_by_key(|name| {
+        (!matches!(name.as_str(), "name" | "node_name" | "number"), *name == "obstacle", name.ends_with(PERCENT_SUFFIX))
+    });
+    let title = |name: &&String| printable(name.trim_end_matches(PERCENT_SUFFIX)).replace('_', " ").to_uppercase();
+    let header: Vec<String> = columns.iter().map(title).collect();
     let header: Vec<&str> = header.iter().map(String::as_str).collect();
     let row = |item: &&serde_json::Map<String, Value>| {
-        columns.iter().map(|name| item.get(*name).map(|v| toned(printer, v)).unwrap_or_default()).collect()
+        let cell = |name: &&String| match item.get(*name) {
+            Some(Value::Number(number)) if name.ends_with(PERCENT_SUFFIX) => format!("{number}%"),
+            value => value.map(|value| toned(printer, value)).unwrap_or_default(),
+        };
+        columns.iter().map(cell).collect()
     };
     let rows: Vec<Vec<String>> = items.iter().take(MAX_ITEMS).map(row).collect();
     let is_text = |at: &usize| rows.iter().any(|row| row[*at].contains(' '));
@@ -121,12 +130,12 @@ mod tests {
     fn plain_values_come_before_tables() {
         let value = serde_json::json!({
             "owner": {"node": "0a", "name": "n1"}, "ahead": null, "caught_up": true, "behind": [],
-            "nodes": [{"reason": "no room", "name": "n1"}, {"name": "n2", "reason": null}],
+            "nodes": [{"reason": "no room", "name": "n1", "load_percent": 25}, {"name": "n2", "reason": null}],
         });
         let text = format_answer(Printer::plain(OutputForm::Table), &value);
         assert_eq!(
             text,
-            "behind     none\ncaught up  yes\nowner      n1 (0a)\n\nnodes\n  NAME  REASON\n  n1    no room\n  n2"
+            "behind     none\ncaught up  yes\nowner      n1 (0a)\n\nnodes\n  NAME  REASON   LOAD\n  n1    no room  25%\n  n2"
         );
     }
 }
