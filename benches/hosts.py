@@ -73,6 +73,8 @@ class Hosts:
     folder: Path
     numbers: range
     daemons: list[subprocess.Popen[bytes]] = field(default_factory=list)
+    # By host, a script that root runs in the process and the mount namespace of each new daemon.
+    daemon_setup: dict[int, str] = field(default_factory=dict)
 
     @property
     def work_folder(self) -> Path:
@@ -99,7 +101,8 @@ class Hosts:
         return time.monotonic() - begun
 
     def start_daemon(self, host: int, command: list[str]) -> None:
-        hidden = ["unshare", "--mount", "sh", "-ec", 'mount -rt tmpfs hidden user; exec "$@"', "sh", *command]
+        script = f'mount -rt tmpfs hidden user; {self.daemon_setup.get(host, "true")}; exec "$@"'
+        hidden = ["unshare", "--mount", "sh", "-ec", script, "sh", *command]
         with (self.folder / f"n{host}.log").open("ab") as log:
             daemon = subprocess.Popen(hidden, cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         self.daemons.append(daemon)

@@ -24,6 +24,13 @@ def set_quota(group: Path, share: float) -> None:
         (group / "cpu.cfs_quota_us").write_text(str(quota))
 
 
+def exhausted_seconds(group: Path) -> float:
+    """Returns the total length of the periods in which the group has used up its quota."""
+    counters = dict(line.split() for line in (group / "cpu.stat").read_text().splitlines())
+    period_file = group / "cpu.max" if (group / "cpu.max").exists() else group / "cpu.cfs_period_us"
+    return int(counters["nr_throttled"]) * int(period_file.read_text().split()[-1]) / 1e6
+
+
 @contextmanager
 def new_group() -> Iterator[Path]:
     """The caller must kill the processes of the group."""
