@@ -27,26 +27,11 @@ use crate::compat::upgrades::program_of;
 const PARALLEL_SEQUENCES: usize = 8;
 
 /// The release whose faults [`Correction`] lists.
-const PREVIOUS_RELEASE: &str = "0.5.0";
+const PREVIOUS_RELEASE: &str = "0.6.0";
 
 /// A rule that the previous release breaks. Nothing else excuses a different response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Correction {
-    /// An array gives its own files if their redo was removed.
-    RemovedRedo,
-    /// The retry of one step counts for its flow.
-    RetriedStep,
-    /// The retry of a run counts for its schedule.
-    RetriedRun,
-    /// Two flows that read one job are retried apart.
-    SharedSource,
-    /// A job without an OS user hides no newer job.
-    JobOfNobody,
-    /// A job is reused only if the work that it waits for is unchanged.
-    ChangedEarlierStep,
-    /// A redo replaces the cached success, also of a job with inputs.
-    RedoWithInputs,
-}
+pub enum Correction {}
 
 /// The lines of a response, or `None` for a refusal.
 type Response = Option<Vec<String>>;
@@ -189,7 +174,7 @@ async fn commands_agree_with_the_model() {
 
 #[tokio::test]
 #[ignore = "CI runs it"]
-async fn version_0_5_differs_only_where_it_was_wrong() {
+async fn version_0_6_differs_only_where_it_was_wrong() {
     let binary = std::env::var_os("WORK_BINARY").unwrap_or_else(|| program_of(PREVIOUS_RELEASE));
     crate::harness::admission::admit(2);
     let previous = Terminal::start(binary).await;

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::{Correction, Exchange, Response, Subject, System, Terminal};
+use super::{Exchange, Response, Subject, System, Terminal};
 
 const STEPS: usize = 3;
 
@@ -61,7 +61,6 @@ type Key = (usize, u8, Vec<String>);
 struct Model {
     /// The line of each task.
     cached: BTreeMap<Key, Vec<String>>,
-    redone: Vec<Key>,
     /// The steps of the last submit whose input is still the newest.
     submitted: Vec<Key>,
 }
@@ -72,14 +71,12 @@ impl Model {
         let Command { action, tick, chain } = command;
         let run = |step: usize| Vec::from_iter(chain.tasks(step).iter().map(|task| format!("{step}{task}@{tick}")));
         let mut lines: Vec<String> = Vec::new();
-        let mut correction: Option<Correction> = None;
         match action {
             Action::Submit { versions } => {
                 self.submitted.clear();
                 let mut input: Vec<String> = Vec::new();
                 for (step, version) in versions.into_iter().enumerate() {
                     let key = (step, version, input);
-                    correction = correction.or(self.correction(chain, &key));
                     input = self.cached.entry(key.clone()).or_insert_with(|| run(step)).clone();
                     lines.extend(input.clone());
                     self.submitted.push(key);
@@ -94,20 +91,9 @@ impl Model {
                     }
                 }
                 lines.clone_from(&self.cached[&key]);
-                self.redone.push(key);
             }
         }
-        Some(Exchange { command, expected: Some(lines), correction })
-    }
-
-    fn correction(&self, chain: Chain, key: &Key) -> Option<Correction> {
-        let step = key.0;
-        let had_other_input = self.cached.keys().any(|other| (other.0, other.1) == (step, key.1) && other != key);
-        if had_other_input && (!chain.reads[step] || chain.arrays[step - 1]) {
-            return Some(Correction::ChangedEarlierStep);
-        }
-        let has_inputs = chain.reads[step] || chain.has_task_files(step);
-        (has_inputs && self.redone.contains(key)).then_some(Correction::RedoWithInputs)
+        Some(Exchange { command, expected: Some(lines), correction: None })
     }
 }
 

@@ -12,7 +12,7 @@ use std::ops::Range;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::{Correction, Exchange, Response, Subject, System, Terminal};
+use super::{Exchange, Response, Subject, System, Terminal};
 
 const STEPS: usize = 3;
 

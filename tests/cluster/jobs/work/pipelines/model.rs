@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Action, Command, Correction, Exchange, Plan, Response, STEPS, sorted};
+use super::{Action, Command, Exchange, Plan, Response, STEPS, sorted};
 
 #[derive(Clone)]
 struct Run {
@@ -43,7 +43,6 @@ struct Work {
     plan: Plan,
     steps: [Step; STEPS],
     has_failed_at_first: bool,
-    has_lone_retry: bool,
 }
 
 impl Work {
@@ -116,7 +115,6 @@ impl Work {
         if tasks.is_empty() || step.state() == "skipped" || has_old_files {
             return None;
         }
-        self.has_lone_retry = true;
         let mut lines = Vec::new();
         for task in tasks {
             let run = self.run_task(command, at, task);
@@ -142,10 +140,10 @@ pub fn script(steps: &[Command]) -> Vec<Exchange<Command>> {
     let mut model = Model::default();
     for &command in steps {
         let Some(work) = model.apply(command) else { continue };
-        let Work { plan, has_lone_retry, .. } = model.works[work];
+        let plan = model.works[work].plan;
         if plan.is_flow && command.tick.is_multiple_of(3) {
             let lines = Some(model.works[work].lines());
-            model.expect(command, Action::FetchFlow { work }, lines, has_lone_retry.then_some(Correction::RetriedStep));
+            model.expect(command, Action::FetchFlow { work }, lines);
         } else {
             model.fetch_name(command, plan.name, (command.tick % 2) as u8);
         }
@@ -154,8 +152,12 @@ pub fn script(steps: &[Command]) -> Vec<Exchange<Command>> {
 }
 
 impl Model {
-    fn expect(&mut self, command: Command, action: Action, lines: Response, correction: Option<Correction>) {
-        self.script.push(Exchange { command: Command { action, ..command }, expected: lines.map(sorted), correction });
+    fn expect(&mut self, command: Command, action: Action, lines: Response) {
+        self.script.push(Exchange {
+            command: Command { action, ..command },
+            expected: lines.map(sorted),
+            correction: None,
+        });
     }
 
     /// Returns the work that the command concerns, if it applies.
@@ -167,27 +169,26 @@ impl Model {
                 let lines = self.begin(command, submit);
                 self.named.push((submit, lines.clone()));
                 if plan.is_schedule {
-                    self.expect(command, command.action, Some(Vec::new()), None);
+                    self.expect(command, command.action, Some(Vec::new()));
                 }
                 let action = if plan.is_schedule { Action::Trigger { submit } } else { command.action };
-                self.expect(command, action, Some(lines), None);
+                self.expect(command, action, Some(lines));
                 Some(self.works.len() - 1)
             }
             Action::Trigger { submit } => {
                 let submit = (0..self.submits.len()).filter(|at| self.submits[*at].is_schedule).cycle().nth(submit)?;
                 let lines = self.begin(command, submit);
-                self.expect(command, Action::Trigger { submit }, Some(lines), None);
+                self.expect(command, Action::Trigger { submit }, Some(lines));
                 Some(self.works.len() - 1)
             }
             Action::RetryFlow { work } => {
                 let work = (0..self.works.len()).filter(|at| self.works[*at].plan.is_flow).cycle().nth(work)?;
                 let Work { submit, plan, .. } = self.works[work];
-                let correction = self.correction_of_retry(work);
                 let lines = self.works[work].run_flow(command);
                 if !plan.is_schedule && !lines.is_empty() {
                     self.named.push((submit, lines.clone()));
                 }
-                self.expect(command, Action::RetryFlow { work }, Some(lines), correction);
+                self.expect(command, Action::RetryFlow { work }, Some(lines));
                 Some(work)
             }
             Action::RetryStep { work, step, task } => {
@@ -199,7 +200,7 @@ impl Model {
                 if !plan.is_schedule && !plan.is_flow {
                     self.named.push((submit, lines.clone()));
                 }
-                self.expect(command, Action::RetryStep { work, step, task }, Some(lines), None);
+                self.expect(command, Action::RetryStep { work, step, task }, Some(lines));
                 Some(work)
             }
             Action::FetchFlow { .. } | Action::FetchName { .. } => None,
@@ -208,21 +209,11 @@ impl Model {
 
     fn begin(&mut self, command: Command, submit: usize) -> Vec<String> {
         let plan = self.submits[submit];
-        let mut work =
-            Work { submit, plan, steps: Default::default(), has_failed_at_first: false, has_lone_retry: false };
+        let mut work = Work { submit, plan, steps: Default::default(), has_failed_at_first: false };
         let lines = work.run_flow(command);
         work.has_failed_at_first = work.has_failure();
         self.works.push(work);
         lines
-    }
-
-    fn correction_of_retry(&self, work: usize) -> Option<Correction> {
-        let own = &self.works[work];
-        let mut others = self.works.iter().filter(|other| other.submit != own.submit && other.plan.reads_data);
-        if own.plan.reads_data && others.any(|other| other.has_failure() || other.has_lone_retry) {
-            return Some(Correction::SharedSource);
-        }
-        own.has_lone_retry.then_some(Correction::RetriedStep)
     }
 
     fn fetch_name(&mut self, command: Command, name: u8, user: u8) {
@@ -234,13 +225,6 @@ impl Model {
         let work =
             self.works.iter().rfind(|work| work.submit == *submit && (!plan.is_schedule || work.has_succeeded()));
         let lines = if plan.is_flow || plan.is_schedule { work.map(Work::lines) } else { Some(own_lines.clone()) };
-        let correction = if plan.user == Some(1 - user) && has_job_of(None) {
-            Some(Correction::JobOfNobody)
-        } else if plan.is_schedule && work.is_some_and(|run| run.has_failed_at_first || run.has_lone_retry) {
-            Some(Correction::RetriedRun)
-        } else {
-            (plan.is_flow && work.is_some_and(|flow| flow.has_lone_retry)).then_some(Correction::RetriedStep)
-        };
-        self.expect(command, Action::FetchName { name, user, newest: plan.is_schedule }, lines, correction);
+        self.expect(command, Action::FetchName { name, user, newest: plan.is_schedule }, lines);
     }
 }

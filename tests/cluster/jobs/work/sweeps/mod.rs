@@ -92,8 +92,11 @@ impl Subject for Sweeps {
             let other = model.relatives(job).into_iter().cycle().nth(at).unwrap_or(job);
             for (command, job) in [(command, job), (Command::Results, other), (Command::Fetch, job)] {
                 if model.applies(command, job) {
-                    let correction = model.correction(command, job);
-                    script.push(Exchange { command: (command, job), expected: model.run(command, job), correction });
+                    script.push(Exchange {
+                        command: (command, job),
+                        expected: model.run(command, job),
+                        correction: None,
+                    });
                 }
             }
         }

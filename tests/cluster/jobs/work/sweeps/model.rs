@@ -1,7 +1,6 @@
 //! The reference model of jobs and their retries. It shares no code with the product.
 
 use super::{Command, Response, TASKS};
-use crate::jobs::work::Correction;
 
 #[derive(Clone, Copy)]
 struct Job {
@@ -119,14 +118,6 @@ impl Model {
         });
         self.runs.extend(&runs);
         Some(runs.iter().map(|run| run.row.to_string()).collect())
-    }
-
-    pub fn correction(&self, command: Command, job: usize) -> Option<Correction> {
-        let is_reader = matches!(command, Command::Read);
-        let jobs = |runs: Vec<Run>| Vec::from_iter(runs.iter().map(|run| run.job));
-        let has_files = is_reader || matches!(command, Command::Fetch);
-        let falls_back = has_files && jobs(self.with_files(job, is_reader)) != jobs(self.counted(job, is_reader));
-        falls_back.then_some(Correction::RemovedRedo)
     }
 
     pub fn run(&mut self, command: Command, job: usize) -> Response {
