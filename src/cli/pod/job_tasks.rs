@@ -21,6 +21,9 @@ use flockwork_model::spec::Spec;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use signal_hook::consts::SIGTERM;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::PodApi;
@@ -28,8 +31,10 @@ use crate::json::spec_of;
 use crate::output::error::{Failure, Outcome, exit};
 use crate::output::render::note;
 
-/// How often the progress and the checkpoint are sent, if tasks have ended. Jobs that are shorter send none.
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the progress and the checkpoint are sent, if tasks have ended. Each report costs the owner a commit.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// The shortest time from the start or a report to the report of a failure. So short jobs and series of failures stay cheap.
+const MIN_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The checkpoints take at most this part of the run time.
 const MAX_SHARE_OF_REPORTS: u32 = 20;
 
@@ -105,12 +110,38 @@ impl EndedTasks {
     }
 }
 
+/// Says when the next report is due.
+#[derive(Debug)]
+struct ReportTimer {
+    interval: Duration,
+    task_has_failed: Notify,
+}
+
+impl ReportTimer {
+    fn of(spec: &Spec) -> Self {
+        // The tasks cannot send heartbeats, so only the reports keep such a job alive.
+        let interval = if spec.heartbeat_timeout.is_some() { MIN_REPORT_INTERVAL } else { REPORT_INTERVAL };
+        Self { interval, task_has_failed: Notify::new() }
+    }
+
+    fn handle_failure(&self) {
+        self.task_has_failed.notify_one();
+    }
+
+    /// Waits for the interval or for a failure, and at least for `min_pause`.
+    async fn wait(&self, min_pause: Duration) {
+        sleep(min_pause).await;
+        let _ = timeout(self.interval.saturating_sub(min_pause), self.task_has_failed.notified()).await;
+    }
+}
+
 /// Sends reports to the node while the tasks run.
 #[derive(Debug)]
 struct Reporter {
     api: PodApi,
     total: usize,
     ended: Mutex<EndedTasks>,
+    timer: ReportTimer,
     /// Cancelled when no further task will run.
     finished: CancellationToken,
 }
@@ -121,20 +152,27 @@ impl Reporter {
     }
 
     /// Sends reports until the tasks have ended. Returns how many ended tasks are in the last checkpoint.
-    async fn run(&self) -> usize {
-        let (mut pause, mut sent) = (REPORT_INTERVAL, self.ended().count());
-        while self.finished.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
-            let began = Instant::now();
-            if self.ended().count() > sent {
-                sent = self.send().await;
+    async fn run(&self, mut sigterm: Signal, mut saved: usize) -> usize {
+        let mut min_pause = MIN_REPORT_INTERVAL;
+        loop {
+            tokio::select! {
+                biased;
+                () = self.finished.cancelled() => return saved,
+                // If the running task outlasts the grace period, the node kills this program too.
+                _ = sigterm.recv() => {}
+                () = self.timer.wait(min_pause) => {}
             }
-            pause = REPORT_INTERVAL.max(began.elapsed() * MAX_SHARE_OF_REPORTS);
+            let began = Instant::now();
+            if self.ended().count() > saved {
+                // After an error, the next report or the end of the job tries again.
+                saved = self.send().await.unwrap_or(saved);
+            }
+            min_pause = MIN_REPORT_INTERVAL.max(began.elapsed() * MAX_SHARE_OF_REPORTS);
         }
-        sent
     }
 
     /// Sends the progress and the checkpoint. Returns the number of ended tasks in them.
-    async fn send(&self) -> usize {
+    async fn send(&self) -> Result<usize, Failure> {
         let ended = self.ended().clone();
         let (count, failed) = (ended.count(), ended.failed.len());
         let mut message = format!("{count} of {} tasks have ended", self.total);
@@ -144,8 +182,8 @@ impl Reporter {
         let progress = json!({"fraction": count as f64 / self.total as f64, "message": message});
         // A later report replaces one that was lost.
         let _ = self.api.send("progress", progress.to_string().into_bytes()).await;
-        let _ = self.save(&ended.checkpoint()).await;
-        count
+        self.save(&ended.checkpoint()).await?;
+        Ok(count)
     }
 
     async fn save(&self, checkpoint: &Checkpoint) -> Result<(), Failure> {
@@ -167,10 +205,18 @@ pub(crate) fn run(api: PodApi) -> Outcome {
     signal_hook::flag::register(SIGTERM, Arc::clone(&is_stopped)).map_err(cannot)?;
     let is_stopped = || is_stopped.load(Ordering::Relaxed);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().map_err(cannot)?;
-    let ended = Mutex::new(EndedTasks::read()?);
-    let reporter = Arc::new(Reporter { api, total: tasks.len(), ended, finished: CancellationToken::new() });
+    let sigterm = runtime.block_on(async { signal(SignalKind::terminate()) }).map_err(cannot)?;
+    let ended = EndedTasks::read()?;
+    let saved = ended.count();
+    let reporter = Arc::new(Reporter {
+        api,
+        total: tasks.len(),
+        ended: Mutex::new(ended),
+        timer: ReportTimer::of(&spec),
+        finished: CancellationToken::new(),
+    });
     let reporting = Arc::clone(&reporter);
-    let reporting = runtime.spawn(async move { reporting.run().await });
+    let reporting = runtime.spawn(async move { reporting.run(sigterm, saved).await });
     for (number, input) in tasks {
         if is_stopped() {
             break;
@@ -194,6 +240,9 @@ pub(crate) fn run(api: PodApi) -> Outcome {
             }
         };
         reporter.ended().add(number, code);
+        if code != exit::SUCCESS {
+            reporter.timer.handle_failure();
+        }
     }
     reporter.finished.cancel();
     let mut ended = reporter.ended().clone();
@@ -252,5 +301,27 @@ mod tests {
         assert_eq!(text, r#"{"succeeded":"1-2,4","failed":{"3":7}}"#);
         assert_eq!(serde_json::from_str::<Checkpoint>(&text).unwrap(), ended.checkpoint());
         assert_eq!(serde_json::from_str::<Checkpoint>("{}").unwrap(), EndedTasks::default().checkpoint());
+    }
+
+    #[tokio::test]
+    async fn each_failure_ends_one_wait_for_the_interval() {
+        let timer = ReportTimer { interval: Duration::from_secs(3_600), task_has_failed: Notify::new() };
+        timer.handle_failure();
+        timeout(Duration::from_secs(60), timer.wait(Duration::ZERO)).await.expect("the failure ends the wait");
+        assert!(timeout(Duration::from_millis(20), timer.wait(Duration::ZERO)).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn failure_does_not_shorten_the_least_pause() {
+        let timer = ReportTimer { interval: Duration::ZERO, task_has_failed: Notify::new() };
+        timer.handle_failure();
+        assert!(timeout(Duration::from_millis(20), timer.wait(Duration::from_secs(3_600))).await.is_err());
+    }
+
+    #[test]
+    fn job_with_a_heartbeat_timeout_reports_each_second() {
+        let interval = |spec| ReportTimer::of(&spec_of(&spec).unwrap()).interval.as_secs();
+        assert_eq!(interval(json!({"command": ["true"]})), 10);
+        assert_eq!(interval(json!({"command": ["true"], "heartbeat_timeout": "5s"})), 1);
     }
 }

@@ -158,6 +158,24 @@ async fn job_with_several_tasks_continues_after_its_last_checkpoint() {
 
 #[tokio::test]
 #[ignore = "CI runs it"]
+async fn job_with_several_tasks_saves_the_ended_ones_before_its_grace_period_ends() {
+    let cluster = Cluster::of(1).await;
+    let ledger = tempfile::NamedTempFile::new().unwrap();
+    // Task 3 sends the signals of a node whose grace period it outlasts. No regular report is due until then.
+    let script = "echo + $FLOCKWORK_TASK >> $1
+        if [ $FLOCKWORK_TASK.$FLOCKWORK_ATTEMPT = 3.1 ]; then kill -TERM $PPID; sleep 8; kill -KILL $PPID; fi";
+    let spec = json!({
+        "command": ["sh", "-c", script, "sh", ledger.path()],
+        "array": {"range": "1-4", "tasks_per_job": 4},
+        "retries": 1,
+    });
+    let id = cluster.submit(0, spec).await;
+    cluster.flockwork(&[0], &["wait", &id]).await.success();
+    assert_eq!(read_ledger(ledger.path()).0, BTreeMap::from([(1, 1), (2, 1), (3, 2), (4, 1)]));
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
 async fn submit_names_the_tasks_per_job_that_fill_the_slots() {
     let cluster = Cluster::with(1, |_| "--slots 1000".to_owned()).await;
     for (range, is_advised) in [("1-70000", true), ("1-70000%50", false), ("1-100000", false)] {
