@@ -1,7 +1,7 @@
 //! Tracks which nodes store each partition, as it follows from the cluster view.
 //!
 //! - The placement is computed again only if a member's state, start, status or weight changed. A suspicion moves no
-//!   records.
+//!   records, and neither does a member that still joins.
 //! - A **temporary replica** is an active replica that is not on the preference list: it replaces a node that is down.
 //!
 //! **Delayed repair.** Most nodes are back within seconds, for example after a restart or a network fault. If all
@@ -24,13 +24,14 @@ use std::time::Duration;
 use flockwork_model::config::Config;
 use flockwork_model::id::{Generation, NodeId, Partition};
 use flockwork_model::member::{ClusterView, Member, MemberState, PartitionSet, Status, majority_in_reach};
+use flockwork_model::part_time::is_part_time_in;
 use flockwork_model::ring::Placement;
 use flockwork_model::time::Moment;
 
 use crate::client_requests::Routing;
 
-/// The parts of a member on which the placement depends: ID, state, generation, status and weight.
-type RingMember = (NodeId, MemberState, Generation, Status, u16);
+/// The parts of a member on which the placement depends: ID, state, generation, status, weight, and whether it is part-time.
+type RingMember = (NodeId, MemberState, Generation, Status, u16, bool);
 
 /// The placement of one node, with the delays of its repairs. All methods of [`Placement`] can be called on it.
 #[derive(Debug)]
@@ -265,12 +266,18 @@ fn should_keep(placement: &Placement, delayed: &PartitionSet, node: NodeId, part
 /// Returns the parts of all members on which the placement depends. A suspect counts as alive: suspicions are the most
 /// frequent change, and they do not move records.
 fn ring_members(view: &ClusterView) -> Vec<RingMember> {
+    let is_part_time = is_part_time_in(view);
+    let has_status =
+        |member: &Member, status| member.is_live() && member.info.status == status && !is_part_time(member);
+    // A joining member has no position on the ring, except while no member serves. The placement lists all part-time ones.
+    let any_serves = view.values().any(|member| has_status(member, Status::Serving));
+    let matters = |member: &&Member| !any_serves || !has_status(member, Status::Joining);
     let one = |member: &Member| {
         let state = if member.is_live() { MemberState::Alive } else { member.state };
         let info = &member.info;
-        (info.node, state, info.generation, info.status, info.weight)
+        (info.node, state, info.generation, info.status, info.weight, is_part_time(member))
     };
-    view.values().map(one).collect()
+    view.values().filter(matters).map(one).collect()
 }
 
 /// Returns the smallest number that is more than half of `of`.
@@ -282,8 +289,12 @@ pub fn majority(of: usize) -> u32 {
 mod tests {
     use super::*;
     use flockwork_model::config::Profile;
+    use flockwork_model::id::ObjectId;
     use flockwork_model::member::NodeInfo;
     use flockwork_model::resources::Resources;
+    use rand::rngs::StdRng;
+    use rand::seq::IndexedRandom;
+    use rand::{RngExt, SeedableRng};
 
     const SECOND: Duration = Duration::from_secs(1);
     const PARTITION: Partition = Partition(0);
@@ -331,5 +342,55 @@ mod tests {
         assert!(ring.handle_view(Moment::START, 1, &view(&[(1, alive)])).is_none(), "the same epoch");
         let change = ring.handle_view(Moment::START, 2, &view(&[(1, alive), (2, suspect)])).unwrap();
         assert!(change.former.is_none() && change.has_majority_changed);
+    }
+
+    #[test]
+    fn joining_member_changes_the_ring_only_while_no_member_serves() {
+        for (status_of_first, is_rebuilt) in [(Status::Serving, false), (Status::Joining, true)] {
+            let mut both = view(&[(1, MemberState::Alive), (2, MemberState::Alive)]);
+            both.get_mut(&NodeId(1)).unwrap().info.status = status_of_first;
+            both.get_mut(&NodeId(2)).unwrap().info.status = Status::Joining;
+            let mut first = both.clone();
+            first.remove(&NodeId(2));
+            let mut ring = ring_of(1, &first);
+            ring.handle_view(Moment::START, 1, &first);
+            assert_eq!(ring.handle_view(Moment::START, 2, &both).unwrap().former.is_some(), is_rebuilt);
+
+            both.get_mut(&NodeId(2)).unwrap().info.status = Status::Serving;
+            assert!(ring.handle_view(Moment::START, 3, &both).unwrap().former.is_some());
+        }
+    }
+
+    #[test]
+    fn placement_follows_from_the_view_also_after_changes_without_a_rebuild() {
+        let states =
+            [MemberState::Alive, MemberState::Alive, MemberState::Suspect, MemberState::Down, MemberState::Left];
+        let statuses = [Status::Joining, Status::Joining, Status::Serving, Status::Restarting, Status::Draining];
+        let facts = |placement: &Placement| {
+            let part_time = [1, 2, 3, 4].map(|node| placement.is_part_time(NodeId(node)));
+            (placement.fingerprint(), placement.walk(ObjectId(7)), part_time)
+        };
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut members = view(&[(1, MemberState::Alive)]);
+        let mut ring = ring_of(1, &members);
+        let mut spared = 0;
+        for epoch in 0..3_000 {
+            let mut info = NodeInfo::sample(rng.random_range(1..=4));
+            info.status = *statuses.choose(&mut rng).unwrap();
+            info.weight = rng.random_range(0..=2);
+            if rng.random_bool(0.2) {
+                // This member knows no part-time members.
+                info.feature_level = 1;
+            }
+            let state = *states.choose(&mut rng).unwrap();
+            if rng.random_bool(0.2) {
+                members.remove(&info.node);
+            } else {
+                members.insert(info.node, Member { info, state, since: Moment::START });
+            }
+            spared += usize::from(ring.handle_view(Moment::START, epoch, &members).unwrap().former.is_none());
+            assert_eq!(facts(&ring), facts(&Placement::new(&members, 8, 3)), "{members:?}");
+        }
+        assert!(spared > 100, "{spared}");
     }
 }

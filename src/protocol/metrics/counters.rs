@@ -34,6 +34,8 @@ counters! {
             "Attempts that this node, as the owner of their jobs, declared lost because their executor was down.";
         quarantined_records: "records_quarantined_total",
             "Job records that this node quarantined: it keeps them without using them, because they are invalid.";
+        ring_rebuilds: "ring_rebuilds_total",
+            "Times that this node computed the replicas of all partitions again, after a change of the members.";
         takeovers: "takeovers_total", "Partitions that this node began to take over as their owner.";
         comparisons: "comparisons_total", "Comparisons between the records of this node and those of another replica.";
         differing_partitions: "comparisons_differing_partitions_total",

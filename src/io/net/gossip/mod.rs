@@ -72,7 +72,6 @@ use self::view::{EPOCH_BITS, GossipView, ListedRun};
 pub use self::wire::Traffic;
 use self::wire::{AddressQueue, Sockets, Wire};
 use super::datagram::{Datagrams, GossipPacket};
-use super::pause::pause_until;
 use super::transport::{GossipFrame, Transport};
 use crate::log::{error, warn};
 
@@ -691,8 +690,7 @@ impl Shared {
                 self.update_copies();
                 let scale = self.scale();
                 if !scale.is_small() {
-                    let time = INFOS_PAUSE_PER_MEMBER * scale.0 as u32;
-                    pause_until(time, self.delay_of_joins(time), self.has_pressing_infos.notified()).await;
+                    spreading::collect_joins(INFOS_PAUSE_PER_MEMBER * scale.0 as u32, &self.has_pressing_infos).await;
                 }
             }
         };

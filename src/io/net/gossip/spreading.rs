@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::message_check::NodeRun;
@@ -19,14 +19,14 @@ use flockwork_model::spreading::{Others, Spread, Spreading};
 /// For how long a node collects news after it has sent some, for each member. More members cause more news.
 const NEWS_PAUSE_PER_MEMBER: Duration = Duration::from_millis(1);
 
+/// Collects joins and changes of load for `time`. On a busy machine it waits up to ten times longer, or until `pressing`.
+pub(super) async fn collect_joins(time: Duration, pressing: &Notify) {
+    pause_until(time, time * 10, pressing.notified()).await;
+}
+
 impl Shared {
     pub(super) fn scale(&self) -> Scale {
         lock(&self.view).scale()
-    }
-
-    /// For how much longer than `time` a node collects joins and changes of load: on an idle machine, and on a busy one.
-    pub(super) fn delay_of_joins(&self, time: Duration) -> RangeInclusive<Duration> {
-        if self.scale().is_quick() { Duration::ZERO..=time * 10 } else { time * 4..=time * 10 }
     }
 
     /// Sends the urgent changes of these runs now.
@@ -45,8 +45,7 @@ impl Shared {
                 let runs = lock(&self.view).take_news();
                 if !runs.is_empty() {
                     self.spread_urgently(runs).await;
-                    let time = NEWS_PAUSE_PER_MEMBER * self.scale().0 as u32;
-                    pause_until(time, self.delay_of_joins(time), self.has_pressing_news.notified()).await;
+                    collect_joins(NEWS_PAUSE_PER_MEMBER * self.scale().0 as u32, &self.has_pressing_news).await;
                 }
             }
         };

@@ -41,6 +41,7 @@ impl Repair {
     }
 
     fn handle_ring_change(&mut self, base: &mut Base, now: Now, former: &FormerRing) {
+        base.counters.ring_rebuilds += 1;
         if former.placement.fingerprint() != base.cluster.ring().fingerprint() {
             if base.cluster.status() == Status::Serving && base.cluster.scale().is_small() {
                 base.cluster.gossip_at_once();
