@@ -162,21 +162,23 @@ impl<'a> Cluster<'a> {
     }
 
     /// Starts all processes, one after the other. Returns the time from the last start until all see each other.
-    pub(crate) fn join(&mut self) -> Option<Duration> {
+    /// All times are by the clocks of the processes, which run `slowdown` times slower.
+    pub(crate) fn join(&mut self, slowdown: u32) -> Option<Duration> {
         let began = Instant::now();
         for place in 0..self.count {
             self.start(place);
-            self.settle(START_INTERVAL);
+            self.settle(START_INTERVAL * slowdown);
         }
-        let last_start = Instant::now() - START_INTERVAL;
+        let last_start = Instant::now() - START_INTERVAL * slowdown;
+        let deadline = last_start + JOIN_TIMEOUT * slowdown;
         let all: BTreeSet<usize> = (0..self.count).collect();
         let mut last = last_start;
         for place in 0..self.count {
             let others = all.iter().copied().filter(|other| *other != place).collect();
-            let known = self.wait_until(last_start + JOIN_TIMEOUT, began, &others, Observation::Alive(place))?;
+            let known = self.wait_until(deadline, began, &others, Observation::Alive(place))?;
             last = last.max(known.last);
         }
-        Some(last - last_start)
+        Some((last - last_start) / slowdown)
     }
 
     /// Waits for `span`, and collects changes meanwhile.

@@ -1,7 +1,8 @@
-//! Runs flockwork nodes for the membership benchmark, with the benchmark's own build and the default profile.
+//! Runs flockwork nodes for the membership benchmark, with the default profile.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::cluster::{Observation, System};
+use super::slow_clocks::SlowClocks;
 
 /// Longest time for a request to a node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,19 +21,21 @@ const SLOTS: usize = 2;
 const TASK_SECONDS: u64 = 5;
 
 pub(crate) struct Flockwork {
+    program: PathBuf,
+    slow_clocks: Option<SlowClocks>,
     dir: TempDir,
     /// For each node, its addresses for other nodes and for clients.
     addrs: Vec<(SocketAddr, SocketAddr)>,
 }
 
 impl Flockwork {
-    pub(crate) fn new(nodes: usize) -> Self {
+    pub(crate) fn new(program: &Path, nodes: usize, slow_clocks: Option<SlowClocks>) -> Self {
         // The ports are below those that the kernel gives to the connections of the nodes that have started.
         let is_free = |addr: &SocketAddr| TcpListener::bind(addr).is_ok();
         let ports = (20_000..32_768).map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let free: Vec<SocketAddr> = ports.filter(is_free).take(nodes * 2).collect();
         let addrs = free.chunks(2).map(|pair| (pair[0], pair[1])).collect();
-        Self { dir: TempDir::new().unwrap(), addrs }
+        Self { program: program.to_owned(), slow_clocks, dir: TempDir::new().unwrap(), addrs }
     }
 
     fn ask(&self, place: usize, request: &str) -> std::io::Result<String> {
@@ -52,7 +56,7 @@ impl System for Flockwork {
 
     fn command(&self, place: usize) -> Command {
         let (cluster, http) = self.addrs[place];
-        let mut command = Command::new(env!("CARGO_BIN_EXE_flockwork"));
+        let mut command = Command::new(&self.program);
         command
             .args(["node", "--config", "/dev/null", "--log-format", "json", "--cluster", "bench"])
             .args(["--slots", &SLOTS.to_string()])
@@ -66,6 +70,9 @@ impl System for Flockwork {
             ])
             .arg("--data-dir")
             .arg(self.dir.path().join(Observation::name_of(place)));
+        if let Some(clocks) = &self.slow_clocks {
+            clocks.apply_to(&mut command);
+        }
         if place != 0 {
             command.args(["--seed", &self.addrs[0].0.to_string()]);
         } else {
@@ -110,7 +117,7 @@ impl System for Flockwork {
     fn run_array(&self, span: Duration) -> Option<(usize, f64)> {
         let waves = span.as_secs().div_ceil(TASK_SECONDS);
         let tasks = waves as usize * self.addrs.len() * SLOTS;
-        let submit = Command::new(env!("CARGO_BIN_EXE_flockwork"))
+        let submit = Command::new(&self.program)
             .env("FLOCKWORK_ADDR", self.addrs[0].1.to_string())
             .args(["submit", "--wait", "--array", &format!("1-{tasks}"), "--env", "TASK={}"])
             .args(["--", "sleep", &TASK_SECONDS.to_string()])

@@ -6,9 +6,11 @@
 //!
 //! If HashiCorp's Serf is installed, the benchmark measures the same number of its agents in the same way.
 //!
+//! With `--slow-clocks`, it measures only the start, with nodes whose clocks run slower: see [`slow_clocks`].
+//!
 //! ```text
 //! cargo bench --bench membership -- [--nodes 50,100,200] [--rounds 3] [--only WORD] [--idle 30] \
-//!     [--array MINUTES] [--overload MINUTES] [--without-serf]
+//!     [--array MINUTES] [--overload MINUTES] [--without-serf] [--slow-clocks FACTOR] [--program BINARY]
 //! ```
 #![allow(
     clippy::disallowed_methods,
@@ -21,16 +23,22 @@
 mod cluster;
 mod flockwork;
 mod serf;
+mod slow_clocks;
 mod table;
 mod usage;
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
 
 use cluster::{Cluster, System};
+use slow_clocks::SlowClocks;
 use table::{Column, machine};
-use usage::{Usage, memory_kb};
+use usage::{Usage, cpu_ms, memory_kb};
+
+/// For so long after all nodes see each other, their CPU time counts as joining. They take their partitions over meanwhile.
+const END_OF_JOIN: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Parser)]
 struct Arguments {
@@ -61,6 +69,12 @@ struct Arguments {
     /// Do not measure Serf even if it is installed
     #[arg(long)]
     without_serf: bool,
+    /// Measure only the start, without Serf, and let the clocks of the nodes run this many times slower; needs cc
+    #[arg(long, value_name = "FACTOR", value_parser = clap::value_parser!(u32).range(1..=100))]
+    slow_clocks: Option<u32>,
+    /// The flockwork that the nodes run
+    #[arg(long, value_name = "BINARY", default_value = env!("CARGO_BIN_EXE_flockwork"))]
+    program: PathBuf,
     /// Ignored; `cargo bench` passes it
     #[arg(long, hide = true)]
     bench: bool,
@@ -69,10 +83,37 @@ struct Arguments {
 fn main() {
     let arguments = Arguments::parse();
     println!("{}", machine());
-    arguments.nodes.iter().for_each(|nodes| compare(*nodes, &arguments));
+    for &nodes in &arguments.nodes {
+        let columns = match arguments.slow_clocks {
+            Some(factor) => vec![measure_slow_start(nodes, factor, &arguments)],
+            None => compare(nodes, &arguments),
+        };
+        println!("\n{}", table::markdown_table(nodes, &columns));
+        println!("{}", machine());
+    }
 }
 
-fn compare(nodes: usize, arguments: &Arguments) {
+fn measure_slow_start(nodes: usize, factor: u32, arguments: &Arguments) -> Column {
+    println!("the clocks of the nodes run {factor} times slower; times are by these clocks, and CPU times are real");
+    let clocks = SlowClocks::new(factor, &arguments.program);
+    let system = flockwork::Flockwork::new(&arguments.program, nodes, Some(clocks));
+    let mut column = Column::new(system.name());
+    let mut cluster = Cluster::new(&system, nodes);
+    measure_start(&mut cluster, factor, &mut column);
+    column.add_row("false downs until then", cluster.false_downs().to_string());
+    column
+}
+
+/// Starts the processes, whose clocks run `slowdown` times slower than real time.
+fn measure_start(cluster: &mut Cluster<'_>, slowdown: u32, column: &mut Column) {
+    column.add_times("all see all, from the last start", vec![cluster.join(slowdown)]);
+    cluster.settle(END_OF_JOIN * slowdown);
+    let times: Vec<f64> = cluster.pids().into_iter().map(cpu_ms).collect();
+    let mean = times.iter().sum::<f64>() / times.len() as f64;
+    column.add_row("joining: CPU time of a node, and of the seed", format!("{mean:.0} ms, {:.0} ms", times[0]));
+}
+
+fn compare(nodes: usize, arguments: &Arguments) -> Vec<Column> {
     // Serf comes first, because the guards of hundreds of killed nodes keep the machine busy for minutes.
     let mut columns = Vec::new();
     if !arguments.without_serf {
@@ -81,9 +122,9 @@ fn compare(nodes: usize, arguments: &Arguments) {
             None => println!("serf: not installed"),
         }
     }
-    columns.insert(0, measure(&flockwork::Flockwork::new(nodes), nodes, arguments, arguments.rounds));
-    println!("\n{}", table::markdown_table(nodes, &columns));
-    println!("{}", machine());
+    let system = flockwork::Flockwork::new(&arguments.program, nodes, None);
+    columns.insert(0, measure(&system, nodes, arguments, arguments.rounds));
+    columns
 }
 
 /// Injects a fault into the node with this index. Returns the time until the last of the other nodes has detected it.
@@ -93,9 +134,9 @@ type Fault = fn(&mut Cluster<'_>, usize) -> Option<Duration>;
 fn measure(system: &dyn System, nodes: usize, arguments: &Arguments, rounds: usize) -> Column {
     let mut column = Column::new(system.name());
     let mut cluster = Cluster::new(system, nodes);
-    column.add_times("all see all, from the last start", vec![cluster.join()]);
+    measure_start(&mut cluster, 1, &mut column);
     // The first handshakes and comparisons belong to the start.
-    cluster.settle(Duration::from_secs(30) + Duration::from_millis(100) * nodes as u32);
+    cluster.settle(Duration::from_secs(25) + Duration::from_millis(100) * nodes as u32);
     let pids = cluster.pids();
     let (idle, _) = Usage::during(&pids, || cluster.settle(Duration::from_secs(arguments.idle)));
     column.add_row("idle: one second of a node", idle.to_string());

@@ -54,7 +54,8 @@ impl std::fmt::Display for Usage {
     }
 }
 
-fn cpu_ms(pid: u32) -> f64 {
+/// Returns the CPU time of a process since its start.
+pub(crate) fn cpu_ms(pid: u32) -> f64 {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process runs");
     let after_name = stat.rsplit_once(')').expect("the name is in parentheses").1;
     // Numbers 14 and 15 of proc(5).
