@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flockwork_model::features::{lowest_level, lowest_level_of_all};
 use flockwork_model::id::NodeId;
-use flockwork_model::load::{NodeLoad, Share};
+use flockwork_model::load::{Amounts, NodeLoad, Share};
 use flockwork_model::member::{ClusterView, Member};
+use flockwork_model::resources::Resources;
 
 #[derive(Debug, Default, PartialEq)]
 pub struct Census {
@@ -18,6 +19,8 @@ pub struct Census {
     with_free_slot: BTreeSet<(Share, NodeId)>,
     with_autoscaler: BTreeSet<NodeId>,
     with_backlog: BTreeSet<NodeId>,
+    /// The most slots, CPUs and memory that any member has.
+    largest: Amounts,
     lowest_level: u16,
     lowest_level_of_all: u16,
 }
@@ -33,6 +36,7 @@ impl Census {
         let mut census = Self {
             lowest_level: lowest_level(view),
             lowest_level_of_all: lowest_level_of_all(view),
+            largest: largest_capacity(view),
             ..Self::default()
         };
         for member in view.values() {
@@ -86,6 +90,11 @@ impl Census {
         all.range(start..higher).chain(all.range(..start)).chain(all.range(higher..)).copied()
     }
 
+    /// The least that a job with this need adds to the load of an idle member.
+    pub(crate) fn smallest_step(&self, need: Amounts) -> Share {
+        NodeLoad { capacity: self.largest, reserved: need, ..NodeLoad::default() }.for_job(need)
+    }
+
     /// Whether an autoscaler watches the cluster.
     pub(crate) fn is_autoscaled(&self) -> bool {
         !self.with_autoscaler.is_empty()
@@ -105,4 +114,14 @@ impl Census {
     pub(crate) fn lowest_level_of_all(&self) -> u16 {
         self.lowest_level_of_all
     }
+}
+
+fn largest_capacity(view: &ClusterView) -> Amounts {
+    let mut largest = Resources::default();
+    for capacity in view.values().map(|member| &member.info.capacity) {
+        largest.slots = largest.slots.max(capacity.slots);
+        largest.cpus = largest.cpus.max(capacity.cpus);
+        largest.memory = largest.memory.max(capacity.memory);
+    }
+    (&largest).into()
 }

@@ -1,7 +1,7 @@
 //! `Peer` passes each message of a member to the part that it concerns.
 
 use flockwork_model::id::NodeId;
-use flockwork_model::member::Status;
+use flockwork_model::member::{Load, Status};
 use flockwork_model::time::Now;
 use flockwork_model::wire::Message;
 
@@ -82,8 +82,9 @@ impl Peer {
             | Message::KeepCapacity { .. }
             | Message::Preempt { .. }
             | Message::CannotPreempt { .. } => {
-                if let Message::OfferAnswer { load, .. } = &message {
-                    self.base.cluster.handle_answered_load(now.moment, from, load);
+                if let Message::OfferAnswer { job, load, .. } = &message {
+                    let used = self.base.dispatcher.queue().without_withdrawn(*job, load.used.clone());
+                    self.base.cluster.handle_answered_load(now.moment, from, Load { used, ..load.clone() });
                 }
                 self.base
                     .dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.handle_message(cx, from, message));

@@ -1,6 +1,7 @@
 //! Decides which job starts on which node. `Peer` knows only the [`Dispatcher`](dispatcher::Dispatcher).
 
 mod choices;
+mod declined_owners;
 pub(crate) mod dispatcher;
 mod failing_nodes;
 mod forecast;

@@ -26,16 +26,16 @@ impl Candidate {
         Self { node, lacks_memory: figures.lacks_memory_for(need), load, step }
     }
 
-    /// A lower rating is better.
+    /// The load with the job. A lower rating is better.
     pub(crate) fn rating(&self) -> (bool, Share) {
-        (self.lacks_memory, self.load)
+        (self.lacks_memory, self.load + self.step)
     }
 }
 
 /// Returns the position of the chosen node. `proposed` is in the order of the walk.
 pub(crate) fn choose(proposed: &[Candidate]) -> Option<usize> {
-    let bound = proposed.iter().map(|candidate| (candidate.lacks_memory, candidate.load + candidate.step)).min()?;
-    proposed.iter().position(|candidate| candidate.rating() < bound)
+    let bound = proposed.iter().map(Candidate::rating).min()?;
+    proposed.iter().position(|candidate| (candidate.lacks_memory, candidate.load) < bound)
 }
 
 #[cfg(test)]

@@ -27,14 +27,14 @@ impl Cluster {
     }
 
     /// Handles the load in the answer to an offer. Of `sharing`, an answer has only the use by other programs.
-    pub(crate) fn handle_answered_load(&mut self, now: Moment, node: NodeId, load: &Load) {
+    pub(crate) fn handle_answered_load(&mut self, now: Moment, node: NodeId, load: Load) {
         let Some(member) = self.view().get(&node) else { return };
         let other_use_in = |load: &Load| load.sharing.as_ref().map_or(OtherUse::default(), |sharing| sharing.other_use);
         let mut sharing = member.info.load.sharing.clone();
-        if other_use_in(load) != other_use_in(&member.info.load) {
-            Arc::make_mut(sharing.get_or_insert_default()).other_use = other_use_in(load);
+        if other_use_in(&load) != other_use_in(&member.info.load) {
+            Arc::make_mut(sharing.get_or_insert_default()).other_use = other_use_in(&load);
         }
-        self.set_direct_load(now, node, Load { sharing, ..load.clone() });
+        self.set_direct_load(now, node, Load { sharing, ..load });
     }
 
     /// Handles the news that a job with this need no longer has capacity on a member.

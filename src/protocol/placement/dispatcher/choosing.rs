@@ -87,7 +87,7 @@ impl Dispatcher {
         let is_short = !is_task && preferred.is_none() && self.short_jobs.is_streaming(cx.now.moment);
         let takes_any = fills_all_slots || is_short && owner.is_some();
         let has_memory = |proposed: &[Candidate]| proposed.iter().any(|candidate| !candidate.lacks_memory);
-        let is_unbeatable = proposed.first().is_some_and(|first| first.rating() == (false, Share::ZERO));
+        let is_unbeatable = proposed.first().is_some_and(|first| !first.lacks_memory && first.load == Share::ZERO);
         let is_decided = is_unbeatable || takes_any && has_memory(&proposed);
         if !is_decided && self.scheduler.others_have_free_slots(me, cx.census) {
             let walk = cx.ring.walk_lazily(origin).take(MAX_WALKED_NODES).filter(|node| *node != me);
@@ -132,7 +132,7 @@ impl Dispatcher {
         }
     }
 
-    /// Searches the other nodes for one that `fits` and beats `best`: the least loaded, or else any that has the memory.
+    /// Searches the other nodes for one that `fits` and beats `best`: the least loaded with the job, or else any that has the memory.
     fn better_node(
         &self,
         cx: &Context<'_>,
@@ -143,9 +143,11 @@ impl Dispatcher {
         fits: impl Fn(NodeId) -> bool,
     ) -> Option<Candidate> {
         let first = NodeId(crc32fast::hash(&origin.0.to_le_bytes()));
+        // The shares are rounded down, so the steps of equal nodes can differ by one.
+        let step = cx.census.smallest_step(need) + Share(1);
         let mut found = None;
         for (read, (at_least, node)) in cx.census.least_loaded(first).enumerate() {
-            let is_final = |best: Candidate| !best.lacks_memory && (!wants_least || best.load <= at_least);
+            let is_final = |best: Candidate| !best.lacks_memory && (!wants_least || best.rating().1 <= at_least + step);
             if best.is_some_and(|best| is_final(best) || read >= MAX_SEARCHED_NODES) {
                 break;
             }

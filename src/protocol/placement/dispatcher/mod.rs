@@ -38,6 +38,7 @@ use flockwork_model::wire::Message;
 
 use crate::census::Census;
 use crate::placement::choices::Choices;
+use crate::placement::declined_owners::DeclinedOwners;
 use crate::placement::failing_nodes::Streak;
 use crate::placement::forecast::Occupant;
 use crate::placement::holds::Holds;
@@ -119,6 +120,7 @@ pub(crate) struct Dispatcher {
     first_since: (Option<u32>, Moment),
 
     other_owners: OtherOwners,
+    declined_owners: DeclinedOwners,
     haste: Haste,
     /// Whether this node has declined a job for a better one of another owner, and must ask for that.
     has_yielded: bool,
@@ -156,6 +158,7 @@ impl Dispatcher {
             bid: None,
             first_since: (None, now.moment),
             other_owners: OtherOwners::default(),
+            declined_owners: DeclinedOwners::default(),
             haste: Haste::default(),
             has_yielded: false,
             asked_for_work: None,
@@ -191,6 +194,9 @@ impl Dispatcher {
         match message {
             Message::Offer { job, need, grow, ticket } => {
                 let accepted = self.handle_offer(cx, from, job, &need, ticket.as_ref());
+                if from != cx.me.node && !cx.scale.is_small() {
+                    self.declined_owners.handle_offer(from, accepted);
+                }
                 if grow && !accepted {
                     let ticket = ticket.unwrap_or(Ticket { rank: cx.now.wall.to_secs().into(), ..Ticket::default() });
                     self.handle_hold(cx, from, job, need, ticket);

@@ -186,10 +186,9 @@ impl Dispatcher {
 
     /// Takes back an offer that `node` has accepted, so that the job chooses again.
     fn withdraw(&mut self, cx: &Context<'_>, job: ObjectId, node: NodeId) {
-        if let Some(class) = self.scheduler.class_of_offer(job) {
-            self.actions.push_back(Action::Freed(node, Box::new(class.shape.need.clone())));
+        if let Some(need) = self.scheduler.withdraw(job, node) {
+            self.actions.push_back(Action::Freed(node, Box::new(need)));
         }
-        self.scheduler.remove(job);
         self.choices.handle_withdrawal(cx.now.moment, job);
         self.send(cx, node, Message::CancelOffer { job });
         self.actions.push_back(Action::Reconsider(job));

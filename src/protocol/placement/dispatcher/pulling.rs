@@ -167,13 +167,22 @@ impl Dispatcher {
         (self.holds.is_empty() || !self.scheduler.class_of(job)?.ticket.lane.preemptible).then_some(job)
     }
 
-    /// Asks a random owner with waiting jobs, because gossip names only the best ones. In a large cluster a request that brought
+    /// Asks an owner whose offer it has declined, or else a random one with waiting jobs, because gossip names only the best ones. In a large cluster a request that brought
     /// nothing is repeated less often, because all idle nodes may ask one owner.
     pub(super) fn ask_for_work(&mut self, cx: &Context<'_>) {
         let (now, idle) = (cx.now.moment, self.idle());
         self.asked_for_work
             .take_if(|(at, slots)| *slots != idle.slots || now >= *at + cx.scale.pace(cx.gossip_interval));
-        if !cx.takes_jobs || idle.slots == 0 || self.asked_for_work.is_some() && !cx.scale.is_small() {
+        if !cx.takes_jobs || idle.slots == 0 {
+            return;
+        }
+        let free = self.room(cx, None, None);
+        if free.slots > 0
+            && let Some(owner) = self.declined_owners.poll_owner()
+        {
+            return self.send(cx, owner, Message::RequestWork { free });
+        }
+        if self.asked_for_work.is_some() && !cx.scale.is_small() {
             return;
         }
         if self.is_contested() {
@@ -183,7 +192,6 @@ impl Dispatcher {
         let busy: Vec<NodeId> = cx.census.with_backlog().filter(|node| *node != cx.me.node).collect();
         let Some(&owner) = busy.get(self.rng.next_u32() as usize % busy.len().max(1)) else { return };
         self.asked_for_work = Some((now, idle.slots));
-        let free = self.room(cx, None, None);
         if let Some(until) = self.unnamed_backfill(now, owner).filter(|_| free != idle) {
             self.send(cx, owner, Message::RequestTurn { free: idle, until, jobs: 1 });
         }

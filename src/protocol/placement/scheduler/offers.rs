@@ -65,6 +65,17 @@ impl Scheduler {
         self.offers.get(job).map(|offer| &*offer.class)
     }
 
+    /// Ends an offer that `node` has accepted. Returns the resources that the node will release.
+    pub(crate) fn withdraw(&mut self, job: ObjectId, node: NodeId) -> Option<Resources> {
+        self.offers.withdraw(job, node).map(|class| class.shape.need.clone())
+    }
+
+    /// Corrects the `used` resources in the answer to an offer by the jobs that this node has withdrawn meanwhile.
+    pub(crate) fn without_withdrawn(&self, job: ObjectId, used: Resources) -> Resources {
+        let withdrawn = self.offers.get(job).into_iter().flat_map(|offer| &offer.withdrawn);
+        withdrawn.fold(used, |used, class| used.minus(&used.choose(&class.shape.need)))
+    }
+
     /// Handles the end of a job on `node`. The node gets offers again, also if it has just declined one.
     pub(crate) fn handle_freed_capacity(&mut self, node: NodeId) {
         self.declined.remove(&node);

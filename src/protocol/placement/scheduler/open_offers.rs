@@ -15,6 +15,8 @@ pub(super) struct Offer {
     pub(super) to: Vec<NodeId>,
     pub(super) awaited: Vec<NodeId>,
     pub(super) class: Arc<JobClass>,
+    /// The jobs that were withdrawn from the node while this offer was on its way. Its answer still counts them.
+    pub(super) withdrawn: Vec<Arc<JobClass>>,
     until: Moment,
 }
 
@@ -42,7 +44,7 @@ impl OpenOffers {
             self.unanswered_slots += u64::from(class.shape.need.slots);
         }
         self.deadlines.insert((until, job));
-        self.by_job.insert(job, Offer { awaited: to.clone(), to, class, until });
+        self.by_job.insert(job, Offer { awaited: to.clone(), to, class, withdrawn: Vec::new(), until });
     }
 
     pub(super) fn handle_answer(&mut self, job: ObjectId, from: NodeId) {
@@ -65,6 +67,17 @@ impl OpenOffers {
             self.handle_answer(job, *node);
         }
         Some(offer)
+    }
+
+    /// Removes an offer that `node` has accepted.
+    pub(super) fn withdraw(&mut self, job: ObjectId, node: NodeId) -> Option<Arc<JobClass>> {
+        let class = self.remove(job)?.class;
+        for later in self.unanswered.get(&node).into_iter().flat_map(|unanswered| unanswered.jobs.keys()) {
+            if let Some(offer) = self.by_job.get_mut(later).filter(|offer| offer.to == [node]) {
+                offer.withdrawn.push(Arc::clone(&class));
+            }
+        }
+        Some(class)
     }
 
     pub(super) fn take_overdue(&mut self, now: Moment) -> Option<(ObjectId, Offer)> {
