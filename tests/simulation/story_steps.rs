@@ -25,6 +25,20 @@ impl World {
         convergence.is_some_and(|seen| seen.converged && seen.missing_copies.copied_from.is_none())
     }
 
+    /// Starts all nodes, and hands each the gossip of the others until they serve. So a large cluster forms quickly.
+    pub fn start_all_at_once(&mut self) {
+        self.network.mutes_gossip = true;
+        (0..self.nodes.len()).for_each(|node| self.start(node));
+        let (deadline, mut calm_rounds) = (self.now + WAIT_TIMEOUT * 10, 0);
+        while calm_rounds < 3 {
+            assert!(self.now < deadline, "timed out while waiting for: all nodes serve");
+            calm_rounds += usize::from((0..self.nodes.len()).all(|node| self.status(node) == Status::Serving));
+            self.share_gossip();
+            self.run_unchecked_for(SECOND * 2);
+        }
+        self.network.mutes_gossip = false;
+    }
+
     #[track_caller]
     pub fn wait_until(&mut self, what: &str, done: impl FnMut(&Self) -> bool) {
         assert!(self.run_until(WAIT_TIMEOUT, done), "timed out while waiting for: {what}");
