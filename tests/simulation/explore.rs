@@ -142,6 +142,9 @@ pub fn explore(run: Run, trace: Trace) -> World {
             world.end_fault(fault_end);
         } else if next_fault_at <= world.now {
             next_fault_at = world.now + world.rng.ms(300.0, 12_000.0);
+            let machine = world.rng.number(0..world.nodes.len() as u64) as usize;
+            let cpu_permille = world.rng.pick(&[0, 0, 400, 1_000]).unwrap_or(0);
+            world.set_other_use(machine, cpu_permille, 0);
             if let Some(kind) = world.rng.pick(&kinds) {
                 for (after, fault_end) in world.inject_fault(kind, has_part_time) {
                     next_fault_end += 1;

@@ -31,6 +31,7 @@ pub mod running_work;
 pub mod sabotage;
 pub mod saved_work;
 pub mod sharing;
+pub mod spreading;
 pub mod story_steps;
 pub mod verdicts;
 pub mod workloads;

@@ -106,6 +106,11 @@ impl Ledger {
         self.submissions.get(&job).map(|submission| &submission.spec)
     }
 
+    /// Whether a job that had a pod is a task of an array.
+    pub fn is_task(&self, job: ObjectId) -> bool {
+        self.submissions.get(&job).is_some_and(|submission| submission.task_of.is_some())
+    }
+
     /// The pods that run now.
     pub fn running(&self) -> impl Iterator<Item = &Run> {
         self.live.values().map(|run| &self.runs[*run]).filter(|run| run.started.is_some())

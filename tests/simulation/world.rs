@@ -28,7 +28,7 @@ use flockwork_model::packed::PackedRecord;
 use flockwork_model::part_time::{PART_TIME_WEIGHT, full_time_members};
 use flockwork_model::previous_run::PreviousRunOutcomes;
 use flockwork_model::request::{Event, EventKind, JobDraft, Request};
-use flockwork_model::resources::Resources;
+use flockwork_model::resources::{Memory, Resources};
 use flockwork_model::spreading::Spreading;
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::timeouts::LEAVE_TIMEOUT;
@@ -51,6 +51,7 @@ use crate::processors::Processors;
 use crate::rounds::Rounds;
 use crate::running_work::RunningWork;
 use crate::saved_work::SavedWork;
+use crate::spreading::OtherPrograms;
 use crate::verdicts::Verdicts;
 
 /// The most effects that a Peer may return at one instant. A Peer that returns more is in an endless loop.
@@ -111,6 +112,7 @@ pub struct Options {
     pub replicas: u32,
     pub partitions: u32,
     pub slots: u32,
+    pub memory_bytes: u64,
     pub forget_after: Duration,
     /// How long the other nodes wait for a node that is down before they copy its records elsewhere.
     pub repair_after: Duration,
@@ -139,6 +141,7 @@ impl Options {
             replicas: 3,
             partitions: 32,
             slots: 4,
+            memory_bytes: 0,
             forget_after: Duration::from_secs(3_600),
             repair_after: Timing::of(Profile::Local).repair_after,
             drift_ppm: 200,
@@ -185,6 +188,11 @@ pub struct Node {
     /// How often its process was killed.
     pub crashes: u32,
     pub slots: u32,
+    pub other_programs: OtherPrograms,
+    /// Whether it starts with `--idle-exit`. It only says so, and never leaves.
+    pub leaves_when_idle: bool,
+    /// Whether it starts with the label `autoscale=keep`.
+    pub is_kept: bool,
     /// Whether its next start has the option `--part-time`.
     pub starts_part_time: bool,
     /// Whether its last start had that option.
@@ -527,6 +535,9 @@ impl World {
             is_still_needed: false,
             crashes: 0,
             slots: self.options.slots,
+            other_programs: OtherPrograms::default(),
+            leaves_when_idle: false,
+            is_kept: false,
             starts_part_time: false,
             is_part_time: false,
             drift_ppm: around_zero(&mut self.rng, drift),
@@ -737,6 +748,8 @@ impl World {
                 }
             }
             SimEvent::GossipTick { .. } => {
+                let other_use = self.nodes[node].other_programs.present();
+                self.call(node, |peer| peer.handle_other_use(other_use));
                 if self.options.is_benchmark {
                     return self.gossip_tick(node);
                 }
@@ -919,7 +932,12 @@ impl World {
 
     fn config(&self, node: usize) -> Config {
         let slots = self.nodes[node].slots;
-        let capacity = Resources { slots, gpus: GpuShares::whole(slots as usize), ..Resources::default() };
+        let memory = Memory { bytes: self.options.memory_bytes };
+        let capacity = Resources { slots, memory, gpus: GpuShares::whole(slots as usize), ..Resources::default() };
+        let mut labels = BTreeMap::from([("place".to_owned(), format!("n{node}"))]);
+        if self.nodes[node].is_kept {
+            labels.insert("autoscale".to_owned(), "keep".to_owned());
+        }
         let usual = Config::new(Profile::Local, capacity);
         Config {
             cluster: ClusterSettings {
@@ -930,7 +948,7 @@ impl World {
             },
             retention: self.options.retention,
             file_retention: self.options.file_retention,
-            labels: BTreeMap::from([("place".to_owned(), format!("n{node}"))]),
+            labels,
             timing: Timing { repair_after: self.options.repair_after, ..self.options.timing() },
             weight: if self.nodes[node].starts_part_time { PART_TIME_WEIGHT } else { usual.weight },
             ..usual
@@ -967,7 +985,7 @@ impl World {
             weight: config.weight,
             load: Load::default(),
             idle_since: None,
-            leaves_when_idle: false,
+            leaves_when_idle: place.leaves_when_idle,
             waiting: Vec::new(),
             services: Vec::new(),
             labels: config.labels.clone(),

@@ -72,7 +72,9 @@ fn node_with_a_hung_disk_finishes_its_pods_and_leaves_new_jobs_to_the_others() {
     let running = world.run_on(2, &Spec { on_partition: OnPartition::Pause, ..work(60_000, 0) });
     world.break_machine(2, LastingFault::HungDisk);
     assert_jobs_end(&mut world);
-    assert_eq!(world.status(2), Status::ReadOnly);
+    world.wait_until("n2 is read-only", |world| world.status(2) == Status::ReadOnly);
+    // The other nodes take over its partitions.
+    world.run_for(SECOND * 2);
     assert_duties_stay(&mut world, 200);
     assert_eq!(world.nodes[0].disk.records[&running].state(), JobState::Succeeded);
     world.assert_first_attempts_succeed(&[running]);

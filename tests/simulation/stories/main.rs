@@ -33,6 +33,7 @@ mod rounds;
 mod schedules;
 mod seals;
 mod sharing;
+mod spreading;
 mod stops;
 mod usage;
 mod verdicts;
@@ -49,7 +50,10 @@ fn cluster(nodes: usize) -> World {
 }
 
 fn cluster_of(options: Options) -> World {
-    let mut world = World::new(options);
+    started(World::new(options))
+}
+
+fn started(mut world: World) -> World {
     if std::env::var_os("TRACE").is_some() {
         world.trace = Trace::Print;
     }
