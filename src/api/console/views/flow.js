@@ -11,6 +11,7 @@ import { Loaded, Panel, SYMBOLS, TaskBar, TONES, useTicks } from "../parts.js";
 
 const STATES = ["failed", "running", "pending", "succeeded", "cancelled", "unknown"];
 const MAX_NAMED_FAILURES = 10;
+const OMISSIONS = { implied: "Arrows that follow from others are left out.", all: "The arrows are too many to draw." };
 
 /** @param {Job} step @returns {string} */
 const addressOf = (step) => `#/jobs/${step.failedTask ?? step.id}`;
@@ -67,8 +68,8 @@ export function FlowGraph({ flow }) {
   }, [states.data === null]);
   useTicks(hasEnded(flow) ? 60_000 : 1_000);
   const missing = flow.state === "pending" ? { state: "pending" } : { state: "unknown", reason: "it has expired, or is out of reach" };
-  const legend = picture.lacksArrows ? "The arrows are too many to draw."
-    : picture.arrows.some(({ condition }) => condition !== "ok") && "Dashed: after any end. Red: after a failure.";
+  const hasConditions = picture.arrows.some(({ condition }) => condition !== "ok");
+  const legend = [OMISSIONS[picture.omitted], hasConditions && "Dashed: after any end. Red: after a failure."].filter(Boolean).join(" ");
   return html`<${Panel} title="Steps" aside=${html`<span class="quiet">${legend}</span>`}><${Loaded} from=${states}>${(known) => {
     const steps = flow.steps.map((step) => ({ ...(known[step.id] ?? missing), ...step }));
     return html`<${Overview} steps=${steps} />
