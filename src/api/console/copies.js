@@ -12,13 +12,19 @@ function clockText({ clock_by_name: clock, record, error }) {
   return error?.message ?? Object.entries(clock ?? {}).map(([name, counter]) => `${name}:${counter}`).join(" ");
 }
 
+/** Gives the copies that look the same one row. @param {object[]} replicas @returns {object[][]} */
+function rowsOf(replicas) {
+  const copies = replicas.filter((copy) => copy.relation).sort((a, b) => a.name.localeCompare(b.name));
+  return [...Map.groupBy(copies, (copy) => JSON.stringify([copy.relation, copy.record?.state, clockText(copy)])).values()];
+}
+
 /** @param {{ id: string }} properties */
 export function Copies({ id }) {
   const copies = useRepeated(() => ask(`/debug/jobs/${id}`), 5_000, id);
   return html`<${Panel} title="Copies"><${Loaded} from=${copies}>${({ verdict, replicas }) => html`
     ${verdict.state !== "converged" && html`<p class="notice">${verdict.state}: ${verdict.reason}</p>`}
-    <table><thead><tr><th>node</th><th>copy</th><th>state</th><th>vector clock</th></tr></thead>
-      <tbody>${replicas.filter((copy) => copy.relation).sort((a, b) => a.name.localeCompare(b.name)).map((copy) => html`
-        <tr key=${copy.node}><td>${copy.name}</td><td><${Badge} state=${copy.relation} /></td>
+    <table><thead><tr><th>nodes</th><th>copy</th><th>state</th><th>vector clock</th></tr></thead>
+      <tbody>${rowsOf(replicas).map(([copy, ...alike]) => html`
+        <tr key=${copy.node}><td>${[copy, ...alike].map(({ name }) => name).join(", ")}</td><td><${Badge} state=${copy.relation} /></td>
           <td>${copy.record?.state}</td><td>${clockText(copy)}</td></tr>`)}</tbody></table>`}<//><//>`;
 }

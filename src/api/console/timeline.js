@@ -1,8 +1,9 @@
 // Draws which node ran which attempt at which time.
 //
 // - Each node has a lane, each attempt a bar. An arc leads from an attempt to the one that replaced it.
-// - Stripes in a lane mark the time in which the node was down. A hatched bar ran at the same time as another attempt of
-//   its job.
+// - Stripes in a lane mark the time in which the node was down. In the hatched part of a bar, another attempt of its job
+//   ran too.
+// - Labels give way to arcs.
 // - If there are too many attempts, the node sends their number over time instead, and the lanes show that.
 //
 // `layOut` computes all positions. The components only draw them.
@@ -16,9 +17,15 @@ const GAP = 8;
 const DENSITY_HEIGHT = 44;
 const DOWN_LABEL_HEIGHT = 16;
 const MAX_LABEL_WIDTH = 160;
+const MAX_LABEL_DISTANCE = 16;
 const NODE_FONT = "600 13px system-ui, sans-serif";
 const BAR_FONT = "11px system-ui, sans-serif";
 const MIN_PERIOD_MS = 30_000;
+const MIN_LABELLED_BAR_HEIGHT = 11;
+/** Number of straight pieces that stand for an arc when labels are placed. */
+const ARC_PIECES = 16;
+/** Least distance between a label and the middle of an arc's line. It leaves room for the head. */
+const ARC_MARGIN = 5;
 
 const ruler = document.createElement("canvas").getContext("2d");
 
@@ -58,6 +65,7 @@ export function layOut(data, nodes, { width, now, search = "" }) {
 
   const byNode = Map.groupBy(attempts, (attempt) => attempt.node);
   const downOf = Map.groupBy(data.absences, (absence) => absence.node);
+  const twinsOf = Map.groupBy(attempts.filter((attempt) => attempt.ran_twice), (attempt) => attempt.job);
   const isNotable = (attempt) => attempt.ran_twice || attempt.phase === "lost" || attempt.phase === "failed";
   const rank = (node) => {
     const own = byNode.get(node.id) ?? [];
@@ -82,29 +90,91 @@ export function layOut(data, nodes, { width, now, search = "" }) {
       bars.push({
         attempt, node, x: start, y: top + 4 + at * pitch, width: Math.max(end - start, 2), height: pitch - 3,
         room: (next ? x(Date.parse(next.started_at)) : width) - start,
+        overlaps: attempt.ran_twice ? overlapsOf(attempt, twinsOf.get(attempt.job), until).map((times) => times.map(x)) : [],
       });
     }));
     const down = (downOf.get(node.id) ?? []).map(({ from: begin, until: end }) => {
       const [start, stop] = [x(Date.parse(begin)), x(end ? Date.parse(end) : until)];
       return { x: start, width: Math.max(stop - start, 2), text: end ? `${node.name} was down` : `${node.name} is down since ${moment(begin)}` };
     });
-    const lane = { node, y: top, height, down, labels: placeLabels(down, left, width), density: data.density && (data.density[node.id] ?? []) };
+    const lane = { node, y: top, height, down, density: data.density && (data.density[node.id] ?? []) };
     top += height + GAP;
     return lane;
   });
+  const arcs = arcsBetween(bars);
+  for (const lane of lanes) {
+    const bottom = lane.y + lane.height;
+    lane.labels = placeLabels(lane.down, crossings(arcs, bottom - DOWN_LABEL_HEIGHT, bottom), left, width);
+  }
+  for (const [y, row] of Map.groupBy(bars.filter((bar) => bar.height >= MIN_LABELLED_BAR_HEIGHT), (bar) => bar.y)) {
+    const crossed = crossings(arcs, y, y + row[0].height);
+    for (const bar of row) bar.label = labelOf(bar, crossed);
+  }
   return {
     left, width, height: top, from, until, lanes, bars, ticks: ticks(from, until).map((time) => ({ time, x: x(time) })),
-    arcs: arcsBetween(bars), hidden: matching.length - shown.length,
+    arcs, hidden: matching.length - shown.length,
   };
 }
 
-/** Places the labels of a lane's stripes in a row of their own. If two would overlap, the later one stays. */
-function placeLabels(stripes, left, right) {
+/** Returns the times in which an attempt and one of `twins` both ran, as pairs of a start and an end. */
+function overlapsOf(attempt, twins, until) {
+  const periodOf = ({ started_at: start, ended_at: end }) => [Date.parse(start), end ? Date.parse(end) : until];
+  const others = twins.filter((twin) => twin !== attempt).map(periodOf);
+  return freeParts(periodOf(attempt), freeParts(periodOf(attempt), others));
+}
+
+/** Returns the parts of a range that none of the `taken` ranges covers, in their order. A range is a start and an end. */
+function freeParts([start, end], taken) {
+  const parts = [];
+  let position = start;
+  for (const [from, to] of taken.filter(([from, to]) => to > start && from < end).sort(([a], [b]) => a - b)) {
+    if (from > position) parts.push([position, from]);
+    position = Math.max(position, to);
+  }
+  if (position < end) parts.push([position, end]);
+  return parts;
+}
+
+/** Returns the ranges of x in which arcs pass between the heights `top` and `bottom`. */
+function crossings(arcs, top, bottom) {
+  const passes = (a, b) => Math.max(a.y, b.y) >= top && Math.min(a.y, b.y) <= bottom;
+  return arcs.filter(({ points }) => passes(points[0], points.at(-1))).map(({ points }) => {
+    const pieces = points.slice(1).map((point, at) => [points[at], point]).filter(([a, b]) => passes(a, b));
+    const xs = pieces.flat().map(({ x }) => x);
+    return [Math.min(...xs) - ARC_MARGIN, Math.max(...xs) + ARC_MARGIN];
+  });
+}
+
+const hasCrossOutside = (bar) => bar.attempt.phase === "failed" && bar.width < 14;
+
+/** Places the title of a bar within the bar, or else behind it, in the gap between arcs that shows most of it. Returns nothing if none fits. */
+function labelOf(bar, crossed) {
+  const { attempt: { title, phase }, x, width, room } = bar;
+  const behind = x + width + (hasCrossOutside(bar) ? 13 : 5);
+  const places = {
+    inside: [x + 5, x + width - (phase === "failed" ? 15 : 5)],
+    outside: [behind, Math.min(x + room - 7, behind + MAX_LABEL_WIDTH)],
+  };
+  for (const [place, range] of Object.entries(places)) {
+    // A title further away would seem to belong to no bar.
+    const parts = freeParts(range, crossed).filter(([start]) => place === "inside" || start - behind < MAX_LABEL_DISTANCE);
+    const labels = parts.map(([start, end]) => ({ place, x: start, text: fitted(title, end - start, BAR_FONT) }));
+    const [longest] = labels.sort((a, b) => b.text.length - a.text.length);
+    if (longest?.text) return longest;
+  }
+  return undefined;
+}
+
+/** Places the labels of a lane's stripes in a row of their own, each near its stripe. If two would overlap, the later one stays. */
+function placeLabels(stripes, crossed, left, right) {
+  const parts = freeParts([left, right - 5], crossed);
   const labels = [];
   for (const stripe of stripes.toReversed()) {
     const width = widthOf(stripe.text, BAR_FONT);
-    const x = Math.min(stripe.x + 4, right - width - 5);
-    if (x >= left && x + width + GAP < (labels.at(-1)?.x ?? Infinity)) labels.push({ x, text: stripe.text });
+    const wanted = stripe.x + 4;
+    const places = parts.filter(([start, end]) => end - start >= width).map(([start, end]) => Math.min(Math.max(wanted, start), end - width));
+    const [x] = places.sort((a, b) => Math.abs(a - wanted) - Math.abs(b - wanted));
+    if (x !== undefined && x + width + GAP < (labels.at(-1)?.x ?? Infinity)) labels.push({ x, text: stripe.text });
   }
   return labels;
 }
@@ -121,6 +191,9 @@ function packRows(attempts, until) {
   return rows;
 }
 
+/** Returns one coordinate of a cubic Bézier curve, for `t` from 0 to 1. */
+const bezier = ([a, b, c, d], t) => (1 - t) ** 3 * a + 3 * (1 - t) ** 2 * t * b + 3 * (1 - t) * t ** 2 * c + t ** 3 * d;
+
 /** Returns an arc for each attempt that was lost or ran twice, and whose successor is visible too. */
 function arcsBetween(bars) {
   const key = (job, number, node) => `${job} ${number} ${node}`;
@@ -133,8 +206,10 @@ function arcsBetween(bars) {
     const x2 = successor.x;
     // An attempt that ran twice still runs when its successor starts. The arc then leaves it at that moment.
     const x1 = Math.min(bar.x + bar.width, Math.max(x2, bar.x));
-    const bend = Math.min(x1, x2) - 14;
-    return [{ job, path: `M${x1} ${y1}C${x1 + 10} ${y1} ${bend} ${y2} ${x2 - 3} ${y2}`, x: x2, y: y2 }];
+    const xs = [x1, x1 + 10, Math.min(x1, x2) - 14, x2 - 3];
+    const ys = [y1, y1, y2, y2];
+    const points = Array.from({ length: ARC_PIECES + 1 }, (_, at) => ({ x: bezier(xs, at / ARC_PIECES), y: bezier(ys, at / ARC_PIECES) }));
+    return [{ job, path: `M${x1} ${y1}C${xs[1]} ${y1} ${xs[2]} ${y2} ${xs[3]} ${y2}`, points, x: x2, y: y2 }];
   });
 }
 
@@ -230,21 +305,16 @@ function Drawing({ plan, names, onPoint }) {
 }
 
 function Bar({ bar, id, text, isReachable, onPoint, onFocus }) {
-  const { attempt, x, y, width, height, room } = bar;
-  const { title, phase, ran_twice: ranTwice, job } = attempt;
-  const isTall = height > 10;
-  const isCrossOutside = phase === "failed" && width < 14;
-  const inside = isTall ? fitted(title, width - (phase === "failed" ? 20 : 10), BAR_FONT) : "";
-  const isInside = inside !== "";
-  const label = isInside || !isTall ? inside : fitted(title, Math.min(room - width - (isCrossOutside ? 24 : 12), MAX_LABEL_WIDTH), BAR_FONT);
+  const { attempt: { phase, job }, x, y, width, height, overlaps, label } = bar;
+  const isCrossOutside = hasCrossOutside(bar);
   const point = (isPointed) => () => onPoint(isPointed ? text : null);
   return html`
     <a class="bar" data-phase=${phase} data-key=${id} href=${`#/jobs/${job}`} aria-label=${text} tabindex=${isReachable ? 0 : -1}
       onFocus=${() => { onFocus(); onPoint(text); }} onBlur=${point(false)} onMouseEnter=${point(true)} onMouseLeave=${point(false)}>
       <rect x=${x} y=${y} width=${width} height=${height} rx="2.5" />
-      ${ranTwice && html`<rect x=${x} y=${y} width=${width} height=${height} rx="2.5" fill="url(#twice)" />`}
+      ${overlaps.map(([start, end]) => html`<rect class="overlap" x=${start} y=${y} width=${Math.max(end - start, 2)} height=${height} fill="url(#twice)" />`)}
       ${phase === "failed" && html`<path class=${isCrossOutside ? "cross outside" : "cross"} d=${`M${isCrossOutside ? x + width + 3 : x + width - 10} ${y + height / 2 - 3}l6 6m0 -6l-6 6`} />`}
-      ${label && html`<text class=${isInside ? "inside" : "outside"} x=${isInside ? x + 5 : x + width + (isCrossOutside ? 13 : 5)} y=${y + 12}>${label}</text>`}
+      ${label && html`<text class=${label.place} x=${label.x} y=${y + 12}>${label.text}</text>`}
     </a>`;
 }
 

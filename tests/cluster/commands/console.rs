@@ -119,6 +119,55 @@ async fn console_links_to_the_jobs_that_ran_twice_during_a_network_partition() {
     cluster.cancel(other, &id, "the test is over").await;
 }
 
+/// Draws a timeline of 100 s in place of the page. The job `twin` runs on node a until second 60, and on node c from second 40.
+/// Its arc passes the start of a bar, and of a stripe, on node b.
+const DRAW_TIMELINE: &str = r"(async () => {
+    const { html, render } = await import('/console/vendor/preact-htm.js');
+    const { Timeline } = await import('/console/timeline.js');
+    const begin = Date.now() - 100000;
+    const time = (second) => new Date(begin + second * 1000).toISOString();
+    const attempt = (job, number, node, from, to) =>
+        ({ job, title: job, number, node, phase: 'stopped', started_at: time(from), ended_at: time(to), ran_twice: job === 'twin' });
+    const attempts = [
+        { ...attempt('twin', 1, 'a', 0, 60), replaced_by: { number: 2, node: 'c' } },
+        attempt('bystander', 1, 'b', 38, 90),
+        attempt('twin', 2, 'c', 40, 80),
+    ];
+    const data = { from: time(0), to: time(100), attempts, density: null, absences: [{ node: 'b', from: time(36), until: null }] };
+    const box = document.createElement('main');
+    document.querySelector('#console').replaceWith(box);
+    render(html`<${Timeline} data=${data} nodes=${['a', 'b', 'c'].map((id) => ({ id, name: id }))} />`, box);
+})()";
+
+/// An expression for the labels of the timeline that no arc crosses.
+const UNCROSSED_LABELS: &str = r"(() => {
+    const pointsOf = (arc) => Array.from({ length: Math.ceil(arc.getTotalLength()) }, (_, at) => arc.getPointAtLength(at));
+    const points = [...document.querySelectorAll('.arc path')].flatMap(pointsOf);
+    const has = (box, { x, y }) => x > box.x && x < box.x + box.width && y > box.y && y < box.y + box.height;
+    const labels = [...document.querySelectorAll('.bar text, .down-text')];
+    return labels.filter((label) => !points.some((point) => has(label.getBBox(), point))).map((label) => label.textContent);
+})()";
+
+/// An expression for the hatched share of each bar of the timeline, in percent.
+const HATCHED_SHARES: &str = r"[...document.querySelectorAll('.bar')].map((bar) =>
+    Math.round(100 * (bar.querySelector('[fill*=twice]')?.getBBox().width ?? 0) / bar.firstChild.getBBox().width))";
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn timeline_keeps_labels_clear_of_arcs_and_hatches_only_the_overlap() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let cluster = Cluster::of(1).await;
+    browser.set_window(1400, 900, "light").await;
+    browser.open(&cluster.node(0).url("/#/nodes")).await;
+    browser.wait_for_text("this page").await;
+    browser.evaluate(DRAW_TIMELINE).await;
+    browser.wait_for("document.querySelector('.arc')").await;
+    let labels = browser.evaluate(UNCROSSED_LABELS).await;
+    assert_eq!(labels.as_array().unwrap().len(), 4, "{labels}");
+    assert_eq!(browser.evaluate(HATCHED_SHARES).await, json!([33, 0, 50]));
+    browser.check_messages();
+}
+
 #[tokio::test]
 #[ignore = "slow: CI runs it"]
 async fn console_fits_on_a_phone_and_keeps_the_focus() {
@@ -150,6 +199,10 @@ async fn console_fits_on_a_phone_and_keeps_the_focus() {
             assert!(needed.as_u64() <= Some(width.into()), "/#/{address} needs {needed} of {width} pixels");
         }
     }
+
+    browser.open(&cluster.node(1).url(&format!("/#/jobs/{plot}"))).await;
+    let holders = texts_of("[aria-label=Copies] td:first-child");
+    browser.wait_for(&format!("{holders} === 'node-0, node-1, node-2'")).await;
 
     // The list is rendered again for each new job. The focused row stays the same.
     browser.open(&cluster.node(1).url("/#/jobs")).await;
@@ -567,5 +620,26 @@ async fn graph_of_200_steps_fits_the_width_without_overlaps() {
     let readable =
         format!("{boxes}.filter((a, _, all) => a.right < innerWidth && all.every((b) => {is_apart})).length");
     assert_eq!(browser.evaluate(&readable).await, 200);
+    browser.check_messages();
+}
+
+#[tokio::test]
+#[ignore = "CI runs it"]
+async fn graph_of_200_chained_steps_that_read_the_first_leaves_out_the_implied_arrows() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let cluster = Cluster::of(1).await;
+    let mut steps = vec![
+        json!({"name": "step-0", "spec": {"command": ["true"], "delay": "1h"}}),
+        json!({"name": "step-1", "spec": {"command": ["true"]}, "after": ["step-0"]}),
+    ];
+    for at in 2..200 {
+        let previous = format!("step-{}", at - 1);
+        steps.push(json!({"name": format!("step-{at}"), "spec": {"command": ["true"]}, "after": ["step-0", previous]}));
+    }
+    let flow = cluster.submit(0, json!({"steps": steps})).await;
+    browser.open(&cluster.node(0).url(&format!("/#/jobs/{flow}"))).await;
+    browser.wait_for_text("200 pending").await;
+    browser.wait_for_text("Arrows that follow from others are left out.").await;
+    assert_eq!(browser.evaluate("document.querySelectorAll('.flow .arrow').length").await, 199);
     browser.check_messages();
 }
