@@ -74,6 +74,19 @@ fn success(output: &Output) -> String {
 }
 
 #[test]
+fn one_node_example_serves_the_debug_endpoint_until_ctrl_c() {
+    let mut program = example("one_node", &[]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut url = String::new();
+    BufReader::new(program.stdout.take().unwrap()).read_line(&mut url).unwrap();
+    let answer = Command::new("curl").args(["-fsS", "--noproxy", "*", "--max-time", "60", url.trim()]).output();
+    kill_process(Pid::from_child(&program), Signal::INT).unwrap();
+    let status = program.wait().unwrap();
+    let answer: Value = serde_json::from_str(&success(&answer.unwrap())).unwrap();
+    assert!(answer["verdict"]["state"].is_string(), "{answer}");
+    assert!(status.success(), "{status}");
+}
+
+#[test]
 fn embedded_example_counts_primes_on_two_nodes() {
     let result = success(&example("embedded", &["20000"]).output().unwrap());
     assert!(result.ends_with("there are 2262 primes below 20000\n"), "{result}");
