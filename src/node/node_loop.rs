@@ -266,8 +266,8 @@ impl NodeLoop {
                 () = tokio::time::sleep_until(wake.into()) => {}
                 _ = machine.tick() => {
                     let load = self.services.machine.sample();
-                    let (jobs, capacity) = (self.services.executor.take_use(), &self.peer.membership().me().capacity);
-                    let measured = other_use.measure(&self.services.machine, load, jobs, capacity.memory);
+                    let jobs = self.services.executor.take_use();
+                    let measured = other_use.measure(&self.services.machine, load, jobs, self.peer.membership().me());
                     self.peer.handle_other_use(measured);
                     if next_load_at <= Instant::now() + MACHINE_LOAD_INTERVAL / 2 {
                         next_load_at = Instant::now() + self.peer.membership().scale().pace(MACHINE_LOAD_INTERVAL);

@@ -62,7 +62,7 @@ def check_cpu_load(hosts, group):
     hosts.start_daemon(2, [*as_root(2), "sh", "-c", "while :; do :; done"])
     job = hosts.run("flockwork submit --hold -- true").strip()
     wait_for_others(hosts, job, {"n1": 0, "n2": 100, "n3": 0})
-    ran = hosts.run("flockwork parallel 'echo $FLOCKWORK_NODE; sleep 2; :' ::: 1 2 3 4 5 6")
+    ran = hosts.run("flockwork parallel --wd / 'echo $FLOCKWORK_NODE; sleep 2; :' ::: 1 2 3 4 5 6")
     expect("tasks avoid a host that another program keeps busy", counts(ran), {"n1": 3, "n3": 3})
     reason = json.loads(hosts.run("flockwork explain last -o json"))["reason"]
     expect("`explain` says why", bool(re.search(r"task \d went to n[13] because", reason)), True)

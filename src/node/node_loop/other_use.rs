@@ -3,11 +3,13 @@
 //! In doubt the jobs explain a load. Placement counts their reservations anyway, and a node whose jobs have just ended
 //! must not look busy.
 
+use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use flockwork_executor::PodsUse;
 use flockwork_io::machine::{Machine, MachineLoad, own_cpu_ms};
 use flockwork_model::load::OtherUse;
+use flockwork_model::member::NodeInfo;
 use flockwork_model::resources::{Memory, Resources};
 
 /// The samples of the pods are up to five seconds old, and leave out the kernel's work for them.
@@ -26,12 +28,24 @@ impl OtherUseMeter {
         Self { measured_at: Instant::now(), own_cpu_ms: own_cpu_ms() }
     }
 
-    /// `load` and `pods` are for the time since the last call. `offered` is the memory that the node offers to jobs.
-    pub(super) fn measure(&mut self, machine: &Machine, load: MachineLoad, pods: PodsUse, offered: Memory) -> OtherUse {
+    /// `load` and `pods` are for the time since the last call.
+    pub(super) fn measure(&mut self, machine: &Machine, load: MachineLoad, pods: PodsUse, me: &NodeInfo) -> OtherUse {
         let before = std::mem::replace(self, Self::new());
         let with_node = PodsUse { cpu_ms: pods.cpu_ms + self.own_cpu_ms.saturating_sub(before.own_cpu_ms), ..pods };
-        other_use(self.measured_at - before.measured_at, &machine.capacity(), load, with_node, offered)
+        let period = self.measured_at - before.measured_at;
+        let mut measured = other_use(period, &machine.capacity(), load, with_node, me.capacity.memory);
+        if shares_cpus_with_all_members(me) {
+            measured.cpu_permille = 0;
+        }
+        measured
     }
+}
+
+/// On loopback, all members run on this machine. Its load says nothing about which is best, and each would take the jobs of
+/// the others for other programs. A container can have a load of its own, in a file that covers `/proc/stat`.
+fn shares_cpus_with_all_members(me: &NodeInfo) -> bool {
+    let device = |path| std::fs::metadata(path).map(|metadata| metadata.dev()).ok();
+    me.cluster_addr.ip().is_loopback() && device("/proc/stat") == device("/proc")
 }
 
 /// `usable` is what the kernel lets the node use. Jobs that use all of its CPUs explain any load.

@@ -35,6 +35,20 @@ async fn tasks_leave_a_node_that_lacks_their_program_and_a_wrong_command_fails()
 }
 
 #[tokio::test]
+async fn array_spreads_over_the_nodes_and_explain_says_why() {
+    let cluster = Cluster::with(3, |_| "--slots 8".to_owned()).await;
+    let script = r#"
+        array=$(flockwork submit --array 1-6 -- sh -c 'echo $FLOCKWORK_NODE >> ran; exec sleep 600' {})
+        until [ "$(cat ran 2>/dev/null | wc -l)" = 6 ]; do sleep 0.1; done
+        sort ran | uniq -c | awk '{ print $1 }'
+        until [ "$(flockwork explain $array | grep -c ' 25% *0%')" = 3 ]; do sleep 0.1; done
+        flockwork explain $array.2 -o json | grep -c 'because that had a load of 0%'
+        flockwork cancel $array >&2
+    "#;
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "2\n2\n2\n1\n");
+}
+
+#[tokio::test]
 async fn excluded_nodes_get_no_task_and_the_summary_names_the_failing_one() {
     let cluster = Cluster::of(3).await;
     let script = r#"
