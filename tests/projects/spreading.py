@@ -65,7 +65,7 @@ def check_cpu_load(hosts, group):
     ran = hosts.run("flockwork parallel --wd / 'echo $FLOCKWORK_NODE; sleep 2; :' ::: 1 2 3 4 5 6")
     expect("tasks avoid a host that another program keeps busy", counts(ran), {"n1": 3, "n3": 3})
     reason = json.loads(hosts.run("flockwork explain last -o json"))["reason"]
-    expect("`explain` says why", bool(re.search(r"task \d went to n[13] because", reason)), True)
+    expect("`explain` says why", bool(re.search(r"task \d went to (its owner )?n[13], whose load", reason)), True)
     hosts.daemons[-1].kill()
     hosts.daemons[-1].wait()
     wait_for_others(hosts, job, {"n1": 0, "n2": 0, "n3": 0})

@@ -8,6 +8,9 @@
 use flockwork_model::id::NodeId;
 use flockwork_model::load::{Amounts, NodeLoad, Share};
 
+/// A larger job tolerates no greater difference of loads. It would suffer most beside other programs.
+pub(crate) const MAX_STEP: Share = Share(Share::FULL.0 / 4);
+
 /// A node that has room for the job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Candidate {
@@ -15,14 +18,14 @@ pub(crate) struct Candidate {
     /// Such a node comes after all others, whatever their load is.
     pub(crate) lacks_memory: bool,
     pub(crate) load: Share,
-    /// What the job adds to the load. It is never zero.
+    /// What the job adds to the load. It is never zero, and at most [`MAX_STEP`].
     pub(crate) step: Share,
 }
 
 impl Candidate {
     pub(crate) fn new(node: NodeId, figures: NodeLoad, need: Amounts) -> Self {
         let load = figures.for_job(need);
-        let step = (figures.with(need).for_job(need) - load).max(Share(1));
+        let step = (figures.with(need).for_job(need) - load).clamp(Share(1), MAX_STEP);
         Self { node, lacks_memory: figures.lacks_memory_for(need), load, step }
     }
 
@@ -86,6 +89,11 @@ mod tests {
         let nodes = [node(4, 1_000, 0), node(4, 500, 0), node(4, 0, 0)];
         assert_eq!(counts(nodes, 4, 0), [0, 1, 3]);
         assert_eq!(counts(nodes, 12, 0), [4, 4, 4]);
+    }
+
+    #[test]
+    fn job_for_a_whole_node_leaves_a_half_busy_owner() {
+        assert_eq!(counts([node(1, 500, 0), node(1, 0, 0)], 1, 0), [0, 1]);
     }
 
     #[test]

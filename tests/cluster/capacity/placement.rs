@@ -42,7 +42,7 @@ async fn array_spreads_over_the_nodes_and_explain_says_why() {
         until [ "$(cat ran 2>/dev/null | wc -l)" = 6 ]; do sleep 0.1; done
         sort ran | uniq -c | awk '{ print $1 }'
         until [ "$(flockwork explain $array | grep -c ' 25% *0%')" = 3 ]; do sleep 0.1; done
-        flockwork explain $array.2 -o json | grep -c 'because that had a load of 0%'
+        flockwork explain $array.2 -o json | grep -c 'whose load of 0% .* had 13%'
         flockwork cancel $array >&2
     "#;
     assert_eq!(Desk::at(&cluster).shell(script).await.success(), "2\n2\n2\n1\n");

@@ -249,9 +249,10 @@ fn explanation_says_why_a_job_has_its_node() {
     let job = world.submit(0, array(2, None, work(HOUR_MS, 0)));
     let owner = world.owner(job);
     world.run_for(SECOND);
-    let first = format!("it went to n{owner} because that is its owner, and no node was a whole job less loaded (0%)");
+    let why = "whose load of 0% was about the lowest of the nodes that could take it";
+    let first = format!("it went to its owner n{owner}, {why}");
     assert!(world.explanation(job.of_task(1)).ends_with(&first));
-    let second = format!("went to n{} because that had a load of 0%, and its owner n{owner} had 13%", 1 - owner);
+    let second = format!("went to n{}, {why}; its owner n{owner} had 13%", 1 - owner);
     assert!(world.explanation(job.of_task(2)).ends_with(&format!("it {second}")));
     assert!(world.explanation(job).ends_with(&format!("task 2 {second}")));
 }

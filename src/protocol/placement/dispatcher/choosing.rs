@@ -144,7 +144,7 @@ impl Dispatcher {
     ) -> Option<Candidate> {
         let first = NodeId(crc32fast::hash(&origin.0.to_le_bytes()));
         // The shares are rounded down, so the steps of equal nodes can differ by one.
-        let step = cx.census.smallest_step(need) + Share(1);
+        let step = cx.census.smallest_step(need).min(spread::MAX_STEP) + Share(1);
         let mut found = None;
         for (read, (at_least, node)) in cx.census.least_loaded(first).enumerate() {
             let is_final = |best: Candidate| !best.lacks_memory && (!wants_least || best.rating().1 <= at_least + step);

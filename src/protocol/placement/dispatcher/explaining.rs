@@ -98,32 +98,34 @@ impl Dispatcher {
     fn explain_choice(&self, cx: &Context<'_>, record: &Job, name: impl Fn(NodeId) -> String) -> Option<String> {
         let (subject, Choice { candidate, reason }) = if record.has_tasks() {
             let (task, choice) = self.choices.latest_task(record.id)?;
-            (format!("task {}", task.task_number()), choice)
+            let is_schedule = record.spec().schedule.is_some();
+            (if is_schedule { "its latest run".to_owned() } else { format!("task {}", task.task_number()) }, choice)
         } else {
             let node = record.last_attempt().filter(|_| record.state() != JobState::Pending)?.claim.executor.node;
             ("it".to_owned(), self.choices.claimed(record.id, node)?)
         };
         let (load, owner) = (candidate.load, &cx.me.name);
         let why = match reason {
-            Reason::Load { .. } if candidate.node == cx.me.node => {
-                format!("that is its owner, and no node was a whole job less loaded ({load})")
+            Reason::Load { owner_load } => {
+                let with_memory = if record.spec().memory.bytes > 0 { " with its memory" } else { "" };
+                let of_owner = match owner_load {
+                    Some(own) if own > load => format!("; its owner {owner} had {own}"),
+                    Some(_) | None => String::new(),
+                };
+                format!(
+                    "whose load of {load} was about the lowest of the nodes that could take it{with_memory}{of_owner}"
+                )
             }
-            Reason::Load { owner_load: Some(own) } if own > load => {
-                format!("that had a load of {load}, and its owner {owner} had {own}")
-            }
-            Reason::Load { owner_load: Some(_) } => format!("its owner {owner} lacked the memory"),
-            Reason::Load { owner_load: None } => {
-                format!("that had a load of {load}, and its owner {owner} could not take it")
-            }
-            Reason::Producer => "that has produced its large inputs".to_owned(),
-            Reason::Input => "jobs with the same large input prefer that node".to_owned(),
-            Reason::FreeSlot => "that had the next free slot".to_owned(),
-            Reason::Hold => "that held capacity for it".to_owned(),
-            Reason::Gpus => "that had the fewest free GPUs on which it fits".to_owned(),
-            Reason::Ranks => format!("that had the least load ({load})"),
-            Reason::ShortJobs | Reason::EarlyClaim => "that was ending short jobs quickly".to_owned(),
+            Reason::Producer => "which has produced its large inputs".to_owned(),
+            Reason::Input => "which jobs with the same large input prefer".to_owned(),
+            Reason::FreeSlot => "which had the next free slot".to_owned(),
+            Reason::Hold => "which held capacity for it".to_owned(),
+            Reason::Gpus => "which had the fewest free GPUs on which it fits".to_owned(),
+            Reason::Ranks => format!("whose load of {load} was the lowest of the nodes that could take it"),
+            Reason::ShortJobs | Reason::EarlyClaim => "which was ending short jobs quickly".to_owned(),
         };
-        let mut text = format!("{subject} went to {} because {why}", name(candidate.node));
+        let role = if candidate.node == cx.me.node { "its owner " } else { "" };
+        let mut text = format!("{subject} went to {role}{}, {why}", name(candidate.node));
         let is_spared = |member: &Member| member.info.node != cx.me.node && is_rented(&member.info, cx.census);
         if matches!(reason, Reason::Load { .. }) && load > Share::ZERO && cx.view.values().any(is_spared) {
             text.push_str("; nodes that are removed when idle count as full");
