@@ -104,8 +104,10 @@ async fn job_can_be_located_and_explained() {
 
     let why = world.get(&format!("/v1/jobs/{id}/explain")).await.1;
     assert_eq!((&why["reason"], &why["ahead"]), (&json!("waits for free resources"), &json!(3)));
-    let obstacle =
-        json!({"node": "a0a0a0a0", "name": "node-a", "fits": false, "free": false, "obstacle": "no free slot"});
+    let obstacle = json!({
+        "node": "a0a0a0a0", "name": "node-a", "fits": false, "free": false, "obstacle": "no free slot",
+        "load_percent": 25, "others_percent": 0,
+    });
     assert_eq!((&why["nodes"][0], &why["nodes"][1]["fits"]), (&obstacle, &json!(true)));
 }
 
