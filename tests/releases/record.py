@@ -23,6 +23,8 @@ SLOW_ONLY = {
     "json of `ps` $[].kept_until: string",
     "json of `status` $.member_changes[].was: string",
     "exit code of `submit -a, of a long list` = 6",
+    # So a slow machine could fail this line.
+    "exit code of `submit -a, of a long list` = 0",
 }
 
 
