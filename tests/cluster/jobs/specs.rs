@@ -50,11 +50,13 @@ async fn exit_code_in_no_retry_on_prevents_a_retry(cluster: &Cluster) {
 }
 
 async fn delayed_job_starts_after_its_delay(cluster: &Cluster) {
-    let id = cluster.submit(2, json!({"command": ["true"], "delay": "1500ms"})).await;
+    let id = cluster.submit(2, json!({"command": ["true"], "delay": "1h"})).await;
     let job = cluster.job(0, &id).await;
     assert_eq!(job["state"], "pending", "{job}");
     let (_, explanation) = cluster.get(0, &format!("/v1/jobs/{id}/explain")).await;
     assert!(explanation["due_at"].is_string(), "{explanation}");
+    cluster.cancel(0, &id, "seen").await;
+    let id = cluster.submit(2, json!({"command": ["true"], "delay": "1500ms"})).await;
     let job = cluster.ended(0, &id).await;
     let waited = moment(&job["started_at"]) - moment(&job["submitted_at"]);
     assert!(job["state"] == "succeeded" && waited >= 1_480, "{waited} ms: {job}");
