@@ -70,9 +70,10 @@ def check_cpu_load(hosts, group):
     hosts.daemons[-1].wait()
     wait_for_others(hosts, job, {"n1": 0, "n2": 0, "n3": 0})
 
-    busy = hosts.run("flockwork submit --require node=n2 -- sh -c 'while :; do :; done'").strip()
-    is_full = re.compile(r"^n2 .* (9\d|100)% of", re.M)
-    wait_until("the job fills its host", lambda: is_full.search(hosts.run("flockwork top --once")))
+    # In six seconds, the node measures its machine twice, and gossips the result.
+    spin = 'timeout 6 sh -c "while :; do :; done"; echo measured; while :; do :; done'
+    busy = hosts.run(f"flockwork submit --require node=n2 -- sh -c '{spin}'").strip()
+    wait_until("the job has filled its host", lambda: "measured" in hosts.run(f"flockwork logs {busy}"))
     nodes = json.loads(hosts.run(f"flockwork explain {busy} -o json"))["nodes"]
     loads = {node["name"]: node["load_percent"] for node in nodes}
     expect("a job that takes all CPUs counts as one slot", loads, {"n1": 0, "n2": 13, "n3": 0})
