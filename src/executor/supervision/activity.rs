@@ -24,7 +24,7 @@ const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const MAX_TITLE_CHARS: usize = 120;
 
-/// What all pods have used in a period, estimated from their latest samples. Handlers count as the node's own process.
+/// The use by all pods in a period, estimated from their latest samples. Handlers count as the node's own process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PodsUse {
     pub cpu_ms: u64,

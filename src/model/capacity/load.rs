@@ -59,7 +59,7 @@ impl fmt::Display for Share {
     }
 }
 
-/// What other programs use of a node's machine. Versions before 0.7.0 report none.
+/// The use of a node's machine by other programs. Versions before 0.7.0 report none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OtherUse {

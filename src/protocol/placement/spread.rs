@@ -18,7 +18,7 @@ pub(crate) struct Candidate {
     /// Such a node comes after all others, whatever their load is.
     pub(crate) lacks_memory: bool,
     pub(crate) load: Share,
-    /// What the job adds to the load. It is never zero, and at most [`MAX_STEP`].
+    /// The load that the job adds. It is never zero, and at most [`MAX_STEP`].
     pub(crate) step: Share,
 }
 
