@@ -132,12 +132,10 @@ fn burst_on_24_slow_nodes_is_acknowledged_without_needless_repetitions() {
     lab.run(SECOND * 3, 0);
     lab.world.counts = Some(BTreeMap::new());
     lab.submit(0, 1_100);
-    let started = lab.run(SECOND * 45, 0);
-    assert!(lab.acknowledged == 1_100 && started >= 1_080, "{} acknowledged, {started} started", lab.acknowledged);
-    let sent = lab.world.counts.take().unwrap();
-    lab.run(SECOND * 15, 0);
-    assert_eq!((lab.started(), lab.world.ledger.runs.len(), lab.downs()), (1_100, 1_100, 0));
+    lab.run(SECOND * 45, 0);
+    assert_eq!((lab.acknowledged, lab.started(), lab.world.ledger.runs.len(), lab.downs()), (1_100, 1_100, 1_100, 0));
     // Each limit is exceeded if the timeout behind that message ignores the lag.
+    let sent = lab.world.counts.unwrap();
     for (kind, limit) in [("Request", 1_500), ("CancelOffer", 2_000), ("Compare", 1_500), ("CheckPath", 700)] {
         assert!(sent[kind] < limit, "too many of {kind}: {sent:?}");
     }
