@@ -9,6 +9,7 @@
 mod avoiding;
 mod hooks;
 mod lanes;
+mod late_answers;
 mod offers;
 mod open_offers;
 
@@ -30,6 +31,7 @@ use self::avoiding::Avoidance;
 pub use self::avoiding::PATIENCE;
 pub(crate) use self::avoiding::{UNTRIED_NODE_TIMEOUT, tries_another_node};
 use self::lanes::{Heads, hash_of};
+use self::late_answers::LateAnswers;
 pub use self::offers::Answer;
 use self::open_offers::OpenOffers;
 use super::failing_nodes::{FailingNodes, Group};
@@ -129,6 +131,7 @@ pub struct Scheduler {
     /// Whether a waiting job may fit on a node now, so that a new pass is useful.
     pub is_due: bool,
     lag: Duration,
+    late_answers: LateAnswers,
     classes: BTreeMap<Arc<JobClass>, BTreeSet<Position>>,
     waiting: BTreeMap<ObjectId, WaitingJob>,
     /// The first job of each class that may start.

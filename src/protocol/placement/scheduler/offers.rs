@@ -36,14 +36,15 @@ impl Scheduler {
     /// Notes that the job is offered to these nodes. The job does not wait until the offer has ended.
     pub fn offer(&mut self, now: Moment, job: ObjectId, to: Vec<NodeId>) {
         let Some(waiting) = self.waiting.get(&job) else { return };
-        let (class, until) = (Arc::clone(&waiting.class), now + OFFER_TIMEOUT);
+        let (class, until) = (Arc::clone(&waiting.class), now + OFFER_TIMEOUT + self.late_answers.extra_time(now));
         to.iter().for_each(|node| self.failing.handle_offer(waiting.group, *node, until));
         self.dequeue(job);
-        self.offers.insert(job, to, class, until);
+        self.offers.insert(job, to, class, now, until);
     }
 
     /// Handles the answer of `from` to an offer.
     pub fn handle_answer(&mut self, now: Moment, job: ObjectId, from: NodeId, accepted: bool) -> Answer {
+        self.late_answers.handle_answer(now, from, job);
         let Some(offer) = self.offers.get(job).filter(|offer| offer.to.contains(&from)) else {
             return Answer::Unexpected;
         };
@@ -87,6 +88,7 @@ impl Scheduler {
 
     /// Ends all offers to a node that is down or has left. Returns their jobs.
     pub fn handle_node_down(&mut self, node: NodeId) -> Vec<ObjectId> {
+        self.late_answers.handle_node_down(node);
         let jobs =
             Vec::from_iter(self.offers.iter().filter(|(_, offer)| offer.to.contains(&node)).map(|(job, _)| *job));
         for job in &jobs {
@@ -105,7 +107,10 @@ impl Scheduler {
         self.is_due |= self.declined.extract_if(.., |_, until| *until <= now).count() > 0;
         let mut overdue = Vec::new();
         while let Some((job, offer)) = self.offers.take_overdue(now - self.lag) {
-            self.declined.extend(offer.awaited.into_iter().map(|node| (node, now + DECLINED_DELAY)));
+            for node in offer.awaited {
+                self.declined.insert(node, now + DECLINED_DELAY);
+                self.late_answers.handle_overdue(now, node, job, offer.sent_at);
+            }
             overdue.extend(offer.to.into_iter().map(|node| (job, node)));
         }
         overdue

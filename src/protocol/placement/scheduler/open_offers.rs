@@ -17,6 +17,7 @@ pub(super) struct Offer {
     pub(super) class: Arc<JobClass>,
     /// The jobs that were withdrawn from the node while this offer was on its way. Its answer still counts them.
     pub(super) withdrawn: Vec<Arc<JobClass>>,
+    pub(super) sent_at: Moment,
     until: Moment,
 }
 
@@ -36,7 +37,14 @@ struct Unanswered {
 }
 
 impl OpenOffers {
-    pub(super) fn insert(&mut self, job: ObjectId, to: Vec<NodeId>, class: Arc<JobClass>, until: Moment) {
+    pub(super) fn insert(
+        &mut self,
+        job: ObjectId,
+        to: Vec<NodeId>,
+        class: Arc<JobClass>,
+        sent_at: Moment,
+        until: Moment,
+    ) {
         for node in &to {
             let unanswered = self.unanswered.entry(*node).or_default();
             unanswered.jobs.insert(job, Arc::clone(&class));
@@ -44,7 +52,7 @@ impl OpenOffers {
             self.unanswered_slots += u64::from(class.shape.need.slots);
         }
         self.deadlines.insert((until, job));
-        self.by_job.insert(job, Offer { awaited: to.clone(), to, class, withdrawn: Vec::new(), until });
+        self.by_job.insert(job, Offer { awaited: to.clone(), to, class, withdrawn: Vec::new(), sent_at, until });
     }
 
     pub(super) fn handle_answer(&mut self, job: ObjectId, from: NodeId) {
