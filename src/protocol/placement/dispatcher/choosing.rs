@@ -2,6 +2,7 @@
 //!
 //! - The rule compares, in this order: a node that has the job's large input, the owner, the first nodes of the job's walk
 //!   on the ring, and the least loaded node. So the work for a job does not grow with the cluster.
+//! - Above 32 nodes, a single job leaves out the least loaded node, because hundreds of owners would choose the same one.
 //! - All tasks of an array have one walk. So a few at a time stay on the nodes that have their files and warm workers.
 //! - A job with GPUs goes to the nodes with the fewest free GPUs instead, so that whole nodes stay free.
 //! - Gossip is old, and other owners choose at the same time. If the answer to an offer shows a busier node than the owner
@@ -81,7 +82,7 @@ impl Dispatcher {
         let owner = with_room(me);
         let mut proposed: Vec<Candidate> = preferred.map(|choice| choice.candidate).into_iter().chain(owner).collect();
 
-        let is_task = cx.records.get(job).is_some_and(|held| held.summary.is_task());
+        let is_task = is_task(cx, job);
         let origin = if is_task { ObjectId(job.without_task_number()) } else { job };
         let fills_all_slots = self.fills_all_slots(cx, job, class);
         let is_short = !is_task && preferred.is_none() && self.short_jobs.is_streaming(cx.now.moment);
@@ -90,10 +91,10 @@ impl Dispatcher {
         let is_unbeatable = proposed.first().is_some_and(|first| !first.lacks_memory && first.load == Share::ZERO);
         let is_decided = is_unbeatable || takes_any && has_memory(&proposed);
         if !is_decided && self.scheduler.others_have_free_slots(me, cx.census) {
-            let walk = cx.ring.walk_lazily(origin).take(MAX_WALKED_NODES).filter(|node| *node != me);
-            proposed.extend(walk.filter_map(with_room).take(if takes_any { 1 } else { usize::MAX }));
+            proposed.extend(walk(cx, origin).filter_map(with_room).take(if takes_any { 1 } else { usize::MAX }));
             // All owners know the same least loaded node. So a single job tries that node only if it can still withdraw.
-            let wants_least = !takes_any && (is_task || self.choices.may_withdraw(cx.now.moment, job));
+            let may_try_least = cx.scale.is_quick() && self.choices.may_withdraw(cx.now.moment, job);
+            let wants_least = !takes_any && (is_task || may_try_least);
             if wants_least || !has_memory(&proposed) {
                 let best = proposed.iter().copied().min_by_key(Candidate::rating);
                 proposed.extend(self.better_node(cx, origin, need, best, wants_least, fits));
@@ -234,8 +235,13 @@ impl Dispatcher {
         let has_room_here = cx.takes_jobs && has_room(cx.me.node, self.room(cx, None, None));
         let owner = if has_room_here { self.candidate(cx, cx.me.node, need) } else { None };
         let fits = |other: NodeId| has_room(other, self.scheduler.free_on(&cx.view[&other]));
-        let least = self.better_node(cx, job, need, Some(found), true, fits);
-        let proposed: Vec<Candidate> = [Some(found), owner, least].into_iter().flatten().collect();
+        let mut proposed: Vec<Candidate> = [found].into_iter().chain(owner).collect();
+        if is_task(cx, job) || cx.scale.is_quick() {
+            proposed.extend(self.better_node(cx, job, need, Some(found), true, fits));
+        } else {
+            let open = walk(cx, job).filter(|other| self.scheduler.has_open_slot(*other, cx.census) && fits(*other));
+            proposed.extend(open.filter_map(|other| self.candidate(cx, other, need)));
+        }
         spread::choose(&proposed) != Some(0)
     }
 
@@ -310,7 +316,7 @@ impl Dispatcher {
     /// Remembers the choice for an offer or an early claim.
     pub(super) fn note_choice(&mut self, cx: &Context<'_>, job: ObjectId, need: &Resources, choice: Choice) {
         self.choices.handle_offer(job, choice);
-        if need.memory.bytes > 0 && cx.records.get(job).is_some_and(|held| held.summary.is_task()) {
+        if need.memory.bytes > 0 && is_task(cx, job) {
             self.memory_waits.handle_offer(cx.now.moment, job, !choice.candidate.lacks_memory);
         }
     }
@@ -338,6 +344,15 @@ fn rate(cx: &Context<'_>, node: NodeId, load: NodeLoad, need: Amounts) -> Candid
         candidate.load = candidate.load + Share::FULL;
     }
     candidate
+}
+
+/// The other nodes that the ring proposes.
+fn walk(cx: &Context<'_>, origin: ObjectId) -> impl Iterator<Item = NodeId> {
+    cx.ring.walk_lazily(origin).take(MAX_WALKED_NODES).filter(|node| *node != cx.me.node)
+}
+
+fn is_task(cx: &Context<'_>, job: ObjectId) -> bool {
+    cx.records.get(job).is_some_and(|held| held.summary.is_task())
 }
 
 fn is_running(cx: &Context<'_>, job: ObjectId) -> bool {

@@ -167,8 +167,8 @@ impl Dispatcher {
         (self.holds.is_empty() || !self.scheduler.class_of(job)?.ticket.lane.preemptible).then_some(job)
     }
 
-    /// Asks an owner whose offer it has declined, or else a random one with waiting jobs, because gossip names only the best ones. In a large cluster a request that brought
-    /// nothing is repeated less often, because all idle nodes may ask one owner.
+    /// Asks an owner whose offer it has declined, or else a random one with waiting jobs, because gossip names only the
+    /// best ones. In a large cluster a request that brought nothing is repeated less often, because all idle nodes may ask one owner.
     pub(super) fn ask_for_work(&mut self, cx: &Context<'_>) {
         let (now, idle) = (cx.now.moment, self.idle());
         self.asked_for_work
