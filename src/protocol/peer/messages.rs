@@ -84,7 +84,8 @@ impl Peer {
             | Message::CannotPreempt { .. } => {
                 if let Message::OfferAnswer { job, load, .. } = &message {
                     let used = self.base.dispatcher.queue().without_withdrawn(*job, load.used.clone());
-                    self.base.cluster.handle_answered_load(now.moment, from, Load { used, ..load.clone() });
+                    let is_task = self.base.replica.records().get(*job).is_some_and(|held| held.summary.is_task());
+                    self.base.cluster.handle_answered_load(now.moment, from, Load { used, ..load.clone() }, is_task);
                 }
                 self.base
                     .dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.handle_message(cx, from, message));

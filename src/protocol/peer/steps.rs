@@ -208,7 +208,7 @@ impl Peer {
                 Placed::Send(to, message) => self.base.replica.send(&self.base.cluster, to, *message),
                 Placed::Claim(job, nodes) => claim_job(&mut self.base, self.runner.pods(), now, job, &nodes),
                 Placed::Reconsider(job) => self.base.agenda.reconsider(job),
-                Placed::Freed(node, need) => self.base.cluster.handle_freed_capacity(now.moment, node, &need),
+                Placed::Freed(node, need) => self.base.cluster.lower_load(node, &need),
                 Placed::Preempt(key) => {
                     self.base.counters.preempted += 1;
                     self.runner.end_pod(&mut self.base, now, key, EndCause::Preemption);

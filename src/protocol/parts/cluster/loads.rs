@@ -6,6 +6,7 @@ use flockwork_model::id::NodeId;
 use flockwork_model::load::OtherUse;
 use flockwork_model::member::{Load, NodeInfo};
 use flockwork_model::resources::Resources;
+use flockwork_model::scale::Scale;
 use flockwork_model::spreading::INTERVALS_PER_ROUND;
 use flockwork_model::time::{Moment, Now};
 
@@ -27,37 +28,52 @@ impl Cluster {
     }
 
     /// Handles the load in the answer to an offer. Of `sharing`, an answer has only the use by other programs.
-    pub(crate) fn handle_answered_load(&mut self, now: Moment, node: NodeId, load: Load) {
+    ///
+    /// Single jobs that are submitted together have many owners. So the answer for one of them counts offers that are about
+    /// to be withdrawn, and it hides the gossip only briefly, however large the cluster is.
+    pub(crate) fn handle_answered_load(&mut self, now: Moment, node: NodeId, load: Load, is_for_task: bool) {
         let Some(member) = self.view().get(&node) else { return };
         let other_use_in = |load: &Load| load.sharing.as_ref().map_or(OtherUse::default(), |sharing| sharing.other_use);
         let mut sharing = member.info.load.sharing.clone();
         if other_use_in(&load) != other_use_in(&member.info.load) {
             Arc::make_mut(sharing.get_or_insert_default()).other_use = other_use_in(&load);
         }
-        self.set_direct_load(now, node, Load { sharing, ..load });
+        self.hide_gossip(now, node, if is_for_task { self.scale() } else { Scale(1) });
+        self.set_load(node, Load { sharing, ..load });
     }
 
-    /// Handles the news that a job with this need no longer has capacity on a member.
+    /// Handles the end of an attempt with this need on a member.
     pub(crate) fn handle_freed_capacity(&mut self, now: Moment, node: NodeId, need: &Resources) {
+        self.hide_gossip(now, node, self.scale());
+        self.lower_load(node, need);
+    }
+
+    /// Takes a job with this need out of the load that a member has just answered.
+    pub(crate) fn lower_load(&mut self, node: NodeId, need: &Resources) {
         let Some(member) = self.view().get(&node) else { return };
         let load = &member.info.load;
         let used = load.used.minus(&load.used.choose(need));
-        self.set_direct_load(now, node, Load { used, ..load.clone() });
+        self.set_load(node, Load { used, ..load.clone() });
     }
 
-    fn set_direct_load(&mut self, now: Moment, node: NodeId, load: Load) {
+    /// Ignores the gossiped reservations of a member for as long as gossip takes in a cluster of this `scale`.
+    fn hide_gossip(&mut self, now: Moment, node: NodeId, scale: Scale) {
         let Some(member) = self.membership.view().get(&node).filter(|_| node != self.me.node) else { return };
         let age = self.config.timing.gossip_interval * INTERVALS_PER_ROUND * GOSSIP_AGE_ROUNDS;
-        self.direct_loads.handle_direct_load(&member.info, now + self.scale().for_comparisons(age));
-        self.membership.update_load(node, load);
-        self.update_census(&[node]);
+        self.direct_loads.handle_direct_load(&member.info, now + scale.for_comparisons(age));
+    }
+
+    fn set_load(&mut self, node: NodeId, load: Load) {
+        if node != self.me.node {
+            self.membership.update_load(node, load);
+            self.update_census(&[node]);
+        }
     }
 
     pub(super) fn return_to_gossiped_loads(&mut self, now: Moment) {
         for (node, generation, load) in self.direct_loads.take_ended(now) {
             if self.view().get(&node).is_some_and(|member| member.info.generation == generation) {
-                self.membership.update_load(node, load);
-                self.update_census(&[node]);
+                self.set_load(node, load);
             }
         }
     }
