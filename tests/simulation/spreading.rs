@@ -15,7 +15,6 @@ pub const SPREAD_CHECKER: &str = "no job starts on a clearly busier node";
 
 /// The time in which a change of load reaches all nodes of a small cluster, with its measurement.
 const NEWS_TIME: Duration = Duration::from_secs(4);
-const NEWS_TIME_OF_200_NODES: Duration = Duration::from_secs(60);
 /// The time from the choice of a node to the start of the pod.
 const START_TIME: Duration = Duration::from_millis(200);
 const WALKED_NODES: usize = 8;
@@ -50,7 +49,7 @@ impl World {
     /// 32 nodes, the jobs of other owners count against the chosen node from their start.
     pub fn check_spread(&mut self) {
         let scale = Scale(self.nodes.len());
-        let news_time = if scale.is_quick() { scale.for_comparisons(NEWS_TIME) } else { NEWS_TIME_OF_200_NODES };
+        let news_time = scale.for_comparisons(NEWS_TIME);
         // Answers to offers make up for old gossip, but an owner withdraws too few offers to correct hundreds of nodes.
         let placing_time = if scale.is_quick() { START_TIME } else { news_time };
         let mut runs_on: Vec<Vec<&Run>> = vec![Vec::new(); self.nodes.len()];
@@ -62,9 +61,9 @@ impl World {
         for run in &self.ledger.runs {
             let Some(at) = run.started else { continue };
             let (from, until) = (at.saturating_sub(news_time), at + START_TIME);
+            let is_sibling = |other: &Run| other.job.without_task_number() == run.job.without_task_number();
             let is_known = |other: &Run, start: Duration| {
-                let is_sibling = other.job.without_task_number() == run.job.without_task_number();
-                start + if is_sibling { Duration::ZERO } else { placing_time } < at
+                start + if is_sibling(other) { Duration::ZERO } else { placing_time } < at
             };
             let was_there =
                 |other: &&&Run| other.started.is_some_and(|start| is_known(other, start)) && runs_at(other, at);
@@ -72,7 +71,10 @@ impl World {
             let others = self.nodes[run.node].other_programs.loads(from, until).fold(f64::MAX, f64::min);
             let at_least = share(run.node, before) + others;
             let is_clearly_less_busy = |node: &usize| {
-                let slots = most_slots(&runs_on[*node], from, until) + run.slots;
+                // In a large cluster, an owner adds its own tasks to gossip that still counts jobs which have ended.
+                let (own, gossiped): (Vec<&Run>, Vec<&Run>) =
+                    runs_on[*node].iter().partition(|other| !scale.is_quick() && is_sibling(other));
+                let slots = most_slots(&gossiped, from, until) + most_slots(&own, from, until) + run.slots;
                 let others = self.nodes[*node].other_programs.loads(from, until).fold(0.0, f64::max);
                 let with_job = share(*node, slots) + others;
                 slots <= self.nodes[*node].slots && with_job + share(run.node, run.slots) <= at_least + 1e-9
