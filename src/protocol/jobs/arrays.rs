@@ -37,6 +37,8 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 pub const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The memory for the specs of the tasks that are created at once, in bytes. Their creation causes the next steps.
 const MAX_CREATED_BYTES: usize = 2 << 20;
+/// The number of these tasks. The owner answers no probe meanwhile, so thousands would make it a suspect.
+const MAX_CREATED_TASKS: u32 = 512;
 
 /// The arrays that this node runs as their owner.
 #[derive(Debug, Default)]
@@ -394,7 +396,7 @@ impl RunningArray {
 /// Returns at most `most` tasks. It takes no position that it does not use.
 fn submissions(plan: &TaskPlan, positions: impl Iterator<Item = usize>, most: u32) -> Vec<(ObjectId, Submission)> {
     let (mut created, mut bytes) = (Vec::new(), 0);
-    for at in positions.take(most as usize) {
+    for at in positions.take(most.min(MAX_CREATED_TASKS) as usize) {
         let submission = plan.submission_at(at);
         bytes += submission.spec.memory_bytes();
         created.push((plan.id_at(at), submission));
@@ -473,6 +475,15 @@ mod tests {
             open.take(count).for_each(|task| *task = state);
             self.now.moment = self.now.moment + SAVE_INTERVAL;
         }
+    }
+
+    #[test]
+    fn tasks_for_a_large_cluster_are_created_in_several_steps() {
+        let spec = Spec { array: Some(Box::new(Array::of_range("1-1200"))), ..array(None).spec().clone() };
+        let submission = Submission::new(spec, Timestamp(5), NodeId(1), vec![NodeId(1)]);
+        let mut owner = Owner::new(Job::new(ID, Arc::new(submission), dot(1)));
+        let context = ArrayContext { slots: 32_000, ..CONTEXT };
+        assert_eq!([(); 4].map(|()| owner.step(context).len()), [512, 512, 176, 0]);
     }
 
     #[test]
