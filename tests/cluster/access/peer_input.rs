@@ -166,7 +166,7 @@ pub async fn assert_quarantined(cluster: &Cluster, record: &Job) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn invalid_record_is_quarantined_and_the_node_keeps_serving() {
     let cluster = Cluster::insecure(1).await;
     let mut peer = Peer::connect(cluster.node(0)).await;
@@ -178,7 +178,7 @@ async fn invalid_record_is_quarantined_and_the_node_keeps_serving() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn frame_cannot_use_much_more_memory_than_its_size() {
     let cluster = Cluster::insecure(1).await;
     let mut peer = Peer::connect(cluster.node(0)).await;
@@ -218,7 +218,7 @@ fn naming(nodes: std::ops::Range<u32>, addr: std::net::SocketAddrV4) -> Vec<u8> 
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn datagrams_from_unknown_senders_have_no_effect() {
     let mut cluster = Cluster::insecure(2).await;
     let victim = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -50,7 +50,7 @@ fn get(path: &str) -> String {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn other_os_users_cannot_use_a_node() {
     let cluster = Cluster::of(1).await;
     for request in [SUBMIT, &get("/v1/jobs"), &get("/v1/nodes"), &get("/v1/events"), &get("/")] {
@@ -69,7 +69,7 @@ async fn other_os_users_cannot_use_a_node() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn request_of_a_user_who_has_closed_the_connection_starts_nothing() {
     let cluster = Cluster::of(1).await;
     let (host, port) = cluster.node(0).http_addr().rsplit_once(':').unwrap();
@@ -106,7 +106,7 @@ async fn status_of(cluster: &Cluster, node: usize, token: &Token, method: &str, 
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn each_role_can_use_exactly_its_routes() {
     let cluster = Cluster::of(1).await;
     let document = serde_json::to_value(flockwork::api::openapi()).unwrap();
@@ -158,7 +158,7 @@ async fn token_works_on_all_nodes_until_it_ends_or_is_revoked() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn reader_does_not_see_the_input_of_jobs() {
     let cluster = Cluster::of(1).await;
     let id = cluster.submit(0, json!({"command": ["true"], "env": {"KEY": "geheim"}, "stdin": "geheim"})).await;
@@ -183,7 +183,7 @@ async fn submit_with(cluster: &Cluster, token: &Token, spec: Value) -> (u16, Val
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn people_can_change_only_their_own_jobs() {
     let cluster = Cluster::of(1).await;
     let (alice, bob) = (create_token(&cluster, "alice", "submit").await, create_token(&cluster, "bob", "submit").await);
@@ -213,7 +213,7 @@ async fn people_can_change_only_their_own_jobs() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn steps_of_a_flow_have_the_rights_of_its_submitter() {
     let cluster = Cluster::of(1).await;
     let (alice, bob) = (create_token(&cluster, "alice", "submit").await, create_token(&cluster, "bob", "submit").await);
@@ -232,7 +232,7 @@ async fn steps_of_a_flow_have_the_rights_of_its_submitter() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn jobs_with_a_token_cannot_harm_their_node_or_other_jobs() {
     if !rustix::process::geteuid().is_root() {
         skip("only root can run jobs as other OS users");
@@ -301,7 +301,7 @@ async fn jobs_with_a_token_cannot_harm_their_node_or_other_jobs() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn last_free_disk_space_is_for_administrators() {
     let mut cluster = Cluster::of(1).await;
     let alice = create_token(&cluster, "alice", "submit").await;
@@ -323,7 +323,7 @@ async fn last_free_disk_space_is_for_administrators() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn other_os_users_cannot_keep_a_node_apart() {
     let mut cluster = Cluster::of(2).await;
     if !rustix::process::geteuid().is_root() {
@@ -393,7 +393,7 @@ async fn only_jobs_see_the_value_of_a_secret() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn person_who_has_logged_in_can_use_commands_and_curl() {
     let cluster = Cluster::of(2).await;
     let token = create_token(&cluster, "alice", "submit").await;
@@ -435,7 +435,7 @@ async fn person_who_has_logged_in_can_use_commands_and_curl() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn insecure_node_answers_every_user() {
     let cluster = Cluster::with(1, |_| "--insecure".to_owned()).await;
     let Some(answer) = request_of_other_user(&cluster, SUBMIT) else { return };
@@ -482,7 +482,7 @@ async fn refuse(cluster: &mut Cluster, machine: usize, invite: &str, code: i32, 
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn nodes_that_start_at_once_with_one_founding_invite_become_one_cluster() {
     let mut cluster = Cluster::of(1).await;
     let machines: Vec<usize> = (1..=3).map(|number| cluster.add_machine(&format!("machine-{number}"))).collect();
@@ -498,7 +498,7 @@ async fn nodes_that_start_at_once_with_one_founding_invite_become_one_cluster() 
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn revoked_node_stops_and_cannot_return() {
     let mut cluster = Cluster::of(3).await;
     let id = cluster.submit(0, json!({"command": ["sleep", "600"]})).await;
@@ -520,7 +520,7 @@ async fn revoked_node_stops_and_cannot_return() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn both_sides_of_a_network_partition_can_revoke_nodes_and_create_tokens() {
     let mut cluster = Cluster::with(4, |_| "--slots 8 --enable-fault-injection".to_owned()).await;
     cluster.cut_off(&[0, 1]).await;
@@ -543,7 +543,7 @@ async fn both_sides_of_a_network_partition_can_revoke_nodes_and_create_tokens() 
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn input_and_output_of_jobs_are_encrypted_on_the_network() {
     let every_protocol = Protocol::from(i32::from((libc::ETH_P_ALL as u16).to_be()));
     let Ok(network) = Socket::new(Domain::PACKET, Type::RAW, Some(every_protocol)) else {
@@ -585,7 +585,7 @@ async fn input_and_output_of_jobs_are_encrypted_on_the_network() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn unencrypted_connections_get_no_answer() {
     let cluster = Cluster::of(1).await;
     let mut stream = TcpStream::connect(cluster.node(0).cluster_addr()).await.unwrap();
@@ -610,7 +610,7 @@ async fn unencrypted_connections_get_no_answer() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn revoking_a_token_cancels_its_jobs_on_all_nodes_unless_they_are_kept() {
     let cluster = Cluster::of(2).await;
     let (eve, bob) = (create_token(&cluster, "eve", "submit").await, create_token(&cluster, "bob", "submit").await);
@@ -643,7 +643,7 @@ async fn revoking_a_token_cancels_its_jobs_on_all_nodes_unless_they_are_kept() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn person_with_too_many_unfinished_jobs_is_refused_and_others_are_not() {
     let cluster = Cluster::of(1).await;
     let (eve, bob) = (create_token(&cluster, "eve", "submit").await, create_token(&cluster, "bob", "submit").await);
@@ -662,7 +662,7 @@ async fn person_with_too_many_unfinished_jobs_is_refused_and_others_are_not() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn processes_that_a_job_gives_to_its_node_are_reaped() {
     let python = Path::new("/usr/bin/python3");
     if !rustix::process::geteuid().is_root() || !python.exists() {
@@ -684,7 +684,7 @@ print(child)"
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn upload_ends_when_its_token_is_revoked() {
     let cluster = Cluster::of(1).await;
     let eve = create_token(&cluster, "eve", "submit").await;
@@ -704,7 +704,7 @@ async fn upload_ends_when_its_token_is_revoked() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn docker_that_was_redirected_to_a_node_gets_no_answer() {
     let cluster = Cluster::of(1).await;
     let request = cluster.request(0, Method::GET, "/v1/jobs").header("User-Agent", "docker/28.2.2 go/go1.24.3");
@@ -712,7 +712,7 @@ async fn docker_that_was_redirected_to_a_node_gets_no_answer() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_of_another_person_does_not_extend_a_flow() {
     let cluster = Cluster::of(1).await;
     let bob = create_token(&cluster, "bob", "submit").await;
@@ -727,7 +727,7 @@ async fn job_of_another_person_does_not_extend_a_flow() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn array_with_large_tasks_waits_when_their_memory_is_used_up() {
     let cluster = Cluster::with(1, |_| "--slots 2 --memory 4MiB".to_owned()).await;
     let bob = create_token(&cluster, "bob", "submit").await;
@@ -754,7 +754,7 @@ fn public_dir() -> tempfile::TempDir {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn jobs_use_no_programs_that_the_job_of_another_person_has_planted() {
     if !rustix::process::geteuid().is_root() {
         skip("only root can run jobs as other OS users");
@@ -784,7 +784,7 @@ async fn jobs_use_no_programs_that_the_job_of_another_person_has_planted() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn no_other_program_can_answer_for_localhost_and_get_the_rights_of_the_user() {
     if std::net::TcpListener::bind("[::1]:0").is_err() {
         skip("this machine has no IPv6");
@@ -804,7 +804,7 @@ async fn no_other_program_can_answer_for_localhost_and_get_the_rights_of_the_use
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn request_that_was_meant_for_another_server_creates_no_token() {
     let cluster = Cluster::of(1).await;
     let redirected = cluster.request(0, Method::POST, "/v1/tokens?name=eve").json(&json!({"resourceSpans": []}));
@@ -812,7 +812,7 @@ async fn request_that_was_meant_for_another_server_creates_no_token() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn revocation_that_cannot_be_stored_is_reported_and_stored_later() {
     let mut cluster = Cluster::of(1).await;
     let eve = create_token(&cluster, "eve", "submit").await;
@@ -835,7 +835,7 @@ async fn revocation_that_cannot_be_stored_is_reported_and_stored_later() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_of_another_person_shares_neither_temporary_files_nor_the_list_of_processes() {
     if !Command::new("unshare").args(["--mount", "true"]).output().is_ok_and(|ran| ran.status.success()) {
         skip("this user may not create namespaces");
@@ -880,7 +880,7 @@ async fn job_of_another_person_shares_neither_temporary_files_nor_the_list_of_pr
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn node_works_for_administrators_while_a_job_fills_its_disk() {
     let mut cluster = Cluster::of(1).await;
     let eve = create_token(&cluster, "eve", "submit").await;
@@ -901,7 +901,7 @@ async fn node_works_for_administrators_while_a_job_fills_its_disk() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_cannot_read_other_processes_of_its_os_user() {
     if !rustix::process::geteuid().is_root() || !has_landlock() {
         skip("this needs root, and Linux 5.19 with Landlock");
@@ -926,7 +926,7 @@ fn has_landlock() -> bool {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn browser_is_asked_for_a_token_only_over_https() {
     let cluster = Cluster::of(1).await;
     let Some(answer) = request_of_other_user(&cluster, &get("/")) else { return };
@@ -945,7 +945,7 @@ async fn wait_for_reserve(cluster: &Cluster) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn checkpoints_and_output_of_one_person_leave_disk_space_for_others() {
     let mut cluster = Cluster::of(1).await;
     let (eve, bob) = (create_token(&cluster, "eve", "submit").await, create_token(&cluster, "bob", "submit").await);
@@ -967,7 +967,7 @@ async fn checkpoints_and_output_of_one_person_leave_disk_space_for_others() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn node_starts_on_a_disk_that_a_job_has_filled_before_its_crash() {
     let mut cluster = Cluster::of(1).await;
     let Some(_disk) = TinyDisk::of_node(&mut cluster, 0, "32m").await else { return };
@@ -980,7 +980,7 @@ async fn node_starts_on_a_disk_that_a_job_has_filled_before_its_crash() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn root_reaches_its_node_when_no_port_is_free() {
     let in_own_network = || {
         let mut command = Command::new("unshare");
@@ -1005,7 +1005,7 @@ fn root_reaches_its_node_when_no_port_is_free() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn revocation_cancels_jobs_while_the_disk_does_not_answer() {
     let cluster = Cluster::of(1).await;
     let eve = create_token(&cluster, "eve", "submit").await;
@@ -1024,7 +1024,7 @@ async fn revocation_cancels_jobs_while_the_disk_does_not_answer() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn start_in_a_control_group_reports_the_program_and_leaves_no_process() {
     let cluster = Cluster::of(1).await;
     let eve = create_token(&cluster, "eve", "submit").await;
@@ -1041,7 +1041,7 @@ async fn start_in_a_control_group_reports_the_program_and_leaves_no_process() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn client_without_a_token_gets_no_memory_for_a_body() {
     let cluster = Cluster::of(1).await;
     let unfinished = get("/debug/convergence").replace("close", r"close\r\ncontent-length: 9999") + &" ".repeat(99);
@@ -1050,7 +1050,7 @@ async fn client_without_a_token_gets_no_memory_for_a_body() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn node_of_root_calls_again_from_a_reserved_port_if_its_call_is_closed() {
     if !rustix::process::geteuid().is_root() {
         return skip("only root can use reserved ports");

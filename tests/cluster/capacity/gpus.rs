@@ -82,7 +82,7 @@ async fn running_jobs_never_share_a_whole_gpu_or_a_license() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn parts_of_gpus_are_packed_and_free_again_after_a_crash() {
     let (mut cluster, _programs) = node_with(FOUR_GPUS).await;
     let half = json!({"command": ["sh", "-c", "echo $CUDA_VISIBLE_DEVICES; sleep 300"], "gpus": 0.5, "lost_limit": 0});
@@ -114,7 +114,7 @@ async fn parts_of_gpus_are_packed_and_free_again_after_a_crash() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn node_starts_although_nvidia_smi_hangs() {
     let (cluster, _programs) = node_with("exec sleep 300").await;
     let log = cluster.node(0).log();
@@ -123,7 +123,7 @@ async fn node_starts_although_nvidia_smi_hangs() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn nvidia_smi_gets_another_try() {
     let fails_once = format!("[ -e $0.tried ] || {{ : > $0.tried; exit 9; }}; {FOUR_GPUS}");
     let (cluster, _programs) = node_with(&fails_once).await;
@@ -131,7 +131,7 @@ async fn nvidia_smi_gets_another_try() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn top_shows_the_use_of_the_gpus_of_a_job() {
     let busy = "case $1 in *utilization*) for i in 0 1 2 3; do echo \"$i, GPU-$i, 40, 1024\"; done; exit;; esac";
     let (cluster, _programs) = node_with(&format!("{busy}\n{FOUR_GPUS}")).await;
@@ -153,7 +153,7 @@ const CHANGING_GPUS: &str = r#"cd "$(dirname "$0")"; case $1 in
 esac"#;
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn jobs_get_no_busy_broken_or_small_gpu_even_while_the_driver_is_slow() {
     let (cluster, programs) = node_with(CHANGING_GPUS).await;
     let script = r#"

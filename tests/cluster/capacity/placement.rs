@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 use crate::files::Desk;
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn first_job_gets_a_latest_start_and_a_short_one_passes_it() {
     let cluster = Cluster::with(1, |_| "--slots 2".to_owned()).await;
     let script = r#"
@@ -20,7 +20,7 @@ async fn first_job_gets_a_latest_start_and_a_short_one_passes_it() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn tasks_leave_a_node_that_lacks_their_program_and_a_wrong_command_fails() {
     let (mut cluster, programs) = (Cluster::of(3).await, tempfile::tempdir().unwrap());
     std::os::unix::fs::symlink("/bin/sh", programs.path().join("solver")).unwrap();
@@ -60,7 +60,7 @@ async fn excluded_nodes_get_no_task_and_the_summary_names_the_failing_one() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn retry_of_a_run_waits_for_the_next_run_and_two_retries_of_a_flow_are_one() {
     let cluster = Cluster::of(1).await;
     let script = r#"

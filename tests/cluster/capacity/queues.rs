@@ -10,7 +10,7 @@ const LIMIT: usize = 3;
 const SCRIPT: &str = "echo + $FLOCKWORK_JOB_ID >> $1; sleep 0.1; echo - $FLOCKWORK_JOB_ID >> $1";
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn queue_keeps_its_limit_while_its_owner_is_killed_twice() {
     let mut cluster = Cluster::of(5).await;
     let ledger = tempfile::NamedTempFile::new().unwrap();
@@ -42,7 +42,7 @@ async fn queue_keeps_its_limit_while_its_owner_is_killed_twice() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn retry_of_a_flow_runs_the_failed_step_and_its_successors() {
     let cluster = Cluster::of(3).await;
     let (flag, ledger) = (tempfile::NamedTempFile::new().unwrap(), tempfile::NamedTempFile::new().unwrap());

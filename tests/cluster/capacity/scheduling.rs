@@ -10,7 +10,7 @@ use crate::seconds;
 const WAITING_JOBS: usize = 80;
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn jobs_that_no_node_can_run_block_no_other_job() {
     let label = |place: usize| if place == 2 { "--slots 2 --label gpu=yes" } else { "--slots 2" }.to_owned();
     let mut cluster = Cluster::with(3, label).await;

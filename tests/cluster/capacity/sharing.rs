@@ -56,7 +56,7 @@ async fn priority_and_second_person_pass_a_backlog() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn usage_of_a_node_outlasts_its_leave() {
     let mut cluster = Cluster::of(2).await;
     cluster.flockwork(&[0], &["run", "--require", "node=node-1", "--", "true"]).await.success();
@@ -70,7 +70,7 @@ async fn usage_of_a_node_outlasts_its_leave() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn list_selects_by_end_and_user_and_reveals_nothing_more() {
     let cluster = Cluster::of(1).await;
     let script = r#"
@@ -93,7 +93,7 @@ async fn list_selects_by_end_and_user_and_reveals_nothing_more() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_without_limits_reports_its_usage_and_shares_survive_a_restart() {
     let mut cluster = Cluster::of(1).await;
     // The kernel reports a peak that exceeds the size of the node, however short it is.
@@ -117,7 +117,7 @@ async fn job_without_limits_reports_its_usage_and_shares_survive_a_restart() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn changed_timeout_reaches_the_running_attempt_and_a_retry() {
     let cluster = Cluster::of(2).await;
     let id = cluster.submit(0, json!({"command": ["sleep", "600"], "timeout": "1h"})).await;
@@ -142,7 +142,7 @@ async fn changed_timeout_reaches_the_running_attempt_and_a_retry() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn held_flow_resumes_whole_and_slurm_holds_and_changes_jobs() {
     let cluster = Cluster::of(1).await;
     let script = r#"
@@ -168,7 +168,7 @@ async fn held_flow_resumes_whole_and_slurm_holds_and_changes_jobs() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn preempted_job_saves_its_work_within_its_grace_and_continues() {
     let cluster = Cluster::with(1, |_| "--slots 1".to_owned()).await;
     let desk = Desk::at(&cluster);
@@ -178,7 +178,7 @@ async fn preempted_job_saves_its_work_within_its_grace_and_continues() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn desktop_returns_its_job_when_its_command_fails_and_when_it_is_drained() {
     let dir = tempfile::tempdir().unwrap();
     let busy = dir.path().join("busy");
@@ -208,7 +208,7 @@ async fn desktop_returns_its_job_when_its_command_fails_and_when_it_is_drained()
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn usage_outlives_its_job_its_node_and_its_cluster() {
     let usage = async |cluster: &Cluster, via: usize| {
         let printed = cluster.flockwork(&[via], &["usage", "--since", "30days", "-o", "json"]).await.success();

@@ -14,7 +14,7 @@ use crate::program::{Running, program};
 use crate::seconds;
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn client_with_two_addresses_survives_the_death_of_one_node() {
     let mut cluster = Cluster::of(4).await;
     let gate = tempfile::TempDir::new().unwrap();
@@ -41,7 +41,7 @@ async fn client_with_two_addresses_survives_the_death_of_one_node() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/run"]
 async fn submits_during_node_deaths_create_each_job_exactly_once() {
     const NODES: usize = 4;
     const CLIENTS: usize = 3;
@@ -118,7 +118,7 @@ async fn run_exits_with_the_exit_code_of_its_job() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn ctrl_c_in_run_cancels_the_job_and_waits_for_its_end() {
     let cluster = Cluster::of(3).await;
     let sleep = long_sleep();
@@ -132,7 +132,7 @@ async fn ctrl_c_in_run_cancels_the_job_and_waits_for_its_end() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn ctrl_c_in_run_works_before_the_submit_is_answered() {
     let home = tempfile::TempDir::new().unwrap();
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -179,7 +179,7 @@ async fn repeated_submits_with_one_key_create_one_job() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn repeated_retry_by_name_creates_one_new_job_for_each_old_one() {
     let cluster = Cluster::of(1).await;
     let mut newest = cluster.submit(0, json!({"command": ["false"], "name": "broken"})).await;

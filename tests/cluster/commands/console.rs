@@ -34,7 +34,7 @@ const VIEWS: [(&str, &str); 7] = [
 ];
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn console_says_that_a_node_died_and_that_its_jobs_moved() {
     let Some(mut browser) = Browser::start().await else { return };
     let mut cluster = Cluster::with(3, |_| "--slots 4".to_owned()).await;
@@ -96,7 +96,7 @@ async fn console_says_that_a_node_died_and_that_its_jobs_moved() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn console_links_to_the_jobs_that_ran_twice_during_a_network_partition() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::with(3, |_| "--slots 8 --enable-fault-injection".to_owned()).await;
@@ -153,7 +153,7 @@ const HATCHED_SHARES: &str = r"[...document.querySelectorAll('.bar')].map((bar) 
     Math.round(100 * (bar.querySelector('[fill*=twice]')?.getBBox().width ?? 0) / bar.firstChild.getBBox().width))";
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn timeline_keeps_labels_clear_of_arcs_and_hatches_only_the_overlap() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(1).await;
@@ -169,7 +169,7 @@ async fn timeline_keeps_labels_clear_of_arcs_and_hatches_only_the_overlap() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn console_fits_on_a_phone_and_keeps_the_focus() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(3).await;
@@ -255,7 +255,7 @@ async fn console_shows_the_next_runs_of_a_schedule_and_what_a_job_waits_for() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn page_from_the_time_before_a_restart_has_no_rights_if_other_people_run_jobs() {
     let Some(mut browser) = Browser::start().await else { return };
     let mut cluster = Cluster::of(1).await;
@@ -282,7 +282,7 @@ const CONTROLS: &str = "[...document.querySelectorAll('main button, main [type=c
                         .map((it) => it.innerText || it.ariaLabel).join()";
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn console_counts_tasks_and_shows_what_a_node_and_a_job_use() {
     let Some(mut browser) = Browser::start().await else { return };
     let mut cluster = Cluster::with(1, |_| "--slots 9".to_owned()).await;
@@ -327,7 +327,7 @@ async fn console_counts_tasks_and_shows_what_a_node_and_a_job_use() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn dismissed_failure_stays_away_until_another_job_fails() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(1).await;
@@ -344,7 +344,7 @@ async fn dismissed_failure_stays_away_until_another_job_fails() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn console_has_buttons_only_for_what_the_token_may_do() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(1).await;
@@ -408,7 +408,7 @@ async fn start_proxy(cluster: &Cluster, passes_host: bool) -> String {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn console_works_below_the_path_of_a_proxy_or_names_the_missing_header() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(1).await;
@@ -429,7 +429,7 @@ async fn console_works_below_the_path_of_a_proxy_or_names_the_missing_header() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn console_says_whose_jobs_failed_and_who_used_the_cluster() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(1).await;
@@ -496,7 +496,7 @@ echo '<script>localStorage.ran = 1</script>' > report.html
 "#;
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn sweep_page_merges_a_retry_and_leads_to_the_picture_of_the_best_task() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(1).await;
@@ -552,7 +552,7 @@ async fn sweep_page_merges_a_retry_and_leads_to_the_picture_of_the_best_task() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn failure_needs_attention_until_a_retry_repairs_it() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(1).await;
@@ -573,7 +573,7 @@ async fn failure_needs_attention_until_a_retry_repairs_it() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn graph_of_a_flow_is_live_and_leads_to_the_failed_task() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(1).await;
@@ -603,7 +603,7 @@ async fn graph_of_a_flow_is_live_and_leads_to_the_failed_task() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn graph_of_200_steps_fits_the_width_without_overlaps() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(1).await;
@@ -624,7 +624,7 @@ async fn graph_of_200_steps_fits_the_width_without_overlaps() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn graph_of_200_chained_steps_that_read_the_first_leaves_out_the_implied_arrows() {
     let Some(mut browser) = Browser::start().await else { return };
     let cluster = Cluster::of(1).await;

@@ -6,7 +6,7 @@ use crate::harness::admission::{PLACES, admit};
 use crate::{eventually, seconds};
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn long_table_is_one_thing_also_after_retries() {
     admit(PLACES);
     let cluster = Cluster::with(1, |_| "--slots 4".to_owned()).await;
@@ -30,7 +30,7 @@ async fn long_table_is_one_thing_also_after_retries() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn partly_refused_list_says_what_it_lacks() {
     let cluster = Cluster::of(1).await;
     let script = r#"{ yes $(printf %055000d 0) | head -20; printf %0100000d 0; } > list
@@ -62,7 +62,7 @@ async fn name_is_the_newest_own_job_unless_it_is_an_id_or_in_doubt() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn flow_gives_a_directory_for_each_step_also_after_a_retry() {
     let cluster = Cluster::of(1).await;
     let script = r#"printf '%s\n' 'name = "pipe"' '[steps.a]' 'run = "echo 1 > f"' 'files_out = ["f"]' '[steps.quiet]' 'run = "true"' \
@@ -76,7 +76,7 @@ async fn flow_gives_a_directory_for_each_step_also_after_a_retry() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn submit_waits_and_fails_although_nobody_reads_its_ids() {
     let cluster = Cluster::of(1).await;
     let script = "mkfifo p; exec 3<>p 4>p 3<&-; flockwork submit --wait -- sh -c 'exit 7' >&4 || echo $?";
@@ -84,7 +84,7 @@ async fn submit_waits_and_fails_although_nobody_reads_its_ids() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn schedule_gives_its_newest_success() {
     let cluster = Cluster::of(1).await;
     let script = r#"flockwork submit --cron '0 0 29 2 *' --name report --own-dir --out f -- sh -c "cp $PWD/n f; grep -v 3 f" >&2
@@ -99,7 +99,7 @@ async fn schedule_gives_its_newest_success() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn only_unrepaired_tasks_need_attention() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -116,7 +116,7 @@ async fn only_unrepaired_tasks_need_attention() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn environments_are_no_lost_files() {
     let cluster = Cluster::of(1).await;
     let script = "flockwork run --own-dir -- sh -c 'mkdir -p v/lib; touch v/pyvenv.cfg v/lib/a model; exit 1' || flockwork job last";

@@ -15,7 +15,7 @@ async fn flockwork(cluster: &Cluster, options: &str, rest: &[&str]) -> crate::pr
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn tasks_get_their_own_directories_and_literal_braces() {
     let (cluster, dir) = (Cluster::of(1).await, TempDir::new().unwrap());
     let top = dir.path().canonicalize().unwrap().display().to_string();
@@ -45,7 +45,7 @@ pub fn long_list(dir: &Path) -> String {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn parallel_and_last_cover_all_arrays_of_a_list() {
     let (cluster, dir) = (Cluster::with(1, |_| "--slots 8".to_owned()).await, TempDir::new().unwrap());
     // A task fails if another one runs at the same time.
@@ -64,7 +64,7 @@ async fn parallel_and_last_cover_all_arrays_of_a_list() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn halt_and_cancel_start_no_task_of_a_later_array() {
     let (cluster, dir) = (Cluster::of(1).await, TempDir::new().unwrap());
     let list = long_list(dir.path());
@@ -83,7 +83,7 @@ async fn halt_and_cancel_start_no_task_of_a_later_array() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_cannot_wait_for_the_success_or_failure_of_a_schedule() {
     let cluster = Cluster::of(1).await;
     let schedule = cluster.submit(0, json!({"command": ["false"], "schedule": {"every": "1day"}})).await;
@@ -104,7 +104,7 @@ async fn store(cluster: &Cluster, via: usize, content: &str) -> Value {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn unknown_input_file_is_refused_unless_an_absent_node_may_have_it() {
     let mut cluster = Cluster::of(4).await;
     let spec = |file: &Value| json!({"command": ["cat", "f"], "files_in": {"f": file}});
@@ -124,7 +124,7 @@ async fn unknown_input_file_is_refused_unless_an_absent_node_may_have_it() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn spec_with_too_many_input_files_is_refused() {
     let cluster = Cluster::of(1).await;
     let file = store(&cluster, 0, "text").await;
@@ -147,7 +147,7 @@ async fn spec_with_too_many_input_files_is_refused() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn rate_alone_keeps_the_limit_of_a_queue() {
     let cluster = Cluster::of(1).await;
     for (options, limit, rate) in
@@ -161,7 +161,7 @@ async fn rate_alone_keeps_the_limit_of_a_queue() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn settings_and_schedules_are_no_waiting_jobs_in_metrics() {
     let cluster = Cluster::of(1).await;
     flockwork(&cluster, "queue set q --limit 2", &[]).await.success();

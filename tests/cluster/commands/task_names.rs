@@ -44,7 +44,7 @@ async fn commands_take_a_task_that_is_not_created_yet() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn number_of_a_task_names_the_job_that_runs_it_with_others() {
     let (cluster, dir) = (Cluster::of(1).await, tempfile::tempdir().unwrap());
     let gate = dir.path().join("gate");
@@ -60,7 +60,7 @@ async fn number_of_a_task_names_the_job_that_runs_it_with_others() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn scancel_takes_tasks_that_are_not_created_yet() {
     let (cluster, site) = (Cluster::of(1).await, Site::new().await);
     let script = "until [ -e gate ]; do sleep 0.05; done; echo $SLURM_ARRAY_TASK_ID >> ran";
@@ -73,7 +73,7 @@ async fn scancel_takes_tasks_that_are_not_created_yet() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn cancel_of_many_jobs_starts_none_of_them() {
     // Beside other tests, a debug build takes so long for 1,100 jobs that the other node declares it down.
     admit(PLACES);
@@ -95,7 +95,7 @@ async fn cancel_of_many_jobs_starts_none_of_them() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn json_array_is_one_document_for_any_number_of_jobs() {
     let cluster = Cluster::of(1).await;
     let documents = async |arguments: &[&str]| -> Vec<Value> {

@@ -21,7 +21,7 @@ pub async fn entry_where(cluster: &Cluster, via: usize, id: &str, holds: impl Fn
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn top_tells_a_busy_job_from_an_idle_one_on_another_node_and_names_a_silent_node() {
     let mut cluster = Cluster::with(3, |_| "--slots 4".to_owned()).await;
     let on_node_1 = json!({"node": "node-1"});
@@ -61,7 +61,7 @@ async fn top_tells_a_busy_job_from_an_idle_one_on_another_node_and_names_a_silen
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn top_shows_what_a_container_uses() {
     let Some(docker) = Docker::start() else { return };
     let cluster = Cluster::with(1, |_| format!("--docker {}", docker.host())).await;

@@ -42,7 +42,7 @@ async fn check_pipes(desk: &Desk<'_>, exec: &str) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn command_shares_the_sandbox_of_its_job_and_only_the_submitter_may_run_one() {
     let cluster = Cluster::of(2).await;
     let desk = Desk::at(&cluster);
@@ -104,7 +104,7 @@ async fn command_ends_with_its_token_and_with_its_job() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_with_a_terminal_ends_with_its_connection_and_never_starts_again() {
     let mut cluster = Cluster::of(3).await;
     let desk = Desk::at(&cluster);
@@ -171,7 +171,7 @@ async fn port_leads_only_to_a_socket_of_the_job() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn containers_have_commands_terminals_and_ports() {
     let Some(docker) = Docker::start() else { return };
     let cluster = Cluster::with(2, |_| format!("--docker {}", docker.host())).await;

@@ -41,7 +41,7 @@ async fn submit_with_a_key_finds_the_jobs_of_its_lines() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_per_line_prints_each_id_and_fills_the_input() {
     let cluster = Cluster::of(1).await;
     let ((_lines, lines), (_input, input)) = (file_with("a\nb\n"), file_with("line {#} is {}"));
@@ -56,7 +56,7 @@ async fn job_per_line_prints_each_id_and_fills_the_input() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_with_own_dir_does_not_start_in_the_current_directory() {
     let cluster = Cluster::of(1).await;
     assert!(lines_of(&cluster, &["run", "--", "ls", "-A"]).await.contains(&"Cargo.toml".to_owned()));
@@ -68,7 +68,7 @@ async fn job_with_own_dir_does_not_start_in_the_current_directory() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn ps_finds_tasks_of_all_arrays_by_name() {
     let cluster = Cluster::of(1).await;
     let mut arrays = Vec::new();
@@ -88,7 +88,7 @@ async fn ps_finds_tasks_of_all_arrays_by_name() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn cancel_prints_whole_jobs_and_selects_an_exact_name() {
     let cluster = Cluster::of(1).await;
     let mut ids = Vec::new();
@@ -106,7 +106,7 @@ async fn cancel_prints_whole_jobs_and_selects_an_exact_name() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_of_an_administrator_gets_12_000_arguments_and_1_200_variables() {
     let cluster = Cluster::of(2).await;
     let command = [&["sh", "-c", "echo $# $V1199", "sh"], &["a"; 12_000][..]].concat();
@@ -117,7 +117,7 @@ async fn job_of_an_administrator_gets_12_000_arguments_and_1_200_variables() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn key_finds_the_array_of_a_file_with_or_without_the_options_for_arrays() {
     let cluster = Cluster::of(1).await;
     let json = r#"{"name": "1", "command": ["true"], "array": {"range": "1-4"}}"#;
@@ -142,7 +142,7 @@ async fn key_finds_the_array_of_a_file_with_or_without_the_options_for_arrays() 
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn key_finds_the_array_of_a_list_with_or_without_its_byte_order_mark() {
     let cluster = Cluster::of(1).await;
     let (_file, path) = file_with("\u{feff}a\r\nb\r\n");

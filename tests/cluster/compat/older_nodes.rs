@@ -46,7 +46,7 @@ async fn ended_job_of(cluster: &Cluster, owner: usize) -> String {
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long versions"]
 async fn jobs_are_kept_and_removed_together_with_version_0_4_0() {
     let cluster = mixed_cluster(program_of("0.4.0"), "--slots 8").await;
     for (via, owner) in DIRECTIONS {
@@ -63,7 +63,7 @@ async fn jobs_are_kept_and_removed_together_with_version_0_4_0() {
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long versions"]
 async fn files_with_one_copy_travel_to_and_from_version_0_4_0() {
     let cluster = mixed_cluster(program_of("0.4.0"), "--slots 8 --replicas 1").await;
     for (via, executor) in DIRECTIONS {
@@ -78,7 +78,7 @@ async fn files_with_one_copy_travel_to_and_from_version_0_4_0() {
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long versions"]
 async fn running_jobs_are_reached_and_outlast_restarts_together_with_version_0_4_0() {
     let dir = TempDir::new().unwrap();
     let installed = dir.path().join("flockwork");

@@ -66,7 +66,7 @@ async fn each_task_gets_its_own_files_and_returns_its_results() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn killed_node_changes_neither_output_nor_exit_code() {
     const TASKS: usize = 120;
     let mut cluster = Cluster::of(3).await;

@@ -8,7 +8,7 @@ use crate::program::{Running, program_at};
 use crate::skip::skip;
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn slurm_array_and_its_summary_run_unchanged() {
     let cluster = Cluster::of(3).await;
     let site = Site::new().await;
@@ -30,7 +30,7 @@ async fn slurm_array_and_its_summary_run_unchanged() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn makefile_builds_its_pages_on_all_nodes() {
     if std::process::Command::new("make").arg("--version").output().is_err() {
         skip("make is not installed");

@@ -94,7 +94,7 @@ async fn script_sees_what_slurm_promises() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn array_keeps_its_limit_while_a_node_is_killed() {
     const TASKS: usize = 50;
     let mut cluster = Cluster::of(3).await;
@@ -121,7 +121,7 @@ async fn array_keeps_its_limit_while_a_node_is_killed() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn dependencies_signals_and_cancel_work_by_number() {
     let cluster = Cluster::of(1).await;
     let site = Site::new().await;
@@ -171,7 +171,7 @@ async fn dependencies_signals_and_cancel_work_by_number() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_that_requeues_itself_begins_again() {
     let cluster = Cluster::of(2).await;
     let site = Site::new().await;

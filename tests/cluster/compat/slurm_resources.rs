@@ -10,7 +10,7 @@ async fn with_slurm(nodes: &[&str], script: &str) -> String {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn steps_and_variables_follow_the_record() {
     let script = r#"cat > job <<'END'
 #!/bin/bash
@@ -25,7 +25,7 @@ flockwork retry job --cpus 2 --mem 400MiB --gpus 2 --wait >&2; cat out"#;
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn signal_follows_the_time_limit_and_reaches_tasks_below_timeout() {
     let script = r#"echo 'trap "touch saved-$SLURM_PROCID; exit" TERM; touch up-$SLURM_PROCID; sleep 600 & wait' > task
         job=$(sbatch --parsable -N2 --time=600 --signal=TERM@3600 --wrap 'srun sh -c "trap : TERM; timeout 1h sh task; true"')
@@ -38,7 +38,7 @@ async fn signal_follows_the_time_limit_and_reaches_tasks_below_timeout() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn exclusive_job_gets_what_a_service_leaves() {
     let script = r#"flockwork submit --serve web=8080 --cpus 2 -- sleep 600 >&2
         until flockwork services -o json | grep -q web; do sleep 0.1; done
@@ -47,7 +47,7 @@ async fn exclusive_job_gets_what_a_service_leaves() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn exclusive_job_gets_its_node() {
     let script = r#"sbatch -WQ --exclusive -n1 -o out --wrap 'echo $SLURM_CPUS_ON_NODE $SLURM_JOB_GPUS; srun -c8 echo ran'
         cat out; flockwork job wrap -o jsonl | grep -o '"slots":[0-9]*'
@@ -56,7 +56,7 @@ async fn exclusive_job_gets_its_node() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn number_of_an_array_ends_with_all_tasks_and_command_is_a_path() {
     let script = r#"printf '#!/bin/sh\nuntil [ $SLURM_ARRAY_TASK_ID = 2 -o -e go ]; do sleep 0.1; done\n' > job
         array=$(sbatch --parsable --array=1-2 job --input data/day1)
@@ -68,7 +68,7 @@ async fn number_of_an_array_ends_with_all_tasks_and_command_is_a_path() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn unset_reaches_other_nodes() {
     let script = r#"echo 'echo $FLOCKWORK_RANK ${MASTER_ADDR-none} ${MASTER_PORT+port}' > task
         sbatch -WQ -N2 -o out --wrap 'unset MASTER_ADDR; srun sh task; srun --export=NONE sh task'; sort out"#;
@@ -76,7 +76,7 @@ async fn unset_reaches_other_nodes() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn plain_step_is_told_of_all_cpus_of_its_job() {
     let script = r#"for size in --cpus-per-gpu=3 --mincpus=5; do
             sbatch -WQ -G2 $size -o out --wrap 'for step in "" "-n1 -G1" -c2; do srun $step printenv SLURM_CPUS_ON_NODE; done'

@@ -1,7 +1,7 @@
 //! Tests of clusters in which nodes of an earlier release and of this version run together.
 //!
-//! `tests/releases/build.sh` builds each release from the history when a test needs it first. A test with `version_0_` in
-//! its name needs that release. `.ci/long` runs the others with each release since 0.2.0.
+//! `tests/releases/build.sh` builds each release from the history when a test needs it first. A test of the step `versions`
+//! needs the release in its name. `.ci/long` runs the others with each release since 0.2.0.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -140,7 +140,7 @@ impl OldClient {
 
 /// `UPGRADED_NODES=30` makes the cluster a large one. Two processors carry so many nodes only with `--release`.
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long from-VERSION"]
 async fn rolling_upgrade_of_a_secure_cluster_under_load_loses_nothing() {
     let nodes = std::env::var("UPGRADED_NODES").map_or(3, |nodes| nodes.parse().unwrap());
     let mut cluster = Cluster::of_program(nodes, &program_of(&previous()), "--slots 8").await;
@@ -203,7 +203,7 @@ async fn rolling_upgrade_of_a_secure_cluster_under_load_loses_nothing() {
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long from-VERSION"]
 async fn command_and_python_package_of_the_previous_release_work_with_new_nodes() {
     const PROGRAM: &str = "
 import flockrun
@@ -241,7 +241,7 @@ with flockrun.Client() as client, flockrun.Executor(client) as executor:
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long from-VERSION"]
 async fn command_works_with_nodes_of_the_previous_release() {
     const SCRIPT: &str = r#"
         f() { "$0" "$@"; }
@@ -279,7 +279,7 @@ async fn command_works_with_nodes_of_the_previous_release() {
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long versions"]
 async fn large_checkpoint_is_refused_while_a_node_of_version_0_2_0_is_a_member() {
     let mut cluster = Cluster::of_program(2, &program_of("0.2.0"), "--slots 8").await;
     cluster.leave(0).await;
@@ -297,7 +297,7 @@ async fn large_checkpoint_is_refused_while_a_node_of_version_0_2_0_is_a_member()
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long versions"]
 async fn live_files_resume_and_ttl_are_refused_while_a_node_of_version_0_3_0_is_a_member() {
     let mut cluster = Cluster::of_program(2, &program_of("0.3.0"), "--slots 8").await;
     cluster.leave(0).await;
@@ -319,7 +319,7 @@ async fn live_files_resume_and_ttl_are_refused_while_a_node_of_version_0_3_0_is_
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long from-VERSION"]
 async fn mixed_cluster_runs_jobs_in_both_directions_and_makes_the_changes_that_all_nodes_know() {
     let mut cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 1").await;
     cluster.leave(0).await;
@@ -349,7 +349,7 @@ async fn mixed_cluster_runs_jobs_in_both_directions_and_makes_the_changes_that_a
 const INSECURE: &str = "--slots 8 --insecure";
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long from-VERSION"]
 async fn key_finds_the_job_that_the_previous_release_created() {
     let cluster = Cluster::of(1).await;
     let old = OldClient::of(&cluster);
@@ -378,7 +378,7 @@ async fn key_finds_the_job_that_the_previous_release_created() {
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long versions"]
 async fn record_that_hangs_version_0_1_0_is_quarantined() {
     let old = program_of("0.1.0");
     let mut cluster = Cluster::of_program(1, &old, INSECURE).await;
@@ -394,7 +394,7 @@ async fn record_that_hangs_version_0_1_0_is_quarantined() {
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long versions"]
 async fn rolling_upgrade_from_version_0_1_0_under_load_loses_no_job() {
     let old = program_of("0.1.0");
     let mut cluster = Cluster::of_program(3, &old, INSECURE).await;
@@ -413,7 +413,7 @@ async fn rolling_upgrade_from_version_0_1_0_under_load_loses_no_job() {
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long versions"]
 async fn rolling_upgrade_from_version_0_1_0() {
     let old = program_of("0.1.0");
     let mut cluster = Cluster::of_program(3, &old, INSECURE).await;
@@ -483,7 +483,7 @@ async fn rolling_upgrade_from_version_0_1_0() {
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long from-VERSION"]
 async fn old_and_new_nodes_hold_capacity_for_each_other() {
     let mut cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 4").await;
     cluster.leave(0).await;
@@ -514,7 +514,7 @@ async fn old_and_new_nodes_hold_capacity_for_each_other() {
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long from-VERSION"]
 async fn mixed_cluster_exchanges_large_files_and_refuses_their_removal() {
     let mut cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 8").await;
     let round_trip = |node: usize, last: u32| {
@@ -538,7 +538,7 @@ async fn mixed_cluster_exchanges_large_files_and_refuses_their_removal() {
 
 /// Version 0.4.0 is the first that hands its pods over to another binary.
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long versions"]
 async fn job_runs_on_through_an_upgrade_from_version_0_4_0() {
     let dir = TempDir::new().unwrap();
     let (installed, go) = (dir.path().join("flockwork"), dir.path().join("go"));

@@ -51,13 +51,13 @@ async fn assert_paused_and_resumed(cluster: &Cluster, mut spec: Value) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn starving_job_is_paused_briefly_while_another_program_is_blocked() {
     assert_paused_and_resumed(&Cluster::of(1).await, json!({})).await;
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn starving_container_is_paused_briefly_while_another_program_is_blocked() {
     let Some(docker) = Docker::start() else { return };
     let cluster = Cluster::with(1, |_| format!("--docker {}", docker.host())).await;

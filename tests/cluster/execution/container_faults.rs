@@ -69,7 +69,7 @@ async fn wait_until_nothing_is_left(cluster: &Cluster, docker: &Docker) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn container_that_docker_stops_continues_from_its_checkpoint() {
     let Some(mut docker) = Docker::start() else { return };
     let cluster = node_without_root(&docker).await;
@@ -99,7 +99,7 @@ async fn container_that_docker_stops_continues_from_its_checkpoint() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn node_without_root_stores_private_outputs_and_results() {
     let Some(docker) = Docker::start() else { return };
     let cluster = node_without_root(&docker).await;
@@ -113,7 +113,7 @@ async fn node_without_root_stores_private_outputs_and_results() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn private_outputs_of_a_running_container_survive_a_node_without_root() {
     let Some(docker) = Docker::start() else { return };
     let mut cluster = node_without_root(&docker).await;

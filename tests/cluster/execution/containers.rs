@@ -71,7 +71,7 @@ async fn container_job_has_the_features_of_a_process_job() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn container_timeout_cancel_signal_and_memory_limit_work() {
     let Some(docker) = Docker::start() else { return };
     let cluster = cluster_with(&docker, 1).await;
@@ -111,7 +111,7 @@ async fn container_timeout_cancel_signal_and_memory_limit_work() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn shared_memory_of_a_container_is_as_large_as_its_memory_limit() {
     let Some(docker) = Docker::start() else { return };
     let cluster = cluster_with(&docker, 1).await;
@@ -126,7 +126,7 @@ async fn shared_memory_of_a_container_is_as_large_as_its_memory_limit() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn job_with_an_unavailable_image_fails_with_a_reason() {
     let Some(docker) = Docker::start() else { return };
     let cluster = cluster_with(&docker, 1).await;
@@ -147,7 +147,7 @@ async fn job_with_an_unavailable_image_fails_with_a_reason() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn containers_end_with_their_node_and_the_next_attempt_uses_the_checkpoint() {
     let Some(docker) = Docker::start() else { return };
     let mut cluster = cluster_with(&docker, 2).await;
@@ -191,7 +191,7 @@ async fn containers_end_with_their_node_and_the_next_attempt_uses_the_checkpoint
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn exclusive_container_of_a_frozen_node_ends() {
     let Some(docker) = Docker::start() else { return };
     let mut cluster = cluster_with(&docker, 1).await;
@@ -208,7 +208,7 @@ async fn exclusive_container_of_a_frozen_node_ends() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn node_without_docker_gets_no_container_jobs() {
     let cluster = Cluster::with(1, |_| "--slots 8 --docker off".to_owned()).await;
     let (_, nodes) = cluster.get(0, "/v1/nodes").await;
@@ -221,7 +221,7 @@ async fn node_without_docker_gets_no_container_jobs() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn docker_daemon_restart_costs_at_most_one_attempt() {
     let Some(mut docker) = Docker::start() else { return };
     docker.crash();
@@ -243,7 +243,7 @@ async fn docker_daemon_restart_costs_at_most_one_attempt() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn health_check_of_an_image_is_turned_off() {
     let Some(docker) = Docker::start() else { return };
     let cluster = cluster_with(&docker, 1).await;
@@ -256,7 +256,7 @@ async fn health_check_of_an_image_is_turned_off() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn leftover_container_cannot_keep_the_port_of_its_node() {
     let Some(docker) = Docker::start() else { return };
     let mut cluster = cluster_with(&docker, 1).await;
@@ -275,7 +275,7 @@ async fn leftover_container_cannot_keep_the_port_of_its_node() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn isolated_container_gets_the_rules_for_system_calls() {
     let Some(docker) = Docker::start() else { return };
     let cluster = cluster_with(&docker, 1).await;
@@ -290,7 +290,7 @@ async fn isolated_container_gets_the_rules_for_system_calls() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn volume_that_docker_cannot_delete_is_deleted() {
     let Some(docker) = Docker::start() else { return };
     docker.ask(&["import", "--change", "VOLUME /tmp", docker.path("image.tar").to_str().unwrap(), "volume:1"]).unwrap();
@@ -305,7 +305,7 @@ async fn volume_that_docker_cannot_delete_is_deleted() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn containers_are_the_ranks_of_a_round() {
     let Some(docker) = Docker::start() else { return };
     let cluster = cluster_with(&docker, 2).await;

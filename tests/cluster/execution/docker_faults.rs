@@ -100,7 +100,7 @@ fn job_with_gpu() -> Value {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn fault_of_the_node_returns_the_attempt() {
     let docker = MockDocker::start();
     let cluster = Cluster::with(1, |_| docker.node_options()).await;
@@ -143,7 +143,7 @@ async fn fault_of_the_job_fails_it() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn jobs_leave_a_node_whose_docker_has_a_full_disk() {
     let dockers = [MockDocker::start(), MockDocker::start()];
     *dockers[0].fault.lock() = Some(Fault { path: PULL, answer: error_in_stream(FULL_DISK), is_lasting: true });
@@ -159,7 +159,7 @@ async fn jobs_leave_a_node_whose_docker_has_a_full_disk() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn rejected_container_waits_for_one_try_on_another_node() {
     let dockers = [MockDocker::start(), MockDocker::start()];
     let broken = Fault { path: "/start", answer: refusal(500, "OCI runtime create failed"), is_lasting: true };
@@ -178,7 +178,7 @@ async fn rejected_container_waits_for_one_try_on_another_node() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn run_says_why_no_node_can_start_its_job() {
     let docker = MockDocker::start();
     *docker.fault.lock() = Some(Fault { path: PULL, answer: error_in_stream(FULL_DISK), is_lasting: true });
@@ -190,7 +190,7 @@ async fn run_says_why_no_node_can_start_its_job() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn warning_of_docker_is_shown_with_the_attempt_and_logged() {
     let docker = MockDocker::start();
     let cluster = Cluster::with(1, |_| docker.node_options()).await;

@@ -100,7 +100,7 @@ async fn job_uses_the_directory_and_environment_of_the_submitting_shell() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn missing_working_directory_is_reported_if_the_job_fails() {
     let cluster = Cluster::of(1).await;
     let spec = |script: &str| {
@@ -125,7 +125,7 @@ async fn missing_working_directory_is_reported_if_the_job_fails() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn run_warns_about_lost_files_and_checkpoints() {
     let node = SingleNode::start("exec \"$0\" \"$@\"").await;
     // The directory of the submit does not exist any more, so the job runs in its own temporary directory.
@@ -142,7 +142,7 @@ async fn run_warns_about_lost_files_and_checkpoints() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_inherits_no_open_files_or_signal_settings_from_its_node() {
     // Some versions of `env` have no options for signals.
     let start = "umask 000; exec 9< /etc/passwd 8> leaked; trap '' INT USR1
@@ -163,7 +163,7 @@ async fn job_inherits_no_open_files_or_signal_settings_from_its_node() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_has_no_terminal_even_if_its_node_has_one() {
     // The program `script` starts a shell with a terminal, and the shell starts the node.
     let begin = |command: &str| format!("exec script --quiet --command \"{command}\" /dev/null");
@@ -181,7 +181,7 @@ async fn job_has_no_terminal_even_if_its_node_has_one() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn node_files_are_private_and_jobs_of_other_users_work() {
     // An earlier version created these directories with access for all users.
     let start = "umask 077; mkdir -p data/pods; chmod 755 data data/pods; umask 000; exec \"$0\" \"$@\"";
@@ -223,7 +223,7 @@ async fn node_files_are_private_and_jobs_of_other_users_work() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_keeps_to_the_amd_gpus_of_its_node() {
     let node = SingleNode::start("ROCR_VISIBLE_DEVICES=2,3 exec \"$0\" \"$@\"").await;
     assert_eq!(node.run(&["--", "printenv", "ROCR_VISIBLE_DEVICES"]).await.success(), "2,3\n");
@@ -242,7 +242,7 @@ async fn node_with_directory_server() -> (SingleNode, TempDir) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_gets_the_groups_of_its_account_from_the_name_service() {
     if !is_root() {
         return skip("only root can start processes as another user");
@@ -277,7 +277,7 @@ async fn job_gets_the_groups_of_its_account_from_the_name_service() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn failure_of_the_name_service_is_a_fault_of_the_node() {
     if !is_root() {
         return skip("only root can start processes as another user");
@@ -290,7 +290,7 @@ async fn failure_of_the_name_service_is_a_fault_of_the_node() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn node_as_process_1_reaps_orphaned_processes() {
     let unshare = "unshare --pid --fork --mount-proc --kill-child";
     let tried = Command::new("sh").args(["-c", &format!("{unshare} true")]).output().await.unwrap();
@@ -311,7 +311,7 @@ async fn node_as_process_1_reaps_orphaned_processes() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn commands_name_an_empty_directory_also_after_a_success() {
     let cluster = Cluster::of(1).await;
     let desk = crate::files::Desk::at(&cluster);
@@ -329,7 +329,7 @@ async fn commands_name_an_empty_directory_also_after_a_success() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn step_of_a_step_passes_a_hold_that_waits_for_their_driver() {
     let cluster = Cluster::of(2).await;
     let script = r#"run="$(command -v flockwork) run --addr $FLOCKWORK_ADDR"; here='--require node=node-0'; mkfifo up go

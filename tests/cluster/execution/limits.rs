@@ -48,7 +48,7 @@ async fn memory_limit_applies_to_all_processes_of_a_job_together() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn process_limit_for_root_is_enforced_or_reported_as_ineffective() {
     if !rustix::process::geteuid().is_root() {
         skip("this test needs root; for other users the kernel enforces the limit");
@@ -70,7 +70,7 @@ async fn process_limit_for_root_is_enforced_or_reported_as_ineffective() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn cpu_limit_is_enforced() {
     let Some(cluster) = cluster_with_limits().await else { return };
     let spec = json!({"command": ["sh", "-c", "while :; do :; done"], "cpus": 0.2, "timeout": "3s"});
@@ -86,7 +86,7 @@ async fn cpu_limit_is_enforced() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn process_with_its_own_session_and_environment_ends_with_its_job() {
     let Some(cluster) = cluster_with_limits().await else { return };
     let sleep = long_sleep();
@@ -100,7 +100,7 @@ async fn process_with_its_own_session_and_environment_ends_with_its_job() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn unmarked_process_ends_after_its_job_without_harm_to_other_jobs() {
     let Some(cluster) = cluster_with_limits().await else { return };
     let [stays, leaves, neighbours] = [long_sleep(), long_sleep(), long_sleep()];
@@ -126,7 +126,7 @@ async fn unmarked_process_ends_after_its_job_without_harm_to_other_jobs() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn unmarked_process_does_not_outlive_its_node() {
     let Some(mut cluster) = cluster_with_limits().await else { return };
     // A pod with a CPU limit has its own cgroup.

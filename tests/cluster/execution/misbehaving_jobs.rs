@@ -47,7 +47,7 @@ impl NodeWithNeighbour {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn fork_bomb_is_stopped_by_its_process_limit() {
     if !rustix::process::geteuid().is_root() {
         skip("only root can run the fork bomb as a user without other processes");
@@ -71,7 +71,7 @@ async fn fork_bomb_is_stopped_by_its_process_limit() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_that_ignores_sigterm_is_killed_after_the_grace_period() {
     let node = NodeWithNeighbour::start().await;
     let sleep = long_sleep();
@@ -85,7 +85,7 @@ async fn job_that_ignores_sigterm_is_killed_after_the_grace_period() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn only_the_end_of_a_very_long_output_is_kept() {
     const WRITTEN: u64 = 300 << 20;
     let node = NodeWithNeighbour::start().await;
@@ -110,7 +110,7 @@ async fn daemons_do_not_outlive_their_job() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn address_space_limit_is_enforced() {
     let node = NodeWithNeighbour::start().await;
     let script = "import resource; assert resource.getrlimit(resource.RLIMIT_AS)[0] == 256 << 20\n\
@@ -125,7 +125,7 @@ async fn address_space_limit_is_enforced() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn jobs_that_lock_their_output_do_not_block_the_node() {
     if !rustix::process::geteuid().is_root() {
         skip("only root can run jobs as other users");

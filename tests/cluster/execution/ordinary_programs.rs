@@ -10,7 +10,7 @@ async fn on_nodes(count: usize, script: &str) -> String {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn temporary_file_is_an_output_if_its_pattern_matches_nothing_else() {
     let script = "touch main; flockwork run --project --out a --out b -- sh -c 'echo own > a; echo tmp | tee $TMPDIR/a > $TMPDIR/b'
         flockwork fetch last >&2; cat a b";
@@ -18,7 +18,7 @@ async fn temporary_file_is_an_output_if_its_pattern_matches_nothing_else() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn threads_follow_the_cpus_except_in_stand_ins() {
     let script =
         "for how in run 'run --cpus 1.5' 'run --cpus 1 -e OMP_NUM_THREADS=3' 'slurm call srun -- -c2 --export=NONE'; do
@@ -27,7 +27,7 @@ async fn threads_follow_the_cpus_except_in_stand_ins() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn hooks_get_their_scripts() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -45,7 +45,7 @@ async fn hooks_get_their_scripts() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn tasks_on_other_nodes_inherit_from_the_script() {
     let script = r#"cat > job <<'END'
 #!/bin/bash
@@ -58,7 +58,7 @@ flockwork slurm call sbatch -- -W -N2 -o out job >&2; sort out"#;
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn sweep_with_a_long_row_gives_its_results_and_numbered_files() {
     let script = r#"printf 'n,text\n1,a\n2,%0140000d\n3,c\n' 0 > t.csv; cat > fit <<'END'
 echo "{\"loss\": $1}" > result.json
@@ -76,7 +76,7 @@ flockwork results $id | cut -d, -f7; flockwork run --files-from runs=$id -- sh -
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn key_finds_a_job_that_lacks_the_script_of_its_hook() {
     let script = "for file in input notify; do touch $file; flockwork submit --key k --in input --on-failure ./notify -- true; done";
     let ids = on_nodes(1, script).await;
@@ -84,7 +84,7 @@ async fn key_finds_a_job_that_lacks_the_script_of_its_hook() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn equal_results_of_a_table_stay_apart() {
     let script = r"id=$(printf 'n\n1\n2\n' | flockwork submit --table - --own-dir --out r -- touch r {n})
         flockwork run --files-from runs=$id -- sh -c 'echo runs/*/*'";

@@ -47,7 +47,7 @@ async fn short_output_is_in_order_on_every_node_and_leaves_no_file() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn output_lost_to_a_full_disk_is_reported_as_an_error() {
     let mut cluster = Cluster::of(1).await;
     let Some(_disk) = TinyDisk::of_node(&mut cluster, 0, "8m").await else { return };
@@ -67,7 +67,7 @@ async fn output_lost_to_a_full_disk_is_reported_as_an_error() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn output_of_an_attempt_that_is_lost_before_it_reports_its_start_is_reported_as_missing() {
     let mut cluster = Cluster::with(3, |place| format!("--label place={place}")).await;
     cluster.leave(2).await;

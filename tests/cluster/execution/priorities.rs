@@ -61,7 +61,7 @@ async fn nice_values_under_load(wrapper: &str) -> Option<[i32; 4]> {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn delayed_node_raises_only_its_own_priority() {
     if Command::new("nice").args(["-n", "-15", "nice"]).output().unwrap().stdout != b"-15\n" {
         return skip("this test needs CAP_SYS_NICE");
@@ -71,14 +71,14 @@ async fn delayed_node_raises_only_its_own_priority() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn delayed_node_without_privileges_lowers_only_the_busy_job() {
     let Some(values) = nice_values_under_load("setpriv --bounding-set -sys_nice").await else { return };
     assert_eq!(values, [0, 15, 0, 0]);
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn jobs_come_after_the_node_for_the_disk_and_the_oom_killer() {
     let cluster = Cluster::of(1).await;
     let node = cluster.pid(0);
@@ -122,7 +122,7 @@ impl Drop for SmallMachine {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn job_of_many_small_processes_fails_for_lack_of_memory_and_its_node_stays() {
     let Some(machine) = SmallMachine::new() else { return skip("this test needs a cgroup with a limit of memory") };
     let (mut cluster, _dir) = node_behind(&format!("echo $$ > {}/cgroup.procs; exec", machine.0.display())).await;

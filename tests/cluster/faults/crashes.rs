@@ -18,7 +18,7 @@ fn read_ledger(path: &Path) -> Vec<(String, u32)> {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn job_succeeds_after_a_node_crash_at_any_step() {
     let mut cluster = Cluster::with(3, |place| format!("--slots 8 --label place={place}")).await;
     let dir = tempfile::tempdir().unwrap();

@@ -47,7 +47,7 @@ async fn pods_of_a_killed_node_end_and_their_jobs_get_new_attempts() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn restarted_node_reports_when_its_guard_ended_the_pods() {
     let mut cluster = Cluster::of(3).await;
     let id = cluster.shell(0, "exec sleep 1000").await;
@@ -76,7 +76,7 @@ async fn restarted_node_reports_when_its_guard_ended_the_pods() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn pod_without_guard_is_reported_as_running_until_its_node_restarts() {
     let mut cluster = Cluster::of(3).await;
     let id = cluster.shell(0, "exec sleep 1000").await;
@@ -95,7 +95,7 @@ async fn pod_without_guard_is_reported_as_running_until_its_node_restarts() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn jobs_of_a_frozen_node_continue_elsewhere_and_the_node_rejoins() {
     let mut cluster = Cluster::of(3).await;
     let frozen_for = match std::env::var("FLOCKWORK_TEST_PATIENCE").as_deref() {
@@ -153,7 +153,7 @@ async fn jobs_of_a_frozen_node_continue_elsewhere_and_the_node_rejoins() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn leaving_node_hands_off_its_jobs_and_announces_its_shutdown() {
     let mut cluster = Cluster::of(3).await;
     let sleeps: Vec<String> = (0..6).map(|_| long_sleep()).collect();
@@ -194,7 +194,7 @@ async fn leaving_node_hands_off_its_jobs_and_announces_its_shutdown() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn drain_completes_only_after_jobs_ended_and_objects_are_handed_off() {
     let cluster = Cluster::of(4).await;
     let specs: Vec<Value> = (0..60).map(|n| json!({"command": ["echo", n.to_string()]})).collect();
@@ -230,7 +230,7 @@ async fn drain_completes_only_after_jobs_ended_and_objects_are_handed_off() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn acknowledged_jobs_succeed_after_all_nodes_are_killed_at_once() {
     let mut cluster = Cluster::of(3).await;
     let specs: Vec<Value> = (0..60).map(|n| json!({"command": ["sh", "-c", format!("sleep 0.3; echo {n}")]})).collect();
@@ -249,7 +249,7 @@ async fn acknowledged_jobs_succeed_after_all_nodes_are_killed_at_once() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn single_survivor_accepts_jobs_and_reports_fewer_copies() {
     let mut cluster = Cluster::of(3).await;
     cluster.kill_all(&[0, 2]).await;
@@ -270,7 +270,7 @@ async fn single_survivor_accepts_jobs_and_reports_fewer_copies() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn single_node_cluster_reports_one_stored_copy() {
     for (replicas, status, stored, wanted) in [(1, 201, 1, 1), (3, 201, 1, 1)] {
         let cluster = Cluster::with(1, |_| format!("--slots 4 --replicas {replicas}")).await;
@@ -289,7 +289,7 @@ async fn single_node_cluster_reports_one_stored_copy() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn forgotten_node_can_join_again() {
     let mut cluster = Cluster::of(4).await;
     let impact = cluster.flockwork(&[0], &["impact", "node-3", "-o", "json"]).await.success();

@@ -96,7 +96,7 @@ impl Drop for TinyDisk {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn node_with_a_full_disk_becomes_readonly_keeps_its_pods_and_recovers() {
     let mut cluster = Cluster::with(3, |place| format!("--slots 8 --label place={place}")).await;
     let Some(disk) = TinyDisk::of_node(&mut cluster, 2, "8m").await else { return };
@@ -154,7 +154,7 @@ async fn node_with_a_full_disk_becomes_readonly_keeps_its_pods_and_recovers() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn node_stops_after_a_failed_disk_sync_and_no_job_is_lost() {
     let mut cluster = Cluster::of(3).await;
     let dir = tempfile::tempdir().unwrap();
@@ -206,7 +206,7 @@ async fn corrupt_record_is_quarantined_and_fetched_again() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn corrupt_database_error_names_a_remedy_that_works() {
     let mut cluster = Cluster::of(3).await;
     let specs: Vec<Value> = (0..20).map(|n| json!({"command": ["echo", n.to_string()]})).collect();
@@ -229,7 +229,7 @@ async fn corrupt_database_error_names_a_remedy_that_works() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn full_quota_at_a_sync_is_named_at_the_stop_and_at_the_next_start() {
     let mut cluster = Cluster::of(3).await;
     let dir = tempfile::tempdir().unwrap();

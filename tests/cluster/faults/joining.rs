@@ -15,7 +15,7 @@ async fn founding_command(hosts: &Hosts, seed: &str) -> String {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn node_takes_its_lasting_ipv6_address() {
     let Some(mut hosts) = Hosts::connect(2) else { return };
     let line = founding_command(&hosts, "[fd77::1]:7071").await;
@@ -33,7 +33,7 @@ async fn node_takes_its_lasting_ipv6_address() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn seed_with_two_cards_says_that_it_guesses_and_prints_the_option_that_works() {
     let Some(mut hosts) = Hosts::connect(2) else { return };
     hosts.machines.shell(0, "ip link add eth1 up type veth peer name stub; ip link set stub up");
@@ -50,7 +50,7 @@ async fn seed_with_two_cards_says_that_it_guesses_and_prints_the_option_that_wor
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn members_wait_for_their_network() {
     let Some(mut hosts) = Hosts::connect(2) else { return };
     let line = founding_command(&hosts, "host0:7071").await;
@@ -68,7 +68,7 @@ async fn members_wait_for_their_network() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn node_with_slow_lookups_joins() {
     let Some(mut hosts) = Hosts::connect(2) else { return };
     hosts.start(0, &format!("flockwork node --insecure --seed {SEED}")).await;
@@ -77,7 +77,7 @@ async fn node_with_slow_lookups_joins() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn invite_tries_all_addresses_of_a_name() {
     let Some(mut hosts) = Hosts::connect(3) else { return };
     hosts.start(0, &format!("flockwork node --listen {SEED}")).await;
@@ -92,7 +92,7 @@ async fn invite_tries_all_addresses_of_a_name() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn lone_node_takes_an_invite_and_a_member_does_not() {
     let Some(mut hosts) = Hosts::connect(2) else { return };
     hosts.start(0, "flockwork node --seed host0:7071").await;
@@ -108,7 +108,7 @@ async fn lone_node_takes_an_invite_and_a_member_does_not() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn lone_node_with_a_job_a_token_or_a_secret_refuses_an_invite() {
     let Some(mut hosts) = Hosts::connect(3) else { return };
     let line = founding_command(&hosts, SEED).await;
@@ -123,7 +123,7 @@ async fn lone_node_with_a_job_a_token_or_a_secret_refuses_an_invite() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn node_that_waits_for_its_seed_tells_clients_why() {
     let Some(mut hosts) = Hosts::connect(2) else { return };
     hosts.spawn(1, &format!("flockwork node --seed {SEED}"));
@@ -137,7 +137,7 @@ async fn node_that_waits_for_its_seed_tells_clients_why() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn token_of_a_node_without_root_warns_in_each_output_form() {
     let Some(mut hosts) = Hosts::connect(1) else { return };
     let as_user = "unshare --map-user=1000 --map-group=1000 flockwork";
@@ -150,7 +150,7 @@ async fn token_of_a_node_without_root_warns_in_each_output_form() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn answers_are_incomplete_until_a_seed_answers() {
     let Some(mut hosts) = Hosts::connect(2) else { return };
     let line = format!("flockwork node --insecure --seed {SEED}");

@@ -2,20 +2,20 @@
 
 use crate::harness::lab::{HOSTS, Lab, Security};
 
-/// Defines two tests for each case: with and without encryption.
+/// Defines two tests for each case: with and without encryption. The attribute is for those with encryption.
 macro_rules! cases {
-    ($($name:ident: $case:expr;)*) => {$(
+    (#[$tier:meta] $($name:ident: $case:expr;)*) => {$(
         mod $name {
             use super::*;
 
             #[tokio::test]
-            #[ignore = "slow: CI runs it"]
+            #[$tier]
             async fn encrypted() {
                 try_case(Security::Encrypted, $case).await;
             }
 
             #[tokio::test]
-            #[ignore = "slow: CI runs it"]
+            #[ignore = ".ci/long"]
             async fn insecure() {
                 try_case(Security::Insecure, $case).await;
             }
@@ -24,7 +24,13 @@ macro_rules! cases {
 }
 
 cases! {
+    #[ignore = ".ci/run faults"]
     one_link: async |lab| links_fail(lab, &[(1, 2)], "drop").await;
+    disk_hangs: async |lab| syncs_take(lab, 600).await;
+}
+
+cases! {
+    #[ignore = ".ci/long"]
     one_link_rejects: async |lab| links_fail(lab, &[(1, 2)], "reject").await;
     one_link_loses_large_packets: async |lab| links_fail(lab, &[(1, 2)], "ip length > 1300 drop").await;
     star: async |lab| links_fail(lab, &[(1, 2), (1, 3), (2, 3)], "drop").await;
@@ -44,7 +50,6 @@ cases! {
     no_tcp: async |lab| host_loses(lab, "ip protocol tcp", "probes of host3 reach").await;
     large_packets_vanish: async |lab| host_loses(lab, "ip length > 1300", "probes of host3 reach").await;
     loses_30_percent: async |lab| host_loses(lab, "numgen random mod 100 < 30", "").await;
-    disk_hangs: async |lab| syncs_take(lab, 600).await;
     disk_crawls: async |lab| syncs_take(lab, 8).await;
     swaps: async |lab| {
         let stutter = "until [ -e over ]; do kill -STOP $(<pid); sleep 3; kill -CONT $(<pid); sleep .3; done";
@@ -88,7 +93,7 @@ async fn syncs_take(lab: &Lab, seconds: u32) {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn new_node_joins_beside_a_member_that_it_cannot_reach() {
     for security in [Security::Encrypted, Security::Insecure] {
         let Some(mut lab) = Lab::connect(security).await else { return };
@@ -102,7 +107,7 @@ async fn new_node_joins_beside_a_member_that_it_cannot_reach() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn node_with_a_hung_disk_serves_its_clients_and_stops() {
     let Some(mut lab) = Lab::start_all(Security::Encrypted).await else { return };
     syncs_take(&lab, 600).await;
@@ -113,7 +118,7 @@ async fn node_with_a_hung_disk_serves_its_clients_and_stops() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn no_node_loses_its_duties_in_a_large_upload_over_10_mbit() {
     let Some(lab) = Lab::start_all(Security::Encrypted).await else { return };
     for host in 0..HOSTS {

@@ -14,7 +14,7 @@ fn read_ledger(path: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn resumed_node_reports_when_its_guard_ended_an_exclusive_job() {
     let mut cluster = Cluster::of(3).await;
     let command = ["sh", "-c", "echo this is attempt $FLOCKWORK_ATTEMPT; exec sleep 1000"];
@@ -43,7 +43,7 @@ async fn resumed_node_reports_when_its_guard_ended_an_exclusive_job() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn exclusive_pods_of_a_frozen_node_end_before_the_next_attempt_starts() {
     let mut cluster = Cluster::of(3).await;
     let dir = tempfile::tempdir().unwrap();
@@ -104,13 +104,13 @@ async fn exclusive_pods_of_a_frozen_node_end_before_the_next_attempt_starts() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn exclusive_attempt_frozen_before_its_launch_never_starts() {
     check_no_late_start(CrashPoint::Launch).await;
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn exclusive_attempt_frozen_before_its_start_never_starts() {
     check_no_late_start(CrashPoint::Start).await;
 }

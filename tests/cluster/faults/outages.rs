@@ -67,7 +67,7 @@ impl Machines {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn idle_machine_that_loses_its_network_costs_the_others_no_work() {
     let Some(machines) = Machines::start_all(3, 2).await else { return };
     let jobs = machines.start_jobs_beside_idle_machine(&[]).await;
@@ -76,7 +76,7 @@ async fn idle_machine_that_loses_its_network_costs_the_others_no_work() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn all_jobs_of_a_busy_cluster_run_on_after_a_loss_of_network() {
     let Some(machines) = Machines::start_all(3, 2).await else { return };
     let jobs = machines.start_jobs(6, 0, &[]).await;
@@ -89,7 +89,7 @@ async fn all_jobs_of_a_busy_cluster_run_on_after_a_loss_of_network() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn exclusive_jobs_of_the_majority_run_on_after_another_machine_lost_its_network() {
     let Some(machines) = Machines::start_all(3, 2).await else { return };
     let jobs = machines.start_jobs_beside_idle_machine(&["--on-partition", "pause"]).await;
@@ -98,7 +98,7 @@ async fn exclusive_jobs_of_the_majority_run_on_after_another_machine_lost_its_ne
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn long_job_outlasts_a_short_outage_of_its_own_machine() {
     let Some(machines) = Machines::start_all(3, 2).await else { return };
     let jobs = machines.start_jobs(1, 72, &[]).await;
@@ -108,7 +108,7 @@ async fn long_job_outlasts_a_short_outage_of_its_own_machine() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn job_that_checks_its_checkpoints_outlasts_an_outage_of_its_own_machine() {
     let Some(machines) = Machines::start_all(2, 2).await else { return };
     let script =
@@ -125,7 +125,7 @@ async fn job_that_checks_its_checkpoints_outlasts_an_outage_of_its_own_machine()
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn wait_for_a_silent_machine_is_shown() {
     let Some(machines) = Machines::start_all(3, 2).await else { return };
     let jobs = machines.start_jobs(1, 0, &["--lost-after", "10m"]).await;
@@ -149,7 +149,7 @@ async fn wait_for_a_silent_machine_is_shown() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn nodes_that_are_stopped_in_turn_keep_their_jobs_and_wait_for_the_last_one() {
     let Some(mut machines) = Machines::start_all(3, 4).await else { return };
     let tasks = ["submit", "--array", "1-149", "--wait", "--", "sh", "-c", "echo {} | tee -a tasks"];
@@ -178,7 +178,7 @@ async fn nodes_that_are_stopped_in_turn_keep_their_jobs_and_wait_for_the_last_on
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn receipts_want_copies_on_nodes_that_are_still_joining() {
     let Some(mut machines) = Machines::connect(3, 2) else { return };
     machines.start(0).await;
@@ -207,7 +207,7 @@ for step in range(20):
 print(sys.argv[1], value.hex())";
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn python_tasks_give_the_output_of_a_local_run_despite_outages_and_a_restart() {
     let python = std::process::Command::new("python3").args(["-c", "import sys; print(sys.executable)"]).output();
     let Ok(python) = python else { return skip("python3 is not installed") };

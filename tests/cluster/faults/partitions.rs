@@ -98,7 +98,7 @@ async fn both_sides_of_a_network_partition_run_jobs_and_overlaps_are_reported() 
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn exclusive_job_runs_on_only_one_side_of_a_network_partition() {
     let cluster = cluster_with_fault_injection(3).await;
     let sleep = long_sleep();
@@ -144,7 +144,7 @@ async fn exclusive_job_runs_on_only_one_side_of_a_network_partition() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn wrong_clock_is_reported_and_jobs_still_succeed() {
     let cluster = cluster_with_fault_injection(3).await;
     cluster.simulate_faults(1, &json!({"clock_offset_ms": -7_200_000})).await;
@@ -180,7 +180,7 @@ async fn wrong_clock_is_reported_and_jobs_still_succeed() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn fault_injection_is_refused_unless_enabled() {
     let cluster = Cluster::of(1).await;
     for method in [Method::GET, Method::POST] {
@@ -196,7 +196,7 @@ async fn fault_injection_is_refused_unless_enabled() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn invalid_cut_command_is_refused_without_effect() {
     let cluster = cluster_with_fault_injection(2).await;
     let nothing = cluster.flockwork(&[0], &["cut", "nobody"]).await;

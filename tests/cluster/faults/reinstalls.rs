@@ -59,7 +59,7 @@ impl Site {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn reinstalled_seed_rejoins_its_cluster() {
     let Some(mut site) = Site::found(2, 2).await else { return };
     site.hosts.stop(0).await;
@@ -70,7 +70,7 @@ async fn reinstalled_seed_rejoins_its_cluster() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn new_seed_joins_at_the_address_that_the_old_one_has_left() {
     let Some(mut site) = Site::found(3, 2).await else { return };
     site.renumber(0, "10.77.0.11", 1).await;
@@ -81,7 +81,7 @@ async fn new_seed_joins_at_the_address_that_the_old_one_has_left() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn reinstalled_member_has_its_name_and_the_verdict_says_so() {
     let Some(mut site) = Site::found(3, 3).await else { return };
     site.hosts.kill(1).await;
@@ -94,7 +94,7 @@ async fn reinstalled_member_has_its_name_and_the_verdict_says_so() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn member_reinstalled_at_another_address_gets_its_name_after_forget() {
     let Some(mut site) = Site::found(3, 3).await else { return };
     site.hosts.kill(1).await;
@@ -109,7 +109,7 @@ async fn member_reinstalled_at_another_address_gets_its_name_after_forget() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn nodes_find_each_other_at_followed_addresses_after_a_power_failure() {
     let Some(mut site) = Site::found(2, 2).await else { return };
     site.renumber(1, "10.77.0.12", 0).await;
@@ -121,7 +121,7 @@ async fn nodes_find_each_other_at_followed_addresses_after_a_power_failure() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn moved_node_relays_a_broken_link() {
     let Some(site) = Site::found(3, 3).await else { return };
     site.renumber(1, "10.77.0.12", 0).await;
@@ -132,7 +132,7 @@ async fn moved_node_relays_a_broken_link() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn ranks_meet_at_the_present_address_of_a_moved_node() {
     let Some(site) = Site::found(2, 2).await else { return };
     site.renumber(1, "10.77.0.12", 0).await;

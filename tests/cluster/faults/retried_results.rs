@@ -66,13 +66,13 @@ async fn assert_results_outlive(fault: Fault) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn results_stay_if_the_owner_is_killed() {
     assert_results_outlive(Fault::Kill).await;
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn results_stay_if_the_owner_is_cut_off() {
     assert_results_outlive(Fault::Cut).await;
 }

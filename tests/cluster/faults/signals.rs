@@ -19,7 +19,7 @@ async fn assert_prints(script: &str, expected: &str) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn nohup_protects_a_node_also_after_a_restart_and_jobs_do_not_inherit_it() {
     let script = r#"start nohup
         job=$(flockwork submit -- sh -c "touch $HOME/began; until [ -e $HOME/go ]; do sleep 0.1; done; printenv FLOCKWORK_ATTEMPT")
@@ -31,7 +31,7 @@ async fn nohup_protects_a_node_also_after_a_restart_and_jobs_do_not_inherit_it()
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn only_a_repeated_signal_cuts_the_grace_period_short() {
     let script = r#"stop_under_job() {
             await 'test -e began'; kill -TERM $node; await 'test -e asked'; rm began asked
@@ -45,7 +45,7 @@ async fn only_a_repeated_signal_cuts_the_grace_period_short() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn jobs_that_get_sigterm_with_their_node_run_again_twenty_times() {
     let script = r#"start; touch early late
         job() { flockwork submit -- sh -c "cd $HOME; [ -e end ] && exec printenv FLOCKWORK_ATTEMPT
@@ -62,7 +62,7 @@ async fn jobs_that_get_sigterm_with_their_node_run_again_twenty_times() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn script_that_gets_sigterm_before_its_node_and_its_program_runs_again() {
     // The program behind the script signals the node when the script has gone.
     let script = r#"start
@@ -76,7 +76,7 @@ async fn script_that_gets_sigterm_before_its_node_and_its_program_runs_again() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn stop_hooks_of_an_idle_cluster_do_not_wait_for_their_deadline() {
     let cluster = Cluster::of(3).await;
     cluster.flockwork(&[0], &["run", "--", "true"]).await.success();

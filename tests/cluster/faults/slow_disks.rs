@@ -24,14 +24,14 @@ async fn each_kind_of_submit_succeeds(lab: &Lab, hosts: usize) {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn submits_wait_while_all_disks_are_slow() {
     let Some(lab) = Lab::start_all(Security::Encrypted).await else { return };
     each_kind_of_submit_succeeds(&lab, HOSTS).await;
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn lone_node_waits_for_its_disk_only_on_request() {
     let Some(mut lab) = Lab::connect(Security::Encrypted).await else { return };
     lab.start(0).await;
@@ -46,7 +46,7 @@ async fn lone_node_waits_for_its_disk_only_on_request() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn status_names_a_disk_whose_writes_take_four_seconds() {
     let Some(lab) = Lab::start_all(Security::Encrypted).await else { return };
     lab.delay_syncs(3, 4);

@@ -12,7 +12,7 @@ const NODES: usize = 5;
 const VICTIM: usize = 2;
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn thousand_jobs_succeed_although_a_node_is_killed() {
     let mut cluster = Cluster::with_whole_machine(NODES).await;
     let ledger = tempfile::NamedTempFile::new().unwrap();

@@ -24,7 +24,7 @@ async fn lose_guests(cluster: &mut Cluster) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn lists_status_and_forget_tell_of_the_jobs_of_vanished_nodes() {
     let mut cluster = Cluster::of(5).await;
     cluster.submit_all(0, &vec![json!({"command": ["true"], "delay": "1h", "name": "old"}); 200], false).await;
@@ -53,7 +53,7 @@ async fn lists_status_and_forget_tell_of_the_jobs_of_vanished_nodes() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn fetch_copies_the_files_that_are_left_and_names_the_others() {
     let mut cluster = Cluster::of(5).await;
     let mut array = String::new();
@@ -82,7 +82,7 @@ async fn fetch_copies_the_files_that_are_left_and_names_the_others() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn lost_results_are_named_with_the_retry_that_makes_them_again() {
     let mut cluster = Cluster::with(2, |_| "--replicas 1 --slots 4".to_owned()).await;
     let sweep = async |cluster: &Cluster, round: u32| {
@@ -153,7 +153,7 @@ async fn start_proxy_without_second_task(cluster: &Cluster) -> String {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn fetch_copies_the_tasks_of_an_incomplete_list_and_names_the_others() {
     let cluster = Cluster::of(1).await;
     let submit = ["submit", "-o", "id", "--array", "1-3", "--own-dir", "--out", "o", "--", "sh", "-c", "echo {} >o"];
