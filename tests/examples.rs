@@ -93,7 +93,7 @@ fn embedded_example_counts_primes_on_two_nodes() {
 }
 
 #[test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/run"]
 fn cut_and_heal_example_shows_the_verdicts_and_the_jobs_of_both_sides() {
     let (home, binaries) = (tempfile::tempdir().unwrap(), Path::new(env!("CARGO_BIN_EXE_flockwork")).parent().unwrap());
     let mut script = Command::new("timeout");

@@ -207,7 +207,7 @@ fn key_for(beginning: &str) -> String {
 }
 
 #[test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/run"]
 fn every_example_succeeds() {
     let cluster = TestCluster::start();
     let here = cluster.nodes[0]["http_addr"].as_str().unwrap();

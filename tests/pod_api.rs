@@ -452,7 +452,7 @@ async fn result_is_answered_when_it_is_stored() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn new_output_is_reported_while_the_pod_runs_and_only_once() {
     let mut test = TestExecutor::new();
     test.start(script("seq 100000; sleep 600"), None);

@@ -5,7 +5,7 @@ use std::process::Command;
 use super::{FakeNode, Home, refusal, stderr_of, unused_address};
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn only_a_failed_connection_means_that_no_node_answers() {
     let home = Home::new();
     let error_of = |addr: &str| stderr_of(&home.flockwork(&["submit", "--addr", addr, "true"]).assert().failure());
@@ -54,7 +54,7 @@ fn endless_line_is_refused_with_little_memory() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn parallel_refuses_a_file_above_the_limit_of_lines() {
     let list = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&list, "\n".repeat(10_000_001)).unwrap();

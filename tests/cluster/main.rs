@@ -2,7 +2,7 @@
 //!
 //! - The tests do not call the library. They start the program, use its HTTP API and its command line, and kill, freeze
 //!   or restart its processes.
-//! - `cargo test` runs one path through each feature. All other tests have `#[ignore]`, and CI runs them.
+//! - `cargo test` runs one path through each feature. All other tests have `#[ignore]`, whose reason says what runs them.
 //! - Every wait has a time limit.
 //! - A test fails if a pod outlives its node, or if a node panics.
 //! - If a test fails, it prints the end of each node's log.

@@ -506,7 +506,7 @@ fn run_page(number: usize, page: &Page) -> Result<usize, String> {
 }
 
 #[test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/run"]
 fn commands_print_what_the_pages_show() {
     let pages = pages();
     let selected = SELECTED_PAGE.as_deref().unwrap_or_default();

@@ -323,7 +323,7 @@ fn flockwork(home: &Path, addr: &str, arguments: &[&str]) -> Output {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn program_understands_every_command() {
     let home = tempfile::tempdir().unwrap();
     let state = home.path().join("state/flockwork");

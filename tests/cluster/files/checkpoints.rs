@@ -28,7 +28,7 @@ fn read_ledger(path: &Path) -> Vec<(String, u64, u32)> {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn job_resumes_from_its_last_checkpoint_after_each_node_death() {
     let mut cluster = Cluster::of(3).await;
     let dir = tempfile::tempdir().unwrap();
@@ -93,7 +93,7 @@ async fn job_resumes_from_its_last_checkpoint_after_each_node_death() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn result_and_log_tail_survive_the_node_of_an_ended_job() {
     let mut cluster = Cluster::with(3, |place| format!("--slots 8 --label place={place}")).await;
     let script = "seq 1 4000; echo problem >&2; printf 42 > $FLOCKWORK_RESULT_FILE";
@@ -120,7 +120,7 @@ async fn result_and_log_tail_survive_the_node_of_an_ended_job() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn result_and_log_tail_survive_the_node_of_a_running_job() {
     let mut cluster = Cluster::with(3, |place| format!("--slots 8 --label place={place}")).await;
     let script = "echo begun; echo first > r; flockwork pod result r || exit $?; echo second > r
@@ -146,7 +146,7 @@ async fn result_and_log_tail_survive_the_node_of_a_running_job() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn cancelled_job_keeps_its_result() {
     let cluster = Cluster::of(3).await;
     let script = "echo posted | flockwork pod result -; flockwork pod progress 0.5 ready; sleep 600 & wait";
@@ -161,7 +161,7 @@ async fn cancelled_job_keeps_its_result() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn truncated_log_is_reported_and_large_result_is_stored() {
     let cluster = Cluster::with(1, |_| "--slots 2 --log-limit 64KiB".to_owned()).await;
     let id = cluster
@@ -183,7 +183,7 @@ async fn truncated_log_is_reported_and_large_result_is_stored() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn job_without_heartbeat_is_retried() {
     let cluster = Cluster::of(3).await;
     let script = "if [ $FLOCKWORK_ATTEMPT = 1 ]; then sleep 600; else echo spoke; fi";
@@ -197,7 +197,7 @@ async fn job_without_heartbeat_is_retried() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn large_checkpoint_is_available_on_another_node() {
     let mut cluster = Cluster::with(3, |place| format!("--slots 8 --label place={place}")).await;
     // The first attempt saves 9 MB and hangs. The second one, on another node, prints the checksum of what it finds.
@@ -221,7 +221,7 @@ async fn large_checkpoint_is_available_on_another_node() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn large_file_and_directory_reach_the_next_attempts_after_the_loss_of_a_disk() {
     const SCRIPT: &str = r#"
         saved=$FLOCKWORK_CHECKPOINT_FILE
@@ -252,7 +252,7 @@ async fn large_file_and_directory_reach_the_next_attempts_after_the_loss_of_a_di
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn directory_that_cannot_be_saved_leaves_the_earlier_checkpoint() {
     let cluster = Cluster::of(1).await;
     let script = "echo 1 | flockwork pod checkpoint -; mkdir d; ln -s /etc d/away; flockwork pod checkpoint d 2>&1";
@@ -263,7 +263,7 @@ async fn directory_that_cannot_be_saved_leaves_the_earlier_checkpoint() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn attempt_starts_from_the_beginning_if_a_file_of_its_checkpoint_is_missing() {
     const SCRIPT: &str = r#"
 import glob, json, os, sys, time, urllib.request

@@ -37,7 +37,7 @@ async fn node_stores_raw_bytes_and_sends_them_packed_from_a_raw_offset() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn damaged_and_oversized_uploads_are_refused() {
     let cluster = Cluster::of(1).await;
     let content = vec![b'a'; 1 << 20];
@@ -57,7 +57,7 @@ async fn damaged_and_oversized_uploads_are_refused() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn laptop_moves_a_fraction_of_its_text() {
     let Some(mut hosts) = Hosts::connect(2) else { return };
     hosts.start(0, &format!("flockwork node --listen {SEED} --http 0.0.0.0:7070")).await;

@@ -71,7 +71,7 @@ macro_rules! rows {
                 EndCause::NotStarted => unreachable!("such an attempt has written nothing"),
             }
         }
-        $(#[tokio::test] #[ignore = "CI runs it"] async fn $name() { check(EndCause::$cause).await })*
+        $(#[tokio::test] #[ignore = ".ci/long"] async fn $name() { check(EndCause::$cause).await })*
     };
 }
 

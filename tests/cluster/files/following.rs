@@ -41,7 +41,7 @@ async fn early_downloads_get_the_layout_that_the_last_task_decides() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn failure_gives_files_and_exit_code_and_a_retry_replaces_them() {
     let script = r#"flockwork submit --array 1-3 --own-dir --out '*' -- sh -c "echo bad {} > {}.txt; echo log > log
             if test {} = 2; then test -e $PWD/fixed || exit 7; $gate; fi; echo good {} > {}.txt" >&2
@@ -57,7 +57,7 @@ async fn failure_gives_files_and_exit_code_and_a_retry_replaces_them() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn flow_with_packed_files_is_followed() {
     let script = r#"cat > flow.toml <<END
 [steps.many]
@@ -76,7 +76,7 @@ END
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn schedule_is_followed_until_its_cancel_and_signals_leave_nothing() {
     let script = r#"flockwork submit --cron '0 0 29 2 *' --name report --own-dir --out f -- sh -c 'echo text > f' >&2
         flockwork trigger report >&2
@@ -92,7 +92,7 @@ async fn schedule_is_followed_until_its_cancel_and_signals_leave_nothing() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn lost_files_are_named_and_the_others_are_copied() {
     let mut cluster = Cluster::with(2, |_| "--replicas 1 --slots 4".to_owned()).await;
     // Only an array that node 0 stores is still known afterwards.
@@ -116,7 +116,7 @@ async fn lost_files_are_named_and_the_others_are_copied() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn cache_runs_only_the_tasks_again_whose_files_are_lost() {
     let mut cluster = Cluster::with(2, |_| "--replicas 1 --slots 4".to_owned()).await;
     let submit = "flockwork submit --cache --array 1-60 --own-dir --out '*' --wait -- sh -c 'echo {} > {}'";

@@ -23,7 +23,7 @@ fn desk_with_render(cluster: &Cluster) -> Desk<'_> {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn files_from_before_a_checkpoint_outlast_their_node_for_all_readers() {
     let mut cluster = Cluster::with(3, |node| format!("--slots 2 --label works={}", node > 0)).await;
     let submit = "mkdir out; echo old > out/best
@@ -50,7 +50,7 @@ async fn files_from_before_a_checkpoint_outlast_their_node_for_all_readers() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn files_of_a_lost_rank_are_those_of_the_last_checkpoint() {
     let mut cluster = Cluster::with(3, |node| format!("--slots 2 --label works={}", node > 0)).await;
     let script = "echo $FLOCKWORK_RANK > shard
@@ -90,7 +90,7 @@ async fn each_task_resumes_from_its_own_checkpoint_and_is_kept_with_its_array() 
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn flow_resumes_its_step_from_a_directory_with_the_suggested_limit() {
     let cluster = Cluster::of(1).await;
     let train = r#"[ ! -e "$FLOCKWORK_CHECKPOINT_FILE" ] || exec cp "$FLOCKWORK_CHECKPOINT_FILE/epoch" model
@@ -111,7 +111,7 @@ async fn flow_resumes_its_step_from_a_directory_with_the_suggested_limit() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn live_files_checkpoints_and_ttl_are_only_for_the_submitter() {
     let cluster = Cluster::with(1, |_| "--slots 2 --max-ttl 30days".to_owned()).await;
     let script = r#"
@@ -161,7 +161,7 @@ async fn assert_first_attempt_succeeds(cluster: &Cluster, id: &str) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn files_are_stored_although_all_nodes_drain() {
     for nodes in [1, 3] {
         let (cluster, dir) = (Cluster::of(nodes).await, tempfile::tempdir().unwrap());
@@ -175,7 +175,7 @@ async fn files_are_stored_although_all_nodes_drain() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn files_are_stored_when_the_disk_has_space_again() {
     let cluster = Cluster::with(1, |_| "--enable-fault-injection".to_owned()).await;
     let id = finish_on_full_disk(&cluster).await;
@@ -184,7 +184,7 @@ async fn files_are_stored_when_the_disk_has_space_again() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn files_are_stored_after_a_restart() {
     let mut cluster = Cluster::with(1, |_| "--enable-fault-injection".to_owned()).await;
     let id = finish_on_full_disk(&cluster).await;
@@ -194,7 +194,7 @@ async fn files_are_stored_after_a_restart() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn files_that_cannot_be_stored_stay_at_the_named_path() {
     let mut cluster = Cluster::with(1, |_| "--enable-fault-injection --store-timeout 0s".to_owned()).await;
     let id = finish_on_full_disk(&cluster).await;
@@ -212,7 +212,7 @@ async fn files_that_cannot_be_stored_stay_at_the_named_path() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn submitter_fetches_files_that_stay_on_a_node_and_a_drain_names_them() {
     let cluster = Cluster::of(2).await;
     let script = r#"
@@ -231,7 +231,7 @@ async fn submitter_fetches_files_that_stay_on_a_node_and_a_drain_names_them() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn resumed_job_says_that_files_of_the_old_one_are_missing() {
     let cluster = Cluster::of(1).await;
     let script = r#"
@@ -243,7 +243,7 @@ async fn resumed_job_says_that_files_of_the_old_one_are_missing() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn checkpoint_reads_only_changed_files_and_outlasts_one_that_cannot_be_stored() {
     let cluster = Cluster::of(1).await;
     // The parent of the job is the node. It has read less than the large file for the second checkpoint.
@@ -262,7 +262,7 @@ async fn checkpoint_reads_only_changed_files_and_outlasts_one_that_cannot_be_sto
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn exit_waits_for_readers_of_pipes_and_a_stop_for_other_process_groups() {
     let cluster = Cluster::of(1).await;
     let script = r#"

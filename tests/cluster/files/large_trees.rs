@@ -13,7 +13,7 @@ const MAKE: &str =
 const SUM: &str = "find set -type f | sort | xargs cat | cksum; readlink set/link; ls -d set/empty; test -x set/b/001";
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn large_directory_arrives_as_data_and_is_built_once() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -32,7 +32,7 @@ async fn large_directory_arrives_as_data_and_is_built_once() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn large_directory_passes_through_project_checkpoint_output_and_next_job() {
     let cluster = Cluster::of(2).await;
     let desk = Desk::at(&cluster);
@@ -58,7 +58,7 @@ async fn large_directory_passes_through_project_checkpoint_output_and_next_job()
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn order_of_times_is_kept_and_is_no_part_of_a_key() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -71,7 +71,7 @@ async fn order_of_times_is_kept_and_is_no_part_of_a_key() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn equal_files_of_data_are_two_files() {
     let cluster = Cluster::of(1).await;
     let script = "mkdir d; echo 0 | tee d/a > d/b; flockwork run --data d -- stat -c %i d/a d/b | uniq | wc -l";
@@ -107,7 +107,7 @@ async fn medium_directory_is_packed_under_its_plain_id() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn packed_directory_passes_a_changed_retry_and_an_export() {
     crate::harness::admission::admit(2);
     let (old, new) = (Cluster::of(1).await, Cluster::of(1).await);
@@ -122,7 +122,7 @@ async fn packed_directory_passes_a_changed_retry_and_an_export() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn pack_with_another_content_is_refused() {
     let cluster = Cluster::of(1).await;
     Desk::at(&cluster).shell("printf abcd > pack; flockwork submit --in pack -- true").await.success();

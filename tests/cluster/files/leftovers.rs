@@ -47,7 +47,7 @@ async fn failed_attempt_hands_on_the_files_of_its_checkpoint() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn files_that_a_crash_has_cut_replace_no_saved_ones() {
     let mut cluster = Cluster::of(1).await;
     let (continued, lost) = (idle_training(&cluster, ":", 1).await, idle_training(&cluster, ":", 0).await);
@@ -63,7 +63,7 @@ async fn files_that_a_crash_has_cut_replace_no_saved_ones() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn stopped_attempt_hands_on_later_files_only_if_it_ends_in_order() {
     let cluster = Cluster::with(1, |_| "--slots 8".to_owned()).await;
     let requeued = train(&cluster, "flockwork pod requeue; idle", 0).await;
@@ -85,7 +85,7 @@ async fn stopped_attempt_hands_on_later_files_only_if_it_ends_in_order() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn unchanged_input_is_an_output_only_of_a_success() {
     let script = "echo 7 > r.json
         flockwork submit --wait --array 0-2 --in r.json --out r.json -- sh -c '[ {} != 2 ] || echo 8 > r.json; exit {}' >&2 || :
@@ -94,7 +94,7 @@ async fn unchanged_input_is_an_output_only_of_a_success() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn waiting_command_warns_of_deleted_files_before_the_array_ends() {
     let script = "flockwork submit --own-dir --array 0,600 -- sh -c 'touch made; sleep {}' >&2
         flockwork wait last > said 2>&1 &

@@ -30,7 +30,7 @@ async fn upload(lab: &Lab, file: &str, stored: u64) -> Vec<u64> {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn no_needless_byte_crosses_the_network() {
     let Some(lab) = Lab::start_all(Security::Encrypted).await else { return };
     for host in 0..HOSTS {
@@ -51,7 +51,7 @@ async fn no_needless_byte_crosses_the_network() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn upload_waits_for_replicas_with_slow_disks() {
     let Some(lab) = Lab::start_all(Security::Encrypted).await else { return };
     for host in 0..HOSTS {
@@ -64,7 +64,7 @@ async fn upload_waits_for_replicas_with_slow_disks() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn upload_warns_if_no_second_replica_takes_it() {
     let mut cluster = Cluster::of(2).await;
     let Some(_disk) = TinyDisk::of_node(&mut cluster, 1, "40m").await else { return };
@@ -80,7 +80,7 @@ async fn upload_warns_if_no_second_replica_takes_it() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn status_names_the_bytes_that_wait_for_a_stopped_node() {
     let mut cluster = Cluster::of(4).await;
     let script =
@@ -96,7 +96,7 @@ async fn status_names_the_bytes_that_wait_for_a_stopped_node() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn flow_and_status_say_that_the_last_node_has_the_only_copy() {
     let mut cluster = Cluster::of(3).await;
     cluster.kill(1).await;

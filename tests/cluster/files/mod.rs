@@ -65,7 +65,7 @@ async fn read(cluster: &Cluster, via: usize, path: &str) -> (u16, Vec<u8>) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn everything_that_a_job_left_survives_its_node_and_its_disk() {
     let mut cluster = Cluster::of(4).await;
     let here = tempfile::tempdir().unwrap();
@@ -136,7 +136,7 @@ async fn each_task_of_an_array_gets_its_own_file() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn step_of_a_flow_finds_the_files_of_another_step() {
     let cluster = Cluster::with(2, |place| format!("--slots 2 --label place={place}")).await;
     let flow = tempfile::Builder::new().suffix(".toml").tempfile().unwrap();
@@ -175,7 +175,7 @@ async fn step_of_a_flow_finds_the_files_of_another_step() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_with_too_many_input_files_fails() {
     let cluster = Cluster::of(1).await;
     let upload = cluster.request(0, Method::POST, "/v1/files").header("Content-Type", "application/octet-stream");
@@ -196,7 +196,7 @@ async fn job_with_too_many_input_files_fails() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_fails_if_no_disk_has_space_for_its_files() {
     let mut cluster = Cluster::with(1, |_| "--store-timeout 1s".to_owned()).await;
     let Some(_disk) = TinyDisk::of_node(&mut cluster, 0, "40m").await else { return };
@@ -216,7 +216,7 @@ async fn job_fails_if_no_disk_has_space_for_its_files() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn upload_succeeds_through_a_node_with_a_full_disk() {
     let mut cluster = Cluster::of(3).await;
     let Some(_disk) = TinyDisk::of_node(&mut cluster, 2, "40m").await else { return };
@@ -241,7 +241,7 @@ async fn empty_directory(cluster: &Cluster) -> serde_json::Value {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn invalid_files_are_refused_or_make_the_job_fail() {
     let cluster = Cluster::of(2).await;
     let unknown = json!({"id": "00000000000000000000000000000001", "size": 1});
@@ -279,7 +279,7 @@ async fn invalid_files_are_refused_or_make_the_job_fail() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn stored_output_of_a_job_is_not_written_outside_of_another() {
     let cluster = Cluster::of(1).await;
     let bytes = cluster.request(0, Method::POST, "/v1/files").header("Content-Type", "application/octet-stream");
@@ -296,7 +296,7 @@ async fn stored_output_of_a_job_is_not_written_outside_of_another() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn inputs_of_a_job_that_did_not_start_never_reach_the_next_job() {
     let cluster = Cluster::with(1, |_| "--slots 1".to_owned()).await;
     let upload = cluster.request(0, Method::POST, "/v1/files").header("Content-Type", "application/octet-stream");
@@ -316,7 +316,7 @@ async fn inputs_of_a_job_that_did_not_start_never_reach_the_next_job() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn files_that_are_not_kept_are_named() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -335,7 +335,7 @@ async fn files_that_are_not_kept_are_named() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn each_line_of_find_gets_its_file_or_directory() {
     let cluster = Cluster::of(1).await;
     let script = "mkdir -p a/empty; echo 1 > 'a/song [live]'; echo 2 > key; chmod 600 key
@@ -347,7 +347,7 @@ async fn each_line_of_find_gets_its_file_or_directory() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn numbered_tasks_get_their_files_and_name_missing_outputs() {
     let cluster = Cluster::of(1).await;
     let script = "mkdir day=3 day=5; touch day=3/rows day=5/other
@@ -358,7 +358,7 @@ async fn numbered_tasks_get_their_files_and_name_missing_outputs() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn last_line_without_a_line_end_gets_its_time() {
     let cluster = Cluster::of(1).await;
     let script = r"flockwork submit --wait -- printf 'one\nlast' > /dev/null
@@ -367,7 +367,7 @@ async fn last_line_without_a_line_end_gets_its_time() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_may_write_its_copy_of_a_read_only_file() {
     let cluster = Cluster::of(1).await;
     let script = "mkdir dir; touch a private data dir/b; chmod 444 a data dir/b; chmod 500 private

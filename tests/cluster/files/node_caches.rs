@@ -73,7 +73,7 @@ async fn jobs_share_one_copy_of_their_data_and_have_their_own_copies_of_other_in
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn tasks_that_start_together_can_execute_their_inputs() {
     let cluster = Cluster::of(1).await;
     let script = "printf '#!/bin/sh\n' > task; chmod +x task
@@ -86,7 +86,7 @@ const CHANGE_DATA: &str = "for file in corpus set/a/part; do chmod u+w $file; ec
                            touch set/new; cat corpus set/a/part; ls set";
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn neither_root_nor_another_user_can_change_mounted_data() {
     if !may_mount() {
         return;
@@ -100,7 +100,7 @@ async fn neither_root_nor_another_user_can_change_mounted_data() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn container_cannot_change_its_data() {
     let Some(docker) = Docker::start() else { return };
     let cluster = Cluster::with(1, |_| format!("--slots 8 --docker {}", docker.host())).await;
@@ -110,7 +110,7 @@ async fn container_cannot_change_its_data() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn job_fails_if_its_data_was_changed_and_the_next_job_gets_the_original() {
     if rustix::process::geteuid().is_root() && !may_mount() {
         return;
@@ -126,7 +126,7 @@ async fn job_fails_if_its_data_was_changed_and_the_next_job_gets_the_original() 
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn inputs_above_the_limit_reach_the_job_and_leave_the_cache() {
     let cluster = Cluster::with(1, |_| "--slots 8 --cache-limit 1MiB".to_owned()).await;
     let (data, input) = (store(&cluster, vec![1; 2 << 20]).await, store(&cluster, vec![2; 2 << 20]).await);
@@ -137,7 +137,7 @@ async fn inputs_above_the_limit_reach_the_job_and_leave_the_cache() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn cache_directory_outlives_jobs_and_restarts_and_holds_the_caches_of_uv_and_pip() {
     let mut cluster = Cluster::of(1).await;
     let first = json!({"command": ["sh", "-c", "echo kept > $FLOCKWORK_CACHE_DIR/file; echo $FLOCKWORK_CACHE_DIR"]});
@@ -150,7 +150,7 @@ async fn cache_directory_outlives_jobs_and_restarts_and_holds_the_caches_of_uv_a
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn each_person_has_a_cache_directory_until_the_token_is_revoked() {
     let cluster = Cluster::of(1).await;
     // Each isolated attempt has another OS user, who must be able to use the private files of the one before.

@@ -47,7 +47,7 @@ async fn project_arrives_without_ignored_and_local_files() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn credentials_stay_at_home_also_behind_links() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -60,7 +60,7 @@ async fn credentials_stay_at_home_also_behind_links() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn fetched_file_can_be_brought_back() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -76,7 +76,7 @@ async fn fetched_file_can_be_brought_back() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn only_changed_pieces_are_sent_again() {
     let cluster = Cluster::of(2).await;
     let desk = Desk::at(&cluster);
@@ -100,7 +100,7 @@ async fn only_changed_pieces_are_sent_again() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn only_stored_whole_pieces_are_joined() {
     let cluster = Cluster::of(1).await;
     let upload = cluster.request(0, Method::POST, "/v1/files").header("Content-Type", "application/octet-stream");
@@ -120,7 +120,7 @@ async fn only_stored_whole_pieces_are_joined() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn large_project_is_refused_with_its_largest_parts() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -139,7 +139,7 @@ async fn large_project_is_refused_with_its_largest_parts() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn project_works_with_each_source_of_jobs() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -177,7 +177,7 @@ async fn project_works_with_each_source_of_jobs() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn old_file_that_matches_out_gets_a_warning() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -187,7 +187,7 @@ async fn old_file_that_matches_out_gets_a_warning() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn retry_sends_todays_files_only_if_asked() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -217,7 +217,7 @@ async fn retry_sends_todays_files_only_if_asked() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn collected_results_do_not_change_the_project() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -243,7 +243,7 @@ async fn collected_results_do_not_change_the_project() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn ignored_file_in_a_new_directory_stays_at_home_with_an_old_git() {
     let cluster = Cluster::of(1).await;
     let script = r#"git init -q; echo secret >.gitignore; mkdir new ../bin; touch new/code new/secret

@@ -9,7 +9,7 @@ async fn run(script: &str) -> String {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn last_covers_all_arrays_of_a_run() {
     let script = r"touch a b c
         flockwork parallel -j1 --transfer --return {}.o 'echo {} | tee {}.o; test {} != a' ::: a b c >&2 || echo $?
@@ -19,7 +19,7 @@ async fn last_covers_all_arrays_of_a_run() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn run_that_was_killed_before_its_last_submit_has_not_succeeded() {
     let script = r"flockwork parallel --delay 1000 echo ::: a b >out &
         until test -s out; do sleep 0.1; done; kill -9 $!
@@ -28,7 +28,7 @@ async fn run_that_was_killed_before_its_last_submit_has_not_succeeded() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn failure_that_was_cleaned_up_needs_no_attention() {
     let script = r"touch a
         flockwork parallel --trc {}.o 'exit 3' ::: a || flockwork parallel exit ::: 4 || true
@@ -37,7 +37,7 @@ async fn failure_that_was_cleaned_up_needs_no_attention() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn file_that_cannot_be_stored_holds_back_no_other() {
     let script = r#"flockwork parallel --return {} --return dir 'echo x >{}; mkdir dir; touch dir/$(printf "\377")' ::: a 2>said ||
         grep -om1 -e --running said; cat a"#;
@@ -45,7 +45,7 @@ async fn file_that_cannot_be_stored_holds_back_no_other() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn returned_basefile_keeps_its_mode() {
     let script = r"mkdir dir; echo old >dir/base; chmod 664 dir/base
         flockwork parallel --bf dir --return dir 'cat dir/{}' ::: base
@@ -54,7 +54,7 @@ async fn returned_basefile_keeps_its_mode() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn node_that_lacks_the_directory_of_wd_creates_it() {
     // The first task deletes the directory that the command has created on this machine.
     let script = r"flockwork parallel -j1 --wd 'new/a b' ::: 'cd ../..; rm -r new' 'touch made'; ls 'new/a b'

@@ -43,7 +43,7 @@ async fn assert_has_piece(cluster: &Cluster, id: &str) {
 }
 
 #[tokio::test]
-#[ignore = "takes a minute; CI runs it"]
+#[ignore = ".ci/long"]
 async fn job_saves_200_checkpoints_on_disks_that_hold_ten_while_a_node_is_killed() {
     let (mut cluster, mut disks, here) = (Cluster::of(3).await, Vec::new(), tempfile::tempdir().unwrap());
     for node in 0..3 {
@@ -81,7 +81,7 @@ async fn job_saves_200_checkpoints_on_disks_that_hold_ten_while_a_node_is_killed
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn rm_frees_what_no_other_job_uses() {
     let cluster = Cluster::of(3).await;
     let submit = "flockwork submit --wait --cache --array 1-2 --own-dir --out 'o*' -- sh -c 'echo log; seq 100000 > o; yes {} | head -c 1M > o{}'";
@@ -108,7 +108,7 @@ async fn rm_frees_what_no_other_job_uses() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn refused_save_frees_its_pieces_and_keeps_those_of_the_last_checkpoint() {
     let saves = [("", "state"), ("", "state/w"), ("--out state", "/dev/null")].map(async |(out, checkpoint)| {
         let (mut cluster, here) = (Cluster::of(1).await, tempfile::tempdir().unwrap());
@@ -134,7 +134,7 @@ async fn refused_save_frees_its_pieces_and_keeps_those_of_the_last_checkpoint() 
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn files_that_do_not_fit_leave_no_pieces_and_go_with_rm() {
     let mut cluster = Cluster::with(1, |_| "--store-timeout 0s".to_owned()).await;
     let Some(disk) = TinyDisk::of_node(&mut cluster, 0, "100m").await else { return };
@@ -150,7 +150,7 @@ async fn files_that_do_not_fit_leave_no_pieces_and_go_with_rm() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn node_that_was_off_deletes_the_log_and_the_unstored_files_of_a_removed_job() {
     let mut cluster = Cluster::of(3).await;
     // A name that is not UTF-8 cannot be stored.
@@ -168,7 +168,7 @@ async fn node_that_was_off_deletes_the_log_and_the_unstored_files_of_a_removed_j
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn df_splits_the_stored_bytes_between_jobs_and_leases() {
     let cluster = Cluster::of(2).await;
     let script = "head -c 10M /dev/urandom > in; flockwork rm $(flockwork submit --wait --in in -- true)
@@ -179,7 +179,7 @@ async fn df_splits_the_stored_bytes_between_jobs_and_leases() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn only_node_reads_and_deletes_after_another_program_has_filled_its_disk() {
     let mut cluster = Cluster::of(1).await;
     let Some(disk) = TinyDisk::of_node(&mut cluster, 0, "100m").await else { return };
@@ -193,7 +193,7 @@ async fn only_node_reads_and_deletes_after_another_program_has_filled_its_disk()
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn submitter_fetches_files_that_fit_on_no_disk() {
     let mut cluster = Cluster::with(1, |_| "--store-timeout 0s".to_owned()).await;
     let Some(_disk) = TinyDisk::of_node(&mut cluster, 0, "100m").await else { return };
@@ -213,14 +213,14 @@ async fn removed_task_leaves_the_others_readable() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn fetched_checkpoint_has_its_hidden_files() {
     let script = "flockwork run --own-dir -- sh -c 'mkdir d; touch d/.meta; flockwork pod checkpoint d; false' >&2 || flockwork fetch last --checkpoint";
     assert_eq!(shell(&Cluster::of(1).await, script).await, "checkpoint/.meta");
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn removed_flow_is_freed_after_a_crash() {
     let mut cluster = Cluster::of(1).await;
     let flow = r#"printf '[steps.a]\nrun = "seq 100000 > o"\nfiles_out = ["o"]\n' > f.toml; flockwork submit --wait -f f.toml"#;
@@ -233,7 +233,7 @@ async fn removed_flow_is_freed_after_a_crash() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn retry_offers_no_resume_of_a_removed_task() {
     let script = "id=$(flockwork submit --array 1 -- sh -c 'echo 1 | flockwork pod checkpoint -; false'); flockwork wait $id >&2 || true
         flockwork retry $id 2>&1 | grep -c resume; flockwork rm $id.1 >&2; flockwork retry $id 2>&1 | grep -c resume || true";
@@ -241,7 +241,7 @@ async fn retry_offers_no_resume_of_a_removed_task() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn checkpoint_by_http_may_name_a_file_of_any_earlier_one() {
     let cluster = Cluster::of(1).await;
     let script = r#"set -e; post() { curl -sSf "$FLOCKWORK_POD_URL?kind=checkpoint-$1" -H "Authorization: Bearer $FLOCKWORK_POD_TOKEN" --data-binary @-; }
@@ -252,7 +252,7 @@ async fn checkpoint_by_http_may_name_a_file_of_any_earlier_one() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn crash_at_each_step_of_a_piece_loses_nothing_and_leaks_nothing() {
     let steps = [("created", 1), ("synced", 1), ("named", 1), ("committed", 2), ("unused", 2), ("deleted", 2)];
     let crashes = steps.map(async |(step, count)| {
@@ -282,7 +282,7 @@ async fn crash_at_each_step_of_a_piece_loses_nothing_and_leaks_nothing() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn damaged_copy_is_replaced_in_the_background_and_before_a_drain_ends() {
     let mut cluster = Cluster::of(2).await;
     let id = job_with_piece(&cluster).await;
@@ -303,7 +303,7 @@ async fn damaged_copy_is_replaced_in_the_background_and_before_a_drain_ends() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn node_stops_if_its_database_is_deleted() {
     let mut cluster = Cluster::of(1).await;
     fs::remove_file(cluster.node(0).data_dir().join("node.db")).unwrap();
@@ -313,7 +313,7 @@ async fn node_stops_if_its_database_is_deleted() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn nearly_full_disk_is_named_and_refuses_a_submit_before_its_upload() {
     let mut cluster = Cluster::of(1).await;
     let Some(disk) = TinyDisk::of_node(&mut cluster, 0, "100m").await else { return };
@@ -330,7 +330,7 @@ async fn nearly_full_disk_is_named_and_refuses_a_submit_before_its_upload() {
 }
 
 #[tokio::test]
-#[ignore = "takes a minute; CI runs it"]
+#[ignore = ".ci/long"]
 async fn input_and_output_cross_a_slow_link() {
     let Some(machines) = Machines::start_all(2, 1).await else { return };
     let slow = "for link in $(ip -br link | cut -d' ' -f1 | cut -d@ -f1 | grep -vx lo); do tc qdisc add dev $link root tbf rate 5mbit burst 32k latency 50ms; done";

@@ -11,7 +11,7 @@ const PRODUCE: &str = "--own-dir --out 'x*' -- sh -c 'for n in 2 5 6 9; do yes $
 const CHECK: &str = "sh -ec 'for n in 2 5 6 9; do yes $n | head -c ${n}M | cmp - a/x$n; echo >> a/x$n; done'";
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn next_step_runs_on_the_producer_and_reads_its_cache_until_rm() {
     let cluster = Cluster::with(3, |_| "--slots 1".to_owned()).await;
     let desk = Desk::at(&cluster);
@@ -38,7 +38,7 @@ async fn next_step_runs_on_the_producer_and_reads_its_cache_until_rm() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_says_where_the_time_went_and_sums_it_for_an_array() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -62,7 +62,7 @@ async fn job_says_where_the_time_went_and_sums_it_for_an_array() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_succeeds_with_a_warning_if_its_files_get_one_copy() {
     let cluster = Cluster::with(3, |_| "--enable-fault-injection".to_owned()).await;
     let desk = Desk::at(&cluster);

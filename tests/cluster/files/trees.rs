@@ -89,7 +89,7 @@ fn entries(top: &Path) -> BTreeMap<PathBuf, Entry> {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn random_trees_come_back_equal() {
     let cluster = Cluster::of(2).await;
     let seeds = std::env::var("FLOCKWORK_TEST_TREES").map_or(6, |count| count.parse().unwrap());

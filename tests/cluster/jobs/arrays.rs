@@ -31,7 +31,7 @@ fn read_ledger(ledger: &Path) -> (BTreeMap<u32, u32>, usize) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn array_continues_under_its_id_after_its_coordinator_was_killed() {
     const PARALLEL: usize = 3;
     let mut cluster = Cluster::of(4).await;
@@ -94,7 +94,7 @@ async fn halted_array_stops_its_tasks_and_retry_runs_the_others() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/run"]
 async fn schedule_begins_each_run_once_while_its_owners_are_killed() {
     let mut cluster = Cluster::of(4).await;
     let ledger = tempfile::NamedTempFile::new().unwrap();
@@ -126,7 +126,7 @@ async fn schedule_begins_each_run_once_while_its_owners_are_killed() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn command_runs_once_on_each_node() {
     let cluster = Cluster::of(3).await;
     let output = cluster.flockwork(&[1], &["run", "--each-node", "--", "sh", "-c", "echo $FLOCKWORK_NODE"]).await;
@@ -134,7 +134,7 @@ async fn command_runs_once_on_each_node() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_with_several_tasks_continues_after_its_last_checkpoint() {
     let mut cluster = Cluster::of(3).await;
     let ledger = tempfile::NamedTempFile::new().unwrap();
@@ -157,7 +157,7 @@ async fn job_with_several_tasks_continues_after_its_last_checkpoint() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_with_several_tasks_saves_the_ended_ones_before_its_grace_period_ends() {
     let cluster = Cluster::of(1).await;
     let ledger = tempfile::NamedTempFile::new().unwrap();
@@ -175,7 +175,7 @@ async fn job_with_several_tasks_saves_the_ended_ones_before_its_grace_period_end
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn submit_names_the_tasks_per_job_that_fill_the_slots() {
     let cluster = Cluster::with(1, |_| "--slots 1000".to_owned()).await;
     for (range, is_advised) in [("1-70000", true), ("1-70000%50", false), ("1-100000", false)] {

@@ -8,7 +8,7 @@ use crate::seconds;
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples");
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn sweep_recipe_runs_only_new_rows() {
     let cluster = Cluster::of(1).await;
     let script =
@@ -18,7 +18,7 @@ async fn sweep_recipe_runs_only_new_rows() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn nightly_recipe_converts_new_files_and_reports_a_broken_one() {
     let (cluster, (url, mut bodies)) = (Cluster::of(2).await, webhook().await);
     let desk = Desk::at(&cluster);

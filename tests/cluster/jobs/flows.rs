@@ -33,7 +33,7 @@ impl Flow {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn step_after_a_retried_array_gets_the_files_of_all_tasks() {
     let cluster = Cluster::of(1).await;
     let flow = Flow::new(
@@ -49,7 +49,7 @@ async fn step_after_a_retried_array_gets_the_files_of_all_tasks() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn handlers_run_only_for_failures_and_fail_no_flow_when_skipped() {
     let cluster = Cluster::of(1).await;
     let flow = Flow::new(
@@ -71,7 +71,7 @@ async fn handlers_run_only_for_failures_and_fail_no_flow_when_skipped() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn flow_with_a_wrong_later_step_submits_nothing() {
     let cluster = Cluster::of(1).await;
     for (field, named) in [("retrys = 2", "retrys"), ("retries = 'two'", "retries"), ("secrets = ['NONE']", "NONE")] {
@@ -120,7 +120,7 @@ async fn id_of_a_flow_lists_awaits_and_retries_all_its_steps() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn cancel_of_a_flow_starts_no_later_step() {
     let cluster = Cluster::of(1).await;
     let flow = Flow::new(
@@ -138,7 +138,7 @@ async fn cancel_of_a_flow_starts_no_later_step() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn step_that_a_node_refuses_lets_no_step_run() {
     let cluster = Cluster::of(1).await;
     cluster.submit(0, json!({"command": ["true"], "key": "taken"})).await;
@@ -155,7 +155,7 @@ async fn step_that_a_node_refuses_lets_no_step_run() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn repeated_submit_with_a_key_runs_only_new_steps() {
     let cluster = Cluster::of(1).await;
     let flow = Flow::new("steps.a = { run = 'echo a >>DIR/trace' }\n");
@@ -168,7 +168,7 @@ async fn repeated_submit_with_a_key_runs_only_new_steps() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn scheduled_flow_runs_all_steps_with_their_files_each_time() {
     let cluster = Cluster::of(1).await;
     let flow = Flow::new(
@@ -190,7 +190,7 @@ async fn scheduled_flow_runs_all_steps_with_their_files_each_time() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn flow_after_another_flow_runs_in_order_when_both_are_retried() {
     let cluster = Cluster::of(1).await;
     let first = Flow::new("steps.a = { run = 'test -e DIR/fixed' }");
@@ -217,7 +217,7 @@ async fn flow_after_another_flow_runs_in_order_when_both_are_retried() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn skipped_step_never_gets_the_files_of_the_step_that_failed() {
     let cluster = Cluster::of(1).await;
     let flow = Flow::new(
@@ -237,7 +237,7 @@ async fn skipped_step_never_gets_the_files_of_the_step_that_failed() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn steps_take_tables_and_lists_from_beside_the_flow() {
     let cluster = Cluster::of(1).await;
     let flow = Flow::new(
@@ -260,7 +260,7 @@ async fn steps_take_tables_and_lists_from_beside_the_flow() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn failed_flow_names_the_input_and_the_error_of_its_task() {
     let cluster = Cluster::of(1).await;
     let flow = Flow::new(

@@ -29,7 +29,7 @@ pub async fn webhook() -> (String, mpsc::Receiver<String>) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn failed_nightly_flow_calls_a_webhook_although_its_owner_is_killed() {
     let (mut cluster, (url, mut bodies)) = (Cluster::of(3).await, webhook().await);
     let flow = r#"
@@ -87,7 +87,7 @@ async fn hook_gets_the_outcome_as_text_from_each_source() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn hook_keeps_the_rights_of_its_author_when_an_administrator_retries_the_flow() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -107,7 +107,7 @@ async fn hook_keeps_the_rights_of_its_author_when_an_administrator_retries_the_f
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn imported_job_has_a_hook_only_if_it_ends_after_the_import() {
     let (old, new) = tokio::join!(Cluster::of(1), Cluster::of(1));
     let spec = |after: Value, hold| json!({"command": ["true"], "on_end": "echo told", "after": after, "hold": hold});
@@ -125,7 +125,7 @@ async fn imported_job_has_a_hook_only_if_it_ends_after_the_import() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn hook_runs_a_copy_of_its_script_only_if_the_node_lacks_it() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -158,7 +158,7 @@ async fn hook_runs_a_copy_of_its_script_only_if_the_node_lacks_it() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn key_finds_a_scheduled_flow_that_was_stored_without_scripts() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);

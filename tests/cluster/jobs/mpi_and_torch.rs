@@ -23,7 +23,7 @@ async fn network_with(count: usize, file: &str) -> Option<Network> {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn mpi_program_sums_over_two_nodes() {
     // `tests/training/mpi.sh` names other kinds of MPI.
     let named = std::env::var_os("MPI_BIN").map(|dir| Path::new(&dir).join("mpicc"));
@@ -73,7 +73,7 @@ async fn mpi_program_sums_over_two_nodes() {
 }
 
 #[tokio::test]
-#[ignore = "needs PyTorch; tests/training/run.sh installs it"]
+#[ignore = ".ci/long training"]
 async fn training_continues_on_a_spare_node_with_the_same_loss() {
     let mut network = network_with(4, "train.py").await.expect("this user can create network namespaces");
     let torchrun = std::env::var("TORCHRUN").expect("TORCHRUN names the program");

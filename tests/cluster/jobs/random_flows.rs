@@ -143,7 +143,7 @@ async fn compare(cluster: &Cluster, seed: u64) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn random_flows_and_their_retries_run_the_steps_of_the_model() {
     let seeds = std::env::var("FLOW_SEEDS").map_or(16, |seeds| seeds.parse().unwrap());
     let cluster = Cluster::of(2).await;

@@ -43,7 +43,7 @@ async fn output_and_files_of_all_ranks_arrive() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn failure_of_one_rank_stops_the_others() {
     let (cluster, sleep) = (Cluster::of(3).await, long_sleep());
     let script = format!("[ $FLOCKWORK_RANK = 2 ] && echo broken && exit 7; exec sleep {sleep}");
@@ -57,7 +57,7 @@ async fn failure_of_one_rank_stops_the_others() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn failed_round_keeps_the_files_of_all_ranks() {
     let cluster = Cluster::of(2).await;
     for failing in [0, 1] {
@@ -74,7 +74,7 @@ async fn failed_round_keeps_the_files_of_all_ranks() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn file_of_a_rank_replaces_an_old_copy_in_rank_0() {
     let cluster = Cluster::of(2).await;
     let script = "mkdir rank-1; echo old >rank-1/a; echo $FLOCKWORK_RANK >a";
@@ -85,7 +85,7 @@ async fn file_of_a_rank_replaces_an_old_copy_in_rank_0() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn all_ranks_continue_from_the_checkpoint_when_a_node_dies() {
     for victim in [0, 1] {
         let (mut cluster, sleep) = (Cluster::of(3).await, long_sleep());
@@ -110,7 +110,7 @@ async fn all_ranks_continue_from_the_checkpoint_when_a_node_dies() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn arrays_flows_schedules_and_retries_have_rounds() {
     let cluster = Cluster::of(2).await;
     let desk = Desk::at(&cluster);
@@ -130,7 +130,7 @@ async fn arrays_flows_schedules_and_retries_have_rounds() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn only_rank_0_starts_commands_on_the_other_nodes() {
     let cluster = Cluster::of(2).await;
     let script = "export WORD=hello; echo in | flockwork pod rsh 1 'cat; echo $WORD $FLOCKWORK_RANK; exit 3'; echo $?";
@@ -144,7 +144,7 @@ async fn only_rank_0_starts_commands_on_the_other_nodes() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn srun_spreads_its_tasks_over_the_nodes_of_the_job() {
     let (cluster, site) = (Cluster::with(2, |_| "--slots 8 --cpus 4".to_owned()).await, Site::new().await);
     site.write(

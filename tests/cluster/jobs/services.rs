@@ -34,7 +34,7 @@ async fn wait_for_services(cluster: &Cluster, via: usize, expected: &[(u16, bool
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn service_follows_its_job_to_another_node() {
     let mut cluster = Cluster::with(3, |place| format!("--slots 4 --label place={}", place.min(1))).await;
     let port = free_port().await;
@@ -84,7 +84,7 @@ async fn service_that_does_not_answer_is_unhealthy() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_waits_for_a_node_on_which_its_port_is_free() {
     let cluster = Cluster::with(2, |_| "--slots 4".to_owned()).await;
     let spec = json!({"command": ["sleep", "1000"], "serve": [{"name": "web", "port": free_port().await}]});

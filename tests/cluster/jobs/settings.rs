@@ -6,7 +6,7 @@ use crate::cluster::Cluster;
 use crate::files::Desk;
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn each_queue_command_can_be_repeated() {
     let cluster = Cluster::of(1).await;
     let script = "twice() { flockwork queue \"$@\"; flockwork queue \"$@\"; flockwork queue ls | tail -n +2 | xargs; }
@@ -21,7 +21,7 @@ async fn each_queue_command_can_be_repeated() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn selections_of_jobs_leave_schedules_and_limits_alone() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -51,7 +51,7 @@ async fn triggered_runs_keep_the_pause_and_are_all_in_the_logs() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn changed_schedule_waits_for_the_old_run_and_stays_paused() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -73,7 +73,7 @@ async fn changed_schedule_waits_for_the_old_run_and_stays_paused() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn script_of_the_manual_moves_or_names_each_line_of_a_crontab() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);

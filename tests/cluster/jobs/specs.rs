@@ -155,7 +155,7 @@ async fn retry_creates_a_new_job(cluster: &Cluster) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn jobs_use_the_free_slots_of_all_nodes_and_the_rest_waits() {
     let cluster = Cluster::with(3, |_| "--slots 2".to_owned()).await;
     let sleeps: Vec<String> = (0..6).map(|_| long_sleep()).collect();
@@ -182,7 +182,7 @@ async fn jobs_use_the_free_slots_of_all_nodes_and_the_rest_waits() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn every_node_lists_all_jobs_and_sends_all_events() {
     let mut cluster = Cluster::of(3).await;
     let mut events = cluster.events(0).await;
@@ -227,7 +227,7 @@ fn moment(time: &Value) -> i64 {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn jobs_with_much_input_cannot_fill_the_memory() {
     let cluster = Cluster::with(1, |_| "--slots 1 --memory 4MiB".to_owned()).await;
     let mut random = vec![0; 700_000];

@@ -72,7 +72,7 @@ async fn repeated_sweep_runs_only_new_rows_and_has_all_outputs() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn cache_follows_the_file_of_each_task_and_the_secrets() {
     let desk = Desk::new(1).await;
     let submit =
@@ -88,7 +88,7 @@ async fn cache_follows_the_file_of_each_task_and_the_secrets() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn step_runs_again_only_if_the_files_of_earlier_steps_differ() {
     let desk = Desk::new(1).await;
     let flow = |script: &str| {
@@ -104,7 +104,7 @@ async fn step_runs_again_only_if_the_files_of_earlier_steps_differ() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn results_have_the_rows_of_retries() {
     let desk = Desk::new(1).await;
     let task = "test {} = a -o -e $RUNS.{} && echo {#}0 >$FLOCKWORK_RESULT_FILE";
@@ -121,7 +121,7 @@ async fn results_have_the_rows_of_retries() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn fetch_separates_tasks_only_if_their_files_collide() {
     let desk = Desk::new(1).await;
     let fetch = |name: &str| {
@@ -132,7 +132,7 @@ async fn fetch_separates_tasks_only_if_their_files_collide() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn equal_rows_keep_their_own_results_if_their_numbers_count() {
     let desk = Desk::new(1).await;
     let submit = r"printf 'x\na\na\n' | f submit --table - -e 'ROW={#}' -e RUNS --cache --wait -- \
@@ -145,7 +145,7 @@ async fn equal_rows_keep_their_own_results_if_their_numbers_count() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn newest_retry_counts_whichever_array_is_named() {
     let desk = Desk::new(1).await;
     let task = "test {} = 1 && echo 0 >r.json || cp $RUNS r.json";
@@ -164,7 +164,7 @@ async fn newest_retry_counts_whichever_array_is_named() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn fetch_names_the_directories_of_an_earlier_sweep() {
     let desk = Desk::new(1).await;
     let sweep = |rows: &str| {
@@ -181,7 +181,7 @@ async fn fetch_names_the_directories_of_an_earlier_sweep() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn near_names_lose_nothing_silently() {
     let desk = Desk::new(1).await;
     let submit = r#"printf 'lr,learning rate\n1,2\n' | f submit --table - --wait -- \
@@ -192,7 +192,7 @@ async fn near_names_lose_nothing_silently() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn mistakes_are_refused_with_their_cause() {
     let desk = Desk::new(1).await;
     desk.output(r#"printf 'lr,seed\n1,2\n' >t.csv; echo 'steps.a = { run = "true" }' >flow.toml"#).await;
@@ -218,7 +218,7 @@ async fn mistakes_are_refused_with_their_cause() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn tag_is_a_line_of_json_as_given_and_a_row_with_its_columns() {
     let desk = Desk::new(1).await;
     let script = r#"printf '%s\n' '{"id": 1}' '{"q":"a b"}' | f submit --wait -a - -e X={} -- echo line >/dev/null

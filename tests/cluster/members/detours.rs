@@ -3,7 +3,7 @@
 use crate::harness::lab::{Lab, Security};
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/run"]
 async fn checkpoints_exec_logs_and_files_take_a_relay_until_the_link_is_repaired() {
     let Some(lab) = Lab::start_all(Security::Encrypted).await else { return };
     let run = async |line: &str| lab.hosts.run(1, line).await.success();

@@ -10,7 +10,7 @@ const HOSTS: usize = 5;
 const FILES_PER_HOST: usize = 200;
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/run"]
 async fn identical_encrypted_nodes_checksum_files_and_converge_after_a_cut() {
     let Some(hosts) = Hosts::connect(HOSTS) else { return };
     let invite = hosts.run(0, "flockwork invite --new-cluster host0:7071").await.success();
@@ -18,7 +18,7 @@ async fn identical_encrypted_nodes_checksum_files_and_converge_after_a_cut() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn identical_insecure_nodes_checksum_files_and_converge_after_a_cut() {
     let Some(hosts) = Hosts::connect(HOSTS) else { return };
     work_and_cut(hosts, &format!("flockwork node --seed {SEED} --insecure")).await;

@@ -24,7 +24,7 @@ async fn node_with_a_copied_data_directory_refuses_to_start() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn copied_node_is_refused_after_the_original_changed_its_address() {
     let mut cluster = Cluster::of(3).await;
     // Kill the guard, too: it would write to the data directory while the test copies it.
@@ -47,7 +47,7 @@ async fn copied_node_is_refused_after_the_original_changed_its_address() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn original_node_refuses_to_start_while_its_copy_runs() {
     let mut cluster = Cluster::of(3).await;
     // Kill the guard, too: it would write to the data directory while the test copies it.
@@ -61,7 +61,7 @@ async fn original_node_refuses_to_start_while_its_copy_runs() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn newer_of_two_nodes_with_one_name_does_not_serve() {
     let mut cluster = Cluster::of(3).await;
     let namesake = cluster.add("node-1", None);
@@ -75,7 +75,7 @@ async fn newer_of_two_nodes_with_one_name_does_not_serve() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn node_rejoins_at_another_address_and_with_an_empty_disk() {
     let mut cluster = Cluster::of(3).await;
     let before = cluster.node(1).id.clone();
@@ -97,7 +97,7 @@ async fn node_rejoins_at_another_address_and_with_an_empty_disk() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn cluster_survives_rolling_and_full_restart_without_its_seed_node() {
     let mut cluster = Cluster::of(4).await;
     let id = cluster.shell(0, "echo before").await;
@@ -116,7 +116,7 @@ async fn cluster_survives_rolling_and_full_restart_without_its_seed_node() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn node_name_refers_to_the_replacement_node() {
     let mut cluster = Cluster::of(3).await;
     let dead = cluster.node(1).id.clone();

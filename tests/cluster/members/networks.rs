@@ -107,7 +107,7 @@ impl Network {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn machine_without_udp_joins_and_its_death_is_noticed() {
     let Some(mut network) = Network::connect(3) else { return };
     network.filter(2, "input", "iifname eth0 meta l4proto udp drop");
@@ -124,7 +124,7 @@ async fn machine_without_udp_joins_and_its_death_is_noticed() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn machine_that_accepts_no_connection_joins() {
     let Some(mut network) = Network::connect(3) else { return };
     network.filter(1, "input", "iifname eth0 ct state new drop");
@@ -139,7 +139,7 @@ async fn machine_that_accepts_no_connection_joins() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn homes_with_the_same_address_work_together_through_a_member() {
     let Some(mut network) = Network::with_two_homes() else { return };
     network.found_with(&HOMES).await;
@@ -175,7 +175,7 @@ async fn homes_with_the_same_address_work_together_through_a_member() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn node_that_has_missed_the_new_address_of_its_only_member_returns_with_a_seed() {
     let Some(mut network) = Network::connect(2) else { return };
     network.found_with(&[1]).await;
@@ -196,7 +196,7 @@ async fn node_that_has_missed_the_new_address_of_its_only_member_returns_with_a_
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn array_with_files_ends_while_a_home_is_cut_off_and_returns() {
     let Some(mut network) = Network::with_two_homes() else { return };
     network.found_with(&HOMES).await;
@@ -228,7 +228,7 @@ async fn array_with_files_ends_while_a_home_is_cut_off_and_returns() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn first_node_follows_a_new_address_and_keeps_its_job() {
     let Some(mut network) = Network::connect(3) else { return };
     network.found_with(&[1]).await;
@@ -263,7 +263,7 @@ async fn first_node_follows_a_new_address_and_keeps_its_job() {
 }
 
 #[tokio::test]
-#[ignore = "needs an earlier release; .ci/long runs it"]
+#[ignore = ".ci/long versions"]
 async fn node_of_version_0_2_0_works_with_a_machine_that_accepts_no_connection() {
     let Some(mut network) = Network::connect(3) else { return };
     network.filter(2, "input", "iifname eth0 meta l4proto udp drop; iifname eth0 ct state new drop");

@@ -60,7 +60,7 @@ async fn work_outlasts_part_time_nodes_that_vanish() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn part_time_node_that_is_cut_off_refuses_jobs_and_delivers_its_files_later() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::with(1, |_| "--enable-fault-injection".to_owned()).await;

@@ -6,7 +6,7 @@ use crate::cluster::{Cluster, text};
 use crate::{eventually, seconds};
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn live_nodes_report_missing_copies_after_a_node_death() {
     let mut cluster = Cluster::of(4).await;
     let ids = cluster.submit_all(0, &vec![json!({"command": ["true"]}); 30], false).await;
@@ -34,7 +34,7 @@ async fn live_nodes_report_missing_copies_after_a_node_death() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn node_warns_until_a_seed_address_answers() {
     let mut cluster = Cluster::of(1).await;
     let seed = cluster.add("late", None);
@@ -75,7 +75,7 @@ async fn node_warns_until_a_seed_address_answers() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn leaving_node_warns_only_about_jobs_with_too_few_other_copies() {
     let mut cluster = Cluster::with(3, |_| "--slots 8 --enable-fault-injection".to_owned()).await;
     let ids = cluster.submit_all(0, &vec![json!({"command": ["true"]}); 30], false).await;
@@ -97,7 +97,7 @@ async fn leaving_node_warns_only_about_jobs_with_too_few_other_copies() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/run"]
 async fn nodes_name_the_protocol_that_a_firewall_blocks() {
     let settings = |place| format!("--slots 8 --enable-fault-injection --label place={place}");
     let cluster = Cluster::with(3, settings).await;
@@ -160,7 +160,7 @@ fn text_or_empty(value: &Value) -> String {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn summary_of_a_long_list_of_jobs_takes_little_memory() {
     let mut cluster = Cluster::of(1).await;
     // The node keeps these records packed. Decoded, they take at least 32 bytes for each word, and 48 MB together.

@@ -79,7 +79,7 @@ async fn settings(machines: &Machines, options: &str) -> Value {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn plain_start_brings_a_member_back_as_it_was() {
     let Some(machines) = Machines::connect(2, 1) else { return };
     let first = start(&machines, 0, &format!("--listen {FIRST}")).await;
@@ -104,7 +104,7 @@ async fn plain_start_brings_a_member_back_as_it_was() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn new_options_keep_only_the_ties_to_the_cluster() {
     let Some(machines) = Machines::connect(1, 1) else { return };
     start(&machines, 0, "--listen 0.0.0.0:7081 --advertise 10.77.0.1 --slots 7").await.stop().await;
@@ -132,7 +132,7 @@ async fn new_options_keep_only_the_ties_to_the_cluster() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn member_returns_without_its_old_address_and_without_remembered_options() {
     let Some(machines) = Machines::connect(2, 1) else { return };
     let _first = start(&machines, 0, &format!("--listen {FIRST}")).await;
@@ -155,7 +155,7 @@ async fn member_returns_without_its_old_address_and_without_remembered_options()
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn node_that_reaches_no_seed_names_the_cause_for_each() {
     let Some(machines) = Machines::connect(3, 1) else { return };
     let _other_cluster = start(&machines, 2, "--listen 10.77.0.3:7071 --insecure --cluster other").await;
@@ -175,7 +175,7 @@ async fn node_that_reaches_no_seed_names_the_cause_for_each() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn first_node_after_a_stop_of_all_is_alone_until_the_next_returns() {
     let Some(machines) = Machines::connect(2, 1) else { return };
     let first = start(&machines, 0, &format!("--listen {FIRST}")).await;
@@ -194,7 +194,7 @@ async fn first_node_after_a_stop_of_all_is_alone_until_the_next_returns() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn nodes_on_one_host_get_different_names_and_keep_them() {
     let Some(machines) = Machines::connect(1, 1) else { return };
     let beside = |name: &str| {
@@ -223,7 +223,7 @@ async fn nodes_on_one_host_get_different_names_and_keep_them() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn namesakes_that_began_alone_both_serve_when_they_meet() {
     let Some(machines) = Machines::connect(2, 1) else { return };
     machines.disconnect(1);
@@ -246,7 +246,7 @@ async fn namesakes_that_began_alone_both_serve_when_they_meet() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn login_learns_new_nodes_and_outlives_the_first() {
     let Some(machines) = Machines::connect(3, 1) else { return };
     let _first = start(&machines, 0, &format!("--listen {FIRST} --http 10.77.0.1:7070")).await;
@@ -270,7 +270,7 @@ async fn login_learns_new_nodes_and_outlives_the_first() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn nodes_that_start_before_their_vpn_return_to_it() {
     let Some(machines) = Machines::connect(2, 1) else { return };
     let first = start(&machines, 0, &format!("--listen {FIRST} --http 10.77.0.1:7070")).await;
@@ -295,7 +295,7 @@ async fn nodes_that_start_before_their_vpn_return_to_it() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn plain_start_after_a_failed_join_tries_again() {
     let Some(machines) = Machines::connect(2, 1) else { return };
     let first = start(&machines, 0, &format!("--listen {FIRST}")).await;

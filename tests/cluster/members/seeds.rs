@@ -32,7 +32,7 @@ async fn insecure_nodes_open_only_their_cluster_port_also_after_a_restart() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn data_directories_from_loopback_open_no_port_and_run_jobs_through_the_seed() {
     let Some(mut hosts) = Hosts::connect(3) else { return };
     hosts.spawn(0, INSECURE);
@@ -52,7 +52,7 @@ async fn data_directories_from_loopback_open_no_port_and_run_jobs_through_the_se
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn node_without_an_invite_waits_for_its_seed_and_prints_the_command_that_joins() {
     let Some(mut hosts) = Hosts::connect(2) else { return };
     hosts.spawn(1, SECURE);
@@ -70,7 +70,7 @@ async fn node_without_an_invite_waits_for_its_seed_and_prints_the_command_that_j
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn node_with_other_security_than_its_seed_says_what_to_do() {
     let Some(mut hosts) = Hosts::connect(3) else { return };
     hosts.start(0, SECURE).await;
@@ -81,7 +81,7 @@ async fn node_with_other_security_than_its_seed_says_what_to_do() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn new_node_waits_for_its_network() {
     let Some(mut hosts) = Hosts::connect(2) else { return };
     hosts.machines.shell(1, "ip -4 address flush dev eth0");
@@ -93,7 +93,7 @@ async fn new_node_waits_for_its_network() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn nodes_on_all_addresses_find_their_own_and_answer_to_their_host_name() {
     let Some(mut hosts) = Hosts::connect(2) else { return };
     hosts.spawn(0, "flockwork node --insecure --listen 0.0.0.0:7071 --http 0.0.0.0:7070");
@@ -106,7 +106,7 @@ async fn nodes_on_all_addresses_find_their_own_and_answer_to_their_host_name() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn further_node_with_a_seed_on_loopback_runs_jobs_of_other_hosts() {
     let Some(mut hosts) = Hosts::connect(2) else { return };
     hosts.start(0, &format!("{INSECURE} --listen 0.0.0.0:7071")).await;
@@ -121,7 +121,7 @@ async fn further_node_with_a_seed_on_loopback_runs_jobs_of_other_hosts() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn port_in_use_gives_the_command_for_a_second_node() {
     for line in ["flockwork node --replicas 2", INSECURE] {
         let Some(mut hosts) = Hosts::connect(1) else { return };
@@ -134,7 +134,7 @@ async fn port_in_use_gives_the_command_for_a_second_node() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn first_node_with_an_empty_disk_is_told_to_join_its_old_cluster() {
     let Some(mut hosts) = Hosts::connect(2) else { return };
     let first = format!("flockwork node --listen {SEED}");

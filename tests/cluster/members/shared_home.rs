@@ -38,7 +38,7 @@ fn give_to_another_machine(folder: &Path) -> bool {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn second_machine_leaves_the_identity_of_a_stopped_node_alone() {
     let home = TempDir::new().unwrap();
     let folder = home.path().join(".local/share/flockwork");
@@ -59,7 +59,7 @@ async fn second_machine_leaves_the_identity_of_a_stopped_node_alone() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn down_stops_only_the_cluster_of_this_machine() {
     let home = TempDir::new().unwrap();
     let folder = home.path().join(".local/state/flockwork");

@@ -50,7 +50,7 @@ async fn every_view_of_a_cut_names_the_other_side() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn node_that_reaches_all_names_a_broken_link_between_two_others() {
     let cluster = Cluster::with(3, |_| "--slots 2 --enable-fault-injection".to_owned()).await;
     for (from, to) in [(1, 2), (2, 1)] {
@@ -67,7 +67,7 @@ async fn node_that_reaches_all_names_a_broken_link_between_two_others() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn copies_that_a_stopping_node_keeps_are_no_difference() {
     let cluster = Cluster::of(3).await;
     let ids = cluster.submit_all(0, &vec![json!({"command": ["true"]}); 5], false).await;

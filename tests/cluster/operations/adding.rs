@@ -53,7 +53,7 @@ async fn run_on(hosts: &Hosts, label: &str, code: &str) -> String {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn each_host_gets_its_result_over_one_connection() {
     let Some(mut hosts) = Hosts::boot(&[Init::Cron, Init::None]).await else { return };
     let shared = ["--cluster", "lab", "--partitions", "64", "--replicas", "2", "--forget-after", "3h"];
@@ -82,7 +82,7 @@ async fn each_host_gets_its_result_over_one_connection() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn repeating_ends_no_job_and_cron_brings_the_node_back() {
     let Some(mut hosts) = Hosts::boot(&[Init::Cron]).await else { return };
     hosts.start_first_node(&["--listen", FIRST_NODE]).await;
@@ -133,7 +133,7 @@ async fn repeating_ends_no_job_and_cron_brings_the_node_back() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn systemd_runs_the_nodes_of_root_and_of_a_lingering_user() {
     let Some(mut hosts) = Hosts::boot(&[Init::Systemd, Init::Systemd]).await else { return };
     hosts.start_first_node(&["--listen", FIRST_NODE]).await;
@@ -170,7 +170,7 @@ async fn systemd_runs_the_nodes_of_root_and_of_a_lingering_user() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn user_who_cannot_linger_gets_a_process_that_outlasts_the_logout_or_a_refusal() {
     let Some(mut hosts) = Hosts::boot(&[Init::Systemd]).await else { return };
     hosts.start_first_node(&["--listen", FIRST_NODE]).await;
@@ -185,7 +185,7 @@ async fn user_who_cannot_linger_gets_a_process_that_outlasts_the_logout_or_a_ref
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn password_is_asked_once_and_a_node_of_another_cluster_stays() {
     let Some(mut hosts) = Hosts::boot(&[Init::None]).await else { return };
     hosts.start_first_node(&["--listen", FIRST_NODE]).await;
@@ -207,7 +207,7 @@ async fn password_is_asked_once_and_a_node_of_another_cluster_stays() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn program_that_cannot_run_is_refused_and_leaves_no_file() {
     let Some(mut hosts) = Hosts::boot(&[Init::None]).await else { return };
     hosts.start_first_node(&["--listen", FIRST_NODE]).await;
@@ -228,7 +228,7 @@ async fn program_that_cannot_run_is_refused_and_leaves_no_file() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn cluster_that_hosts_cannot_join_is_refused_before_any_login() {
     let Some(mut hosts) = Hosts::boot(&[]).await else { return };
     assert_fails(&hosts.flockwork(&["add", "h0"]).await, 5, &["start the first node"]);
@@ -263,7 +263,7 @@ async fn invalid_arguments_are_usage_errors() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn installed_and_added_hosts_outlast_a_reboot_and_an_upgrade_from_a_laptop() {
     let Some(mut hosts) = Hosts::boot(&[Init::Systemd, Init::Systemd, Init::Cron]).await else { return };
     // Without its symbols, the binary has less than half the size.

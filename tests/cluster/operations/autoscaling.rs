@@ -56,7 +56,7 @@ async fn wait_for_nodes(home: &Path, expected: &[&str]) {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn local_cluster_grows_while_jobs_wait_and_shrinks_when_idle() {
     let home = TempDir::new().unwrap();
     let home = home.path();
@@ -86,7 +86,7 @@ async fn local_cluster_grows_while_jobs_wait_and_shrinks_when_idle() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn local_cluster_starts_a_lost_node_again() {
     let home = TempDir::new().unwrap();
     let home = home.path();
@@ -148,7 +148,7 @@ async fn only_jobs_that_new_nodes_can_run_need_nodes() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn hook_gets_absolute_numbers_although_its_caller_is_killed() {
     let cluster = Cluster::with(3, |_| "--slots 1".to_owned()).await;
     let dir = TempDir::new().unwrap();
@@ -197,7 +197,7 @@ async fn hook_gets_absolute_numbers_although_its_caller_is_killed() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn node_with_idle_exit_leaves_when_its_job_has_ended() {
     let mut cluster = Cluster::of(2).await;
     let job = cluster.submit(0, json!({"command": ["sleep", "12"], "require": {"node": "extra"}})).await;

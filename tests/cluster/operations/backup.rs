@@ -71,7 +71,7 @@ async fn listed(cluster: &Cluster) -> Vec<String> {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn after_the_loss_of_all_nodes_each_unfinished_job_runs_once_and_each_schedule_exists_once() {
     let (place, mut old) = (Place::new(), Cluster::of(3).await);
     let done = place.submit(&old, "--own-dir --out model", "log done; echo weights >model").await;
@@ -180,7 +180,7 @@ async fn job_of_a_person_keeps_its_submitter_and_needs_its_secrets() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn unusable_file_changes_nothing_and_other_files_are_not_replaced() {
     let (place, old) = (Place::new(), Cluster::of(1).await);
     place.submit(&old, "--delay 24h", "true").await;
@@ -204,7 +204,7 @@ async fn unusable_file_changes_nothing_and_other_files_are_not_replaced() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn export_warns_of_one_absent_node_and_fails_without_most_copies() {
     let (place, mut cluster) = (Place::new(), Cluster::of(3).await);
     place.submit(&cluster, "--delay 24h --durability all", "true").await;
@@ -227,7 +227,7 @@ async fn export_warns_of_one_absent_node_and_fails_without_most_copies() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn drained_node_exports() {
     let place = Place::new();
     let cluster = Cluster::of(2).await;
@@ -237,7 +237,7 @@ async fn drained_node_exports() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn refused_job_keeps_out_only_the_jobs_that_wait_for_it() {
     let (place, old) = (Place::new(), Cluster::of(1).await);
     let first = place.submit(&old, "--delay 24h --key nightly", "true").await;
@@ -254,7 +254,7 @@ async fn refused_job_keeps_out_only_the_jobs_that_wait_for_it() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn array_of_an_interrupted_import_waits_for_the_next_import() {
     let (place, mut old) = (Place::new(), Cluster::of(1).await);
     let array = place.submit(&old, "--array 1-2", "test {} = 1 || gate; log {}").await;
@@ -287,7 +287,7 @@ async fn array_of_an_interrupted_import_waits_for_the_next_import() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn flows_continue_with_the_steps_that_had_not_ended() {
     let (place, mut old) = (Place::new(), Cluster::of(1).await);
     let (gate, ledger) = (place.path("gate"), place.path("ledger"));

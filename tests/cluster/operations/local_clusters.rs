@@ -65,7 +65,7 @@ async fn up_runs_a_cluster_until_ctrl_c() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn nodes_stop_when_up_is_killed() {
     let home = TempDir::new().unwrap();
     let mut up = Running::start(program(home.path()), ["up", "--nodes", "2", "-o", "json"]);
@@ -76,7 +76,7 @@ async fn nodes_stop_when_up_is_killed() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn cluster_in_the_background_runs_until_down() {
     if !is_default_port_free() {
         return;
@@ -117,7 +117,7 @@ async fn cluster_in_the_background_runs_until_down() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn background_cluster_that_cannot_start_is_an_error() {
     let home = TempDir::new().unwrap();
     let file = home.path().join("file");

@@ -28,7 +28,7 @@ async fn owner_of(cluster: &Cluster, via: usize, job: &str) -> usize {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn id_of_a_job_finds_its_submit_takeover_seal_and_handoff() {
     assert!(PAGE.contains(&format!("FLOCKWORK_LOG={FILTER}")));
     let mut cluster = Cluster::of(3).await;

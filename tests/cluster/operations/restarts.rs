@@ -45,7 +45,7 @@ async fn wait_until_frozen(pid: u32) {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn jobs_print_each_line_once_through_twenty_restarts() {
     let cluster = two_nodes("").await;
     let script =
@@ -75,7 +75,7 @@ async fn jobs_print_each_line_once_through_twenty_restarts() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn exit_and_checkpoint_between_the_two_binaries_count() {
     let (mut cluster, dir) = (two_nodes("").await, tempfile::tempdir().unwrap());
     cluster.leave(1).await;
@@ -122,7 +122,7 @@ async fn job_keeps_its_gpu_files_input_and_token() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn limits_hold_through_restarts() {
     let cluster = two_nodes("").await;
     let limited = start(&cluster, "sleep 600", json!({"timeout": "8s"})).await;
@@ -146,7 +146,7 @@ async fn limits_hold_through_restarts() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn exclusive_job_is_named_and_returned_only_with_now() {
     let cluster = Cluster::of(1).await;
     let id = cluster.submit(0, json!({"command": ["sleep", "600"], "on_partition": "pause"})).await;
@@ -163,7 +163,7 @@ async fn exclusive_job_is_named_and_returned_only_with_now() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn new_settings_apply_and_wrong_ones_are_refused() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut cluster = two_nodes(&format!("--config {}", file.path().display())).await;
@@ -185,7 +185,7 @@ async fn new_settings_apply_and_wrong_ones_are_refused() {
 }
 
 #[tokio::test]
-#[ignore = "slow: CI runs it"]
+#[ignore = ".ci/long"]
 async fn kill_at_each_step_leaves_no_process_and_loses_no_record() {
     let mut cluster = Cluster::of(1).await;
     for step in ["settle", "frozen", "closed", "executed", "guard", "adopted"] {
@@ -207,7 +207,7 @@ async fn kill_at_each_step_leaves_no_process_and_loses_no_record() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn sigterm_between_the_two_binaries_stops_the_node_in_order() {
     let mut cluster = two_nodes("").await;
     cluster.leave(1).await;
@@ -222,7 +222,7 @@ async fn sigterm_between_the_two_binaries_stops_the_node_in_order() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn failing_binary_costs_no_job_and_is_not_installed() {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let (installed, new) = (dir.path().join("flockwork"), dir.path().join("new"));

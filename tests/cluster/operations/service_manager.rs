@@ -22,7 +22,7 @@ async fn node_reports_to_systemd_until_it_ends() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn node_reports_to_an_abstract_socket() {
     let home = TempDir::new().unwrap();
     let name = home.path().to_str().unwrap();
@@ -33,7 +33,7 @@ async fn node_reports_to_an_abstract_socket() {
 
 /// The unit forbids a restart after the exit code 2.
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn name_without_an_address_gives_an_exit_code_that_allows_a_restart() {
     let home = TempDir::new().unwrap();
     let run = async |arguments: &[&str]| Running::start(program(home.path()), arguments).finish().await;
@@ -50,7 +50,7 @@ async fn name_without_an_address_gives_an_exit_code_that_allows_a_restart() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn reload_keeps_the_job_and_follows_the_link_of_the_binary() {
     let Some(mut hosts) = Hosts::connect(1) else { return };
     let start = r#"mkdir bin; ln -s $(command -v flockwork) bin; printf '[node]\nhttp = ":7080"\n' >settings
@@ -70,7 +70,7 @@ async fn reload_keeps_the_job_and_follows_the_link_of_the_binary() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn jobs_have_the_variables_of_a_login_and_the_first_limit_of_open_files() {
     let Some(mut hosts) = Hosts::connect(1) else { return };
     hosts.start(0, "ulimit -Sn 64; exec env -u USER -u LOGNAME -u SHELL flockwork node --slots 40 --docker off").await;
@@ -86,7 +86,7 @@ async fn jobs_have_the_variables_of_a_login_and_the_first_limit_of_open_files() 
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn lines_have_priorities_only_in_the_journal() {
     let Some(mut hosts) = Hosts::connect(1) else { return };
     let journal = "export JOURNAL_STREAM=$(stat -Lc %d:%i /dev/stderr)";
@@ -100,7 +100,7 @@ async fn lines_have_priorities_only_in_the_journal() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn node_asks_for_time_only_while_it_restarts_or_stops() {
     const REQUEST: &str = "EXTEND_TIMEOUT_USEC=180000000\n";
     let Some(mut hosts) = Hosts::connect(1) else { return };
@@ -159,7 +159,7 @@ async fn check_reports(home: &Path, systemd: UnixDatagram, address: &str) {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn second_install_keeps_the_data_and_the_address_and_names_the_other_options() {
     let Some(hosts) = ssh_hosts::Hosts::boot(&[ssh_hosts::Init::None]).await else { return };
     hosts.write("h0/local/bin/flockwork", std::fs::read(env!("CARGO_BIN_EXE_flockwork")).unwrap());
@@ -175,7 +175,7 @@ async fn second_install_keeps_the_data_and_the_address_and_names_the_other_optio
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn service_keeps_the_visible_gpus_of_its_install() {
     let Some(hosts) = ssh_hosts::Hosts::boot(&[ssh_hosts::Init::None]).await else { return };
     hosts.write("h0/local/bin/flockwork", std::fs::read(env!("CARGO_BIN_EXE_flockwork")).unwrap());

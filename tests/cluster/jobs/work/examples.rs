@@ -30,7 +30,7 @@ async fn all_commands_take_the_task_that_was_retried_alone() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn retry_of_one_task_does_not_hide_the_other_failures() {
     let script = format!(
         "{SWEEP}; echo two > ok2; echo three > ok3; flockwork retry --wait sweep.2 >&2
@@ -42,7 +42,7 @@ async fn retry_of_one_task_does_not_hide_the_other_failures() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn repeated_request_finds_its_retry_although_tasks_have_succeeded_since() {
     let cluster = Cluster::of(2).await;
     let desk = Desk::at(&cluster);
@@ -62,7 +62,7 @@ async fn repeated_request_finds_its_retry_although_tasks_have_succeeded_since() 
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn first_results_stay_while_a_retry_runs() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -75,7 +75,7 @@ async fn first_results_stay_while_a_retry_runs() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn cache_gives_the_result_of_a_redo() {
     let script = r#"cached() { flockwork submit --cache --array 1-2 --own-dir --out 'r*' --wait -- cp $PWD/data 'r{}'; }
         reader() { flockwork run --cache --files-from d=$a -- cat d/r1; }
@@ -86,7 +86,7 @@ async fn cache_gives_the_result_of_a_redo() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn rm_spares_the_files_for_the_reader_of_a_retry() {
     let script = format!(
         "{SWEEP}; touch ok2 ok3; r=$(flockwork retry --wait $a)
@@ -98,7 +98,7 @@ async fn rm_spares_the_files_for_the_reader_of_a_retry() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn rm_refuses_a_name_in_doubt() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -116,7 +116,7 @@ async fn rm_refuses_a_name_in_doubt() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn name_finds_a_newer_flow_and_warns_of_unfinished_twins() {
     let script = r#"flockwork submit --name nightly --wait -- true >&2
         printf 'name = "nightly"\n[steps.load]\nrun = "false"\n' > flow.toml; flockwork submit -f flow.toml >&2
@@ -127,7 +127,7 @@ async fn name_finds_a_newer_flow_and_warns_of_unfinished_twins() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn job_has_its_own_last() {
     let script = r#"outer=$(flockwork submit --wait -e HOME -e FLOCKWORK_ADDR -- \
             sh -c 'test $(flockwork submit -- true) = $(flockwork job last -o id)')
@@ -136,7 +136,7 @@ async fn job_has_its_own_last() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn resume_of_an_ended_job_advises_its_checkpoint() {
     let script =
         "flockwork run -- sh -c 'echo 1 | flockwork pod checkpoint -; false' || flockwork resume last 2>&1 | cat";
@@ -144,7 +144,7 @@ async fn resume_of_an_ended_job_advises_its_checkpoint() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn retry_of_a_run_counts_for_the_overlap_of_its_schedule() {
     let cluster = Cluster::of(2).await;
     let start = |overlap: &str, when: &str| {
@@ -165,7 +165,7 @@ async fn retry_of_a_run_counts_for_the_overlap_of_its_schedule() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn retry_of_a_scheduled_flow_counts_for_the_overlap_too() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -180,7 +180,7 @@ async fn retry_of_a_scheduled_flow_counts_for_the_overlap_too() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn part_of_a_long_list_is_no_success() {
     let script = r#"echo '{"command": ["true"], "name": "part", "key": "group-0123456789abcdef-2/1", "array": {"lines": ["a"]}}' |
             flockwork submit -f - >&2
@@ -189,7 +189,7 @@ async fn part_of_a_long_list_is_no_success() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn part_of_a_long_list_with_a_key_is_no_success() {
     // Other jobs have the keys that the second array may get.
     let script = format!(
@@ -200,7 +200,7 @@ async fn part_of_a_long_list_with_a_key_is_no_success() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn long_list_stays_whole_through_two_retries_and_an_export() {
     crate::harness::admission::admit(2);
     let (old, new) = (Cluster::of(1).await, Cluster::of(1).await);

@@ -160,20 +160,20 @@ fn seeds(default: u64) -> Range<u64> {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn core_agrees_with_the_model() {
     check_all(&Target::Core, seeds(2_000)).await;
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 async fn commands_agree_with_the_model() {
     let binary = std::env::var_os("WORK_BINARY").unwrap_or_else(|| env!("CARGO_BIN_EXE_flockwork").into());
     check_all(&Target::Node(Terminal::start(binary).await), seeds(3)).await;
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long versions"]
 async fn version_0_6_differs_only_where_it_was_wrong() {
     let binary = std::env::var_os("WORK_BINARY").unwrap_or_else(|| program_of(PREVIOUS_RELEASE));
     crate::harness::admission::admit(2);

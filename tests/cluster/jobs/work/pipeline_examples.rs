@@ -9,7 +9,7 @@ use crate::compat::upgrades::program_of;
 use crate::files::Desk;
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn change_of_a_step_runs_the_later_ones_again() {
     let script = r#"for lines in 50 20 20; do
             echo "steps.filter.run = 'seq $lines > $PWD/clean'
@@ -20,7 +20,7 @@ async fn change_of_a_step_runs_the_later_ones_again() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn redo_replaces_a_cached_task_with_its_own_input() {
     let script = r#"touch a; sweep() { echo a | flockwork submit -a - --in {} --cache --wait -- sh -c "cat $PWD/value"; }
         echo old > value; a=$(sweep)
@@ -30,7 +30,7 @@ async fn redo_replaces_a_cached_task_with_its_own_input() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn flows_that_read_one_job_keep_their_names() {
     let script = r#"data=$(flockwork submit --own-dir --out d -- touch d)
         for name in small large; do
@@ -44,7 +44,7 @@ async fn flows_that_read_one_job_keep_their_names() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn flow_continues_from_a_step_that_was_retried_alone() {
     let script = r#"echo "name = 'study'
             steps.a = { run = 'echo half > out; rm $PWD/ok && echo whole > out', files_out = ['out'] }
@@ -55,7 +55,7 @@ async fn flow_continues_from_a_step_that_was_retried_alone() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn retries_of_runs_take_turns() {
     let script = r#"echo "cd $PWD; test -e ok && mkdir lock && until test -e go; do sleep 0.1; done && rmdir lock" > run
         echo "steps.a.run = 'sh $PWD/run'" > flow.toml
@@ -70,7 +70,7 @@ async fn retries_of_runs_take_turns() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn key_of_a_user_makes_no_group() {
     let script = r#"for name in first second; do
             echo $name | flockwork submit -a - --name $name --key group-a/$name --own-dir --out {} --wait -- touch {} >&2
@@ -79,7 +79,7 @@ async fn key_of_a_user_makes_no_group() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn schedule_gives_the_files_of_a_repaired_run() {
     let script = r#"s=$(flockwork submit --name nightly --cron @yearly --own-dir --out report -- mv $PWD/day report)
         echo monday > day; flockwork wait $(flockwork trigger $s) >&2
@@ -90,7 +90,7 @@ async fn schedule_gives_the_files_of_a_repaired_run() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn reader_is_told_of_a_redo_and_of_its_removal() {
     let script = r#"reader() { flockwork run --files-from d=$a -- cat d/r1 2> said; grep -c "$1" said; }
         echo old > data; a=$(flockwork submit --array 1-2 --own-dir --out 'r*' --wait -- cp $PWD/data 'r{}')
@@ -101,7 +101,7 @@ async fn reader_is_told_of_a_redo_and_of_its_removal() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn reader_is_told_of_files_from_after_the_last_checkpoint() {
     let script = r#"flockwork submit --retries 1 --backoff 10ms --own-dir --out 'r*' -- sh -c \
             'test $FLOCKWORK_ATTEMPT = 2 || { touch r1; echo 1 | flockwork pod checkpoint -; touch r2; false; }' >&2
@@ -110,7 +110,7 @@ async fn reader_is_told_of_files_from_after_the_last_checkpoint() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long"]
 async fn name_means_the_newest_job_or_warns() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
@@ -126,7 +126,7 @@ async fn name_means_the_newest_job_or_warns() {
 }
 
 #[tokio::test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/long versions"]
 async fn keys_and_cached_results_of_version_0_5_are_found() {
     let previous = program_of("0.5.0");
     let mut cluster = Cluster::of_program(1, &previous, "").await;
