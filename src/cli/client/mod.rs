@@ -650,7 +650,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    #[ignore = "CI runs it"]
+    #[ignore = ".ci/run"]
     async fn slow_refusal_is_followed_by_one_more_try() {
         let (client, tries) = (Client::new(&["127.0.0.1:9".to_owned()], None).unwrap(), AtomicUsize::new(0));
         let refuse = async |_: &str| -> Result<(), AddressError> {

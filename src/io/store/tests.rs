@@ -372,7 +372,7 @@ fn log_stays_short_and_free_space_is_returned() {
 
 /// The child process of the next two tests. They kill it or limit its file size.
 #[test]
-#[ignore = "only runs as the child process of another test"]
+#[ignore = "child process"]
 fn child_process_that_commits_until_it_is_killed() {
     let dir = std::env::var_os("FLOCKWORK_TEST_STORE").expect("the parent names the directory");
     let (mut store, _) = TestStore::open(Path::new(&dir));

@@ -324,7 +324,7 @@ fn rows_that_are_sorted_by_node_keep_all_nodes_busy() {
 }
 
 #[test]
-#[ignore = "long"]
+#[ignore = ".ci/long"]
 fn ten_thousand_sorted_rows_keep_twenty_nodes_busy() {
     assert_sorted_rows_fill_the_slots(20, 500);
 }

@@ -52,7 +52,7 @@ fn failures_and_jobs_of_other_people_are_not_reused() {
 }
 
 #[test]
-#[ignore = "one of the longest stories; .ci/long runs it"]
+#[ignore = ".ci/long"]
 fn reused_result_outlives_the_job_that_ran_and_a_restart() {
     let mut world = cluster(4);
     let job = |hours: u64| Spec { cache: true, ttl: Some(Duration::from_secs(hours * 3_600)), ..work(50, 0) };

@@ -67,7 +67,7 @@ fn failure_cancels_the_jobs_that_need_a_success() {
 }
 
 #[test]
-#[ignore = "one of the longest stories; .ci/long runs it"]
+#[ignore = ".ci/long"]
 fn released_job_starts_although_the_other_one_has_expired() {
     let mut world = cluster(3);
     let first = world.submit(0, Spec { ttl: Some(SECOND * 3_600), ..work(100, 0) });
@@ -84,7 +84,7 @@ fn released_job_starts_although_the_other_one_has_expired() {
 }
 
 #[test]
-#[ignore = "one of the longest stories; .ci/long runs it"]
+#[ignore = ".ci/long"]
 fn late_success_of_a_failed_job_starts_nothing() {
     const DAY: Duration = Duration::from_secs(24 * 3_600);
     let mut world = cluster_of(Options { forget_after: DAY, ..Options::new(1, 7) });
@@ -114,7 +114,7 @@ fn late_success_of_a_failed_job_starts_nothing() {
 }
 
 #[test]
-#[ignore = "one of the longest stories; .ci/long runs it"]
+#[ignore = ".ci/long"]
 fn job_that_succeeded_is_kept_as_long_as_another_one_waits() {
     const HOUR: Duration = Duration::from_secs(3_600);
     let mut world = cluster(3);

@@ -142,7 +142,7 @@ fn burst_on_24_slow_nodes_is_acknowledged_without_needless_repetitions() {
 }
 
 #[test]
-#[ignore = "long"]
+#[ignore = ".ci/long"]
 fn many_nodes_keep_working_at_two_and_ten_times_their_capacity() {
     // A short run would reach more, because the seals come later.
     let capacity = 60;
@@ -157,7 +157,7 @@ fn many_nodes_keep_working_at_two_and_ten_times_their_capacity() {
 }
 
 #[test]
-#[ignore = "long"]
+#[ignore = ".ci/long"]
 fn many_nodes_recover_under_load_from_a_slow_minute() {
     let mut lab = Lab::new(24, 300.0);
     lab.run(SECOND * 60, 100);
@@ -169,7 +169,7 @@ fn many_nodes_recover_under_load_from_a_slow_minute() {
 }
 
 #[test]
-#[ignore = "long"]
+#[ignore = ".ci/long"]
 fn three_of_200_slow_nodes_wake_without_further_verdicts() {
     let mut lab = Lab::new(200, 20.0);
     lab.run(SECOND * 3, 0);

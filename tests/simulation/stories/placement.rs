@@ -295,7 +295,7 @@ fn equal_jobs_start_in_the_order_of_their_submits() {
 }
 
 #[test]
-#[ignore = "one of the longest stories; .ci/long runs it"]
+#[ignore = ".ci/long"]
 fn mixed_day_of_a_lab_leaves_no_usable_slot_idle() {
     let violations = |seed, planted| {
         let mut world = World::new(Options { planted, ..workloads::options(seed) });

@@ -297,7 +297,7 @@ fn no_job_starts_on_a_clearly_busier_node() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
+#[ignore = ".ci/long"]
 fn no_job_starts_on_a_clearly_busier_node_among_200() {
     mixed_work(1, 200, None).assert_no_violation();
     assert_checker_finds_ignored_load(200);

@@ -76,7 +76,7 @@ impl Stores {
 }
 
 #[test]
-#[ignore = "one of the longest stories; .ci/long runs it"]
+#[ignore = ".ci/long"]
 fn usage_of_three_days_lacks_at_most_one_save_interval_for_each_crashed_pod() {
     let retention = Duration::from_hours(1);
     let options = Options { is_leisurely: true, drift_ppm: 0, slots: 2, retention, ..Options::new(1, NODES) };

@@ -124,7 +124,7 @@ async fn work_of_a_node_is_bounded_with_25_nodes() {
 }
 
 #[tokio::test]
-#[ignore = "a long run that opens thousands of sockets: cargo test --lib 100_nodes -- --ignored"]
+#[ignore = ".ci/long"]
 async fn work_of_a_node_is_bounded_with_100_nodes() {
     assert_little_work(100).await;
 }

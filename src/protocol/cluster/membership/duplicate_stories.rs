@@ -53,7 +53,7 @@ fn check_serves(world: &mut World, host: HostId) -> Result<(), String> {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn copy_of_a_running_node_stops_before_it_serves() {
     for_each_seed("copy_of_a_running_node_stops_before_it_serves", 20, |seed| {
         // In a cluster of one node, no other member can say which process it follows.
@@ -79,7 +79,7 @@ fn copy_of_a_running_node_stops_before_it_serves() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn copy_that_cannot_reach_the_original_learns_of_it_from_other_members() {
     for_each_seed("copy_that_cannot_reach_the_original_learns_of_it_from_other_members", 20, |seed| {
         let mut world = World::running(seed, 5);
@@ -93,7 +93,7 @@ fn copy_that_cannot_reach_the_original_learns_of_it_from_other_members() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn copy_started_while_the_original_was_down_becomes_the_member() {
     for_each_seed("copy_started_while_the_original_was_down_becomes_the_member", 20, |seed| {
         let mut world = World::running(seed, 5);
@@ -112,7 +112,7 @@ fn copy_started_while_the_original_was_down_becomes_the_member() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn copy_with_the_generation_of_the_serving_node_stops() {
     for_each_seed("copy_with_the_generation_of_the_serving_node_stops", 20, |seed| {
         let mut world = World::running(seed, 5);
@@ -132,7 +132,7 @@ fn copy_with_the_generation_of_the_serving_node_stops() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn one_of_two_copies_that_start_together_stops() {
     for_each_seed("one_of_two_copies_that_start_together_stops", 30, |seed| {
         let mut world = World::running(seed, 5);
@@ -154,7 +154,7 @@ fn one_of_two_copies_that_start_together_stops() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn copy_that_answers_over_the_link_of_a_member_does_not_replace_the_running_node() {
     for_each_seed("copy_that_answers_over_the_link_of_a_member_does_not_replace_the_running_node", 20, |seed| {
         let mut world = World::running(seed, 3);
@@ -170,7 +170,7 @@ fn copy_that_answers_over_the_link_of_a_member_does_not_replace_the_running_node
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn copy_that_answers_over_all_links_replaces_a_silent_node() {
     for_each_seed("copy_that_answers_over_all_links_replaces_a_silent_node", 20, |seed| {
         let mut world = World::running(seed, 3);
@@ -184,7 +184,7 @@ fn copy_that_answers_over_all_links_replaces_a_silent_node() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn members_return_to_the_running_node_when_the_followed_copy_ends() {
     for_each_seed("members_return_to_the_running_node_when_the_followed_copy_ends", 20, |seed| {
         let mut world = World::running(seed, 3);
@@ -202,7 +202,7 @@ fn members_return_to_the_running_node_when_the_followed_copy_ends() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn new_member_that_first_hears_of_a_refused_copy_follows_the_running_node() {
     for_each_seed("new_member_that_first_hears_of_a_refused_copy_follows_the_running_node", 20, |seed| {
         let mut world = World::running(seed, 3);
@@ -232,7 +232,7 @@ fn part_and_heal(world: &mut World, its_side: &[HostId]) -> (HostId, Vec<HostId>
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn after_a_network_partition_the_followed_process_continues() {
     for_each_seed("after_a_network_partition_the_followed_process_continues", 20, |seed| {
         let mut world = World::running(seed, 5);
@@ -251,7 +251,7 @@ fn after_a_network_partition_the_followed_process_continues() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn after_a_network_partition_with_a_followed_process_on_each_side_the_later_start_continues() {
     for_each_seed(
         "after_a_network_partition_with_a_followed_process_on_each_side_the_later_start_continues",

@@ -41,7 +41,7 @@ fn check_both_warn(protocol: Protocol, seed: u64) -> Result<(), String> {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn both_nodes_name_the_blocked_protocol() {
     for_each_seed("both_nodes_name_the_blocked_protocol", 10, |seed| {
         check_both_warn(Protocol::Udp, seed)?;
@@ -50,7 +50,7 @@ fn both_nodes_name_the_blocked_protocol() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn no_firewall_warning_for_down_frozen_or_slow_nodes() {
     for_each_seed("no_firewall_warning_for_down_frozen_or_slow_nodes", 10, |seed| {
         let mut world = World::running(seed, 6);

@@ -8,7 +8,7 @@ use super::*;
 const MEMBERS: usize = 40;
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn large_cluster_detects_a_frozen_and_a_killed_node() {
     for_each_seed("large_cluster_detects_a_frozen_and_a_killed_node", 2, |seed| {
         let mut world = World::running(seed, MEMBERS);
@@ -25,7 +25,7 @@ fn large_cluster_detects_a_frozen_and_a_killed_node() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn slow_and_lossy_network_brings_no_node_of_a_large_cluster_down() {
     for_each_seed("slow_and_lossy_network_brings_no_node_of_a_large_cluster_down", 1, |seed| {
         let mut world = World::running(seed, MEMBERS);
@@ -37,7 +37,7 @@ fn slow_and_lossy_network_brings_no_node_of_a_large_cluster_down() {
 
 /// The owner of an exclusive job relies on this time before it starts the job again.
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn smaller_side_loses_its_majority_within_a_probe_interval_for_each_member() {
     for_each_seed("smaller_side_loses_its_majority_within_a_probe_interval_for_each_member", 1, |seed| {
         for (members, size) in
@@ -60,7 +60,7 @@ fn smaller_side_loses_its_majority_within_a_probe_interval_for_each_member() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn starved_minority_of_a_large_cluster_loses_its_majority_in_time() {
     for_each_seed("starved_minority_of_a_large_cluster_loses_its_majority_in_time", 1, |seed| {
         [1, 3, 4].into_iter().try_for_each(|size| check_starved_minority(seed, MEMBERS, size, secs(2), 11))

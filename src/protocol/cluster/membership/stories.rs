@@ -47,7 +47,7 @@ fn detection_times(count: usize, seeds: u64, fault: impl Fn(&mut World, HostId))
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn killed_node_is_down_until_it_restarts() {
     for_each_seed("killed_node_is_down_until_it_restarts", 20, |seed| {
         let mut world = World::running(seed, 10);
@@ -61,7 +61,7 @@ fn killed_node_is_down_until_it_restarts() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn all_nodes_detect_a_failure_within_seconds() {
     let frozen = median(detection_times(24, 15, World::freeze));
     let killed = |connected| {
@@ -82,7 +82,7 @@ fn all_nodes_detect_a_failure_within_seconds() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn frozen_node_is_down_until_it_resumes_and_refutes() {
     for_each_seed("frozen_node_is_down_until_it_resumes_and_refutes", 20, |seed| {
         let mut world = World::running(seed, 10);
@@ -101,7 +101,7 @@ fn frozen_node_is_down_until_it_resumes_and_refutes() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn node_refutes_after_a_short_pause_and_is_never_down() {
     for_each_seed("node_refutes_after_a_short_pause_and_is_never_down", 20, |seed| {
         let mut world = World::running(seed, 10);
@@ -114,7 +114,7 @@ fn node_refutes_after_a_short_pause_and_is_never_down() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn node_that_stalls_just_after_its_return_is_not_down_again() {
     for_each_seed("node_that_stalls_just_after_its_return_is_not_down_again", 3, |seed| {
         let mut world = World::running(seed, 10);
@@ -131,7 +131,7 @@ fn node_that_stalls_just_after_its_return_is_not_down_again() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn lag_excuses_a_silent_node_and_no_killed_one() {
     for_each_seed("lag_excuses_a_silent_node_and_no_killed_one", 3, |seed| {
         let mut world = World::running(seed, 10);
@@ -204,7 +204,7 @@ fn starved_nodes_find_a_killed_one() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn paused_node_declares_no_member_down() {
     for_each_seed("paused_node_declares_no_member_down", 20, |seed| {
         let mut world = World::running(seed, 10);
@@ -222,7 +222,7 @@ fn paused_node_declares_no_member_down() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn restart_at_a_new_address_replaces_the_old_address() {
     for_each_seed("restart_at_a_new_address_replaces_the_old_address", 20, |seed| {
         let mut world = World::running(seed, 10);
@@ -244,7 +244,7 @@ fn restart_at_a_new_address_replaces_the_old_address() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn stopped_node_has_left_and_is_not_down() {
     for_each_seed("stopped_node_has_left_and_is_not_down", 20, |seed| {
         let mut world = World::running(seed, 10);
@@ -262,7 +262,7 @@ fn stopped_node_has_left_and_is_not_down() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn two_nodes_that_cannot_reach_each_other_stay_alive() {
     for_each_seed("two_nodes_that_cannot_reach_each_other_stay_alive", 20, |seed| {
         let mut world = World::running(seed, 10);
@@ -274,7 +274,7 @@ fn two_nodes_that_cannot_reach_each_other_stay_alive() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn link_that_fails_in_one_direction_brings_no_node_down() {
     for_each_seed("link_that_fails_in_one_direction_brings_no_node_down", 20, |seed| {
         let mut world = World::running(seed, 10);
@@ -287,7 +287,7 @@ fn link_that_fails_in_one_direction_brings_no_node_down() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn firewall_that_refuses_connections_brings_no_node_down() {
     for_each_seed("firewall_that_refuses_connections_brings_no_node_down", 10, |seed| {
         let mut world = World::running(seed, 10);
@@ -304,7 +304,7 @@ fn firewall_that_refuses_connections_brings_no_node_down() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn member_that_only_half_of_the_nodes_reach_stays_alive() {
     for_each_seed("member_that_only_half_of_the_nodes_reach_stays_alive", 20, |seed| {
         let mut world = World::running(seed, 10);
@@ -315,7 +315,7 @@ fn member_that_only_half_of_the_nodes_reach_stays_alive() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn member_that_one_or_two_nodes_reach_stays_alive() {
     for_each_seed("member_that_one_or_two_nodes_reach_stays_alive", 20, |seed| {
         let mut world = World::running(seed, 10);
@@ -327,7 +327,7 @@ fn member_that_one_or_two_nodes_reach_stays_alive() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn heavy_packet_loss_brings_no_node_down() {
     for_each_seed("heavy_packet_loss_brings_no_node_down", 15, |seed| {
         let mut world = World::running(seed, 10);
@@ -339,7 +339,7 @@ fn heavy_packet_loss_brings_no_node_down() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn slow_network_brings_no_node_down() {
     for_each_seed("slow_network_brings_no_node_down", 10, |seed| {
         let mut world = World::running(seed, 10);
@@ -350,7 +350,7 @@ fn slow_network_brings_no_node_down() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn halves_find_each_other_after_a_network_partition_without_seed_addresses() {
     for_each_seed("halves_find_each_other_after_a_network_partition_without_seed_addresses", 20, |seed| {
         let mut world = World::running(seed, 10);
@@ -381,7 +381,7 @@ fn isolate_and_reconnect_node(seed: u64, rules: Rules) -> Result<(), String> {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn isolated_node_waits_a_full_grace_period_before_it_declares_others_down() {
     for_each_seed("isolated_node_waits_a_full_grace_period_before_it_declares_others_down", 10, |seed| {
         isolate_and_reconnect_node(seed, Rules::default())
@@ -389,7 +389,7 @@ fn isolated_node_waits_a_full_grace_period_before_it_declares_others_down() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn single_survivor_declares_the_others_down_despite_bad_local_health() {
     for_each_seed("single_survivor_declares_the_others_down_despite_bad_local_health", 20, |seed| {
         let mut world = World::running(seed, 5);
@@ -405,7 +405,7 @@ fn single_survivor_declares_the_others_down_despite_bad_local_health() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn members_known_from_disk_are_suspects_until_they_answer() {
     for_each_seed("members_known_from_disk_are_suspects_until_they_answer", 10, |seed| {
         let mut world = World::running(seed, 5);
@@ -430,7 +430,7 @@ fn members_known_from_disk_are_suspects_until_they_answer() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn member_down_for_long_is_forgotten_and_can_rejoin() {
     for_each_seed("member_down_for_long_is_forgotten_and_can_rejoin", 5, |seed| {
         let mut world = World::new(seed, 6);
@@ -457,7 +457,7 @@ fn member_down_for_long_is_forgotten_and_can_rejoin() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn members_forgotten_during_a_long_network_partition_return() {
     for_each_seed("members_forgotten_during_a_long_network_partition_return", 5, |seed| {
         let mut world = World::new(seed, 6);
@@ -485,7 +485,7 @@ fn members_forgotten_during_a_long_network_partition_return() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn equal_halves_forget_no_member_during_a_long_network_partition() {
     for_each_seed("equal_halves_forget_no_member_during_a_long_network_partition", 5, |seed| {
         let mut world = World::new(seed, 6);
@@ -504,7 +504,7 @@ fn equal_halves_forget_no_member_during_a_long_network_partition() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn members_that_operators_forgot_on_both_sides_can_return() {
     for_each_seed("members_that_operators_forgot_on_both_sides_can_return", 5, |seed| {
         let mut world = World::running(seed, 6);
@@ -530,7 +530,7 @@ fn members_that_operators_forgot_on_both_sides_can_return() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn newer_of_two_nodes_with_one_name_does_not_serve() {
     for_each_seed("newer_of_two_nodes_with_one_name_does_not_serve", 10, |seed| {
         let mut world = World::running(seed, 5);
@@ -552,7 +552,7 @@ fn newer_of_two_nodes_with_one_name_does_not_serve() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn node_with_other_cluster_settings_does_not_join_and_names_them() {
     for_each_seed("node_with_other_cluster_settings_does_not_join_and_names_them", 10, |seed| {
         let mut world = World::running(seed, 5);
@@ -575,13 +575,13 @@ fn node_with_other_cluster_settings_does_not_join_and_names_them() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn all_views_are_correct_after_random_faults() {
     for_each_seed("all_views_are_correct_after_random_faults", 20, |seed| soak(seed, Rules::default(), |_| {}));
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn same_random_seed_gives_the_same_run() {
     let run = |seed| {
         let mut world = World::running(seed, 8);
@@ -602,7 +602,7 @@ fn count_failures(seeds: u64, test: impl Fn(u64) -> Result<(), String>) -> usize
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn checkers_detect_missing_refutation() {
     let rules = Rules { refutation: false, ..Rules::default() };
     let failures = count_failures(5, |seed| {
@@ -618,7 +618,7 @@ fn checkers_detect_missing_refutation() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn checkers_detect_gossip_without_comparison() {
     let failures = count_failures(5, |seed| {
         let mut world = World::running(seed, 10);
@@ -631,7 +631,7 @@ fn checkers_detect_gossip_without_comparison() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn checkers_detect_missing_local_health() {
     let rules = Rules { lifeguard: false, ..Rules::default() };
     let failures = count_failures(5, |seed| isolate_and_reconnect_node(seed, rules));
@@ -640,7 +640,7 @@ fn checkers_detect_missing_local_health() {
 
 /// Sends random packets to the members. No member may panic, and the cluster must recover afterwards.
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn cluster_recovers_from_random_packets() {
     for_each_seed("cluster_recovers_from_random_packets", 10, |seed| {
         let mut world = World::running(seed, 5);
@@ -676,7 +676,7 @@ fn cluster_recovers_from_random_packets() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn packets_for_another_cluster_or_node_are_not_answered() {
     let mut world = World::running(1, 2);
     let (now, from, to, addr) = (world.moment(), world.hosts[0].id, world.hosts[1].id, world.addr(0));
@@ -697,7 +697,7 @@ fn packets_for_another_cluster_or_node_are_not_answered() {
 }
 
 #[test]
-#[ignore = "CI runs it"]
+#[ignore = ".ci/run"]
 fn update_own_keeps_the_fields_that_the_membership_sets() {
     let mut world = World::running(1, 3);
     let before = world.member(0).me().clone();
