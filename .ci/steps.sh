@@ -13,14 +13,8 @@ readonly logs
 trap 'rm -rf "$logs"' EXIT
 touch "$logs"/{summary,names,times}
 export TEST_TIMES_FILE=$logs/times # see tests/cluster/harness/admission.rs
+export IGNORED_TESTS_FILE=$logs/ignored # see .ci/tiers.py
 readonly selected=("$@")
-# Parts of the names of ignored tests that .ci/run skips and .ci/long runs.
-readonly LONG_TESTS=(
-    faults:: ::adding:: ::autoscaling:: ::backup:: ::checkpoints:: ::console:: ::containers:: ::ends:: ::kept_work::
-    ::large_trees:: ::networks:: ::pipeline_examples:: ::random_flows:: ::restarts:: ::space:: ::lost_files_are_named 100_nodes
-    ::priorities:: ::service_manager:: ::flow_and_status_say files::returning:: files::projects:: ::node_caches:: ::sweeps:: ::finding::
-    ::ordinary_programs:: ::slurm_resources:: ::trees:: _long_list_ ::long_list_ ::parallel_and_last ::identical_insecure_nodes
-)
 
 # step NAME COMMAND...: runs a step, and adds its result to the summary. Its output is also in $logs/NAME.
 step() {
@@ -83,6 +77,10 @@ finish() {
     fi
     printf '\n=== summary, after %d s\n' "$SECONDS"
     cat "$logs/summary"
+    if ((${#selected[@]} > 0)); then
+        echo "left out: all steps but ${selected[*]}"
+    fi
+    .ci/tiers.py left-out "$logs"/*
     printf '%s\n' "$@"
     if grep -qE '^[^ ]+ +FAILED' "$logs/summary"; then
         echo "a step has failed"

@@ -10,4 +10,4 @@ if ! command -v torchrun >/dev/null || ! command -v nft >/dev/null || ! command 
     apt-get update
     DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends python3-torch iproute2 nftables
 fi
-TORCHRUN=$(command -v torchrun) cargo test --locked --test cluster training_continues -- --ignored --nocapture
+TORCHRUN=$(command -v torchrun) .ci/tiers.py run ".ci/long training" -- --nocapture
