@@ -74,6 +74,8 @@ def check_cpu_load(hosts, group):
     spin = 'timeout 6 sh -c "while :; do :; done"; echo measured; while :; do :; done'
     busy = hosts.run(f"flockwork submit --require node=n2 -- sh -c '{spin}'").strip()
     wait_until("the job has filled its host", lambda: "measured" in hosts.run(f"flockwork logs {busy}"))
+    is_full = re.compile(r"^n2 .* (9\d|100)% of", re.M)
+    wait_until("`top` shows that the job fills its host", lambda: is_full.search(hosts.run("flockwork top --once")))
     nodes = json.loads(hosts.run(f"flockwork explain {busy} -o json"))["nodes"]
     loads = {node["name"]: node["load_percent"] for node in nodes}
     expect("a job that takes all CPUs counts as one slot", loads, {"n1": 0, "n2": 13, "n3": 0})
