@@ -30,6 +30,7 @@ from .connection import Busy, Connection, message_of
 from .directories import store_directory
 from .errors import ClusterUnreachable, FlockworkError, JobFailed
 from .notices import Notices
+from .outage import Outage
 from .project import PROJECT, Project, mode_of, plain_path
 from .selection import Period, Selection
 from .settings import named_addresses, read_settings, store_token
@@ -279,6 +280,7 @@ class AsyncClient:
         self._is_connected = False
         self._retry_timeout = 0
         self._has_answer = False
+        self._outage = Outage(RETRY_TIMEOUT)
         self._was_closed = False
         self._notices = Notices()
 
@@ -518,6 +520,7 @@ class AsyncClient:
                 response = await connection.send(request, stream=stream)
                 break
             except ClusterUnreachable as error:
+                self._outage.handle_failure()
                 # A node that refuses a log or a result may do so for ever, because their node is lost.
                 is_outage = is_long_poll or not isinstance(error, Busy)
                 waits_on = is_outage and self._is_in_use and _outlasts_outages.get()
@@ -535,6 +538,7 @@ class AsyncClient:
             delay = min(2 * delay, 2)
         self._retry_timeout = RETRY_TIMEOUT
         self._has_answer = True
+        self._outage.handle_answer()
         self._notices.handle_answer()
         if response.status >= 300:
             refusal = FlockworkError(message_of(response))

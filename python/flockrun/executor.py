@@ -6,7 +6,8 @@
   again.
 - Few jobs exist at a time: two for each slot of the cluster. All other calls wait here and can be cancelled.
 - If a node is lost, its jobs run again elsewhere. So a call may run more than once.
-- If the network is lost, the futures wait until it is back.
+- If the network is lost, the futures wait until it is back. The exit of Python, and a `with` block that an exception
+  has left, wait only for a minute.
 - `launch` builds the jobs, and `worker` runs them.
 """
 
@@ -15,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import base64
+import concurrent.futures
 import contextlib
 import functools
 import io
@@ -64,6 +66,8 @@ MAX_KEEP_WARM = 3600
 MAX_LOST_SHARE = 0.05
 # How long Ctrl-C waits until the nodes have accepted the cancels, in seconds.
 CANCEL_TIMEOUT = 5
+# How often a program that wants to end looks for an outage, in seconds.
+OUTAGE_CHECK_INTERVAL = 0.2
 
 
 @dataclass
@@ -267,17 +271,37 @@ class Executor(StandardExecutor):
                 raise
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if kind is not None and issubclass(kind, KeyboardInterrupt):
+        if kind is None:
+            self.shutdown()
+        elif issubclass(kind, KeyboardInterrupt):
             self._abort()
         else:
-            self.shutdown()
+            self._wait_while_online()
 
     def _handle_exit(self) -> None:
         # In an interactive session, the last exception may be an old one.
         if isinstance(getattr(sys, "last_value", None), KeyboardInterrupt) and not hasattr(sys, "ps1"):
             self._abort()
         else:
-            self.shutdown()
+            self._wait_while_online()
+
+    def _wait_while_online(self) -> None:
+        """Shuts down, and waits for the calls until an outage is overdue. Running calls keep their futures."""
+        begun = time.monotonic()
+        self.shutdown(wait=False)
+        if self._dispatcher is None:
+            return
+        try:
+            while concurrent.futures.wait([self._dispatcher], OUTAGE_CHECK_INTERVAL).not_done:
+                if self._client._outage.is_overdue(since=begun):
+                    self.shutdown(wait=False, cancel_futures=True)
+                    atexit.unregister(self._handle_exit)
+                    self._client._notices.handle_giving_up()
+                    return
+        except KeyboardInterrupt:
+            self._abort()
+            raise
+        self._dispatcher.result()
 
     def _abort(self) -> None:
         """Shuts down, and cancels all calls."""

@@ -35,6 +35,12 @@ class Notices:
             cause = str(error).partition("\n")[0]
             _log.warning("flockrun: warning: %s; the futures wait until a node answers again", cause)
 
+    def handle_giving_up(self) -> None:
+        _log.warning(
+            "flockrun: warning: no node has answered for a minute, so the executor stops waiting and cancels its "
+            "unsent calls; its jobs may still run (see `flockwork ps`)"
+        )
+
     def handle_answer(self) -> None:
         if self._is_offline:
             self._is_offline = False
