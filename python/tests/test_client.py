@@ -15,6 +15,7 @@ from flockrun import AsyncClient, Client, ClusterUnreachable, FlockworkError, Jo
 from flockrun.program import find_program
 
 
+@pytest.mark.quick
 def test_run_returns_the_output(client: Client) -> None:
     done = client.run(["sh", "-c", "echo out; echo err >&2; cat"], stdin=b"\xff in")
     assert (done.exit_code, done.stdout, done.stderr) == (0, "out\n\ufffd in", "err\n")
@@ -27,6 +28,7 @@ def test_lines_end_only_at_a_line_feed(client: Client) -> None:
     assert list(client.job(done.id).logs()) == [text[:14], text[14:]]
 
 
+@pytest.mark.quick
 def test_files_travel_in_both_directions(client: Client, tmp_path: Path) -> None:
     large = os.urandom(9 << 20)
     (tmp_path / "file").write_bytes(large[: 4 << 20])
@@ -71,6 +73,7 @@ def test_only_missing_pieces_are_sent(tmp_path: Path, monkeypatch) -> None:
         asyncio.run(store(CountingClient(single)))
 
 
+@pytest.mark.quick
 def test_file_that_changes_during_its_upload_arrives_whole(client: Client, tmp_path: Path) -> None:
     file, later = tmp_path / "file", os.urandom(5 << 20)
     file.write_bytes(os.urandom(6 << 20))
@@ -89,6 +92,7 @@ def test_node_without_the_routes_for_pieces_gets_the_whole_file(client: Client) 
     assert old.uploads == [len(content)]
 
 
+@pytest.mark.quick
 def test_too_large_request_is_refused_before_it_is_sent(closed_port: str) -> None:
     with pytest.raises(FlockworkError, match="larger than 16 MiB"):
         Client(closed_port).submit(["true"], stdin="x" * (16 << 20))
@@ -109,6 +113,7 @@ def test_other_systems_send_none_of_their_paths(client: Client, tmp_path: Path, 
         Client().nodes()
 
 
+@pytest.mark.quick
 def test_failed_job_raises_its_reason(client: Client) -> None:
     with pytest.raises(JobFailed, match="(?s)exit code 3.*no such luck") as raised:
         client.run(["sh", "-c", "echo no such luck >&2; exit 3"])
@@ -116,12 +121,14 @@ def test_failed_job_raises_its_reason(client: Client) -> None:
     assert client.run(["false"], check=False).exit_code == 1
 
 
+@pytest.mark.quick
 def test_job_starts_like_a_command_of_the_shell(client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert client.run(["pwd"]).stdout == f"{tmp_path}\n"
     assert client.run(["pwd"], cwd="..").stdout == f"{tmp_path.parent}\n"
 
 
+@pytest.mark.quick
 def test_job_can_be_followed_and_read(client: Client) -> None:
     script = "for i in 1 2 3; do echo line $i; sleep 0.1; done; printf end; head -c 100000 /dev/zero > $FLOCKWORK_RESULT_FILE"
     job = client.submit(["sh", "-c", script], name="follow me")
@@ -154,6 +161,7 @@ def test_failed_call_stays_as_long_as_other_jobs(client: Client) -> None:
         assert round((until - datetime.now(timezone.utc)) / timedelta(days=1)) == days
 
 
+@pytest.mark.quick
 def test_job_can_be_cancelled_and_retried(client: Client) -> None:
     job = client.submit(["sleep", "600"])
     with pytest.raises(TimeoutError):
@@ -166,6 +174,7 @@ def test_job_can_be_cancelled_and_retried(client: Client) -> None:
     again.cancel()
 
 
+@pytest.mark.quick
 def test_errors_say_what_is_wrong(client: Client, closed_port: str) -> None:
     with pytest.raises(FlockworkError, match="timeout: -1"):
         client.submit(["true"], timeout=-1)
@@ -202,6 +211,7 @@ def test_async_client_has_the_same_methods(client: Client) -> None:
     assert public == {name for name in vars(AsyncClient) if not name.startswith("_")}
 
 
+@pytest.mark.quick
 def test_token_is_sent_over_https(client: Client) -> None:
     address = client.nodes()[0]["addresses"]["http"]
     create = [find_program(), "--addr", address, "token", "create", "ana", "--role", "read", "-o", "id"]
@@ -226,6 +236,7 @@ def test_client_with_a_token_outlives_the_node_that_it_names(cluster) -> None:
         assert len(reader.nodes()) == 3
 
 
+@pytest.mark.quick
 def test_client_goes_on_at_another_node(cluster) -> None:
     job = cluster.client.submit(["sh", "-c", "echo first; sleep 3; echo last"])
     lines = job.logs(follow=True)

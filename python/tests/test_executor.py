@@ -18,6 +18,7 @@ def test_short_calls_share_jobs(client: Client) -> None:
     assert len(list(client.jobs(name="short"))) < 50
 
 
+@pytest.mark.quick
 def test_exception_has_the_traceback_of_its_node(client: Client) -> None:
     def divide(number: int) -> float:
         return 1 / number
@@ -40,6 +41,7 @@ def test_exception_that_cannot_be_read_keeps_its_text(client: Client) -> None:
         executor.submit(fail).result(timeout=60)
 
 
+@pytest.mark.quick
 def test_dead_process_fails_only_its_own_job(client: Client) -> None:
     with Executor(client) as executor:
         good, bad = executor.submit(abs, -1), executor.submit(os.kill, 0, signal.SIGKILL)
@@ -48,6 +50,7 @@ def test_dead_process_fails_only_its_own_job(client: Client) -> None:
         assert good.result(timeout=60) == 1
 
 
+@pytest.mark.quick
 def test_large_arguments_and_results_arrive(client: Client) -> None:
     content = os.urandom(3_000_000)
     with Executor(client) as executor:
@@ -82,6 +85,7 @@ def test_failed_call_is_retried_alone(client: Client, tmp_path: Path) -> None:
         assert list(executor.map(fail_once, range(4))) == [0, 1, 2, 3]
 
 
+@pytest.mark.quick
 def test_waiting_call_can_be_cancelled(client: Client) -> None:
     executor = Executor(client, max_workers=1)
     running = executor.submit(time.sleep, 1)
@@ -105,6 +109,7 @@ def test_calls_survive_a_killed_node(cluster) -> None:
         assert [future.result(timeout=120) for future in futures] == list(range(40))
 
 
+@pytest.mark.quick
 def test_next_attempt_loads_the_checkpoint(client: Client) -> None:
     @flockrun.job(retries=1, backoff={"initial": 0})
     def count(limit: int) -> list[int]:
@@ -121,6 +126,7 @@ def test_next_attempt_loads_the_checkpoint(client: Client) -> None:
     assert count.submit(5).result(timeout=60) == [2, 0, 1, 2, 3, 4]
 
 
+@pytest.mark.quick
 def test_python_ends_after_its_calls(client: Client, tmp_path: Path) -> None:
     program = f"import flockrun, pathlib; flockrun.Executor().submit(pathlib.Path('{tmp_path}/done').touch)"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

@@ -10,6 +10,7 @@ echo one > out-1; echo state | flockwork pod checkpoint -; echo ready; sleep 600
 """
 
 
+@pytest.mark.quick
 def test_work_of_a_cancelled_job_can_be_read_resumed_and_kept(client, tmp_path):
     job = client.submit(["sh", "-c", SCRIPT], cwd=tmp_path, files_out=["out-*"])
     assert next(iter(job.logs(follow=True))).strip() == "ready"

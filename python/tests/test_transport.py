@@ -35,6 +35,7 @@ async def serve(*connections: list[bytes | None]) -> AsyncIterator[str]:
 
 
 @pytest.mark.parametrize("broken", [END, WHOLE[:10], WHOLE[:-1], b"SSH-2.0-OpenSSH\r\n\r\n", BUSY])
+@pytest.mark.quick
 def test_next_node_answers_after_a_broken_answer_and_is_asked_first_afterwards(broken: bytes | None) -> None:
     async def ask() -> None:
         async with serve([broken]) as first, serve([WHOLE] * 3) as second, AsyncClient([first, second]) as client:
@@ -53,6 +54,7 @@ def test_next_node_answers_after_a_broken_answer_and_is_asked_first_afterwards(b
         pytest.param([[WHOLE + WHOLE.replace(b"[]", b"42")], [WHOLE]], id="answer that no request has asked for"),
     ],
 )
+@pytest.mark.quick
 def test_single_node_answers_twice(connections: list[list[bytes | None]], monkeypatch) -> None:
     monkeypatch.setattr("flockrun.client.RETRY_TIMEOUT", 0)
 
@@ -63,6 +65,7 @@ def test_single_node_answers_twice(connections: list[list[bytes | None]], monkey
     asyncio.run(ask())
 
 
+@pytest.mark.quick
 def test_silence_and_other_programs_are_named() -> None:
     async def ask() -> None:
         async with serve([SILENCE], [WHOLE.replace(b"{", b"<")]) as address, AsyncClient(address) as client:

@@ -17,6 +17,7 @@ def schemas(client: Client) -> Any:
         return json.load(answer)["components"]["schemas"]
 
 
+@pytest.mark.quick
 def test_spec_has_the_fields_of_the_interface(schemas: Any) -> None:
     set_by_node = {"hook_scripts", "renews_cache", "resume", "secret_versions", "source_groups"}
     set_by_node |= {"submitted_by", "submitter_jobs", "submitter_os_user", "token_id"}
@@ -26,9 +27,11 @@ def test_spec_has_the_fields_of_the_interface(schemas: Any) -> None:
 
 
 @pytest.mark.parametrize(("type", "schema"), [(Attempt, "AttemptView"), (Node, "NodeView"), (types.Slots, "SlotsView")])
+@pytest.mark.quick
 def test_answers_have_the_named_fields(schemas: Any, type: Any, schema: str) -> None:
     assert type.__annotations__.keys() <= schemas[schema]["properties"].keys()
 
 
+@pytest.mark.quick
 def test_states_are_those_of_the_interface(schemas: Any) -> None:
     assert set(typing.get_args(types.State)) == set(schemas["JobState"]["enum"])
