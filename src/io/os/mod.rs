@@ -17,3 +17,4 @@ pub mod private;
 pub mod procfs;
 pub mod routes;
 pub mod socket_user;
+pub mod written;

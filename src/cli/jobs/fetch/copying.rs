@@ -111,6 +111,7 @@ impl Copier<'_> {
             }
             // Some shared file systems let nobody set a time.
             modified.map(|time| written.set_modified(time));
+            flockwork_io::written::close(written).map_err(failed)?;
             partial.complete().map_err(failed)?;
         }
         Ok(())
