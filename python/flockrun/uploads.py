@@ -5,6 +5,7 @@
 3. Each missing piece is sent once, and the pieces of a large file are joined.
 
 A file is sent as a whole if it changes meanwhile, or goes to a node of version 0.2.0.
+A warning names each file that has changed during the read whose bytes are stored.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
+import warnings
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -57,7 +59,8 @@ class Uploader:
 
     async def store(self, sources: Sequence[Source]) -> list[StoredFile]:
         """Stores the files, and returns them in the same order."""
-        lists = await in_thread(lambda: [_pieces_of(source) for source in sources])
+        hashed = await in_thread(lambda: [(_stamp_of(it), _pieces_of(it), _stamp_of(it)) for it in sources])
+        lists = [pieces for _, pieces, _ in hashed]
         places: dict[Piece, tuple[Source, int]] = {}
         for source, pieces in zip(sources, lists, strict=True):
             for number, piece in enumerate(pieces):
@@ -66,7 +69,15 @@ class Uploader:
 
         async def complete(at: int) -> None:
             joined = await self._join(lists[at]) if unstored.isdisjoint(lists[at]) else None
-            stored[at] = joined or await self._send(sources[at], 0, MAX_FILE_BYTES)
+            before, _, after = hashed[at]
+            if joined is None:
+                before = _stamp_of(sources[at])
+                joined = await self._send(sources[at], 0, MAX_FILE_BYTES)
+                after = _stamp_of(sources[at])
+            if before != after:
+                message = f"{sources[at]} changed during the upload, so the job may get a mix of versions"
+                warnings.warn(message, stacklevel=1)
+            stored[at] = joined
 
         # Equal uploads take turns, so the later ones find their pieces in the cluster.
         async with self._turns.setdefault(tuple(places), asyncio.Lock()):
@@ -167,6 +178,17 @@ def _pieces_of(source: Source) -> list[Piece]:
         if len(content) < PIECE_BYTES:
             break
     return pieces
+
+
+def _stamp_of(source: Source) -> tuple[int, int] | None:
+    """Returns the size of a file, and the time of its last write."""
+    if isinstance(source, memoryview):
+        return None
+    try:
+        found = source.stat()
+    except OSError:
+        return None
+    return found.st_size, found.st_mtime_ns
 
 
 def _size_of(source: Source) -> int:

@@ -86,6 +86,18 @@ def test_file_that_changes_during_its_upload_arrives_whole(client: Client, tmp_p
     assert asyncio.run(CountingClient(client, change).store(file)) == client.store(later)
 
 
+def test_file_that_keeps_changing_gets_a_warning(client: Client, tmp_path: Path) -> None:
+    file = tmp_path / "database"
+    file.write_bytes(os.urandom(100))
+
+    def change(path: str) -> str:
+        file.write_bytes(os.urandom(file.stat().st_size + 1))
+        return path
+
+    with pytest.warns(UserWarning, match="database changed during the upload"):
+        asyncio.run(CountingClient(client, change).store(file))
+
+
 def test_node_without_the_routes_for_pieces_gets_the_whole_file(client: Client) -> None:
     content, old = os.urandom(5 << 20), CountingClient(client, lambda path: path.replace("pieces", "unknown"))
     assert asyncio.run(old.store(content)) == client.store(content)

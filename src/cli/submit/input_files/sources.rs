@@ -5,6 +5,7 @@ use std::fs::{File, Metadata};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use indicatif::ProgressBar;
@@ -99,6 +100,12 @@ impl<'a> Source<'a> {
         }
     }
 
+    /// Notes the state of the files before they are read.
+    pub(super) fn watch(&self) -> Watch<'a> {
+        let files = self.files().iter().map(|(_, file)| *file).filter(|file| !file.is_pipe);
+        Watch(files.map(|file| (file.path.as_path(), stamp_of(&file.path))).collect())
+    }
+
     /// Reads the piece at this offset.
     pub(crate) fn read(&self, offset: u64, size: u64) -> io::Result<Vec<u8>> {
         match self {
@@ -142,6 +149,23 @@ impl<'a> Source<'a> {
             contents.tree.add_file((*name).clone(), file, local.mode);
             contents.times.insert((*name).clone(), local.modified);
         }
+    }
+}
+
+/// The size of a file, and the time of its last write.
+type Stamp = Option<(u64, SystemTime)>;
+
+fn stamp_of(path: &Path) -> Stamp {
+    let found = path.metadata().ok()?;
+    Some((found.len(), found.modified().ok()?))
+}
+
+/// Finds the files that have changed while they were read.
+pub(super) struct Watch<'a>(Vec<(&'a Path, Stamp)>);
+
+impl Watch<'_> {
+    pub(super) fn changed(self) -> Vec<PathBuf> {
+        self.0.into_iter().filter(|(path, before)| stamp_of(path) != *before).map(|(path, _)| path.into()).collect()
     }
 }
 

@@ -6,13 +6,15 @@
 //!
 //! A file is sent as a whole if it is a pipe, changes meanwhile, or goes to a node of version 0.2.0. The client's
 //! memory holds the bytes of at most [`MAX_PARALLEL_UPLOADS`] whole pieces.
+//!
+//! A warning names each file that has changed during the read whose bytes are stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use flockwork_model::file::{FileContent, FileRef, MAX_ASKED_PIECES, PIECE_BYTES};
+use flockwork_model::file::{FileContent, FileRef, MAX_ASKED_PIECES, PIECE_BYTES, listed};
 use flockwork_model::id::ObjectId;
 use flockwork_model::resources::Memory;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -23,6 +25,7 @@ use super::turn::{Turn, Turns};
 use crate::client::Client;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::add_bar;
+use crate::submit::warnings::warn;
 
 /// The number of pieces or files that are sent at the same time. With four, the nodes are idle while they sync.
 const MAX_PARALLEL_UPLOADS: usize = 8;
@@ -57,8 +60,8 @@ pub(super) struct Uploaded {
 /// The place of a piece: the index of its source, and its offset in bytes.
 type Position = (usize, u64);
 
-/// The pieces of a source, and the files in it. `None` for a pipe that is sent.
-type Hashed = Option<(Vec<FileRef>, Packed)>;
+/// The pieces of a source, the files in it, and those that have changed meanwhile. `None` for a pipe that is sent.
+type Hashed = Option<(Vec<FileRef>, Packed, Vec<PathBuf>)>;
 
 /// Stores the contents, and returns them in the same order. Without a client, only computes their ids.
 /// Without a turn, the upload has the link for itself.
@@ -72,12 +75,12 @@ pub(super) async fn upload(
         return Ok(hashed
             .into_iter()
             .flatten()
-            .map(|(pieces, packed)| Uploaded { file: file_of(pieces), packed, new_bytes: None })
+            .map(|(pieces, packed, _)| Uploaded { file: file_of(pieces), packed, new_bytes: None })
             .collect());
     };
     let mut positions: BTreeMap<FileRef, Position> = BTreeMap::new();
     for (at, hashed) in hashed.iter().enumerate() {
-        for (piece, offset) in hashed.iter().flat_map(|(pieces, _)| pieces).zip((0..).step_by(PIECE_BYTES)) {
+        for (piece, offset) in hashed.iter().flat_map(|(pieces, ..)| pieces).zip((0..).step_by(PIECE_BYTES)) {
             positions.entry(*piece).or_insert((at, offset));
         }
     }
@@ -91,17 +94,18 @@ pub(super) async fn upload(
         }
         None => positions.into_keys().collect(),
     };
-    hashed.iter_mut().for_each(|it| _ = it.take_if(|(pieces, _)| pieces.iter().any(|piece| unstored.contains(piece))));
+    hashed.iter_mut().for_each(|it| _ = it.take_if(|(pieces, ..)| pieces.iter().any(|piece| unstored.contains(piece))));
     let bar = &bar_of(
         "sending",
         sources.iter().zip(&hashed).filter(|(_, it)| it.is_none()).map(|(source, _)| source.size()).sum(),
     );
     let complete = sources.iter().zip(hashed).zip(new_bytes).map(async |((source, hashed), new_bytes)| {
-        if let Some((pieces, packed)) = hashed
+        if let Some((pieces, packed, changed)) = hashed
             && let Some(file) = join(client, pieces).await?
         {
-            return Ok(Uploaded { file, packed, new_bytes });
+            return Ok((Uploaded { file, packed, new_bytes }, changed));
         }
+        let watch = source.watch();
         let (storing, packed) = if let Source::File((_, file)) = source {
             (client.store_file(&file.path, bar.clone()).patient(), Vec::new())
         } else {
@@ -111,15 +115,25 @@ pub(super) async fn upload(
                 .map_err(unreadable)?
         };
         let file = storing.await?;
-        Ok::<_, Failure>(Uploaded { file, packed, new_bytes: Some(file.size) })
+        Ok::<_, Failure>((Uploaded { file, packed, new_bytes: Some(file.size) }, watch.changed()))
     });
-    stream::iter(complete).buffered(MAX_PARALLEL_UPLOADS).try_collect().await
+    let (uploaded, changed): (Vec<Uploaded>, Vec<Vec<PathBuf>>) =
+        stream::iter(complete).buffered(MAX_PARALLEL_UPLOADS).try_collect().await?;
+    let changed = changed.concat();
+    if let Some(paths) = listed(changed.iter().map(|path| path.display().to_string()), changed.len()) {
+        warn(format!("{paths} changed during the upload, so the job may get a mix of versions"));
+    }
+    Ok(uploaded)
 }
 
 fn hash_all(sources: &[Source<'_>], with_pipes: bool) -> io::Result<Vec<Hashed>> {
     let bar = bar_of("reading", sources.iter().map(Source::size).sum());
     let hash = |source: &Source<'_>| {
-        (with_pipes || source.files().iter().all(|(_, file)| !file.is_pipe)).then(|| source.hash(&bar)).transpose()
+        if !with_pipes && source.files().iter().any(|(_, file)| file.is_pipe) {
+            return Ok(None);
+        }
+        let watch = source.watch();
+        source.hash(&bar).map(|(pieces, packed)| Some((pieces, packed, watch.changed())))
     };
     std::thread::scope(|scope| {
         let shares = sources.chunks(sources.len().div_ceil(MAX_READERS).max(1));
