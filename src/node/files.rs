@@ -100,6 +100,13 @@ impl ClusterFiles {
         Self { recent: Arc::clone(&self.recent), ..Self::new(handle) }
     }
 
+    /// Stores all further files for this purpose.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_purpose(self, purpose: Purpose) -> Self {
+        Self { purpose, ..self }
+    }
+
     /// Returns a clone that uses the limits of the job's owner.
     fn for_job(&self, inputs: &JobInputs) -> Self {
         let Some(person) = &inputs.submitted_by else { return self.clone() };

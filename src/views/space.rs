@@ -111,3 +111,6 @@ pub struct MissingView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub room_bytes: Option<u64>,
 }
+
+/// With this header, a client says for how many seconds it needs an upload that no job names.
+pub const LEASE_HEADER: &str = "Flockwork-Lease";

@@ -267,6 +267,7 @@ async fn openapi_document_has_every_route() {
         "post /debug/faults",
         "post /v1/directories",
         "post /v1/files",
+        "post /v1/files/{id}/lease",
         "post /v1/import",
         "post /v1/invites",
         "post /v1/jobs",

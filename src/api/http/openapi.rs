@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::jobs::leases;
 use flockwork_model::later::LaterSpec;
 use flockwork_model::timeouts::WAIT_HEADER;
 use utoipa::ToSchema;
@@ -85,10 +86,15 @@ pub(crate) fn complete(document: &mut OpenApi) {
     {
         let Some(operation) = operation else { continue };
         add_errors(operation, is_change);
-        if operation.operation_id.as_deref().is_some_and(|id| patience::OPERATIONS.contains(&id)) {
-            let header = ParameterBuilder::new().name(WAIT_HEADER).parameter_in(ParameterIn::Header);
-            let header = header.required(Required::False).description(Some(patience::DESCRIPTION));
-            operation.parameters.get_or_insert_default().push(RefOr::T(header.build()));
+        for (name, operations, description) in [
+            (WAIT_HEADER, &patience::OPERATIONS[..], patience::DESCRIPTION),
+            (flockwork_views::LEASE_HEADER, &leases::OPERATIONS[..], leases::DESCRIPTION),
+        ] {
+            if operation.operation_id.as_deref().is_some_and(|id| operations.contains(&id)) {
+                let header = ParameterBuilder::new().name(name).parameter_in(ParameterIn::Header);
+                let header = header.required(Required::False).description(Some(description));
+                operation.parameters.get_or_insert_default().push(RefOr::T(header.build()));
+            }
         }
         for parameter in operation.parameters.iter_mut().flatten() {
             // The generator marks an optional header as nullable. But a header is either a text or absent.

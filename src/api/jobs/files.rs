@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
 use super::file_selection::{CheckpointContent, Selected, Selection, check_access};
+use super::leases::Lease;
 use super::unstored::Unstored;
 use crate::app::App;
 use crate::http::compression;
@@ -50,6 +51,7 @@ const MIN_UPLOAD_BYTES: u64 = 256 << 10;
     ))]
 pub(crate) async fn store(
     Patient(app): Patient,
+    lease: Lease,
     mut query: Query,
     headers: HeaderMap,
     body: Body,
@@ -85,7 +87,7 @@ pub(crate) async fn store(
             .map_err(|error| ApiError::internal(error.to_string()))?;
     }
     let content = StreamReader::new(parts);
-    let files = app.files();
+    let files = lease.files(&app);
     let stored = tokio::select! {
         () = app.stop().cancelled() => return Err(crate::app::shutting_down()),
         stored = files.store(content) => stored?,
@@ -111,6 +113,7 @@ pub(super) fn created(files: &dyn FileStore, stored: FileRef) -> Response {
     ))]
 pub(crate) async fn store_directory(
     Patient(app): Patient,
+    lease: Lease,
     _: NoQuery,
     body: axum::body::Bytes,
 ) -> Result<Response, ApiError> {
@@ -118,7 +121,7 @@ pub(crate) async fn store_directory(
         move || serde_json::from_slice(&body).map_err(|error| ApiError::malformed(format!("not a directory: {error}")));
     let body: DirectoryBody = input::parse(&app, true, read).await?;
     let _turn = app.turn(Work::ManyJobs).await;
-    let files = app.files();
+    let files = lease.files(&app);
     let stored = files.store_body(body).await?;
     Ok(created(&files, stored))
 }

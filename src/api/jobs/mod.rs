@@ -8,6 +8,7 @@ pub(super) mod file_selection;
 pub(super) mod files;
 pub(super) mod flows;
 pub(super) mod keeping;
+pub(crate) mod leases;
 pub(super) mod logs;
 mod named_inputs;
 mod new_inputs;

@@ -51,7 +51,7 @@ pub(crate) async fn check<'a>(app: &App, specs: impl Iterator<Item = &'a Spec> +
 async fn look_up(files: &ClusterFiles, file: FileRef, paths: BTreeSet<String>) -> InputsByPath {
     // Otherwise `flockwork rm` of another job could free the file before this job is stored.
     let promised = async {
-        files.promise(file, TIMEOUT * 3, Purpose::SUBMIT).await?;
+        files.promise(file, TIMEOUT * 2, Purpose::SUBMIT).await?;
         files.listed(file).await
     };
     let tree = match promised.await {

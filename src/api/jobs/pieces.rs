@@ -13,6 +13,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
 use tokio::sync::Semaphore;
 
+use super::leases::Lease;
 use crate::app::App;
 use crate::http::errors::ApiError;
 use crate::http::input::{NoQuery, read_json};
@@ -23,11 +24,7 @@ use flockwork_model::blob::BlobRef;
 use flockwork_model::file::{FileContent, FileRef, MAX_ASKED_PIECES, MAX_PIECES, PIECE_BYTES};
 use flockwork_model::id::ObjectId;
 use flockwork_model::request::JobSnapshot;
-use flockwork_model::stored::Purpose;
 use flockwork_views::{ErrorBody, MissingView};
-
-/// A piece that expires earlier is renewed. This time must suffice for the rest of the upload, and the submit.
-const MIN_TIME_LEFT: Duration = Duration::from_secs(12 * 3_600);
 
 /// How long the node searches. A piece about which it has no answer by then counts as missing.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(40);
@@ -60,22 +57,28 @@ pub(crate) struct PiecesBody {
         (status = 200, description = "The missing pieces", body = MissingView),
         (status = 413, description = "More than 10,000 pieces", body = ErrorBody),
     ))]
-pub(crate) async fn missing(State(app): State<App>, _: NoQuery, body: Bytes) -> Result<Json<MissingView>, ApiError> {
+pub(crate) async fn missing(
+    State(app): State<App>,
+    lease: Lease,
+    _: NoQuery,
+    body: Bytes,
+) -> Result<Json<MissingView>, ApiError> {
     let mut pieces = read_ids(&body, MAX_ASKED_PIECES)?;
     let _turn = app.turn(Work::BulkRequest).await;
     let (app, free_bytes) = (&app, &Semaphore::new(MAX_READ_BYTES));
     let checks =
-        stream::iter(pieces.clone()).map(|id| async move { is_stored(app, id, free_bytes).await.then_some(id) });
+        stream::iter(pieces.clone()).map(|id| async move { is_stored(app, id, lease, free_bytes).await.then_some(id) });
     let answers = checks.buffer_unordered(MAX_LOOKUPS).take_until(tokio::time::sleep(SEARCH_TIMEOUT));
     let stored: BTreeSet<ObjectId> = answers.filter_map(std::future::ready).collect().await;
     pieces.retain(|id| !stored.contains(id));
     Ok(Json(MissingView { missing: pieces, room_bytes: crate::cluster::disks::room(app) }))
 }
 
-async fn is_stored(app: &App, id: ObjectId, free_bytes: &Semaphore) -> bool {
+async fn is_stored(app: &App, id: ObjectId, lease: Lease, free_bytes: &Semaphore) -> bool {
     let Ok((blob, found)) = look_up(app, id).await else { return false };
-    if found.record.promised_until() < Some(found.as_of + MIN_TIME_LEFT)
-        && app.files().promise(FileContent::Piece(blob).reference(), MIN_TIME_LEFT, Purpose::Upload).await.is_err()
+    let time = lease.min_time_left();
+    if found.record.promised_until() < Some(found.as_of + time)
+        && app.files().promise(FileContent::Piece(blob).reference(), time, lease.purpose()).await.is_err()
     {
         return false;
     }
@@ -93,7 +96,7 @@ async fn is_stored(app: &App, id: ObjectId, free_bytes: &Semaphore) -> bool {
         (status = 404, description = "A piece is not stored", body = ErrorBody),
         (status = 422, description = "A piece has the wrong size", body = ErrorBody),
     ))]
-pub(crate) async fn join(Patient(app): Patient, _: NoQuery, body: Bytes) -> Result<Response, ApiError> {
+pub(crate) async fn join(Patient(app): Patient, lease: Lease, _: NoQuery, body: Bytes) -> Result<Response, ApiError> {
     let ids = read_ids(&body, MAX_PIECES)?;
     if ids.len() < 2 {
         return Err(ApiError::invalid("pieces", "must have at least 2 entries: a single piece is a file already"));
@@ -121,7 +124,7 @@ pub(crate) async fn join(Patient(app): Patient, _: NoQuery, body: Bytes) -> Resu
         );
         return Err(ApiError::invalid(format!("pieces[{at}]"), message));
     }
-    let files = app.files();
+    let files = lease.files(app);
     let stored = app.in_time(files.store_part(FileContent::Pieces(pieces), None)).await?;
     Ok(super::files::created(&files, stored))
 }
