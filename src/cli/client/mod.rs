@@ -102,6 +102,8 @@ pub(crate) struct Client {
     bases: Vec<String>,
     /// The header for requests over HTTPS.
     authorization: Option<header::HeaderValue>,
+    /// The lease for which uploads ask. `None`: a day.
+    lease: Option<Duration>,
     /// Index of the node that answered last.
     preferred: AtomicUsize,
     /// How long to retry if no node answers. It counts only after a node has answered once.
@@ -152,6 +154,7 @@ impl Client {
             tls,
             bases,
             authorization,
+            lease: None,
             preferred: AtomicUsize::new(0),
             retry_timeout: Duration::ZERO,
             has_answer: AtomicBool::new(false),

@@ -99,8 +99,7 @@ impl StateFolder {
     fn forget_old_jobs(&self) {
         let Some(Ok(entries)) = self.path(OF_JOBS).map(std::fs::read_dir) else { return };
         for entry in entries.flatten().take(MAX_CHECKED_JOBS) {
-            let age = entry.metadata().ok().and_then(|found| found.modified().ok()?.elapsed().ok());
-            if age > Some(MAX_AGE_OF_JOBS) {
+            if is_old(&entry) {
                 // Another job may delete it at the same time.
                 let _ = std::fs::remove_dir_all(entry.path());
             }
@@ -222,6 +221,17 @@ impl StateFolder {
         Ok((path, file))
     }
 
+    /// Returns the path for a journal of `flockwork parallel`, and deletes those that were unused for a long time.
+    pub(crate) fn journal(&self, name: &str) -> io::Result<PathBuf> {
+        let folder = self.create()?.join("parallel");
+        private::create_dir(&folder, Access::Owner)?;
+        for entry in folder.read_dir()?.flatten().take(MAX_CHECKED_JOBS).filter(is_old) {
+            // Another command may delete it at the same time.
+            let _ = std::fs::remove_file(entry.path());
+        }
+        Ok(folder.join(name))
+    }
+
     fn path(&self, name: &str) -> Option<PathBuf> {
         self.0.as_ref().map(|folder| folder.join(name))
     }
@@ -261,6 +271,10 @@ pub(crate) fn user_folder(variable: &str, fallback: &str) -> Option<PathBuf> {
     let absolute = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let base = absolute(variable).or_else(|| absolute("HOME").map(|home| home.join(fallback)))?;
     Some(base.join(Path::new("flockwork")))
+}
+
+fn is_old(entry: &std::fs::DirEntry) -> bool {
+    entry.metadata().ok().and_then(|found| found.modified().ok()?.elapsed().ok()) > Some(MAX_AGE_OF_JOBS)
 }
 
 #[cfg(test)]

@@ -2,12 +2,13 @@
 
 use std::fmt::Display;
 use std::path::Path;
+use std::time::Duration;
 
 use flockwork_model::file::FileRef;
 use flockwork_model::id::ObjectId;
 use flockwork_model::stored::{DirectoryBody, PACKS_HEADER};
 use flockwork_model::wire::Stream;
-use flockwork_views::{BulkView, FilesView, MissingView, RemovalView, ResultsView, SpaceView, Word};
+use flockwork_views::{BulkView, FilesView, LEASE_HEADER, MissingView, RemovalView, ResultsView, SpaceView, Word};
 use indicatif::ProgressBar;
 use serde_json::json;
 
@@ -39,25 +40,46 @@ pub(crate) struct LogQuery<'a> {
 }
 
 impl Client {
+    /// Returns the same client, whose uploads ask for this lease. Older nodes give a day.
+    pub(crate) fn with_lease(self, lease: Option<Duration>) -> Self {
+        Self { lease, ..self }
+    }
+
+    pub(crate) fn lease(&self) -> Option<Duration> {
+        self.lease
+    }
+
+    fn upload_request(&self, path: &str) -> Request {
+        let request = Request::post(path, Freely);
+        match self.lease {
+            Some(lease) => request.header(LEASE_HEADER, lease.as_secs()),
+            None => request,
+        }
+    }
+
+    pub(crate) fn renew_lease(&self, file: ObjectId) -> Call<'_, FileRef> {
+        self.call(self.upload_request(&format!("/v1/files/{file}/lease")))
+    }
+
     pub(crate) fn store_bytes(&self, bytes: Vec<u8>) -> Call<'_, FileRef> {
-        self.call(Request::post("/v1/files", Freely).bytes(bytes).moving_file()).patient()
+        self.call(self.upload_request("/v1/files").bytes(bytes).moving_file()).patient()
     }
 
     /// `bar` counts the bytes that were sent.
     pub(crate) fn store_file(&self, path: &Path, bar: ProgressBar) -> Call<'_, FileRef> {
-        self.call(Request::post("/v1/files", Freely).file(path, bar))
+        self.call(self.upload_request("/v1/files").file(path, bar))
     }
 
     pub(crate) fn store_directory(&self, directory: &DirectoryBody) -> Call<'_, FileRef> {
-        self.call(Request::post("/v1/directories", Freely).json(&json!(directory))).patient()
+        self.call(self.upload_request("/v1/directories").json(&json!(directory))).patient()
     }
 
     pub(crate) fn missing_pieces(&self, pieces: &[ObjectId]) -> Call<'_, MissingView> {
-        self.call(Request::post("/v1/pieces/missing", Freely).json(&json!({"pieces": pieces})))
+        self.call(self.upload_request("/v1/pieces/missing").json(&json!({"pieces": pieces})))
     }
 
     pub(crate) fn join_pieces(&self, pieces: &[ObjectId]) -> Call<'_, FileRef> {
-        self.call(Request::post("/v1/pieces/join", Freely).json(&json!({"pieces": pieces}))).patient()
+        self.call(self.upload_request("/v1/pieces/join").json(&json!({"pieces": pieces}))).patient()
     }
 
     pub(crate) fn stored_file(&self, file: ObjectId) -> Download<'_> {

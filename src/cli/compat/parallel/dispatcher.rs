@@ -7,33 +7,40 @@
 //!   free. It also applies `--delay` and `--halt`.
 
 use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use flockwork_model::array::MAX_TASKS;
 use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::spec::Spec;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::files::{columns, returns};
-use super::follower::{Follower, News};
+use super::files::cleanup::{self, Event};
+use super::files::columns;
+use super::files::leases::is_whole;
+use super::follower::{EndedTask, Follower, News};
 use super::halt::{HaltRule, Tally};
+use super::journal::{Delivery, Journal, Line, NotedTask};
 use super::queue::InputQueue;
 use super::report::{OTHER_ERROR, Report};
-use super::specs::Specs;
+use super::specs::{BLOCK_FILE, Specs};
 use super::task::{Task, TaskBuilder};
 use super::termination::Termination;
 use crate::client::Client;
 use crate::jobs::cancel_and_retry::cancel_all;
+use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::progress::Progress;
 use crate::output::render::note;
 use crate::session::Session;
 use crate::settings::state::Growth;
 use crate::submit::ctrl_c::CtrlC;
+use crate::submit::input_files::LocalInputs;
 use crate::submit::job_options::check;
 use crate::submit::long_lists::GrowingList;
 use crate::submit::send::submit_all;
@@ -64,7 +71,15 @@ pub(super) struct Plan {
     pub(super) specs: Specs,
     pub(super) pace: Pace,
     pub(super) cleans_up: bool,
+    /// The client for uploads. With `--cleanup`, it asks for a short lease.
+    pub(super) uploader: Arc<Client>,
+    /// When the upload of the files for all tasks began, while only a short lease keeps them.
+    pub(super) shared_since: Option<SystemTime>,
+    pub(super) journal: Journal,
 }
+
+/// The way to [`cleanup::run`], and its result. `None` without `--cleanup`.
+type CleanupLink = Option<(mpsc::UnboundedSender<Event>, oneshot::Receiver<Result<(), Failure>>)>;
 
 struct Dispatcher<'a> {
     session: &'a Session,
@@ -75,12 +90,14 @@ struct Dispatcher<'a> {
     tally: Tally,
     progress: Option<Progress>,
     list: GrowingList,
-    /// The submitted arrays, with `--cleanup`.
-    to_clean_up: Vec<ObjectId>,
+    cleanup: CleanupLink,
     /// The number of submitted tasks that have not ended.
     running: usize,
     /// The slots of ended tasks, in the order of their ends.
     free_slots: VecDeque<u32>,
+    /// The slots of the other tasks. Collected tasks can have equal ones.
+    used_slots: Vec<u32>,
+    has_returns: bool,
     next_start: Instant,
     /// Whether no further task is submitted.
     is_stopped: bool,
@@ -88,8 +105,22 @@ struct Dispatcher<'a> {
     is_cancelled: bool,
 }
 
-/// Runs the tasks, and returns the exit code of the command.
-pub(super) async fn run(session: &Session, client: &Client, plan: Plan, report: Report) -> Outcome {
+/// Runs the tasks, and returns the exit code of the command. `outputs` are the files to which all tasks are reported.
+pub(super) async fn run(
+    session: &Session,
+    client: &Client,
+    plan: Plan,
+    report: Report,
+    outputs: Vec<PathBuf>,
+) -> Outcome {
+    let (sender, events) = mpsc::unbounded_channel();
+    let (done, cleaned) = oneshot::channel();
+    let cleanup = plan.cleans_up.then_some((sender, cleaned));
+    let cleaning = async {
+        // After Ctrl-C, the command does not wait for the result.
+        let _ = done.send(cleanup::run(client, events, outputs).await);
+        std::future::pending().await
+    };
     let mut termination = Termination::listen(report.has_joblog())?;
     let overdue = async {
         let code = termination.next().await;
@@ -98,7 +129,8 @@ pub(super) async fn run(session: &Session, client: &Client, plan: Plan, report: 
     };
     tokio::select! {
         biased;
-        outcome = dispatch(session, client, plan, report) => outcome,
+        outcome = dispatch(session, client, plan, report, cleanup) => outcome,
+        never = Box::pin(cleaning) => never,
         code = overdue => {
             note("stopped waiting; tasks may still run: see `flockwork ps`");
             Ok(code)
@@ -106,24 +138,29 @@ pub(super) async fn run(session: &Session, client: &Client, plan: Plan, report: 
     }
 }
 
-async fn dispatch(session: &Session, client: &Client, plan: Plan, report: Report) -> Outcome {
+async fn dispatch(session: &Session, client: &Client, plan: Plan, report: Report, cleanup: CleanupLink) -> Outcome {
     let mut termination = Termination::listen(report.has_joblog())?;
     let mut dispatcher = Dispatcher {
         session,
         client,
-        follower: Follower::new(client, report.order, plan.pace.limit == Some(1)).await,
+        follower: Follower::new(client, report.order, plan.pace.limit == Some(1), plan.cleans_up).await,
         report,
         tally: Tally::new(plan.pace.halt, plan.known_tasks),
         progress: plan.pace.has_bar.then(|| Progress::new(0)),
         plan,
         list: GrowingList::new(),
-        to_clean_up: Vec::new(),
+        cleanup,
         running: 0,
         free_slots: VecDeque::new(),
+        used_slots: Vec::new(),
+        has_returns: false,
         next_start: Instant::now(),
         is_stopped: false,
         is_cancelled: false,
     };
+    for event in dispatcher.plan.journal.cleanup_events() {
+        dispatcher.tell_cleanup(event);
+    }
     let mut ctrl_c = CtrlC::listen()?;
     let Some(submitted) = ctrl_c.defer(dispatcher.submit_at_once()).await else { return Ok(exit::CANCELLED) };
     submitted?;
@@ -152,10 +189,7 @@ async fn dispatch(session: &Session, client: &Client, plan: Plan, report: Report
                     if failure.kind == Kind::OutputClosed {
                         dispatcher.cancel("the output of the command was closed").await?;
                     }
-                    if failure.kind == Kind::Unreachable {
-                        return Err(failure.with_hint("the submitted tasks are not affected: `flockwork wait last` waits again"));
-                    }
-                    return Err(failure);
+                    return Err(with_advice(failure, dispatcher.advice()));
                 }
             },
         }
@@ -173,12 +207,60 @@ async fn dispatch(session: &Session, client: &Client, plan: Plan, report: Report
     }
 }
 
+fn with_advice(failure: Failure, advice: &str) -> Failure {
+    if failure.kind == Kind::Unreachable { failure.with_hint(advice) } else { failure }
+}
+
+fn arrival_of(EndedTask { task, job, returned_bytes, .. }: &EndedTask) -> Event {
+    let logs = job.attempts.iter().flat_map(|attempt| [attempt.stdout_bytes, attempt.stderr_bytes]).flatten();
+    Event::Arrived {
+        task: task.number,
+        input_bytes: task.block_bytes as u64 + task.sent.as_ref().map_or(0, |sent| sent.bytes()),
+        left_bytes: returned_bytes + logs.sum::<u64>(),
+        results: task.results.iter().flat_map(|files| [files.stdout.clone(), files.stderr.clone()]).collect(),
+    }
+}
+
+impl Plan {
+    /// Adds the inputs of the array that has `task`. If an input was freed after its short lease, it is stored again.
+    async fn add_inputs(
+        &mut self,
+        client: &Client,
+        spec: &mut Spec,
+        task: &Task,
+        block: Option<Vec<u8>>,
+    ) -> Result<(), Failure> {
+        let shared = spec.files_in.clone();
+        if let Some(block) = block {
+            let since = SystemTime::now();
+            let spare = self.cleans_up.then(|| block.clone());
+            self.specs.add_block(&self.uploader, spec, block).await?;
+            if let (Some(spare), Some(file)) = (spare, spec.files_in.get(BLOCK_FILE))
+                && !is_whole(&self.uploader, *file, since).await?
+            {
+                client.store_bytes(spare).await?;
+            }
+        }
+        columns::add_files(client, spec, task).await?;
+        let Some(since) = self.shared_since.take() else { return Ok(()) };
+        for file in shared.into_values() {
+            if !is_whole(&self.uploader, file, since).await? {
+                let mut inputs = LocalInputs::scan(Path::new(""), &[], &[], &[])?;
+                self.builder.paths.add_shared(&mut inputs)?;
+                return inputs.store(Some(client)).await.map(drop);
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Dispatcher<'_> {
     /// Submits all tasks if the nodes can pace them.
     async fn submit_at_once(&mut self) -> Result<(), Failure> {
         let Plan { inputs, builder, specs, pace, .. } = &self.plan;
         let halt = pace.halt.and_then(HaltRule::for_nodes);
-        if !inputs.is_complete() || pace.is_one_by_one || halt.is_some() != pace.halt.is_some() {
+        let has_earlier = inputs.iter().any(|input| input.earlier.is_some());
+        if !inputs.is_complete() || has_earlier || pace.is_one_by_one || halt.is_some() != pace.halt.is_some() {
             return Ok(());
         }
         let tasks: Vec<Rc<Task>> =
@@ -195,7 +277,7 @@ impl Dispatcher<'_> {
         // Only one array runs at a time, so that together they keep the limit.
         let mut before = None;
         for (spec, chunk) in arrays.into_iter().zip(chunks) {
-            before = Some(self.submit(spec, before, chunk).await?);
+            before = Some(self.submit(spec, before, chunk, None).await?);
         }
         Ok(())
     }
@@ -208,25 +290,43 @@ impl Dispatcher<'_> {
         if self.is_stopped || is_behind { 0 } else { limit.saturating_sub(self.running) }
     }
 
+    /// Follows the first waiting tasks, as far as an earlier command has submitted them.
+    fn collect_earlier(&mut self) -> Result<(), Failure> {
+        let earlier: Vec<_> = self.plan.inputs.iter().map_while(|input| input.earlier).collect();
+        if self.is_stopped {
+            return Ok(());
+        }
+        for (input, earlier) in self.plan.inputs.take(earlier.len()).iter().zip(earlier) {
+            let task = Rc::new(self.plan.builder.build(input, earlier.noted.slot)?);
+            self.tell_cleanup(Event::Collected { array: earlier.array, task: task.number });
+            self.follow(earlier.array, None, &[task]);
+        }
+        Ok(())
+    }
+
+    fn take_slot(&mut self) -> u32 {
+        let freed = std::iter::from_fn(|| self.free_slots.pop_front());
+        freed.chain(1..=u32::MAX).find(|slot| !self.used_slots.contains(slot)).unwrap_or(u32::MAX)
+    }
+
     /// Submits the waiting tasks for which there is room.
     async fn submit_due(&mut self) -> Result<(), Failure> {
+        self.collect_earlier()?;
         let pace = self.plan.pace;
         let room = if self.next_start > Instant::now() { 0 } else { self.room() };
-        let mut inputs = self.plan.inputs.take(if pace.is_one_by_one { room.min(1) } else { room });
+        let room = if pace.is_one_by_one { room.min(1) } else { room };
+        let due = self.plan.inputs.iter().take(room).take_while(|input| input.earlier.is_none()).count();
+        let mut inputs = self.plan.inputs.take(due);
         if let ([input], true) = (&mut inputs[..], pace.is_one_by_one) {
-            let slot = self.free_slots.pop_front().unwrap_or(self.running as u32 + 1);
+            let slot = self.take_slot();
             let task = [Rc::new(self.plan.builder.build(input, slot)?)];
-            let mut spec = self.plan.specs.array(&task);
-            if let Some(block) = input.block.take() {
-                self.follower.during(self.plan.specs.add_block(self.client, &mut spec, block)).await?;
-            }
-            self.submit(spec, None, &task).await?;
+            self.submit(self.plan.specs.array(&task), None, &task, input.block.take()).await?;
             self.next_start = Instant::now() + pace.delay.unwrap_or_default();
         } else if !inputs.is_empty() {
             let tasks: Vec<Rc<Task>> =
                 inputs.iter().map(|input| self.plan.builder.build(input, 0).map(Rc::new)).collect::<Result<_, _>>()?;
             for chunk in self.plan.specs.chunks(&tasks)? {
-                self.submit(self.plan.specs.array(chunk), None, chunk).await?;
+                self.submit(self.plan.specs.array(chunk), None, chunk, None).await?;
             }
         }
         Ok(())
@@ -238,12 +338,16 @@ impl Dispatcher<'_> {
         mut spec: Spec,
         after: Option<ObjectId>,
         tasks: &[Rc<Task>],
+        block: Option<Vec<u8>>,
     ) -> Result<ObjectId, Failure> {
         let is_last = tasks.last().map(|task| task.number) == self.plan.last_task;
         let growth = if is_last { Growth::Complete } else { Growth::Open };
         spec.key = self.list.next_key(tasks[0].number, growth);
         spec.after.extend(after.map(|job| Dependency { job, condition: Condition::Ended }));
-        self.follower.during(columns::add_files(self.client, &mut spec, &tasks[0])).await?;
+        let last = &tasks[tasks.len() - 1];
+        let shares_inputs =
+            !spec.files_in.is_empty() || last.sent.as_ref().is_some_and(|sent| sent.directory.last_task > last.number);
+        self.follower.during(self.plan.add_inputs(self.client, &mut spec, &tasks[0], block)).await?;
         check(&spec)?;
         for dir in tasks.iter().filter_map(|task| task.dir.as_ref()) {
             // If the directory stays missing, the task fails and says so.
@@ -254,14 +358,22 @@ impl Dispatcher<'_> {
             return Err(Failure::internal("the node did not answer with exactly one job"));
         };
         let id = outcome.id()?;
+        let noted = |task: &Rc<Task>| NotedTask { number: task.number, slot: task.slot, fingerprint: task.fingerprint };
+        let noted = tasks.iter().map(noted).collect();
+        self.plan.journal.write(&Line::Submitted { array: id, cleans_up: self.plan.cleans_up, tasks: noted });
         self.list.add(self.session, id, tasks[0].number, growth);
-        self.follower.add(id, after, tasks);
-        if self.plan.cleans_up {
-            self.to_clean_up.push(id);
-        }
+        let numbers = tasks.iter().map(|task| task.number).collect();
+        self.tell_cleanup(Event::Submitted { array: id, tasks: numbers, shares_inputs });
+        self.follow(id, after, tasks);
+        Ok(id)
+    }
+
+    fn follow(&mut self, array: ObjectId, after: Option<ObjectId>, tasks: &[Rc<Task>]) {
+        self.follower.add(array, after, tasks);
+        self.used_slots.extend(tasks.iter().map(|task| task.slot).filter(|slot| *slot > 0));
+        self.has_returns |= tasks.iter().any(|task| !task.returns.is_empty());
         self.running += tasks.len();
         self.progress.iter().for_each(|progress| progress.add(tasks.len()));
-        Ok(id)
     }
 
     /// Waits until news were handled or a task may be due. Returns whether the command has ended.
@@ -295,8 +407,11 @@ impl Dispatcher<'_> {
         match news {
             News::Ended(task, state) => {
                 self.running -= 1;
-                self.free_slots.extend(Some(task.slot).filter(|slot| *slot > 0));
+                if let Some(at) = self.used_slots.iter().position(|slot| *slot == task.slot) {
+                    self.free_slots.push_back(self.used_slots.swap_remove(at));
+                }
                 if state == JobState::Cancelled && self.is_stopped {
+                    self.tell_cleanup(Event::Halted(task.number));
                     return Ok(());
                 }
                 self.progress.iter_mut().for_each(|progress| progress.count_next(state));
@@ -310,13 +425,41 @@ impl Dispatcher<'_> {
             }
             News::Output(ended) => {
                 let number = ended.task.number;
+                let delivery = match &ended.missing {
+                    None if !self.follower.returns.is_doubtful(number) => Delivery::Whole,
+                    Some(failure) if failure.kind != Kind::Failed => Delivery::Broken,
+                    None | Some(_) => Delivery::Partial,
+                };
+                let arrival = arrival_of(&ended);
                 let exit_code = self.follower.returns.during(self.report.take(*ended)).await?;
                 self.tally.set_exit_code(number, exit_code);
+                self.plan.journal.write(&Line::Reported { task: number, delivery });
+                if delivery == Delivery::Whole {
+                    self.tell_cleanup(arrival);
+                }
             }
             News::Cancelled if self.tally.is_halted() || self.is_cancelled => {}
             News::Cancelled => self.cancel("another part of the same command was cancelled").await?,
         }
         Ok(())
+    }
+
+    /// Says how to get the results after the cluster was out of reach.
+    fn advice(&self) -> &'static str {
+        if self.plan.journal.is_kept() {
+            "the submitted tasks are not affected: the same command with --resume collects them"
+        } else if self.has_returns {
+            "the submitted tasks are not affected: `flockwork fetch last --follow` copies their files"
+        } else {
+            "the submitted tasks are not affected: `flockwork wait last` waits again"
+        }
+    }
+
+    fn tell_cleanup(&self, event: Event) {
+        if let Some((events, _)) = &self.cleanup {
+            // If the cleanup has failed, `finish` says so.
+            let _ = events.send(event);
+        }
     }
 
     /// Cancels the submitted tasks, and submits no further one.
@@ -330,11 +473,15 @@ impl Dispatcher<'_> {
         if self.is_cancelled {
             return Ok(exit::CANCELLED);
         }
-        // Files that have not arrived must stay in the cluster.
-        if !self.report.is_incomplete {
-            returns::clean_up(self.client, &self.to_clean_up).await;
+        self.tell_cleanup(Event::End);
+        if let Some((events, cleaned)) = self.cleanup {
+            drop(events);
+            with_spinner("removing the files from the cluster", cleaned).await.unwrap_or(Ok(()))?;
         }
         self.plan.inputs.finish()?;
+        if !self.report.is_incomplete && !self.is_stopped {
+            self.plan.journal.delete();
+        }
         let code = self.tally.exit_code();
         Ok(if code == exit::SUCCESS && self.report.is_incomplete { OTHER_ERROR } else { code })
     }

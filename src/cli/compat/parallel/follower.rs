@@ -108,6 +108,9 @@ struct OpenArray {
 struct Check {
     array: ObjectId,
     state: JobState,
+    /// The number of tasks that have succeeded or failed, as the array counts them.
+    finished: usize,
+    tries: u32,
     tasks: Vec<ShortJobView>,
 }
 
@@ -139,11 +142,11 @@ pub(super) struct Follower<'a> {
 }
 
 impl<'a> Follower<'a> {
-    pub(super) async fn new(client: &'a Client, order: Order, is_serial: bool) -> Self {
+    pub(super) async fn new(client: &'a Client, order: Order, is_serial: bool, cleans_up: bool) -> Self {
         Self {
             client,
             watcher: Watcher::with_events(client).await,
-            returns: Returns::new(client, is_serial),
+            returns: Returns::new(client, is_serial, cleans_up),
             returning: BTreeMap::new(),
             returned: BTreeMap::new(),
             order: if is_serial && order == Order::Ended { Order::Input } else { order },
@@ -158,11 +161,12 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Follows a submitted array. The numbers of its tasks are higher than those of earlier arrays.
+    /// Follows these tasks of a submitted array. Their numbers are higher than those of earlier calls.
     pub(super) fn add(&mut self, id: ObjectId, after: Option<ObjectId>, tasks: &[Rc<Task>]) {
         self.unread.extend(tasks.iter().map(|task| (task.number, (id, Rc::clone(task)))));
-        let tasks = tasks.iter().map(|task| (task.number, Rc::clone(task))).collect();
-        self.arrays.insert(key_of(id), OpenArray { id, after, tasks, ended: 0, is_being_checked: false });
+        let new = OpenArray { id, after, tasks: BTreeMap::new(), ended: 0, is_being_checked: false };
+        let array = self.arrays.entry(key_of(id)).or_insert(new);
+        array.tasks.extend(tasks.iter().map(|task| (task.number, Rc::clone(task))));
         // An array that waits for another one has no news, and reading it can cost a megabyte.
         if after.is_none_or(|before| !self.arrays.contains_key(&key_of(before))) {
             self.watcher.watch(id);
@@ -204,7 +208,7 @@ impl<'a> Follower<'a> {
                 Some(task) = self.reading.next() => self.handle_output(task?),
                 Some(returned) = self.returns.next() => self.handle_returned(returned),
                 update = self.watcher.next(), if self.checks.len() < MAX_CHECKS => self.handle_update(update?),
-                Some(check) = self.checks.next() => self.handle_check(check?),
+                Some(check) = self.checks.next() => self.handle_check(check?)?,
             }
         }
     }
@@ -270,13 +274,15 @@ impl<'a> Follower<'a> {
                 let has_lost_event = tasks.is_some_and(|tasks| tasks.ended() as usize > array.ended);
                 if state.is_terminal() || (self.order.is_live() || has_lost_event) && !array.is_being_checked {
                     array.is_being_checked = true;
-                    self.checks.push(check(self.client, id, state).boxed_local());
+                    let finished = tasks.map_or(0, |tasks| tasks.succeeded + tasks.failed) as usize;
+                    let check = Check { array: id, state, finished, tries: 0, tasks: Vec::new() };
+                    self.checks.push(list_tasks(self.client, check).boxed_local());
                 }
             }
         }
     }
 
-    fn handle_check(&mut self, check: Check) {
+    fn handle_check(&mut self, check: Check) -> Result<(), Failure> {
         let key = key_of(check.array);
         for (number, state) in check.tasks.iter().filter_map(|task| Some((task.number?, task.state))) {
             match state {
@@ -285,14 +291,24 @@ impl<'a> Follower<'a> {
                 JobState::Running | JobState::Pending | JobState::Cancelled => {}
             }
         }
-        let Some(array) = self.arrays.get_mut(&key) else { return };
+        let Some(array) = self.arrays.get_mut(&key) else { return Ok(()) };
         array.is_being_checked = false;
         if !check.state.is_terminal() {
-            return;
+            return Ok(());
+        }
+        // A task that a stale list lacks must not pass for a cancelled one.
+        let listed = check.tasks.iter().filter(|task| matches!(task.state, JobState::Succeeded | JobState::Failed));
+        if listed.count().max(array.ended) < check.finished {
+            if check.tries == MAX_TRIES {
+                return Err(Failure::new(Kind::Unreachable, format!("no node lists all tasks of {}", check.array)));
+            }
+            self.checks.push(list_tasks(self.client, check).boxed_local());
+            return Ok(());
         }
         let never_ended: Vec<u32> = array.tasks.keys().copied().collect();
         self.news.extend((check.state == JobState::Cancelled).then_some(News::Cancelled));
         never_ended.into_iter().for_each(|number| self.end(key, number, JobState::Cancelled));
+        Ok(())
     }
 
     /// Reports the end of a task, unless that was done.
@@ -330,11 +346,12 @@ fn key_of(array: ObjectId) -> u128 {
     array.of_task(0).without_task_number()
 }
 
-/// Lists the tasks of an array that was just seen in this state.
-async fn check(client: &Client, array: ObjectId, state: JobState) -> Result<Check, Failure> {
+/// Lists the tasks of an array that was just read.
+async fn list_tasks(client: &Client, check: Check) -> Result<Check, Failure> {
+    sleep(RETRY_DELAY * check.tries).await;
     let mut tasks = Vec::new();
-    client.tasks(array).rows().for_each(|task| tasks.push(task)).await?;
-    Ok(Check { array, state, tasks })
+    client.tasks(check.array).rows().for_each(|task| tasks.push(task)).await?;
+    Ok(Check { tasks, tries: check.tries + 1, ..check })
 }
 
 /// Reads the output of a task. With a live order, prints it until the task has ended.

@@ -8,6 +8,7 @@ use rand::seq::SliceRandom;
 use regex::Regex;
 
 use super::files::uploads::Sent;
+use super::journal::EarlierTask;
 use super::options::{InputArgs, ParallelArgs};
 use super::sources::{Items, Source};
 use crate::output::error::Failure;
@@ -28,6 +29,10 @@ pub(super) struct TaskInput {
     pub(super) block: Option<Vec<u8>>,
     /// The files of `--transfer`, after they were stored.
     pub(super) sent: Option<Sent>,
+    /// 0 without a journal.
+    pub(super) fingerprint: u64,
+    /// The run that `--resume` collects, instead of submitting the task.
+    pub(super) earlier: Option<EarlierTask>,
 }
 
 /// The words of a command line.

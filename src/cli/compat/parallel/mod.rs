@@ -8,6 +8,7 @@
 //! | submit the commands as lines of arrays | `environment`, `specs`, `dispatcher`, `termination` |
 //! | send and return their files | `files` |
 //! | report the ended tasks | `follower`, `report`, `joblog`, `results`, `halt` |
+//! | find the tasks of an interrupted command | `journal` |
 //!
 //! An option works as in GNU parallel, or is refused. `tests/parallel` compares both programs.
 
@@ -20,6 +21,7 @@ mod follower;
 mod halt;
 mod input;
 mod joblog;
+mod journal;
 mod options;
 mod queue;
 mod refusals;
@@ -33,13 +35,16 @@ pub(crate) mod termination;
 
 use std::io::BufReader;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use flockwork_model::wire::Stream;
 
 use self::blocks::Blocks;
 pub(crate) use self::defaults::with_defaults;
 use self::dispatcher::{Pace, Plan};
+use self::files::leases::SHORT_LEASE;
 use self::input::{Groups, TaskInput, Words};
+use self::journal::Journal;
 pub(crate) use self::options::ParallelArgs;
 use self::options::{Jobs, OWN_DIR};
 use self::queue::InputQueue;
@@ -57,7 +62,8 @@ use crate::session::Session;
 pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome {
     args.check()?;
     let (words, halt) = (Words::split(args), args.halt()?);
-    let Inputs { items, builder, names, is_stream } = inputs(session, args, &words).await?;
+    let journal = Journal::open(session, args);
+    let Inputs { items, builder, names, is_stream } = inputs(session, args, &words, &journal).await?;
     if args.output.dry_run {
         return dry_run(session, args, &builder, items).await;
     }
@@ -71,7 +77,14 @@ pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome 
         note(&format!("warning: --wd {dir} has no effect: a task with files starts in a new directory"));
     }
     let mut specs = Specs::new(args, &words.command, builder.has_dirs())?;
-    let shared = specs.store_inputs(session, args, &words.command, &builder.paths).await?;
+    let client = session.client()?.persistent();
+    let cleans_up = args.files.cleans_up();
+    let uploader = Arc::new(session.client()?.persistent().with_lease(cleans_up.then_some(SHORT_LEASE)));
+    // The next command usually needs the project and its data again.
+    let keeps_shared = args.project || !args.data.is_empty();
+    let shared_since = (cleans_up && !keeps_shared).then(SystemTime::now);
+    let of_shared = if keeps_shared { &client } else { &*uploader };
+    let shared = specs.store_inputs(of_shared, args, &words.command, &builder.paths).await?;
     let mut inputs = InputQueue::new(items, args.input.pipe);
     if halt.is_some_and(|halt| halt.is_percent) {
         inputs.collect(false).await?;
@@ -97,11 +110,13 @@ pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome 
     let known_tasks = inputs.len();
     let last_task = if inputs.is_complete() { inputs.iter().last().map(|input| input.number) } else { None };
     if builder.paths.has_transfers() {
-        let client = session.client()?.persistent();
-        inputs = files::uploads::start(inputs, client, Arc::clone(&builder), shared, args.input.pipe);
+        inputs = files::uploads::start(inputs, Arc::clone(&uploader), Arc::clone(&builder), shared, args.input.pipe);
     }
-    let plan = Plan { inputs, known_tasks, last_task, builder, specs, pace, cleans_up: args.files.cleans_up() };
-    dispatcher::run(session, &session.client()?.persistent(), plan, report).await
+    let plan =
+        Plan { inputs, known_tasks, last_task, builder, specs, pace, cleans_up, uploader, shared_since, journal };
+    let results = args.output.results.iter().map(Into::into);
+    let outputs = results.chain(args.joblog_file().map(Into::into)).collect();
+    dispatcher::run(session, &client, plan, report, outputs).await
 }
 
 /// The numbered inputs of the tasks that must run.
@@ -114,7 +129,7 @@ struct Inputs {
     is_stream: bool,
 }
 
-async fn inputs(session: &Session, args: &ParallelArgs, words: &Words) -> Result<Inputs, Failure> {
+async fn inputs(session: &Session, args: &ParallelArgs, words: &Words, journal: &Journal) -> Result<Inputs, Failure> {
     let (items, builder, names, is_stream): (Items<TaskInput>, _, _, _) = if args.input.pipe {
         if words.has_sources() || words.command.is_empty() {
             return Err(Failure::usage("--pipe needs a command, and reads only standard input"));
@@ -137,8 +152,22 @@ async fn inputs(session: &Session, args: &ParallelArgs, words: &Words) -> Result
         let files = of_results.as_ref().and_then(|builder| builder.build(input, 1).ok()?.results);
         finished.contains(&input.number) || files.is_some_and(|files| files.stdout.is_file())
     };
-    let numbered = items.zip(1..=u32::MAX).map(|(input, number)| Ok(TaskInput { number, ..input? }));
-    let items = Box::new(numbered.filter(move |input| !input.as_ref().is_ok_and(&is_finished)));
+    let collectable = journal.collectable(session, args.resume_failed).await?;
+    let of_journal = journal.is_kept().then(|| Arc::clone(&builder));
+    let numbered = items.zip(1..=u32::MAX).map(move |(input, number)| {
+        let mut input = TaskInput { number, ..input? };
+        let earlier = collectable.get(&number).copied();
+        let is_finished = is_finished(&input);
+        if is_finished && earlier.is_none_or(|task| task.breaks == 0) {
+            return Ok(None);
+        }
+        if let Some(builder) = &of_journal {
+            input.fingerprint = journal::fingerprint(builder, &input)?;
+        }
+        input.earlier = earlier.filter(|task| task.noted.fingerprint == input.fingerprint);
+        Ok((!is_finished || input.earlier.is_some()).then_some(input))
+    });
+    let items = Box::new(numbered.filter_map(Result::transpose));
     Ok(Inputs { items, builder, names, is_stream })
 }
 

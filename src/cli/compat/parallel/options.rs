@@ -257,6 +257,13 @@ struct ArgsWithoutEffect {
 }
 
 impl ParallelArgs {
+    /// The path of the joblog, unless that is a stream.
+    pub(super) fn joblog_file(&self) -> Option<&std::path::Path> {
+        let value = self.joblog.as_deref()?;
+        let path = std::path::Path::new(value.strip_prefix('+').unwrap_or(value));
+        (path.as_os_str() != "-" && (path.is_file() || !path.exists())).then_some(path)
+    }
+
     /// Refuses the values and combinations that cannot work as in GNU parallel.
     pub(super) fn check(&self) -> Result<(), Failure> {
         let (input, results) = (&self.input, self.output.results.as_deref());

@@ -85,7 +85,7 @@ fn escaped(value: &str) -> String {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ResultFiles {
     pub(super) stdout: PathBuf,
-    stderr: PathBuf,
+    pub(super) stderr: PathBuf,
     number: PathBuf,
 }
 

@@ -15,7 +15,6 @@ use super::task::Task;
 use super::template::quoted;
 use crate::client::Client;
 use crate::output::error::Failure;
-use crate::session::Session;
 use crate::submit::context::SubmitContext;
 use crate::submit::input_files::{LocalInputs, Project, SharedInputs, Stored};
 
@@ -32,7 +31,7 @@ const MAX_COPIED_BYTES: usize = 256 << 20;
 const MAX_BLOCK_BYTES_IN_SPEC: usize = 48 << 10;
 
 /// The path of such a file in the directory of the attempt.
-const BLOCK_FILE: &str = ".flockwork-block";
+pub(super) const BLOCK_FILE: &str = ".flockwork-block";
 
 /// Runs its arguments, and ends when all processes that have inherited descriptor 7 from them have ended.
 ///
@@ -105,7 +104,7 @@ impl Specs {
     /// Stores the files that all tasks get. The tasks then start in directories of their own.
     pub(super) async fn store_inputs(
         &mut self,
-        session: &Session,
+        client: &Client,
         args: &ParallelArgs,
         command: &[String],
         paths: &PathTemplates,
@@ -127,7 +126,7 @@ impl Specs {
         {
             inputs.add_program(here, program, project.as_ref())?;
         }
-        let Stored { files_in, data, .. } = inputs.store_with(Some(&session.client()?), project.as_ref()).await?;
+        let Stored { files_in, data, .. } = inputs.store_with(Some(client), project.as_ref()).await?;
         (self.template.files_in, self.template.data, self.template.cwd) = (files_in, data, None);
         self.template.cwd_optional = false;
         if args.project {

@@ -22,6 +22,7 @@ pub(super) struct Task {
     pub(super) number: u32,
     /// The value of `{%}`, if tasks get one.
     pub(super) slot: u32,
+    pub(super) fingerprint: u64,
     pub(super) command: String,
     /// The text before each line of output. It is empty without `--tag`.
     pub(super) tag: String,
@@ -157,6 +158,7 @@ impl TaskBuilder {
         Ok(Task {
             number,
             slot,
+            fingerprint: input.fingerprint,
             command,
             tag: self.tag.as_ref().map(|tag| tag.fill(values, Quoting::Nothing) + "\t").unwrap_or_default(),
             dir: self.dir.as_ref().map(|dir| dir.fill(values, Quoting::Nothing).into()),

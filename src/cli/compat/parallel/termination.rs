@@ -9,7 +9,7 @@ use crate::output::error::Failure;
 pub(crate) struct Termination(Vec<(i32, Signal)>);
 
 impl Termination {
-    /// Catches SIGTERM. A joblog also needs SIGHUP: `--resume` would repeat tasks that end without the command.
+    /// Catches SIGTERM. A joblog also needs SIGHUP: tasks that end without the command get no line.
     /// An ignored signal stays ignored, as `nohup` needs it.
     pub(crate) fn listen(with_hangup: bool) -> Result<Self, Failure> {
         let kinds = [SignalKind::terminate()].into_iter().chain(with_hangup.then(SignalKind::hangup));

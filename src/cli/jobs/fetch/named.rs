@@ -4,7 +4,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use flockwork_model::file::{Attributes, FileRef, PIECE_BYTES, TOP, Tree};
@@ -24,6 +24,8 @@ use crate::submit::input_files::{WrittenInParts, progress_bar};
 #[derive(Debug, Default)]
 pub(crate) struct Copied {
     pub(crate) bytes: u64,
+    /// The local paths that were written. They are not synced.
+    pub(crate) paths: Vec<PathBuf>,
     /// The names that the job has not left.
     pub(crate) missing: Vec<String>,
     /// Whether the files came from the directory of the attempt, because its node could not store them.
@@ -37,7 +39,7 @@ pub(crate) async fn copy_named(
     paths: &[(&Path, &str)],
     written: &RefCell<WrittenInParts>,
 ) -> Result<Copied, Failure> {
-    let mut source = Source::of(job, Version::default());
+    let mut source = Source::of(job, Version::at_end_of(job));
     let (mut list, _) = files_of(client, &source, false).await?;
     let mut copied = Copied::default();
     if job.state == JobState::Failed && paths.iter().any(|(_, name)| list.contents.select(name).is_none()) {
@@ -83,6 +85,7 @@ pub(crate) async fn copy_named(
         let bar = bar.with_prefix("returning ").with_finish(ProgressFinish::AndClear);
         let to = &Path::new(TOP).join(root).join(parent);
         written.borrow_mut().add(paths_of(&all).map(|path| to.join(path)));
+        copied.paths.extend(paths_of(&all).map(|path| to.join(path)));
         write_tree(client, all, files, to, &bar).await?;
         copied.bytes += bytes;
     }

@@ -37,6 +37,16 @@ pub(super) struct Version {
 }
 
 impl Version {
+    /// The files with which `job` has ended. Without the number, a node that lags could give those of an earlier attempt.
+    pub(super) fn at_end_of(job: &JobView) -> Self {
+        // With a checkpoint, the files of several attempts count.
+        let has_one_of_several = job.attempts.len() > 1 && job.checkpoint.is_none() && job.state == JobState::Succeeded;
+        if !has_one_of_several {
+            return Self::default();
+        }
+        Self { attempt: job.representative_attempt().map(|attempt| attempt.number), ..Self::default() }
+    }
+
     /// Whether a task has such files.
     pub(super) fn concerns(self, task: &JobView) -> bool {
         (!self.checkpoint || task.can_resume()) && self.attempt <= task.attempts.iter().map(|it| it.number).max()

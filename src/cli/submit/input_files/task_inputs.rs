@@ -84,13 +84,13 @@ impl TaskInputs {
         below.chain(self.0.files.get_key_value(name)).map(|(_, file)| file.size).sum()
     }
 
-    /// Stores the directory. Blocks while it reads the files.
-    pub(crate) async fn store(&self, client: &Client, turn: Option<Turn>) -> Result<FileRef, Failure> {
+    /// Stores the directory, and returns it with the number of sent bytes. Blocks while it reads the files.
+    pub(crate) async fn store(&self, client: &Client, turn: Option<Turn>) -> Result<(FileRef, u64), Failure> {
         warn_of_entries(TRANSFER, &self.0);
         let storing = async {
             self.0.check_size()?;
-            let (contents, _) = store_files_in_turn(Some(client), &[&self.0], turn).await?.remove(0);
-            send_tree(Some(client), contents, !self.0.directories.is_empty()).await
+            let (contents, sent) = store_files_in_turn(Some(client), &[&self.0], turn).await?.remove(0);
+            Ok((send_tree(Some(client), contents, !self.0.directories.is_empty()).await?, sent.values().sum()))
         };
         storing.await.map_err(|failure| of_option(TRANSFER, failure))
     }

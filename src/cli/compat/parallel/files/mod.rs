@@ -7,11 +7,15 @@
 //! | store these groups in their order, while earlier tasks run | `uploads` |
 //! | name the files in the lines of an array | `columns` |
 //! | copy the files of each ended task | `returns` |
+//! | remove the tasks that have arrived, and let further inputs wait for their space | `cleanup`, `leases`, `space` |
 
 mod batch;
+pub(super) mod cleanup;
 pub(super) mod columns;
+pub(super) mod leases;
 pub(super) mod paths;
 pub(super) mod returns;
+mod space;
 pub(super) mod uploads;
 
 use clap::Args;
@@ -34,7 +38,7 @@ pub(super) struct FileArgs {
     /// Send a file or directory that all tasks read. Each node gets it once. May be repeated
     #[arg(long, value_name = "PATH", visible_alias = "bf")]
     basefile: Vec<String>,
-    /// Remove the files of the tasks from the cluster at the end, as `flockwork rm` does
+    /// Remove the files of a task from the cluster after they have returned, as `flockwork rm` does
     #[arg(long)]
     cleanup: bool,
 }

@@ -22,7 +22,7 @@ pub(crate) struct FilePath {
     /// The local directory that stands for the directory of the task. It is empty for the current one.
     pub(super) root: PathBuf,
     /// The path below both directories, or [`TOP`].
-    pub(super) name: String,
+    pub(crate) name: String,
 }
 
 impl FilePath {
@@ -48,7 +48,7 @@ impl FilePath {
         Ok(Self { root: root.into(), name })
     }
 
-    pub(super) fn local(&self) -> PathBuf {
+    pub(crate) fn local(&self) -> PathBuf {
         self.root.join(&self.name)
     }
 

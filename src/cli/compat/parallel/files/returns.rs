@@ -1,27 +1,51 @@
-//! Copies the files of `--return` to this machine when their task has ended, and removes them for `--cleanup`.
+//! Copies the files of `--return` to this machine when their task has ended.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::rc::Rc;
+use std::time::Duration;
 
+use flockwork_io::written::sync_paths;
 use flockwork_model::file::listed;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_views::JobView;
 use futures_util::future::{FutureExt, LocalBoxFuture};
-use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::OnceCell;
 
 use crate::client::Client;
 use crate::client::watcher::wait_once;
+use crate::cluster::nodes::members;
 use crate::compat::parallel::task::Task;
-use crate::jobs::fetch::named::copy_named;
-use crate::jobs::with_spinner;
+use crate::jobs::fetch::named::{Copied, copy_named};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 use crate::submit::input_files::WrittenInParts;
+use crate::submit::warnings::warn;
 
-/// The number of tasks whose files are copied at once, and of arrays whose files are removed at once.
+/// The number of tasks whose files are copied at once.
 const MAX_AT_ONCE: usize = 16;
+
+/// A node below this feature level may list the files of a task as they were before its end.
+const CURRENT_LISTS_LEVEL: u16 = 6;
+
+/// In the remark of such a node, these words follow the patterns for which it has found no file.
+const UNMATCHED_NOTE: &str = " matched no file";
+
+const FINAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_FINAL_CHECKS: u32 = 10;
+
+/// The state that all downloads share.
+#[derive(Default)]
+struct Shared {
+    written: RefCell<WrittenInParts>,
+    cleans_up: bool,
+    has_old_node: OnceCell<bool>,
+    /// The tasks of which the cluster may have further files.
+    doubtful: RefCell<BTreeSet<u32>>,
+}
 
 /// The number of a task, and the size of its copied files.
 pub(crate) type Returned = (u32, Result<u64, Failure>);
@@ -30,7 +54,7 @@ pub(crate) type Returned = (u32, Result<u64, Failure>);
 pub(in crate::compat::parallel) struct Returns<'a> {
     client: &'a Client,
     most: usize,
-    written: Rc<RefCell<WrittenInParts>>,
+    shared: Rc<Shared>,
     /// The tasks by their numbers, with their arrays.
     waiting: BTreeMap<u32, (ObjectId, Rc<Task>)>,
     copying: FuturesUnordered<LocalBoxFuture<'a, Returned>>,
@@ -40,12 +64,12 @@ pub(in crate::compat::parallel) struct Returns<'a> {
 
 impl<'a> Returns<'a> {
     /// With `is_serial`, the file of a later task replaces that of an earlier one.
-    pub(crate) fn new(client: &'a Client, is_serial: bool) -> Self {
+    pub(crate) fn new(client: &'a Client, is_serial: bool, cleans_up: bool) -> Self {
         let most = if is_serial { 1 } else { MAX_AT_ONCE };
         Self {
             client,
             most,
-            written: Rc::default(),
+            shared: Rc::new(Shared { cleans_up, ..Shared::default() }),
             waiting: BTreeMap::new(),
             copying: FuturesUnordered::new(),
             ended: VecDeque::new(),
@@ -54,6 +78,11 @@ impl<'a> Returns<'a> {
 
     pub(crate) fn add(&mut self, array: ObjectId, task: Rc<Task>) {
         self.waiting.insert(task.number, (array, task));
+    }
+
+    /// Whether the cluster may have files of this task that were not copied.
+    pub(crate) fn is_doubtful(&self, task: u32) -> bool {
+        self.shared.doubtful.borrow().contains(&task)
     }
 
     /// Returns `None` if no task is left.
@@ -80,9 +109,9 @@ impl<'a> Returns<'a> {
             && let Some((number, (array, task))) = self.waiting.pop_first()
         {
             let client = self.client;
-            let written = Rc::clone(&self.written);
+            let shared = Rc::clone(&self.shared);
             let copying = async move {
-                let copied = copy(client, array.of_task(number), &task, &written).await;
+                let copied = copy(client, array.of_task(number), &task, &shared).await;
                 let message = |why| format!("--return of task {number}: {why}");
                 (number, copied.map_err(|failure| Failure { message: message(failure.message), ..failure }))
             };
@@ -92,15 +121,40 @@ impl<'a> Returns<'a> {
     }
 }
 
-/// A file that the task has not written is no failure, as in GNU parallel.
-async fn copy(client: &Client, id: ObjectId, task: &Task, written: &RefCell<WrittenInParts>) -> Result<u64, Failure> {
-    let (job, _) = wait_once(client, id, None).await?;
-    let attempt = job.representative_attempt();
+/// Copies the files that the task has left. Also returns whether the cluster may have more of them.
+async fn copy_left(client: &Client, job: &JobView, task: &Task, shared: &Shared) -> Result<(Copied, bool), Failure> {
     let paths: Vec<(&Path, &str)> = task.returns.iter().map(|path| (path.root.as_path(), path.name.as_str())).collect();
-    let copied = copy_named(client, &job, &paths, written).await.map_err(|failure| match failure.hint {
-        None => failure.with_hint(format!("`flockwork fetch {} --to DIR` copies its files", job.short_id())),
-        Some(_) => failure,
+    let mut copied = copy_named(client, job, &paths, &shared.written).await?;
+    let may_be_stale = !copied.missing.is_empty() && *shared.has_old_node.get_or_init(|| has_old_node(client)).await;
+    if may_be_stale && job.state == JobState::Succeeded && !confirms_absence(job, &copied.missing) {
+        let is_final = becomes_final(client, job.id).await?;
+        copied = copy_named(client, job, &paths, &shared.written).await?;
+        if !is_final && let Some(names) = listed(copied.missing.iter().cloned(), copied.missing.len()) {
+            return Err(Failure::new(Kind::Unreachable, format!("no node in reach knows whether it has left {names}")));
+        }
+    }
+    if shared.cleans_up {
+        let paths = std::mem::take(&mut copied.paths);
+        let synced = tokio::task::spawn_blocking(move || sync_paths(&paths)).await;
+        let synced = synced.unwrap_or_else(|error| Err(error.into()));
+        synced.map_err(|error| Failure::internal(format!("cannot write its files: {error}")))?;
+    }
+    let may_lack_files = may_be_stale && !copied.missing.is_empty();
+    Ok((copied, may_lack_files))
+}
+
+/// A file that the task has not written is no failure, as in GNU parallel.
+async fn copy(client: &Client, id: ObjectId, task: &Task, shared: &Shared) -> Result<u64, Failure> {
+    let (job, _) = wait_once(client, id, None).await?;
+    let hint = format!("`flockwork fetch {} --to DIR` copies its files", job.short_id());
+    let (copied, may_lack_files) = copy_left(client, &job, task, shared).await.map_err(|failure| {
+        if failure.hint.is_none() || failure.kind == Kind::Unreachable { failure.with_hint(hint) } else { failure }
     })?;
+    if may_lack_files && shared.cleans_up {
+        shared.doubtful.borrow_mut().insert(task.number);
+        warn("--cleanup spares the tasks that lack a file, because a node is older than 0.7.0".to_owned());
+    }
+    let attempt = job.representative_attempt();
     if job.state == JobState::Succeeded {
         if let Some(names) = listed(copied.missing.iter().cloned(), copied.missing.len()) {
             note(&format!("warning: --return: task {} has not left {names}", task.number));
@@ -117,16 +171,25 @@ async fn copy(client: &Client, id: ObjectId, task: &Task, written: &RefCell<Writ
     Ok(copied.bytes)
 }
 
-/// Removes the stored files of arrays whose tasks have ended.
-pub(crate) async fn clean_up(client: &Client, arrays: &[ObjectId]) {
-    let removing = stream::iter(arrays).for_each_concurrent(MAX_AT_ONCE, async |array| {
-        let removal = async {
-            wait_once(client, *array, None).await?;
-            client.remove_files(&array.to_string()).await
-        };
-        if let Err(failure) = removal.await {
-            note(&format!("warning: --cleanup leaves the files of {array}: {}", failure.message));
+/// Whether the node of the task has noted for each of these names that there was no such file.
+fn confirms_absence(job: &JobView, names: &[String]) -> bool {
+    let remark = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref()).unwrap_or_default();
+    let Some((patterns, _)) = remark.split_once(UNMATCHED_NOTE) else { return false };
+    names.iter().all(|name| patterns.contains(&format!("`{name}`")))
+}
+
+/// Returns whether the job became final in time. All of its holders then know its files.
+async fn becomes_final(client: &Client, id: ObjectId) -> Result<bool, Failure> {
+    for _ in 0..MAX_FINAL_CHECKS {
+        if wait_once(client, id, None).await?.0.is_final {
+            return Ok(true);
         }
-    });
-    with_spinner("removing the files from the cluster", removing).await;
+        tokio::time::sleep(FINAL_CHECK_INTERVAL).await;
+    }
+    Ok(false)
+}
+
+async fn has_old_node(client: &Client) -> bool {
+    let Ok(nodes) = members(client).await else { return true };
+    nodes.iter().any(|node| !node.has_left() && node.feature_level < CURRENT_LISTS_LEVEL)
 }

@@ -5,6 +5,7 @@
 //! - All uploads stop when the queue of stored tasks is dropped.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use flockwork_model::file::FileRef;
@@ -14,12 +15,14 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::batch::{BATCH_BYTES, Batch, BatchedTask};
+use super::leases::is_whole;
 use super::paths::FilePath;
+use super::space::{ROOM_LAG, Share, Space};
 use crate::client::Client;
 use crate::compat::parallel::input::TaskInput;
 use crate::compat::parallel::queue::{InputQueue, InputSender};
 use crate::compat::parallel::task::TaskBuilder;
-use crate::output::error::Failure;
+use crate::output::error::{Failure, Kind};
 use crate::submit::input_files::{SharedInputs, TaskInputs, Turn, Turns};
 
 /// How many pieces are on their way. With more, the first tasks start later. With fewer, the link idles while nodes sync.
@@ -52,19 +55,31 @@ impl Sent {
 #[derive(Debug)]
 pub(crate) struct StoredBatch {
     files: TaskInputs,
+    client: Arc<Client>,
     /// The wall clock also counts the time in which this machine sleeps.
     stored: Mutex<(FileRef, SystemTime)>,
+    /// Whether an array has named the directory. `cleanup` then keeps such an array until `last_task` is submitted.
+    is_named: AtomicBool,
+    pub(crate) last_task: u32,
+    _share: Option<Share>,
 }
 
 impl StoredBatch {
-    /// Returns the directory for a job that is submitted now.
+    /// Returns the directory for a job that is submitted now. The uploads of `client` must have the lease of a day.
     pub(super) async fn renewed(&self, client: &Client) -> Result<FileRef, Failure> {
-        let (directory, stored_at) = *self.stored.lock();
-        if stored_at.elapsed().unwrap_or_default() < RENEWAL_AGE {
+        let (directory, since) = *self.stored.lock();
+        let is_named = self.is_named.swap(true, Ordering::Relaxed);
+        if since.elapsed().unwrap_or_default() < RENEWAL_AGE
+            && (is_named || is_whole(&self.client, directory, since).await?)
+        {
             return Ok(directory);
         }
-        let directory = self.files.store(client, None).await?;
-        *self.stored.lock() = (directory, SystemTime::now());
+        let since = SystemTime::now();
+        let (mut directory, _) = self.files.store(&self.client, None).await?;
+        if !is_whole(&self.client, directory, since).await? {
+            (directory, _) = self.files.store(client, None).await?;
+        }
+        *self.stored.lock() = (directory, since);
         Ok(directory)
     }
 }
@@ -78,13 +93,15 @@ struct Uploader {
     shared: SharedInputs,
     window: Arc<Semaphore>,
     turns: Turns,
+    /// `None` if the command frees no space.
+    space: Option<Arc<Space>>,
     started: mpsc::Sender<Upload>,
 }
 
 /// Returns a queue in which the inputs arrive when their files are stored.
 pub(in crate::compat::parallel) fn start(
     inputs: InputQueue,
-    client: Client,
+    client: Arc<Client>,
     builder: Arc<TaskBuilder>,
     shared: SharedInputs,
     has_blocks: bool,
@@ -92,8 +109,8 @@ pub(in crate::compat::parallel) fn start(
     let (stored, queue) = InputQueue::channel(has_blocks);
     let (started, uploads) = mpsc::channel(WINDOW_BATCHES);
     let window = Arc::new(Semaphore::new(WINDOW_BYTES as usize));
-    let mut uploader =
-        Uploader { client: Arc::new(client), builder, shared, window, turns: Turns::new(SENT_PIECES), started };
+    let space = client.lease().map(|_| Arc::default());
+    let mut uploader = Uploader { client, space, builder, shared, window, turns: Turns::new(SENT_PIECES), started };
     let listing = on_thread(async move || {
         let mut batch = Batch::new(&uploader.shared);
         if let Err(failure) = uploader.start_all(inputs, &mut batch).await {
@@ -134,7 +151,7 @@ impl Uploader {
     async fn start_all(&mut self, mut inputs: InputQueue, batch: &mut Batch) -> Result<(), Failure> {
         loop {
             for input in inputs.take(usize::MAX) {
-                let paths = self.own_paths(&input)?;
+                let paths = if input.earlier.is_some() { Vec::new() } else { self.own_paths(&input)? };
                 if !batch.has_room_for(&paths) {
                     self.start(batch).await;
                 }
@@ -161,34 +178,70 @@ impl Uploader {
 
     /// Waits for room in the window, and begins to store the batch. Leaves an empty one in its place.
     async fn start(&mut self, batch: &mut Batch) {
-        if batch.tasks.is_empty() {
-            return;
-        }
+        let Some(last_task) = batch.tasks.last().map(|task| task.input.number) else { return };
         let batch = std::mem::replace(batch, Batch::new(&self.shared));
         let Ok(place) = self.started.reserve().await else { return };
         let bytes = batch.bytes.clamp(BATCH_BYTES, WINDOW_BYTES / 3);
         let room = Arc::clone(&self.window).acquire_many_owned(bytes as u32).await;
+        let share = self.space.as_ref().map(|space| space.share(last_task, batch.bytes));
+        if let Some(share) = &share {
+            share.wait_for_room(&self.client).await;
+        }
         let client = Arc::clone(&self.client);
         let turn = self.turns.take();
         place.send(on_thread(async move || {
-            let stored = store(&client, batch, turn).await;
+            let stored = store(client, batch, turn, share).await;
             drop(room);
             stored
         }));
     }
 }
 
-async fn store(client: &Client, Batch { tasks, files, .. }: Batch, turn: Turn) -> Result<Vec<TaskInput>, Failure> {
-    if tasks.iter().all(|task| task.names.is_empty()) {
+async fn store(
+    client: Arc<Client>,
+    Batch { tasks, files, .. }: Batch,
+    turn: Turn,
+    share: Option<Share>,
+) -> Result<Vec<TaskInput>, Failure> {
+    let Some(last_task) = tasks.iter().rfind(|task| !task.names.is_empty()).map(|task| task.input.number) else {
         return Ok(tasks.into_iter().map(|task| task.input).collect());
-    }
-    let stored = Mutex::new((files.store(client, Some(turn)).await?, SystemTime::now()));
-    let directory = Arc::new(StoredBatch { files, stored });
+    };
+    let stored = Mutex::new(store_when_possible(&client, &files, turn, share.as_ref()).await?);
+    let is_named = AtomicBool::new(false);
+    let directory = Arc::new(StoredBatch { files, client, stored, is_named, last_task, _share: share });
     let with_files = |BatchedTask { input, names }| {
         let sent = (!names.is_empty()).then(|| Sent { directory: Arc::clone(&directory), names });
         TaskInput { sent, ..input }
     };
     Ok(tasks.into_iter().map(with_files).collect())
+}
+
+/// Returns the directory, and the time at which its upload began.
+async fn store_when_possible(
+    client: &Client,
+    files: &TaskInputs,
+    turn: Turn,
+    share: Option<&Share>,
+) -> Result<(FileRef, SystemTime), Failure> {
+    let mut turn = Some(turn);
+    loop {
+        let since = SystemTime::now();
+        let is_first_try = turn.is_some();
+        match (files.store(client, turn.take()).await, share) {
+            (Ok((directory, new_bytes)), Some(share)) if is_first_try => {
+                share.set_new_bytes(new_bytes);
+                return Ok((directory, since));
+            }
+            // A pack was freed after its short lease.
+            (Err(failure), Some(_)) if failure.kind == Kind::NotFound && is_first_try => {}
+            // Large results or other users can fill the disks at any time.
+            (Err(failure), Some(share)) if failure.kind == Kind::Refused && share.expects_room() => {
+                tokio::time::sleep(ROOM_LAG).await;
+                share.wait_for_room(client).await;
+            }
+            (stored, _) => return stored.map(|(directory, _)| (directory, since)),
+        }
+    }
 }
 
 /// Starts work that may block. It stops when the result is dropped, and the program does not wait for it at its end.

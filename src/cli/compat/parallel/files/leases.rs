@@ -1,0 +1,33 @@
+//! Gives the inputs of a command with `--cleanup` a short lease, so that the removal of their tasks frees them.
+//!
+//! The end of a lease deletes nothing by itself. But from then on, the removal of any job with equal bytes may free them.
+//! So a slow upload, or one that has waited for its submit, is checked before the first job names it.
+
+use std::time::{Duration, SystemTime};
+
+use flockwork_model::file::FileRef;
+
+use crate::client::Client;
+use crate::output::error::{Failure, Kind};
+
+/// A longer lease keeps the disks full for longer. With a shorter one, the submit adds a lease of its own.
+pub(in crate::compat::parallel) const SHORT_LEASE: Duration = Duration::from_secs(25);
+
+/// How long a node may take to renew all parts of a large directory.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Whether a job that is submitted now finds all of `file`. `since` is the beginning of its upload by `client`.
+pub(in crate::compat::parallel) async fn is_whole(
+    client: &Client,
+    file: FileRef,
+    since: SystemTime,
+) -> Result<bool, Failure> {
+    if client.lease().is_none_or(|lease| since.elapsed().is_ok_and(|age| age < lease / 2)) {
+        return Ok(true);
+    }
+    match client.renew_lease(file.id).within(RENEWAL_TIMEOUT).await {
+        // A node that lacks the route names no field, and gives each upload a day.
+        Err(failure) if failure.kind == Kind::NotFound => Ok(failure.field.is_none()),
+        renewed => renewed.map(|_| true),
+    }
+}
