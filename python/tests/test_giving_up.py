@@ -17,7 +17,7 @@ PROGRAM = """
 import flockrun.client, os
 flockrun.client.RETRY_TIMEOUT = 1
 flockrun.client.OUTAGE_NOTICE_AFTER = 3
-pool = flockrun.Executor(max_workers=1, bundle_seconds=0)
+pool = flockrun.Executor(max_workers=1, bundle_seconds=0, keep_warm=0)
 first = pool.submit(os.system, "touch began; until test -e go; do sleep .1; done")
 second = pool.submit(os.mkdir, "second")
 """
