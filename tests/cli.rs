@@ -513,7 +513,7 @@ fn missing_output_is_counted_and_reported() {
         assert_eq!(stdout_of(&assert), "one\ntwo\nten\n");
         let stderr = stderr_of(&assert);
         assert!(stderr.contains("992 bytes of stdout of attempt 1") && stderr.contains("--log-limit"), "{stderr}");
-        assert_eq!(stderr.contains("but its result is lost"), command[0] == "run", "{stderr}");
+        assert_eq!(stderr.contains(": its result is lost"), command[0] == "run", "{stderr}");
     }
 }
 

@@ -504,6 +504,7 @@ fn block_on(mut runtime: tokio::runtime::Builder, command: LocalBoxFuture<'_, Ou
     let cannot = |error| Failure::internal(format!("cannot start the runtime: {error}"));
     let runtime = runtime.enable_all().build().map_err(cannot)?;
     let outcome = runtime.block_on(command);
+    client::notes::show_rest();
     // A blocked write to standard output must not keep the program running.
     runtime.shutdown_background();
     outcome

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::end_cause::EndCause;
 use crate::file::FileRef;
 use crate::id::{Dot, ObjectId};
+use crate::notes::CountedNote;
 use crate::resources::Memory;
 use crate::saved_work::{CheckpointFiles, ResumedWork};
 use crate::stored::{FileRequest, FileUses, TimeOrder, Transfer};
@@ -109,6 +110,10 @@ pub struct LaterJob {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub task_origins: Option<Origins>,
+    /// For an array or a flow: the revision of a count, and the notes on the successes of its tasks or steps then.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub notes: Option<(u64, Vec<CountedNote>)>,
 }
 
 /// The later fields of an [`Attempt`]. Each merges by the greater encoded value.

@@ -37,6 +37,6 @@ pub use self::jobs::headline;
 pub use self::jobs::{
     array, attempt, dependency, export, flow, hook, job, kind, queue, report, round, schedule, service, spec, trace,
 };
-pub use self::jobs::{end_cause, file_layers, old_reasons, output_order, packed, saved_work, time_spent, work};
+pub use self::jobs::{end_cause, file_layers, notes, old_reasons, output_order, packed, saved_work, time_spent, work};
 pub use self::messages::{call, sequence_numbers, tunnel};
 pub use self::messages::{request, wire};

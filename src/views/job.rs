@@ -8,6 +8,7 @@ use flockwork_model::end_cause::EndCause;
 use flockwork_model::headline::representative_attempt;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{JobState, WaitingFor};
+use flockwork_model::notes::CountedNote;
 use flockwork_model::spec::{Spec, Stdin, TextOrBytes};
 use flockwork_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -122,6 +123,10 @@ pub struct JobView {
     /// The tasks of an array, or the recent runs of a schedule, by state.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tasks: Option<TaskCounts>,
+    /// For an array or an ended flow: why successes of its tasks or steps are doubtful, for example because files were
+    /// deleted. Clients should show these notes. Other jobs have theirs in the `remark` of an attempt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notes: Option<Vec<CountedNote>>,
     /// ID of the array or schedule, if this job is a task of it.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]

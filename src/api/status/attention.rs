@@ -57,6 +57,7 @@ fn of_jobs(jobs: &Jobs) -> Vec<AttentionView> {
     // The jobs with one problem, or the tasks of one array with one problem, newest first.
     let mut problems: BTreeMap<(AttentionKind, Option<ObjectId>, &str), Vec<&IndexedJob>> = BTreeMap::new();
     let superseded = jobs.superseded();
+    let last_runs = last_runs(jobs, &arrays);
     for job in jobs.iter() {
         let array = job.task_of.map(|task| task.array);
         let is_told_by_array =
@@ -66,6 +67,7 @@ fn of_jobs(jobs: &Jobs) -> Vec<AttentionView> {
             .as_ref()
             .filter(|_| !superseded.contains(&job.id))
             .filter(|problem| problem.kind != AttentionKind::NoFittingNode || !is_told_by_array)
+            .filter(|problem| problem.kind != AttentionKind::Warning || last_runs.contains(&job.id))
             .map(|problem| (problem.kind, array, &*problem.text));
         let ran_twice = (job.overlapping() == Overlapping::Certainly).then_some((AttentionKind::RanTwice, None, ""));
         for key in [problem, ran_twice].into_iter().flatten() {
@@ -94,6 +96,11 @@ fn of_jobs(jobs: &Jobs) -> Vec<AttentionView> {
             } else if kind == AttentionKind::NoFittingNode {
                 let waits = if count == 1 { "waits" } else { "wait" };
                 (format!("{jobs} {waits}: {problem}"), format!("flockwork explain {}", newest.short_id()))
+            } else if kind == AttentionKind::Warning {
+                (
+                    format!("the last run of the schedule {jobs} succeeded, but its node {problem}"),
+                    format!("flockwork job {}", newest.short_id()),
+                )
             } else if kind == AttentionKind::RanTwice {
                 (format!("{jobs} ran twice at the same time"), "flockwork merges".to_owned())
             } else {
@@ -115,6 +122,20 @@ fn of_jobs(jobs: &Jobs) -> Vec<AttentionView> {
     // The problems that affect most jobs come first, and among equals the latest one.
     entries.sort_by_key(|entry| (entry.kind.known(), Reverse((entry.count, entry.examples.first().map(|job| job.at)))));
     entries
+}
+
+/// Returns the run that has ended last of each active schedule. No command waits for a run and shows its notes.
+fn last_runs(jobs: &Jobs, arrays: &BTreeMap<ObjectId, &IndexedJob>) -> BTreeSet<ObjectId> {
+    let mut last: BTreeMap<ObjectId, (Timestamp, ObjectId)> = BTreeMap::new();
+    for job in jobs.iter() {
+        if let (Some(run), Some(ended_at)) = (job.task_of, job.ended_at)
+            && arrays.get(&run.array).is_some_and(|parent| parent.is_schedule && !parent.state.is_terminal())
+        {
+            let known = last.entry(run.array).or_insert((ended_at, job.id));
+            *known = (ended_at, job.id).max(*known);
+        }
+    }
+    last.into_values().map(|(_, run)| run).collect()
 }
 
 fn of_paused_queue(queue: &QueueStatus) -> AttentionView {

@@ -32,6 +32,7 @@ use flockwork_model::attempt::{Attempt, NOTE_PREFIX, Phase};
 use flockwork_model::id::{Dot, NodeId, ObjectId};
 use flockwork_model::job::{Job, JobState, StopKind};
 use flockwork_model::member::ClusterView;
+use flockwork_model::notes::NoteKind;
 use flockwork_model::request::{Event, EventKind, JobFilter, ListCursor};
 use flockwork_model::time::Timestamp;
 use flockwork_protocol::pending_reason::{PendingReason, WaitingFor, obstacle_of_tasks, pending_reason};
@@ -80,11 +81,12 @@ pub(crate) struct IndexedJob {
     pub(crate) state: JobState,
     pub(crate) waiting_for: Option<WaitingFor>,
     /// The reason why no node can run the job, or why the job failed. An array has the first problem if all its tasks
-    /// have it. The second one belongs to each task that failed.
+    /// have it. The second one belongs to each task that failed. A task or run that has succeeded can have a warning.
     pub(super) problem: Option<Problem>,
     pub(crate) ended_at: Option<Timestamp>,
     /// The array to which the job belongs as a task.
     pub(crate) task_of: Option<TaskOf>,
+    pub(super) is_schedule: bool,
     pub(super) retry_of: Option<ObjectId>,
     /// The latest count of the tasks, if the job is an array.
     pub(crate) tasks: Option<ArrayProgress>,
@@ -143,11 +145,16 @@ impl IndexedJob {
             waiting_for: pending.as_ref().map(|reason| reason.waiting_for),
             problem: match impossible(record, pending, view) {
                 Some(text) => Some(problem(AttentionKind::NoFittingNode, text)),
+                None if task_of.is_some() && record.state() == JobState::Succeeded => {
+                    let killed = record.notes().into_iter().find(|note| note.kind() == NoteKind::KilledProcesses);
+                    killed.map(|note| problem(AttentionKind::Warning, note.text))
+                }
                 None => failure(record).map(|text| problem(AttentionKind::Failed, text)),
             },
             ended_at: record.ended_at(),
             retry_of: record.submission.retry_of.filter(|_| task_of.is_none()),
             task_of,
+            is_schedule: record.spec().schedule.is_some(),
             tasks,
             claimed_on: claimed.map(|(_, attempt)| attempt.claim.executor.node),
             attempts: attempts_of(record),

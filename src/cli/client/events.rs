@@ -18,17 +18,22 @@ pub(crate) enum Event {
 
 /// A waiting command sees all events of the cluster, so it reads only these fields. No other event has the state of a job.
 #[derive(Debug, Deserialize)]
-struct ChangedJob {
-    id: ObjectId,
-    state: JobState,
+pub(crate) struct ChangedJob {
+    pub(crate) id: ObjectId,
+    pub(crate) state: JobState,
+    #[serde(default)]
+    pub(crate) title: String,
+    /// After a success, this is the remark of the node.
+    #[serde(default)]
+    pub(crate) reason: String,
 }
 
 impl Event {
     /// Returns the job whose end this event reports.
-    pub(crate) fn ended_job(&self) -> Option<(ObjectId, JobState)> {
+    pub(crate) fn ended_job(&self) -> Option<ChangedJob> {
         let Self::Data(data) = self else { return None };
-        let ChangedJob { id, state } = serde_json::from_slice(data).ok()?;
-        state.is_terminal().then_some((id, state))
+        let job: ChangedJob = serde_json::from_slice(data).ok()?;
+        job.state.is_terminal().then_some(job)
     }
 }
 

@@ -11,7 +11,6 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde_json::Value;
 
 use super::Client;
-use super::task_remarks::TaskRemarks;
 use super::watcher::{LONG_POLL_TIMEOUT, MAX_LONG_POLLS, Update, Watcher, wait_once};
 use crate::output::error::Failure;
 use crate::output::progress::Progress;
@@ -57,7 +56,7 @@ pub(crate) async fn wait_for_each(
 ) -> Result<(), Failure> {
     ids.iter().for_each(|id| watcher.watch(*id));
     let (mut progress, is_single) = (Progress::new(watcher.jobs_left()), ids.len() == 1);
-    let (mut remarks, mut shows_tasks) = (TaskRemarks::default(), false);
+    let mut shows_tasks = false;
     if is_single {
         watcher.poll_timeout = ARRAY_POLL_TIMEOUT;
     } else if watcher.takes_turns() {
@@ -83,7 +82,6 @@ pub(crate) async fn wait_for_each(
                     progress = Progress::new(tasks.total() as usize);
                 }
                 progress.show(tasks);
-                remarks.check(watcher.client, &job).await;
             }
         } else if job.state.is_terminal() {
             progress.count_next(job.state);

@@ -16,8 +16,8 @@ use futures_util::stream::{self, FuturesUnordered, LocalBoxStream, StreamExt};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::events::Event;
-use super::{Client, Stream, job_warnings};
+use super::events::{ChangedJob, Event};
+use super::{Client, Stream, job_warnings, notes};
 use crate::output::error::{Failure, Kind};
 
 /// The maximum number of long polls at once. For so few jobs, no event stream is needed.
@@ -41,7 +41,7 @@ pub(crate) enum Update {
 pub(crate) enum EventItem {
     /// Earlier events may be missing.
     Gap,
-    Ended(ObjectId, JobState),
+    Ended(ChangedJob),
 }
 
 /// Requests for jobs, of which [`MAX_LONG_POLLS`] run at once.
@@ -179,12 +179,16 @@ impl<'a> Watcher<'a> {
     }
 
     fn handle_event(&mut self, event: EventItem) -> Option<Update> {
-        let EventItem::Ended(id, state) = event else {
+        let EventItem::Ended(ChangedJob { id, state, title, reason }) = event else {
             self.catch_up();
             return None;
         };
         if self.watched.contains(&id) {
             self.reads.queued.push_front(id);
+            // The caller may forget the job before it is read.
+            if state == JobState::Succeeded {
+                notes::show_remark(id, &title, &reason);
+            }
         }
         Some(Update::Ended(id, state))
     }
@@ -211,8 +215,8 @@ async fn next_item((mut open, client): Listener<'_>) -> Option<(EventItem, Liste
         match stream.next_event().await {
             Ok(Event::Gap) => break EventItem::Gap,
             Ok(event) => {
-                if let Some((id, state)) = event.ended_job() {
-                    break EventItem::Ended(id, state);
+                if let Some(job) = event.ended_job() {
+                    break EventItem::Ended(job);
                 }
             }
             Err(_) => open = None,
@@ -221,7 +225,7 @@ async fn next_item((mut open, client): Listener<'_>) -> Option<(EventItem, Liste
     Some((item, (open, client)))
 }
 
-/// Returns the job as soon as it has ended, or its present state after `timeout`. Shows the warnings of the node.
+/// Returns the job as soon as it has ended, or its present state after `timeout`. Shows the warnings and notes of the node.
 pub(crate) async fn wait_once(
     client: &Client,
     id: ObjectId,
@@ -241,6 +245,7 @@ pub(crate) async fn wait_once(
         };
         let job = answer.read()?;
         job_warnings::show(&job);
+        notes::show(&job);
         if job.state.is_terminal() || timeout.is_some_and(|timeout| begun.elapsed() >= timeout) {
             return Ok((job, answer.body));
         }

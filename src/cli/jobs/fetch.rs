@@ -23,6 +23,7 @@ use flockwork_model::file::{
     Attributes, FileRef, TOP, Tree, check_path, link_destination, listed, plain_path, plain_pattern, quoted_pattern,
 };
 use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
 use flockwork_model::stored::{Contents, TimeOrder};
 use flockwork_views::{FileView, FilesView, JobView};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -34,8 +35,8 @@ use self::staging::Staging;
 use self::version::Version;
 use super::losses::{Losses, has_no_copy};
 use super::results::counted_jobs;
-use crate::client::Client;
 use crate::client::work::{Works, note_newer_retry};
+use crate::client::{Client, notes};
 use crate::compat::parallel::termination::Termination;
 use crate::job_names::Intent;
 use crate::output::error::{Failure, Kind, Outcome, exit};
@@ -119,7 +120,7 @@ struct Source {
     short_id: String,
     /// The name of its own directory: the number of a task.
     directory: String,
-    /// The note of its node, which names the files that were not kept.
+    /// After a failure: the remark of its node, which names the files that were not kept.
     note: Option<String>,
     /// Says where the versions of earlier attempts are.
     earlier_versions: &'static str,
@@ -134,7 +135,8 @@ impl Source {
     }
 
     fn of(job: &JobView, version: Version) -> Self {
-        let remark = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref());
+        let failure = if job.state == JobState::Succeeded { None } else { job.representative_attempt() };
+        let remark = failure.and_then(|attempt| attempt.remark.as_deref());
         Self {
             id: job.id,
             short_id: job.short_id(),
@@ -314,6 +316,7 @@ async fn copy(
 
 async fn sources_of(works: &mut Works<'_>, job: &JobView, version: Version) -> Result<Vec<Source>, Failure> {
     if job.tasks.is_none() {
+        notes::show(job);
         return Ok(vec![Source::of(job, version)]);
     }
     if !job.is_array() {
@@ -325,11 +328,15 @@ async fn sources_of(works: &mut Works<'_>, job: &JobView, version: Version) -> R
         for run in runs {
             let directory = run.number.unwrap_or_default().to_string();
             let counted = works.counted_run(run).await?;
+            notes::show(&counted);
             sources.extend(Source::of_task(&counted, version).map(|source| Source { directory, ..source }));
         }
         return Ok(sources);
     }
     let jobs = counted_jobs(works, job).await?;
+    for (_, task) in &jobs {
+        notes::show(task);
+    }
     Ok(jobs
         .iter()
         .filter_map(|(number, job)| Some(Source { directory: number.to_string(), ..Source::of_task(job, version)? }))
@@ -389,26 +396,12 @@ fn has_content(path: &Path, file: FileRef) -> bool {
         && reference_of(path).is_ok_and(|found| found.id == file.id)
 }
 
-/// Shows the notes about files that the tasks of an array did not keep. The array has succeeded, so an error is a note too.
-pub(crate) async fn show_notes_of_tasks(client: &Client, array: ObjectId) {
-    match tasks_of(&Works::new(client), array, Version::default()).await {
-        Ok(tasks) => show_notes(tasks.iter().filter_map(|task| task.note.as_ref())),
-        Err(failure) => note(&format!("cannot tell whether all tasks have left their files: {failure}")),
-    }
-}
-
 fn show_notes<'a>(mut notes: impl Iterator<Item = &'a String>) {
     notes.by_ref().take(MAX_SHOWN_NOTES).for_each(|text| note(text));
     let more = notes.count();
     if more > 0 {
         note(&format!("warning: further tasks with a note: {more}; `flockwork job ID.N` shows one"));
     }
-}
-
-async fn tasks_of(works: &Works<'_>, array: ObjectId, version: Version) -> Result<Vec<Source>, Failure> {
-    let mut tasks = Vec::new();
-    works.for_each_task(array, |task| tasks.extend(Source::of_task(&task, version))).await?;
-    Ok(tasks)
 }
 
 /// Lists the files of a job, with notes for the user. No path and no link of the result leads out of the directory.

@@ -37,8 +37,8 @@ use self::flow_steps::{flows_of, is_skipped_within};
 use self::time_spent::TimeOfTasks;
 use super::client::Client;
 use super::client::job_status::show_status;
+use super::client::notes;
 use super::client::task_names::with_task_names;
-use super::client::task_remarks::TaskRemarks;
 use super::client::work::newer_retry_text;
 use super::output::error::{Failure, Outcome, exit};
 use super::output::json_array::JsonArrayOption;
@@ -101,9 +101,9 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
             if let Some(warning) = shortfall_of_copies(&job, &tasks) {
                 uses.push(("warning", warning.to_owned()));
             }
+            uses.extend(notes::lines(&job).iter().map(|line| ("warning", printable(line).into_owned())));
             let job = JobView { reason, ..job };
             print_job(session, &job, &answer.body, &uses)?;
-            TaskRemarks::default().check(&client, &job).await;
             if !output.is_empty() {
                 let heading = session.printer.paint("end of the output", Tone::Faint);
                 session.printer.line(&format!("\n{heading}\n  {}", output.join("\n  ")))?;
@@ -345,7 +345,7 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
         match session.printer.form {
             OutputForm::Table | OutputForm::Wide => {
                 let state = session.printer.paint(job.state.as_str(), Tone::of_job(job.state));
-                let reason = with_task_names(&client, job, &job.reason).await;
+                let reason = with_task_names(&client, job, notes::plain_reason(job)).await;
                 let reason = printable(&reason);
                 session.printer.message(format!("{}  {state}  {reason}", job.shown_id()).trim_end())?;
                 suggest_retry(job);
@@ -380,7 +380,7 @@ fn exit_code_of(jobs: &[(JobView, Value)]) -> u8 {
 async fn wait_and_report(client: &Client, ids: &[ObjectId]) -> Outcome {
     let jobs = wait_with_status(client, ids, None).await.map_err(|failure| failure.while_waiting_for(ids))?;
     for (job, _) in &jobs {
-        note(&format!("{} {}: {}", job.short_id(), job.state.as_str(), job.reason));
+        note(&format!("{} {}: {}", job.short_id(), job.state.as_str(), notes::plain_reason(job)));
         suggest_retry(job);
         if job.state == JobState::Failed && job.tasks.is_some() {
             Failures::of_array(client, job.id).await?.explain(client, &job.short_id()).await;

@@ -67,7 +67,7 @@ pub(crate) async fn traces(session: &Session, args: &TracesArgs, matches: &ArgMa
             if matches!(event, Event::Gap) {
                 send_newest(&collector, &client).await?;
             }
-            if let Some((id, _)) = event.ended_job() {
+            if let Some(id) = event.ended_job().map(|job| job.id) {
                 match client.job(id).await {
                     Ok(job) => send(&collector, &[job]).await?,
                     Err(failure) => note(&format!("no trace of {id}: {failure}")),

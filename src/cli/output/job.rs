@@ -34,12 +34,14 @@ pub(crate) fn gap_in_resumed_files(job: &JobView) -> Option<&'static str> {
     has_gap.then_some("some files of the old job are missing here, or older than its checkpoint")
 }
 
-/// A warning if the job, or one of these tasks, has stored files with too few copies, unless its reason says so.
+/// A warning if the job, or one of these tasks, has stored files with too few copies, unless its reason or a note says so.
 pub(crate) fn shortfall_of_copies(job: &JobView, tasks: &[ShortJobView]) -> Option<&'static str> {
-    (has_lacked_copies(job, tasks) && !job.reason.contains(FEW_COPIES_NOTE)).then_some(FEW_COPIES_NOTE)
+    let is_said =
+        job.reason.contains(FEW_COPIES_NOTE) || job.notes.iter().flatten().any(|note| note.text == FEW_COPIES_NOTE);
+    (has_lacked_copies(job, tasks) && !is_said).then_some(FEW_COPIES_NOTE)
 }
 
-pub(crate) fn has_lacked_copies(job: &JobView, tasks: &[ShortJobView]) -> bool {
+fn has_lacked_copies(job: &JobView, tasks: &[ShortJobView]) -> bool {
     job.attempts.iter().any(|attempt| attempt.lacked_copies)
         || tasks.iter().flat_map(|task| &task.used).any(|used| used.lacked_copies)
 }

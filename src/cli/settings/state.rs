@@ -33,6 +33,10 @@ const INVITE: &str = "invite";
 const LOGIN: &str = "login";
 /// An empty file. It is written whenever the addresses of the login were compared with the nodes.
 const LOGIN_CHECKED: &str = "login-checked";
+/// The notes about directories that nodes lack, as far as the user has seen them.
+const MISSING_DIRECTORIES: &str = "missing-directories.json";
+/// So many of these notes are kept.
+const MAX_MISSING_DIRECTORIES: usize = 200;
 /// Has a directory for each job that has submitted others.
 const OF_JOBS: &str = "last-of-jobs";
 
@@ -121,6 +125,20 @@ impl StateFolder {
             Failure::new(Kind::NotFound, "`last` is unknown: no job was submitted from here yet")
                 .with_hint("`flockwork ps` lists all jobs")
         })
+    }
+
+    /// Remembers the note about a directory that nodes lack, and returns whether it is new to the user.
+    pub(crate) fn remember_missing_directory(&self, note: &str) -> bool {
+        let stored = self.path(MISSING_DIRECTORIES).and_then(|path| std::fs::read(path).ok());
+        let mut notes: Vec<String> = stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
+        if notes.iter().any(|known| known == note) {
+            return false;
+        }
+        notes.insert(0, note.to_owned());
+        notes.truncate(MAX_MISSING_DIRECTORIES);
+        // After an error, the next command shows the note again.
+        let _ = self.write(MISSING_DIRECTORIES, &serde_json::to_vec(&notes).unwrap_or_default());
+        true
     }
 
     /// Stores the arrays of a long list. They count while the last of them is the newest job.

@@ -8,14 +8,15 @@ use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_model::notes::{NoteKind, SEPARATOR, split};
 use flockwork_model::wire::Stream;
 use flockwork_views::{JobView, short_id};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::report::READS_AT_ONCE;
-use crate::client::Client;
 use crate::client::endpoints::LogQuery;
+use crate::client::{Client, notes};
 use crate::jobs::cancel_and_retry::retry_command;
 use crate::output::error::Failure;
 use crate::output::render::{printable, shortened, write_stderr};
@@ -68,10 +69,13 @@ impl Failures {
         if self.retry.is_none() {
             self.retry = retry_command(job, &short_id(job.array.unwrap_or(job.id)));
         }
-        // The reason of an attempt contains neither a node nor a number, so equal reasons are counted together.
         let of_attempt = job.representative_attempt().filter(|_| !job.timed_out).map(|attempt| &attempt.reason);
         let reason = of_attempt.filter(|reason| !reason.is_empty()).unwrap_or(&job.reason);
-        self.reasons.entry(reason.to_owned()).or_insert_with(|| (0, (job.id, job.short_id()))).0 += 1;
+        // In the reason of an attempt, only this note names a node. Without it, equal reasons are counted together.
+        notes::show_missing_directory(job);
+        let mut parts = split(reason);
+        parts.retain(|part| NoteKind::of(part) != NoteKind::MissingDirectory);
+        self.reasons.entry(parts.join(SEPARATOR)).or_insert_with(|| (0, (job.id, job.short_id()))).0 += 1;
         if self.listed.len() < MAX_LISTED {
             self.listed.push((job.id, job.short_id(), describe(job)));
         }

@@ -19,7 +19,7 @@ use super::input_files::hook_scripts;
 use super::job_options::check;
 use super::lines::with_names_of_columns;
 use super::replace::Replaced;
-use super::report::{describe_reuse, report_copies, report_many};
+use super::report::{describe_reuse, report_many, show_notes_of_steps};
 use super::send::{dry_run, submit_all};
 use super::sigterm::OnSigterm;
 use crate::client::watcher::{Watcher, wait_once};
@@ -162,8 +162,10 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
     {
         note(&reuse);
     }
-    with_spinner("checking the copies", report_copies(&client, id, &ids)).await;
-    let Some(id) = id else { return Ok(of_steps) };
+    let Some(id) = id else {
+        with_spinner("reading the notes of the steps", show_notes_of_steps(&client, &ids)).await;
+        return Ok(of_steps);
+    };
     // Only the flow knows why a step was skipped that also waits for a job outside of it.
     let (flow, _) = wait_once(&client, id, None).await?;
     Ok(if flow.state == JobState::Succeeded { code } else { exit::FAILED })

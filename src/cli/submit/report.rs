@@ -2,29 +2,24 @@
 
 use std::collections::BTreeSet;
 
-use flockwork_model::file_layers::FEW_COPIES_NOTE;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_views::{JobView, short_id};
-use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use jiff::tz::TimeZoneDatabase;
 
 use super::failure_summary::Failures;
-use crate::client::Client;
 use crate::client::waiting::{Wanted, wait_for, wait_for_each};
 use crate::client::watcher::Watcher;
-use crate::jobs::fetch::show_notes_of_tasks;
+use crate::client::{Client, notes};
 use crate::jobs::flow_steps::is_skipped_within;
-use crate::jobs::usage::sample_tasks;
 use crate::output::error::{Outcome, exit};
-use crate::output::job::{exit_code_for_shell, has_lacked_copies};
+use crate::output::job::exit_code_for_shell;
 use crate::output::render::note;
 
 pub(super) const READS_AT_ONCE: usize = 16;
 
-/// Returns the exit code for a job that has ended. Prints the reason if the job did not succeed, and the note of the
-/// executor otherwise.
+/// Returns the exit code for a job that has ended. Prints the reason if the job did not succeed.
 pub(super) fn report_end(job: &JobView) -> u8 {
     let code = exit_code_for_shell(job);
     if code != exit::SUCCESS {
@@ -36,9 +31,7 @@ pub(super) fn report_end(job: &JobView) -> u8 {
         });
         crate::jobs::suggest_retry(job);
     } else if job.reused_from.is_some() {
-        note(&format!("{} did not run: {}", job.short_id(), job.reason));
-    } else if let Some(remark) = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref()) {
-        note(&format!("{} {}, but {remark}", job.id, job.state.as_str()));
+        note(&format!("{} did not run: {}", job.short_id(), notes::plain_reason(job)));
     }
     code
 }
@@ -67,8 +60,8 @@ pub(super) async fn report_arrays(client: &Client, arrays: &[ObjectId], code: u8
         let reused = if job.spec.cache { count_reused(client, id).await } else { None };
         let reused = reused.map(|tasks| format!("; {} reused", tasks.reused)).unwrap_or_default();
         note(&format!("{} {state}: {reason}{reused}", short_id(id)));
-        if job.state == JobState::Succeeded && !job.spec.files_out.is_empty() {
-            show_notes_of_tasks(client, id).await;
+        if job.state == JobState::Succeeded && job.notes.is_none() {
+            show_notes_from_old_node(client, &job).await;
         }
         if job.state != JobState::Succeeded {
             Failures::of_array(client, id).await?.explain(client, &short_id(id)).await;
@@ -78,17 +71,26 @@ pub(super) async fn report_arrays(client: &Client, arrays: &[ObjectId], code: u8
     Ok(first_failure.unwrap_or(code))
 }
 
-/// Warns once if steps of an ended flow have stored files with too few copies.
-pub(super) async fn report_copies(client: &Client, flow: Option<ObjectId>, steps: &[ObjectId]) {
-    for chunk in steps.chunks(READS_AT_ONCE) {
-        let reads = chunk.iter().map(|&id| async move {
-            let Ok(step) = client.job(id).await else { return false };
-            has_lacked_copies(&step, &sample_tasks(client, &step).await)
-        });
-        if join_all(reads).await.contains(&true) {
-            let flow = flow.map_or_else(|| "the flow".to_owned(), short_id);
-            note(&format!("warning: {flow}: {FEW_COPIES_NOTE}"));
-            return;
+/// Nodes up to version 0.6.0 send an array without the notes of its tasks. Without `--out`, a sample of them is read.
+async fn show_notes_from_old_node(client: &Client, array: &JobView) {
+    const SAMPLE_SIZE: usize = 32;
+    let tasks = client.tasks(array.id).in_state(JobState::Succeeded);
+    if array.spec.files_out.is_empty() {
+        if let Ok(page) = tasks.page(SAMPLE_SIZE, None).await {
+            page.jobs.iter().for_each(notes::show);
+        }
+    } else if let Err(failure) = tasks.for_each(|task| notes::show(&task)).await {
+        note(&format!("cannot tell whether all tasks have left their files: {failure}"));
+    }
+}
+
+/// Shows the notes of the steps of a flow without an id, for which no node collects them.
+pub(super) async fn show_notes_of_steps(client: &Client, ids: &[ObjectId]) {
+    let mut reads = stream::iter(ids.to_vec()).map(|id| async move { client.job(id).await }).buffered(READS_AT_ONCE);
+    while let Some(read) = reads.next().await {
+        match read {
+            Ok(step) => notes::show(&step),
+            Err(failure) => return note(&format!("cannot read the notes of all steps: {failure}")),
         }
     }
 }

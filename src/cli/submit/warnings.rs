@@ -1,6 +1,7 @@
 //! Warns of valid values that people usually mean in another way, and says how they were read.
 
 use std::collections::BTreeSet;
+use std::sync::Once;
 use std::time::Duration;
 
 use clap::ArgMatches;
@@ -35,6 +36,7 @@ pub(super) fn of_spec(spec: &Spec) {
     if spec.cache && spec.cwd.is_some() && spec.image.is_none() {
         warn("--cache sees no change of the files in this directory; send them with --project or --in".to_owned());
     }
+    of_bash_redirection(spec);
     let Some(array) = &spec.array else { return };
     let parts = array.range.iter().flat_map(|range| range.split(','));
     if let Some((first, step)) = parts.filter(|part| !part.contains('-')).find_map(|part| part.split_once(':')) {
@@ -76,11 +78,60 @@ pub(crate) fn of_duration(name: &str, time: Duration) {
     }
 }
 
+/// Returns the name of the shell in a command, and the script after its `-c`.
+fn shell_script(command: &[String]) -> Option<(&str, &String)> {
+    let mut words = command.iter();
+    let is_shell = |name: &&str| matches!(*name, "sh" | "bash" | "dash" | "ksh" | "zsh");
+    let is_flag = |word: &&String| word.starts_with('-') && !word.starts_with("--") && word.contains('c');
+    let shell = words.find_map(|word| word.rsplit('/').next().filter(is_shell))?;
+    Some((shell, words.skip_while(|word| !is_flag(word)).nth(1)?))
+}
+
+/// Warns of `&>` in a line for `sh`. Dash reads it as `&` and `>`, and so ends at once with exit code 0.
+fn of_bash_redirection(spec: &Spec) {
+    // Each of a thousand specs may have such a line.
+    static WARNING: Once = Once::new();
+    for step in &spec.steps {
+        of_bash_redirection(&step.spec);
+    }
+    let Some(("sh" | "dash", script)) = shell_script(&spec.command) else { return };
+    let scripts = match &spec.array {
+        Some(array) if script.trim() == "{}" => array.lines.as_slice(),
+        Some(_) | None => std::slice::from_ref(script),
+    };
+    if let Some(line) = scripts.iter().find_map(|script| line_with_bash_redirection(script)) {
+        let line = shortened(line.trim(), 80);
+        WARNING.call_once(|| {
+            warn(format!(
+                "`{line}`: if sh is dash, `&>` starts the program in the background, and the node kills it when sh ends; \
+                 write `>FILE 2>&1` or `>>FILE 2>&1`"
+            ));
+        });
+    }
+}
+
+/// Returns the first line that has `&>` outside of quotes and comments.
+fn line_with_bash_redirection(script: &str) -> Option<&str> {
+    let mut quote = None;
+    for line in script.lines() {
+        let mut signs = line.char_indices();
+        while let Some((at, sign)) = signs.next() {
+            match (quote, sign) {
+                (Some(open), _) if open == sign => quote = None,
+                (None | Some('"'), '\\') => _ = signs.next(),
+                (None, '\'' | '"') => quote = Some(sign),
+                (None, '#') if at == 0 || line[..at].ends_with([' ', '\t', ';']) => break,
+                (None, '&') if line[at..].starts_with("&>") && !line[..at].ends_with('&') => return Some(line),
+                _ => {}
+            }
+        }
+    }
+    None
+}
+
 /// Warns if a shell would read a line as code. A script that is only `{}` is meant to run its lines.
 pub(super) fn of_shell_command(command: &[String], lines: &[String]) {
-    let is_shell = |word: &String| matches!(word.rsplit('/').next(), Some("sh" | "bash" | "dash" | "ksh" | "zsh"));
-    let is_flag = |word: &&String| word.starts_with('-') && !word.starts_with("--") && word.contains('c');
-    let script = command.iter().skip_while(|word| !is_shell(word)).skip_while(|word| !is_flag(word)).nth(1);
+    let script = shell_script(command).map(|(_, script)| script);
     if script.is_some_and(|script| script.contains("{}") && script.trim() != "{}")
         && let Some(line) = lines.iter().find(|line| !line.trim().is_empty() && has_shell_characters(line))
     {

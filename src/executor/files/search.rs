@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_dir, refuse_proc};
 use flockwork_model::file::{check_path, link_destination, listed, quoted_pattern};
+use flockwork_model::notes::{NO_MATCH, OUT_OPTION};
 use flockwork_model::stored::MAX_TREE_FILES;
 
 /// The sum of the paths among which output files are searched, in bytes. This is enough for a million files.
@@ -74,12 +75,13 @@ impl Outputs {
         let patterns = listed(self.unmatched.iter().map(|pattern| format!("`{pattern}`")), self.unmatched.len())?;
         let others = listed(self.others.iter().map(|(_, path)| format!("`{}`", path.display())), self.other_count);
         let others = others.unwrap_or_else(|| "no other file".to_owned());
-        Some(format!("--out {patterns} matched no file: the working directory had {others}"))
+        Some(format!("{OUT_OPTION}{patterns}{NO_MATCH}the working directory had {others}"))
     }
 
     /// Names the matches that cannot be kept.
     pub(super) fn note_of_left_out(&self) -> Option<String> {
-        listed(self.left_out.iter().cloned(), self.left_out.len()).map(|paths| format!("--out did not keep {paths}"))
+        listed(self.left_out.iter().cloned(), self.left_out.len())
+            .map(|paths| format!("{OUT_OPTION}did not keep {paths}"))
     }
 
     /// The paths below `dir` that are needed to store the matches, or `None` if they are not all known. Blocks.

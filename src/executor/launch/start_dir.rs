@@ -17,6 +17,7 @@ use super::account::may_execute;
 use super::hook_script;
 use crate::sandbox::planted_paths::OtherUsers;
 use crate::sandbox::private_mounts::PrivateMounts;
+use flockwork_model::notes::ON_NODE;
 use flockwork_model::spec::Spec;
 
 /// The number of directories in `PATH` in which a program is searched. A search in more could take minutes.
@@ -70,7 +71,7 @@ impl StartDir {
 
     /// The attempt's own directory, instead of `cwd`.
     pub(super) fn instead_of(cwd: &str, own: &Path, refusal: &str, node: &str) -> Self {
-        Self { path: own.to_owned(), instead_because: Some(format!("{cwd} {refusal} on node {node}")) }
+        Self { path: own.to_owned(), instead_because: Some(format!("{cwd} {refusal}{ON_NODE}{node}")) }
     }
 }
 

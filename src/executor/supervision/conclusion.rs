@@ -10,6 +10,7 @@
 
 use flockwork_model::attempt::{EMPTY_DIRECTORY_NOTE, Exit, NOTE_PREFIX};
 use flockwork_model::file_layers::DELETED_FILES_HINT;
+use flockwork_model::notes::{KILLED_PROCESSES, SEPARATOR};
 use flockwork_model::pod::PodEnd;
 
 /// Facts about the end of an attempt, besides the exit of its pod.
@@ -52,7 +53,7 @@ impl Circumstances {
         let prefix = if has_failed { NOTE_PREFIX } else { "" };
         let displaced = self.displaced.map(|why| format!("{prefix}{why}, {EMPTY_DIRECTORY_NOTE}"));
         if let PodEnd::CouldNotStart { code, reason } = end {
-            let reason = [Some(reason), displaced].into_iter().flatten().collect::<Vec<_>>().join("; ");
+            let reason = [Some(reason), displaced].into_iter().flatten().collect::<Vec<_>>().join(SEPARATOR);
             return (PodEnd::CouldNotStart { code, reason }, String::new());
         }
         let unsaved =
@@ -74,11 +75,11 @@ impl Circumstances {
             self.lost_files,
             self.input_note,
             displaced,
-            self.killed_processes.map(|names| format!("{prefix}killed processes that it left running: {names}")),
+            self.killed_processes.map(|names| format!("{prefix}{KILLED_PROCESSES}{names}")),
             deleted.map(|what| format!("{what}: {DELETED_FILES_HINT}")),
             self.wrote_checkpoint.then(|| unsaved.to_owned()),
         ];
-        (end, remarks.into_iter().flatten().chain(self.unkept_files).collect::<Vec<_>>().join("; "))
+        (end, remarks.into_iter().flatten().chain(self.unkept_files).collect::<Vec<_>>().join(SEPARATOR))
     }
 }
 

@@ -16,11 +16,13 @@ use flockwork_model::array::{ArrayProgress, Halt, TaskCounts, TaskOf};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Changes, Job, StopKind, Submission};
 use flockwork_model::member::ClusterView;
+use flockwork_model::notes::Notes;
 use flockwork_model::shape::Shape;
 use flockwork_model::time::{Moment, Now, Timestamp};
 
 use super::autoscale::WaitingJobs;
 use super::shape_windows::ShapeWindows;
+use super::task_notes::TaskNotes;
 use super::task_plan::{ARRAY_HALTED, ARRAY_STOPPED, TaskPlan};
 use crate::sabotage::{Bug, Sabotage};
 
@@ -80,6 +82,7 @@ struct RunningArray {
     changes: Option<Changes>,
     /// The waiting tasks that were created before `parallel` was lowered, and that must not start yet.
     surplus: BTreeSet<ObjectId>,
+    notes: TaskNotes,
 }
 
 /// The state of the cluster on which the number of tasks depends.
@@ -147,6 +150,7 @@ impl Arrays {
                 is_held: false,
                 changes: None,
                 surplus: BTreeSet::new(),
+                notes: TaskNotes::default(),
             }
         });
         array.stop = record.stop.as_ref().map(|stop| stop.kind);
@@ -224,6 +228,32 @@ impl Arrays {
         if let Some(windows) = self.running.get_mut(&task.array).and_then(|array| array.windows.as_mut()) {
             windows.handle_task(task.number, has_ended);
         }
+    }
+
+    pub(crate) fn handle_success(&mut self, array: ObjectId, task: &Job) {
+        if let Some(array) = self.running.get_mut(&array) {
+            array.notes.handle_task(task);
+        }
+    }
+
+    /// Reads the notes of some tasks that have succeeded under an earlier owner. Returns whether the array may continue.
+    pub(crate) fn catch_up_on_notes<I: Iterator<Item = Arc<Job>>>(
+        &mut self,
+        id: ObjectId,
+        tasks: TaskCounts,
+        successes_from: impl FnOnce(u32) -> I,
+    ) -> bool {
+        let Some(array) = self.running.get_mut(&id) else { return true };
+        // Each seal of a task wakes its ended array.
+        let has_all_stored = array
+            .stored
+            .is_some_and(|stored| stored.tasks.unfinished() == 0 && stored.tasks.succeeded >= tasks.succeeded);
+        has_all_stored || array.notes.catch_up(successes_from)
+    }
+
+    /// The notes to store with the next count. If there are none, the stored ones stay.
+    pub(crate) fn notes(&self, array: ObjectId) -> Notes {
+        self.running.get(&array).and_then(|array| array.notes.notes()).cloned().unwrap_or_default()
     }
 
     /// Tells an array whose tasks require different nodes of the members, the sum of their slots, and its unfinished tasks.

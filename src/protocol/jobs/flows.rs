@@ -12,6 +12,7 @@ use std::time::Duration;
 use flockwork_model::array::TaskCounts;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, JobState, Version};
+use flockwork_model::notes::Notes;
 use flockwork_model::request::{ErrorCode, JobDraft, Request, Response, SubmitOutcome};
 use flockwork_model::time::Moment;
 
@@ -64,6 +65,8 @@ struct RunningFlow {
     known: Option<Version>,
     /// The outcomes of the steps before it. Steps that other steps caused to be skipped are left out.
     ended: TaskCounts,
+    /// The notes of these steps.
+    notes: Notes,
     /// The steps that no cancel has reached, each as its depth and its position.
     uncancelled: BTreeSet<(usize, usize)>,
     retry_at: Option<Moment>,
@@ -87,7 +90,16 @@ impl RunningFlow {
         }
         let uncancelled = steps.iter().enumerate().map(|(position, step)| (step.depth, position)).collect();
         let ended = TaskCounts::default();
-        Self { steps, submitted: None, awaited: 0, known: None, ended, uncancelled, retry_at: None }
+        Self {
+            steps,
+            submitted: None,
+            awaited: 0,
+            known: None,
+            ended,
+            notes: Notes::default(),
+            uncancelled,
+            retry_at: None,
+        }
     }
 
     /// Handles an answer. Returns `false` if it brings no news, so that the request must be repeated later.
@@ -116,7 +128,12 @@ impl RunningFlow {
                         return self.known.replace(answer.version) != Some(answer.version);
                     }
                     Some(answer) if is_skipped(&answer.record) && self.steps[position].depth > 0 => {}
-                    Some(answer) => *self.ended.of(answer.record.state()) += 1,
+                    Some(answer) => {
+                        *self.ended.of(answer.record.state()) += 1;
+                        for note in answer.record.notes() {
+                            self.notes.add(&note);
+                        }
+                    }
                 }
                 (self.awaited, self.known) = (position + 1, None);
                 true
@@ -195,6 +212,11 @@ impl Flows {
         {
             flow.retry_at = Some(now + RETRY_DELAY);
         }
+    }
+
+    /// The notes of the steps whose ends are known.
+    pub(crate) fn notes(&self, flow: ObjectId) -> Notes {
+        self.running.get(&flow).map(|flow| flow.notes.clone()).unwrap_or_default()
     }
 
     /// The flows that run.

@@ -15,5 +15,6 @@ pub mod review_batch;
 pub mod schedules;
 mod shape_windows;
 pub mod state_reason;
+mod task_notes;
 pub mod task_plan;
 pub mod task_shapes;

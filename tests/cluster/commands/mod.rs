@@ -3,6 +3,7 @@
 mod clients;
 mod console;
 mod finding;
+mod notes;
 pub mod options;
 mod screens;
 mod task_names;

@@ -318,6 +318,7 @@ async fn commands_name_an_empty_directory_also_after_a_success() {
     let spec = json!({"command": ["find", "."], "cwd": "/no/such/project", "cwd_optional": true});
     let mut array = spec.clone();
     array["array"] = json!({"range": "1-3"});
+    array["cwd"] = json!("/no/other/project");
     for spec in [spec, array] {
         for command in [&format!("echo '{spec}' | flockwork submit --wait -f -"), "flockwork job last"] {
             let said = desk.shell(&format!("{command} 2>&1")).await.success();

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use flockwork_model::job::JobState;
 use flockwork_model::wire::Stream;
 use flockwork_views::JobView;
 
@@ -10,6 +11,7 @@ use super::joblog::{Entry, JobLog};
 use super::options::ParallelArgs;
 use super::results::ResultTable;
 use super::task::Task;
+use crate::client::notes;
 use crate::jobs::logs::write_now;
 use crate::output::error::{Failure, print_failure};
 use crate::output::job::exit_code_for_shell;
@@ -122,11 +124,8 @@ fn explain(task: &Task, job: &JobView) {
         note(&format!("task {} did not start: {reason}", task.number));
     } else if job.timed_out {
         note(&format!("task {} has reached --timeout: {}", task.number, task.command));
-    } else if job.spec.cwd_optional
-        && job.exit_code == Some(0)
-        && let Some(remark) = attempt.and_then(|attempt| attempt.remark.as_ref())
-    {
-        note(&format!("warning: --wd of task {}: {remark}", task.number));
+    } else if job.state == JobState::Failed {
+        notes::show_missing_directory(job);
     }
 }
 

@@ -42,7 +42,7 @@ const AWAIT_PROCESSES: &str = r#"trap : TERM; exec 8>&1; exit "$(trap : TERM; "$
 /// Creates and enters the directory `$1` unless the node has started the task there, and runs the other arguments.
 ///
 /// A node also avoids a path that another user has prepared in a directory like `/tmp`. The script must not enter it either.
-const ENTER_DIR: &str = r#"[ . -ef "$1" ] || (
+pub(super) const ENTER_DIR: &str = r#"[ . -ef "$1" ] || (
     mkdir -p "$1" || exit
     while [ "$1" != "$(dirname "$1")" ]; do
         if [ -n "$(find -H "$(dirname "$1")" -prune -perm -0002)" ]; then
@@ -51,6 +51,9 @@ const ENTER_DIR: &str = r#"[ . -ef "$1" ] || (
         set -- "$(dirname "$1")"
     done
 ) && cd "$1" || exit 255; shift; exec "$@""#;
+
+/// The variable with the value of `{#}`.
+pub(super) const NUMBER_VARIABLE: &str = "PARALLEL_SEQ";
 
 /// The variable with the value of `{%}`.
 pub(super) const SLOT_VARIABLE: &str = "PARALLEL_JOBSLOT";
@@ -74,7 +77,7 @@ impl Specs {
         let environment = Environment::of_caller(args, &command.join(" "))?;
         let posix_shell = if environment.has_posix_shell() { &environment.shell } else { "/bin/sh" }.to_owned();
         let Environment { shell, variables: mut env, prelude } = environment;
-        env.insert("PARALLEL_SEQ".to_owned(), "{#}".to_owned());
+        env.insert(NUMBER_VARIABLE.to_owned(), "{#}".to_owned());
         let dir = args.work_dir();
         let dir = dir.as_deref().filter(|_| !has_dirs).unwrap_or(".");
         let SubmitContext { cwd, submitter_env, .. } = SubmitContext::read(Driver::Process, Some(dir), &env)?;

@@ -155,7 +155,7 @@ impl<'a> Fetch<'a> {
         while let Some(event) = events.next().await {
             match event {
                 EventItem::Gap => drop(self.extend_scope(ids, &mut scope).await),
-                EventItem::Ended(job, _) if scope.contains(job) => scope.ended.push(job),
+                EventItem::Ended(job) if scope.contains(job.id) => scope.ended.push(job.id),
                 EventItem::Ended(..) => {}
             }
             for job in scope.ended.drain(..).filter(|job| reported.insert(*job)) {

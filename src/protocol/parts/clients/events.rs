@@ -89,7 +89,12 @@ impl Clients {
             state: after.state,
             attempt: shown.map(|attempt| attempt.claim.number),
             node: shown.map(|attempt| attempt.claim.executor.node),
-            reason: shown.map(|attempt| attempt.outcome.reason.clone()).unwrap_or_default(),
+            reason: match shown {
+                Some(attempt) => attempt.outcome.reason.clone(),
+                // A client that waits for many flows reads only those that fail.
+                None if record.is_flow() && after.state == JobState::Succeeded => record.notes_as_remark(),
+                None => String::new(),
+            },
         };
         self.publish_event(base, now, kind);
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Changes, Job, JobState};
+use flockwork_model::notes::Notes;
 use flockwork_model::time::Now;
 
 use super::Owner;
@@ -29,6 +30,14 @@ const BACKLOG_DELAY: Duration = Duration::from_millis(100);
 impl Owner {
     /// Runs an array whose first task is due.
     pub(super) fn run_array(&mut self, base: &mut Base, now: Now, array: ObjectId) {
+        let records = base.replica.records();
+        if !self
+            .arrays
+            .catch_up_on_notes(array, records.task_counts(array), |first| records.succeeded_tasks(array, first))
+        {
+            base.replica.schedule_review(array, Some(now.moment));
+            return;
+        }
         let early_claims = self.task_rates.allowed_claims(now.moment, array, |node| base.cluster.slots_of(node));
         let context = ArrayContext {
             slots: u32::try_from(base.cluster.census().slots().all + early_claims as u64).unwrap_or(u32::MAX),
@@ -66,9 +75,10 @@ impl Owner {
         }
         if let Some(progress) = count {
             let origins = task_origins(base, array, progress.tasks);
+            let notes = if base.cluster.may_write_later_fields() { self.arrays.notes(array) } else { Notes::default() };
             base.replica.write(&base.cluster, now, array, |record, dot| {
                 let before = record.clock.clone();
-                record.count_tasks(dot, progress);
+                record.count_tasks_with_notes(dot, progress, notes);
                 if origins.is_some() && record.clock != before && record.later().task_origins.is_none() {
                     record.update_later(|later| later.task_origins = origins);
                 }
@@ -99,7 +109,11 @@ impl Owner {
     /// Notes that a task of an array has changed, if this node owns the array.
     pub(crate) fn handle_task_change(&mut self, base: &mut Base, task: &Job) {
         let Some(task_of) = task.submission.task_of else { return };
-        self.arrays.handle_task_state(task_of, task.state().is_terminal());
+        let state = task.state();
+        self.arrays.handle_task_state(task_of, state.is_terminal());
+        if state == JobState::Succeeded {
+            self.arrays.handle_success(task_of.array, task);
+        }
         if !self.arrays.handle_task_change(task_of.array)
             && base.cluster.decides_for(base.replica.records().partition_of(task.id))
         {

@@ -5,6 +5,7 @@
 use flockwork_model::array::ArrayProgress;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, StopKind};
+use flockwork_model::notes::Notes;
 use flockwork_model::request::Response;
 use flockwork_model::time::Now;
 
@@ -31,7 +32,11 @@ impl Owner {
             FlowAction::Count(tasks) => {
                 let stored = record.tasks.as_ref().map(|stored| ***stored);
                 let progress = ArrayProgress::following(stored, now.wall, tasks);
-                base.replica.write(&base.cluster, now, flow, |record, dot| record.count_tasks(dot, progress));
+                let notes =
+                    if base.cluster.may_write_later_fields() { self.flows.notes(flow) } else { Notes::default() };
+                base.replica.write(&base.cluster, now, flow, |record, dot| {
+                    record.count_tasks_with_notes(dot, progress, notes);
+                });
             }
             // This kind of request makes the flow fail. The steps that were stored see the request, and end.
             FlowAction::Fail(reason) => {
