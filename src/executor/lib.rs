@@ -70,6 +70,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
+pub use self::launch::start_dir::lacks_directory;
 pub use cluster_access::ClusterAccess;
 pub use config::{DEFAULT_CACHE_LIMIT_BYTES, ExecutorConfig};
 pub use drivers::docker::remove_containers_of;

@@ -16,6 +16,9 @@ use utoipa::ToSchema;
 
 use crate::{AttemptView, SpecView, Word, short_id_of, shown_id_of};
 
+/// With this header, a node refuses the submit of a job whose `cwd` no node has. The error has it as its `field`.
+pub const CHECK_CWD_HEADER: &str = "Flockwork-Check-Cwd";
+
 /// A job: its spec, its state and its attempts.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct JobView {

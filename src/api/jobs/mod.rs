@@ -2,6 +2,7 @@
 
 pub(super) mod backup;
 pub(super) mod bulk;
+mod cwd_check;
 mod event_summary;
 pub(super) mod events;
 pub(super) mod file_selection;

@@ -74,6 +74,7 @@ pub(crate) enum SubmitAnswer {
 /// The answer to one flow waits up to 15 seconds until its steps are stored. Its state is `pending` until then.
 #[utoipa::path(post, path = "/v1/jobs", tag = "jobs", operation_id = "submit_jobs", security(("token" = ["submit"])),
     params(("Idempotency-Key" = Option<String>, Header, description = "The `key` of the job, if the body is a single spec"),
+        ("Flockwork-Check-Cwd" = Option<String>, Header, description = "`true`: a single spec is refused with 409 if each live node says that it lacks `cwd`"),
         ("Flockwork-Job" = Option<String>, Header, description = "The ID of the job in which the client runs, for `submitter_jobs`"),
         ("Flockwork-Os-User" = Option<String>, Header, description = "The OS user of a client without a token, for `submitter_os_user`")),
     request_body(content = SubmitBody, description = "One spec, or an array of specs"),
@@ -113,6 +114,7 @@ pub(crate) async fn submit(
     // Check the limit first, so that a refused submit costs no further work.
     drop(app.submit_slot()?);
     let draft = origin.draft(with_key(read_one(&app, &body).await?, key)?);
+    Box::pin(super::cwd_check::check(&app, &headers, &draft.spec)).await?;
     submit_one(&app, draft).await
 }
 

@@ -64,8 +64,19 @@ type ShowJobs<'a> = dyn Fn(&[SubmittedJob]) -> Result<(), Failure> + 'a;
 pub(crate) async fn submit_all(
     session: &Session,
     client: &Client,
+    specs: Vec<Value>,
+    show: &ShowJobs<'_>,
+) -> Result<Vec<SubmittedJob>, Failure> {
+    submit_with_check(session, client, specs, show, false).await
+}
+
+/// Like [`submit_all`]. With `checks_cwd`, a single job is refused if no node has its directory.
+pub(crate) async fn submit_with_check(
+    session: &Session,
+    client: &Client,
     mut specs: Vec<Value>,
     show: &ShowJobs<'_>,
+    checks_cwd: bool,
 ) -> Result<Vec<SubmittedJob>, Failure> {
     old_nodes::check_placeholders(client, &specs).await?;
     idle_slots::advise(client, &specs).await;
@@ -76,13 +87,14 @@ pub(crate) async fn submit_all(
     let is_single = specs.len() == 1;
     let mut outcomes: Vec<SubmittedJob> = Vec::with_capacity(specs.len());
     for batch in batches(specs) {
-        let answers = submit_batch(client, batch, is_single).await.map_err(|failure| match outcomes.len() {
-            0 => failure,
-            count => {
-                let message = format!("after {count} jobs were submitted: {}", failure.message);
-                Failure { message, ..failure }
-            }
-        })?;
+        let answers =
+            submit_batch(client, batch, is_single, checks_cwd).await.map_err(|failure| match outcomes.len() {
+                0 => failure,
+                count => {
+                    let message = format!("after {count} jobs were submitted: {}", failure.message);
+                    Failure { message, ..failure }
+                }
+            })?;
         let shown = outcomes.len();
         outcomes.extend(answers);
         show(&outcomes[shown..])?;
@@ -100,10 +112,16 @@ pub(crate) async fn submit_all(
 
 /// Submits a batch, and returns the answer for each job. Submits those jobs again for which no node answered in time, for
 /// example because a node has just died. This is safe, because each job has a key.
-async fn submit_batch(client: &Client, batch: Vec<Value>, is_single: bool) -> Result<Vec<SubmittedJob>, Failure> {
+async fn submit_batch(
+    client: &Client,
+    batch: Vec<Value>,
+    is_single: bool,
+    checks_cwd: bool,
+) -> Result<Vec<SubmittedJob>, Failure> {
     let lacks_copies = |job: &SubmittedView| job.receipt.stored < job.receipt.wanted;
     if let ([only], true) = (batch.as_slice(), is_single) {
-        let sent = client.submit(only).raw().await?;
+        let call = if checks_cwd { client.submit_checking_cwd(only) } else { client.submit(only) };
+        let sent = call.raw().await?;
         let job = sent.read()?;
         // The status 202 says the same as the receipt.
         let is_below_durability = lacks_copies(&job) || sent.status == reqwest::StatusCode::ACCEPTED;

@@ -15,7 +15,7 @@ mod hook_script;
 pub(super) mod name_service;
 pub(super) mod permits;
 pub(super) mod pod_access;
-mod start_dir;
+pub(crate) mod start_dir;
 pub(super) mod temporary_dir;
 
 use std::cell::OnceCell;

@@ -97,6 +97,12 @@ impl DirError {
     }
 }
 
+/// Whether no job can start in `dir` on this machine. Blocks.
+pub fn lacks_directory(dir: &Path) -> bool {
+    // A network file system can refuse root, and still admit the user of a job.
+    check(dir).is_err_and(|error| error != DirError::Forbidden || !rustix::process::geteuid().is_root())
+}
+
 fn check(dir: &Path) -> Result<(), DirError> {
     // Usually one call is enough. The path ends with `/.`, so the call succeeds only for a directory.
     if may_execute(&dir.join(".")) {

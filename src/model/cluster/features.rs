@@ -28,6 +28,10 @@ pub const WORK_LEVEL: u16 = 4;
 #[doc(hidden)]
 pub const RETRIED_STEPS_LEVEL: u16 = 5;
 
+/// The lowest feature level of nodes that say whether they lack a working directory.
+#[doc(hidden)]
+pub const CWD_CHECK_LEVEL: u16 = 6;
+
 /// The lowest feature level of nodes that gossip [bids](crate::bid), and say when a job fits into the capacity that they hold.
 #[doc(hidden)]
 pub const HOLDS_LEVEL: u16 = 3;

@@ -93,6 +93,8 @@ calls! {
     OpenTunnel(TunnelRequest) -> ();
     /// Compares and merges the usage counters of two nodes.
     ExchangeUsage(UsageExchange) -> UsageExchange;
+    /// Asks whether the node certainly lacks a working directory.
+    LacksDirectory(LacksDirectory) -> bool;
 }
 
 /// How a call travels, and how long its caller waits.
@@ -114,7 +116,9 @@ impl Call {
                 Route::Link { timeout: Duration::from_millis(request.wait_ms.into()) + LOG_TIMEOUT }
             }
             Self::ReadActivity(_) | Self::ExchangeUsage(_) => Route::Link { timeout: ACTIVITY_TIMEOUT },
-            Self::ReadBlobPart(_) | Self::ReadLinkLoad(_) => Route::Link { timeout: BLOB_PART_TIMEOUT },
+            Self::ReadBlobPart(_) | Self::ReadLinkLoad(_) | Self::LacksDirectory(_) => {
+                Route::Link { timeout: BLOB_PART_TIMEOUT }
+            }
             Self::ReadBlob(_) | Self::EndWorkers(_) | Self::OpenTunnel(_) => Route::Connection,
             Self::StorePiece(_)
             | Self::StoreLiveFiles(_)
@@ -176,6 +180,11 @@ pub enum BlobEncoding {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadLinkLoad {}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LacksDirectory {
+    pub path: String,
+}
 
 /// The open transfers of a node for which work waits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

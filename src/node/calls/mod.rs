@@ -6,6 +6,7 @@ mod server;
 
 use std::sync::Arc;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
 
 pub(crate) use self::server::{CallServer, unsupported};
@@ -14,8 +15,10 @@ use flockwork_io::http_connection::Stream;
 use flockwork_io::transport::TunnelServer;
 use flockwork_io::tunnel::MAX_CONTENT_BYTES;
 use flockwork_model::activity::NodeActivity;
-use flockwork_model::call::{Arguments, EndWorkers, ReadActivity, StoreLiveFiles};
-use flockwork_model::features::{ABANDONED_SAVES_LEVEL, FEATURE_LEVEL, RESTART_LEVEL, SAVED_WORK_LEVEL, TUNNELS_LEVEL};
+use flockwork_model::call::{Arguments, EndWorkers, LacksDirectory, ReadActivity, StoreLiveFiles};
+use flockwork_model::features::{
+    ABANDONED_SAVES_LEVEL, CWD_CHECK_LEVEL, FEATURE_LEVEL, RESTART_LEVEL, SAVED_WORK_LEVEL, TUNNELS_LEVEL,
+};
 use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::member::NodeInfo;
 use flockwork_model::request::{ErrorCode, RequestError};
@@ -105,6 +108,30 @@ impl Calls {
 
     pub async fn end_workers(&self, node: NodeId, workers: EndWorkers) -> Result<(), RequestError> {
         self.call_member(&self.executor(node, SAVED_WORK_LEVEL, "ends no workers on request")?, workers).await
+    }
+
+    /// Whether each live member says that it lacks a directory. If this node has the directory, it asks no other.
+    pub async fn all_lack_directory(&self, path: &str) -> bool {
+        if !self.server.lacks_directory(path.to_owned()).await {
+            return false;
+        }
+        let snapshot = Arc::clone(&self.snapshots.borrow());
+        let mut answers = FuturesUnordered::new();
+        for member in snapshot.view.values() {
+            if !member.is_live() || member.info.node == self.me {
+                continue;
+            }
+            if member.info.feature_level < CWD_CHECK_LEVEL {
+                return false;
+            }
+            answers.push(self.call_member(&member.info, LacksDirectory { path: path.to_owned() }));
+        }
+        while let Some(answer) = answers.next().await {
+            if !matches!(answer, Ok(true)) {
+                return false;
+            }
+        }
+        true
     }
 
     /// Passes an order on to the program of a member. This takes as long as the member needs to fetch and check a binary.

@@ -29,6 +29,8 @@ const MAX_LOG_CALLS: usize = 65_536;
 const MAX_LOG_CHUNK_BYTES: u32 = 4 << 20;
 /// The maximum number of open calls for the activity of this node.
 const MAX_ACTIVITY_CALLS: usize = 64;
+/// The maximum number of threads that look for a directory. A network file system can block each of them for ever.
+const MAX_DIRECTORY_CHECKS: usize = 32;
 
 /// Clones share their limits.
 #[derive(Debug, Clone)]
@@ -47,6 +49,7 @@ struct Places {
     log_calls: Semaphore,
     log_readers: Semaphore,
     activity_calls: Semaphore,
+    directory_checks: Arc<Semaphore>,
 }
 
 impl CallServer {
@@ -60,6 +63,7 @@ impl CallServer {
             log_calls: Semaphore::new(MAX_LOG_CALLS),
             log_readers: Semaphore::new(MAX_LOG_READERS),
             activity_calls: Semaphore::new(MAX_ACTIVITY_CALLS),
+            directory_checks: Arc::new(Semaphore::new(MAX_DIRECTORY_CHECKS)),
         });
         let parts = PartReader::new(transfers.reader.clone());
         Self { executor, parts, transfers: Arc::downgrade(transfers), restart_orders, places, usage }
@@ -101,6 +105,7 @@ impl CallServer {
                     Answer::EndWorkers(())
                 }
                 Call::ExchangeUsage(theirs) => Answer::ExchangeUsage(self.usage.answer(&theirs)?),
+                Call::LacksDirectory(wanted) => Answer::LacksDirectory(self.lacks_directory(wanted.path).await),
                 Call::Restart(order) => Answer::Restart(self.pass_order(order).await?),
                 Call::ReadBlob(_) | Call::StorePiece(_) | Call::OpenTunnel(_) => {
                     return Err(RequestError::new(ErrorCode::Internal, "this call needs a connection of its own"));
@@ -152,6 +157,15 @@ impl CallServer {
         self.executor
             .read_log(LogRequest { wait_ms: 0, limit: request.limit.min(MAX_LOG_CHUNK_BYTES), ..request })
             .await
+    }
+
+    pub(super) async fn lacks_directory(&self, path: String) -> bool {
+        let Ok(place) = Arc::clone(&self.places.directory_checks).try_acquire_owned() else { return false };
+        let checking = tokio::task::spawn_blocking(move || {
+            let _place = place;
+            flockwork_executor::lacks_directory(path.as_ref())
+        });
+        checking.await.unwrap_or(false)
     }
 
     async fn pass_order(&self, order: RestartOrder) -> Result<RestartState, RequestError> {

@@ -188,3 +188,34 @@ async fn missing_directory_is_named_once_and_whenever_it_matters() {
     let Some(ran) = on_laptop(&cluster, script).await else { return };
     assert_eq!(ran.success(), "1\n0\n0\n1\n1\n1\nreason (3 jobs): exit code 1\n1\n0\n1\n0\n");
 }
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn parallel_runs_without_its_directory_unless_a_task_leaves_files() {
+    let cluster = Cluster::of(2).await;
+    let script = "flockwork parallel -k echo ::: x y
+        seq 3 | flockwork parallel --pipe wc -l; seq 30000 | flockwork parallel --pipe wc -l
+        flockwork parallel ::: 'touch a.gz' true || echo $?; flockwork wait last >&2 || echo $?
+        seq 30000 | flockwork parallel --pipe 'cat >copy' || echo $?
+        flockwork parallel exit ::: 3 2>&1 | grep -c 'my {} does not exist on node'";
+    let Some(ran) = on_laptop(&cluster, script).await else { return };
+    assert_eq!(ran.out, "x\ny\n3\n30000\n1\n1\n1\n1\n", "{ran:?}");
+    assert!(
+        ran.err.contains("lost: a.gz; --trc") && ran.err.contains("lost: copy;") && !ran.err.contains("cd:"),
+        "{ran:?}"
+    );
+}
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn tasks_of_parallel_move_to_the_only_node_with_their_directory() {
+    let cluster = Cluster::of(1).await;
+    let script = r#"echo text >input
+        flockwork node --name laptop --join "$(flockwork invite)" --data-dir node --listen 127.0.0.1:0 --http 127.0.0.1:0 \
+            --profile local --cluster stories --docker off >log 2>&1 &
+        trap "kill -9 $!; cat log >&2" EXIT
+        until flockwork nodes | grep -q '^laptop .*alive.*serving'; do kill -0 $!; sleep 0.1; done
+        flockwork parallel -N0 'cat input | wc -l' ::: 1 2 3 4"#;
+    let Some(ran) = on_laptop(&cluster, script).await else { return };
+    assert_eq!(ran.success(), "1\n1\n1\n1\n");
+}

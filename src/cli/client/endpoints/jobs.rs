@@ -6,8 +6,8 @@ use std::time::Duration;
 use flockwork_model::id::ObjectId;
 use flockwork_model::work::names::{JOB_HEADER, OS_USER_HEADER};
 use flockwork_views::{
-    BulkView, CancelledView, ExplanationView, JobView, QueuesView, ServicesView, SharesView, SubmittedView, TopView,
-    UsageHistoryView,
+    BulkView, CHECK_CWD_HEADER, CancelledView, ExplanationView, JobView, QueuesView, ServicesView, SharesView,
+    SubmittedView, TopView, UsageHistoryView,
 };
 use reqwest::header::HeaderValue;
 use serde_json::{Value, json};
@@ -25,6 +25,11 @@ impl Client {
     /// The spec or the call needs a key, because the request may be sent twice.
     pub(crate) fn submit(&self, spec: &Value) -> Call<'_, SubmittedView> {
         self.call(submit_request(spec))
+    }
+
+    /// Like [`submit`](Self::submit), but the job is refused if no node has its directory.
+    pub(crate) fn submit_checking_cwd(&self, spec: &Value) -> Call<'_, SubmittedView> {
+        self.call(submit_request(spec).header(CHECK_CWD_HEADER, true))
     }
 
     /// `specs` is a list, in which each spec has a key.

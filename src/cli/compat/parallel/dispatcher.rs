@@ -43,7 +43,6 @@ use crate::submit::ctrl_c::CtrlC;
 use crate::submit::input_files::LocalInputs;
 use crate::submit::job_options::check;
 use crate::submit::long_lists::GrowingList;
-use crate::submit::send::submit_all;
 
 /// How long the command may take to cancel its tasks after a signal of [`Termination`].
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -353,7 +352,8 @@ impl Dispatcher<'_> {
             // If the directory stays missing, the task fails and says so.
             let _ = std::fs::create_dir_all(dir);
         }
-        let submitted = submit_all(self.session, self.client, vec![serde_json::to_value(spec)?], &|_| Ok(()));
+        let Specs { dir_check, posix_shell, .. } = &self.plan.specs;
+        let submitted = dir_check.submit(self.session, self.client, spec, posix_shell);
         let [outcome] = &self.follower.during(submitted).await?[..] else {
             return Err(Failure::internal("the node did not answer with exactly one job"));
         };

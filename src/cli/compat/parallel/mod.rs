@@ -22,6 +22,7 @@ mod halt;
 mod input;
 mod joblog;
 mod journal;
+mod missing_dir;
 pub(crate) mod notes;
 mod options;
 mod queue;

@@ -121,7 +121,10 @@ fn explain(task: &Task, job: &JobView) {
     let attempt = job.representative_attempt();
     let reason = attempt.map_or("", |attempt| &attempt.reason);
     if attempt.is_none_or(|attempt| attempt.started_at.is_none()) && !reason.is_empty() {
-        note(&format!("task {} did not start: {reason}", task.number));
+        let lacks_dir =
+            job.spec.cwd.as_ref().is_some_and(|dir| !job.spec.cwd_optional && reason.contains(&format!(" {dir} ")));
+        let cure = if lacks_dir { "; with `--wd ...` or --trc, a task gets a directory of its own" } else { "" };
+        note(&format!("task {} did not start: {reason}{cure}", task.number));
     } else if job.timed_out {
         note(&format!("task {} has reached --timeout: {}", task.number, task.command));
     } else if job.state == JobState::Failed {

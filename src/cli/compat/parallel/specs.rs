@@ -10,6 +10,7 @@ use flockwork_model::spec::{Backoff, Driver, MAX_SPEC_BYTES, Spec, Stdin};
 use super::environment::{Environment, may_hold_function, umask};
 use super::files::columns;
 use super::files::paths::PathTemplates;
+use super::missing_dir::{DirCheck, refuse_left_files};
 use super::options::ParallelArgs;
 use super::task::Task;
 use super::template::quoted;
@@ -66,9 +67,10 @@ pub(super) struct Specs {
     /// The shell of the tasks.
     shell: String,
     /// A shell that reads the syntax of `sh`. It is that of the tasks if possible, because dash drops exported functions.
-    posix_shell: String,
+    pub(super) posix_shell: String,
     /// The name that `--process-slot-var` gives.
     slot_variable: Option<String>,
+    pub(super) dir_check: DirCheck,
 }
 
 impl Specs {
@@ -101,7 +103,13 @@ impl Specs {
             timeout: args.timeout.filter(|timeout| !timeout.is_zero()),
             ..Spec::default()
         };
-        Ok(Self { template, shell, posix_shell, slot_variable: args.process_slot_var.clone() })
+        Ok(Self {
+            template,
+            shell,
+            posix_shell,
+            slot_variable: args.process_slot_var.clone(),
+            dir_check: DirCheck::default(),
+        })
     }
 
     /// Stores the files that all tasks get. The tasks then start in directories of their own.
@@ -204,13 +212,13 @@ impl Specs {
         spec.files_in.insert(BLOCK_FILE.to_owned(), file);
         // A job with files starts beside them. Programs such as `wc` treat a file differently, so they get a pipe.
         let mut dir = spec.cwd.take().unwrap_or_else(|| ".".to_owned());
-        let mut if_missing = "|| exit 255";
         if std::mem::take(&mut spec.cwd_optional) {
             // `ENTER_DIR` follows.
             dir = with_literal_braces(&dir);
-            if_missing = "2>/dev/null";
+        } else if dir != "." {
+            refuse_left_files(spec, &self.posix_shell, &dir);
         }
-        let script = format!("exec <{BLOCK_FILE}; cd \"$1\" {if_missing}; shift; cat | \"$@\"");
+        let script = format!("exec <{BLOCK_FILE}; cd \"$1\" 2>/dev/null; shift; cat | \"$@\"");
         let start = [self.posix_shell.clone(), "-c".to_owned(), script, self.shell.clone()];
         spec.command.splice(..0, start.into_iter().chain([dir]));
         Ok(())
@@ -235,7 +243,13 @@ mod tests {
 
     /// Returns the number of tasks in each array.
     fn lengths(template: Spec, tasks: u32, command: &str) -> Vec<usize> {
-        let specs = Specs { template, shell: "sh".into(), posix_shell: "sh".into(), slot_variable: None };
+        let specs = Specs {
+            template,
+            shell: "sh".into(),
+            posix_shell: "sh".into(),
+            slot_variable: None,
+            dir_check: DirCheck::default(),
+        };
         let task = |number| Rc::new(Task { number, command: command.to_owned(), ..Task::default() });
         let tasks: Vec<_> = (1..=tasks).map(task).collect();
         specs.chunks(&tasks).unwrap().iter().map(|chunk| chunk.len()).collect()

@@ -1,0 +1,36 @@
+//! Refuses a job whose working directory no node has, if its client asks for that check.
+//!
+//! A job that needs its directory moves on to a node that has it. So a client may give up that need only if all nodes lack it.
+
+use std::time::Duration;
+
+use axum::http::HeaderMap;
+use flockwork_model::array::{differs_between_tasks, fill_text};
+use flockwork_model::spec::Spec;
+use flockwork_views::CHECK_CWD_HEADER;
+
+use crate::app::App;
+use crate::http::errors::ApiError;
+
+/// How long the check may delay a submit. After that time, the job is accepted.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub(super) async fn check(app: &App, headers: &HeaderMap, spec: &Spec) -> Result<(), ApiError> {
+    let (Some(value), Some(cwd)) = (headers.get(CHECK_CWD_HEADER), &spec.cwd) else { return Ok(()) };
+    if value != "true" {
+        return Err(ApiError::invalid(CHECK_CWD_HEADER, "must be `true`, or be left out"));
+    }
+    spec.validate()?;
+    let path = match spec.array {
+        Some(_) if spec.cwd_optional => cwd.clone(),
+        Some(_) if differs_between_tasks(cwd) => return Ok(()),
+        Some(_) => fill_text(cwd, "", ""),
+        None => cwd.clone(),
+    };
+    if tokio::time::timeout(CHECK_TIMEOUT, app.handle().calls()?.all_lack_directory(&path)).await == Ok(true) {
+        return Err(ApiError::conflict(format!("no live node has the directory {path}"))
+            .with_field(CHECK_CWD_HEADER)
+            .with_hint("set cwd_optional, and leave out this header"));
+    }
+    Ok(())
+}
