@@ -10,6 +10,7 @@ use flockwork_io::written::sync_paths;
 use flockwork_model::file::listed;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_model::notes::NO_MATCH;
 use flockwork_views::JobView;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -30,9 +31,6 @@ const MAX_AT_ONCE: usize = 16;
 
 /// A node below this feature level may list the files of a task as they were before its end.
 const CURRENT_LISTS_LEVEL: u16 = 6;
-
-/// In the remark of such a node, these words follow the patterns for which it has found no file.
-const UNMATCHED_NOTE: &str = " matched no file";
 
 const FINAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_FINAL_CHECKS: u32 = 10;
@@ -156,10 +154,11 @@ async fn copy(client: &Client, id: ObjectId, task: &Task, shared: &Shared) -> Re
     }
     let attempt = job.representative_attempt();
     if job.state == JobState::Succeeded {
-        if let Some(names) = listed(copied.missing.iter().cloned(), copied.missing.len()) {
+        // The wait has shown the notes of the node.
+        if !confirms_absence(&job, &copied.missing)
+            && let Some(names) = listed(copied.missing.iter().cloned(), copied.missing.len())
+        {
             note(&format!("warning: --return: task {} has not left {names}", task.number));
-        } else if let Some(remark) = attempt.and_then(|attempt| attempt.remark.as_ref()) {
-            note(&format!("warning: task {}: {}", task.number, remark.replace("--out ", "--return ")));
         }
     } else if copied.is_rescued || job.exit_code == Some(0) && !job.timed_out {
         // The node could not store the files.
@@ -174,7 +173,7 @@ async fn copy(client: &Client, id: ObjectId, task: &Task, shared: &Shared) -> Re
 /// Whether the node of the task has noted for each of these names that there was no such file.
 fn confirms_absence(job: &JobView, names: &[String]) -> bool {
     let remark = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref()).unwrap_or_default();
-    let Some((patterns, _)) = remark.split_once(UNMATCHED_NOTE) else { return false };
+    let Some((patterns, _)) = remark.split_once(NO_MATCH) else { return false };
     names.iter().all(|name| patterns.contains(&format!("`{name}`")))
 }
 
