@@ -59,7 +59,7 @@ async fn each_waiting_command_shows_equal_notes_in_one_line() {
         "submit --wait -f flow.toml",
         "wait --flow last",
         "parallel ./leave ::: 1 2 3",
-        "slurm sbatch --wait --wrap ./leave",
+        "slurm install bin; bin/sbatch --wait --wrap ./leave",
     ] {
         let said = said(&desk, &format!("flockwork {command}")).await;
         assert_eq!(said.matches(KILLED).count(), 1, "{command}: {said}");
@@ -211,7 +211,7 @@ async fn parallel_runs_without_its_directory_unless_a_task_leaves_files() {
 async fn tasks_of_parallel_move_to_the_only_node_with_their_directory() {
     let cluster = Cluster::of(1).await;
     let script = r#"echo text >input
-        flockwork node --name laptop --join "$(flockwork invite)" --data-dir node --listen 127.0.0.1:0 --http 127.0.0.1:0 \
+        flockwork node --name laptop --join "$(flockwork invite -o id)" --data-dir node --listen 127.0.0.1:0 --http 127.0.0.1:0 \
             --profile local --cluster stories --docker off >log 2>&1 &
         trap "kill -9 $!; cat log >&2" EXIT
         until flockwork nodes | grep -q '^laptop .*alive.*serving'; do kill -0 $!; sleep 0.1; done
