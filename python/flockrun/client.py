@@ -2,6 +2,7 @@
 
 - `Client` runs the coroutines of `AsyncClient` in a background thread.
 - Every request here may be sent twice: submits have idempotency keys. So a lost answer is no error.
+- Reads are monotonic: each request says what the client has `seen`, and a node that knows less refuses it.
 - `settings` finds the nodes and the token, `connection` chooses a node, and `transport` checks it.
 """
 
@@ -26,12 +27,13 @@ from urllib.parse import quote, urlencode
 
 from . import system
 from .background import in_thread, iterate, run
-from .connection import Busy, Connection, message_of
+from .connection import Behind, Busy, Connection, message_of
 from .directories import store_directory
 from .errors import ClusterUnreachable, FlockworkError, JobFailed
 from .notices import Notices
 from .outage import Outage
 from .project import PROJECT, Project, mode_of, plain_path
+from .seen import Seen
 from .selection import Period, Selection
 from .settings import named_addresses, read_settings, store_token
 from .tokens import Token
@@ -283,6 +285,7 @@ class AsyncClient:
         self._outage = Outage(RETRY_TIMEOUT)
         self._was_closed = False
         self._notices = Notices()
+        self._seen = Seen()
 
     async def __aenter__(self) -> Self:
         return self
@@ -485,9 +488,11 @@ class AsyncClient:
     async def _read(self, method: str, path: str, **options: Any) -> Any:
         response = await self._request(method, path, **options)
         try:
-            return response.json()
+            answer = response.json()
         except ValueError:
             raise FlockworkError("the answer is not JSON\nhint: does the address name a flockwork node?") from None
+        self._seen.handle_answer(path, answer)
+        return answer
 
     async def _request(
         self,
@@ -511,7 +516,8 @@ class AsyncClient:
             headers = {"Content-Type": "application/json", **(headers or {})}
         if method == "POST":  # older nodes, and routes that store no job or file, ignore this header
             headers = {"Flockwork-Wait": str(int(timeout * REPLICA_WAIT_SHARE)), **(headers or {})}
-        request = Request(method, f"{path}?{urlencode(params)}" if params else path, headers or {}, content, timeout)
+        headers = {**self._seen.header_for(path, json), **(headers or {})}
+        request = Request(method, f"{path}?{urlencode(params)}" if params else path, headers, content, timeout)
         connection, failing_since, delay = None, None, 0.1
         has_waited_on = False
         while True:
@@ -522,7 +528,7 @@ class AsyncClient:
             except ClusterUnreachable as error:
                 self._outage.handle_failure()
                 # A node that refuses a log or a result may do so for ever, because their node is lost.
-                is_outage = is_long_poll or not isinstance(error, Busy)
+                is_outage = is_long_poll or isinstance(error, Behind) or not isinstance(error, Busy)
                 waits_on = is_outage and self._is_in_use and _outlasts_outages.get()
                 if failing_since is None or waits_on != has_waited_on:
                     failing_since, has_waited_on = time.monotonic(), waits_on

@@ -12,6 +12,7 @@ import random
 
 from .errors import ClusterUnreachable, FlockworkError
 from .listeners import own_users, user_of_listener
+from .seen import SEEN_HEADER
 from .settings import Address, Settings, parse_address
 from .transport import Endpoint, NoAnswer, Request, Response
 
@@ -21,6 +22,10 @@ MAX_LEARNED = 8
 
 class Busy(ClusterUnreachable):
     """No node has taken the request, but one may do so soon."""
+
+
+class Behind(Busy):
+    """A node knows less than the client has seen. That ends when the absent nodes return, or are forgotten."""
 
 
 class Connection:
@@ -55,7 +60,7 @@ class Connection:
                 continue
             if response.status in (429, 503):
                 failures.append(f"{endpoint.address} ({message_of(response)})")
-                error = Busy
+                error = Behind if error is Behind or _is_behind(response) else Busy
                 continue
             self._has_answer = True
             if failures:
@@ -67,6 +72,8 @@ class Connection:
                     response.close()
                     raise
             return response
+        if error is Behind:
+            raise Behind(f"no node has the job's latest state: {'; '.join(failures)}")
         if any(address.is_https for address in self._settings.addresses):
             hint = "check the network, or name another node of the token's cluster: Client(\"HOST:PORT\")"
         else:
@@ -101,6 +108,13 @@ class Connection:
     def _endpoint(self, address: Address) -> Endpoint:
         users = self._node_users
         return Endpoint(address, self._settings.token, lambda address: user_of_listener(str(address)) in users)
+
+
+def _is_behind(response: Response) -> bool:
+    try:
+        return bool(response.json()["error"]["field"] == SEEN_HEADER)
+    except (ValueError, LookupError, TypeError):
+        return False
 
 
 def message_of(response: Response) -> str:

@@ -15,6 +15,7 @@ use super::auth::requester::{Requester, checked_for_change};
 use super::config::ApiConfig;
 use super::diagnostics::request_counts::Counts;
 use super::http::errors::ApiError;
+use super::jobs::monotonic_reads;
 use super::jobs::watches::Watches;
 use super::limits::adaptive_submits::{Admission, Admitted};
 use super::limits::client_shares::{Remotes, Share};
@@ -284,9 +285,15 @@ impl App {
         }
     }
 
+    /// Reads a job that is at least as new as what the client has seen.
+    pub(super) async fn job(&self, prefix: JobIdPrefix) -> Result<JobSnapshot, ApiError> {
+        let found = self.job_as_found(prefix).await;
+        monotonic_reads::checked(self, prefix, found).await
+    }
+
     /// Reads a job. A stored file counts as unknown: its id is a hash of the content, and others could find out whether a
     /// certain file is stored.
-    pub(super) async fn job(&self, prefix: JobIdPrefix) -> Result<JobSnapshot, ApiError> {
+    pub(super) async fn job_as_found(&self, prefix: JobIdPrefix) -> Result<JobSnapshot, ApiError> {
         match self.answer(self.handle().job(prefix)).await {
             Ok(answer) if answer.record.is_file() => Err(unknown_job(prefix, &self.handle().snapshot().view).into()),
             Err(error) if error.status == StatusCode::NOT_FOUND && self.seeks_cluster() => Err(error.with_hint(

@@ -13,6 +13,7 @@ use super::console;
 use super::diagnostics::health;
 use super::http::compression;
 use super::http::errors::ApiError;
+use super::jobs::monotonic_reads;
 use super::limits::request_slots;
 use super::routes::documented_routes;
 
@@ -31,6 +32,7 @@ fn with_common_layers(router: Router<App>, app: &App) -> Router {
     router
         .fallback(no_such_path)
         .method_not_allowed_fallback(no_such_method)
+        .layer(axum::middleware::from_fn(monotonic_reads::read_header))
         .layer(axum::middleware::from_fn_with_state(app.clone(), access::admit))
         .layer(CompressionLayer::new().compress_when(compression::CompleteAnswer))
         .layer(axum::middleware::map_response(compression::offer_zstd))

@@ -442,7 +442,18 @@ fn dispatch(cli: Cli, matches: &ArgMatches, node_commands: NodeCommands) -> Outc
         let form = sources.settle("output", cli.output, sources.file.output, OutputForm::default());
         let addresses = sources.addresses(cli.addr.clone(), login.as_ref(), &state);
         let (hooks, printer) = (submit::hooks::Hooks::of_settings(&sources.file), Printer::new(form.value));
-        Ok((Session { addresses, hooks, login, printer, json_array: None, state: state.clone() }, form))
+        Ok((
+            Session {
+                addresses,
+                hooks,
+                login,
+                printer,
+                json_array: None,
+                state: state.clone(),
+                seen: Default::default(),
+            },
+            form,
+        ))
     };
     match cli.command {
         Command::Cluster(command) => {

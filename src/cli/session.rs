@@ -1,11 +1,14 @@
 //! A session holds the settings that all commands share: addresses, token, output format and saved state.
 
 use std::io;
+use std::sync::Arc;
 
 use clap::ArgMatches;
+use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::client::Client;
+use super::client::seen::Seen;
 use super::output::error::Failure;
 use super::output::json_array::JsonArray;
 use super::output::render::{OutputForm, Printer};
@@ -25,12 +28,13 @@ pub struct Session {
     /// The results so far, if they are printed as one array.
     pub(crate) json_array: Option<JsonArray>,
     pub state: StateFolder,
+    pub(crate) seen: Arc<Mutex<Seen>>,
 }
 
 impl Session {
     /// Returns a client of the nodes in `addresses`.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
-        let client = self.client_of(&self.addresses.value)?;
+        let client = self.client_of(&self.addresses.value)?.sharing(&self.seen);
         let stored =
             self.login.as_ref().filter(|login| !login.is_from_environment && self.addresses.source == Source::Login);
         Ok(match stored {

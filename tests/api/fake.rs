@@ -223,6 +223,13 @@ impl World {
         });
     }
 
+    /// Ends the suspicion of the node `B`.
+    pub fn set_all_alive(&self) {
+        self.snapshots.send_modify(|snapshot| {
+            Arc::make_mut(snapshot).view.get_mut(&B).unwrap().state = MemberState::Alive;
+        });
+    }
+
     pub fn job_count(&self) -> usize {
         self.state.lock().unwrap().records.len()
     }

@@ -9,6 +9,7 @@ mod bulk;
 mod cluster_state;
 mod connections;
 mod jobs;
+mod monotonic_reads;
 mod openapi;
 mod streams;
 

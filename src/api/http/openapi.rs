@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use crate::jobs::leases;
 use flockwork_model::later::LaterSpec;
 use flockwork_model::timeouts::WAIT_HEADER;
+use flockwork_views::SEEN_HEADER;
 use utoipa::ToSchema;
 use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn};
 use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Type};
@@ -22,6 +23,7 @@ use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::openapi::{ContentBuilder, Deprecated, OpenApi, Ref, RefOr, Required, Response, ResponseBuilder, Schema};
 
 use super::patience;
+use crate::jobs::monotonic_reads;
 
 /// Status, name of the answer in the document, and description.
 type CommonError = (&'static str, &'static str, &'static str);
@@ -89,6 +91,7 @@ pub(crate) fn complete(document: &mut OpenApi) {
         for (name, operations, description) in [
             (WAIT_HEADER, &patience::OPERATIONS[..], patience::DESCRIPTION),
             (flockwork_views::LEASE_HEADER, &leases::OPERATIONS[..], leases::DESCRIPTION),
+            (SEEN_HEADER, &monotonic_reads::OPERATIONS[..], monotonic_reads::DESCRIPTION),
         ] {
             if operation.operation_id.as_deref().is_some_and(|id| operations.contains(&id)) {
                 let header = ParameterBuilder::new().name(name).parameter_in(ParameterIn::Header);

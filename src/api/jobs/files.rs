@@ -235,9 +235,10 @@ pub(crate) async fn result(
         return send_blob(&app, &answer, result.blob()).await;
     }
     super::removal::refuse_removed(&answer.record)?;
-    let stored = large_result(&app, &answer.record).await?;
+    let unread = |error| super::monotonic_reads::unread_result(&app, &answer.record, error);
+    let stored = large_result(&app, &answer.record).await.map_err(unread)?;
     let stored = stored.ok_or_else(|| ApiError::not_found("the job has returned no result"))?;
-    send(&app, stored, &headers).await
+    send(&app, stored, &headers).await.map_err(unread)
 }
 
 /// Read the newest checkpoint of a job

@@ -79,12 +79,17 @@ pub(super) async fn page_of_steps(
 ) -> Result<JobPage<EncodedJob>, ApiError> {
     let steps: Vec<ObjectId> = flow.steps().into_iter().map(|(id, _)| id).collect();
     let first = after.and_then(|after| steps.iter().position(|id| *id == after.job)).map_or(0, |at| at + 1);
-    let mut answers = stream::iter(steps[first..].to_vec()).map(|id| app.job(id.into())).buffered(MAX_CONCURRENT_JOBS);
+    let mut answers = stream::iter(steps[first..].to_vec())
+        .map(|id| async move { (id, app.job(id.into()).await) })
+        .buffered(MAX_CONCURRENT_JOBS);
     let (pattern, mut page) = (filter.name_pattern(), JobPage::default());
-    while let Some(answer) = answers.next().await {
+    while let Some((id, answer)) = answers.next().await {
         let step = match answer {
             // The step has expired, or is not stored yet.
-            Err(error) if error.status == StatusCode::NOT_FOUND => continue,
+            Err(error) if error.status == StatusCode::NOT_FOUND => {
+                super::monotonic_reads::check_missing_step(app, flow, id).await?;
+                continue;
+            }
             answer => answer?.record,
         };
         let spec = step.spec();

@@ -11,6 +11,7 @@ pub(super) mod flows;
 pub(super) mod keeping;
 pub(crate) mod leases;
 pub(super) mod logs;
+pub(super) mod monotonic_reads;
 mod named_inputs;
 mod new_inputs;
 mod origin;

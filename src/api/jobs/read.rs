@@ -15,6 +15,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::flows;
+use super::monotonic_reads;
 use super::reason::Names;
 use super::warnings::{self, QUEUE_OWNER_TIMEOUT};
 use crate::app::App;
@@ -33,6 +34,7 @@ use flockwork_model::features::{WORK_LEVEL, lowest_level_of_all};
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
 use flockwork_model::job::{JobState, MAX_REASON_BYTES};
 use flockwork_model::load::NodeLoad;
+use flockwork_model::member::majority_in_reach;
 use flockwork_model::request::{
     EncodedJob, Explanation, JobFilter, JobPage, JobSnapshot, ListCursor, Listed, MAX_PATTERN_BYTES,
 };
@@ -41,7 +43,7 @@ use flockwork_model::time::{Timestamp, duration};
 use flockwork_model::wire::TYPICAL_RECORD_BYTES;
 use flockwork_protocol::pending_reason::WaitingFor;
 use flockwork_protocol::snapshot::Snapshot;
-use flockwork_views::{ExplanationView, FitView, JobSelection, JobView, ListView, ListedJobView, NodeRef};
+use flockwork_views::{ExplanationView, FitView, JobSelection, JobStage, JobView, ListView, ListedJobView, NodeRef};
 
 /// The reason of a cancel or a retirement, if the client gives none.
 pub(super) const DEFAULT_REASON: &str = "a client requested it";
@@ -92,6 +94,8 @@ struct WrittenJobs {
     count: usize,
     /// The number of jobs in `json`.
     shown: usize,
+    /// One of these jobs that has not ended.
+    unfinished: Option<ObjectId>,
 }
 
 /// List jobs
@@ -132,6 +136,7 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         })?,
     };
     let mut flow = None;
+    let mut parent_of_tasks = None;
     let filter = JobFilter {
         state: query.take("state", state_of)?,
         name: query.take("name", |text| match text.len() {
@@ -152,7 +157,9 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
                 let record = app.job(array).await?.record;
                 if record.is_flow() {
                     flow = Some(Arc::clone(&record));
-                } else if !record.has_tasks() {
+                } else if record.has_tasks() {
+                    parent_of_tasks = Some(Arc::clone(&record));
+                } else {
                     return Err(ApiError::invalid("array", format!("job {} has no tasks", record.shown_id())));
                 }
                 Some(record.id)
@@ -196,7 +203,10 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         cursor_of(text).ok_or_else(|| "is invalid: use the `next_cursor` of the previous page".to_owned())
     })?;
     query.finish()?;
-    let _turn = app.turn(Work::ManyJobs).await;
+    if array.is_none() {
+        monotonic_reads::check_all(&app).await?;
+    }
+    let turn = app.turn(Work::ManyJobs).await;
     let (mut jobs, mut missing) = (WrittenJobs::default(), BTreeSet::new());
     let read = async |after, left: usize| {
         let limit = if is_sparse { MAX_LIMIT } else { MAX_LIMIT.min(left as u32) };
@@ -208,6 +218,8 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
     let limit = limit.unwrap_or(DEFAULT_LIMIT) as usize;
     let until = Instant::now() + MAX_PAGE_TIME;
     let mut part = read(after, limit).await?;
+    let mut part_after = after;
+    let mut outdated_task = None;
     let next = loop {
         // The nodes search the next part while this one is written.
         let room = limit - jobs.shown;
@@ -219,7 +231,13 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         let following = OptionFuture::from(part.next().filter(|_| goes_on).map(|after| read(Some(after), left)));
         let (following, written) =
             tokio::join!(following, write_page(&part, &snapshot, fields.unwrap_or(Fields::All), &sieve, room));
-        let WrittenJobs { json, count, shown } = written?;
+        let WrittenJobs { json, count, shown, unfinished } = written?;
+        if let Some(array) = &parent_of_tasks
+            && outdated_task.is_none()
+        {
+            outdated_task = monotonic_reads::outdated_task(array, &filter, part_after, &part, unfinished);
+        }
+        part_after = part.next();
         jobs.json.extend(json);
         jobs.count += count;
         jobs.shown += shown;
@@ -230,6 +248,10 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
             Some(_) | None => break part.next(),
         }
     };
+    drop(turn);
+    if let Some(task) = outdated_task {
+        monotonic_reads::confirm_loss(&app, task, JobStage::Ended).await?;
+    }
     let missing = Vec::from_iter(missing);
     let mut absent = Vec::new();
     // Tasks are stored with their array, which was found.
@@ -268,6 +290,7 @@ async fn write_page(
         first.json.extend(second.json);
         first.count += second.count;
         first.shown += second.shown;
+        first.unfinished = first.unfinished.or(second.unfinished);
     }
     Ok(first)
 }
@@ -283,7 +306,7 @@ fn write_jobs(
     // Nodes of version 0.2.0 send the jobs of all people.
     let filter = JobFilter { person: is_mine.then(|| Requester::current().name().to_owned()), ..JobFilter::default() };
     let mut written =
-        WrittenJobs { json: Vec::with_capacity(records.len() * TYPICAL_RECORD_BYTES), count: 0, shown: 0 };
+        WrittenJobs { json: Vec::with_capacity(records.len() * TYPICAL_RECORD_BYTES), ..WrittenJobs::default() };
     for record in records {
         if written.shown == room || written.json.len() > MAX_LIST_BYTES {
             break;
@@ -310,6 +333,9 @@ fn write_jobs(
         serde_json::to_writer(&mut written.json, &view).map_err(cannot_write)?;
         written.json.push(b',');
         written.shown += 1;
+        if !record.state().is_terminal() {
+            written.unfinished = Some(record.id);
+        }
     }
     Ok(written)
 }
@@ -329,7 +355,16 @@ pub(crate) async fn read(
     JobPath(prefix): JobPath,
     _: NoQuery,
 ) -> Result<Json<JobView>, ApiError> {
-    let answer = app.job(prefix).await?;
+    let found = app.job(prefix).await;
+    // The client may know a flow only through one of its steps.
+    let may_be_old_flow = match &found {
+        Ok(answer) => answer.record.is_flow() && !answer.record.state().is_terminal(),
+        Err(error) => error.status == StatusCode::NOT_FOUND,
+    };
+    if may_be_old_flow {
+        monotonic_reads::check_all(&app).await?;
+    }
+    let answer = found?;
     Ok(Json(view_with_result(&app, &answer).await))
 }
 
@@ -347,8 +382,8 @@ pub(crate) async fn cancel(
     query: Query,
 ) -> Result<Json<JobView>, ApiError> {
     let reason = reason_in(query)?;
-    let answer = app.answer(app.handle().cancel(app.job_to_change(prefix).await?, reason)).await?;
-    Ok(Json(view(&app, &answer)))
+    let found = app.answer(app.handle().cancel(app.job_to_change(prefix).await?, reason)).await;
+    Ok(Json(view(&app, &monotonic_reads::checked(&app, prefix, found).await?)))
 }
 
 /// Returns the parameter `reason` of a query that has no other parameters.
@@ -387,25 +422,32 @@ pub(crate) async fn wait(
     query.finish()?;
     let _slot = app.long_slot()?;
     let deadline = Instant::now() + wait_timeout.unwrap_or(DEFAULT_WAIT_TIMEOUT);
-    let mut answer = loop {
-        match app.job(prefix).await {
+    let mut found = loop {
+        match app.job_as_found(prefix).await {
             Err(error) if error.status == StatusCode::SERVICE_UNAVAILABLE && Instant::now() < deadline => {
                 app.delay_retry().await?;
             }
-            answer => break answer?,
+            found => break found,
         }
     };
-    while !answer.record.state().is_terminal() {
+    // If the end that the client has seen is lost, the majority runs the job again, and the client can wait for that.
+    if !majority_in_reach(&app.handle().snapshot().view) {
+        found = monotonic_reads::checked(&app, prefix, found).await;
+    }
+    while let Ok(answer) = &found
+        && !answer.record.state().is_terminal()
+    {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            let view = with_queue_setting(&app, view(&app, &answer)).await;
+            let view = with_queue_setting(&app, view(&app, answer)).await;
             let warning = warnings::of_job(&app, &answer.record).await;
             return Ok(Json(JobView { timed_out: true, warning, ..view }).into_response());
         }
-        if let Some(changed) = app.wait_for_change(answer.record.id, Some(answer.version), left).await? {
-            answer = changed;
+        if let Some(changed) = app.wait_for_change(answer.record.id, Some(answer.version), left).await.transpose() {
+            found = changed;
         }
     }
+    let answer = monotonic_reads::checked(&app, prefix, found).await?;
     Ok(Json(view_with_result(&app, &answer).await).into_response())
 }
 

@@ -5,6 +5,8 @@
 //! - A [`race`] of connections selects the first address, and each next one. The request goes to one node at a time.
 //! - A request whose answer was lost may have been carried out. Reads can be repeated, and so can submits, whose jobs
 //!   have idempotency keys. All other requests have [`RetrySafety::OnlyIfUnsent`]: a lost answer is then an error.
+//! - Reads are monotonic: each request says what the client has [`seen`], and a node that knows less refuses it.
+//!   That cannot protect the first read, so a node keeps its client if a single connection breaks.
 //! - With a token, requests go over HTTPS to nodes of the token's cluster (`login`). Without one, they go over HTTP to
 //!   nodes of this machine, or to insecure nodes.
 //! - Every wait has a timeout: for a connection, for an answer, and for any node at all. If a node sends nothing for
@@ -22,6 +24,7 @@ pub(crate) mod notes;
 mod race;
 mod request;
 mod reserved_port;
+pub(super) mod seen;
 mod slow_notice;
 pub(super) mod task_names;
 mod tunnel;
@@ -31,6 +34,7 @@ pub(super) mod work;
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -40,10 +44,11 @@ use flockwork_io::socket_user::user_of_listener;
 use flockwork_model::id::KeyId;
 use flockwork_model::invite::Token;
 use flockwork_model::timeouts::BUSY_RETRY_TIMEOUT;
-use flockwork_views::{ErrorBody, ErrorView};
+use flockwork_views::{ErrorBody, ErrorView, SEEN_HEADER};
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt, TryStreamExt};
+use parking_lot::Mutex;
 use reqwest::tls::TlsInfo;
 use reqwest::{StatusCode, header};
 use serde_json::Value;
@@ -53,6 +58,7 @@ use tokio_util::io::ReaderStream;
 use self::compression::Links;
 use self::known_nodes::StoredLogin;
 use self::request::{Request, RetrySafety};
+use self::seen::Seen;
 use super::output::error::{Failure, Kind};
 use super::output::render::{note, span};
 use super::settings::login::Login;
@@ -81,6 +87,10 @@ const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(100), Duration
 
 /// Why a connection fails with `EADDRNOTAVAIL`.
 const NO_FREE_PORT: &str = "this machine has no free port or no address for the connection";
+
+/// Why the client gives up a node that has kept the connection open.
+const TIMED_OUT: &str = "no answer in time";
+const STALLED: &str = "it no longer answers";
 
 fn http_builder(tls: rustls::ClientConfig) -> reqwest::ClientBuilder {
     // The proxy settings of the environment are for the web, not for this cluster.
@@ -117,6 +127,7 @@ pub(crate) struct Client {
     has_guessed_addresses: bool,
     /// The login whose addresses this client renews.
     stored_login: Option<StoredLogin>,
+    seen: Arc<Mutex<Seen>>,
 }
 
 /// Why a node gave no answer.
@@ -162,6 +173,7 @@ impl Client {
             links: Links::default(),
             has_guessed_addresses: false,
             stored_login: None,
+            seen: Arc::default(),
         })
     }
 
@@ -174,6 +186,11 @@ impl Client {
     /// Returns the same client for the addresses of the stored login `token`. It keeps them current in `state`.
     pub(crate) fn renewing(self, token: Token, state: StateFolder) -> Self {
         Self { stored_login: Some(StoredLogin { token, state }), ..self }
+    }
+
+    /// Returns the same client with the memory that all clients of one command share.
+    pub(crate) fn sharing(self, seen: &Arc<Mutex<Seen>>) -> Self {
+        Self { seen: Arc::clone(seen), ..self }
     }
 
     /// Returns the same client for a long-running command. After the first answer, it retries for
@@ -213,6 +230,7 @@ impl Client {
                 );
             }
             let body = read_body(response).await?;
+            self.seen.lock().handle_answer(request, &body);
             Ok((status, body))
         }))
     }
@@ -224,7 +242,7 @@ impl Client {
                 let sent = self.send(base, request, None);
                 let response = tokio::time::timeout(request.answer_within, sent)
                     .await
-                    .unwrap_or_else(|_| Err(AddressError::Lost("no answer in time".to_owned())))?;
+                    .unwrap_or_else(|_| Err(AddressError::Lost(TIMED_OUT.to_owned())))?;
                 let status = response.status();
                 if status.is_success() {
                     return Ok((status, Ok((base.to_owned(), response))));
@@ -260,6 +278,7 @@ impl Client {
         let begun = Instant::now();
         let mut delay = RETRY_DELAYS.0;
         let mut is_reported = false;
+        let mut may_reconnect = self.bases.len() > 1;
         loop {
             let preferred = self.preferred.load(Ordering::Relaxed);
             let mut errors = Vec::new();
@@ -281,6 +300,10 @@ impl Client {
                         return Err(Failure::new(Kind::Unreachable, message).with_hint(
                             "the request may have been carried out: see `flockwork ps` and `flockwork nodes`",
                         ));
+                    }
+                    Err(AddressError::Lost(why)) if may_reconnect && why != TIMED_OUT && why != STALLED => {
+                        may_reconnect = false;
+                        proven = Some(at);
                     }
                     Err(error) => errors.push((base.as_str(), error)),
                 }
@@ -366,6 +389,9 @@ impl Client {
         for (name, value) in &request.headers {
             builder = builder.header(*name, value);
         }
+        if let Some(seen) = self.seen.lock().header_for(request) {
+            builder = builder.header(SEEN_HEADER, seen.to_string());
+        }
         let link = self.links.to(base);
         if let Some((content_type, body)) = &request.body {
             builder = builder.header(header::CONTENT_TYPE, *content_type);
@@ -395,7 +421,7 @@ impl Client {
             match tokio::time::timeout(STALL_TIMEOUT, &mut sending).await {
                 Ok(sent) => break sent,
                 Err(_) if can_switch && !self.is_alive(base).await => {
-                    return Err(AddressError::Lost("it no longer answers".to_owned()));
+                    return Err(AddressError::Lost(STALLED.to_owned()));
                 }
                 Err(_) => {}
             }
@@ -466,7 +492,7 @@ impl Stream<'_> {
             match tokio::time::timeout(STALL_TIMEOUT, self.response.chunk()).await {
                 Ok(Ok(chunk)) => return Ok(chunk),
                 Ok(Err(error)) => return Err(root_cause(&error)),
-                Err(_) if !self.client.is_alive(&self.base).await => return Err("it no longer answers".to_owned()),
+                Err(_) if !self.client.is_alive(&self.base).await => return Err(STALLED.to_owned()),
                 Err(_) => {}
             }
         }
@@ -555,6 +581,14 @@ fn no_answer_failure(errors: Vec<(&str, AddressError)>, is_logged_in: bool) -> F
     if let Some((_, AddressError::Busy(_, Some(refused)))) = errors.first().filter(|_| errors.iter().all(has_reason)) {
         return Failure { kind: Kind::Unreachable, ..refused.clone().into() };
     }
+    // A node that knows less than this client says which nodes are needed.
+    for (_, error) in &errors {
+        if let AddressError::Busy(_, Some(refused)) = error
+            && refused.field.as_deref() == Some(SEEN_HEADER)
+        {
+            return Failure { kind: Kind::Unreachable, ..refused.clone().into() };
+        }
+    }
     let mut message = match errors.len() {
         1 => "no node answers: ".to_owned(),
         count => format!("none of {count} nodes answers: "),
@@ -582,7 +616,7 @@ fn no_answer_failure(errors: Vec<(&str, AddressError)>, is_logged_in: bool) -> F
 /// Returns the root cause. "Connection refused" is more useful than "error sending request".
 fn root_cause(error: &reqwest::Error) -> String {
     if error.is_timeout() {
-        return "no answer in time".to_owned();
+        return TIMED_OUT.to_owned();
     }
     let mut cause: &(dyn std::error::Error + 'static) = error;
     while let Some(deeper) = cause.source() {

@@ -39,6 +39,8 @@ pub(super) struct Request {
     /// Whether the node may wait for slow replicas.
     pub(super) is_patient: bool,
     pub(super) repeat: RetrySafety,
+    /// The ids in the field `jobs` of the body.
+    jobs_in_body: Vec<String>,
 }
 
 impl Request {
@@ -55,6 +57,7 @@ impl Request {
             answer_within: ANSWER_TIMEOUT,
             is_patient: false,
             repeat,
+            jobs_in_body: Vec::new(),
         }
     }
 
@@ -94,7 +97,16 @@ impl Request {
     }
 
     pub(super) fn json(self, body: &Value) -> Self {
-        Self { body: Some(("application/json", body.to_string().into())), ..self }
+        let jobs = body["jobs"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let jobs_in_body = jobs.map(str::to_owned).collect();
+        Self { body: Some(("application/json", body.to_string().into())), jobs_in_body, ..self }
+    }
+
+    /// The parts of the path, the query and the body that can be ids of jobs.
+    pub(super) fn named_jobs(&self) -> impl Iterator<Item = &str> {
+        let in_path = self.path.strip_prefix("/v1/jobs/").and_then(|rest| rest.split('/').next());
+        let lists = self.query.iter().filter(|(name, _)| ["array", "jobs"].contains(name));
+        lists.flat_map(|(_, ids)| ids.split(',')).chain(in_path).chain(self.jobs_in_body.iter().map(String::as_str))
     }
 
     pub(super) fn bytes(self, body: Vec<u8>) -> Self {

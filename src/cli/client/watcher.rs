@@ -10,7 +10,7 @@ use std::time::Duration;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::timeouts::LONG_POLL_EXTRA_TIMEOUT;
-use flockwork_views::JobView;
+use flockwork_views::{JobStage, JobView};
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{self, FuturesUnordered, LocalBoxStream, StreamExt};
 use serde_json::Value;
@@ -184,6 +184,7 @@ impl<'a> Watcher<'a> {
             return None;
         };
         if self.watched.contains(&id) {
+            self.client.seen.lock().raise(id, JobStage::of(state));
             self.reads.queued.push_front(id);
             // The caller may forget the job before it is read.
             if state == JobState::Succeeded {

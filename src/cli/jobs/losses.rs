@@ -3,6 +3,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
+use flockwork_views::SEEN_HEADER;
+
 use crate::client::Client;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
@@ -36,6 +38,8 @@ impl Losses {
         } else if failure.kind != Kind::NotFound {
             return Err(failure);
         }
+        // The files exist if the node only lags, so the job must not run again.
+        let maker = if failure.field.as_deref() == Some(SEEN_HEADER) { None } else { maker };
         self.0.borrow_mut().push(Loss { what, maker: maker.map(str::to_owned), failure });
         Ok(())
     }

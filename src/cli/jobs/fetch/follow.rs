@@ -70,6 +70,14 @@ impl Scope {
     }
 }
 
+/// Replaces the advice of `wait`, which would copy no files.
+fn advise_repeating(failure: Failure) -> Failure {
+    if failure.kind != Kind::Unreachable {
+        return failure;
+    }
+    failure.with_hint("the job is not affected: try again with the same command")
+}
+
 impl<'a> Fetch<'a> {
     /// `job` is the first of `ids`. Returns the exit code of `wait` if that fails, and else the outcome of `fetch`.
     pub(super) async fn follow(self, job: &JobView, ids: &[String]) -> Outcome {
@@ -81,7 +89,7 @@ impl<'a> Fetch<'a> {
             let ends = ends;
             tokio::select! {
                 () = self.report_ends(ids, &ends), if staging.is_some() => unreachable!("the events have no end"),
-                code = self.wait() => code,
+                code = self.wait() => code.map_err(advise_repeating),
             }
         };
         let downloading = async {
