@@ -146,6 +146,8 @@ async fn copy(client: &Client, id: ObjectId, task: &Task, shared: &Shared) -> Re
     let (job, _) = wait_once(client, id, None).await?;
     let hint = format!("`flockwork fetch {} --to DIR` copies its files", job.short_id());
     let (copied, may_lack_files) = copy_left(client, &job, task, shared).await.map_err(|failure| {
+        // `Failed` would tell `--resume` that the cluster lacks the files.
+        let failure = if failure.kind == Kind::Failed { Failure { kind: Kind::Internal, ..failure } } else { failure };
         if failure.hint.is_none() || failure.kind == Kind::Unreachable { failure.with_hint(hint) } else { failure }
     })?;
     if may_lack_files && shared.cleans_up {
