@@ -19,6 +19,9 @@ const MAX_WITHDRAWALS: u8 = 4;
 /// loads change faster than offers can follow them.
 const WITHDRAWAL_INTERVAL: Duration = Duration::from_millis(100);
 const WITHDRAWAL_WINDOW: Duration = Duration::from_secs(5);
+/// An owner is busy if it makes more than one offer in this time, and is so many offers ahead of that rate.
+const QUIET_OFFER_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_QUIET_BURST: u32 = 8;
 
 /// Why a job got its nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,6 +41,8 @@ pub(crate) enum Reason {
     Ranks,
     /// The owner keeps a [stream of short jobs](super::short_jobs).
     ShortJobs,
+    /// The owner keeps its single jobs while many come, and answers are slow.
+    Overload,
     EarlyClaim,
 }
 
@@ -64,10 +69,14 @@ pub(crate) struct Choices {
     pruned_at: u64,
     /// A leaky bucket for withdrawals.
     withdrawals_until: Moment,
+    /// A leaky bucket for offers.
+    offers_until: Moment,
 }
 
 impl Choices {
-    pub(crate) fn handle_offer(&mut self, job: ObjectId, choice: Choice) {
+    pub(crate) fn handle_offer(&mut self, now: Moment, job: ObjectId, choice: Choice) {
+        let full = now + QUIET_OFFER_INTERVAL * MAX_QUIET_BURST * 2;
+        self.offers_until = (self.offers_until.max(now) + QUIET_OFFER_INTERVAL).min(full);
         let entry =
             Entry { choice, serial: self.next_serial, withdrawals: self.withdrawals_of(job), is_claimed: false };
         self.by_job.insert(job, entry);
@@ -85,6 +94,10 @@ impl Choices {
         if let Some(entry) = self.by_job.get_mut(&job) {
             entry.withdrawals += 1;
         }
+    }
+
+    pub(crate) fn is_busy(&self, now: Moment) -> bool {
+        self.offers_until > now + QUIET_OFFER_INTERVAL * MAX_QUIET_BURST
     }
 
     pub(crate) fn withdrawals_of(&self, job: ObjectId) -> u8 {
@@ -136,7 +149,7 @@ mod tests {
     fn choice_of_a_running_job_outlasts_many_later_ones() {
         let mut choices = Choices::default();
         for job in (0..u128::from(KEPT_CHOICES) * 3).map(ObjectId) {
-            choices.handle_offer(job, CHOICE);
+            choices.handle_offer(Moment::START, job, CHOICE);
             choices.handle_claim(job);
             choices.prune(|job| job == ObjectId(0));
         }
@@ -148,7 +161,7 @@ mod tests {
     fn withdrawals_have_a_limit_for_each_job_and_for_all() {
         let (mut choices, now) = (Choices::default(), Moment::START);
         let mut withdraw = |job| {
-            choices.handle_offer(ObjectId(job), CHOICE);
+            choices.handle_offer(now, ObjectId(job), CHOICE);
             let is_allowed = choices.may_withdraw(now, ObjectId(job));
             if is_allowed {
                 choices.handle_withdrawal(now, ObjectId(job));

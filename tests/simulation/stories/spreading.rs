@@ -123,6 +123,26 @@ fn machine_that_other_programs_keep_busy_is_filled_last_although_its_gossip_is_l
 }
 
 #[test]
+fn slow_answers_keep_only_a_flood_of_jobs_on_their_owners_and_none_beside_other_programs() {
+    let mut world = cluster_of(Options { slots: 256, ..options(1, 4) });
+    world.set_other_use(3, 1_000, 0);
+    world.network.delay_ms = (30.0, 31.0);
+    world.run_for(SECOND * 30);
+    for _ in 0..12 {
+        world.submit(0, work(HOUR_MS, 0));
+        world.run_for(SECOND * 2);
+    }
+    assert_eq!(running(&mut world), [4, 4, 4, 0]);
+
+    submit_at_once(&mut world, 100, &work(HOUR_MS, 0));
+    for _ in 0..20 {
+        let job = world.submit(0, work(HOUR_MS, 0));
+        let owner = world.owner(job);
+        assert_eq!(world.wait_for_pod(job) == owner, owner != 3);
+    }
+}
+
+#[test]
 fn array_spreads_while_a_job_of_another_user_waits() {
     for seed in 1..=4 {
         let mut world = cluster_of(options(seed, 4));

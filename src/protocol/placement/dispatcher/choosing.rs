@@ -85,8 +85,8 @@ impl Dispatcher {
         let is_task = is_task(cx, job);
         let origin = if is_task { ObjectId(job.without_task_number()) } else { job };
         let fills_all_slots = self.fills_all_slots(cx, job, class);
-        let is_short = !is_task && preferred.is_none() && self.short_jobs.is_streaming(cx.now.moment);
-        let takes_any = fills_all_slots || is_short && owner.is_some();
+        let reason_to_stay = if is_task || preferred.is_some() { None } else { self.reason_to_stay(cx) };
+        let takes_any = fills_all_slots || reason_to_stay.is_some() && owner.is_some();
         let has_memory = |proposed: &[Candidate]| proposed.iter().any(|candidate| !candidate.lacks_memory);
         let is_unbeatable = proposed.first().is_some_and(|first| !first.lacks_memory && first.load == Share::ZERO);
         let is_decided = is_unbeatable || takes_any && has_memory(&proposed);
@@ -103,13 +103,25 @@ impl Dispatcher {
 
         let at = if self.sabotage.has(Bug::IgnoreLoad) { 0 } else { spread::choose(&proposed)? };
         let candidate = *proposed.get(at)?;
-        let reason = match preferred {
-            Some(preferred) if at == 0 => preferred.reason,
+        let reason = match (preferred, reason_to_stay) {
+            (Some(preferred), _) if at == 0 => preferred.reason,
             _ if fills_all_slots => Reason::FreeSlot,
-            _ if is_short && candidate.node == me => Reason::ShortJobs,
+            (_, Some(reason)) if candidate.node == me => reason,
             _ => Reason::Load { owner_load: owner.map(|owner| owner.load) },
         };
         Some(Choice { candidate, reason })
+    }
+
+    /// Returns why a single job stays on this owner. Elsewhere it costs an offer, and a further copy of its record.
+    fn reason_to_stay(&self, cx: &Context<'_>) -> Option<Reason> {
+        if self.short_jobs.is_streaming(cx.now.moment) {
+            return Some(Reason::ShortJobs);
+        }
+        // Slow answers alone may come from a distant member.
+        let is_overloaded = self.choices.is_busy(cx.now.moment) && self.scheduler.has_slow_answers(cx.now.moment);
+        // If other programs make this owner slow, they would slow down its jobs too.
+        let has_machine_to_itself = self.load_of(cx, cx.me.node)?.of_others() == Share::ZERO;
+        (is_overloaded && has_machine_to_itself).then_some(Reason::Overload)
     }
 
     /// Whether more such jobs could start than slots are free. Then the order of the nodes does not matter, and to fill one
@@ -222,7 +234,13 @@ impl Dispatcher {
         match choice.reason {
             Reason::Producer => found.load = found.load - self.cost_of_fetch(job, found.step),
             Reason::Load { .. } | Reason::Input => {}
-            Reason::FreeSlot | Reason::Hold | Reason::Gpus | Reason::Ranks | Reason::ShortJobs | Reason::EarlyClaim => {
+            Reason::FreeSlot
+            | Reason::Hold
+            | Reason::Gpus
+            | Reason::Ranks
+            | Reason::ShortJobs
+            | Reason::Overload
+            | Reason::EarlyClaim => {
                 return false;
             }
         }
@@ -315,7 +333,7 @@ impl Dispatcher {
 
     /// Remembers the choice for an offer or an early claim.
     pub(super) fn note_choice(&mut self, cx: &Context<'_>, job: ObjectId, need: &Resources, choice: Choice) {
-        self.choices.handle_offer(job, choice);
+        self.choices.handle_offer(cx.now.moment, job, choice);
         if need.memory.bytes > 0 && is_task(cx, job) {
             self.memory_waits.handle_offer(cx.now.moment, job, !choice.candidate.lacks_memory);
         }

@@ -122,6 +122,7 @@ impl Dispatcher {
             Reason::Hold => "which held capacity for it".to_owned(),
             Reason::Gpus => "which had the fewest free GPUs on which it fits".to_owned(),
             Reason::Ranks => format!("whose load of {load} was the lowest of the nodes that could take it"),
+            Reason::Overload => "which had many jobs to place while other nodes answered slowly".to_owned(),
             Reason::ShortJobs | Reason::EarlyClaim => "which was ending short jobs quickly".to_owned(),
         };
         let role = if candidate.node == cx.me.node { "its owner " } else { "" };

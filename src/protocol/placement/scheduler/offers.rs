@@ -102,6 +102,11 @@ impl Scheduler {
         self.lag = lag;
     }
 
+    /// Whether the answers to probes or to offers take longer than their usual timeouts allow.
+    pub(crate) fn has_slow_answers(&self, now: Moment) -> bool {
+        !(self.lag + self.late_answers.extra_time(now)).is_zero()
+    }
+
     /// Ends the offers that were not answered in time, as if they had been declined. Returns their jobs and nodes.
     pub fn handle_timeout(&mut self, now: Moment) -> Vec<(ObjectId, NodeId)> {
         self.is_due |= self.declined.extract_if(.., |_, until| *until <= now).count() > 0;
