@@ -304,6 +304,8 @@ impl Membership {
             ring_since: (me.ring, now.moment),
             timing,
         };
+        let saved_self = remembered.iter().find(|node_info| node_info.node == this.me);
+        let dismissed = saved_self.map(|own| own.dismissed.clone()).unwrap_or_default();
         for mut node_info in remembered {
             let fits = node_info.node != this.me && describe_differences(&this.settings, &node_info).is_none();
             if fits && node_info.status == Status::Left && !this.view.contains_key(&node_info.node) {
@@ -317,6 +319,7 @@ impl Membership {
                 this.detector.look(now.moment, node, Duration::ZERO, false);
             }
         }
+        this.restore_dismissed(now, dismissed);
         this.process_findings(now);
         this
     }

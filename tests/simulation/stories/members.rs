@@ -94,6 +94,25 @@ fn node_forgotten_by_an_operator_is_forgotten_everywhere_and_can_rejoin() {
 }
 
 #[test]
+fn forgotten_node_stays_forgotten_while_the_others_restart_in_turn() {
+    let mut world = cluster(3);
+    let is_known = |world: &World| (0..2).any(|node| world.sees(node, 2).is_some());
+    world.power_off(2);
+    world.wait_until_down(2);
+    world.forget(0, 2).unwrap();
+    world.run_for(SECOND * 2);
+    for node in 0..2 {
+        world.kill(node);
+        world.start(node);
+        assert!(!world.run_until(SECOND * 2, is_known));
+    }
+    assert!(!world.run_until(SECOND * 30, is_known));
+    world.start(2);
+    world.wait_until("a new start joins again", is_known);
+    world.assert_recovers();
+}
+
+#[test]
 fn operator_can_forget_left_and_drained_members() {
     let mut world = cluster(5);
     world.leave(4);

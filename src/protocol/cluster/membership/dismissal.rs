@@ -5,6 +5,7 @@
 //!
 //! - The node that gets the request gossips that the member is forgotten, until `forget_after` has passed. Each node
 //!   that accepts this gossips it too. So a node that was away learns of the request when it returns.
+//! - A node saves these requests with its members. After its restart, old gossip would otherwise bring the member back.
 //! - A node accepts the report of a single live member, but only if it considers the forgotten member down or left
 //!   itself. The report is valid for one generation and incarnation. If the forgotten member reports newer ones, it is
 //!   alive and joins like a new node.
@@ -15,10 +16,10 @@
 use std::collections::BTreeMap;
 
 use flockwork_model::id::{Generation, Incarnation, NodeId};
-use flockwork_model::member::{Member, MemberState};
+use flockwork_model::member::{Member, MemberState, PartitionSet};
 use flockwork_model::time::Now;
 
-use super::Membership;
+use super::{ForgottenMember, Membership};
 
 /// The maximum number of forgotten members that are gossiped, latest first. Operators remove fewer machines in a day.
 const MAX_GOSSIPED_REMOVALS: usize = 64;
@@ -67,10 +68,32 @@ impl Membership {
         by_operator.into_iter().rev().take(MAX_GOSSIPED_REMOVALS).map(|(_, node, known)| (node, known)).collect()
     }
 
+    /// Takes over the requests that an earlier start has saved. Their `forget_after` begins again.
+    pub(super) fn restore_dismissed(&mut self, now: Now, dismissed: BTreeMap<NodeId, (Generation, Incarnation)>) {
+        // Versions before 0.7.0 can have saved a member that had just returned in both lists.
+        for (node, known) in dismissed.into_iter().filter(|(node, _)| !self.view.contains_key(node)) {
+            let forgotten = ForgottenMember {
+                known,
+                held: PartitionSet::default(),
+                since: now.moment,
+                until: now.moment + self.settings.forget_after,
+                why: RemovalReason::Operator,
+                asked_at: None,
+            };
+            self.forgotten.insert(node, forgotten);
+        }
+    }
+
     /// Forgets members that are down or left here, and that live members report as forgotten.
     pub(super) fn merge_forgotten_members(&mut self, now: Now) {
         let reporters = self.view.values().filter(|member| member.state == MemberState::Alive);
         let reported = reporters.flat_map(|reporter| &reporter.info.dismissed);
+        // A list of absent members can overtake the gossip, and names no reason.
+        for (node, known) in reported.clone() {
+            if let Some(forgotten) = self.forgotten.get_mut(node).filter(|forgotten| forgotten.known <= *known) {
+                forgotten.why = RemovalReason::Operator;
+            }
+        }
         let is_absent_here = |(node, known): &(&NodeId, &(Generation, Incarnation))| {
             let is_absent =
                 |member: &Member| !member.is_live() && (member.info.generation, member.info.incarnation) <= **known;

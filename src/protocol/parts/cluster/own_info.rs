@@ -135,7 +135,8 @@ impl Cluster {
         true
     }
 
-    /// Returns the members to save for the next start. Its own info has its clock, and the members to await.
+    /// Returns the members to save for the next start. Its own info has its clock, the members to await, and the
+    /// forgotten ones.
     pub(crate) fn members_to_save(&self) -> Vec<NodeInfo> {
         let mut members = self.membership.remembered();
         let live = members.iter().map(|member| member.node).filter(|node| self.membership.is_live(*node));
@@ -143,6 +144,7 @@ impl Cluster {
         let awaited: BTreeSet<NodeId> = self.old_copies.own().chain(outlasting).collect();
         let mut own = NodeInfo {
             awaited: Some(awaited),
+            dismissed: self.membership.dismissed(),
             held_partitions: PartitionSet::default(),
             ..self.membership.me().clone()
         };
