@@ -11,3 +11,4 @@ pub(crate) mod path_checks;
 pub(crate) mod pauses;
 pub(crate) mod probation;
 pub mod ring;
+pub(crate) mod successors;

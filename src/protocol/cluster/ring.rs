@@ -28,6 +28,8 @@ use flockwork_model::part_time::is_part_time_in;
 use flockwork_model::ring::Placement;
 use flockwork_model::time::Moment;
 
+use super::successors::is_replaced;
+
 use crate::client_requests::Routing;
 
 /// The parts of a member on which the placement depends: ID, state, generation, status, weight, and whether it is part-time.
@@ -118,6 +120,7 @@ impl Ring {
             let placement = Arc::new(self.placement.after(view, self.replicas));
             self.replicated = replicated_by(self.me, &placement);
             let placement = std::mem::replace(&mut self.placement, placement);
+            self.give_up_replaced(now, view);
             FormerRing { placement, delayed: self.update_delays(now) }
         });
         Some(ViewChange { has_majority_changed, former })
@@ -131,6 +134,14 @@ impl Ring {
     /// Lets the present majority count only from `now`.
     pub(crate) fn doubt_majority(&mut self, now: Moment) {
         self.majority_since = self.majority_since.map(|_| now);
+    }
+
+    /// Ends the wait for members whose disks are gone.
+    fn give_up_replaced(&mut self, now: Moment, view: &ClusterView) {
+        for node in view.keys().filter(|node| is_replaced(view, **node)) {
+            let since = self.absent_since.entry(*node).or_insert(now);
+            *since = (*since).min(now - self.repair_after);
+        }
     }
 
     /// Updates which nodes are missing from their preference lists, and which partitions wait for them. Returns the

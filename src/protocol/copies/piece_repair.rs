@@ -6,7 +6,7 @@
 //! |---|---|
 //! | has fewer than two complete copies in reach, or a draining node hands it off | [`RepairPace::Urgent`] |
 //! | is handed off by another node that stays | [`RepairPace::Relaxed`] |
-//! | has a copy on a member that stops or starts, or has been absent for less than [`deferral`] | wait |
+//! | has a copy on a member that stops or starts, or has been absent for less than [`deferral`] and was not replaced | wait |
 //! | any other | [`RepairPace::Relaxed`] |
 //!
 //! Records are repaired without this delay. So nodes gossip a [`RepairBacklog`], which says whose copies are incomplete.
@@ -24,6 +24,7 @@ use flockwork_model::stored::{RepairBacklog, RepairPace};
 use flockwork_model::sync_report::SyncReport;
 use flockwork_model::time::Moment;
 
+use crate::cluster::successors::is_replaced;
 use crate::ring::Ring;
 
 /// With so many complete copies, a piece outlasts the next failure.
@@ -162,6 +163,9 @@ impl PieceRepair {
         let Some(deferral) = around.deferral else { return Vec::new() };
         let mut expected = Vec::new();
         for member in around.view.values().filter(|member| !around.ring.is_part_time(member.info.node)) {
+            if is_replaced(around.view, member.info.node) {
+                continue;
+            }
             if !member.is_live() {
                 expected.push((member, member.since + deferral));
             } else if member.info.status.is_starting() || self.stopping.contains(&member.info.node) {

@@ -1,18 +1,16 @@
 //! Tells operators which silent members have a successor, as after the reinstallation of a machine.
-//!
-//! - Names are unique among running nodes. So a later node with the name of a down member has replaced that member.
-//! - A later node that has added its id to that name may also be another machine with the same host name.
 
 use flockwork_model::id::NodeId;
-use flockwork_model::member::{ClusterView, Member, NodeInfo};
+use flockwork_model::member::{ClusterView, Member};
 
+use crate::cluster::successors::{is_replaced, possible_successor};
 use crate::state_reason::Names;
 
 /// Says of each of the `silent` members that it is down or suspect, or was replaced.
 pub(super) fn describe_silence(view: &ClusterView, silent: &[NodeId]) -> String {
     let names = Names(view);
-    let is_replaced = |node: &NodeId| successor(view, *node, |old, new| new.name == old.name).is_some();
-    let (replaced, others): (Vec<NodeId>, Vec<NodeId>) = silent.iter().copied().partition(is_replaced);
+    let (replaced, others): (Vec<NodeId>, Vec<NodeId>) =
+        silent.iter().copied().partition(|node| is_replaced(view, *node));
     let mut parts = Vec::new();
     let (suspect, down): (Vec<NodeId>, Vec<NodeId>) =
         others.iter().copied().partition(|node| view.get(node).is_some_and(Member::is_live));
@@ -22,7 +20,7 @@ pub(super) fn describe_silence(view: &ClusterView, silent: &[NodeId]) -> String 
         }
     }
     if let [node] = others.as_slice()
-        && let Some(new) = successor(view, *node, |old, new| new.node.is_long_name(&old.name, &new.name))
+        && let Some(new) = possible_successor(view, *node)
     {
         parts.push(format!("if it was replaced by {}, run {}", new.name, forget_command(view, &others)));
     }
@@ -31,13 +29,6 @@ pub(super) fn describe_silence(view: &ClusterView, silent: &[NodeId]) -> String 
         parts.push(format!("{subject} replaced: run {}", forget_command(view, &replaced)));
     }
     parts.join("; ")
-}
-
-/// Returns a live member that has started after the down member `node`, and `fits` it.
-fn successor(view: &ClusterView, node: NodeId, fits: fn(&NodeInfo, &NodeInfo) -> bool) -> Option<&NodeInfo> {
-    let old = &view.get(&node).filter(|member| !member.is_live())?.info;
-    let mut live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
-    live.find(|new| new.generation >= old.generation && fits(old, new))
 }
 
 /// For `forget`, a name means the member that is absent. If several are, only the id tells them apart.
@@ -54,6 +45,7 @@ fn forget_command(view: &ClusterView, nodes: &[NodeId]) -> String {
 #[cfg(test)]
 mod tests {
     use flockwork_model::member::MemberState::{self, Alive, Down, Left, Suspect};
+    use flockwork_model::member::NodeInfo;
     use flockwork_model::time::Moment;
 
     use super::*;

@@ -119,6 +119,17 @@ fn drain_and_forget_do_not_wait() {
 }
 
 #[test]
+fn repair_does_not_wait_for_the_disk_of_a_replaced_node() {
+    let (mut world, pieces) = cluster_with_pieces(30);
+    world.power_off(3);
+    world.wait_until_down(3);
+    let successor = world.add_machine();
+    world.start(successor);
+    world.call(successor, |peer| peer.rename("n3".to_owned()));
+    assert!(world.run_until(SECOND * 20, |world| fewest_copies(world, &pieces) == 3));
+}
+
+#[test]
 fn new_pieces_overtake_the_filling_of_a_new_node() {
     let (mut world, old) = cluster_with_pieces(800);
     let added = world.add_machine();
