@@ -49,6 +49,7 @@ fn impact_view(
         name,
         state: state.to_owned(),
         safe: only_here == 0 && stuck == 0 && unknown == 0,
+        warning: None,
         jobs: JobsAtStake { running, stuck, stuck_jobs, unsaved: Vec::new(), unstored: Vec::new() },
         partitions: PartitionsAtStake { total, owned: owned as u32, kept: kept as u32, unknown },
         records: RecordsAtStake { kept: held, below_majority: thin, only_here },
@@ -80,6 +81,8 @@ pub(crate) async fn impact(
         view.jobs.unsaved.sort_by_key(|work| std::cmp::Reverse(work.seconds));
     }
     view.jobs.unstored = crate::status::top::ask(&app, member, None).await.unwrap_or_default().unstored;
-    view.safe &= view.jobs.unstored.is_empty();
+    // The owners count only the records that they have.
+    view.warning = app.handle().assessment().unreached.loss_without(node);
+    view.safe &= view.jobs.unstored.is_empty() && view.warning.is_none();
     Ok(Json(view))
 }

@@ -242,10 +242,7 @@ pub(crate) async fn forget(
     // Only a node that is down or has left can be forgotten. If a live node has the same name, the request means the
     // other one.
     let member = find_preferred(&snapshot, &text, |member| !member.is_live())?;
-    let unreached = app.handle().assessment().unreached.clone();
-    let warning = unreached.holders.contains(&member.info.node).then(|| {
-        format!("{}. They are lost unless one of their nodes starts again with its data", unreached.describe())
-    });
+    let warning = app.handle().assessment().unreached.loss_without(member.info.node);
     app.answer(app.handle().forget(member.info.node)).await?;
     Ok(Json(ForgottenNodeView { node: member.info.node, name: member.info.name.clone(), warning }))
 }

@@ -24,6 +24,13 @@ pub struct UnreachedJobs {
 }
 
 impl UnreachedJobs {
+    /// Returns the warning for an operator who gives up `node`, if it is one of the holders.
+    pub fn loss_without(&self, node: NodeId) -> Option<String> {
+        let is_holder = self.holders.contains(&node);
+        is_holder
+            .then(|| format!("{}. They are lost unless one of their nodes starts again with its data", self.describe()))
+    }
+
     /// Returns a clause for users.
     pub fn describe(&self) -> String {
         match self.percent {

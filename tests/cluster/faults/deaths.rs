@@ -314,3 +314,22 @@ async fn forgotten_node_can_join_again() {
     cluster.converge().await;
     cluster.sees(0, 3, "alive").await;
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn impact_warns_of_absent_nodes_that_have_the_last_copies() {
+    let mut cluster = Cluster::with(3, |_| "--replicas 2".to_owned()).await;
+    cluster.submit_all(0, &vec![json!({"command": ["true"], "delay": "1h"}); 60], false).await;
+    cluster.converge().await;
+    // Both fall silent at once, so that no repair comes between.
+    cluster.cut_off(&[0]).await;
+    for node in [1, 2] {
+        cluster.sees(0, node, "down").await;
+    }
+    cluster.kill_all(&[1, 2]).await;
+    for name in ["node-1", "node-2"] {
+        let said = cluster.flockwork(&[0], &["impact", name]).await.success();
+        assert!(said.contains("not safe to remove") && said.contains("only on absent nodes"), "{said}");
+        assert_eq!(cluster.get(0, &format!("/v1/nodes/{name}/impact")).await.1["safe"], false);
+    }
+}

@@ -37,6 +37,10 @@ pub(super) fn print_impact(printer: Printer, report: &ImpactView) -> io::Result<
         row("  below majority", records.below_majority, "too few copies on other nodes", bad(records.below_majority)),
         row("  only there", records.only_here, "no other copy is known", bad(records.only_here)),
     ];
+    if report.warning.is_some() {
+        let then = printer.paint("no live node can count them", Tone::Bad);
+        rows.push(vec!["only on absent nodes".to_owned(), "?".to_owned(), then]);
+    }
     if partitions.unknown > 0 {
         let then = format!("of {}: their owners did not answer", partitions.total);
         rows.push(row("partitions unknown", u64::from(partitions.unknown), &then, Tone::Bad));
@@ -49,6 +53,8 @@ pub(super) fn print_impact(printer: Printer, report: &ImpactView) -> io::Result<
     rows.push(row("nodes left alive", u64::from(report.members.alive), left.0, left.1));
     let verdict = if let Some(files) = unstored_files(report) {
         printer.paint(&format!("not safe to remove: {files}"), Tone::Bad)
+    } else if let Some(warning) = &report.warning {
+        printer.paint(&format!("not safe to remove: {}", printable(warning)), Tone::Bad)
     } else if report.safe && jobs.running > 0 {
         printer.paint("its jobs would repeat unsaved work: `flockwork drain` waits for them", Tone::Bad)
     } else if report.safe {
