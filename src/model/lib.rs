@@ -33,10 +33,10 @@ pub use self::capacity::{gpu, ports, resources, shape};
 pub use self::cluster::{config, features, invite, member, part_time, ring, roster, scale};
 pub use self::cluster::{reach, restart, spreading, sync_report, timeouts, verdict};
 pub use self::effects::{commit, pod, previous_run};
-pub use self::jobs::headline;
 pub use self::jobs::{
     array, attempt, dependency, export, flow, hook, job, kind, queue, report, round, schedule, service, spec, trace,
 };
 pub use self::jobs::{end_cause, file_layers, notes, old_reasons, output_order, packed, saved_work, time_spent, work};
+pub use self::jobs::{headline, merge_trace};
 pub use self::messages::{call, sequence_numbers, tunnel};
 pub use self::messages::{request, wire};

@@ -23,6 +23,7 @@ use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::invite::{Invite, Token};
 use flockwork_model::job::{Submission, Update, Version};
 use flockwork_model::member::{DrainOrder, DrainProgress, PartitionSet};
+use flockwork_model::merge_trace::MergeTrace;
 use flockwork_model::queue::QueueStatus;
 use flockwork_model::request::{
     EncodedJob, ErrorCode, Event, Explanation, JobDraft, JobFilter, JobPage, JobSnapshot, JobToCreate, ListCursor,
@@ -72,6 +73,8 @@ pub(crate) enum Command {
     ReadLog(NodeId, LogRequest, ReplySender<LogChunk>),
     /// Read what the running attempts of a node use: all of them, or those of a job and its tasks.
     ReadActivity(NodeId, Option<ObjectId>, ReplySender<NodeActivity>),
+    /// Read the merges of a job that a node remembers.
+    ReadMerges(NodeId, ObjectId, ReplySender<Vec<MergeTrace>>),
     /// Read a blob, from this node or from one of the given nodes.
     ReadBlob(BlobRef, Vec<NodeId>, ReplySender<Blob>),
     /// Start to drain this node (`true`), or stop draining it (`false`).
@@ -512,6 +515,12 @@ impl Handle {
     #[doc(hidden)]
     pub async fn activity(&self, node: NodeId, job: Option<ObjectId>) -> Result<NodeActivity, RequestError> {
         self.send(|answer| Command::ReadActivity(node, job, answer)).await
+    }
+
+    /// Reads the last merges of concurrent copies of a job on `node`.
+    #[doc(hidden)]
+    pub async fn merges(&self, node: NodeId, job: ObjectId) -> Result<Vec<MergeTrace>, RequestError> {
+        self.send(|answer| Command::ReadMerges(node, job, answer)).await
     }
 
     /// Reads a blob, such as a result or a log tail: from this node, else from `nodes` one after the other.

@@ -444,6 +444,7 @@ impl NodeLoop {
             }
             Command::ReadLog(node, request, answer) => self.read_log(node, request, answer),
             Command::ReadActivity(node, job, answer) => self.read_activity(node, job, answer),
+            Command::ReadMerges(node, job, answer) => self.read_merges(node, job, answer),
             Command::ReadBlob(blob, nodes, answer) => self.read_blob(blob, &nodes, answer),
             Command::Drain(on, answer) => {
                 self.peer.drain(now, on);

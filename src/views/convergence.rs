@@ -8,7 +8,7 @@ use flockwork_model::verdict::ClusterVerdict;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{ErrorView, JobView, MemberView, NodeRef, Word};
+use crate::{ErrorView, JobView, MemberView, MergeTraceView, NodeRef, Word};
 
 /// Whether the nodes have the same members, ring and records, and what is still missing.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -155,6 +155,10 @@ pub struct CopiesView {
     pub replicas: Vec<CopyView>,
     /// For each pair of copies, which one is newer.
     pub comparisons: Vec<ComparisonView>,
+    /// The last merges of concurrent copies, oldest first, as far as the nodes in reach remember them.
+    #[serde(default)]
+    #[schema(required)]
+    pub merges: Vec<MergeTraceView>,
 }
 
 /// The copy of a job on one node.

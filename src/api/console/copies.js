@@ -1,6 +1,7 @@
-// Shows the copies of a job: the vector clock of each, and whether it is equal, behind or concurrent.
+// Shows the copies of a job: the vector clock of each, and whether it is equal, behind or concurrent. Its last merges follow.
 import { html } from "./vendor/preact-htm.js";
 import { ask, useRepeated } from "./api.js";
+import { moment } from "./format.js";
 import { Badge, Loaded, Panel } from "./parts.js";
 
 /**
@@ -18,13 +19,22 @@ function rowsOf(replicas) {
   return [...Map.groupBy(copies, (copy) => JSON.stringify([copy.relation, copy.record?.state, clockText(copy)])).values()];
 }
 
+/** Two concurrent copies and their merge. A value that the merge has replaced is faint. @param {{ merge: object }} properties */
+const Merge = ({ merge: { at, receiver, sender, rows } }) => html`
+  <div class="merge-trace"><p>${receiver.name} merged two concurrent copies at ${moment(at)}</p>
+    <table><thead><tr><th>part</th><th>copy on ${receiver.name}</th><th>copy on ${sender.name}</th><th>merged</th><th>rule</th></tr></thead>
+      <tbody>${rows.map(({ part, own, received, merged, rule }) => html`<tr><td>${part}</td>
+        ${[[receiver, own], [sender, received]].map(([node, value]) => html`<td data-side=${`on ${node.name}`} class=${value === merged ? "" : "quiet"}>${value || "–"}</td>`)}
+        <td data-side="merged"><b>${merged}</b></td><td class="quiet">${rule}</td></tr>`)}</tbody></table></div>`;
+
 /** @param {{ id: string }} properties */
 export function Copies({ id }) {
   const copies = useRepeated(() => ask(`/debug/jobs/${id}`), 5_000, id);
-  return html`<${Panel} title="Copies"><${Loaded} from=${copies}>${({ verdict, replicas }) => html`
+  return html`<${Panel} title="Copies"><${Loaded} from=${copies}>${({ verdict, replicas, merges }) => html`
     ${verdict.state !== "converged" && html`<p class="notice">${verdict.state}: ${verdict.reason}</p>`}
     <table><thead><tr><th>nodes</th><th>copy</th><th>state</th><th>vector clock</th></tr></thead>
       <tbody>${rowsOf(replicas).map(([copy, ...alike]) => html`
         <tr key=${copy.node}><td>${[copy, ...alike].map(({ name }) => name).join(", ")}</td><td><${Badge} state=${copy.relation} /></td>
-          <td>${copy.record?.state}</td><td>${clockText(copy)}</td></tr>`)}</tbody></table>`}<//><//>`;
+          <td>${copy.record?.state}</td><td>${clockText(copy)}</td></tr>`)}</tbody></table>
+    ${merges.map((merge) => html`<${Merge} merge=${merge} />`)}`}<//><//>`;
 }

@@ -1,12 +1,14 @@
 //! Compares the copies of one job on all nodes that may store it, for operators.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::extract::State;
 use futures_util::future::join_all;
 
+use super::merge_traces;
+use super::writers::Writers;
 use crate::app::App;
 use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery};
@@ -14,7 +16,7 @@ use crate::http::json::Json;
 use crate::jobs::reason::Names;
 use crate::jobs::views::{clock_as_text, node_ref, view_of_copy};
 use crate::limits::turns::Work;
-use flockwork_model::id::{Actor, NodeId, ObjectId};
+use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::member::MemberState;
 use flockwork_model::request::{ErrorCode, Request, RequestError, Response};
@@ -24,7 +26,7 @@ use flockwork_views::{ComparisonView, CopiesView, CopyRelation, CopyView};
 
 /// Compare the copies of a job
 ///
-/// The answer has the copies from all nodes that should store the job.
+/// The answer has the copies from all nodes that should store the job, and their last merges of concurrent copies.
 #[utoipa::path(get, path = "/debug/jobs/{id}", tag = "debug", operation_id = "compare_job_copies", security(("token" = ["read"])),
     params(("id" = String, Path, description = "ID of the job, or its first digits")),
     responses((status = 200, body = CopiesView)))]
@@ -51,9 +53,30 @@ pub(crate) async fn copies(
     }
     let is_missing_on_a_node = copies.iter().any(|(_, copy)| matches!(copy, Ok(None)));
     let agree = !is_missing_on_a_node && held.windows(2).all(|pair| pair[0].1 == pair[1].1);
-    let replicas = copies.iter().map(|(node, copy)| copy_view(id, *node, copy, &held, &snapshot)).collect();
+    let traces = match held.first() {
+        Some((_, job)) => merge_traces::read(&app, job, merging_nodes(job, &copies)).await,
+        None => Vec::new(),
+    };
+    let names = Names(&snapshot.view);
+    let merged_clocks = traces.iter().map(|(_, trace)| &trace.clocks.merged);
+    let writers = Writers::of(held.iter().map(|(_, record)| &record.clock).chain(merged_clocks), names);
+    let merges = traces.iter().map(|(node, trace)| merge_traces::view(*node, trace, &writers, names)).collect();
+    let replicas = copies.iter().map(|(node, copy)| copy_view(id, *node, copy, &held, &writers, &snapshot)).collect();
     let verdict = Some(app.handle().assessment().verdict.clone());
-    Ok(Json(CopiesView { verdict, id, agree, replicas, comparisons }))
+    Ok(Json(CopiesView { verdict, id, agree, replicas, comparisons, merges }))
+}
+
+/// Returns the holders and executors of a job, without those that have just failed to answer.
+fn merging_nodes(job: &Job, answers: &[(NodeId, ReplicaCopy)]) -> BTreeSet<NodeId> {
+    let mut nodes: BTreeSet<NodeId> = job.attempts.values().map(|attempt| attempt.claim.executor.node).collect();
+    for (node, copy) in answers {
+        if copy.is_ok() {
+            nodes.insert(*node);
+        } else {
+            nodes.remove(node);
+        }
+    }
+    nodes
 }
 
 /// The copy of a job on one node: `Ok(None)` if the node has none, or the reason why it is unknown.
@@ -94,29 +117,12 @@ fn relation(copy: &Job, held: &[(NodeId, &Job)]) -> CopyRelation {
     }
 }
 
-/// Names the writers of `copy`. Writers with one name are numbered over all copies, so a label means the same in each.
-fn clock_by_name(copy: &Job, held: &[(NodeId, &Job)], names: Names<'_>) -> BTreeMap<String, u64> {
-    let mut writers: Vec<Actor> = held.iter().flat_map(|(_, record)| record.clock.dots.keys().copied()).collect();
-    writers.sort_by_key(|writer| (writer.generation, writer.node));
-    writers.dedup();
-    let mut uses: BTreeMap<String, u32> = BTreeMap::new();
-    let mut clock = BTreeMap::new();
-    for writer in writers {
-        let name = names.of(writer.node);
-        let number = uses.entry(name.clone()).or_default();
-        *number += 1;
-        if let Some(counter) = copy.clock.dots.get(&writer) {
-            clock.insert(if *number == 1 { name } else { format!("{name}#{number}") }, *counter);
-        }
-    }
-    clock
-}
-
 fn copy_view(
     job: ObjectId,
     node: NodeId,
     copy: &ReplicaCopy,
     held: &[(NodeId, &Job)],
+    writers: &Writers,
     snapshot: &Snapshot,
 ) -> CopyView {
     let names = Names(&snapshot.view);
@@ -147,7 +153,7 @@ fn copy_view(
             view.present = Some(true);
             view.version = Some(format!("{:?}", record.version()));
             view.clock = Some(clock_as_text(&record.clock));
-            view.clock_by_name = Some(clock_by_name(record, held, names));
+            view.clock_by_name = Some(writers.by_name(&record.clock));
             view.record = Some(view_of_copy(record, snapshot));
         }
     }

@@ -4,4 +4,6 @@ pub(super) mod copies;
 pub(super) mod debug;
 pub(super) mod faults;
 pub(super) mod health;
+mod merge_traces;
 pub(super) mod request_counts;
+mod writers;

@@ -64,6 +64,7 @@ fn format_report(printer: Printer, report: &MergesView, now: Timestamp) -> Strin
             counted(report.certain, "pair of attempts", "pairs of attempts"),
             report.possible
         ));
+        text.push_str("\n`flockwork debug JOB` shows how the copies of a job have merged");
     }
     for QueueExcessView { queue, running, limit, from, until } in &report.queues {
         let (length, ago) = (span(until.unwrap_or(now).since(*from)), span(now.since(*from)));

@@ -13,6 +13,7 @@ pub mod headline;
 pub mod hook;
 pub mod job;
 pub mod kind;
+pub mod merge_trace;
 pub mod notes;
 pub mod old_reasons;
 pub mod output_order;

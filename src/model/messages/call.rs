@@ -1,6 +1,6 @@
 //! Defines the calls with which a node asks the executor, the disk or the program of another node.
 //!
-//! - A call has exactly one answer, or its caller gives up. It does not pass a `Peer`, and is not repeated.
+//! - A call has exactly one answer, or its caller gives up. It changes no `Peer`, and is not repeated.
 //! - A short call takes the link. Any other call gets a connection of its own, so that no record waits behind it.
 //!
 //! **A new call** needs a line in the list below, a route, and an arm in `node/calls/server.rs`.
@@ -16,9 +16,11 @@ use crate::daily_usage::UsageExchange;
 use crate::file::FileRef;
 use crate::id::{AttemptKey, ObjectId};
 use crate::job::CacheKey;
+use crate::merge_trace::MergeTrace;
 use crate::request::{Receipt, RequestError};
 use crate::restart::{RestartOrder, RestartState};
 use crate::stored::{FileRequest, RepairPace};
+use crate::timeouts::GATHER_TIMEOUT;
 use crate::tunnel::{FilesFor, StoredFiles, TunnelRequest};
 use crate::wire::{BlobPart, LogChunk, LogRequest};
 
@@ -71,6 +73,8 @@ calls! {
     ReadLog(LogRequest) -> Result<LogChunk, String>;
     /// Reads what the running attempts use.
     ReadActivity(ReadActivity) -> NodeActivity;
+    /// Reads the last merges of concurrent copies of a job, newest first.
+    ReadMerges(ReadMerges) -> Vec<MergeTrace>;
     /// Reads a part of a small blob.
     ReadBlobPart(ReadBlobPart) -> BlobPart;
     /// Reads a large blob. If the answer is `true`, its bytes follow.
@@ -119,6 +123,7 @@ impl Call {
             Self::ReadBlobPart(_) | Self::ReadLinkLoad(_) | Self::LacksDirectory(_) => {
                 Route::Link { timeout: BLOB_PART_TIMEOUT }
             }
+            Self::ReadMerges(_) => Route::Link { timeout: GATHER_TIMEOUT },
             Self::ReadBlob(_) | Self::EndWorkers(_) | Self::OpenTunnel(_) => Route::Connection,
             Self::StorePiece(_)
             | Self::StoreLiveFiles(_)
@@ -141,6 +146,11 @@ pub enum Reply {
 pub struct ReadActivity {
     /// Limits the answer to the attempts of this job, or of its tasks.
     pub job: Option<ObjectId>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadMerges {
+    pub job: ObjectId,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

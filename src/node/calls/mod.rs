@@ -148,7 +148,11 @@ impl Calls {
     }
 
     /// Makes a call that a client may repeat.
-    async fn call_member<A: Arguments>(&self, info: &NodeInfo, arguments: A) -> Result<A::Output, RequestError> {
+    pub(crate) async fn call_member<A: Arguments>(
+        &self,
+        info: &NodeInfo,
+        arguments: A,
+    ) -> Result<A::Output, RequestError> {
         let called = self.call((info.node, info.cluster_addr), arguments).await;
         called.map_err(|error| explain(error, &info.name, ErrorCode::Unavailable))
     }

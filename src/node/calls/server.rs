@@ -107,6 +107,7 @@ impl CallServer {
                 Call::ExchangeUsage(theirs) => Answer::ExchangeUsage(self.usage.answer(&theirs)?),
                 Call::LacksDirectory(wanted) => Answer::LacksDirectory(self.lacks_directory(wanted.path).await),
                 Call::Restart(order) => Answer::Restart(self.pass_order(order).await?),
+                Call::ReadMerges(_) => return Err(RequestError::new(ErrorCode::Internal, "this call needs a link")),
                 Call::ReadBlob(_) | Call::StorePiece(_) | Call::OpenTunnel(_) => {
                     return Err(RequestError::new(ErrorCode::Internal, "this call needs a connection of its own"));
                 }

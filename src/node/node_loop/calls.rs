@@ -7,8 +7,9 @@ use crate::calls::log_out_of_reach;
 use crate::handle::ReplySender;
 use flockwork_io::blob_parts::part_of;
 use flockwork_model::activity::NodeActivity;
-use flockwork_model::call::{Answer, Call};
+use flockwork_model::call::{Answer, Call, ReadMerges};
 use flockwork_model::id::{NodeId, ObjectId};
+use flockwork_model::merge_trace::{MERGE_TRACES_LEVEL, MergeTrace};
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::wire::{Frame, LogChunk, LogRequest};
 
@@ -22,6 +23,10 @@ impl NodeLoop {
         {
             return self
                 .send(from, &Frame::Answer { id, answer: Ok(Answer::ReadBlobPart(part_of(blob, wanted.part))) });
+        }
+        if let Call::ReadMerges(wanted) = &call {
+            let answer = Ok(Answer::ReadMerges(self.peer.merges_of(wanted.job)));
+            return self.send(from, &Frame::Answer { id, answer });
         }
         let Some(addr) = self.addr_of(from) else { return };
         let (calls, transport) = (Arc::clone(&self.services.calls), self.services.transport.clone());
@@ -44,6 +49,21 @@ impl NodeLoop {
         match self.addr_of(node) {
             Some(addr) => self.reply_with(answer, async move { calls.read_activity((node, addr), job).await }),
             None => send_reply(answer, Err(RequestError::new(ErrorCode::Unavailable, "its address is unknown"))),
+        }
+    }
+
+    pub(super) fn read_merges(&self, node: NodeId, job: ObjectId, answer: ReplySender<Vec<MergeTrace>>) {
+        let membership = self.peer.membership();
+        if node == membership.me().node {
+            return send_reply(answer, Ok(self.peer.merges_of(job)));
+        }
+        match membership.view().get(&node).filter(|member| member.is_live()).map(|member| member.info.clone()) {
+            Some(info) if info.feature_level >= MERGE_TRACES_LEVEL => {
+                let calls = Arc::clone(&self.services.calls);
+                self.reply_with(answer, async move { calls.call_member(&info, ReadMerges { job }).await });
+            }
+            Some(_) => send_reply(answer, Ok(Vec::new())),
+            None => send_reply(answer, Err(RequestError::new(ErrorCode::Unavailable, "it is no live member"))),
         }
     }
 

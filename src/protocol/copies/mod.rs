@@ -6,6 +6,7 @@ pub mod comparison;
 pub mod convergence;
 pub(crate) mod fetch_queue;
 pub mod handoff;
+pub(crate) mod merge_log;
 pub mod old_copies;
 pub(crate) mod old_disk;
 pub(crate) mod piece_repair;

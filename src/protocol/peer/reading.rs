@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flockwork_model::blob::{Blob, BlobId};
-use flockwork_model::id::Partition;
+use flockwork_model::id::{ObjectId, Partition};
 use flockwork_model::member::Status;
+use flockwork_model::merge_trace::MergeTrace;
 use flockwork_model::ring::Placement;
 use flockwork_model::time::Now;
 
@@ -39,6 +40,11 @@ impl Peer {
         ensure_equal("waiting events of the replica", self.base.replica.waiting_events(), 0)?;
         ensure_equal("waiting actions of the agenda", self.base.agenda.waiting_actions(), 0)?;
         ensure_equal("waiting actions of the dispatcher", self.base.dispatcher.waiting_actions(), 0)
+    }
+
+    /// Returns the last merges of concurrent copies of a job, newest first.
+    pub fn merges_of(&self, job: ObjectId) -> Vec<MergeTrace> {
+        self.base.replica.merge_log().of(job)
     }
 
     /// Returns the state of this node, for the API, the metrics and the debug pages.

@@ -1,7 +1,7 @@
 //! `flockwork debug` shows the verdict on the cluster, with the nodes or the copies of a job below it.
 
 pub(crate) mod cluster;
-mod copies;
+pub(crate) mod copies;
 
 use std::io::IsTerminal;
 use std::pin::pin;

@@ -12,6 +12,7 @@ use super::full_disk::FullDisk;
 use super::receipts::CopyWaiter;
 use super::{Replica, ReplicaEvent};
 use crate::blobs::Blobs;
+use crate::copies::merge_log::MergeLog;
 use crate::counters::RecordCounters;
 use crate::job_statistics::JobStatistics;
 use crate::records::{Held, Records};
@@ -23,6 +24,10 @@ use crate::unlisted_holders::UnlistedHolders;
 impl Replica {
     pub(crate) fn records(&self) -> &Records {
         &self.records
+    }
+
+    pub(crate) fn merge_log(&self) -> &MergeLog {
+        &self.merge_log
     }
 
     pub(crate) fn blobs(&self) -> &Blobs {

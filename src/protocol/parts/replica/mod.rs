@@ -42,6 +42,7 @@ use self::newer_checkpoints::NewerCheckpoint;
 use self::receipts::CopyWaiter;
 use self::slow_disk::SlowDisk;
 use crate::blobs::Blobs;
+use crate::copies::merge_log::MergeLog;
 use crate::copies::piece_repair::PieceRepair;
 use crate::counters::RecordCounters;
 use crate::effect::Effect;
@@ -117,6 +118,7 @@ pub(crate) struct Replica {
     events: VecDeque<ReplicaEvent>,
     counters: RecordCounters,
     statistics: JobStatistics,
+    merge_log: MergeLog,
 }
 
 impl Replica {
@@ -169,6 +171,7 @@ impl Replica {
             events: VecDeque::new(),
             counters: RecordCounters::default(),
             statistics: JobStatistics::default(),
+            merge_log: MergeLog::default(),
         }
     }
 

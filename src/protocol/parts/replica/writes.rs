@@ -6,6 +6,7 @@ use std::time::Duration;
 use flockwork_model::attempt::Phase;
 use flockwork_model::id::{Dot, NodeId, ObjectId};
 use flockwork_model::job::{Job, JobState, StopKind, StopRequest, Version};
+use flockwork_model::merge_trace::Sides;
 use flockwork_model::time::{Now, Timestamp};
 
 use super::{Replica, ReplicaEvent};
@@ -203,6 +204,11 @@ impl Replica {
                     self.replication.push_once(job, from);
                     return Some(version);
                 }
+                self.merge_log.handle_merge(
+                    now.wall,
+                    from,
+                    &Sides { own: &*before, received: &*record, merged: &merged },
+                );
                 let after = Arc::new(merged);
                 self.events.push_back(ReplicaEvent::Merged { from, before, after: Arc::clone(&after) });
                 after
