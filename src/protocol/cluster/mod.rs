@@ -6,6 +6,7 @@ pub(crate) mod clock;
 pub(crate) mod direct_loads;
 pub mod failure_detector;
 pub mod membership;
+pub(crate) mod moved_partitions;
 pub mod ownership;
 pub(crate) mod path_checks;
 pub(crate) mod pauses;

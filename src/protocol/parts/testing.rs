@@ -57,8 +57,8 @@ pub(super) fn cluster_with(others: &[NodeId]) -> Cluster {
     cluster.set_status(NOW, Status::Serving);
     cluster.handle_node_infos(NOW, others.iter().copied().map(info).collect());
     cluster.read_membership(NOW.moment);
-    while cluster.poll_event().is_some() {}
     cluster.update_ring(NOW.moment);
+    while cluster.poll_event().is_some() {}
     cluster.update_absences(NOW);
     for partition in cluster.ring().all() {
         cluster.take_over(NOW.moment, partition, [].into());

@@ -251,8 +251,8 @@ impl Peer {
                 self.base.replica.handle_node_returned(node);
                 self.base.dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.read_sharing_of(cx, node));
             }
-            ClusterEvent::MembersChanged(kind) => {
-                self.clients.publish_event(&mut self.base, now, kind);
+            ClusterEvent::Publish(kind) => self.clients.publish_event(&mut self.base, now, kind),
+            ClusterEvent::MembersChanged => {
                 if self.base.cluster.note_changed_members(now.moment) {
                     self.base.replica.save_changed_members(&self.base.cluster);
                 }

@@ -28,6 +28,7 @@ use crate::attempts::intake::Intake;
 use crate::census::Census;
 use crate::cluster::clock::ClusterClock;
 use crate::cluster::direct_loads::DirectLoads;
+use crate::cluster::moved_partitions;
 use crate::cluster::path_checks::PathChecks;
 use crate::cluster::pauses::{Doubt, Pauses};
 use crate::copies::old_disk::OldDisk;
@@ -52,8 +53,9 @@ pub(crate) enum ClusterEvent {
     MemberGone(NodeId),
     /// The member is new, or live again.
     MemberBack(NodeId),
-    /// The members have changed as this event for clients says.
-    MembersChanged(EventKind),
+    MembersChanged,
+    /// An event about a member, for clients.
+    Publish(EventKind),
     /// This node has given up all partitions. Comparisons from before prove nothing.
     PartitionsLost,
     /// All members were asked about the jobs on this node's old disk.
@@ -99,6 +101,8 @@ pub(crate) struct Cluster {
     next_backlog_update: Moment,
     /// When the members are saved, if they have changed in a large cluster.
     save_members_at: Option<Moment>,
+    /// Events for clients, which wait until the ring shows their effect.
+    member_events: Vec<EventKind>,
     events: VecDeque<ClusterEvent>,
     sabotage: Sabotage,
 }
@@ -149,6 +153,7 @@ impl Cluster {
             gossip_urgently: true,
             next_backlog_update: now.moment,
             save_members_at: None,
+            member_events: Vec::new(),
             events: VecDeque::new(),
             sabotage: Sabotage::default(),
         }
@@ -213,12 +218,13 @@ impl Cluster {
                         self.events.push_back(ClusterEvent::MemberBack(node));
                     }
                     let (name, state, status) = (member.info.name.clone(), member.state, member.info.status);
-                    let kind = EventKind::Member { node, name, state, status, was, reason };
-                    self.events.push_back(ClusterEvent::MembersChanged(kind));
+                    self.member_events.push(EventKind::Member { node, name, state, status, was, reason });
+                    self.events.push_back(ClusterEvent::MembersChanged);
                 }
                 MembershipOutput::Forgotten { node, name } => {
                     self.events.push_back(ClusterEvent::MemberGone(node));
-                    self.events.push_back(ClusterEvent::MembersChanged(EventKind::Forgotten { node, name }));
+                    self.member_events.push(EventKind::Forgotten { node, name });
+                    self.events.push_back(ClusterEvent::MembersChanged);
                 }
                 MembershipOutput::LateTick { by } => {
                     let doubt = self.pauses.handle_pause(by, self.membership.timing(), self.membership.lag());
@@ -265,7 +271,15 @@ impl Cluster {
 
     /// Returns `None` if the view is unchanged.
     pub(crate) fn update_ring(&mut self, now: Moment) -> Option<ViewChange> {
-        self.ring.handle_view(now, self.membership.view_epoch(), self.membership.view())
+        let change = self.ring.handle_view(now, self.membership.view_epoch(), self.membership.view());
+        // A starting node only learns of members that have had their partitions all along.
+        if let Some(ViewChange { former: Some(former), .. }) = &change
+            && !self.status().is_starting()
+        {
+            moved_partitions::add_to_reasons(&mut self.member_events, &former.placement, &self.ring);
+        }
+        self.events.extend(self.member_events.drain(..).map(ClusterEvent::Publish));
+        change
     }
 
     /// Updates what this node knows about absent members. Returns which jobs must be reconciled.

@@ -1,5 +1,6 @@
 use flockwork_model::id::Partition;
 use flockwork_model::member::Status;
+use flockwork_model::request::EventKind;
 
 use super::ClusterEvent;
 use crate::parts::testing::{NOW, OTHER, after, cluster_with, config, info, joining_cluster};
@@ -34,6 +35,22 @@ fn a_new_member_is_reported_and_changes_the_ring_once() {
     assert!(std::iter::from_fn(|| cluster.poll_event()).any(|event| matches!(event, ClusterEvent::MemberBack(OTHER))));
     assert!(cluster.update_ring(NOW.moment).is_some_and(|change| change.former.is_some()));
     assert!(cluster.update_ring(NOW.moment).is_none());
+}
+
+#[test]
+fn events_of_a_join_and_a_leave_count_the_moved_partitions() {
+    let mut cluster = cluster_with(&[]);
+    let moved = 16 - cluster_with(&[OTHER]).ring().owned().count();
+    for (status, words) in [(Status::Serving, "; takes over"), (Status::Left, "; others take over")] {
+        let mut other = info(OTHER);
+        other.status = status;
+        cluster.handle_node_infos(NOW, vec![other]);
+        cluster.read_membership(NOW.moment);
+        cluster.update_ring(NOW.moment);
+        let last = std::iter::from_fn(|| cluster.poll_event()).last();
+        let Some(ClusterEvent::Publish(EventKind::Member { reason, .. })) = last else { panic!("{last:?}") };
+        assert!(reason.ends_with(&format!("{words} {moved} of 16 partitions")), "{reason}");
+    }
 }
 
 #[test]
