@@ -32,6 +32,7 @@ use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::member::{MemberState, majority_in_reach};
 use flockwork_model::part_time::full_time_members;
+use flockwork_model::phrases::NO_STORED_FILE;
 use flockwork_model::report::STORED_CHECKPOINTS_LEVEL;
 use flockwork_model::request::{ErrorCode, JobSnapshot, Receipt, Request, RequestError, Response};
 use flockwork_model::stored::{Contents, FINE_PACKS_LEVEL, FileRequest, MAX_JOB_PATHS, Purpose, TimeOrder};
@@ -496,6 +497,6 @@ fn unreadable(error: io::Error) -> RequestError {
 
 /// The error does not name the id of the file. Others can read it in the reason of a job, and could then read the file.
 fn no_such_file() -> RequestError {
-    RequestError::new(ErrorCode::NotFound, "there is no stored file with this id")
+    RequestError::new(ErrorCode::NotFound, format!("{NO_STORED_FILE} with this id"))
         .with_hint("an upload expires after a day if no job uses it; `flockwork status` says whether copies are lost")
 }

@@ -29,6 +29,7 @@ use crate::limits::spec_limits::SpecBudget;
 use crate::limits::turns::Work;
 use flockwork_model::encoding::read_json_spec;
 use flockwork_model::id::JobIdPrefix;
+use flockwork_model::phrases::unknown_parameter;
 use flockwork_model::spec::{MAX_SPEC_BYTES, Spec};
 
 /// Size of the largest request body: 16 MiB.
@@ -153,7 +154,7 @@ impl Query {
             [] => "this path has no query parameters".to_owned(),
             known => format!("this path has the query parameters {}", known.join(", ")),
         };
-        let message = format!("the query parameter `{unknown}` does not exist for this path");
+        let message = format!("the query {} for this path", unknown_parameter(&unknown));
         Err(ApiError::invalid(unknown, message).with_hint(hint))
     }
 }

@@ -18,6 +18,7 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::load::memory_warning;
 use flockwork_model::member::ClusterView;
+use flockwork_model::phrases::STEP_PREFIX;
 use flockwork_model::request::{EncodedJob, JobDraft, JobFilter, JobPage, ListCursor};
 use flockwork_model::schedule::PLANNED_AT;
 use flockwork_model::shape::Shape;
@@ -38,7 +39,7 @@ pub(crate) fn step_views(record: &Job) -> Vec<StepView> {
 
 /// Returns why no live node can run the job, or one of its steps.
 pub(crate) fn warning(spec: &Spec, view: &ClusterView) -> Option<String> {
-    let of_step = |step: &Step| Some(format!("step {}: {}", step.name, warning(&step.spec, view)?));
+    let of_step = |step: &Step| Some(format!("{STEP_PREFIX}{}: {}", step.name, warning(&step.spec, view)?));
     if spec.steps.is_empty() {
         let shape = Shape::of(spec);
         let misfit = shape.too_few_nodes(spec.nodes, view).or_else(|| tasks_without_node(spec, view, |_| true));

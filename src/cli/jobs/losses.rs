@@ -8,6 +8,7 @@ use flockwork_views::SEEN_HEADER;
 use crate::client::Client;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
+use flockwork_model::phrases::{NO_REPLICA, NO_STORED_FILE};
 
 /// The number of losses that are named.
 const MAX_NAMED: usize = 50;
@@ -64,7 +65,7 @@ const NO_COPY: &str = "the nodes that stored them are down or forgotten";
 
 /// Whether a node has found no copy of a file that a job names. Only the text tells this from a wrong path or a busy node.
 pub(super) fn has_no_copy(failure: &Failure) -> bool {
-    ["there is no stored file", "no node that would store"].iter().any(|text| failure.message.contains(text))
+    [NO_STORED_FILE, NO_REPLICA].iter().any(|text| failure.message.contains(text))
 }
 
 /// Says how to get the missing files of these jobs.

@@ -7,6 +7,7 @@
 use std::{fmt, io};
 
 use flockwork_model::id::ObjectId;
+use flockwork_model::phrases::unknown_parameter;
 use flockwork_views::ErrorView;
 
 use super::render::{printable, write_stderr};
@@ -66,9 +67,7 @@ impl Failure {
     /// Explains the error of an older node that does not know one of these fields or parameters.
     pub(crate) fn if_node_lacks(self, names: &[&str]) -> Self {
         let is_unknown = |name: &&&str| {
-            [format!("unknown field `{name}`"), format!("parameter `{name}` does not exist")]
-                .iter()
-                .any(|text| self.message.contains(text))
+            [format!("unknown field `{name}`"), unknown_parameter(name)].iter().any(|text| self.message.contains(text))
         };
         match names.iter().find(is_unknown) {
             Some(name) => {

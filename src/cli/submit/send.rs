@@ -9,6 +9,7 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
+use flockwork_model::phrases::STEP_PREFIX;
 use flockwork_views::{OutcomeView, ReceiptView, SubmittedView, short_id};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
@@ -163,7 +164,7 @@ async fn print_warnings(client: &Client, outcomes: &[SubmittedJob]) {
     for (warning, jobs) in jobs_by_warning {
         job_warnings::remember(warning);
         let of_many = if outcomes.len() > 1 { format!("{jobs} of {} jobs: ", outcomes.len()) } else { String::new() };
-        let job = match warning.strip_prefix("step ") {
+        let job = match warning.strip_prefix(STEP_PREFIX) {
             Some(text) => Box::pin(warned_step(client, outcomes, text)).await,
             None => Some("last".to_owned()),
         };

@@ -18,6 +18,7 @@ use crate::id::{JobIdPrefix, KeyId, NodeId, ObjectId};
 use crate::job::{CacheKey, EqualJob, Job, JobState, Submission, Update, Version};
 use crate::member::{DrainOrder, DrainProgress};
 use crate::member::{MemberState, PartitionSet, Status};
+use crate::phrases::LATE_WRITE;
 use crate::queue::QueueStatus;
 use crate::schedule::ScheduleAction;
 use crate::spec::{InvalidField, Spec};
@@ -840,9 +841,6 @@ pub struct RequestError {
     /// The name of the invalid field.
     pub field: Option<String>,
 }
-
-/// Released nodes distinguish a slow disk from a full one only by these words.
-const LATE_WRITE: &str = "to its disk in time";
 
 impl RequestError {
     /// Creates an error without hint and field.

@@ -10,6 +10,7 @@ use flockwork_model::attempt::{Attempt, Phase};
 use flockwork_model::id::NodeId;
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::member::{ClusterView, Member, majority_in_reach};
+pub use flockwork_model::phrases::paused_queue_reason;
 use flockwork_model::resources::Resources;
 use flockwork_model::shape::Shape;
 use flockwork_model::time::{Now, Timestamp};
@@ -46,11 +47,6 @@ impl PendingReason {
             _ => sentence,
         }
     }
-}
-
-/// Returns the reason of a job in a paused queue. Nodes of other versions recognize the pause by these words.
-pub fn paused_queue_reason(name: &str) -> String {
-    format!("waits in queue {name}, which is paused until `flockwork queue resume {name}`")
 }
 
 /// Returns the reason why the job is pending, or `None` if the job is not pending.
