@@ -2,6 +2,7 @@
 //!
 //! - An exclusive job ends on one side of a network partition before it starts on the other.
 //! - A check of a path outlasts the search for a relay.
+//! - A caller drops an idle connection before the called node closes it.
 //! - A client tries for longer than a node needs to refuse.
 //!
 //! `src/model/tests/timeouts.rs` checks these orders for each profile and size. Older nodes rely on the values for
@@ -53,6 +54,15 @@ pub const MIN_PATH_CHECK_ROUND: Duration = Duration::from_millis(1_500);
 pub fn path_check_round(timing: &Timing, scale: Scale) -> Duration {
     scale.for_calls(MIN_PATH_CHECK_ROUND.max(timing.suspicion_max / 4))
 }
+
+// Connections for calls.
+
+/// How long either end waits for the next call or reply.
+pub const CALL_SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time between two replies that the answer is not ready yet.
+pub const CALL_WORKING_INTERVAL: Duration = Duration::from_secs(3);
+/// How long a caller keeps an unused connection.
+pub const CALL_IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
 // Members that go away.
 

@@ -60,3 +60,9 @@ fn client_tries_for_longer_than_a_node_needs_to_refuse() {
 fn member_is_down_before_gossip_drops_it() {
     for_each_cluster(|_, timing, _| assert!(timing.suspicion_max < FORGET_NODE_DELAY / 2));
 }
+
+#[test]
+fn connection_for_calls_stays_open_while_the_other_end_counts_on_it() {
+    assert!(CALL_IDLE_TIMEOUT + LINK_WRITE_TIMEOUT < CALL_SILENCE_TIMEOUT, "a slow call on an idle connection arrives");
+    assert!(CALL_WORKING_INTERVAL * 2 < CALL_SILENCE_TIMEOUT, "one late reply ends no call");
+}

@@ -8,9 +8,8 @@ use tokio::sync::Semaphore;
 use super::link::OpenCount;
 use flockwork_io::calls::CallConnection;
 use flockwork_model::file::PIECE_BYTES;
+use flockwork_model::timeouts::CALL_IDLE_TIMEOUT;
 
-/// How long an unused connection is kept. The other node closes it a little later.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 /// About the time in which one CPU compresses a piece.
 const COMPRESSION_TIME: Duration = Duration::from_millis(20);
 /// Fewer bytes fit into the buffers of the kernel, and take little more than a round trip.
@@ -55,7 +54,7 @@ impl Line {
     /// Returns whether a connection stays open.
     pub(super) fn close_idle(&self) -> bool {
         let mut idle = self.idle.lock();
-        idle.retain(|(since, _)| since.elapsed() < IDLE_TIMEOUT);
+        idle.retain(|(since, _)| since.elapsed() < CALL_IDLE_TIMEOUT);
         !idle.is_empty()
     }
 

@@ -1,6 +1,5 @@
 //! `CallConnection` carries one call after the other, each with its answer, and the bytes that follow them.
 
-use std::time::Duration;
 use std::{fmt, io};
 
 use futures_util::future::BoxFuture;
@@ -13,11 +12,7 @@ use flockwork_model::call::{Answer, Arguments, Call, Reply, Route};
 use flockwork_model::older_nodes::CallCodec;
 use flockwork_model::request::RequestError;
 use flockwork_model::spec::MAX_SPEC_BYTES;
-
-/// How long either end waits for the next call or reply.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The time between two replies that the answer is not ready yet.
-const WORKING_INTERVAL: Duration = Duration::from_secs(3);
+use flockwork_model::timeouts::{CALL_SILENCE_TIMEOUT, CALL_WORKING_INTERVAL};
 
 /// Either end of a connection for calls.
 pub struct CallConnection {
@@ -93,7 +88,7 @@ impl CallConnection {
     /// Returns the result of `work`. A patient caller gets signs of life meanwhile.
     pub async fn wait_for<T>(&mut self, route: Route, mut work: BoxFuture<'_, T>) -> io::Result<T> {
         loop {
-            match timeout(WORKING_INTERVAL, &mut work).await {
+            match timeout(CALL_WORKING_INTERVAL, &mut work).await {
                 Ok(result) => return Ok(result),
                 Err(_) if route == Route::PatientConnection => self.send_reply(Reply::Working).await?,
                 Err(_) => {}
@@ -124,6 +119,6 @@ impl CallConnection {
             (&mut self.stream).take(u64::from(length).min(MAX_SPEC_BYTES as u64)).read_to_end(&mut value).await?;
             Ok(value)
         };
-        timeout(SILENCE_TIMEOUT, reading).await?
+        timeout(CALL_SILENCE_TIMEOUT, reading).await?
     }
 }
