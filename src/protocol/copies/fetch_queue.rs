@@ -6,6 +6,8 @@ use flockwork_model::blob::{BlobId, BlobRef};
 use flockwork_model::file::PIECE_BYTES;
 use flockwork_model::id::Partition;
 
+use crate::invariant::{BrokenInvariant, ensure_equal};
+
 /// Why a blob is fetched. An earlier class goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FetchClass {
@@ -89,6 +91,21 @@ impl FetchQueue {
         }
         self.ready.remove(&(place, id))
     }
+
+    pub(super) fn check_invariants(&self, is_missing: impl Fn(BlobId) -> bool) -> Result<(), BrokenInvariant> {
+        for (place, id) in &self.ready {
+            ensure_equal("a blob to request is missing", is_missing(*id), true)?;
+            ensure_equal("place of a blob to request", *place, self.place_of(*id))?;
+        }
+        let mut repair_bytes: BTreeMap<Partition, u64> = BTreeMap::new();
+        for (id, ((class, _), size)) in &self.places {
+            ensure_equal("a blob with a class is missing", is_missing(*id), true)?;
+            if let FetchClass::Repair(partition) = class {
+                *repair_bytes.entry(*partition).or_default() += size;
+            }
+        }
+        ensure_equal("bytes to repair", &self.repair_bytes, &repair_bytes)
+    }
 }
 
 #[cfg(test)]
@@ -103,6 +120,8 @@ mod tests {
         queue.insert(piece.id);
         queue.classify(piece, repair);
         assert_eq!((queue.pop(FetchClass::Usual), queue.repair_bytes()[&Partition(3)]), (None, 100));
+        assert_eq!(queue.check_invariants(|_| true), Ok(()));
+        assert!(queue.check_invariants(|_| false).is_err());
         queue.classify(piece, FetchClass::Awaited);
         queue.classify(piece, repair);
         assert!(queue.repair_bytes().is_empty());

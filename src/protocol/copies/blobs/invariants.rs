@@ -27,6 +27,7 @@ impl Blobs {
                 BlobLocation::Missing(_) => {}
             }
         }
+        self.to_request.check_invariants(|id| self.is_missing(id))?;
         ensure_equal("differing references to blobs", surplus, needed)?;
         ensure_equal("bytes of stored blobs", self.stored_bytes, stored_bytes)?;
         ensure_equal("bytes of blobs in transit", self.bytes_in_transit, bytes_in_transit)
