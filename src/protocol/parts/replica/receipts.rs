@@ -111,18 +111,25 @@ impl Replica {
         if stored == 0 {
             if self.records.get(job).is_some_and(|held| held.summary.is_file()) {
                 if !self.full_disk.is_full() && !self.full_disk.is_nearly_full(now.moment) {
-                    return SubmitOutcome::Refused(RequestError::late_write("file"));
+                    return SubmitOutcome::Refused(self.late_write("file"));
                 }
                 let reason = "no disk has space for it, or no node could write it in time";
                 return SubmitOutcome::Refused(RequestError::new(ErrorCode::Full, reason));
             }
-            let error = RequestError::late_write("job");
+            let error = self.late_write("job");
             let hint = "the job may still run: submit it again with the same key to find out";
             return SubmitOutcome::Refused(error.with_hint(hint));
         }
         let state = self.records.get(job).map_or(JobState::Pending, |held| held.state());
         let receipt = Receipt { stored, wanted, replicas };
         SubmitOutcome::Written(Submitted { id: job, state, existed, receipt })
+    }
+
+    /// The code of this error is `full` for both causes, so the message names the cause.
+    pub(super) fn late_write(&self, kind: &str) -> RequestError {
+        let cause = if self.full_disk.is_full() { "a disk is full" } else { "the disks are slow" };
+        let error = RequestError::late_write(kind);
+        RequestError { message: format!("{cause}: {}", error.message), ..error }
     }
 
     /// Answers a pod when enough nodes have stored its report, or when the time is over. The copy on a part-time node is

@@ -54,3 +54,15 @@ fn a_full_disk_makes_the_node_read_only_and_loses_no_change() {
     replica.retry_full_disk(&mut cluster, after(Duration::from_secs(2)));
     assert_eq!(cluster.status(), Status::Serving);
 }
+
+#[test]
+fn a_late_write_tells_slow_disks_from_a_full_one() {
+    let mut cluster = cluster_with(&[]);
+    let mut replica = replica();
+    submit(&mut replica, &cluster);
+    let open = replica.poll_commit(&cluster, NOW).unwrap();
+    let error = replica.late_write("job");
+    assert!(error.is_late_write() && error.message.starts_with("the disks are slow: "), "{error:?}");
+    replica.handle_commit_failed(&mut cluster, NOW, open.number);
+    assert!(replica.late_write("job").message.starts_with("a disk is full: "));
+}
