@@ -14,11 +14,12 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use flockwork_model::array::{COLUMN_PREFIX, Row, has_placeholder};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
-use flockwork_model::time::{Timestamp, duration};
+use flockwork_model::time::Timestamp;
 use flockwork_model::wire::Stream;
 use flockwork_views::{JobView, LogLine, MissingOutput, Word};
 use serde_json::json;
 
+use super::since::Since;
 use crate::client::Client;
 use crate::client::endpoints::LogQuery;
 use crate::client::job_list::note_missing_jobs;
@@ -63,9 +64,9 @@ pub(crate) struct LogsArgs {
     /// Show only the last N lines, and with --follow what comes after them
     #[arg(short = 'n', long, value_name = "N")]
     tail: Option<usize>,
-    /// Show only what was written since then: a time such as 2026-12-24T10:00, or a duration such as 10m
-    #[arg(long, value_name = "TIME|DURATION", value_parser = since)]
-    since: Option<Timestamp>,
+    /// Show only what was written since then: 10m, 18:00, yesterday or 2026-12-24T10:00
+    #[arg(long, value_name = "TIME|DURATION", value_parser = Since::parse)]
+    since: Option<Since>,
     /// Begin each line with the time at which it was written
     #[arg(short = 't', long)]
     timestamps: bool,
@@ -234,7 +235,7 @@ async fn logs_of(session: &Session, args: &LogsArgs, client: &Client, id: Object
     let mut reader = LogReader::new(client, id, session.printer.form);
     reader.tag = tag;
     reader.stream = args.stream;
-    reader.since = args.since;
+    reader.since = args.since.map(|since| since.start(now()));
     reader.has_times = args.timestamps;
     reader.attempts.clone_from(&args.attempt);
     if args.tail.is_some() && args.follow {
@@ -274,17 +275,6 @@ fn attempt(text: &str) -> Result<String, String> {
         Err(_) if text == "all" => Ok(text.to_owned()),
         Err(_) => Err("write the number of an attempt, or all".to_owned()),
     }
-}
-
-/// Reads a time, by default in the time zone of this machine, or the duration since then.
-fn since(text: &str) -> Result<Timestamp, String> {
-    if let Ok(ago) = duration::parse(text) {
-        return Ok(now() - ago);
-    }
-    let local = || text.parse::<jiff::civil::DateTime>().ok()?.to_zoned_datetime(jiff::tz::TimeZone::system()).ok();
-    let time = text.parse::<jiff::Timestamp>().ok().or_else(|| Some(local()?.timestamp()));
-    let time = time.and_then(|time| u64::try_from(time.as_millisecond()).ok());
-    time.map(Timestamp).ok_or_else(|| "write a time such as 2026-12-24T10:00, or a duration such as 10m".to_owned())
 }
 
 /// Consecutive bytes of one output.

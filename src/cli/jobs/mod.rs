@@ -14,6 +14,7 @@ pub(super) mod ps;
 pub(super) mod queue;
 pub(super) mod results;
 pub(super) mod services;
+mod since;
 pub(super) mod space;
 mod time_spent;
 pub(super) mod top;

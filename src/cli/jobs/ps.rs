@@ -9,13 +9,14 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use flockwork_model::id::NodeId;
 use flockwork_model::job::JobState;
-use flockwork_model::time::{Timestamp, duration};
+use flockwork_model::time::Timestamp;
 use flockwork_views::{JobSelection, JobView, ListView, ShortJobView, short_id_of};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::flow_steps::flows_of;
+use super::since::Since;
 use crate::client::Client;
 use crate::client::call::{read_answer, read_item};
 use crate::client::job_list::{PAGE_SIZE, note_missing_jobs, warn_of_absent_holders};
@@ -69,9 +70,9 @@ pub(crate) struct PsArgs {
     /// List only the jobs of this user, as `usage` names them
     #[arg(long, value_name = "NAME", conflicts_with = "mine", value_parser = NonEmptyStringValueParser::new())]
     user: Option<String>,
-    /// Leave out the jobs that ended more than this long ago, such as 12h, and show the user of each job
-    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
-    since: Option<Duration>,
+    /// Leave out the jobs that ended before then, such as 12h, 18:00 or yesterday, and show the user of each job
+    #[arg(long, value_name = "TIME", value_parser = Since::parse)]
+    since: Option<Since>,
     /// List at most this many jobs, newest first
     #[arg(short = 'n', long, value_name = "N", default_value_t = 50, conflicts_with = "all")]
     limit: usize,
@@ -88,7 +89,7 @@ pub(crate) struct PsArgs {
 
 impl PsArgs {
     fn selection(&self) -> JobSelection {
-        JobSelection { since: self.since.map(|period| now() - period), user: self.user.clone() }
+        JobSelection { since: self.since.map(|since| since.start(now())), user: self.user.clone() }
     }
 
     fn shows_users(&self, form: OutputForm) -> bool {
@@ -272,7 +273,7 @@ async fn read_entries(
         .on_node(args.node.as_deref())
         .in_queue(args.queue.as_deref())
         .mine(args.mine);
-    let selected = list.clone().since(args.since).of_user(args.user.as_deref());
+    let selected = list.clone().since(args.since.map(Since::period)).of_user(args.user.as_deref());
     // A node up to 0.5.0 refuses these two filters. It then sends all jobs, and this program selects.
     let is_old_node = Cell::new(false);
     let read = async |cursor: Option<&str>, count: usize| loop {

@@ -11,11 +11,12 @@ use flockwork_model::daily_usage::{DAY, day_of};
 use flockwork_model::file::listed;
 use flockwork_model::id::NodeId;
 use flockwork_model::resources::Memory;
-use flockwork_model::time::{Timestamp, duration};
+use flockwork_model::time::Timestamp;
 use flockwork_views::{AttemptView, JobView, PersonShareView, SharesView, ShortJobView, UsageHistoryView, UsedView};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
+use super::since::Since;
 use crate::client::Client;
 use crate::client::job_list::note_missing_jobs;
 use crate::output::error::{Failure, Kind, Outcome, exit};
@@ -33,9 +34,9 @@ const TOLERANCE_SECONDS: f64 = 0.5;
 /// `flockwork usage`.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct UsageArgs {
-    /// Count this much of the past, such as 30days, with removed jobs [default: all stored jobs]
-    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
-    since: Option<Duration>,
+    /// Count from then, such as 30days or 2026-12-01, with removed jobs [default: all stored jobs]
+    #[arg(long, value_name = "TIME", value_parser = Since::parse)]
+    since: Option<Since>,
 }
 
 /// The sums of one person.
@@ -181,13 +182,13 @@ pub(crate) async fn usage(session: &Session, args: UsageArgs) -> Outcome {
     let style = ProgressStyle::with_template("{spinner} {human_pos} jobs read, {elapsed}");
     let bar = add_bar(ProgressBar::no_length().with_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner())));
     bar.enable_steady_tick(Duration::from_millis(200));
-    let history = read_history(&client, args.since).await.inspect_err(|_| bar.finish_and_clear())?;
+    let history = read_history(&client, args.since.map(Since::period)).await.inspect_err(|_| bar.finish_and_clear())?;
     let until = now();
     let sums_of = |PersonShareView { person, recent_slot_seconds, running_slots }| {
         (person.clone(), Sums { person, recent_slot_seconds, running_slots, ..Sums::default() })
     };
     let people = people.into_iter().map(sums_of).collect();
-    let since = args.since.map(|time| until - time);
+    let since = args.since.map(|since| since.start(until));
     let mut report =
         Report { since: since.unwrap_or_default(), until, first_start: until, people, ..Report::default() };
     report.add_history(history);

@@ -59,7 +59,8 @@ pub(super) fn of_parallel_placeholders(array: &Spec) {
 pub(crate) fn of_options(matches: &ArgMatches) {
     for id in matches.ids() {
         if let Ok(Some(time)) = matches.try_get_one::<Duration>(id.as_str()) {
-            of_duration(id.as_str(), *time);
+            let text = matches.get_raw(id.as_str()).and_then(|mut texts| texts.next()).unwrap_or_default();
+            of_written_duration(id.as_str(), &text.to_string_lossy(), *time);
         }
     }
 }
@@ -70,9 +71,20 @@ pub(crate) fn of_memory(name: &str, memory: Memory) {
     }
 }
 
+/// The durations that options have given without the unit `M`. The spec and the settings no longer have their text.
+static UNAMBIGUOUS: Mutex<BTreeSet<Duration>> = Mutex::new(BTreeSet::new());
+
+pub(crate) fn of_written_duration(name: &str, text: &str, time: Duration) {
+    if text.ends_with('M') {
+        of_duration(name, time);
+    } else {
+        UNAMBIGUOUS.lock().insert(time);
+    }
+}
+
 pub(crate) fn of_duration(name: &str, time: Duration) {
     let months = time.as_secs() / MONTH_SECONDS;
-    if months > 0 && time.as_secs().is_multiple_of(MONTH_SECONDS) {
+    if months > 0 && time.as_secs().is_multiple_of(MONTH_SECONDS) && !UNAMBIGUOUS.lock().contains(&time) {
         let unit = if months == 1 { "month" } else { "months" };
         warn(format!("{name} is {months} {unit}, because M means months; write {months}m for minutes"));
     }
