@@ -8,6 +8,7 @@ pub(super) mod events;
 pub(super) mod file_selection;
 pub(super) mod files;
 pub(super) mod flows;
+mod holding_step;
 pub(super) mod keeping;
 pub(crate) mod leases;
 pub(super) mod logs;

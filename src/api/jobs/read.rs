@@ -539,6 +539,7 @@ pub(crate) async fn explain(
     let (prefix, need) = (record.id.into(), record.need());
     let Explanation { id, state, reason, owner, due_at, ahead, nodes } =
         app.answer(app.handle().explain(prefix)).await?;
+    let reason = Box::pin(super::holding_step::add_to(reason, &app, &record)).await;
     // The published snapshot may be older than the start of the job.
     let snapshot = match state {
         JobState::Running => app.handle().fresh_snapshot().await.unwrap_or_else(|_| app.handle().snapshot()),

@@ -17,11 +17,17 @@ pub(crate) async fn task_with_id(client: &Client, id: ObjectId) -> Option<JobVie
     job.number.map(|_| job)
 }
 
-/// Replaces the ids of tasks in the reason of a job that waits for others, or that was skipped because of them.
+/// Replaces the ids of tasks and steps in the reason of a job that waits for others, or that was skipped because of them.
 pub(crate) async fn with_task_names(client: &Client, job: &JobView, reason: &str) -> String {
     let after = job.spec.after.iter().map(|after| after.job);
-    let reading =
-        after.filter(|id| reason.contains(&id.to_string())).take(MAX_JOBS_PER_TEXT).map(|id| task_with_id(client, id));
-    let tasks = join_all(reading).await.into_iter().flatten();
-    tasks.fold(reason.to_owned(), |reason, task| reason.replace(&task.id.to_string(), &task.shown_id()))
+    let named = after.filter(|id| reason.contains(&id.to_string())).take(MAX_JOBS_PER_TEXT);
+    let mut text = reason.to_owned();
+    for awaited in join_all(named.map(|id| client.job(id).into_future())).await.into_iter().flatten() {
+        let name = match &awaited.name {
+            Some(name) if job.flow.is_some() && awaited.flow == job.flow => name.clone(),
+            Some(_) | None => awaited.shown_id(),
+        };
+        text = text.replace(&awaited.id.to_string(), &name);
+    }
+    text
 }

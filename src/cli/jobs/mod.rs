@@ -89,7 +89,12 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
     let job = answer.read()?;
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
-            let reason = with_task_names(&client, &job, &job.reason).await;
+            let reason = if job.state == JobState::Running && !job.steps.is_empty() {
+                // Only the explanation names the step that holds the flow up.
+                client.explain(job.id).await.map_or_else(|_| job.reason.clone(), |answer| answer.reason)
+            } else {
+                with_task_names(&client, &job, &job.reason).await
+            };
             let (tasks, in_use, output, retry) = tokio::join!(
                 usage::sample_tasks(&client, &job),
                 top::present_use(&client, &job),
