@@ -24,13 +24,14 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, broadcast, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::equal_work;
 use super::merges::is_certain;
 use crate::app::App;
 use crate::limits::turns::Work;
 use flockwork_model::array::{ArrayProgress, TaskOf};
 use flockwork_model::attempt::{Attempt, NOTE_PREFIX, Phase};
 use flockwork_model::id::{Dot, NodeId, ObjectId};
-use flockwork_model::job::{Job, JobState, StopKind};
+use flockwork_model::job::{CacheKey, Job, JobState, StopKind};
 use flockwork_model::member::ClusterView;
 use flockwork_model::notes::NoteKind;
 use flockwork_model::request::{Event, EventKind, JobFilter, ListCursor};
@@ -88,6 +89,8 @@ pub(crate) struct IndexedJob {
     pub(crate) task_of: Option<TaskOf>,
     pub(super) is_schedule: bool,
     pub(super) retry_of: Option<ObjectId>,
+    /// Equal for ended jobs that did equal work.
+    work: Option<CacheKey>,
     /// The latest count of the tasks, if the job is an array.
     pub(crate) tasks: Option<ArrayProgress>,
     /// The node of an attempt whose start was not reported. The attempt may run all the same.
@@ -152,6 +155,7 @@ impl IndexedJob {
                 None => failure(record).map(|text| problem(AttentionKind::Failed, text)),
             },
             ended_at: record.ended_at(),
+            work: equal_work::key_of(record),
             retry_of: record.submission.retry_of.filter(|_| task_of.is_none()),
             task_of,
             is_schedule: record.spec().schedule.is_some(),
@@ -267,7 +271,7 @@ impl Jobs {
         self.entries.values().rev().map(|(_, job)| job)
     }
 
-    /// Returns the jobs and tasks for which a later retry has succeeded or failed.
+    /// Returns the jobs and tasks for which a later retry has succeeded or failed, or a later submit has succeeded.
     pub(super) fn superseded(&self) -> BTreeSet<ObjectId> {
         let retried_array = |job: &IndexedJob| Some((job.id, job.tasks.and(job.retry_of)?));
         let arrays: BTreeMap<ObjectId, ObjectId> = self.iter().filter_map(retried_array).collect();
@@ -283,7 +287,27 @@ impl Jobs {
                 superseded.insert(job.id);
             }
         }
+        superseded.extend(self.repaired_by_equal_work());
         superseded
+    }
+
+    /// Only a submit after the failure counts. Of equal jobs that were submitted together, each is meant to succeed.
+    fn repaired_by_equal_work(&self) -> Vec<ObjectId> {
+        let in_state = |state: JobState| self.iter().filter(move |job| job.state == state);
+        let mut failures: BTreeMap<Option<CacheKey>, Vec<&IndexedJob>> = BTreeMap::new();
+        for failure in in_state(JobState::Failed) {
+            failures.entry(failure.work).or_default().push(failure);
+        }
+        let mut repaired = Vec::new();
+        // The newest success comes first.
+        for success in in_state(JobState::Succeeded) {
+            for failure in failures.remove(&success.work).unwrap_or_default() {
+                if failure.ended_at.is_some_and(|end| end <= success.submitted_at) {
+                    repaired.push(failure.id);
+                }
+            }
+        }
+        repaired
     }
 
     fn insert(&mut self, record: &Job, view: &ClusterView, now: Timestamp) {
