@@ -19,7 +19,7 @@ const CSS: &str = "text/css; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, content type and text of each file besides the document itself.
-const FILES: [(&str, &str, &str); 40] = [
+const FILES: [(&str, &str, &str); 42] = [
     ("/console/console.css", CSS, include_str!("console/console.css")),
     ("/console/main.js", JAVASCRIPT, include_str!("console/main.js")),
     ("/console/api.js", JAVASCRIPT, include_str!("console/api.js")),
@@ -32,6 +32,8 @@ const FILES: [(&str, &str, &str); 40] = [
     ("/console/files.js", JAVASCRIPT, include_str!("console/files.js")),
     ("/console/links.js", JAVASCRIPT, include_str!("console/links.js")),
     ("/console/copies.js", JAVASCRIPT, include_str!("console/copies.js")),
+    ("/console/flow/script.js", JAVASCRIPT, include_str!("console/flow/script.js")),
+    ("/console/reason.js", JAVASCRIPT, include_str!("console/reason.js")),
     ("/console/lists.js", JAVASCRIPT, include_str!("console/lists.js")),
     ("/console/keys.js", JAVASCRIPT, include_str!("console/keys.js")),
     ("/console/sweep/array.js", JAVASCRIPT, include_str!("console/sweep/array.js")),

@@ -89,6 +89,10 @@ pub struct ShortJobView {
     /// ID of the group, if this array holds a part of a long list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
+    /// ID of the flow, if this job is a step of it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub flow: Option<ObjectId>,
     /// ID of the array, if this job is a task of it.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
@@ -153,6 +157,7 @@ impl From<JobView> for ShortJobView {
             tasks: job.tasks,
             tasks_per_job: job.spec.array.as_ref().and_then(|array| array.tasks_per_job),
             group: job.group,
+            flow: job.flow,
             array: job.array,
             number: job.number,
             input: None,

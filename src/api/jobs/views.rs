@@ -97,6 +97,7 @@ pub(super) fn job_row(record: &Job, snapshot: &Snapshot) -> ShortJobView {
         tasks_per_job: record.spec().array.as_ref().and_then(|array| array.tasks_per_job),
         array: record.submission.task_of.map(|task| task.array),
         number: record.submission.task_of.map(|task| task.number),
+        flow: record.submission.flow,
         input: input_of(record),
         reused_from: record.representative_reuse().map(Reuse::shown_origin),
         retry_of: record.submission.retry_of,

@@ -105,6 +105,8 @@ async fn console_links_to_the_jobs_that_ran_twice_during_a_network_partition() {
     let other = (alone + 1) % 3;
     cluster.cut_off(&[alone]).await;
     cluster.job_where(other, &id, |job| job["state"] == "running" && job["attempts"][1].is_object()).await;
+    // With this write, each side has one that the other lacks.
+    cluster.flockwork(&[alone], &["update", id.as_str(), "--timeout", "1h"]).await.success();
     browser.open(&cluster.node(alone).url("/")).await;
     let name = cluster.node(alone).name.clone();
     browser.wait_for_text(&format!("{name} reaches 1 of 3 nodes.")).await;
@@ -115,6 +117,11 @@ async fn console_links_to_the_jobs_that_ran_twice_during_a_network_partition() {
     browser.evaluate("document.querySelector('[data-kind=ran_twice] a').click()").await;
     browser.wait_for_text("1 job ran twice").await;
     browser.wait_for_text("twin").await;
+    browser.open(&cluster.node(other).url(&format!("/#/jobs/{id}"))).await;
+    browser.wait_for_text("merged two concurrent copies").await;
+    browser.wait_for_text("union of attempts").await;
+    let shown = cluster.flockwork(&[other], &["debug", "twin"]).await.success();
+    assert!(shown.contains(&format!("attempt 1 on {name}")) && shown.contains("maximum for each writer"), "{shown}");
     browser.check_messages();
     cluster.cancel(other, &id, "the test is over").await;
 }
@@ -641,5 +648,57 @@ async fn graph_of_200_chained_steps_that_read_the_first_leaves_out_the_implied_a
     browser.wait_for_text("200 pending").await;
     browser.wait_for_text("Arrows that follow from others are left out.").await;
     assert_eq!(browser.evaluate("document.querySelectorAll('.flow .arrow').length").await, 199);
+    browser.check_messages();
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn stalled_flow_is_listed_and_explained_in_the_words_of_its_file() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let cluster = Cluster::of(1).await;
+    let desk = TempDir::new().unwrap();
+    let script = "echo {bird}\necho 'a {bird}' \"the {bird}\"";
+    let rows = desk.path().join("rows.tsv");
+    let file = desk.path().join("flow.toml");
+    let flow = format!(
+        "name = 'birds'\n[steps.later]\nrun = 'true'\ndelay = '1h'\n[steps.map]\nrun = 'true'\nrequire = {{ zone = 'moon' }}\n\
+         [steps.sum]\nafter = ['map']\ntable = {rows:?}\nrun = {script:?}\n"
+    );
+    std::fs::write(&rows, "bird\nblue tit\n").unwrap();
+    std::fs::write(&file, flow).unwrap();
+    cluster.flockwork(&[0], &["submit", "-f", file.to_str().unwrap()]).await.success();
+    for command in ["explain", "job"] {
+        let of_flow = cluster.flockwork(&[0], &[command, "birds"]).await.success();
+        assert!(of_flow.contains("step map: ") && of_flow.contains("moon"), "{of_flow}");
+        let of_step = cluster.flockwork(&[0], &[command, "birds/sum"]).await.success();
+        assert!(of_step.contains("waits until birds/map succeeds"), "{of_step}");
+    }
+
+    browser.open(&cluster.node(0).url("/#/jobs")).await;
+    browser.wait_for_text("flow birds").await;
+    browser.wait_for_text("waits until birds/map succeeds").await;
+    browser.evaluate("document.querySelector('.flow-row a').click()").await;
+    browser.wait_for_text("step map: ").await;
+    browser.wait_for("document.querySelector('.step[title^=sum]') !== null").await;
+    browser.evaluate("document.querySelector('.step[title^=sum]').click()").await;
+    browser.wait_for_text(script).await;
+    browser.wait_for_text("waits until birds/map succeeds").await;
+    browser.check_messages();
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn second_submit_clears_only_the_failures_of_equal_work() {
+    let Some(mut browser) = Browser::start().await else { return };
+    let cluster = Cluster::of(1).await;
+    let desk = TempDir::new().unwrap();
+    browser.open(&cluster.node(0).url("/")).await;
+    for (range, left) in [("1-2", "2 tasks of part {} failed"), ("1-1", "part 2 failed")] {
+        let array =
+            json!({"command": ["test", "-e", desk.path().join("{}")], "name": "part {}", "array": {"range": range}});
+        cluster.submit(0, array).await;
+        browser.wait_for(&format!("{} === '{left}: exit code 1'", texts_of("[data-kind=failed] > span"))).await;
+        std::fs::write(desk.path().join("1"), "").unwrap();
+    }
     browser.check_messages();
 }

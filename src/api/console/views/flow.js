@@ -6,6 +6,7 @@ import { FlowSteps } from "../flow/steps.js";
 import { count, nodeNow, span } from "../format.js";
 import { hasEnded } from "../lists.js";
 import { Loaded, Panel, SYMBOLS, TaskBar, TONES, useTicks } from "../parts.js";
+import { withNames } from "../reason.js";
 
 /** @typedef {import("../lists.js").Job} Job */
 
@@ -71,7 +72,11 @@ export function FlowGraph({ flow }) {
   const hasConditions = picture.arrows.some(({ condition }) => condition !== "ok");
   const legend = [OMISSIONS[picture.omitted], hasConditions && "Dashed: after any end. Red: after a failure."].filter(Boolean).join(" ");
   return html`<${Panel} title="Steps" aside=${html`<span class="quiet">${legend}</span>`}><${Loaded} from=${states}>${(known) => {
-    const steps = flow.steps.map((step) => ({ ...(known[step.id] ?? missing), ...step }));
+    const names = new Map(flow.steps.map(({ id, name }) => [id, name]));
+    const steps = flow.steps.map((step) => {
+      const found = known[step.id] ?? missing;
+      return { ...found, ...step, reason: withNames(found.reason ?? "", names) };
+    });
     return html`<${Overview} steps=${steps} />
       <div class="flow" ref=${frame} data-compact=${picture.isCompact ? "yes" : "no"}><${Arrows} picture=${picture} />
         ${steps.map((step) => html`<${Step} key=${step.name} step=${step} box=${picture.steps.get(step.name)} isCompact=${picture.isCompact} />`)}</div>`;

@@ -3,8 +3,10 @@ import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact-htm
 import { ask, refresh, urlOf, useData } from "../api.js";
 import { Copies } from "../copies.js";
 import { Files } from "../files.js";
+import { scriptOf } from "../flow/script.js";
 import { asTyped, clock, counted, moment, nameOf, nodeNow, shellWord, size, span } from "../format.js";
 import { Badge, checkpointText, Command, Confirm, JobLink, Loaded, Panel, Problem, Progress, TaskBar, useTicks, useWidth } from "../parts.js";
+import { Reason, useAwaitedNames, withNames } from "../reason.js";
 import { inputCells } from "../sweep/cells.js";
 import { UseOfAttempt } from "../use.js";
 import { mayChangeJobOf } from "../viewer.js";
@@ -140,11 +142,11 @@ function Actions({ job }) {
 }
 
 /** The jobs for which this one waits or has waited, and in which way they must end. */
-function After({ after }) {
+function After({ after, names }) {
   const verbs = { failed: "fails", any: "ends" };
   return html`${after.map((text) => {
     const [id, condition] = text.split(":");
-    return html`<div key=${id}><${JobLink} id=${id} /> ${verbs[condition] ?? "succeeds"}</div>`;
+    return html`<div key=${id}><${JobLink} id=${id} children=${names.get(id)} /> ${verbs[condition] ?? "succeeds"}</div>`;
   })}`;
 }
 
@@ -173,16 +175,18 @@ function OnRequest({ summary, children }) {
 
 export function Job({ id, filters }) {
   const job = useData(`/v1/jobs/${id}`);
+  const names = useAwaitedNames(job.data);
   return html`<${Loaded} from=${job}>${(data) => {
     const { spec, tasks, array } = data;
     const command = (spec.command ?? []).map(asTyped).map(shellWord).join(" ");
+    const script = scriptOf(spec);
     const title = asTyped(data.name ?? spec.handler ?? (spec.command ?? []).join(" ")).slice(0, 200) || data.id;
     const explanation = data.waiting_for && data.waiting_for !== "time" && html`<${Explanation} id=${data.id} />`;
     return html`
       <p class="path"><a href="#/jobs">Jobs</a> / ${data.flow && html`<a href=${`#/jobs/${data.flow}`}>flow ${data.flow.slice(0, 8)}</a> / `}${array && html`<a href=${`#/jobs/${array}`}>${array.slice(0, 8)}</a> / task `}<code>${array ? data.number : data.id}</code></p>
-      ${isSweep(data) ? html`<${SweepView} job=${data} title=${title} filters=${filters}>${explanation}<//>` : html`
+      ${isSweep(data) ? html`<${SweepView} job=${{ ...data, reason: withNames(data.reason, names) }} title=${title} filters=${filters}>${explanation}<//>` : html`
         <div class="title"><h1>${title}</h1>${mayChangeJobOf(spec.submitted_by) && html`<${Actions} job=${data} />`}</div>
-        <p class="reason" data-state=${data.state}><${Badge} state=${data.state} /> ${data.reason}</p>
+        <p class="reason" data-state=${data.state}><${Badge} state=${data.state} /> <${Reason} job=${data} names=${names} /></p>
         ${tasks ? html`<${TaskBar} tasks=${tasks} />` : html`<${Progress} progress=${data.progress} />`}
         ${array && spec.env?.FLOCKWORK_INPUT && html`<${Input} line=${spec.env.FLOCKWORK_INPUT} />`}
         ${data.steps ? html`<${FlowGraph} flow=${data} />` : explanation}
@@ -193,9 +197,9 @@ export function Job({ id, filters }) {
           html`<${UseOfAttempt} key=${`${attempt.number}${attempt.node}`} job=${data} attempt=${attempt} />`)}
         <${Log} id=${data.id} name=${nameOf(data)} />`}
       <${Panel} title="Details"><dl class="details">
-        ${command && html`<dt>command</dt><dd><${Command} text=${command} /></dd>`}
+        ${script ? html`<dt>script</dt><dd><${Command} text=${script} /></dd>` : command && html`<dt>command</dt><dd><${Command} text=${command} /></dd>`}
         ${data.next_runs && html`<dt>next runs</dt><dd>${data.next_runs.map(moment).join(", ")}</dd>`}
-        ${spec.after && html`<dt>starts when</dt><dd><${After} after=${spec.after} /></dd>`}
+        ${spec.after && html`<dt>starts when</dt><dd><${After} after=${spec.after} names=${names} /></dd>`}
         ${spec.queue && html`<dt>queue</dt><dd><${QueueLine} queue=${spec.queue} /></dd>`}
         <dt>submitted</dt><dd>${moment(data.submitted_at)}${data.spec.submitted_by && ` by ${data.spec.submitted_by}`}</dd>
         ${data.retry_of && html`<dt>retry of</dt><dd><${JobLink} id=${data.retry_of} /></dd>`}

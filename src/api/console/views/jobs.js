@@ -1,8 +1,9 @@
 // The view of all jobs. The address has the filters, so that people can share them.
 import { html, useEffect, useState } from "../vendor/preact-htm.js";
 import { ask, refresh, useData, useRepeated } from "../api.js";
-import { NO_TOKEN, ago, counted, moment, nameOf, nodeNow, span } from "../format.js";
+import { NO_TOKEN, ago, counted, moment, nameOf, nodeNow, shortId, span } from "../format.js";
 import { Badge, Confirm, JobLink, Loaded, Panel, Progress, TaskBar, useTicks } from "../parts.js";
+import { withNames } from "../reason.js";
 import { mayChangeJobOf } from "../viewer.js";
 
 const PAGE = 100;
@@ -23,11 +24,12 @@ export function addressWith(filters, changes, base = "#/jobs") {
 }
 
 /** One row of the list: a job, an array with all its tasks, or one of these tasks. */
-function JobRow({ job, isSelected, onSelect }) {
-  const { id, title, state, reason, node, progress, tasks } = job;
+function JobRow({ job, names, isSelected, onSelect }) {
+  const { id, title, state, node, progress, tasks } = job;
+  const reason = withNames(job.reason, names);
   const end = job.ended_at ? Date.parse(job.ended_at) : nodeNow();
   return html`
-    <tr data-row data-state=${state} tabindex="-1" aria-selected=${onSelect ? isSelected : undefined}
+    <tr data-row data-state=${state} data-flow=${job.flow} tabindex="-1" aria-selected=${onSelect ? isSelected : undefined}
       onClick=${(event) => event.target.closest("a, input, label") || (location.hash = `#/jobs/${id}`)}>
       ${onSelect && html`<td class="select">${mayChangeJobOf(job.submitted_by) && html`<input type="checkbox" checked=${isSelected} aria-label=${`Select ${title}`} onChange=${() => onSelect(id)} />`}</td>`}
       <td class="state"><${Badge} state=${state} /></td>
@@ -39,12 +41,29 @@ function JobRow({ job, isSelected, onSelect }) {
     </tr>`;
 }
 
-/** The list as a table. On a narrow screen each row is a card. */
-export const JobRows = ({ jobs, selected, onSelect }) => html`
-  <table class="jobs">
+/** The heading above the listed steps of one flow. A flow file begins their names with its own. */
+function FlowRow({ steps, columns }) {
+  const [{ flow, title }] = steps;
+  const prefix = title.slice(0, title.lastIndexOf("/") + 1);
+  const name = steps.every((step) => step.title.startsWith(prefix)) ? prefix.slice(0, -1) : "";
+  const states = [...Map.groupBy(steps, (step) => step.state)].map(([state, alike]) => `${alike.length} ${state}`);
+  return html`<tr data-row class="flow-row" tabindex="-1" onClick=${(event) => event.target.closest("a") || (location.hash = `#/jobs/${flow}`)}>
+    <td class="title" colspan=${columns}><${JobLink} id=${flow}>flow ${name}<//><code class="quiet">${shortId(flow)}</code>
+      <span class="quiet"> · steps listed here: ${states.join(", ")}</span></td></tr>`;
+}
+
+/** The list as a table, in which the steps of a flow stand together. On a narrow screen each row is a card. */
+export function JobRows({ jobs, selected, onSelect }) {
+  const names = new Map(jobs.map((job) => [job.id, job.flow ? job.title : nameOf(job)]));
+  const rows = [...Map.groupBy(jobs, (job) => job.flow ?? job.id)].flatMap(([id, group]) => [
+    group[0].flow && html`<${FlowRow} key=${id} steps=${group} columns=${onSelect ? 7 : 6} />`,
+    ...group.map((job) => html`<${JobRow} key=${job.id} job=${job} names=${names} isSelected=${selected?.has(job.id)} onSelect=${onSelect} />`),
+  ]);
+  return html`<table class="jobs">
     <thead><tr>${onSelect && html`<th><span class="only-read">selected</span></th>`}<th>state</th><th>job</th><th>reason</th><th>node</th><th>submitted</th><th>ran for</th></tr></thead>
-    <tbody>${jobs.map((job) => html`<${JobRow} key=${job.id} job=${job} isSelected=${selected?.has(job.id)} onSelect=${onSelect} />`)}</tbody>
+    <tbody>${rows.filter(Boolean)}</tbody>
   </table>`;
+}
 
 /** Searches by name, or opens a job if the text is the id of one. */
 function Search({ filters }) {
