@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 
 use axum::extract::State;
-use serde::Serialize;
 
 use crate::app::App;
 use crate::cluster::nodes::{since, state_word};
@@ -16,15 +15,15 @@ use crate::http::input::NoQuery;
 use crate::http::json::Json;
 use crate::jobs::reason::Names;
 use crate::jobs::views::node_ref;
-use flockwork_model::id::{Generation, Incarnation, NodeId, Partition};
+use flockwork_model::id::{Generation, Incarnation, NodeId};
 use flockwork_model::member::Member;
 use flockwork_model::sync_report::SyncReport;
 use flockwork_protocol::membership::Verdict;
 use flockwork_protocol::snapshot::{Moving, QuarantinedRecord, Snapshot};
 use flockwork_views::{
     ClusterSettingsView, ConvergenceView, MemberDetailView, MemberView, MembersView, MissingCopiesView, MovingView,
-    NodeRef, PartitionsView, QuarantinedView, RingAgreementView, SuspicionView, SuspicionVoteView, SyncReportView,
-    VerdictView, Word,
+    PartitionView, PartitionsView, QuarantinedView, RingAgreementView, RingView, ShareView, SuspicionView,
+    SuspicionVoteView, SyncReportView, VerdictView, Word,
 };
 
 fn sync_report_view(report: &SyncReport) -> SyncReportView {
@@ -169,55 +168,6 @@ pub(crate) async fn members(State(app): State<App>, _: NoQuery) -> Result<Json<M
         members: snapshot.view.values().map(detail).collect(),
         history: report.history.iter().map(|verdict| verdict_view(verdict, names)).collect(),
     }))
-}
-
-/// The ring: which nodes store which partitions.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct RingView {
-    /// Fingerprint of the ring. Nodes with the same fingerprint have the same ring.
-    fingerprint: String,
-    /// The number of partitions of each node.
-    shares: Vec<ShareView>,
-    /// All partitions, in order.
-    partitions: Vec<PartitionView>,
-}
-
-/// The number of partitions of a node.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct ShareView {
-    /// The node.
-    #[serde(flatten)]
-    node: NodeRef,
-    /// Number of partitions for which the node decides where jobs run.
-    owned: u32,
-    /// Number of partitions that the node stores now, as an active replica.
-    active_replicas: u32,
-    /// The old name of `active_replicas`. The next release removes it.
-    acting: u32,
-    /// Number of partitions that the node should store when all nodes are up: it is on their preference list.
-    preference_lists: u32,
-    /// The old name of `preference_lists`. The next release removes it.
-    home: u32,
-}
-
-/// The nodes of a partition.
-#[derive(Debug, Serialize, utoipa::ToSchema)]
-pub(crate) struct PartitionView {
-    /// Number of the partition.
-    #[schema(value_type = u16)]
-    partition: Partition,
-    /// IDs of the nodes that should store the partition when all nodes are up.
-    #[schema(value_type = Vec<String>)]
-    preference_list: Vec<NodeId>,
-    /// The old name of `preference_list`. The next release removes it.
-    #[schema(value_type = Vec<String>)]
-    home: Vec<NodeId>,
-    /// IDs of the nodes that store the partition now. The first one, the owner, decides where its jobs run.
-    #[schema(value_type = Vec<String>)]
-    active_replicas: Vec<NodeId>,
-    /// The old name of `active_replicas`. The next release removes it.
-    #[schema(value_type = Vec<String>)]
-    acting: Vec<NodeId>,
 }
 
 /// Show the ring

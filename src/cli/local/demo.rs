@@ -1,17 +1,19 @@
 //! `flockwork demo` shows in under a minute that a cluster loses no job when a node dies or the network is cut.
 //!
-//! 1. The demo starts three node processes and submits jobs to each of them in turn.
-//! 2. When a quarter of the jobs have succeeded, it kills the busiest node. Other nodes run the jobs of that node
-//!    again.
-//! 3. It starts the killed node again, and waits until all nodes agree.
-//! 4. It cuts off a node, runs a job on each side, heals the network, and shows the verdicts.
-//! 5. It compares every output with the expected one, and the results with a ledger that the jobs write themselves.
+//! 1. The demo starts two node processes, and counts the partitions that move when a third joins.
+//! 2. It freezes a node until that node is suspect.
+//! 3. It submits jobs to the nodes in turn. When a quarter have succeeded, it says where, and kills the busiest node. Other
+//!    nodes run the jobs of that node again.
+//! 4. It starts the killed node again, and waits until all nodes agree.
+//! 5. It cuts off a node, runs jobs on each side, heals the network, and shows the verdicts and a merge.
+//! 6. It compares every output with the expected one, and the results with a ledger that the jobs write themselves.
 //!
 //! The exit code is 0 only if no job was lost and every output is correct. The demo uses only commands and requests
 //! that users have as well.
 
 mod network_cut;
 mod picture;
+mod suspicion;
 mod work;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +32,7 @@ use tokio::time::Instant;
 use self::picture::{JobCounts, ProgressDisplay};
 use self::work::Work;
 use super::cluster_dir::ClusterDir;
-use super::node_process::{Launch, NodeProcess};
+use super::node_process::{Announcement, Launch, NodeProcess};
 use super::signals::Interrupts;
 use super::up::{start_cluster, stop_all};
 use crate::client::call::read_answer;
@@ -69,6 +71,17 @@ pub(crate) struct DemoArgs {
 struct DemoCluster {
     nodes: Vec<NodeProcess>,
     folder: ClusterDir,
+}
+
+impl DemoCluster {
+    fn client(&self) -> Result<Client, Failure> {
+        let addresses: Vec<String> = self.nodes.iter().map(|node| node.announcement.http_addr.clone()).collect();
+        Ok(Client::new(&addresses, None)?.persistent())
+    }
+}
+
+fn client_of(node: &Announcement) -> Result<Client, Failure> {
+    Ok(Client::new(std::slice::from_ref(&node.http_addr), None)?.persistent())
 }
 
 pub(crate) async fn demo(session: &Session, args: &DemoArgs) -> Outcome {
@@ -188,7 +201,7 @@ struct DemoRun<'a> {
 impl<'a> DemoRun<'a> {
     async fn run(printer: Printer, cluster: &'a mut DemoCluster, args: &DemoArgs) -> Result<Report, Failure> {
         let begun = Instant::now();
-        let launches = (1..=NODES).map(|number| Launch {
+        let launch = |number: usize| Launch {
             name: format!("node-{number}"),
             dir: cluster.folder.path().join(format!("node-{number}")),
             listen: None,
@@ -199,17 +212,18 @@ impl<'a> DemoRun<'a> {
             resources: Vec::new(),
             is_permanent: true,
             simulates_faults: true,
-        });
+        };
         let folder = cluster.folder.path().display().to_string();
-        cluster.nodes = start_cluster(launches.collect()).await?;
-        let names: Vec<String> = cluster.nodes.iter().map(|node| node.name().to_owned()).collect();
-        let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.announcement.http_addr.clone()).collect();
+        let names: Vec<String> = (1..=NODES).map(|number| launch(number).name).collect();
+        let last = launch(NODES);
+        cluster.nodes = start_cluster((1..NODES).map(launch).collect()).await?;
         let display = ProgressDisplay::new(printer, &names, usize::from(args.jobs));
-        let client = Client::new(&addresses, None)?.persistent();
+        let client = cluster.client()?;
         let mut run = Self { cluster, client, display, names, works: BTreeMap::new(), begun };
-        run.say(&format!("started {NODES} node processes, with their data in {folder}"))?;
+        run.say(&format!("started {} node processes, with their data in {folder}", NODES - 1))?;
         run.wait_until_all_agree().await?;
-        run.say("all nodes agree on the members and partitions")?;
+        run.join(last).await?;
+        suspicion::freeze_and_thaw(&run).await?;
         run.submit(usize::from(args.jobs)).await?;
         let (at, interrupted) = run.kill_one().await?;
         let victim = run.names.get(at).cloned().unwrap_or_default();
@@ -228,20 +242,40 @@ impl<'a> DemoRun<'a> {
         Ok(self.display.say(text)?)
     }
 
+    /// Starts a further node, and says how many partitions get another owner.
+    async fn join(&mut self, launch: Launch) -> Result<(), Failure> {
+        let before = self.client.ring().await?.partitions;
+        let name = launch.name.clone();
+        let seed = self.cluster.nodes.first().map(|node| node.announcement.cluster_addr.clone());
+        self.cluster.nodes.push(NodeProcess::start(Launch { seed, ..launch }).await?);
+        self.client = self.cluster.client()?;
+        self.wait_until_all_agree().await?;
+        self.say(&format!("gossip: {name} has joined through one address, and all nodes know it"))?;
+        let after = self.client.ring().await?.partitions;
+        let moved =
+            before.iter().zip(&after).filter(|(old, new)| old.active_replicas.first() != new.active_replicas.first());
+        self.say(&format!(
+            "hash ring: the join has moved {} of {} partitions to a new owner",
+            moved.count(),
+            after.len()
+        ))
+    }
+
     /// Waits until every node reports that it has converged and sees all nodes alive.
     async fn wait_until_all_agree(&self) -> Result<(), Failure> {
         let deadline = Instant::now() + AGREEMENT_TIMEOUT;
+        let all = self.cluster.nodes.len();
         for node in &self.cluster.nodes {
             let client = Client::new(std::slice::from_ref(&node.announcement.http_addr), None)?;
             loop {
                 let seen = client.convergence().await?;
                 let alive = seen.members.values().filter(|member| member.state == "alive").count();
-                if seen.converged && alive == NODES {
+                if seen.converged && alive == all {
                     break;
                 }
                 if Instant::now() >= deadline {
                     let agrees = if seen.converged { "agrees with them" } else { "does not agree with them" };
-                    let message = format!("timeout: {} sees {alive} of {NODES} nodes alive, and {agrees}", node.name());
+                    let message = format!("timeout: {} sees {alive} of {all} nodes alive, and {agrees}", node.name());
                     return Err(Failure::new(Kind::Failed, message));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -312,6 +346,10 @@ impl<'a> DemoRun<'a> {
                 };
                 let interrupted: BTreeSet<ObjectId> = jobs.iter().filter(on_it).map(|job| job.id).collect();
                 let titles: Vec<String> = jobs.iter().filter(on_it).map(|job| job.spec.title()).collect();
+                let spread = Vec::from_iter(
+                    counts.nodes.iter().map(|(node, (running, done))| format!("{} on {node}", running + done)),
+                );
+                self.say(&format!("gossiped load has spread the jobs: {}", spread.join(", ")))?;
                 let Some(node) = self.cluster.nodes.get_mut(at) else { continue };
                 let pid = node.announcement.pid;
                 node.kill().await.map_err(|error| Failure::internal(format!("cannot kill {name}: {error}")))?;

@@ -5,7 +5,8 @@ use std::time::Duration;
 use flockwork_model::id::NodeId;
 use flockwork_model::restart::{RestartOrder, RestartState};
 use flockwork_views::{
-    AutoscaleView, ConvergenceView, CopiesView, DrainView, ImpactView, MembersView, MergesView, NodesView, SummaryView,
+    AutoscaleView, ConvergenceView, CopiesView, DrainView, ImpactView, MembersView, MergesView, NodesView, RingView,
+    SummaryView,
 };
 use serde_json::{Value, json};
 
@@ -59,6 +60,10 @@ impl Client {
 
     pub(crate) fn copies(&self, job: &str) -> Call<'_, CopiesView> {
         self.call(Request::get(format!("/debug/jobs/{job}")))
+    }
+
+    pub(crate) fn ring(&self) -> Call<'_, RingView> {
+        self.call(Request::get("/debug/ring"))
     }
 
     pub(crate) fn membership(&self) -> Call<'_, MembersView> {

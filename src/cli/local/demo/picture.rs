@@ -7,10 +7,11 @@ use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 use flockwork_model::job::JobState;
-use flockwork_views::JobView;
+use flockwork_views::{JobView, MergeTraceView};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
 
+use crate::cluster::debug::copies::format_merge;
 use crate::output::render::{Printer, Tone};
 
 /// How often a plain line is printed if the output is no terminal.
@@ -84,10 +85,17 @@ impl ProgressDisplay {
     /// a program.
     pub(super) fn say(&self, text: &str) -> io::Result<()> {
         let time = self.printer.paint(&format!("{:5.1}s", self.begun.elapsed().as_secs_f64()), Tone::Faint);
-        let line = format!("{time}  {text}");
+        self.print(&format!("{time}  {text}"))
+    }
+
+    pub(super) fn show_merge(&self, merge: &MergeTraceView) -> io::Result<()> {
+        self.print(&format!(" \n{}\n ", format_merge(merge, self.printer)))
+    }
+
+    fn print(&self, line: &str) -> io::Result<()> {
         match &self.multi {
             Some(multi) => multi.println(line),
-            None if self.printer.is_for_people() => self.printer.line(&line),
+            None if self.printer.is_for_people() => self.printer.line(line),
             None => writeln!(io::stderr(), "{line}"),
         }
     }
