@@ -11,12 +11,16 @@ pub(crate) fn is_replaced(view: &ClusterView, node: NodeId) -> bool {
     successor(view, node, |old, new| new.name == old.name).is_some()
 }
 
-pub(crate) fn possible_successor(view: &ClusterView, node: NodeId) -> Option<&NodeInfo> {
-    successor(view, node, |old, new| new.node.is_long_name(&old.name, &new.name))
+pub(crate) fn possible_successor(
+    view: &ClusterView,
+    node: NodeId,
+    ran_beside: impl Fn(NodeId) -> bool,
+) -> Option<&NodeInfo> {
+    successor(view, node, |old, new| new.node.is_long_name(&old.name, &new.name) && !ran_beside(new.node))
 }
 
 /// Returns a live member that has started after the down member `node`, and `fits` it.
-fn successor(view: &ClusterView, node: NodeId, fits: fn(&NodeInfo, &NodeInfo) -> bool) -> Option<&NodeInfo> {
+fn successor(view: &ClusterView, node: NodeId, fits: impl Fn(&NodeInfo, &NodeInfo) -> bool) -> Option<&NodeInfo> {
     let old = &view.get(&node).filter(|member| !member.is_live())?.info;
     let mut live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
     live.find(|new| new.generation >= old.generation && fits(old, new))

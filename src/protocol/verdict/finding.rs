@@ -263,6 +263,7 @@ mod tests {
     use flockwork_model::time::Timestamp;
 
     use super::*;
+    use crate::verdict::company::Company;
 
     #[derive(Default)]
     struct Cluster {
@@ -317,7 +318,7 @@ mod tests {
         }
 
         fn verdict(&self) -> String {
-            let verdict = self.facts().judge().into_verdict(&self.view, Timestamp(0));
+            let verdict = self.facts().judge().into_verdict(&self.view, &Company::default(), Timestamp(0));
             format!("{}: {}", verdict.state.as_str(), verdict.reason)
         }
     }

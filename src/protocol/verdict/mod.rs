@@ -8,6 +8,7 @@
 //!
 //! No decision depends on the verdict. The checks of paths and disks read the defects in the reports.
 
+mod company;
 mod coverage;
 mod finding;
 mod monitor;

@@ -11,6 +11,7 @@ use flockwork_model::sync_report::{Defects, MAX_LISTED_PATHS, SyncReport};
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::verdict::{ClusterState, ClusterVerdict};
 
+use super::company::Company;
 use super::coverage::{Coverage, UnreachedJobs};
 use super::finding::{Facts, SeedSearch};
 use super::reporter::{Observation, Reporter};
@@ -47,7 +48,7 @@ impl Assessment {
             unreached: &UnreachedJobs::default(),
         };
         Self {
-            verdict: facts.judge().into_verdict(facts.view, snapshot.now.wall),
+            verdict: facts.judge().into_verdict(facts.view, &Company::default(), snapshot.now.wall),
             live_nodes_agree: snapshot.convergence.converged,
             agreement_changed_at: snapshot.convergence.since,
             reports: BTreeMap::new(),
@@ -63,6 +64,7 @@ pub(crate) struct VerdictMonitor {
     suspicion_max: Duration,
     reporter: Reporter,
     coverage: Coverage,
+    company: Company,
     /// The latest report of each member, this node included.
     reports: BTreeMap<NodeId, SyncReport>,
     refused_at: BTreeMap<NodeId, Moment>,
@@ -94,6 +96,7 @@ impl VerdictMonitor {
             reports: BTreeMap::from([(me.node, reporter.report().clone())]),
             reporter,
             coverage: Coverage::default(),
+            company: Company::default(),
             refused_at: BTreeMap::new(),
             relayed: BTreeMap::new(),
             seeds: SeedSearch::Done,
@@ -149,6 +152,7 @@ impl VerdictMonitor {
     /// Returns whether the report of this node has changed.
     pub(crate) fn handle_observation(&mut self, now: Now, mut observation: Observation, view: &ClusterView) -> bool {
         let ring = observation.ring;
+        self.company.handle_view(now.moment, view, ring);
         observation.defects.relayed.clone_from(&self.relayed);
         let has_changed = self.reporter.handle_observation(now.moment, observation);
         if has_changed {
@@ -174,7 +178,7 @@ impl VerdictMonitor {
         let agreement = self.live_nodes_agree.updated(now, facts.disagreement().is_none());
         let reports = view.iter().filter_map(|(node, member)| Some((*node, facts.report_of(member)?.clone())));
         Assessment {
-            verdict: finding.into_verdict(view, state.since),
+            verdict: finding.into_verdict(view, &self.company, state.since),
             live_nodes_agree: agreement.value,
             agreement_changed_at: agreement.since,
             reports: reports.collect(),

@@ -9,6 +9,7 @@ use flockwork_model::sync_report::ProblemKind;
 use flockwork_model::time::Timestamp;
 use flockwork_model::verdict::ClusterVerdict;
 
+use super::company::Company;
 use super::finding::Finding;
 use super::replaced::describe_silence;
 use crate::state_reason::Names;
@@ -17,8 +18,8 @@ use crate::state_reason::Names;
 const MAX_NAMED_LINKS: usize = 3;
 
 impl Finding {
-    pub(super) fn into_verdict(self, view: &ClusterView, since: Timestamp) -> ClusterVerdict {
-        let (state, reason) = (self.state(), self.reason(view));
+    pub(super) fn into_verdict(self, view: &ClusterView, company: &Company, since: Timestamp) -> ClusterVerdict {
+        let (state, reason) = (self.state(), self.reason(view, company));
         let nodes = match self {
             Self::SeedsUnanswered(_) | Self::OnlyPartTime | Self::CallingSeeds => Vec::new(),
             Self::OutOfReach(nodes)
@@ -39,13 +40,13 @@ impl Finding {
         ClusterVerdict { state, reason, nodes: Names(view).sorted(&nodes), since }
     }
 
-    fn reason(&self, view: &ClusterView) -> String {
+    fn reason(&self, view: &ClusterView, company: &Company) -> String {
         let names = Names(view);
         match self {
             Self::SeedsUnanswered(causes) => format!("no seed has answered: {}", causes.join("; ")),
-            Self::OutOfReach(nodes) => describe_silence(view, nodes),
+            Self::OutOfReach(nodes) => describe_silence(view, company, nodes),
             Self::NoCopy(nodes, unreached) => {
-                format!("{}; {}", Self::OutOfReach(nodes.clone()).reason(view), unreached.describe())
+                format!("{}; {}", Self::OutOfReach(nodes.clone()).reason(view, company), unreached.describe())
             }
             Self::OnlyPartTime => "only part-time nodes are in reach, and they store no jobs".to_owned(),
             Self::NoPath { members, reporters } => format!(

@@ -3,11 +3,12 @@
 use flockwork_model::id::NodeId;
 use flockwork_model::member::{ClusterView, Member};
 
+use super::company::Company;
 use crate::cluster::successors::{is_replaced, possible_successor};
 use crate::state_reason::Names;
 
 /// Says of each of the `silent` members that it is down or suspect, or was replaced.
-pub(super) fn describe_silence(view: &ClusterView, silent: &[NodeId]) -> String {
+pub(super) fn describe_silence(view: &ClusterView, company: &Company, silent: &[NodeId]) -> String {
     let names = Names(view);
     let (replaced, others): (Vec<NodeId>, Vec<NodeId>) =
         silent.iter().copied().partition(|node| is_replaced(view, *node));
@@ -20,7 +21,7 @@ pub(super) fn describe_silence(view: &ClusterView, silent: &[NodeId]) -> String 
         }
     }
     if let [node] = others.as_slice()
-        && let Some(new) = possible_successor(view, *node)
+        && let Some(new) = possible_successor(view, *node, |new| company.ran_together(*node, new))
     {
         parts.push(format!("if it was replaced by {}, run {}", new.name, forget_command(view, &others)));
     }
@@ -50,13 +51,25 @@ mod tests {
 
     use super::*;
 
-    fn words_on_first(members: &[(&str, MemberState)]) -> String {
+    fn view_of(members: &[(&str, MemberState)]) -> ClusterView {
         let mut view = ClusterView::new();
         for (id, (name, state)) in (1..).zip(members) {
             let info = NodeInfo { name: (*name).to_owned(), ..NodeInfo::sample(id) };
             view.insert(info.node, Member { info, state: *state, since: Moment::START });
         }
-        describe_silence(&view, &[NodeId(1)])
+        view
+    }
+
+    fn words_on_first(members: &[(&str, MemberState)]) -> String {
+        describe_silence(&view_of(members), &Company::default(), &[NodeId(1)])
+    }
+
+    #[test]
+    fn node_that_ran_beside_the_silent_one_is_no_successor() {
+        let mut company = Company::default();
+        company.handle_view(Moment::START, &view_of(&[("b", Alive), ("b-00000002", Alive)]), NodeInfo::sample(1).ring);
+        let view = view_of(&[("b", Down), ("b-00000002", Alive)]);
+        assert_eq!(describe_silence(&view, &company, &[NodeId(1)]), "b is down: off, or cut off");
     }
 
     #[test]
