@@ -5,6 +5,7 @@
 //! ```
 //!
 //! 1. It starts several `flockwork node` processes, each on its own loopback address, and submits jobs all the time.
+//!    It also sends files with the real command, and compares the fetched bytes.
 //! 2. Meanwhile it injects faults: it kills, freezes, drains and stops nodes, partitions the network, fills disks,
 //!    makes disk syncs fail, and sets clocks wrong.
 //! 3. It ends all faults and waits until all jobs have ended and all nodes agree.
@@ -34,6 +35,7 @@ mod cluster;
 mod faults;
 mod lasting;
 mod ledger;
+mod transfers;
 mod verdict;
 mod work;
 
@@ -48,6 +50,7 @@ use tokio_util::sync::CancellationToken;
 
 use cluster::Cluster;
 use faults::FaultInjector;
+use transfers::Transfers;
 use work::Workload;
 
 /// If `--jobs` or `--kills` is not reached after `--seconds`, faults continue for at most this many times `--seconds`.
@@ -142,6 +145,7 @@ async fn run(options: &Options) -> anyhow::Result<bool> {
     let stop = CancellationToken::new();
     let workload = Arc::new(Workload::new(&cluster, options)?);
     let submitting = tokio::spawn(Arc::clone(&workload).submit_jobs(stop.clone()));
+    let transferring = tokio::spawn(Transfers::new(&program, &dir, &cluster, options)?.run(stop.clone()));
     let syncing_plans = tokio::spawn(Arc::clone(&cluster).sync_fault_plans());
     let injector = Arc::new(FaultInjector::new(Arc::clone(&cluster), options));
     let mut injecting = tokio::spawn(Arc::clone(&injector).make(stop.clone()));
@@ -185,7 +189,9 @@ async fn run(options: &Options) -> anyhow::Result<bool> {
             () = tokio::time::sleep(PROGRESS_INTERVAL) => println!("{} {}; repeated: {}", cluster::elapsed(), workload.progress(), workload.reasons()),
         }
     }
-    let verdict = verdict::check_promises(&cluster, &workload, &injector, options).await;
+    println!("{} waiting for the last transfers", cluster::elapsed());
+    let transfers = transferring.await.context("the task that starts transfers panicked")??;
+    let verdict = verdict::check_promises(&cluster, &workload, &transfers, &injector, options).await;
     let progress = lasting::check_progress(&cluster, options).await;
     syncing_plans.abort();
     cluster.stop().await;

@@ -12,7 +12,8 @@ use crate::Options;
 use crate::cluster::{Cluster, elapsed};
 use crate::faults::{FaultInjector, FaultRecord};
 use crate::ledger::{self, Run};
-use crate::work::Workload;
+use crate::transfers::TransferReport;
+use crate::work::{NAME_PREFIX, Workload};
 
 /// Time between two checks whether the cluster has converged.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,7 +32,7 @@ const MAX_SHOWN: usize = 5;
 const OVERLAP_LOG_MESSAGE: &str = "attempts ran, or may have run, at the same time";
 
 /// The promises. [`Verdict::add_violation`] names them by their position.
-const PROMISES: [&str; 8] = [
+const PROMISES: [&str; 9] = [
     "no acknowledged job is lost",
     "every job succeeds",
     "every output is correct",
@@ -40,6 +41,7 @@ const PROMISES: [&str; 8] = [
     "no overlap without a fault",
     "all nodes and replicas agree",
     "no node panics or exits unexpectedly",
+    "files arrive, and exit code 0 means right bytes",
 ];
 
 /// The result of all checks.
@@ -85,6 +87,7 @@ impl fmt::Display for Verdict {
 pub async fn check_promises(
     cluster: &Cluster,
     workload: &Workload,
+    transfers: &TransferReport,
     injector: &FaultInjector,
     options: &Options,
 ) -> anyhow::Result<Verdict> {
@@ -145,11 +148,15 @@ pub async fn check_promises(
     for failure in cluster.node_failures() {
         verdict.add_violation(7, failure);
     }
+    for violation in transfers.violations() {
+        verdict.add_violation(8, violation);
+    }
     let runs: usize = ledger.values().map(Vec::len).sum();
     verdict.summary = vec![
         format!("jobs      {}", workload.progress()),
         format!("receipts  {}", workload.latency()),
         format!("repeated  {}", workload.reasons()),
+        format!("transfers {}", transfers.summary()),
         format!("faults    {}", injector.progress()),
         format!("records   {} jobs on {} nodes; {runs} executions in the ledger", jobs.len(), cluster.nodes.len()),
         format!(
@@ -213,7 +220,7 @@ async fn check_convergence(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Lists all jobs through a node, and returns by ID what `keep` retains of each.
+/// Lists the jobs of the workload through a node, and returns by ID what `keep` retains of each.
 async fn list(
     cluster: &Cluster,
     node: &crate::cluster::Node,
@@ -228,6 +235,10 @@ async fn list(
             anyhow::bail!("{} did not answer with a job list: {page}", node.name)
         };
         for job in jobs {
+            // The jobs of transfers write no ledger, and `parallel` removes its own.
+            if !job["name"].as_str().is_some_and(|name| name.starts_with(NAME_PREFIX)) {
+                continue;
+            }
             all.insert(job["id"].as_str().context("a listed job has no id")?.to_owned(), keep(job));
         }
         match page["next_cursor"].as_str() {

@@ -16,6 +16,8 @@ use crate::Options;
 use crate::cluster::Cluster;
 use crate::ledger::SCRIPT;
 
+/// Begins the name and the key of each job that writes to the ledger.
+pub const NAME_PREFIX: &str = "chaos-";
 /// Longest time for a request. Then the client tries another node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 /// Shortest and longest wait before a request is repeated. The wait doubles each time, because a client that repeats at
@@ -95,7 +97,7 @@ impl Workload {
 
     fn spec(&self) -> Value {
         let number = self.submitted.fetch_add(1, Ordering::Relaxed);
-        let key = format!("chaos-{}-{number}", self.seed);
+        let key = format!("{NAME_PREFIX}{}-{number}", self.seed);
         let mut rng = self.rng();
         let turns = if rng.random_ratio(1, LONG_JOB_DIVISOR) { rng.random_range(1..=MAX_TURNS) } else { 0 };
         json!({
