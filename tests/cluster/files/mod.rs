@@ -1,6 +1,7 @@
 //! Tests stored files: the inputs of jobs, and what jobs leave.
 
 mod checkpoints;
+mod cleanup;
 mod compression;
 mod ends;
 mod following;

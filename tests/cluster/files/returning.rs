@@ -3,7 +3,7 @@
 use super::Desk;
 use crate::cluster::Cluster;
 
-async fn run(script: &str) -> String {
+pub async fn run(script: &str) -> String {
     let cluster = Cluster::with(1, |_| "--slots 4".to_owned()).await;
     Desk::at(&cluster).shell(script).await.success()
 }

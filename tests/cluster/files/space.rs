@@ -25,7 +25,7 @@ async fn shell(cluster: &Cluster, script: &str) -> String {
     Desk::at(cluster).shell(script).await.success().trim().to_owned()
 }
 
-async fn wait_for_output(cluster: &Cluster, script: &str, expected: &str) {
+pub async fn wait_for_output(cluster: &Cluster, script: &str, expected: &str) {
     eventually(script, seconds(90), async || {
         let output = shell(cluster, script).await;
         if output == expected { Ok(()) } else { Err(output) }

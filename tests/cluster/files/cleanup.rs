@@ -1,0 +1,182 @@
+//! Tests that `parallel --trc` frees what has arrived, loses nothing else, and continues with `--resume`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use flockwork::model::features::FEATURE_LEVEL;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+use super::Desk;
+use super::returning::run;
+use super::space::{wait_for_output, wait_for_pieces};
+use crate::cluster::Cluster;
+use crate::faults::disks::TinyDisk;
+use crate::program::Running;
+use crate::seconds;
+
+/// Returns the address of a relay to node 0, whose members seem to run 0.6.0. `answer` can answer a request itself.
+async fn old_node(cluster: &Cluster, answer: impl Fn(&str) -> Option<&'static str> + Send + Sync + 'static) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let node = cluster.node(0).http_addr().to_owned();
+    let answer = Arc::new(answer);
+    tokio::spawn(async move {
+        while let (Ok((client, _)), Ok(node)) = (listener.accept().await, TcpStream::connect(&node).await) {
+            tokio::spawn(relay(client, node, Arc::clone(&answer)));
+        }
+    });
+    address
+}
+
+async fn relay(
+    mut client: TcpStream,
+    mut node: TcpStream,
+    answer: Arc<impl Fn(&str) -> Option<&'static str>>,
+) -> std::io::Result<()> {
+    loop {
+        let [mut request, mut response] = [(); 2].map(|()| Vec::with_capacity(1 << 16));
+        let read = tokio::select! {
+            read = client.read_buf(&mut request) => read?,
+            read = node.read_buf(&mut response) => read?,
+        };
+        if read == 0 {
+            return Ok(());
+        }
+        match answer(&String::from_utf8_lossy(&request)) {
+            Some(body) => response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into(),
+            None => node.write_all(&request).await?,
+        }
+        let level = format!("\"feature_level\":{FEATURE_LEVEL}");
+        let response = String::from_utf8_lossy(&response).replace(&level, "\"feature_level\":5");
+        client.write_all(response.as_bytes()).await?;
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn stale_list_of_an_old_node_loses_no_result() {
+    let cluster = Cluster::of(1).await;
+    for (command, expected) in [("cp a out", "0\nresult\n"), ("cp a out; false", "1\nout\nresult\n")] {
+        let lags = AtomicBool::new(true);
+        let address = old_node(&cluster, move |request| {
+            let is_list = request.starts_with("GET /v1/jobs/") && request.contains("/files HTTP");
+            (is_list && lags.swap(false, Ordering::Relaxed)).then_some(r#"{"files": []}"#)
+        });
+        let script = format!(
+            "echo result >a; set +e; flockwork parallel --addr {} --trc out ': {{}}; {command}' ::: a; echo $?
+            test -e out || flockwork fetch last; cat out",
+            address.await
+        );
+        assert_eq!(Desk::at(&cluster).shell(&script).await.success(), expected);
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn input_that_changes_during_its_upload_is_named() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let path = desk.path("busy");
+    let address = old_node(&cluster, move |request| {
+        if request.starts_with("POST") {
+            let size = path.metadata().unwrap().len() + 1;
+            std::fs::write(&path, size.to_string().chars().cycle().take(size as usize).collect::<String>()).unwrap();
+        }
+        None
+    });
+    let script =
+        format!("echo >busy; echo x >calm; flockwork run --addr {} --in busy --in calm -- true", address.await);
+    let said = desk.shell(&script).await.err;
+    assert!(said.contains("warning: busy changed during the upload"), "{said}");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn result_with_a_late_write_error_stays_until_resume_collects_it() {
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/files/late_error.c");
+    let script = r#"touch 777 5000000
+        trc() { env "$@" flockwork parallel --joblog log --resume --trc {}.o \
+            "unset LD_PRELOAD; echo >>$PWD/runs; head -c {} /dev/zero >{}.o" ::: 777 5000000; }
+        for call in close fsync; do
+            trc LD_PRELOAD=$PWD/late.so FAILING_CALL=$call FAILING_SIZE=777 || echo $?
+            flockwork fetch last --to $call; rm -f 777.o
+            trc; echo $(cat *.o | wc -c) $(wc -l <runs); rm log runs
+        done"#;
+    let output = run(&format!("cc -shared -fPIC -o late.so {source}; {script}")).await;
+    assert_eq!(output, "255\nclose/777.o\n5000777 2\n255\nfsync/777.o\n5000777 2\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn resume_collects_ended_and_running_tasks_and_repeats_a_changed_one() {
+    let script = r#"for name in a b c d e; do echo $name >$name; done; touch a.go e.go runs
+        set -- flockwork parallel -j3 --joblog log --resume --trc {}.o \
+            "echo {} >>$PWD/runs; until test -e $PWD/{}.go; do sleep .1; done; cp {} {}.o" ::: a b c d e
+        "$@" &
+        until grep -q d runs && grep -q a.go log && flockwork job last.4 >&2; do sleep .1; done; kill -9 $!
+        touch b.go d.go; echo new >d
+        "$@" &
+        until test -e e.o; do sleep .1; done; touch c.go; wait $!
+        echo $(cat ?.o) / $(sort runs) / $(cut -f1 log | sort)"#;
+    assert_eq!(run(script).await, "a b c new e / a b c d d e / 1 2 3 4 5 Seq\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn inputs_are_freed_unless_another_upload_has_the_same_bytes() {
+    let cluster = Cluster::of(1).await;
+    let script = r"for name in base own before after; do head -c 1M /dev/urandom >$name; done
+        upload() { flockwork rm $(flockwork submit --wait --in $1 -- true); }
+        upload before; flockwork parallel --bf base --trc {}.o 'cat base {} >{}.o' ::: own before after; upload after";
+    Desk::at(&cluster).shell(script).await.success();
+    wait_for_pieces(&cluster, 2).await;
+}
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn input_that_was_freed_while_its_task_waited_is_sent_again() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    // Tasks 1 and 3 have the same stored directory.
+    let script = r#"head -c 4M /dev/urandom >a; head -c 4M /dev/urandom >b
+        flockwork parallel -j1 --trc {#}.o "until test {} = a -o -e $PWD/go; do sleep .1; done; cksum {} >{#}.o; echo" ::: a b a
+        cmp 1.o 3.o"#;
+    let mut running = Running::start(desk.command("sh"), ["-ec", script]);
+    running.line().await;
+    wait_for_pieces(&cluster, 2).await;
+    wait_for_pieces(&cluster, 1).await;
+    std::fs::write(desk.path("go"), "").unwrap();
+    running.finish().await.success();
+}
+
+async fn passes_through_disks_of_300_mib(script: &str) {
+    let mut cluster = Cluster::with(3, |_| "--slots 2".to_owned()).await;
+    let mut disks = Vec::new();
+    for node in 0..3 {
+        let Some(disk) = TinyDisk::of_node(&mut cluster, node, "300m").await else { return };
+        disks.push(disk);
+    }
+    cluster.converge().await;
+    let desk = Desk::at(&cluster);
+    Running::start(desk.command("sh"), ["-ec", script]).finish_within(seconds(1_200)).await.success();
+    wait_for_output(&cluster, "flockwork df | awk '/^node-/ { print $2 }' | sort -u", "0B").await;
+}
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn gigabyte_of_inputs_and_results_passes_through_small_disks() {
+    let script = r"for n in $(seq 64); do head -c 8M /dev/urandom >$n; done
+        flockwork parallel --trc {}.o 'tr a b <{} >{}.o' ::: $(seq 64)
+        for n in $(seq 64); do tr a b <$n | cmp - $n.o; done";
+    passes_through_disks_of_300_mib(script).await;
+}
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn results_of_one_array_pass_through_small_disks() {
+    let script = r"touch $(seq 60)
+        flockwork parallel --trc {}.o 'head -c 8M /dev/urandom >{}.o; md5sum {}.o' ::: $(seq 60) >sums
+        test $(md5sum -c sums | grep -c OK) = 60";
+    passes_through_disks_of_300_mib(script).await;
+}
