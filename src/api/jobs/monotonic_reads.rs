@@ -95,7 +95,10 @@ async fn check_record(app: &App, record: &Job) -> Result<(), ApiError> {
 }
 
 async fn check_missing(app: &App, prefix: JobIdPrefix) -> Result<(), ApiError> {
-    for id in seen_jobs() {
+    let seen = seen_jobs();
+    // The ids of a flow and of its steps do not show that they belong together.
+    let is_only_relative = seen.len() == 1;
+    for id in seen {
         let has_prefix = (prefix.low..=prefix.high).contains(&id);
         let (is_named, is_its_array) = match prefix.task {
             Some(number) => (id == prefix.low.of_task(number), has_prefix),
@@ -103,8 +106,8 @@ async fn check_missing(app: &App, prefix: JobIdPrefix) -> Result<(), ApiError> {
         };
         if is_named {
             confirm_loss(app, id, JobStage::Stored).await?;
-        } else if is_its_array {
-            // An array may have no task with this number.
+        } else if is_its_array || is_only_relative {
+            // The task or step may never have existed, so the record that the client has seen decides.
             match app.job_as_found(id.into()).await {
                 Err(error) if error.status == StatusCode::NOT_FOUND => confirm_loss(app, id, JobStage::Stored).await?,
                 found => check_record(app, &found?.record).await?,

@@ -355,16 +355,11 @@ pub(crate) async fn read(
     JobPath(prefix): JobPath,
     _: NoQuery,
 ) -> Result<Json<JobView>, ApiError> {
-    let found = app.job(prefix).await;
+    let answer = app.job(prefix).await?;
     // The client may know a flow only through one of its steps.
-    let may_be_old_flow = match &found {
-        Ok(answer) => answer.record.is_flow() && !answer.record.state().is_terminal(),
-        Err(error) => error.status == StatusCode::NOT_FOUND,
-    };
-    if may_be_old_flow {
+    if answer.record.is_flow() && !answer.record.state().is_terminal() {
         monotonic_reads::check_all(&app).await?;
     }
-    let answer = found?;
     Ok(Json(view_with_result(&app, &answer).await))
 }
 

@@ -167,7 +167,7 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
         return Ok(of_steps);
     };
     // Only the flow knows why a step was skipped that also waits for a job outside of it.
-    let (flow, _) = wait_once(&client, id, None).await?;
+    let (flow, _) = wait_once(&client, id, None).await.map_err(|failure| failure.while_waiting_for(&[id]))?;
     Ok(if flow.state == JobState::Succeeded { code } else { exit::FAILED })
 }
 
@@ -187,7 +187,8 @@ async fn submit_whole(
         let [outcome] = outcomes.as_slice() else {
             return Err(Failure::internal("the node did not answer with exactly one job"));
         };
-        let flow = client.job(outcome.id()?).patient().await?;
+        let id = outcome.id()?;
+        let flow = client.job(id).patient().await.map_err(|failure| failure.while_waiting_for(&[id]))?;
         submits += 1;
         if flow.state != JobState::Pending || submits == MAX_SUBMITS {
             if outcome.is_below_durability {

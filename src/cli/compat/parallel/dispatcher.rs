@@ -449,9 +449,11 @@ impl Dispatcher<'_> {
         if self.plan.journal.is_kept() {
             "the submitted tasks are not affected: the same command with --resume collects them"
         } else if self.has_returns {
-            "the submitted tasks are not affected: `flockwork fetch last --follow` copies their files"
+            "the submitted tasks are not affected: `flockwork fetch last --follow` copies their files, and then \
+             `flockwork logs last` shows their output"
         } else {
-            "the submitted tasks are not affected: `flockwork wait last` waits again"
+            "the submitted tasks are not affected: `flockwork wait last` waits again, and then \
+             `flockwork logs last` shows their output"
         }
     }
 
