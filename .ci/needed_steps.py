@@ -30,6 +30,8 @@ NEEDS = {
     "systemd": "src/cli/add/ src/cli/node/ src/node_command/ src/node/start/ src/executor/handover/ tests/systemd/",
     "package": "packaging/ Cargo.toml",
     "release work": "src/model/jobs/ src/node/work/ src/cli/jobs/ tests/cluster/jobs/work/",
+    "release relay": "src/api/jobs/ src/cli/client/ src/cli/jobs/ src/cli/submit/ src/cli/compat/parallel/"
+    " python/flockrun/ tests/relay/",
     "release lives": "src/protocol/cluster/ src/protocol/parts/cluster/ src/protocol/verdict/ src/node/joining"
     " src/node/seeds src/node/address src/cli/node/addresses/ src/cli/cluster/ tests/lives/",
     "release loads": "src/model/cluster/timeouts src/protocol/cluster/failure_detector src/io/net/ src/node/node_loop"

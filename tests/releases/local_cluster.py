@@ -70,11 +70,11 @@ class LocalCluster:
             raise CommandError(f"{process.args!r} printed no line:\n{(self.home / 'log').read_text()[-2000:]}")
         return json.loads(line)
 
-    def start_node(self, name: str, *options: str) -> None:
+    def start_node(self, name: str, *options: str, slots: int = 8, profile: str = "local") -> None:
         """Starts a node with the data directory `home/name`, and waits until it is ready."""
         seed = ["--seed", self.nodes[0]["cluster_addr"]] if self.nodes else []
         process = self.start(
-            *["node", "--name", name, "--data-dir", name, "--profile", "local", "--slots", "8", "-o", "json"],
+            *["node", "--name", name, "--data-dir", name, "--profile", profile, "--slots", str(slots), "-o", "json"],
             *["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--until-stdin-closes", *seed, *options],
         )
         self.nodes.append(self.next_line(process))
@@ -108,10 +108,10 @@ class LocalCluster:
         """Returns the JSON of a command that must succeed."""
         return json.loads(self.output("-o", "json", *arguments))
 
-    def get(self, path: str) -> bytes:
-        """Returns the answer of the first node to a GET request."""
+    def get(self, path: str, node: dict[str, Any] | None = None) -> bytes:
+        """Returns the answer of a node, by default the first, to a GET request."""
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(f"http://{self.nodes[0]['http_addr']}{path}", timeout=TIMEOUT_SECONDS) as answer:
+        with opener.open(f"http://{(node or self.nodes[0])['http_addr']}{path}", timeout=TIMEOUT_SECONDS) as answer:
             return bytes(answer.read())
 
     def wait_for_agreement(self) -> None:
