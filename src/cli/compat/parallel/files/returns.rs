@@ -143,13 +143,15 @@ async fn copy_left(client: &Client, job: &JobView, task: &Task, shared: &Shared)
 
 /// A file that the task has not written is no failure, as in GNU parallel.
 async fn copy(client: &Client, id: ObjectId, task: &Task, shared: &Shared) -> Result<u64, Failure> {
-    let (job, _) = wait_once(client, id, None).await?;
-    let hint = format!("`flockwork fetch {} --to DIR` copies its files", job.short_id());
-    let (copied, may_lack_files) = copy_left(client, &job, task, shared).await.map_err(|failure| {
+    let advise = |failure: Failure, name: String| {
         // `Failed` would tell `--resume` that the cluster lacks the files.
         let failure = if failure.kind == Kind::Failed { Failure { kind: Kind::Internal, ..failure } } else { failure };
+        let hint = format!("`flockwork fetch {name} --to DIR` copies its files");
         if failure.hint.is_none() || failure.kind == Kind::Unreachable { failure.with_hint(hint) } else { failure }
-    })?;
+    };
+    let (job, _) = wait_once(client, id, None).await.map_err(|failure| advise(failure, id.to_string()))?;
+    let (copied, may_lack_files) =
+        copy_left(client, &job, task, shared).await.map_err(|failure| advise(failure, job.short_id()))?;
     if may_lack_files && shared.cleans_up {
         shared.doubtful.borrow_mut().insert(task.number);
         warn("--cleanup spares the tasks that lack a file, because a node is older than 0.7.0".to_owned());
