@@ -111,7 +111,7 @@ impl Journal {
                 match delivery {
                     Delivery::Whole => _ = self.undelivered.entry(earlier.array).and_modify(|count| *count -= 1),
                     Delivery::Broken => {
-                        _ = self.open.insert(task, EarlierTask { breaks: earlier.breaks + 1, ..earlier })
+                        _ = self.open.insert(task, EarlierTask { breaks: earlier.breaks + 1, ..earlier });
                     }
                     Delivery::Partial => {}
                 }
