@@ -13,6 +13,7 @@ use super::caches::files::CachedFile;
 use super::caches::people::CacheDir;
 use super::cgroups::node_cgroup::Tick;
 use super::drivers::workers::WorkerLink;
+use super::files::input_paths::InputPaths;
 use super::files::live::Checkpoints;
 use super::files::outputs::PodOutputs;
 use super::files::work_dirs::WorkDir;
@@ -89,6 +90,8 @@ pub(super) struct PodFacts {
     pub(super) displaced: OnceLock<String>,
     /// The number of files and links that the pod got as inputs.
     pub(super) input_files: OnceLock<u64>,
+    /// Only for a job that keeps no files.
+    pub(super) input_paths: OnceLock<InputPaths>,
     /// Why the pod did not get the checkpoint of an earlier attempt.
     pub(super) lost_checkpoint: OnceLock<String>,
     /// Says which files of `files_from` differ from those that the user may expect.

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
+use super::input_paths::InputPaths;
 use super::window::Window;
 use crate::caches::files::{CachedFile, FileCache};
 use flockwork_model::file::{Attributes, DIRECTORY_MODE, TOP, Tree, count_with_directories};
@@ -60,6 +61,8 @@ pub struct JobInputs {
     files: AtomicUsize,
     /// The number of files and links, without directories.
     written: AtomicUsize,
+    /// The written files that the job may remove.
+    pub(super) paths: Mutex<InputPaths>,
     pub(super) threads: TaskTracker,
     pub(super) window: Window<4>,
     /// Allows one list of the files of an array in memory that is not counted yet.

@@ -6,6 +6,7 @@
 mod access;
 mod data_trees;
 pub(super) mod download;
+pub(super) mod input_paths;
 mod inputs;
 pub(super) mod live;
 pub(super) mod outputs;
@@ -232,6 +233,9 @@ async fn write_inputs(
     let Err((path, error)) = finish_inputs(pod, &inputs, &dir, Box::pin(fetching)).await? else {
         // `input_files` is set only here.
         let _ = pod.facts.input_files.set(inputs.written());
+        if spec.files_out.is_empty() {
+            let _ = pod.facts.input_paths.set(std::mem::take(&mut *inputs.paths.lock()));
+        }
         let notes = std::mem::take(&mut *inputs.notes.lock());
         if let Some(note) = notes.into_iter().take(MAX_INPUT_NOTES).reduce(|all, note| format!("{all}; {note}")) {
             let _ = pod.facts.input_note.set(note);

@@ -89,6 +89,9 @@ impl JobInputs {
         download: Download<'_>,
     ) -> Result<(), RequestError> {
         self.count_written(files.len());
+        if !is_data {
+            self.paths.lock().add(files.iter().map(|input| &input.path));
+        }
         let files = files.into_iter().map(|input| InputFile { mode: self.mode_for(input.mode, is_data), ..input });
         let (packed, files): (Vec<_>, Vec<_>) = files.partition(|input| input.place.is_some());
         let download = |file: FileRef| self.within_window(file.size, download(file));

@@ -120,6 +120,8 @@ impl CarriedPod {
             lost_checkpoint,
             input_note,
             cwd: _,
+            // Too large to carry. All inputs then count as present.
+            input_paths: _,
             // These are set at the end.
             out_of_memory: _,
             killed_processes: _,

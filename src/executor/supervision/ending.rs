@@ -80,6 +80,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         && !pod.session.has_sent_checkpoint();
     let clear = move || {
         let wrote_checkpoint = has_files && may_miss_checkpoint && ended.has_checkpoint_file();
+        let inputs = remaining_inputs(&ended);
 
         let (left, mut known) = collect_artifacts(&clearing.work_dirs.private, &ended, key, has_files, keeps_directory);
         known.wrote_checkpoint = wrote_checkpoint;
@@ -104,7 +105,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         {
             known.read_only = Some(dir.display().to_string());
         }
-        known.deleted_files = known.deleted_files.saturating_sub(ended.facts.input_files.get().copied().unwrap_or(0));
+        known.deleted_files = known.deleted_files.saturating_sub(inputs);
         if !works_in_own || keeps_files || by_itself.is_none() {
             known.deleted_files = 0;
         }
@@ -206,6 +207,15 @@ fn collect_artifacts(
     }
     known.lost_output = pod.log.loss();
     (left, known)
+}
+
+/// The number of input files that are still in the work directory. Blocks.
+fn remaining_inputs(pod: &Pod) -> u64 {
+    let Some(all) = pod.facts.input_files.get() else { return 0 };
+    match (pod.facts.input_paths.get(), pod.work_dir_path()) {
+        (Some(paths), Some(work_dir)) => all.saturating_sub(paths.count_removed(&work_dir)),
+        _ => *all,
+    }
 }
 
 /// Reads the job's result file, if there is one. The job can have created anything at this path. Therefore the function

@@ -113,6 +113,8 @@ async fn parallel_warns_of_deleted_results_and_names_the_files_that_existed() {
     let deleted = said(&desk, "touch a.txt; flockwork parallel -j1 --project cp {} {}.gz ::: a.txt a.txt").await;
     assert_eq!(deleted.matches("was deleted: `--return FILE` keeps").count(), 1, "{deleted}");
     assert!(deleted.contains("like these: 1;") || deleted.contains("and 1 more"), "{deleted}");
+    let replaced = said(&desk, "flockwork parallel --project gzip ::: a.txt").await;
+    assert!(replaced.contains("1 file that it left in its own directory was deleted"), "{replaced}");
     let missed = said(&desk, "flockwork parallel --trc {.}.gz mv {} {}.gz ::: a.txt").await;
     assert!(missed.contains("--return `a.gz` matched no file: the working directory had `a.txt.gz`"), "{missed}");
 }
