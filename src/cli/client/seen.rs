@@ -80,7 +80,7 @@ impl Seen {
         }
     }
 
-    pub(super) fn raise(&mut self, job: ObjectId, stage: JobStage) {
+    pub(crate) fn raise(&mut self, job: ObjectId, stage: JobStage) {
         let known = self.stages.get(job).unwrap_or(stage);
         self.stages.insert(job, stage.max(known));
     }

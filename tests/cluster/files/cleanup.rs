@@ -109,6 +109,18 @@ async fn result_with_a_late_write_error_stays_until_resume_collects_it() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
+async fn resume_runs_a_task_with_a_broken_delivery_again_if_a_shared_file_has_changed() {
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/files/late_error.c");
+    let script = r#"touch a; head -c 777 /dev/zero >base
+        trc() { env "$@" flockwork parallel --joblog log --resume --basefile base --trc {}.o \
+            "unset LD_PRELOAD; cp base {}.o" ::: a; }
+        trc LD_PRELOAD=$PWD/late.so FAILING_CALL=close FAILING_SIZE=777 || echo $?
+        echo new >base; trc; cat a.o"#;
+    assert_eq!(run(&format!("cc -shared -fPIC -o late.so {source}; {script}")).await, "255\nnew\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
 async fn resume_collects_ended_and_running_tasks_and_repeats_a_changed_one() {
     let script = r#"for name in a b c d e; do echo $name >$name; done; touch a.go e.go runs
         set -- flockwork parallel -j3 --joblog log --resume --trc {}.o \

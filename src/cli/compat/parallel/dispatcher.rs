@@ -478,7 +478,11 @@ impl Dispatcher<'_> {
         self.tell_cleanup(Event::End);
         if let Some((events, cleaned)) = self.cleanup {
             drop(events);
-            with_spinner("removing the files from the cluster", cleaned).await.unwrap_or(Ok(()))?;
+            if let Ok(Err(failure)) = with_spinner("removing the files from the cluster", cleaned).await {
+                // The journal calls the unsynced output delivered, so `--resume` would remove its stored copy.
+                self.plan.journal.delete();
+                return Err(failure);
+            }
         }
         self.plan.inputs.finish()?;
         if !self.report.is_incomplete && !self.is_stopped {

@@ -4,7 +4,7 @@
 //! - A task is collected only if its [`fingerprint`] is the same. Otherwise it runs again, as it does without a journal.
 //! - The journal is deleted when all tasks are reported completely.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
-use flockwork_views::JobView;
+use flockwork_views::{JobStage, JobView};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +24,7 @@ use super::task::TaskBuilder;
 use crate::client::Client;
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind};
+use crate::output::render::note;
 use crate::session::Session;
 use crate::submit::warnings::warn;
 
@@ -140,6 +141,11 @@ impl Journal {
         }
     }
 
+    /// The tasks that are in the joblog, although their results have not arrived.
+    pub(super) fn broken(&self) -> BTreeSet<u32> {
+        self.open.iter().filter(|(_, task)| task.breaks > 0).map(|(number, _)| *number).collect()
+    }
+
     /// Tells the cleanup about the arrays of earlier commands.
     pub(super) fn cleanup_events(&self) -> impl Iterator<Item = Event> {
         self.undelivered.iter().map(|(array, awaited)| Event::Inherited { array: *array, awaited: *awaited })
@@ -159,9 +165,15 @@ impl Journal {
         if by_array.is_empty() {
             return Ok(BTreeMap::new());
         }
+        for array in by_array.keys() {
+            session.seen.lock().raise(*array, JobStage::Stored);
+        }
         let client = &session.client()?.persistent();
         let reads = stream::iter(by_array).map(|(array, tasks)| collectable_of(client, array, tasks, repeats_failed));
         let tasks = with_spinner("looking for earlier tasks", reads.buffer_unordered(MAX_READS).try_concat()).await?;
+        if !tasks.is_empty() {
+            note("tasks that --resume collects have the directories and variables of the earlier command");
+        }
         Ok(tasks.into_iter().map(|task| (task.noted.number, task)).collect())
     }
 }
@@ -208,7 +220,7 @@ pub(super) fn fingerprint(builder: &TaskBuilder, input: &TaskInput) -> Result<u6
     for path in &task.returns {
         add(path.name.as_bytes());
     }
-    for path in builder.transfers(input)? {
+    for path in builder.transfers(input)?.iter().chain(builder.paths.shared()) {
         add(path.local().as_os_str().as_bytes());
         // The time of a directory changes when results return into it.
         if let Some(file) = path.local().metadata().ok().filter(std::fs::Metadata::is_file) {

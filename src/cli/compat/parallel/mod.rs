@@ -155,19 +155,18 @@ async fn inputs(session: &Session, args: &ParallelArgs, words: &Words, journal: 
         finished.contains(&input.number) || files.is_some_and(|files| files.stdout.is_file())
     };
     let collectable = journal.collectable(session, args.resume_failed).await?;
+    let broken = journal.broken();
     let of_journal = journal.is_kept().then(|| Arc::clone(&builder));
     let numbered = items.zip(1..=u32::MAX).map(move |(input, number)| {
         let mut input = TaskInput { number, ..input? };
-        let earlier = collectable.get(&number).copied();
-        let is_finished = is_finished(&input);
-        if is_finished && earlier.is_none_or(|task| task.breaks == 0) {
+        if is_finished(&input) && !broken.contains(&number) {
             return Ok(None);
         }
         if let Some(builder) = &of_journal {
             input.fingerprint = journal::fingerprint(builder, &input)?;
         }
-        input.earlier = earlier.filter(|task| task.noted.fingerprint == input.fingerprint);
-        Ok((!is_finished || input.earlier.is_some()).then_some(input))
+        input.earlier = collectable.get(&number).copied().filter(|task| task.noted.fingerprint == input.fingerprint);
+        Ok(Some(input))
     });
     let items = Box::new(numbered.filter_map(Result::transpose));
     Ok(Inputs { items, builder, names, is_stream })
