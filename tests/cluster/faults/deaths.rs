@@ -318,7 +318,7 @@ async fn forgotten_node_can_join_again() {
 #[tokio::test]
 #[ignore = ".ci/run"]
 async fn impact_warns_of_absent_nodes_that_have_the_last_copies() {
-    let mut cluster = Cluster::with(3, |_| "--replicas 2".to_owned()).await;
+    let mut cluster = Cluster::with(3, |_| "--replicas 2 --enable-fault-injection".to_owned()).await;
     cluster.submit_all(0, &vec![json!({"command": ["true"], "delay": "1h"}); 60], false).await;
     cluster.converge().await;
     // Both fall silent at once, so that no repair comes between.
