@@ -333,7 +333,7 @@ async fn sources_of(works: &mut Works<'_>, job: &JobView, version: Version) -> R
         }
         return Ok(sources);
     }
-    let jobs = counted_jobs(works, job).await?;
+    let jobs = counted_jobs(works, job, version == Version::default()).await?;
     for (_, task) in &jobs {
         notes::show(task);
     }

@@ -100,7 +100,12 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
 }
 
 /// Returns the number of each task of an array, with the job that has its row.
-pub(super) async fn counted_jobs(works: &mut Works<'_>, array: &JobView) -> Result<Vec<(u32, JobView)>, Failure> {
+/// With `expects_ends`, a warning names the tasks that have not ended.
+pub(super) async fn counted_jobs(
+    works: &mut Works<'_>,
+    array: &JobView,
+    expects_ends: bool,
+) -> Result<Vec<(u32, JobView)>, Failure> {
     let tasks = tasks_of(works, array, true).await?;
     let retried: Vec<String> = tasks.iter().filter(|task| task.is_retry).map(|task| task.number.to_string()).collect();
     if let Some(numbers) = listed(retried.iter().cloned(), retried.len()) {
@@ -109,6 +114,10 @@ pub(super) async fn counted_jobs(works: &mut Works<'_>, array: &JobView) -> Resu
     let failed: Vec<&Task> = tasks.iter().filter(|task| task.state == JobState::Failed).collect();
     if let Some(numbers) = listed(failed.iter().map(|task| task.number.to_string()), failed.len()) {
         note(&format!("warning: these tasks have failed, so their files may be incomplete: {numbers}"));
+    }
+    let open: Vec<&Task> = tasks.iter().filter(|task| !task.state.is_terminal() && !task.is_retry).collect();
+    if expects_ends && let Some(numbers) = listed(open.iter().map(|task| task.number.to_string()), open.len()) {
+        note(&format!("warning: these tasks have not ended: {numbers}; `fetch --follow` waits for their files"));
     }
     Ok(tasks.into_iter().filter_map(|task| Some((task.number, task.job?))).collect())
 }

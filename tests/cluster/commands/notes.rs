@@ -221,3 +221,19 @@ async fn tasks_of_parallel_move_to_the_only_node_with_their_directory() {
     let Some(ran) = on_laptop(&cluster, script).await else { return };
     assert_eq!(ran.success(), "1\n1\n1\n1\n");
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn fetch_names_the_missing_file_of_a_step_and_the_tasks_that_have_not_ended() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    std::fs::write(desk.path("flow.toml"), "[steps.a]\nrun = 'touch a'\nfiles_out = ['a', 'typo']\n").unwrap();
+    said(&desk, "flockwork submit --wait -f flow.toml").await;
+    let of_flow = said(&desk, "flockwork fetch --flow last --to steps").await;
+    assert_eq!(of_flow.matches("`typo` matched no file").count(), 1, "{of_flow}");
+
+    let script = "flockwork submit --array 1-2 --own-dir --out z -- sh -c 'test {} = 1 || sleep 600; touch z'
+        until flockwork fetch last --to tasks 2>said; do sleep .1; done; cat said >&2";
+    let of_array = said(&desk, script).await;
+    assert!(of_array.contains("2; `fetch --follow` waits for their files"), "{of_array}");
+}

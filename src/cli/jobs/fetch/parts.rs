@@ -6,6 +6,7 @@ use flockwork_views::JobView;
 
 use super::{Fetch, Layout, copy};
 use crate::client::job_list::note_missing_jobs;
+use crate::client::notes;
 use crate::client::work::Works;
 use crate::jobs::flow_steps::{counted_steps, flow_of};
 use crate::output::error::{Failure, Kind};
@@ -40,7 +41,10 @@ impl Fetch<'_> {
             }
             let sources = match step.tasks {
                 Some(_) => self.sources(&mut works, &step).await?,
-                None => Vec::from_iter(super::Source::of_task(&step, self.args.version)),
+                None => {
+                    notes::show(&step);
+                    Vec::from_iter(super::Source::of_task(&step, self.args.version))
+                }
             };
             has_copied |= copy(self, &step, &sources, &directory).await?.is_some();
         }
