@@ -54,6 +54,11 @@ impl UnlistedHolders {
         self.unlisted.iter().filter(move |(_, copies)| copies.partitions.contains(partition)).map(|(node, _)| *node)
     }
 
+    /// Returns the partitions that have such holders.
+    pub(crate) fn partitions(&self) -> PartitionSet {
+        self.unlisted.values().flat_map(|copies| copies.partitions.iter()).collect()
+    }
+
     /// Notes that a node has a record of the partition.
     pub fn note_holder(&mut self, view: &ClusterView, node: NodeId, partition: Partition) {
         if !self.saved_partitions.get(&node).is_some_and(|held| held.contains(partition)) {

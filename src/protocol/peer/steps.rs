@@ -107,7 +107,8 @@ impl Peer {
         progress |= self.base.cluster.search_old_disk(now) | self.hand_out(now);
         if self.repair.refresh_ring(&mut self.base, now) {
             progress = true;
-            self.verdict.handle_view(self.base.cluster.view(), self.base.cluster.ring());
+            let (cluster, unlisted) = (&self.base.cluster, self.base.replica.unlisted_holders());
+            self.verdict.handle_view(cluster.view(), cluster.ring(), unlisted);
         }
         if let Some(concerned) = self.base.cluster.update_absences(now) {
             progress = true;

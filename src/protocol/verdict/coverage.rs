@@ -1,6 +1,7 @@
 //! `Coverage` finds the partitions that have no caught-up copy in reach, for the verdict, lists, exports and `forget`.
 //!
 //! - A *gap* opens when a member with records of a partition falls silent, and no live replica has any.
+//! - Gossip names a member's partitions only after a while. Until then, only the nodes that passed it a job know.
 //! - The gap closes when one of its silent holders serves again, or when all of them are forgotten. New jobs and new
 //!   replicas do not close it, because they bring none of the older records.
 //! - A node that has not seen the holders fall silent cannot tell what their temporary replicas have copied.
@@ -13,6 +14,7 @@ use flockwork_model::member::{ClusterView, Member, MemberState, PartitionSet, St
 use flockwork_model::part_time::full_time_members;
 
 use crate::ring::Ring;
+use crate::unlisted_holders::UnlistedHolders;
 
 /// The jobs that only absent members have.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -50,7 +52,7 @@ pub(super) struct Coverage {
 }
 
 impl Coverage {
-    pub(super) fn handle_view(&mut self, me: NodeId, view: &ClusterView, ring: &Ring) {
+    pub(super) fn handle_view(&mut self, me: NodeId, view: &ClusterView, ring: &Ring, unlisted: &UnlistedHolders) {
         // A node that starts knows only some of the members.
         if view.get(&me).is_none_or(|own| own.info.status.is_starting()) {
             return;
@@ -66,10 +68,11 @@ impl Coverage {
         for member in &members {
             if !is_alive(member) && self.was_alive.get(&member.info.node) != Some(&false) {
                 affected.union_with(&member.info.held_partitions);
+                affected.union_with(&unlisted.partitions());
             }
         }
         for partition in ring.all().filter(|partition| affected.contains(*partition)) {
-            if let Some(holders) = self.find_gap(partition, &members, ring) {
+            if let Some(holders) = self.find_gap(partition, &members, ring, unlisted) {
                 self.gaps.entry(partition).or_insert(holders);
             }
         }
@@ -77,7 +80,13 @@ impl Coverage {
     }
 
     /// Returns the silent holders of the partition, if no live member can stand in for them.
-    fn find_gap(&self, partition: Partition, members: &[&Member], ring: &Ring) -> Option<BTreeSet<NodeId>> {
+    fn find_gap(
+        &self,
+        partition: Partition,
+        members: &[&Member],
+        ring: &Ring,
+        unlisted: &UnlistedHolders,
+    ) -> Option<BTreeSet<NodeId>> {
         let preferred = ring.preference_list(partition);
         let mut silent = BTreeSet::new();
         let mut has_live_copy = false;
@@ -93,6 +102,11 @@ impl Coverage {
         let is_witnessed = silent.iter().any(|node| self.was_alive.get(node) == Some(&true));
         if !is_witnessed && !preferred.is_empty() && preferred.iter().all(|node| silent.contains(node)) {
             return Some(preferred.iter().copied().collect());
+        }
+        // A replica that has received a job passes it on to the other replicas.
+        let is_silent = |node: &NodeId| members.iter().any(|member| member.info.node == *node && !is_alive(member));
+        if unlisted.holders(partition).any(|node| preferred.contains(&node)) && preferred.iter().all(is_silent) {
+            silent.extend(preferred.iter().copied());
         }
         // A submit waits for a majority of the copies. Fewer holders have a record that is on its way, or has expired.
         if has_live_copy || (silent.len() as u32) < ring.majority_of(partition) {
@@ -114,11 +128,11 @@ impl Coverage {
             gaps += 1;
         }
         if gaps > 0 {
-            let mut held = PartitionSet::default();
+            let mut held: PartitionSet = self.gaps.keys().copied().collect();
             for member in full_time_members(view) {
                 held.union_with(&member.info.held_partitions);
             }
-            unreached.percent = (100 * gaps).div_ceil(held.iter().count().max(gaps)) as u32;
+            unreached.percent = (100 * gaps).div_ceil(held.iter().count()) as u32;
         }
         if !self.has_met_majority {
             unreached.holders.extend(full_time_members(view).map(|member| member.info.node).filter(is_down));

@@ -17,6 +17,7 @@ use super::finding::{Facts, SeedSearch};
 use super::reporter::{Observation, Reporter};
 use crate::ring::Ring;
 use crate::snapshot::Snapshot;
+use crate::unlisted_holders::UnlistedHolders;
 
 /// For how many probe intervals a refused connection proves that a member has stopped, for each down member. Down members
 /// are probed in turn, so the proof is renewed. Without a new one, the member may run again behind a broken link.
@@ -133,8 +134,8 @@ impl VerdictMonitor {
         self.relayed = relayed.into_iter().take(MAX_LISTED_PATHS).collect();
     }
 
-    pub(crate) fn handle_view(&mut self, view: &ClusterView, ring: &Ring) {
-        self.coverage.handle_view(self.me, view, ring);
+    pub(crate) fn handle_view(&mut self, view: &ClusterView, ring: &Ring, unlisted: &UnlistedHolders) {
+        self.coverage.handle_view(self.me, view, ring, unlisted);
     }
 
     pub(crate) fn handle_seed_search(&mut self, seeds: SeedSearch) {
