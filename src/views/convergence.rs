@@ -45,7 +45,7 @@ pub struct ConvergenceView {
     #[serde(default)]
     #[schema(required)]
     pub misplaced_copies: u32,
-    /// The old name of `misplaced_copies`. The next release removes it.
+    /// The old name of `misplaced_copies`.
     #[schema(deprecated)]
     pub strays: u32,
     /// The objects of the node that have too few copies, because members are down. `converged` does not depend on them.

@@ -459,17 +459,17 @@ pub(crate) struct WhereView {
     owner: Option<NodeRef>,
     /// The nodes that should store the job when all nodes are up.
     preference_list: Vec<NodeRef>,
-    /// The old name of `preference_list`. The next release removes it.
+    /// The old name of `preference_list`.
     home: Vec<NodeRef>,
     /// The nodes that store the job now. The first one is its owner.
     active_replicas: Vec<NodeRef>,
-    /// The old name of `active_replicas`. The next release removes it.
+    /// The old name of `active_replicas`.
     acting: Vec<NodeRef>,
     /// The nodes that should have the job on disk, and whether they have the latest copy.
     replicas: Vec<ReplicaView>,
     /// The node that received the submit.
     coordinator: NodeRef,
-    /// The old name of `coordinator`. The next release removes it.
+    /// The old name of `coordinator`.
     gateway: NodeRef,
     /// The node that runs the job. Null if the job does not run.
     executor: Option<NodeRef>,
@@ -577,7 +577,7 @@ async fn with_queue_setting(app: &App, view: JobView) -> JobView {
 
 /// Returns the view of a job with its result. If no node that has the result answers, the view has only the size of the
 /// result.
-async fn view_with_result(app: &App, answer: &JobSnapshot) -> JobView {
+pub(super) async fn view_with_result(app: &App, answer: &JobSnapshot) -> JobView {
     let (view, warning) =
         tokio::join!(with_queue_setting(app, view(app, answer)), warnings::of_job(app, &answer.record));
     let view = JobView { warning, ..view };
