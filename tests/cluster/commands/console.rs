@@ -120,6 +120,7 @@ async fn console_links_to_the_jobs_that_ran_twice_during_a_network_partition() {
     browser.open(&cluster.node(other).url(&format!("/#/jobs/{id}"))).await;
     browser.wait_for_text("merged two concurrent copies").await;
     browser.wait_for_text("union of attempts").await;
+    browser.wait_for_text(&format!("Ran at the same time as attempt 1 on {name}.")).await;
     let shown = cluster.flockwork(&[other], &["debug", "twin"]).await.success();
     assert!(shown.contains(&format!("attempt 1 on {name}")) && shown.contains("maximum for each writer"), "{shown}");
     browser.check_messages();

@@ -27,6 +27,7 @@ function Attempts({ job }) {
   const from = Date.parse(job.submitted_at);
   const until = Math.max(from + 1_000, isOpen ? nodeNow() : Date.parse(job.ended_at ?? job.submitted_at));
   const x = (time) => ((Math.min(Math.max(time, from), until) - from) / (until - from)) * Math.max(width - 2, 0);
+  const nameOf = (node) => job.attempts.find((attempt) => attempt.node === node)?.node_name ?? node;
   return html`<ol class="attempts" ref=${box}>
     ${job.attempts_omitted && html`<li class="quiet">${counted(job.attempts_omitted, "older attempt")}</li>`}
     ${job.attempts.map((attempt, at) => {
@@ -43,8 +44,8 @@ function Attempts({ job }) {
         </svg>
         ${attempt.reason && html`<p class="quiet">${attempt.reason}</p>`}
         ${isOpen && attempt.phase === "lost" && attempt.overlaps.some((other) => !other.certain) && html`<p class="quiet">If its node is only cut off, this attempt may still run there.</p>`}
-        ${attempt.overlaps.filter((other) => other.certain).map((other) => html`<p class="notice" key=${other.number}>
-          Ran at the same time as attempt ${other.number}. <a href="#/merges">Merges</a> shows for how long.</p>`)}
+        ${attempt.overlaps.filter((other) => other.certain).map((other) => html`<p class="notice" key=${`${other.number}${other.node}`}>
+          Ran at the same time as attempt ${other.number} on ${nameOf(other.node)}. <a href="#/merges">Merges</a> shows for how long.</p>`)}
       </li>`;
     })}
   </ol>`;
@@ -191,7 +192,7 @@ export function Job({ id, filters }) {
         ${array && spec.env?.FLOCKWORK_INPUT && html`<${Input} line=${spec.env.FLOCKWORK_INPUT} />`}
         ${data.steps ? html`<${FlowGraph} flow=${data} />` : explanation}
         ${tasks && !data.steps && html`<${Tasks} array=${data.id} title=${spec.schedule ? "Runs" : "Tasks"} filters=${filters} />`}`}
-      ${spec.files_out && data.attempts.length > 0 && !data.removed && ENDED.includes(data.state) && html`<${Files} job=${data} />`}
+      ${(spec.files_out || spec.sync) && data.attempts.length > 0 && !data.removed && ENDED.includes(data.state) && html`<${Files} job=${data} />`}
       ${data.attempts.length > 0 && html`<${Panel} title="Attempts"><${Attempts} job=${data} /><//>
         ${data.attempts.filter((attempt) => attempt.phase === "running" && !spec.handler).map((attempt) =>
           html`<${UseOfAttempt} key=${`${attempt.number}${attempt.node}`} job=${data} attempt=${attempt} />`)}
