@@ -153,7 +153,7 @@ fn table(printer: Printer, nodes: Vec<(NodeView, Value)>) -> List {
             node.addresses.http.clone(),
             node.backlog.to_string(),
             format!("{:.0}%", node.load.cpu * 100.0),
-            if printer.form == OutputForm::Wide { printable(&labels).into_owned() } else { shortened(&labels, 40) },
+            if printer.form == OutputForm::Wide { printable(&labels).into_owned() } else { shortened(&labels, 53) },
             printable(&node.version).into_owned(),
         ]);
         row.extend((printer.form == OutputForm::Wide).then(|| path::summary(&node.path)));

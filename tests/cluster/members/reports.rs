@@ -17,10 +17,12 @@ async fn live_nodes_report_missing_copies_after_a_node_death() {
     // With these timings the nodes create new copies after 10 s. They must agree before that.
     let view = eventually("a node agrees and misses copies", seconds(9), async || {
         let (_, view) = cluster.get(0, "/debug/convergence").await;
-        let is_right = view["converged"] == true && view["missing_copies"]["copied_from"].is_string();
+        // A node that has only heard of the death says "split", until the dead node refuses a connection from it.
+        let is_right = view["verdict"]["state"] == "converged" && view["missing_copies"]["copied_from"].is_string();
         if is_right { Ok(view) } else { Err(view.to_string()) }
     })
     .await;
+    assert_eq!(view["converged"], true);
     let partitions = &view["partitions"];
     assert_eq!((&partitions["in_sync"], &partitions["behind"]), (&partitions["total"], &json!([])));
     assert!(view["missing_copies"]["objects"].as_u64().is_some_and(|objects| (1..=30).contains(&objects)), "{view}");

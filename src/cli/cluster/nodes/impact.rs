@@ -57,6 +57,13 @@ pub(super) fn print_impact(printer: Printer, report: &ImpactView) -> io::Result<
         printer.paint(&format!("not safe to remove: {}", printable(warning)), Tone::Bad)
     } else if report.safe && jobs.running > 0 {
         printer.paint("its jobs would repeat unsaved work: `flockwork drain` waits for them", Tone::Bad)
+    } else if report.safe && !report.members.majority {
+        // A node that has left in an orderly way no longer counts for the majority.
+        let cost = "jobs with --on-partition pause stop, and the jobs of a silent node restart later";
+        printer.paint(
+            &format!("no data would be lost, but while it is down the others are no majority: {cost}"),
+            Tone::Bad,
+        )
     } else if report.safe {
         printer.paint("safe to stop: nothing would be lost or wait for it", Tone::Good)
     } else {
