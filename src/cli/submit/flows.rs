@@ -110,6 +110,7 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
     let client = session.client()?.persistent();
     let mut flow = read(Some(&client), args, (file, text), defaults).await?;
     flow.restore_earlier_specs(&client, args).await?;
+    flow.check_sizes()?;
     flow.check_secrets(&client).await?;
     // `--key` applies to each step. So a repeated submit is a new flow, which finds the steps of the first one.
     let spec = Spec { key: Some(random_key()), ..whole(session, &flow, &args.options.spec(Vec::new())?)? };

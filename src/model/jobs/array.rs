@@ -11,6 +11,8 @@
 pub mod group;
 mod placeholders;
 mod row;
+#[doc(hidden)]
+pub mod step_line;
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

@@ -247,6 +247,8 @@ fn input_of(record: &Arc<Job>) -> Input {
 fn hash_of_left_files(record: &Job) -> Option<CacheKey> {
     let has_all_tasks = record.submission.retry_of.is_none()
         && record.tasks.as_ref().is_some_and(|count| count.tasks.succeeded == count.tasks.total());
+    // The key of an array has the ids of the jobs whose files it reads, and a repeated submit gives those new ids.
+    let needs_origins = !record.spec().files_from.is_empty() && record.later().task_origins.is_some();
     match record.kind() {
         Kind::Job if record.state() == JobState::Succeeded => Some(match record.file_layers().as_slice() {
             // Earlier versions have stored keys of this form.
@@ -254,7 +256,7 @@ fn hash_of_left_files(record: &Job) -> Option<CacheKey> {
             layers => CacheKey::of(&layers),
         }),
         // Equal arrays have equal tasks, unless they have waited for other work.
-        Kind::Array if has_all_tasks && record.spec().only_awaited().is_empty() => record.cache_key(),
+        Kind::Array if has_all_tasks && !needs_origins && record.spec().only_awaited().is_empty() => record.cache_key(),
         Kind::Array => Some(CacheKey::of(&(&record.spec().array, record.later().task_origins?.key))),
         Kind::File | Kind::Job | Kind::Flow | Kind::Schedule | Kind::QueueSetting => None,
     }

@@ -10,7 +10,7 @@ use crate::client::Client;
 use crate::output::error::Failure;
 use crate::submit::hooks::scripts_in;
 use crate::submit::input_files::{
-    InputFile, LocalInputs, PROJECT, Project, Stored, StoredProject, TakenOut, Task, tasks_in,
+    InputFile, LocalInputs, PROJECT, Project, ProjectKind, Stored, StoredProject, TakenOut, Task, tasks_in,
 };
 
 /// The local files of a step.
@@ -93,7 +93,7 @@ impl<'a> Store<'a> {
             taken_out.add(LocalInputs::scan(self.directory, &[], &inputs.data, &inputs.tasks(spec)?)?.taken_out());
             outputs.extend(spec["files_out"].as_array().into_iter().flatten().filter_map(Value::as_str));
         }
-        let project = Project::scan(&taken_out)?;
+        let project = Project::scan(ProjectKind::Plain, &taken_out)?;
         project.warn_of_outputs(outputs);
         let stored = project.store(self.client).await?;
         self.project = Some((project, stored));

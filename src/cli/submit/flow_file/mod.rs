@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use flockwork_model::dependency::Condition;
 use flockwork_model::flow;
 use flockwork_model::id::ObjectId;
+use flockwork_model::spec::MAX_SPEC_BYTES;
 use inputs::{Inputs, Store};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -25,7 +26,7 @@ use super::hooks::Hooks;
 use super::job_options::JobOptions;
 use super::send::submit_all;
 use super::spec_file::{check_spec, read_spec};
-use crate::client::Client;
+use crate::client::{Client, random_key};
 use crate::json::spec_of;
 use crate::output::error::{Failure, Kind};
 use crate::session::Session;
@@ -47,8 +48,8 @@ struct Step {
     /// The spec, without its references to other steps.
     spec: Value,
     inputs: Inputs,
-    /// The command with `run` as the file has it, if that differs from the spec.
-    written_command: Option<Value>,
+    /// The commands that earlier versions made of `run`.
+    earlier_commands: Vec<Vec<String>>,
     after: Vec<Reference>,
     /// The steps whose files this one uses. Each is also in `after`.
     files_from: Vec<String>,
@@ -92,7 +93,7 @@ impl Flow {
             task_list::warn_of_missing_table(&name, &fields);
             let first_word = fields.get("run").and_then(|run| run.as_str()?.split_whitespace().next());
             let program = first_word.or_else(|| fields.get("command")?[0].as_str()).map(str::to_owned);
-            let mut written_command = None;
+            let mut commands = None;
             if let Some(run) = fields.remove("run") {
                 if fields.contains_key("command") {
                     return Err(wrong("`run` and `command` exclude each other".to_owned()));
@@ -100,10 +101,9 @@ impl Flow {
                 let run: String = serde_json::from_value(run).map_err(|error| wrong(format!("run: {error}")))?;
                 let lines = fields.get("array").and_then(|array| array["lines"].as_array());
                 let lines: Vec<&str> = lines.into_iter().flatten().filter_map(Value::as_str).collect();
-                let (as_written, command) = (json!(["sh", "-c", run]), shell_line::command_of(&name, &run, &lines));
-                let command = json!(command.map_err(|why| wrong(format!("run: {why}")))?);
-                written_command = (command != as_written).then_some(as_written);
-                fields.insert("command".to_owned(), command);
+                let forms = shell_line::commands_of(&name, &run, &lines).map_err(|why| wrong(format!("run: {why}")))?;
+                fields.insert("command".to_owned(), json!(forms.uncached));
+                commands = Some(forms);
             }
             let after = fields.remove("after").map_or(Ok(Vec::new()), serde_json::from_value::<Vec<String>>);
             let after = after.map_err(|error| wrong(format!("after: {error}")))?;
@@ -123,12 +123,19 @@ impl Flow {
             let mut inputs = Inputs::take_from(&mut fields).map_err(wrong)?;
             let title = flow.name.as_ref().map_or_else(|| name.clone(), |flow| format!("{flow}/{name}"));
             fields.entry("name").or_insert(Value::String(title));
-            let spec = defaults.spec(&name, fields);
+            let mut spec = defaults.spec(&name, fields);
             check_spec(&spec).map_err(wrong)?;
+            let mut earlier_commands = Vec::new();
+            if let Some(commands) = commands {
+                earlier_commands.extend(commands.earlier);
+                if spec["cache"] == true {
+                    spec["command"] = json!(commands.cached);
+                }
+            }
             if let Some(program) = program {
                 inputs.add_program(&program, &spec, &files_from);
             }
-            steps.insert(name.clone(), Step { name, spec, inputs, written_command, after, files_from });
+            steps.insert(name.clone(), Step { name, spec, inputs, earlier_commands, after, files_from });
         }
         let hooks = Hooks { on_failure: flow.on_failure, on_end: flow.on_end };
         in_order(steps).map(|steps| Self { name: flow.name, hooks, steps, task_lists }).map_err(wrong)
@@ -162,12 +169,12 @@ impl Flow {
         Ok(())
     }
 
-    /// Gives the steps the specs that version 0.2.0 wrote, if it has created their jobs with the same keys.
+    /// Gives the steps the specs that an earlier version wrote, if it has created their jobs with the same keys.
     pub(super) async fn restore_earlier_specs(&mut self, client: &Client, args: &SubmitArgs) -> Result<(), Failure> {
         for step in &mut self.steps {
             restore_array_fields(client, args, &mut step.spec).await;
             restore_without_scripts(client, &mut step.spec, self.hooks.scripts()).await;
-            if let Some(earlier) = step.written_command.clone() {
+            for earlier in step.earlier_commands.iter().map(|command| json!(command)) {
                 let field = EarlierField { name: "command", current: step.spec["command"].clone(), earlier };
                 field.restore(client, [&mut step.spec]).await;
             }
@@ -225,6 +232,36 @@ impl Flow {
             rest = later;
         }
         Ok(self.steps.iter().filter_map(|step| Some((step.name.clone(), ids.remove(&*step.name)?))).collect())
+    }
+
+    /// Checks that no step is too large for a node, which would refuse it only after the earlier steps have started.
+    pub(super) fn check_sizes(&self) -> Result<(), Failure> {
+        let ids: BTreeMap<&str, ObjectId> = self.steps.iter().map(|step| (&*step.name, ObjectId(u128::MAX))).collect();
+        for step in &self.steps {
+            let mut spec = step.spec_after(&ids);
+            if spec["key"].is_null() {
+                spec["key"] = json!(random_key());
+            }
+            let bytes = spec.to_string().len();
+            if bytes <= MAX_SPEC_BYTES {
+                continue;
+            }
+            let (subject, hint) = match spec["array"]["lines"].as_array() {
+                Some(rows) => (
+                    format!("with its {} rows, it", rows.len()),
+                    "remove unused columns, move a common prefix into `run`, or divide the rows among several steps",
+                ),
+                None => ("it".to_owned(), "send large input as a file, with files_in"),
+            };
+            let message = format!(
+                "step {} was refused, and no step runs: {subject} has {} KiB, and a step may have {} KiB",
+                step.name,
+                bytes.div_ceil(1 << 10),
+                MAX_SPEC_BYTES >> 10
+            );
+            return Err(Failure::new(Kind::Refused, message).with_hint(hint));
+        }
+        Ok(())
     }
 
     /// Checks that the secrets of all steps exist.
@@ -328,7 +365,7 @@ mod tests {
                 name: name.to_string(),
                 spec: json!({}),
                 inputs: Inputs::default(),
-                written_command: None,
+                earlier_commands: Vec::new(),
                 after: after.iter().map(reference).collect(),
                 files_from: Vec::new(),
             };

@@ -5,14 +5,36 @@
 
 use std::collections::BTreeSet;
 
-use crate::submit::warnings::{has_shell_characters, of_options_in_one_word};
+use crate::submit::warnings::of_options_in_one_word;
+use flockwork_model::array::step_line::{has_shell_characters, with_written_line};
 use flockwork_model::array::{Row, column_placeholder, columns_in, path_parts_in};
 
-/// Returns the command of a step. A step that is only one placeholder is meant to run its values.
-///
+/// The forms of a step's command.
+#[derive(Debug)]
+pub(super) struct Commands {
+    pub(super) uncached: Vec<String>,
+    pub(super) cached: Vec<String>,
+    /// The forms of the versions 0.2.0 and 0.6.0, which a `--key` must still find.
+    pub(super) earlier: [Vec<String>; 2],
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EmptyCell {
+    Word,
+    Nothing,
+}
+
 /// # Errors
 /// A placeholder is in a place where no variable is safe.
-pub(super) fn command_of(step: &str, run: &str, lines: &[&str]) -> Result<Vec<String>, String> {
+pub(super) fn commands_of(step: &str, run: &str, lines: &[&str]) -> Result<Commands, String> {
+    let written = ["sh", "-c", run].map(str::to_owned).to_vec();
+    let uncached = command_of(step, run, lines, EmptyCell::Word)?;
+    let cached = if uncached == written { written.clone() } else { with_written_line(&uncached, run) };
+    Ok(Commands { uncached, cached, earlier: [written, command_of(step, run, lines, EmptyCell::Nothing)?] })
+}
+
+/// A step that is only one placeholder is meant to run its values.
+fn command_of(step: &str, run: &str, lines: &[&str], empty: EmptyCell) -> Result<Vec<String>, String> {
     let (mut script, mut arguments) = (run.to_owned(), Vec::new());
     if run.trim() != "{}" && run.contains("{}") && lines.iter().any(|line| has_shell_characters(line)) {
         of_options_in_one_word(step, "{}", "FLOCKWORK_INPUT", lines.iter().copied());
@@ -22,7 +44,12 @@ pub(super) fn command_of(step: &str, run: &str, lines: &[&str]) -> Result<Vec<St
     for column in columns_in(run).collect::<BTreeSet<_>>() {
         let cells: Vec<String> = lines.iter().filter_map(|line| Row::parse(line)?.get(column)).collect();
         let (placeholder, variable) = (column_placeholder(column), format!("flockwork_cell_{}", arguments.len()));
-        if run.trim() != placeholder && cells.iter().any(|cell| !cell.is_empty() && has_shell_characters(cell)) {
+        let has_code = cells.iter().any(|cell| !cell.is_empty() && has_shell_characters(cell));
+        // An empty cell is no code, so it may stay where no variable is possible.
+        let has_empty_word = empty == EmptyCell::Word
+            && cells.iter().any(String::is_empty)
+            && with_variable(&script, &placeholder, &variable).is_ok();
+        if run.trim() != placeholder && (has_code || has_empty_word) {
             of_options_in_one_word(
                 step,
                 &placeholder,
@@ -187,7 +214,7 @@ mod tests {
     #[test]
     fn cells_stay_text() {
         let row = r#"{"a": "Tom & Jerry (1940)", "b c": "it's $HOME"}"#;
-        let command = super::command_of("s", "printf '%s|' {#column:a} '{#column:b c}' $#", &[row]).unwrap();
+        let command = super::commands_of("s", "printf '%s|' {#column:a} '{#column:b c}' $#", &[row]).unwrap().cached;
         let words = command[1..].iter().map(|word| flockwork_model::array::fill_text(word, row, "1"));
         assert_eq!(
             std::process::Command::new("sh").args(words).output().unwrap().stdout,
@@ -198,7 +225,8 @@ mod tests {
     #[test]
     fn parts_of_a_path_stay_text() {
         let line = "a b/it's $HOME.wav";
-        let command = super::command_of("s", "dir=ab; printf '%s|' ${#dir} {#dir} '{#stem}'", &[line]).unwrap();
+        let command =
+            super::commands_of("s", "dir=ab; printf '%s|' ${#dir} {#dir} '{#stem}'", &[line]).unwrap().uncached;
         let words = command[1..].iter().map(|word| flockwork_model::array::fill_text(word, line, "1"));
         assert_eq!(std::process::Command::new("sh").args(words).output().unwrap().stdout, b"2|a b|it's $HOME|");
     }

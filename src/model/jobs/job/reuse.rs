@@ -10,7 +10,7 @@ use crdts::CmRDT;
 use serde::{Deserialize, Serialize};
 
 use super::{Job, JobState};
-use crate::array::TaskOf;
+use crate::array::{TaskOf, step_line};
 use crate::attempt::Attempt;
 use crate::encoding;
 use crate::id::{Dot, NodeId, ObjectId};
@@ -18,6 +18,9 @@ use crate::kind::Kind;
 
 /// The variable with the number of a task.
 const NUMBER_VARIABLE: &str = "FLOCKWORK_TASK";
+
+/// The variables that only choose the warm worker of a job.
+const WORKER_VARIABLES: [&str; 2] = ["FLOCKWORK_KEEP_WARM", "FLOCKRUN_EXECUTOR"];
 
 /// A hash of 128 bits over what a job does, or over a part of its input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -78,6 +81,12 @@ impl Job {
     pub fn cache_key(&self) -> Option<CacheKey> {
         let spec = Some(self.spec()).filter(|spec| spec.cache && spec.secret_versions.keys().eq(&spec.secrets))?;
         let mut spec = spec.with_only(|field| field.decides_result);
+        if let Some(command) = step_line::command_for_key(&spec) {
+            spec.command = command;
+        }
+        for name in WORKER_VARIABLES {
+            spec.env.remove(name);
+        }
         // A task stays the same if its line moves.
         if !spec.command.iter().chain(spec.env.values()).any(|text| text.contains(NUMBER_VARIABLE)) {
             spec.env.remove(NUMBER_VARIABLE);
@@ -171,6 +180,11 @@ mod tests {
         for command in ["{#}", "echo $FLOCKWORK_TASK"] {
             assert_ne!(key(1, json!({"command": [command]})), key(2, json!({"command": [command]})));
         }
+    }
+
+    #[test]
+    fn warm_worker_does_not_count() {
+        assert_eq!(key(1, json!({})), key(1, json!({"env": {"FLOCKWORK_KEEP_WARM": "60", "FLOCKRUN_EXECUTOR": "a"}})));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::{Exchange, Response, Subject, System, Terminal};
+use super::{Correction, Exchange, Response, Subject, System, Terminal};
 
 const STEPS: usize = 3;
 
@@ -93,7 +93,9 @@ impl Model {
                 lines.clone_from(&self.cached[&key]);
             }
         }
-        Some(Exchange { command, expected: Some(lines), correction: None })
+        let is_corrected = chain.arrays[1] && chain.reads[1] && chain.reads[2];
+        let correction = is_corrected.then_some(Correction::ReaderOfReadingArray);
+        Some(Exchange { command, expected: Some(lines), correction })
     }
 }
 
@@ -106,9 +108,7 @@ impl Subject for Cache {
     fn random_steps(seed: u64) -> Vec<Command> {
         let mut rng = StdRng::seed_from_u64(seed);
         let arrays: [bool; STEPS] = std::array::from_fn(|_| rng.random_bool(0.5));
-        let mut reads = [false, rng.random_bool(0.5), rng.random_bool(0.5)];
-        // The reader of an array that reads files itself always runs.
-        reads[2] &= !(arrays[1] && reads[1]);
+        let reads = [false, rng.random_bool(0.5), rng.random_bool(0.5)];
         let chain = Chain { is_flow: rng.random_bool(0.6), arrays, reads };
         let mut versions = [0_u8; STEPS];
         let command = |tick: usize| {
