@@ -52,6 +52,10 @@ pub const MAX_INPUT_FILES: usize = 100_000;
 /// the record of its job. The files of a job have relative paths, so none of them has this name.
 pub const RESULT_FILE: &str = "/result";
 
+/// The path of a list in the same directory: the inputs that a job with `sync` has deleted, separated by NUL.
+#[doc(hidden)]
+pub const DELETED_FILE: &str = "/deleted";
+
 /// The path of the [`Attributes`] in a stored directory.
 pub const ATTRIBUTES_FILE: &str = "/attributes";
 
@@ -156,7 +160,13 @@ impl FileContent {
                 Err(InvalidField::new("file", format!("must have at most {} GiB", (MAX_PIECES * PIECE_BYTES) >> 30)))
             }
             Self::Directory(files) => {
-                let reserved = [ATTRIBUTES_FILE, RESULT_FILE, output_file(Stream::Stdout), output_file(Stream::Stderr)];
+                let reserved = [
+                    ATTRIBUTES_FILE,
+                    DELETED_FILE,
+                    RESULT_FILE,
+                    output_file(Stream::Stdout),
+                    output_file(Stream::Stderr),
+                ];
                 let mut paths = files.keys().filter(|path| !reserved.contains(&path.as_str()));
                 if paths.clone().count() > MAX_DIRECTORY_FILES {
                     let message = format!("a directory must have at most {MAX_DIRECTORY_FILES} files");

@@ -65,6 +65,10 @@ pub struct LaterSpec {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub hook_scripts: BTreeMap<String, String>,
+    /// Keep the files that the job creates, changes or touches in its working directory, except for new environments and
+    /// caches. `files_out` adds to them. Needs the entry `./` in `files_in`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub sync: bool,
 }
 
 /// The later fields of a [`Submission`]. An older node does not act on a job that has one.

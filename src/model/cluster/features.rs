@@ -32,6 +32,10 @@ pub const RETRIED_STEPS_LEVEL: u16 = 5;
 #[doc(hidden)]
 pub const CWD_CHECK_LEVEL: u16 = 6;
 
+/// The lowest feature level of nodes that keep the changed files of a job with `sync`.
+#[doc(hidden)]
+pub const SYNC_LEVEL: u16 = 6;
+
 /// The lowest feature level of nodes that gossip [bids](crate::bid), and say when a job fits into the capacity that they hold.
 #[doc(hidden)]
 pub const HOLDS_LEVEL: u16 = 3;

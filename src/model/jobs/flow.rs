@@ -100,6 +100,9 @@ impl Step {
         if spec.terminal {
             return wrong("terminal", "is not allowed in a step");
         }
+        if spec.later().sync {
+            return wrong("sync", "is not allowed in a step: name its results in files_out");
+        }
         let used_once = [
             ("key", spec.key.is_some()),
             ("after", !spec.after.is_empty()),

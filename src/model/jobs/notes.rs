@@ -21,6 +21,8 @@ pub const KILLED_PROCESSES: &str = "killed processes that it left running: ";
 pub const NO_MATCH: &str = " matched no file: ";
 /// Begins each note about the patterns of `files_out`.
 pub const OUT_OPTION: &str = "--out ";
+/// Begins each note about the changes of a job with `sync`.
+pub const SYNC_OPTION: &str = "--sync ";
 /// In the note about a missing directory, the name of the node follows.
 pub const ON_NODE: &str = " on node ";
 

@@ -580,6 +580,12 @@ impl Spec {
     pub fn has_input_files(&self) -> bool {
         !(self.files_in.is_empty() && self.files_from.is_empty())
     }
+
+    /// Whether files of the job's working directory are stored.
+    #[doc(hidden)]
+    pub fn keeps_files(&self) -> bool {
+        !self.files_out.is_empty() || self.later().sync
+    }
 }
 
 /// Checks the form of [`Spec::user`].

@@ -60,7 +60,7 @@ impl TimeSpent {
         let unmeasured = FileTimes { exited_at: attempt.outcome.at, fetching_ms: None, saving_ms: None };
         let FileTimes { exited_at, fetching_ms, saving_ms } = attempt.later().file_times.unwrap_or(unmeasured);
         let lacks_figures =
-            spec.has_input_files() && fetching_ms.is_none() || !spec.files_out.is_empty() && saving_ms.is_none();
+            spec.has_input_files() && fetching_ms.is_none() || spec.keeps_files() && saving_ms.is_none();
         if lacks_figures || !attempt.certainly_ran() {
             return None;
         }

@@ -2,6 +2,7 @@
 
 mod contents;
 mod disk;
+pub mod local_names;
 mod packs;
 mod repair;
 pub mod shards;

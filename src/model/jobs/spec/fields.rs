@@ -176,6 +176,7 @@ classify! {
     source_groups      3      YES      YES      NO       YES      NO       NO       YES;
     submitter_jobs     0      NO       NO       NO       YES      YES      YES      YES;
     submitter_os_user  0      NO       NO       NO       YES      YES      YES      YES;
+    sync               6      YES      YES      NO       YES      NO       NO       NO;
 }
 
 /// Whether an entry of `files_in` belongs to one attempt of a worker.

@@ -271,6 +271,12 @@ impl Spec {
         if self.has_input_files() && self.cwd.is_some() {
             return wrong("files_in", "must be absent with cwd: the job finds its files in a directory of its own");
         }
+        if self.later().sync && self.schedule.is_some() {
+            return wrong("sync", "must be absent in a schedule, because each run would get today's files");
+        }
+        if self.later().sync && !self.files_in.contains_key("./") {
+            return wrong("sync", "needs a project, which is the entry `./` in files_in");
+        }
         if self.files_in.len() > MAX_FILES || self.files_out.len() > MAX_FILES {
             let message = format!("must have at most {MAX_FILES} entries; a stored directory counts as one");
             return Err(InvalidField::new("files_in", message));

@@ -63,7 +63,7 @@ impl Runner {
                     let continues = continues.filter(|_| base.cluster.may_write_later_fields());
                     base.replica.write(&base.cluster, now, key.job, |record, dot| {
                         record.start_with_note(dot, key.claim, at, remark);
-                        if continues.is_some() && !record.spec().files_out.is_empty() {
+                        if continues.is_some() && record.spec().keeps_files() {
                             record.update_attempt(dot, key.claim, |later| later.continues = continues);
                         }
                     });
