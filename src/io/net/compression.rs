@@ -4,6 +4,7 @@
 //! - Unpacking needs no more memory than the size that the caller allows, whatever the frame claims.
 
 mod frames;
+pub mod locality;
 
 use std::io;
 

@@ -92,10 +92,10 @@ pub fn execute(command: &mut Command, record: &Record, files: &Descriptors) -> i
     content.rewind()?;
     block_signals(STOP_SIGNALS);
     #[expect(unsafe_code, reason = "neither the standard library nor rustix has these calls")]
-    // SAFETY: the calls take only numbers, and the range has no descriptor.
+    // SAFETY: the calls take only numbers, and the new table has all descriptors.
     unsafe {
         // With a table of its own, this thread opens no file to the processes that other threads are starting.
-        libc::syscall(libc::SYS_close_range, u32::MAX, u32::MAX, libc::CLOSE_RANGE_UNSHARE);
+        let _ = super::descriptor_table::unshare_below(u32::MAX);
         libc::alarm(ALARM_SECONDS);
         if is_ignored(libc::SIGHUP) {
             libc::signal(libc::SIGHUP, libc::SIG_IGN);

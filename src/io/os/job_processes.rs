@@ -6,8 +6,9 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use rustix::process::{Pid, PidfdFlags, Signal};
+use rustix::process::{Pid, Signal};
 
+use super::process_handle::ProcessHandle;
 use super::procfs::{self, Stat};
 
 /// The environment variable with the marker of a pod.
@@ -25,16 +26,12 @@ pub struct Process {
 impl Process {
     /// Does nothing if the process has ended, also if another one has its id by now.
     pub fn signal(&self, signals: &[Signal]) {
-        let pidfd = rustix::process::pidfd_open(self.id, PidfdFlags::empty());
+        let Some(process) = ProcessHandle::open(self.id) else { return };
         if Stat::of(self.id).is_none_or(|now| now.start_ticks() != self.stat.start_ticks()) {
             return;
         }
         for signal in signals {
-            // An error means that the process has ended. A seccomp filter may refuse pidfds.
-            let _ = match &pidfd {
-                Ok(pidfd) => rustix::process::pidfd_send_signal(pidfd, *signal),
-                Err(_) => rustix::process::kill_process(self.id, *signal),
-            };
+            process.signal(*signal);
         }
     }
 

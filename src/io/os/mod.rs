@@ -2,6 +2,7 @@
 
 pub mod binary;
 pub mod clock;
+pub mod descriptor_table;
 pub mod gpu_load;
 pub mod gpu_state;
 pub mod gpus;
@@ -14,6 +15,7 @@ pub mod machine;
 pub mod open_files;
 pub mod priority;
 pub mod private;
+pub mod process_handle;
 pub mod procfs;
 pub mod routes;
 pub mod socket_user;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::os::fd::IntoRawFd;
+use std::os::fd::{AsRawFd, IntoRawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -39,8 +39,9 @@ pub fn sync(file: &File) -> io::Result<()> {
 pub fn sync_paths(paths: &[PathBuf]) -> io::Result<()> {
     let paths: Vec<PathBuf> = paths.iter().map(|path| Path::new(".").join(path)).collect();
     let mut needs_file_systems = paths.len() > MAX_SINGLE_SYNCS;
+    let files = || paths.iter().filter(|path| path.symlink_metadata().is_ok_and(|found| found.is_file()));
     if !needs_file_systems {
-        for path in paths.iter().filter(|path| path.symlink_metadata().is_ok_and(|found| found.is_file())) {
+        for path in files() {
             match File::open(path) {
                 Ok(file) => sync(&file)?,
                 // The mode of a file can forbid reading.
@@ -58,5 +59,37 @@ pub fn sync_paths(paths: &[PathBuf]) -> io::Result<()> {
             rustix::fs::syncfs(&dir)?;
         }
     }
+    if needs_file_systems && !syncfs_reports_errors(&rustix::system::uname().release().to_string_lossy()) {
+        files().flat_map(File::open).try_for_each(|file| check_writeback(&file))?;
+    }
     Ok(())
+}
+
+/// Before Linux 5.8, `syncfs` succeeds although a write has failed.
+fn syncfs_reports_errors(release: &str) -> bool {
+    release.split('.').map_while(|number| number.parse::<u32>().ok()).ge([5, 8])
+}
+
+/// Returns the error of an earlier write to the disk. Unlike [`sync`], this does not flush the cache of the disk again.
+fn check_writeback(file: &File) -> io::Result<()> {
+    #[expect(unsafe_code, reason = "neither the standard library nor rustix has this call")]
+    // SAFETY: the call takes only numbers.
+    let result = unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WAIT_AFTER) };
+    if result == 0 {
+        return Ok(());
+    }
+    let error = io::Error::last_os_error();
+    if error.kind() == io::ErrorKind::Unsupported { sync(file) } else { Err(error) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_checked_singly_before_linux_5_8() {
+        let releases = ["4.18.0-553.el8", "5.4.0-42-generic", "unknown", "5.8.0", "5.15.0", "6.1.0"];
+        assert_eq!(releases.map(syncfs_reports_errors), [false, false, false, true, true, true]);
+        check_writeback(&tempfile::tempfile().unwrap()).unwrap();
+    }
 }
