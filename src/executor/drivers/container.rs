@@ -42,9 +42,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::container_activity;
 use super::container_events;
+use super::container_state::ContainerState;
 use super::container_stop;
 use super::docker::{self, call, error_text, status_of};
 use super::docker_faults::{self, Request};
+use super::podman_stop;
 use super::process::{UNKILLABLE_TIMEOUT, read_checkpoint};
 use crate::cgroups::open_cgroup::OpenCgroup;
 use crate::cgroups::pod_cgroups;
@@ -122,6 +124,7 @@ struct Container<'a> {
     mark: PodMarker,
     name: String,
     has_gpus: bool,
+    is_podman: bool,
 }
 
 /// A container that has started.
@@ -148,7 +151,14 @@ pub(crate) async fn run(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart) -> P
     let Some(client) = core.docker.client() else { return node_cannot_start("Docker no longer answers on this node") };
     let mark = PodMarker { origin: core.origin.clone(), key: start.key };
     let has_gpus = gpu_access::device_request(start).is_some();
-    let container = Container { core, client, name: docker::container_name(&mark), mark, has_gpus };
+    let is_podman = match core.docker.is_podman(&client).await {
+        Ok(is_podman) => is_podman,
+        Err(error) => {
+            core.docker.request_check();
+            return node_cannot_start(&format!("Docker does not answer on this node: {}", error_text(&error)));
+        }
+    };
+    let container = Container { core, client, name: docker::container_name(&mark), mark, has_gpus, is_podman };
     match container.prepare(pod, start).await {
         Ok(Started { attached, warnings }) => {
             let end = container.supervise(pod, start, attached).await;
@@ -166,7 +176,7 @@ impl Container<'_> {
     /// Pulls the image, creates the container, attaches to its output, and starts it.
     async fn prepare(&self, pod: &Arc<Pod>, start: &PodStart) -> Result<Started, PodEnd> {
         let spec = &start.submission.spec;
-        if self.has_gpus && docker::is_podman(&self.client).await.map_err(|error| self.failure(&error))? {
+        if self.has_gpus && self.is_podman {
             return Err(node_cannot_start("this node has Podman, which would ignore `gpus`: use a node with Docker"));
         }
         let core = self.core;
@@ -187,7 +197,11 @@ impl Container<'_> {
         let making = tokio::task::spawn_blocking(move || {
             prepare_directories(&core, &kept, &own_start, saved.as_ref(), work_dir)
         });
-        let body = with_permit(permit, making).await.map_err(|_| node_cannot_start("this node is shutting down"))??;
+        let mut body =
+            with_permit(permit, making).await.map_err(|_| node_cannot_start("this node is shutting down"))??;
+        if self.is_podman {
+            podman_stop::hold_stops(&mut body);
+        }
         let leased = (spec.on_partition == OnPartition::Pause).then_some(&self.mark);
         self.core.reaping.guard.add_container(&self.name, leased);
         let started = self.create_and_start(pod, body, leased.is_some()).await;
@@ -289,7 +303,8 @@ impl Container<'_> {
         let (mut is_open, mut is_fed, mut pause) = (true, false, REATTACH_DELAY);
         let (mut ending, mut is_killed) = (None, false);
         let mut given_up = std::pin::pin!(async { tokio::time::sleep(UNKILLABLE_TIMEOUT).await });
-        let mut asking = Box::pin(container_events::is_asked_to_end(&self.client, &self.name));
+        let mut asking = Box::pin(self.is_asked_to_end());
+        let mut releasing = None;
         let mut was_asked = None;
         let how = loop {
             tokio::select! {
@@ -306,6 +321,11 @@ impl Container<'_> {
                     if is_asked {
                         pod.session.stopping.cancel();
                     }
+                    if is_asked && self.is_podman {
+                        let image = spec.image.clone().unwrap_or_default();
+                        let release = podman_stop::release_stop(self.client.clone(), self.name.clone(), image);
+                        releasing = Some(AbortOnDropHandle::new(self.core.tasks.spawn(release)));
+                    }
                 }
                 never = &mut watching => match never {},
                 () = &mut outputs, if is_open => is_open = false,
@@ -321,7 +341,9 @@ impl Container<'_> {
             }
         };
         drop(ending);
-        if was_asked.is_none() {
+        drop(releasing);
+        let needs_last_events = !self.is_podman && deadlines.cause().is_none();
+        if was_asked.is_none() && needs_last_events {
             was_asked = tokio::time::timeout(EVENTS_TIMEOUT, asking).await.ok();
         }
         if is_open && tokio::time::timeout(OUTPUT_CLOSE_TIMEOUT, &mut outputs).await.is_err() {
@@ -361,6 +383,15 @@ impl Container<'_> {
         Cause::end(deadlines.cause(), exit)
     }
 
+    /// Returns `true` when the daemon stops the container.
+    async fn is_asked_to_end(&self) -> bool {
+        if self.is_podman {
+            podman_stop::wait_for_stop(self.core.config.docker.as_deref(), &self.name).await;
+            return true;
+        }
+        container_events::is_asked_to_end(&self.client, &self.name).await
+    }
+
     /// Lets tunnels into the container. Returns the streams for the log, which are empty if a client gets the terminal.
     async fn open_entrance(&self, pod: &Pod, attached: AttachContainerResults) -> AttachContainerResults {
         let (client, name, marker) = (self.client.clone(), self.name.clone(), self.mark.clone());
@@ -391,8 +422,6 @@ impl Container<'_> {
 
     /// Returns when the container has ended.
     async fn wait(&self) -> Ended {
-        let mut was_away = false;
-        let mut has_ended = false;
         loop {
             let options = WaitContainerOptions { condition: "not-running".to_owned() };
             let heard = std::pin::pin!(self.client.wait_container(&self.name, Some(options))).next().await;
@@ -404,28 +433,34 @@ impl Container<'_> {
                 Some(Err(error)) if status_of(&error) == Some(404) => return Ended::Removed,
                 Some(Err(_)) | None => None,
             };
-            match code {
-                Some(code) if was_away => return Ended::CodeAfterAbsence(code),
-                Some(code) => return Ended::Code(code),
-                None if has_ended => return Ended::Unknown,
-                None => {}
+            // A busy Podman answers -1 for a container that has an exit code.
+            if let Some(code @ 0..) = code {
+                return Ended::Code(code);
             }
-            let Ok(is_running) = tokio::time::timeout(DAEMON_TIMEOUT, self.is_running()).await else {
-                return Ended::Unknown;
+            let state = match tokio::time::timeout(DAEMON_TIMEOUT, self.wait_for_state()).await {
+                Ok(Some(state)) => state,
+                Ok(None) => return Ended::Removed,
+                Err(_) => return Ended::Unknown,
             };
-            has_ended = !is_running;
-            was_away = has_ended && !is_timeout;
+            if state.has_ended() {
+                let was_away = code.is_none() && !is_timeout;
+                return match state.exit_code() {
+                    Some(code) if was_away => Ended::CodeAfterAbsence(code),
+                    Some(code) => Ended::Code(code),
+                    None => Ended::Unknown,
+                };
+            }
         }
     }
 
-    /// Asks until the daemon answers.
-    async fn is_running(&self) -> bool {
+    /// Asks until the daemon answers. `None` if the container is removed.
+    async fn wait_for_state(&self) -> Option<ContainerState> {
         loop {
             self.core.docker.request_check();
             tokio::time::sleep(RETRY_DELAY).await;
-            match self.client.inspect_container(&self.name, None::<InspectContainerOptions>).await {
-                Ok(found) => return found.state.and_then(|state| state.running) == Some(true),
-                Err(error) if status_of(&error) == Some(404) => return false,
+            match ContainerState::of(self.core.config.docker.as_deref(), &self.name).await {
+                Ok(state) => return Some(state),
+                Err(error) if status_of(&error) == Some(404) => return None,
                 Err(_) => {}
             }
         }
@@ -433,8 +468,7 @@ impl Container<'_> {
 
     /// Whether a restart of the daemon leaves its containers alone.
     async fn outlives_daemon(&self) -> bool {
-        call(self.client.info()).await.is_ok_and(|info| info.live_restore_enabled == Some(true))
-            || docker::is_podman(&self.client).await.unwrap_or(false)
+        self.is_podman || call(self.client.info()).await.is_ok_and(|info| info.live_restore_enabled == Some(true))
     }
 
     /// Starts a task that asks the container to end, or kills it. The caller drops the task when the container has
@@ -463,19 +497,18 @@ impl Container<'_> {
     /// Asks Docker why the container ended, and stores the reason as a note for people. Returns whether the daemon
     /// answers.
     async fn note_reason(&self, pod: &Pod, spec: &Spec) -> bool {
-        let inspected = call(self.client.inspect_container(&self.name, None::<InspectContainerOptions>)).await;
-        let state = match inspected {
-            Ok(found) => found.state.unwrap_or_default(),
+        let state = match ContainerState::of(self.core.config.docker.as_deref(), &self.name).await {
+            Ok(state) => state,
             Err(error) => return status_of(&error).is_some(),
         };
-        if state.oom_killed == Some(true) {
+        if state.oom_killed {
             let limit = if spec.memory.bytes > 0 { format!("of {} ", spec.memory) } else { String::new() };
             let _ = pod
                 .facts
                 .out_of_memory
                 .set(format!("out of memory: the container reached its limit {limit}and was killed"));
-        } else if let Some(error) = state.error.filter(|error| !error.is_empty()) {
-            pod.note(error);
+        } else if !state.error.is_empty() {
+            pod.note(state.error);
         }
         true
     }
@@ -603,7 +636,7 @@ fn container_request<'a>(
     let env = environment::defaults_for_programs(start).chain(gpus.defaults).chain(of_rank).map(text);
     let env = env.chain(spec.variables().map(|(name, value)| format!("{name}={value}")));
     let env = env.chain(gpus.fixed.into_iter().map(text));
-    let has_files = spec.has_input_files() || !spec.files_out.is_empty();
+    let has_files = spec.has_input_files() || spec.keeps_files();
     let has_input = spec.terminal || spec.stdin.as_ref().is_some_and(|stdin| !stdin.0.is_empty());
     let is_root = spec.user.as_ref().is_some_and(|user| matches!(user.split(':').next(), Some("root" | "0")));
     let is_apart = isolation >= Isolation::Apart;

@@ -11,15 +11,22 @@
 
 use std::collections::HashMap;
 use std::future::Future;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use axum::body::{Body, to_bytes};
 use bollard::API_DEFAULT_VERSION;
 use bollard::errors::Error;
 use bollard::query_parameters::{ListContainersOptions, RemoveContainerOptions};
 use futures_util::future::BoxFuture;
+use hyper::body::Incoming;
+use hyper::header::HOST;
+use hyper::{Response, StatusCode};
+use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
+use tokio::net::UnixStream;
 use tokio::sync::Notify;
 
 use super::container_files::ContainerFiles;
@@ -45,12 +52,15 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An error of Docker can contain a path of any length.
 const MAX_LOGGED_CHARS: usize = 300;
+const MAX_ERROR_BYTES: usize = 64 << 10;
 
 /// The state of the connection to the daemon.
 #[derive(Debug)]
 pub(crate) struct Docker {
     socket: Option<PathBuf>,
     client: Mutex<Option<bollard::Docker>>,
+    /// Kept until the next connection, because Podman starts several programs to tell its version.
+    is_podman: Mutex<Option<bool>>,
     /// Whether the daemon may have leftover containers.
     may_have_leftovers: AtomicBool,
     check_now: Notify,
@@ -65,6 +75,7 @@ impl Docker {
         Self {
             socket,
             client: Mutex::default(),
+            is_podman: Mutex::default(),
             may_have_leftovers: AtomicBool::new(true),
             check_now: Notify::new(),
             files: ContainerFiles::default(),
@@ -75,6 +86,17 @@ impl Docker {
     /// The client for the daemon, if the daemon answered the last check.
     pub(crate) fn client(&self) -> Option<bollard::Docker> {
         self.client.lock().clone()
+    }
+
+    /// Whether the daemon is Podman, which serves the API of Docker.
+    pub(super) async fn is_podman(&self, client: &bollard::Docker) -> Result<bool, Error> {
+        if let Some(known) = *self.is_podman.lock() {
+            return Ok(known);
+        }
+        let components = call(client.version()).await?.components.unwrap_or_default();
+        let is_podman = components.iter().any(|component| component.name.starts_with("Podman"));
+        *self.is_podman.lock() = Some(is_podman);
+        Ok(is_podman)
     }
 
     /// Requests a check soon, because the daemon did not answer or a container is left.
@@ -104,6 +126,7 @@ impl Docker {
             match (&known, &found) {
                 (None, Ok(_)) => {
                     info!(socket = %socket.display(), "Docker answers: this node can run containers");
+                    *self.is_podman.lock() = None;
                     self.may_have_leftovers.store(true, Ordering::Relaxed);
                 }
                 (Some(_), Err(error)) => {
@@ -171,6 +194,10 @@ impl Docker {
             self.may_have_leftovers.store(true, Ordering::Relaxed);
             return false;
         }
+        if self.is_podman(client).await.unwrap_or(false) {
+            // Podman would wait for the grace period. The call fails if the container has ended.
+            let _ = call(client.kill_container(container, None)).await;
+        }
         match call(client.remove_container(container, Some(options))).await {
             Ok(()) => true,
             Err(error) if status_of(&error) == Some(404) => true,
@@ -206,10 +233,24 @@ pub(crate) async fn call<T>(answer: impl Future<Output = Result<T, Error>>) -> R
     tokio::time::timeout(CALL_TIMEOUT, answer).await.unwrap_or(Err(Error::RequestTimeoutError))
 }
 
-/// Whether the daemon is Podman, which serves the API of Docker.
-pub(super) async fn is_podman(client: &bollard::Docker) -> Result<bool, Error> {
-    let components = call(client.version()).await?.components.unwrap_or_default();
-    Ok(components.iter().any(|component| component.name.starts_with("Podman")))
+/// Sends a request whose answer bollard cannot read. Each status but `expected` is an error.
+pub(crate) async fn send_raw(
+    socket: Option<&Path>,
+    request: hyper::http::request::Builder,
+    body: &'static str,
+    expected: StatusCode,
+) -> Result<Response<Incoming>, Error> {
+    let stream = UnixStream::connect(socket.ok_or_else(|| io::Error::other("this node has no Docker"))?).await?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    tokio::spawn(connection.with_upgrades());
+    let response = sender.send_request(request.header(HOST, "docker").body(Body::from(body))?).await?;
+    let status = response.status();
+    if status != expected {
+        let text = to_bytes(Body::new(response.into_body()), MAX_ERROR_BYTES).await.unwrap_or_default();
+        let message = String::from_utf8_lossy(&text).trim().to_owned();
+        return Err(Error::DockerResponseServerError { status_code: status.as_u16(), message });
+    }
+    Ok(response)
 }
 
 /// HTTP status of the daemon's error response. `None` if the daemon did not respond.

@@ -142,3 +142,32 @@ async fn private_outputs_of_a_running_container_survive_a_node_without_root() {
         wait_until_nothing_is_left(&cluster, &docker).await;
     }
 }
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn stop_signal_of_the_image_interrupts_a_job_only_in_a_stop() {
+    let Some(mut docker) = Docker::start() else { return };
+    docker.ask(&["create", "--name", "base", "--stop-signal", "SIGUSR1", IMAGE, "true"]).unwrap();
+    docker.ask(&["commit", "base", IMAGE]).unwrap();
+    let cluster = Cluster::with(1, |_| format!("--docker {}", docker.host())).await;
+    for (action, attempts) in [("kill", 1), ("stop", 2), ("restart of the daemon", 2)] {
+        let sleep = long_sleep();
+        let script =
+            format!("write a b; [ $FLOCKWORK_ATTEMPT = 1 ] || exit 0; trap 'exit 0' USR1; sleep {sleep} & wait");
+        let id = cluster.submit(0, spec("root", &script)).await;
+        wait_for_one(&sleep, seconds(60)).await;
+        cluster.runs_on(0, &id).await;
+        let container = &docker.containers()[0];
+        match action {
+            "kill" => drop(docker.ask(&["kill", "--signal", "USR1", container]).unwrap()),
+            "stop" => drop(docker.ask(&["stop", container]).unwrap()),
+            _ => {
+                docker.stop();
+                docker.restart();
+            }
+        }
+        let job = cluster.ended(0, &id).await;
+        assert_eq!(job["state"], "succeeded", "{action}: {job}");
+        assert_eq!(job["attempts"].as_array().unwrap().len().min(2), attempts, "{action}: {job}");
+    }
+}

@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::{Cluster, last_attempt, text};
 
-/// Replaces the answer to requests whose path ends with `path`.
+/// Replaces the answer to requests whose path ends with `path`. A `*` in it stands for any text.
 #[derive(Clone)]
 struct Fault {
     path: &'static str,
@@ -22,21 +22,27 @@ struct Fault {
 /// A daemon that has no image, pulls every image, and whose containers succeed at once.
 struct MockDocker {
     dir: TempDir,
-    fault: Arc<Mutex<Option<Fault>>>,
+    faults: Arc<Mutex<Vec<Fault>>>,
     _server: AbortOnDropHandle<()>,
 }
 
 impl MockDocker {
     fn start() -> Self {
-        let (dir, fault) = (TempDir::new().unwrap(), Arc::default());
-        let (listener, shared) = (UnixListener::bind(dir.path().join("socket")).unwrap(), Arc::clone(&fault));
+        let (dir, faults) = (TempDir::new().unwrap(), Arc::default());
+        let (listener, shared) = (UnixListener::bind(dir.path().join("socket")).unwrap(), Arc::clone(&faults));
         let server = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 // A node may close its connection at any time.
                 let _ = serve(stream, &shared).await;
             }
         });
-        Self { dir, fault, _server: AbortOnDropHandle::new(server) }
+        Self { dir, faults, _server: AbortOnDropHandle::new(server) }
+    }
+
+    fn podman() -> Self {
+        let podman = Self::start();
+        podman.faults.lock().push(Fault { path: "/version", answer: version("Podman Engine"), is_lasting: true });
+        podman
     }
 
     fn node_options(&self) -> String {
@@ -44,22 +50,27 @@ impl MockDocker {
     }
 
     fn answer_once(&self, path: &'static str, answer: String) {
-        *self.fault.lock() = Some(Fault { path, answer, is_lasting: false });
+        self.faults.lock().push(Fault { path, answer, is_lasting: false });
     }
 }
 
-async fn serve(stream: UnixStream, fault: &Mutex<Option<Fault>>) -> std::io::Result<()> {
+async fn serve(stream: UnixStream, faults: &Mutex<Vec<Fault>>) -> std::io::Result<()> {
     let (mut stream, mut head) = (BufReader::new(stream), String::new());
     while stream.read_line(&mut head).await? > "\r\n".len() {}
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     stream.read_exact(&mut vec![0; length.unwrap_or(0)]).await?;
     let path = head.split([' ', '?']).nth(1).unwrap_or_default();
-    let planned = fault.lock().take_if(|fault| path.ends_with(fault.path));
+    let planned = faults.lock().extract_if(.., |fault| matches(path, fault.path)).next();
     if let Some(lasting) = planned.clone().filter(|fault| fault.is_lasting) {
-        *fault.lock() = Some(lasting);
+        faults.lock().push(lasting);
     }
     let answer = planned.map_or_else(|| normal_answer(path), |fault| fault.answer);
     stream.write_all(answer.as_bytes()).await
+}
+
+fn matches(path: &str, pattern: &str) -> bool {
+    let (middle, end) = pattern.split_once('*').unwrap_or(("", pattern));
+    path.contains(middle) && path.ends_with(end)
 }
 
 fn normal_answer(path: &str) -> String {
@@ -93,6 +104,7 @@ fn version(component: &str) -> String {
 
 const PULL: &str = "/images/create";
 const CREATE: &str = "/containers/create";
+const INSPECT: &str = "/containers/flockwork-*/json";
 const FULL_DISK: &str = "failed to register layer: write /usr/lib/a: no space left on device";
 
 fn job_with_gpu() -> Value {
@@ -104,8 +116,6 @@ fn job_with_gpu() -> Value {
 async fn fault_of_the_node_returns_the_attempt() {
     let docker = MockDocker::start();
     let cluster = Cluster::with(1, |_| docker.node_options()).await;
-    // From here on, the node has asked for the version of the daemon.
-    cluster.ended(0, &cluster.submit(0, job_with_gpu()).await).await;
     let cut_off = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n3\r\n{}\n\r\n".to_owned();
     let no_toolkit = "could not select device driver \"nvidia\" with capabilities: [[gpu]]";
     for (path, answer, expected) in [
@@ -116,7 +126,6 @@ async fn fault_of_the_node_returns_the_attempt() {
         (PULL, cut_off, "Docker does not answer"),
         (CREATE, refusal(404, "No such image: model:1"), "lost the image"),
         ("/start", refusal(500, no_toolkit), "NVIDIA Container Toolkit"),
-        ("/version", version("Podman Engine"), "Podman, which would ignore `gpus`"),
     ] {
         docker.answer_once(path, answer);
         let job = cluster.ended(0, &cluster.submit(0, job_with_gpu()).await).await;
@@ -146,7 +155,7 @@ async fn fault_of_the_job_fails_it() {
 #[ignore = ".ci/long"]
 async fn jobs_leave_a_node_whose_docker_has_a_full_disk() {
     let dockers = [MockDocker::start(), MockDocker::start()];
-    *dockers[0].fault.lock() = Some(Fault { path: PULL, answer: error_in_stream(FULL_DISK), is_lasting: true });
+    dockers[0].faults.lock().push(Fault { path: PULL, answer: error_in_stream(FULL_DISK), is_lasting: true });
     let cluster = Cluster::with(2, |node| dockers[node].node_options()).await;
     let ids = cluster.submit_all(0, &vec![job_with_gpu(); 6], false).await;
     for job in cluster.all_ended(0, &ids).await {
@@ -163,7 +172,7 @@ async fn jobs_leave_a_node_whose_docker_has_a_full_disk() {
 async fn rejected_container_waits_for_one_try_on_another_node() {
     let dockers = [MockDocker::start(), MockDocker::start()];
     let broken = Fault { path: "/start", answer: refusal(500, "OCI runtime create failed"), is_lasting: true };
-    *dockers[0].fault.lock() = Some(broken.clone());
+    dockers[0].faults.lock().push(broken.clone());
     let cluster = Cluster::with(2, |node| dockers[node].node_options()).await;
     // The sound node is busy for longer than a job with a missing program waits.
     let busy = ["submit", "--gpus", "1", "--require", "node=node-1", "--", "sleep", "8"];
@@ -172,7 +181,7 @@ async fn rejected_container_waits_for_one_try_on_another_node() {
     let job = cluster.ended(0, &cluster.submit(0, job_with_gpu()).await).await;
     assert_eq!((&job["state"], &job["attempts"][1]["node_name"]), (&json!("succeeded"), &json!("node-1")), "{job}");
 
-    *dockers[1].fault.lock() = Some(broken);
+    dockers[1].faults.lock().push(broken);
     let job = cluster.ended(0, &cluster.submit(0, job_with_gpu()).await).await;
     assert_eq!((&job["exit_code"], &last_attempt(&job)["number"]), (&json!(125), &json!(2)), "{job}");
 }
@@ -181,11 +190,11 @@ async fn rejected_container_waits_for_one_try_on_another_node() {
 #[ignore = ".ci/long"]
 async fn run_says_why_no_node_can_start_its_job() {
     let docker = MockDocker::start();
-    *docker.fault.lock() = Some(Fault { path: PULL, answer: error_in_stream(FULL_DISK), is_lasting: true });
+    docker.faults.lock().push(Fault { path: PULL, answer: error_in_stream(FULL_DISK), is_lasting: true });
     let cluster = Cluster::with(1, |_| docker.node_options()).await;
     let mut running = cluster.begin(&[0], &["run", "--image", "model:1", "--", "true"]);
     running.wait_for_message("cannot start yet, and tries again: node-0: the disk of Docker is full").await;
-    *docker.fault.lock() = None;
+    docker.faults.lock().clear();
     running.finish().await.success();
 }
 
@@ -200,4 +209,48 @@ async fn warning_of_docker_is_shown_with_the_attempt_and_logged() {
     assert_eq!(job["state"], "succeeded", "{job}");
     assert_eq!(last_attempt(&job)["reason"], format!("Docker warns: {warning}"));
     assert!(cluster.node(0).log().contains(warning));
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn podman_refuses_gpus() {
+    let podman = MockDocker::podman();
+    let cluster = Cluster::with(1, |_| podman.node_options()).await;
+    let mut running = cluster.begin(&[0], &["run", "--image", "model:1", "--gpus", "1", "--", "true"]);
+    running.wait_for_message("Podman, which would ignore `gpus`").await;
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn state_of_the_container_decides_after_a_wait_without_exit_code() {
+    let podman = MockDocker::podman();
+    let cluster = Cluster::with(1, |_| podman.node_options()).await;
+    // If the container has not ended, the second wait gives 0.
+    for (status, code, expected) in [("exited", 0, 0), ("stopped", 0, 0), ("stopped", 3, 3), ("paused", 3, 0)] {
+        let state = answer(200, &json!({"State": {"Status": status, "Running": false, "ExitCode": code}}));
+        podman.faults.lock().retain(|fault| fault.path != INSPECT);
+        podman.faults.lock().push(Fault { path: INSPECT, answer: state, is_lasting: true });
+        podman.answer_once("/wait", answer(200, &json!({"StatusCode": -1})));
+        let job = cluster.ended(0, &cluster.submit(0, json!({"driver": "container", "image": "model:1"})).await).await;
+        assert_eq!((&job["exit_code"], &last_attempt(&job)["number"]), (&json!(expected), &json!(1)), "{job}");
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn events_tell_a_stop_with_any_signal_from_an_exit() {
+    let docker = MockDocker::start();
+    let cluster = Cluster::with(1, |_| docker.node_options()).await;
+    let event = |action| format!("{}\n", json!({"Action": action, "Actor": {"Attributes": {"signal": "10"}}}));
+    for (actions, attempts) in [("kill die stop", 2), ("kill die", 2), ("kill die destroy", 1), ("kill", 1), ("die", 1)]
+    {
+        let events: String = actions.split(' ').map(event).collect();
+        docker.answer_once("/events", format!("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{events}"));
+        let job = cluster.ended(0, &cluster.submit(0, job_with_gpu()).await).await;
+        assert_eq!(
+            (&job["state"], &last_attempt(&job)["number"]),
+            (&json!("succeeded"), &json!(attempts)),
+            "{actions}: {job}"
+        );
+    }
 }
