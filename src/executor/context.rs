@@ -44,6 +44,7 @@ use super::reaping::guard_link::GuardLink;
 use super::reaping::guard_report::GuardReports;
 use super::reaping::pod_marker::NodeRunMarker;
 use super::registry::Registry;
+use super::sandbox::gaps;
 use super::sandbox::job_monitor::JobMonitor;
 use super::sandbox::leftovers::Leftovers;
 use super::sandbox::shares::Shares;
@@ -164,6 +165,7 @@ impl Places {
         let origin = NodeRunMarker { directory: directory_id(layout)?, start: rand::random() };
         let own = OwnGroups::of_this_process();
         let pod_cgroups = find_pod_cgroups(own.clone(), &origin);
+        gaps::report(pod_cgroups.as_ref());
         Ok(Self { node_cgroup: node_cgroup::make(&config.guard, &own, &origin), pod_cgroups, origin })
     }
 }
@@ -203,7 +205,10 @@ impl Core {
         let is_first_start = !layout.id_file().exists();
         let is_restart = earlier.is_some();
         let (Places { origin, pod_cgroups, node_cgroup }, endpoint) = match earlier {
-            Some((places, endpoint)) => (places.clone(), endpoint),
+            Some((places, endpoint)) => {
+                gaps::report(None);
+                (places.clone(), endpoint)
+            }
             // Before the guard starts: a node can only move to a leaf group if it is alone in its control group.
             None => (Places::new(&config, &layout)?, Endpoint::new()?),
         };
@@ -293,10 +298,10 @@ impl Core {
         self.tasks.spawn(guard.keep_leases(self.tasks.closing.clone()));
     }
 
-    /// Removes the spare work directories, the cached files and the control groups, after the last pod has ended. Blocks.
+    /// Removes the spare work directories and the control groups, and closes the cache, after the last pod has ended. Blocks.
     pub(super) fn remove_own_files(&self) {
         self.work_dirs.remove_spare();
-        self.caches.files.clear();
+        self.caches.files.close();
         self.reaping.guard_reports.end();
         if let Some(node_cgroup) = &self.cgroups.of_node {
             node_cgroup.leave_and_remove();
@@ -322,7 +327,7 @@ impl Core {
         });
         let pod = Pod::new(start, session, token, log_in(self.layout.attempt(key)), rank);
         pod.session.saves.events.get_or_init(|| self.registry.events());
-        if !spec.files_out.is_empty() && start.rank.as_ref().is_none_or(|rank| rank.number == 0) {
+        if spec.keeps_files() && start.rank.as_ref().is_none_or(|rank| rank.number == 0) {
             let (hook, checkpoints) = CheckpointHook::new(self.registry.events());
             pod.session.checkpoint_hook.get_or_init(|| hook);
             *pod.checkpoints.lock() = Some(checkpoints);

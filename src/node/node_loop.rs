@@ -759,6 +759,10 @@ impl NodeLoop {
     fn begin_leaving(&mut self) {
         info!("leaving the cluster");
         let now = self.services.clock.now();
+        let may_return = self.refused.is_none() && self.peer.membership().me().status != Status::Draining;
+        if may_return {
+            self.services.executor.keep_cached_inputs();
+        }
         self.services.executor.begin_leaving();
         self.peer.leave(now);
         self.leave_deadline = Some(now.moment + LEAVE_TIMEOUT + self.peer.longest_stop_grace());

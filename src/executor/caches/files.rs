@@ -3,10 +3,11 @@
 //! - Jobs that need a file at the same time wait for one download.
 //! - A file stays while a job uses it. Of the others, the least recently used ones are removed first.
 //! - A file that was changed on the disk is never handed out again.
-//! - Each start of a node begins with an empty cache. So no file needs a sync to survive a loss of power.
+//! - Only files that an orderly stop has [`saved`] reach the next start. So a download needs no sync.
 
 pub(crate) mod handover;
 pub(crate) mod outputs;
+mod saved;
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -59,6 +60,7 @@ pub(crate) struct FileCache {
     /// Numbers the uses and the files.
     counter: AtomicU64,
     earlier_removed: Once,
+    is_kept: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -191,7 +193,16 @@ impl FileCache {
     /// An empty cache. `dir` is created with the first file.
     pub(crate) fn new(dir: PathBuf, limit_bytes: u64) -> Self {
         let (entries, used_bytes, counter) = Default::default();
-        Self { dir, limit_bytes, entries, outputs: Mutex::default(), used_bytes, counter, earlier_removed: Once::new() }
+        Self {
+            dir,
+            limit_bytes,
+            entries,
+            outputs: Mutex::default(),
+            used_bytes,
+            counter,
+            earlier_removed: Once::new(),
+            is_kept: AtomicBool::new(false),
+        }
     }
 
     /// Returns the cached file, after a download if necessary. Returns `None` if the cache has no space for it.
@@ -361,14 +372,8 @@ impl FileCache {
 
     /// Removes the files of earlier starts of the node, at the first call. Blocks.
     pub(super) fn remove_earlier(&self) {
-        let all = self.dir.parent().into_iter().flat_map(entries_of);
+        let all = self.dir.parent().into_iter().flat_map(entries_of).filter(|dir| !dir.ends_with(saved::SAVED));
         self.earlier_removed.call_once(|| all.filter(|dir| *dir != self.dir).for_each(|dir| remove_dir(&dir)));
-    }
-
-    /// Removes all files, after the last pod has ended. Blocks.
-    pub(crate) fn clear(&self) {
-        drop(std::mem::take(&mut *self.entries.lock()));
-        remove_dir(&self.dir);
     }
 }
 

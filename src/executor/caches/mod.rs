@@ -32,8 +32,10 @@ impl Caches {
     /// `start` identifies this start of the node. Blocks.
     pub(super) fn open(config: &ExecutorConfig, layout: &Layout, start: u64) -> Self {
         let limit = config.cache_limit_bytes;
+        let files = FileCache::new(layout.cached_files().join(format!("{start:016x}")), limit);
+        files.restore();
         Self {
-            files: Arc::new(FileCache::new(layout.cached_files().join(format!("{start:016x}")), limit)),
+            files: Arc::new(files),
             people: Arc::new(CacheDirs::open(layout.cache_dirs(), limit, config.credentials.clone())),
         }
     }
@@ -58,6 +60,12 @@ impl Caches {
 }
 
 impl crate::Executor {
+    /// Makes the shutdown save the cached inputs for the next start.
+    #[doc(hidden)]
+    pub fn keep_cached_inputs(&self) {
+        self.core.caches.files.keep();
+    }
+
     /// The size of the cached inputs.
     #[doc(hidden)]
     pub fn cached_bytes(&self) -> u64 {

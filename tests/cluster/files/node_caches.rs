@@ -81,6 +81,38 @@ async fn tasks_that_start_together_can_execute_their_inputs() {
     Desk::at(&cluster).shell(script).await.success();
 }
 
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn cache_outlives_an_orderly_stop_but_no_crash_deletion_or_drain() {
+    if rustix::process::geteuid().is_root() && !may_mount() {
+        return;
+    }
+    let mut cluster = Cluster::of(1).await;
+    let spec = with_data(&cluster, "cat corpus set/a/part; stat -c '%i %y' corpus set/a/part").await;
+    let first = output_of(&cluster, spec.clone()).await;
+    cluster.leave(0).await;
+    cluster.restart(&[0]).await;
+    assert_eq!(output_of(&cluster, spec.clone()).await, first);
+
+    cluster.kill(0).await;
+    cluster.restart(&[0]).await;
+    assert_ne!(output_of(&cluster, spec.clone()).await, first);
+
+    cluster.leave(0).await;
+    let cached = cluster.node(0).data_dir().join("pods/cached-files");
+    let delete = "rm $(grep -rlx part saved)";
+    assert!(Command::new("sh").args(["-c", delete]).current_dir(&cached).status().unwrap().success());
+    cluster.restart(&[0]).await;
+    assert!(output_of(&cluster, spec).await.starts_with("words\npart\n"));
+    assert!(cluster.node(0).log().contains("deleted while the node was off"));
+
+    let drain = cluster.request(0, Method::POST, &format!("/v1/nodes/{}/drain", cluster.node(0).name));
+    let (status, answer) = send_request(drain.json(&json!({}))).await;
+    assert!(status < 300, "{answer}");
+    cluster.leave(0).await;
+    assert!(!cached.join("saved").exists());
+}
+
 /// Tries the usual ways to change the data, and prints it.
 const CHANGE_DATA: &str = "for file in corpus set/a/part; do chmod u+w $file; echo more >> $file; rm -f $file; done
                            touch set/new; cat corpus set/a/part; ls set";

@@ -1,7 +1,7 @@
 //! Carries the cached inputs over a restart of the node. Running pods have links to them, or mounts.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -30,6 +30,20 @@ struct CarriedFile {
     original: Original,
     is_damaged: bool,
     parts: Vec<PathBuf>,
+}
+
+impl CarriedCache {
+    pub(super) fn paths(&self) -> impl Iterator<Item = &Path> {
+        self.files.iter().map(|file| file.path.as_path())
+    }
+
+    /// Corrects all paths after the directory of the cache has become `dir`.
+    pub(super) fn move_to(&mut self, dir: &Path) {
+        let of_files = self.files.iter_mut().flat_map(|file| file.parts.iter_mut().chain([&mut file.path]));
+        for path in of_files.chain(self.entries.iter_mut().map(|(_, _, path)| path)) {
+            *path = dir.join(path.file_name().unwrap_or_default());
+        }
+    }
 }
 
 /// Adds a file with its parts, and returns its path.
