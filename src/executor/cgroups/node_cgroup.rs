@@ -16,7 +16,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use rustix::process::{Pid, PidfdFlags, Signal};
+use rustix::process::{Pid, Signal};
 use rustix::time::ClockId;
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +25,7 @@ use crate::reaping::guard::GuardProgram;
 use crate::reaping::pod_marker::NodeRunMarker;
 use flockwork_io::log::{debug, info, warn};
 use flockwork_io::machine::OwnGroups;
+use flockwork_io::process_handle::ProcessHandle;
 use flockwork_io::procfs::Stat;
 
 /// The control group of this node.
@@ -108,13 +109,13 @@ impl NodeCgroup {
         older.filter(|pid| self.kill_if_still(*pid, bound)).count()
     }
 
-    /// Kills a process if the conditions still hold. The pid may belong to another process by now. A pidfd refers to
+    /// Kills a process if the conditions still hold. The pid may belong to another process by now. A handle refers to
     /// one process only, so the conditions are checked again after opening it.
     fn kill_if_still(&self, pid: Pid, bound: Tick) -> bool {
-        let Ok(process) = rustix::process::pidfd_open(pid, PidfdFlags::empty()) else { return false };
+        let Some(process) = ProcessHandle::open(pid) else { return false };
         let is_it = pod_cgroups::members_of(&self.group).contains(&pid)
             && origin_of(pid).is_some_and(|of| of.started < bound && !of.is_ours);
-        is_it && rustix::process::pidfd_send_signal(&process, Signal::KILL).is_ok()
+        is_it && process.signal(Signal::KILL)
     }
 
     /// Kills and removes the groups of earlier starts of this node. Blocks.

@@ -27,7 +27,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::process::{Pid, PidfdFlags, Signal};
+use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 
 use super::cgroup_entry::{CgroupEntry, CgroupJoin};
@@ -35,6 +35,7 @@ use crate::reaping::pod_marker::{self, NodeRunMarker};
 use crate::sandbox::isolation::Isolation;
 use flockwork_io::log::warn;
 use flockwork_io::machine::OwnGroups;
+use flockwork_io::process_handle::ProcessHandle;
 use flockwork_model::attempt::Usage;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::resources::Memory;
@@ -178,9 +179,9 @@ impl PodCgroups {
         // Optional, because few jobs need it.
         let pids = find_controller("pids", own.pids, own.unified.as_deref(), &name).ok();
         let is_pure = matches!((&memory, &cpu), (Hierarchy::V2(_), Hierarchy::V2(_)));
-        // Optional: it is used to count CPU time and to kill a group at once.
+        // Optional: it is used to count CPU time, and to pause or kill a group at once.
         let unified = own.unified.filter(|_| !is_pure).map(|group| group.join(&name));
-        let unified = unified.filter(|base| make(base).is_ok() && base.join("cgroup.kill").exists());
+        let unified = unified.filter(|base| has_freezer(base));
         let groups = Self { memory, cpu, pids, unified, missing };
         // Finding the controllers has created these groups. Most nodes never need them.
         for base in groups.bases() {
@@ -233,6 +234,14 @@ impl PodCgroups {
     /// The controller that this node may not use: `cpu` or `memory`.
     pub(crate) fn missing(&self) -> Option<&str> {
         self.missing.as_deref()
+    }
+
+    /// Whether the groups of pods can be paused. Call this before the first pod starts. Blocks.
+    pub(crate) fn can_pause(&self) -> bool {
+        match &self.memory {
+            Hierarchy::V1(_) => self.unified.is_some(),
+            Hierarchy::V2(base) => has_freezer(base),
+        }
     }
 
     /// Whether the number of processes can be limited.
@@ -444,6 +453,13 @@ fn find_controller(
     Ok(Hierarchy::V2(base))
 }
 
+/// Creates an unused group of version 2 for a moment, to see whether it can be paused. That needs Linux 5.2.
+fn has_freezer(group: &Path) -> bool {
+    let has_file = make(group).is_ok() && group.join("cgroup.freeze").exists();
+    let _ = fs::remove_dir(group);
+    has_file
+}
+
 /// Enables a controller for the groups below this one.
 fn enable_controller(group: &Path, controller: &str) -> io::Result<()> {
     let control = group.join("cgroup.subtree_control");
@@ -516,12 +532,12 @@ pub(crate) fn kill_all_in(dir: &Path) {
 pub(super) fn kill_listed(list: impl Fn() -> Vec<Pid>) {
     let others: Vec<Pid> = list().into_iter().filter(|pid| *pid != rustix::process::getpid()).collect();
     for some in others.chunks(MAX_OPEN_PROCESSES) {
-        // A pid may belong to another process by now. A pidfd refers to one process only, so the list is read again.
-        let open = |pid: &Pid| Some((*pid, rustix::process::pidfd_open(*pid, PidfdFlags::empty()).ok()?));
+        // A pid may belong to another process by now. A handle refers to one process only, so the list is read again.
+        let open = |pid: &Pid| Some((*pid, ProcessHandle::open(*pid)?));
         let opened: Vec<_> = some.iter().filter_map(open).collect();
         let still_listed: HashSet<Pid> = list().into_iter().collect();
         for (_, process) in opened.iter().filter(|(pid, _)| still_listed.contains(pid)) {
-            let _ = rustix::process::pidfd_send_signal(process, Signal::KILL);
+            process.signal(Signal::KILL);
         }
     }
 }

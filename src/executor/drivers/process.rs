@@ -112,19 +112,21 @@ pub(crate) struct Spawned {
     pub(crate) watched: Option<OpenCgroup>,
     /// Whether the leader has ended.
     pub(super) has_exited: bool,
+    /// The attempt of the pod has ended earlier, so a shutdown never stops this pod.
+    pub(super) is_idle_worker: bool,
 }
 
 impl Spawned {
     /// `outputs` are the node's ends of standard output and standard error.
     pub(crate) fn new(group: Pid, stdin: Option<OwnedFd>, outputs: [OwnedFd; 2], control: Option<PodCgroup>) -> Self {
         let [stdout, stderr] = outputs.map(Output::Open);
-        Self { group, stdin, stdout, stderr, control, watched: None, has_exited: false }
+        Self { group, stdin, stdout, stderr, control, watched: None, has_exited: false, is_idle_worker: false }
     }
 
     /// A worker that has closed its outputs, or a process with a terminal.
     pub(crate) fn without_outputs(group: Pid, control: Option<PodCgroup>) -> Self {
         let [stdout, stderr] = [Vec::new(), Vec::new()].map(Output::Complete);
-        Self { group, stdin: None, stdout, stderr, control, watched: None, has_exited: false }
+        Self { group, stdin: None, stdout, stderr, control, watched: None, has_exited: false, is_idle_worker: false }
     }
 
     /// A process that has outlasted a restart of the node, with the pipes that are still open.
@@ -135,13 +137,12 @@ impl Spawned {
         control: Option<PodCgroup>,
     ) -> Self {
         let [stdout, stderr] = outputs.map(|pipe| pipe.map_or(Output::Complete(Vec::new()), Output::Open));
-        Self { group, stdin, stdout, stderr, control, watched: None, has_exited: false }
+        Self { group, stdin, stdout, stderr, control, watched: None, has_exited: false, is_idle_worker: false }
     }
 
     /// Waits up to `timeout` for the end of the process. Blocks.
     pub(super) fn wait_briefly(&mut self, timeout: Duration) {
-        let pidfd = rustix::process::pidfd_open(self.group, PidfdFlags::empty());
-        self.has_exited = pidfd.is_ok_and(|pidfd| poll_input(&pidfd, timeout) == Some(PollFlags::IN));
+        self.has_exited = exits_within(self.group, timeout);
         if self.has_exited {
             self.stdout.read_if_complete();
             self.stderr.read_if_complete();
@@ -311,7 +312,7 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
     }
     pod.supervised.end(&core.gate).await;
     // In a sequence, a success can be much older than the node's signal.
-    let is_old = |exit: Exit| spawned.has_exited && exit == Exit::Code(0);
+    let is_old = |exit: Exit| spawned.is_idle_worker || spawned.has_exited && exit == Exit::Code(0);
     if deadlines.cause().is_none()
         && let Some(exit) = peek_exit(group)
         && !is_old(exit)
@@ -518,6 +519,23 @@ async fn wait_until_empty(group: Pid) {
         }
         tokio::time::sleep(Duration::from_millis(1 << look)).await;
     }
+}
+
+/// Waits for the end of a process for a few milliseconds, without reaping it. Blocks.
+fn exits_within(pid: Pid, timeout: Duration) -> bool {
+    if let Ok(pidfd) = rustix::process::pidfd_open(pid, PidfdFlags::empty()) {
+        return poll_input(&pidfd, timeout) == Some(PollFlags::IN);
+    }
+    // Before Linux 5.3, no wait for a process has a time limit.
+    let started = std::time::Instant::now();
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
+    while started.elapsed() < timeout {
+        std::thread::sleep(timeout / 50);
+        if matches!(rustix::process::waitid(WaitId::Pid(pid), options), Ok(Some(_))) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns when the process has ended, without reaping it.

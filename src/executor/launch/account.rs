@@ -167,14 +167,27 @@ fn find_user(user: &str, names: &NameService) -> Result<(Identity, Option<Passwd
 /// Whether this thread may execute a program, or enter a directory. Within [`Rights::look_up`], the rights of the job
 /// count.
 pub(super) fn may_execute(path: &Path) -> bool {
-    let found = rustix::fs::accessat(rustix::fs::CWD, path, Access::EXEC_OK, AtFlags::EACCESS);
-    // Linux before 5.8 cannot tell. The start of the process then shows it.
-    matches!(found, Ok(()) | Err(Errno::NOSYS))
+    match check_access(path, Access::EXEC_OK) {
+        // This is exact for `DIR/.`. If only other users may execute a program, the start of the process shows it.
+        Err(Errno::NOSYS) => rustix::fs::stat(path).is_ok_and(|found| found.st_mode & 0o111 != 0),
+        checked => checked.is_ok(),
+    }
+}
+
+/// Checks the rights of the effective user. Before Linux 5.8, this fails with `NOSYS` within [`Rights::look_up`].
+fn check_access(path: &Path, access: Access) -> Result<(), Errno> {
+    match rustix::fs::accessat(rustix::fs::CWD, path, access, AtFlags::EACCESS) {
+        // Old container runtimes refuse `faccessat2` with this error. The older call checks the real user. A thread must not
+        // take the job's user as its real one, because the job could then send signals to the node.
+        Err(Errno::PERM) if rustix::process::getuid() == rustix::process::geteuid() => rustix::fs::access(path, access),
+        Err(Errno::PERM) => Err(Errno::NOSYS),
+        checked => checked,
+    }
 }
 
 /// Whether the rights of a user suffice to create files in a directory.
 pub(crate) fn may_write(user: &Rights, dir: &Path) -> bool {
-    let found = user.look_up(|| rustix::fs::accessat(rustix::fs::CWD, dir, Access::WRITE_OK, AtFlags::EACCESS));
+    let found = user.look_up(|| check_access(dir, Access::WRITE_OK));
     !matches!(found, Ok(Err(Errno::ACCESS | Errno::ROFS)))
 }
 

@@ -50,6 +50,7 @@ use super::files::{data_mounts, is_shared};
 use super::output::streams;
 use super::output::streams::ThreadCount;
 use super::pod::Pod;
+use super::processor;
 use super::ranks;
 use super::reaping::guard::GuardProgram;
 use super::reaping::pod_marker::PodMarker;
@@ -647,7 +648,10 @@ fn spawn_failure(error: &io::Error, name: &str, program: &Path) -> PodEnd {
         ),
         Some(Errno::NOEXEC) => could_not_start(
             126,
-            format!("`{name}` is neither a program for this machine nor a script that begins with #!"),
+            format!(
+                "`{name}` is neither a program for this machine nor a script that begins with #!; {}",
+                processor::advice()
+            ),
         ),
         Some(Errno::TOOBIG) => {
             could_not_start(126, format!("arguments and environment are too long for `{name}`: {error}"))

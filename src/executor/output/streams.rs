@@ -136,8 +136,8 @@ fn start_copier(count: ThreadCount, source: Option<PathBuf>) -> io::Result<(Owne
     let ((send_paths, paths), (are_open, until_open)) = (channel(), channel::<()>());
     // After an error both pipes are closed, so the node sees the end of the output. `count` is dropped after that.
     let copy_output = move || {
-        leave_descriptors();
-        let (pipes, copier) = (Pipes::new(source), Arc::new(Copier::default()));
+        let pipes = leave_descriptors().and_then(|_| Pipes::new(source));
+        let copier = Arc::new(Copier::default());
         if let Ok(pipes) = &pipes {
             copier.state.lock().source = Some(pipes.table.join(pipes.from_job.as_raw_fd().to_string()));
             count.0.lock().insert(pipes.inode, Arc::clone(&copier));
@@ -158,14 +158,14 @@ fn start_copier(count: ThreadCount, source: Option<PathBuf>) -> io::Result<(Owne
     Ok(ends)
 }
 
-/// Gives this thread a new table of descriptors, which has only the standard streams. Linux before 5.9 cannot do so.
-fn leave_descriptors() {
+/// Gives this thread a new table of descriptors, which has only the standard streams. Returns `false` if that is forbidden.
+pub(crate) fn leave_descriptors() -> io::Result<bool> {
     // The handlers of the runtime write to a descriptor of the shared table.
     flockwork_io::handover::block_signals([libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGCHLD]);
-    #[expect(unsafe_code, reason = "neither the standard library nor rustix has this call")]
+    #[expect(unsafe_code, reason = "this thread loses descriptors that other values own")]
     // SAFETY: other threads keep their descriptors, and this thread uses only those that it opens later.
     unsafe {
-        libc::syscall(libc::SYS_close_range, 3_u32, u32::MAX, libc::CLOSE_RANGE_UNSHARE);
+        flockwork_io::descriptor_table::unshare_below(3)
     }
 }
 

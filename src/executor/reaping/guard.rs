@@ -610,6 +610,8 @@ impl GuardState {
             }
         }
         self.control_groups.iter().for_each(|base| pod_cgroups::kill_and_remove(base));
+        // Podman would wait for the grace period before it removes a running container.
+        self.send_to_docker(self.containers.keys().map(|name| format!("POST /containers/{name}/kill?signal=KILL")));
         self.send_to_docker(self.containers.keys().map(|name| format!("DELETE /containers/{name}?force=true&v=true")));
         if !self.containers.is_empty() {
             self.record_end(None);

@@ -10,11 +10,12 @@
 
 use std::fmt;
 
-use rustix::process::{Pid, PidfdFlags, Signal};
+use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 
 use super::proc_environ::EnvironmentReader;
 use flockwork_io::job_processes::MARKER_VARIABLE;
+use flockwork_io::process_handle::ProcessHandle;
 use flockwork_io::procfs::{self, ListedProcess, Stat};
 use flockwork_model::id::{Actor, AttemptKey, Dot, Generation, NodeId};
 
@@ -115,16 +116,16 @@ pub(super) fn kill_marked_among(
     found
 }
 
-/// Kills the process if its marker still fulfils `doomed`. The pid may belong to another process by now, but a pidfd
-/// always refers to the same process. So the marker is checked again after opening the pidfd.
+/// Kills the process if its marker still fulfils `doomed`. The pid may belong to another process by now, but a handle
+/// always refers to the same process. So the marker is checked again after opening the handle.
 fn kill_if(pid: Pid, environments: &mut EnvironmentReader, doomed: impl Fn(&PodMarker) -> bool) -> Option<PodMarker> {
-    let process = rustix::process::pidfd_open(pid, PidfdFlags::empty()).ok()?;
+    let process = ProcessHandle::open(pid)?;
     let mark = mark_of(pid, environments).filter(|mark| doomed(mark))?;
     if leads_its_group(pid) {
         // An error means that the group has already ended.
         let _ = rustix::process::kill_process_group(pid, Signal::KILL);
     }
-    let _ = rustix::process::pidfd_send_signal(&process, Signal::KILL);
+    process.signal(Signal::KILL);
     Some(mark)
 }
 

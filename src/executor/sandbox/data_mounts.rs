@@ -19,6 +19,11 @@ use super::private_mounts::{c_string, enter_mount_namespace, may_mount};
 pub(crate) struct DataMounts(Vec<(CString, Option<Arc<OwnedFd>>)>);
 
 impl DataMounts {
+    /// Whether a directory of the cache can be mounted. Before Linux 5.2, a job gets hard links in a read-only mount. Blocks.
+    pub(crate) fn can_mount_from_cache() -> bool {
+        may_mount() && open_tree(CWD, c"/", OpenTreeFlags::OPEN_TREE_CLOEXEC).is_ok()
+    }
+
     /// Returns `None` if there are no paths, or if this node may not mount. Blocks.
     ///
     /// # Errors

@@ -1,6 +1,7 @@
 //! Keeps the jobs of different people apart from each other and from the node.
 
 pub(super) mod data_mounts;
+pub(super) mod gaps;
 pub(super) mod isolation;
 pub(super) mod job_monitor;
 pub(super) mod leftovers;

@@ -49,7 +49,7 @@ static CAN_CREATE_NAMESPACES: LazyLock<bool> = LazyLock::new(|| {
     let try_both = || {
         let warn = |error: &io::Error| warn!(%error, "jobs of other people share /tmp and /proc with the machine");
         enter_mount_namespace().inspect_err(warn)?;
-        if let Err(error) = hide_other_processes() {
+        if let Err(error) = hide_other_processes().map_err(io::Error::from).and_then(|()| check_hidepid()) {
             warn!(%error, "jobs of other people can see the arguments of all processes");
         }
         io::Result::Ok(())
@@ -182,11 +182,22 @@ pub(super) fn enter_mount_namespace() -> io::Result<()> {
     Ok(mount_change(c"/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?)
 }
 
-/// Mounts a `/proc` that shows only the processes of the reading user. This fails on Linux before 5.8, and in
+/// Mounts a `/proc` that shows only the processes of the reading user. This needs Linux 5.8, and fails in
 /// containers that cover parts of `/proc`.
 fn hide_other_processes() -> Result<(), Errno> {
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     mount(c"proc", c"/proc", c"proc", flags, c"hidepid=invisible")
+}
+
+/// Checks the `/proc` of this thread. Before Linux 5.8, all its mounts share their options, and a new one may ignore its own.
+fn check_hidepid() -> io::Result<()> {
+    let mounts = std::fs::read("/proc/thread-self/mounts")?;
+    let mounts = String::from_utf8_lossy(&mounts);
+    let newest = mounts.lines().rfind(|line| line.starts_with("proc /proc "));
+    if newest.is_some_and(|line| line.contains("hidepid=")) {
+        return Ok(());
+    }
+    Err(io::Error::other("hidepid for a single mount needs Linux 5.8"))
 }
 
 #[expect(unsafe_code, reason = "rustix marks this call as unsafe for one flag")]

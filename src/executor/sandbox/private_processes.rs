@@ -38,6 +38,19 @@ impl LandlockDomain {
     }
 }
 
+/// Says what a job can do on this kernel although it has a domain, for the log.
+pub(super) fn gap() -> Option<&'static str> {
+    const ASK_FOR_VERSION: u32 = 1;
+    #[expect(unsafe_code, reason = "the library tells the version only after it has restricted the thread")]
+    // SAFETY: with this flag, the call uses no memory of the process.
+    let version = unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, 0_usize, 0_usize, ASK_FOR_VERSION) };
+    match version {
+        ..=1 => Some("read and end other processes of their OS user: preventing both needs Landlock and Linux 6.12"),
+        2..=5 => Some("end other processes of their OS user: preventing that needs Linux 6.12"),
+        _ => None,
+    }
+}
+
 /// Returns `None` if the kernel has no Landlock, or would forbid to move files between directories.
 fn rules() -> Result<Option<OwnedFd>, Box<dyn std::error::Error + Send + Sync>> {
     // A domain must have a rule. This one allows something everywhere.

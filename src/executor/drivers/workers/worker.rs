@@ -256,7 +256,8 @@ impl IdleWorker {
         let _ = rustix::process::kill_process_group(group, Signal::CONT);
         let _ = timeout(EXIT_TIMEOUT, process::wait_for_exit(group)).await;
         process::kill(group);
-        let spawned = Spawned::without_outputs(group, control);
+        let mut spawned = Spawned::without_outputs(group, control);
+        spawned.is_idle_worker = true;
         process::supervise(&core, &worker.first_pod, &worker.first_start, spawned).await;
         worker.remove(&core).await;
     }
