@@ -5,9 +5,10 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags, ResolveFlags};
+use rustix::fs::{OFlags, ResolveFlags};
 use tokio::sync::oneshot;
 
+use super::resolve;
 use super::search::Links;
 use crate::launch::account::Rights;
 use crate::pod::Pod;
@@ -66,7 +67,7 @@ pub(super) fn refuse_proc(opened: impl AsFd) -> io::Result<()> {
 /// Opens the working directory of a job.
 pub(super) fn open_dir(dir: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let opened = rustix::fs::openat2(rustix::fs::CWD, dir, flags, Mode::empty(), ResolveFlags::NO_MAGICLINKS)?;
+    let opened = resolve::open(rustix::fs::CWD, dir, flags, ResolveFlags::empty())?;
     refuse_proc(&opened)?;
     Ok(opened)
 }
@@ -78,7 +79,7 @@ pub(super) fn open_dir(dir: &Path) -> io::Result<OwnedFd> {
 pub(super) fn open_below(dir: &Path, path: &Path, links: Links) -> io::Result<File> {
     let dir = open_dir(dir)?;
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let file = File::from(rustix::fs::openat2(dir, path, flags, Mode::empty(), links.resolve())?);
+    let file = File::from(resolve::open(dir, path, flags, links.resolve())?);
     refuse_proc(&file)?;
     if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("it is not a regular file")) }
 }

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 
 use super::inputs::create_directories;
 use super::{JobInputs, cannot_write};
-use crate::sandbox::private_mounts::may_mount;
+use crate::sandbox::data_mounts::DataMounts;
 use flockwork_model::file::{Attributes, FileRef, Tree};
 use flockwork_model::request::RequestError;
 
@@ -41,7 +41,7 @@ impl JobInputs {
         let (source, target) = (Arc::clone(&tree), path.to_owned());
         let place = move || {
             create_directories(&target)?;
-            Ok(if is_mountable && (is_container || may_mount()) {
+            Ok(if is_mountable && (is_container || DataMounts::can_mount_from_cache()) {
                 Placed::Mount
             } else if source.check() {
                 let mut links = BTreeMap::new();

@@ -4,10 +4,11 @@
 
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::OFlags;
 use rustix::io::Errno;
 
 use super::access::open_dir;
+use super::resolve;
 use super::search::Links;
 
 /// Limits the memory of a running job to a few megabytes. Further inputs count as present.
@@ -25,7 +26,7 @@ impl InputPaths {
     pub(crate) fn count_removed(&self, work_dir: &Path) -> u64 {
         let Ok(top) = open_dir(work_dir) else { return 0 };
         let flags = OFlags::PATH | OFlags::CLOEXEC;
-        let find = |path: &Path| rustix::fs::openat2(&top, path, flags, Mode::empty(), Links::Refuse.resolve());
+        let find = |path: &Path| resolve::open(&top, path, flags, Links::Refuse.resolve());
         let paths = self.0.iter().filter_map(|path| path.strip_prefix(work_dir).ok());
         paths.filter(|path| matches!(find(path), Err(Errno::NOENT))).count() as u64
     }

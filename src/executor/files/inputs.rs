@@ -24,6 +24,7 @@ use flockwork_model::pod::PodStart;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::{Driver, Spec};
 use flockwork_model::stored::MAX_JOB_PATHS;
+use flockwork_model::time::Timestamp;
 
 /// Counts the input files of one job, with their directories, and follows the threads that create them.
 #[derive(Debug, Default)]
@@ -49,6 +50,8 @@ pub struct JobInputs {
     /// The job, or the array of the task.
     #[doc(hidden)]
     pub submit: Option<ObjectId>,
+    #[doc(hidden)]
+    pub submitted_at: Option<Timestamp>,
     /// The field of the spec.
     #[doc(hidden)]
     pub source_groups: Vec<Vec<ObjectId>>,
@@ -63,6 +66,8 @@ pub struct JobInputs {
     written: AtomicUsize,
     /// The written files that the job may remove.
     pub(super) paths: Mutex<InputPaths>,
+    /// For a job with `sync`: the ids of the written files that the job may change.
+    pub(super) contents: Option<Mutex<BTreeMap<PathBuf, ObjectId>>>,
     pub(super) threads: TaskTracker,
     pub(super) window: Window<4>,
     /// Allows one list of the files of an array in memory that is not counted yet.
@@ -78,13 +83,15 @@ impl JobInputs {
             submitted_by: spec.submitted_by.clone(),
             source_groups: spec.later().source_groups.clone(),
             is_container: spec.driver == Driver::Container,
+            contents: spec.later().sync.then(Mutex::default),
             ..Self::default()
         }
     }
 
     pub(super) fn of_attempt(start: &PodStart, bytes: &Arc<AtomicU64>) -> Self {
         let submit = Some(start.submission.task_of.map_or(start.key.job, |task| task.array));
-        Self { submit, fetched_bytes: Arc::clone(bytes), ..Self::of(&start.submission.spec) }
+        let submitted_at = Some(start.submission.submitted_at);
+        Self { submit, submitted_at, fetched_bytes: Arc::clone(bytes), ..Self::of(&start.submission.spec) }
     }
 
     /// Takes the files from a cache, and shares those of [`Spec::data`] if `may_link` is true.

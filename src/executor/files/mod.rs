@@ -4,6 +4,7 @@
 //! - Output files are found by patterns below the job's working directory. No link leads the node out of that directory.
 
 mod access;
+mod changes;
 mod data_trees;
 pub(super) mod download;
 pub(super) mod input_paths;
@@ -15,6 +16,7 @@ pub(super) mod placing;
 pub(super) mod pools;
 pub(super) mod progress;
 pub(super) mod removal;
+mod resolve;
 mod search;
 mod unpacking;
 pub(super) mod unstored;
@@ -194,9 +196,19 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
     let bytes = Arc::default();
     let inputs = JobInputs::of_attempt(start, &bytes).with_cache(spec, Arc::clone(&core.caches.files), may_link);
     let fetching = async {
-        write_inputs(&**files, pod, spec, inputs, work_dir.own()).await?;
+        write_inputs(&**files, pod, spec, &inputs, work_dir.own()).await?;
+        if let Some(contents) = inputs.contents {
+            let data = inputs::data_names(spec).map(str::to_owned).collect();
+            let dir = work_dir.path().to_owned();
+            let take = move || changes::Snapshot::take(&dir, data, &contents.into_inner());
+            let taken = access::with_rights_of(None, take).await;
+            taken.map_err(|error| node_cannot_start(&format!("the inputs cannot be listed: {error}")))?;
+        }
         let Some(checkpoint) = start.stored_checkpoint else { return Ok(()) };
-        write_checkpoint(&**files, pod, JobInputs::of_attempt(start, &bytes), checkpoint, work_dir.exchange()).await
+        let mut inputs = JobInputs::of_attempt(start, &bytes);
+        // Only an upload of the client is worth a wait for absent nodes.
+        inputs.submitted_at = None;
+        write_checkpoint(&**files, pod, inputs, checkpoint, work_dir.exchange()).await
     };
     let fetched =
         progress::report(core, start.key, &bytes, |bytes| Transfer::Fetching { bytes }, Box::pin(fetching)).await;
@@ -219,21 +231,20 @@ async fn write_inputs(
     files: &dyn FileStore,
     pod: &Pod,
     spec: &Spec,
-    inputs: JobInputs,
+    inputs: &JobInputs,
     dir: PathBuf,
 ) -> Result<(), PodEnd> {
-    let stored =
-        spec.files_in.iter().map(|(path, file)| (path, files.fetch(*file, dir.clone(), path.clone(), &inputs)));
-    let left = spec.files_from.iter().map(|(path, job)| (path, files.fetch_left(*job, dir.join(path), &inputs)));
+    let stored = spec.files_in.iter().map(|(path, file)| (path, files.fetch(*file, dir.clone(), path.clone(), inputs)));
+    let left = spec.files_from.iter().map(|(path, job)| (path, files.fetch_left(*job, dir.join(path), inputs)));
     let mut all = Vec::with_capacity(spec.files_in.len() + spec.files_from.len());
     for (path, fetching) in stored.chain(left) {
         all.push(async move { fetching.await.map_err(|error| (path.clone(), error)) });
     }
     let fetching = stream::iter(all).buffer_unordered(MAX_PARALLEL_FILES).try_collect::<()>();
-    let Err((path, error)) = finish_inputs(pod, &inputs, &dir, Box::pin(fetching)).await? else {
+    let Err((path, error)) = finish_inputs(pod, inputs, &dir, Box::pin(fetching)).await? else {
         // `input_files` is set only here.
         let _ = pod.facts.input_files.set(inputs.written());
-        if spec.files_out.is_empty() {
+        if !spec.keeps_files() {
             let _ = pod.facts.input_paths.set(std::mem::take(&mut *inputs.paths.lock()));
         }
         let notes = std::mem::take(&mut *inputs.notes.lock());

@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_below, with_rights_of};
-use super::search::{Links, Outputs, find_outputs, find_with_fallback};
+use super::changes::Snapshot;
+use super::search::{EVERYTHING, Links, Outputs, find_outputs, find_with_fallback};
 use super::window::Window;
 use super::work_dirs::WorkDir;
 use super::{FileStore, MAX_PARALLEL_FILES};
@@ -29,7 +30,7 @@ use crate::pod::Pod;
 use crate::sandbox::isolation::Isolation;
 use flockwork_io::clock;
 use flockwork_model::blob::MAX_RESULT_BYTES;
-use flockwork_model::file::{FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, listed, output_file};
+use flockwork_model::file::{DELETED_FILE, FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, listed, output_file};
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::Spec;
 use flockwork_model::stored::{Contents, Packing, Purpose, Save};
@@ -117,7 +118,7 @@ impl Stamp {
 }
 
 /// A [`Stamp`] with the time of the last change, which no process can set back.
-type Version = (Stamp, i64, i64);
+pub(super) type Version = (Stamp, i64, i64);
 
 pub(super) fn version_of(file: &Metadata) -> Version {
     (Stamp::of(file), file.ctime(), file.ctime_nsec())
@@ -158,7 +159,7 @@ impl PodOutputs {
     /// Notes the files in `dir`, before the pod starts.
     pub(super) async fn note_inputs(&self, dir: PathBuf, spec: &Spec) {
         let patterns = spec.files_out.clone();
-        if patterns.is_empty() {
+        if patterns.is_empty() || spec.later().sync {
             return;
         }
         let stamps = with_rights_of(None, move || {
@@ -194,6 +195,8 @@ impl Collected {
             let mut part = Self::of_dir(store, pod, &dir, found, occasion, purpose).await?;
             if let Some(earlier) = all {
                 part.contents.overlay(&earlier.contents);
+                let deleted = earlier.contents.tree.files.get(DELETED_FILE);
+                part.contents.tree.files.extend(deleted.map(|list| (DELETED_FILE.to_owned(), *list)));
                 part.notes.extend(earlier.notes);
             }
             all = Some(part);
@@ -213,7 +216,8 @@ impl Collected {
     ) -> Result<Self, NotStored> {
         let unmatched =
             found.note_of_unmatched().filter(|_| matches!(occasion, Occasion::AtEnd { expects_all: true, .. }));
-        let mut notes: Vec<String> = unmatched.into_iter().chain(found.note_of_left_out()).collect();
+        let left_out = found.note_of_left_out();
+        let mut notes: Vec<String> = unmatched.into_iter().chain(left_out).chain(found.notes).collect();
         match found.bad_name {
             Some(reason) if occasion != Occasion::WhileRunning => return Err(NotStored::lasting(reason)),
             reason => notes.extend(reason),
@@ -245,6 +249,10 @@ impl Collected {
         }
         notes.extend(listed(behind.iter().cloned(), behind.len()).map(|paths| format!("older or missing: {paths}")));
 
+        if !found.deleted.is_empty() && occasion != Occasion::WhileRunning {
+            let list = store.store(Box::new(io::Cursor::new(found.deleted.join("\0")))).await?;
+            contents.tree.add_file(DELETED_FILE.to_owned(), list, USUAL_MODE);
+        }
         contents.tree.attributes.links.extend(found.links);
         contents.tree.add_directories(found.directories);
         Ok(Self { contents, notes })
@@ -286,21 +294,32 @@ impl Collected {
     }
 }
 
-/// Returns the directories of a pod with their matches of `files_out`. An earlier directory hides the files of a later one.
+/// Returns the directories of a pod with the files to keep. An earlier directory hides the files of a later one.
 pub(super) async fn search(pod: &Pod) -> io::Result<Vec<(PathBuf, Outputs)>> {
     let patterns = pod.spec().files_out.clone();
     // A rank that has not started has no directory.
-    let Some(dir) = pod.facts.cwd.get().filter(|_| !patterns.is_empty()).cloned() else { return Ok(Vec::new()) };
+    let Some(dir) = pod.facts.cwd.get().filter(|_| pod.spec().keeps_files()).cloned() else { return Ok(Vec::new()) };
     let (tmp, view, stop) = (fallback_dir(pod), View::of(pod), CancellationToken::new());
     // If nobody waits for the result any more, the search ends, too.
     let _guard = stop.clone().drop_guard();
-    with_rights_of(pod.sandbox.rights(), move || find_with_fallback(&dir, tmp, &view, &patterns, &stop)).await
+    let snapshot = match pod.work_dir_path().filter(|_| pod.spec().later().sync) {
+        Some(work_dir) => Some(with_rights_of(None, move || Snapshot::read(&work_dir)).await?),
+        None => None,
+    };
+    let find = move || {
+        let mut found = find_with_fallback(&dir, tmp, &view, &patterns, &stop)?;
+        if let Some(snapshot) = snapshot {
+            snapshot.find_changes(&dir, &view, &mut found[0].1, &stop)?;
+        }
+        Ok(found)
+    };
+    with_rights_of(pod.sandbox.rights(), find).await
 }
 
 /// The matches of `files_out` that the node may not read, and such directories that may hide matches.
 pub(crate) async fn unreadable(pod: &Pod) -> io::Result<Vec<PathBuf>> {
     let found = search(pod).await?;
-    let patterns = pod.spec().files_out.clone();
+    let patterns = if pod.spec().later().sync { vec![EVERYTHING.to_owned()] } else { pod.spec().files_out.clone() };
     let check = move || found.iter().flat_map(|(dir, outputs)| outputs.unreadable(dir, &patterns)).collect::<Vec<_>>();
     Ok(tokio::task::spawn_blocking(check).await?)
 }

@@ -91,6 +91,9 @@ impl JobInputs {
         self.count_written(files.len());
         if !is_data {
             self.paths.lock().add(files.iter().map(|input| &input.path));
+            if let Some(contents) = &self.contents {
+                contents.lock().extend(files.iter().map(|input| (input.path.clone(), input.file.id)));
+            }
         }
         let files = files.into_iter().map(|input| InputFile { mode: self.mode_for(input.mode, is_data), ..input });
         let (packed, files): (Vec<_>, Vec<_>) = files.partition(|input| input.place.is_some());

@@ -15,13 +15,14 @@ use std::path::{Path, PathBuf};
 
 use globset::GlobBuilder;
 use regex::bytes::{RegexSet, RegexSetBuilder};
-use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags};
+use rustix::fs::{AtFlags, Dir, FileType, OFlags, ResolveFlags};
 use rustix::io::Errno;
 use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_dir, refuse_proc};
-use flockwork_model::file::{check_path, link_destination, listed, quoted_pattern};
-use flockwork_model::notes::{NO_MATCH, OUT_OPTION};
+use super::resolve;
+use flockwork_model::file::{check_path, is_within, link_destination, listed, quoted_pattern};
+use flockwork_model::notes::{NO_MATCH, OUT_OPTION, SYNC_OPTION};
 use flockwork_model::stored::MAX_TREE_FILES;
 
 /// The sum of the paths among which output files are searched, in bytes. This is enough for a million files.
@@ -29,6 +30,9 @@ const MAX_SEEN_BYTES: usize = 128 << 20;
 
 /// The number of files without a match that are remembered for a note.
 const MAX_OTHERS: usize = 5;
+
+/// The pattern that matches every path.
+pub(super) const EVERYTHING: &str = "**";
 
 /// The result of a search.
 #[derive(Debug, Default)]
@@ -51,6 +55,12 @@ pub(super) struct Outputs {
     others: BTreeSet<(Reverse<usize>, PathBuf)>,
     /// The number of all files without a match.
     other_count: usize,
+    /// Whether the changes of a job with `sync` are among the matches.
+    has_changes: bool,
+    /// The inputs that such a job has deleted. The paths of directories end with `/`.
+    pub(super) deleted: Vec<String>,
+    /// Notes for the user about these changes.
+    pub(super) notes: Vec<String>,
 }
 
 /// Whether links are followed when a file is opened. They never lead out of the working directory.
@@ -64,7 +74,7 @@ impl Links {
     pub(super) fn resolve(self) -> ResolveFlags {
         match self {
             Self::Refuse => ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS,
-            Self::Follow => ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS,
+            Self::Follow => ResolveFlags::BENEATH,
         }
     }
 }
@@ -80,18 +90,41 @@ impl Outputs {
 
     /// Names the matches that cannot be kept.
     pub(super) fn note_of_left_out(&self) -> Option<String> {
-        listed(self.left_out.iter().cloned(), self.left_out.len())
-            .map(|paths| format!("{OUT_OPTION}did not keep {paths}"))
+        let option = if self.has_changes { SYNC_OPTION } else { OUT_OPTION };
+        listed(self.left_out.iter().cloned(), self.left_out.len()).map(|paths| format!("{option}did not keep {paths}"))
+    }
+
+    /// The paths of the files, links and directories.
+    pub(super) fn paths(&self) -> impl Iterator<Item = &String> {
+        let named = self.files.iter().map(|(path, _)| path).chain(self.links.iter().map(|(path, _)| path));
+        named.chain(self.directories.iter().map(|(path, _)| path))
+    }
+
+    /// Adds the result of [`find_all`]. Its links stay links, also where a pattern has followed them.
+    pub(super) fn add(&mut self, all: Self) {
+        let links: BTreeSet<String> = all.links.iter().map(|(path, _)| path.clone()).collect();
+        let known: BTreeSet<&String> = all.paths().collect();
+        let is_further = |path: &String| !known.contains(path) && !is_within(path, &links);
+        self.files.retain(|(path, _)| is_further(path));
+        self.links.retain(|(path, _)| is_further(path));
+        self.directories.retain(|(path, _)| is_further(path));
+        self.files.extend(all.files);
+        self.links.extend(all.links);
+        self.directories.extend(all.directories);
+        self.has_changes = true;
+        self.closed.extend(all.closed);
+        self.left_out.extend(all.left_out);
+        self.left_out.sort();
+        self.left_out.dedup();
+        self.bad_name = self.bad_name.take().or(all.bad_name);
     }
 
     /// The paths below `dir` that are needed to store the matches, or `None` if they are not all known. Blocks.
     pub(super) fn needed_paths(&self, dir: &Path) -> Option<BTreeSet<PathBuf>> {
-        let named = self.files.iter().map(|(path, _)| path).chain(self.links.iter().map(|(path, _)| path));
-        let named = named.chain(self.directories.iter().map(|(path, _)| path));
         let is_known = self.left_out.is_empty()
             && self.bad_name.is_none()
             && self.files.iter().all(|(_, links)| *links == Links::Refuse);
-        is_known.then(|| named.map(|path| dir.join(path)).collect())
+        is_known.then(|| self.paths().map(|path| dir.join(path)).collect())
     }
 
     /// The matches below `dir` that this process may not read, and such directories that may hide matches. Blocks.
@@ -125,8 +158,7 @@ impl Outputs {
     /// A link stays a link if its target is kept too, or does not exist. Otherwise its file is stored in its place.
     fn add_link(&mut self, top: &OwnedFd, path: String, patterns: &RegexSet) {
         let (target, flags) = (target_of(top, Path::new(&path)), OFlags::PATH | OFlags::CLOEXEC);
-        let found =
-            rustix::fs::openat2(top, &path, flags, Mode::empty(), Links::Follow.resolve()).and_then(rustix::fs::fstat);
+        let found = resolve::open(top, Path::new(&path), flags, Links::Follow.resolve()).and_then(rustix::fs::fstat);
         let is_kept = |destination: String| matches!(found, Err(Errno::NOENT)) || is_matched(&destination, patterns);
         if link_destination(&path, &target).is_some_and(is_kept) {
             self.links.push((path, target));
@@ -161,6 +193,26 @@ pub(super) fn find_outputs(
     dir: &Path,
     view: &View,
     patterns: &[String],
+    stop: &CancellationToken,
+) -> io::Result<Outputs> {
+    find(dir, view, patterns, &mut |_| !patterns.is_empty(), stop)
+}
+
+/// Returns all entries below `dir`, except for the directories that `enters` refuses. Blocks.
+pub(super) fn find_all(
+    dir: &Path,
+    view: &View,
+    enters: &mut dyn FnMut(&Path) -> bool,
+    stop: &CancellationToken,
+) -> io::Result<Outputs> {
+    find(dir, view, &[EVERYTHING.to_owned()], enters, stop)
+}
+
+fn find(
+    dir: &Path,
+    view: &View,
+    patterns: &[String],
+    enters: &mut dyn FnMut(&Path) -> bool,
     stop: &CancellationToken,
 ) -> io::Result<Outputs> {
     let top = match open_dir(dir) {
@@ -200,7 +252,7 @@ pub(super) fn find_outputs(
             matched.extend(matching.iter());
             let matches = all_match || matching.matched_any();
             if kind == FileType::Directory {
-                unread.push((path, matches, links));
+                unread.extend(enters(&path).then_some((path, matches, links)));
             } else if kind == FileType::Symlink && stands_for_directory(&top, &path, view, patterns, &automaton) {
                 unread.push((path, matches, Links::Follow));
             } else if !matches {
@@ -249,7 +301,7 @@ fn is_matched(path: &str, patterns: &RegexSet) -> bool {
 /// Returns an empty text if the link cannot be read, or if another link leads to it.
 fn target_of(top: &OwnedFd, link: &Path) -> String {
     let flags = OFlags::PATH | OFlags::CLOEXEC | OFlags::NOFOLLOW;
-    let link = rustix::fs::openat2(top, link, flags, Mode::empty(), Links::Refuse.resolve());
+    let link = resolve::open(top, link, flags, Links::Refuse.resolve());
     let target = link.and_then(|link| rustix::fs::readlinkat(link, "", Vec::new()));
     target.ok().and_then(|target| target.into_string().ok()).unwrap_or_default()
 }
@@ -257,8 +309,8 @@ fn target_of(top: &OwnedFd, link: &Path) -> String {
 /// Opens a directory below `top`. Returns `None` if a refused link leads to it: a process of the job's owner may have
 /// put it there during the search.
 fn open_subdirectory(top: &OwnedFd, below: &Path, view: &View, links: Links) -> Option<Dir> {
-    let (flags, resolve) = (OFlags::DIRECTORY | OFlags::CLOEXEC, links.resolve());
-    let opened = rustix::fs::openat2(top, Path::new(".").join(below), flags, Mode::empty(), resolve);
+    let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let opened = resolve::open(top, &Path::new(".").join(below), flags, links.resolve());
     opened.ok().filter(|dir| refuse_proc(dir).is_ok() && view.shows(dir)).and_then(|dir| Dir::new(dir).ok())
 }
 

@@ -75,10 +75,11 @@ impl Manifest {
         let Spec { mut files_in, files_out, keep_output, user, submitted_by, token_id, .. } = pod.spec().clone();
         // A project decides where the temporary files are.
         files_in.retain(|path, _| path == "./");
-
+        let mut spec = Spec { files_in, files_out, keep_output, user, submitted_by, token_id, ..Spec::default() };
+        spec.update_later(|later| later.sync = pod.spec().later().sync);
         Self {
             key,
-            spec: Spec { files_in, files_out, keep_output, user, submitted_by, token_id, ..Spec::default() },
+            spec,
             cwd: pod.facts.cwd.get().cloned().unwrap_or_default(),
             user: pod.sandbox.rights().map(Rights::to_ids),
             inputs: pod.outputs.inputs.get().cloned().unwrap_or_default(),
@@ -101,7 +102,7 @@ impl Manifest {
 
 /// Writes the manifest of a pod that has `files_out`, unless it exists, and adds a stage. Blocks.
 pub(crate) fn record(pod: &Pod, key: AttemptKey, stage: Stage) {
-    if pod.spec().files_out.is_empty() {
+    if !pod.spec().keeps_files() {
         return;
     }
     let Some(dir) = pod.work_dir_path() else { return };
@@ -150,7 +151,9 @@ pub(crate) fn make_space(dir: &Path) {
         let needed =
             found.ok().and_then(|all| all.iter().map(|(dir, it)| it.needed_paths(dir)).collect::<Option<Vec<_>>>());
         if let Some(needed) = needed.map(|all| all.into_iter().flatten().collect()) {
-            [work_dir.own()].iter().chain(&tmp).for_each(|dir| remove_all_but(dir, &needed));
+            // With `sync`, a missing input would count as deleted by the job.
+            let own = (!manifest.spec.later().sync).then(|| work_dir.own());
+            own.iter().chain(&tmp).for_each(|dir| remove_all_but(dir, &needed));
         }
         remove_all_but(&work_dir.exchange(), &BTreeSet::from([work_dir.result_file()]));
     };

@@ -1,0 +1,147 @@
+//! Finds what a job with `sync` has created or changed in its working directory.
+//!
+//! - The [`Snapshot`] from before the start is a file beside that directory. So it needs no memory while the job runs, and
+//!   outlasts a restart of the node.
+//! - A write can keep the size and the time of modification, but not the ctime. A new owner or hard link changes the ctime
+//!   too, so in that case the content decides.
+//! - New environments and caches are not searched. Those that came with the inputs are.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+
+use super::access::{View, open_below};
+use super::outputs::{STAMP_TICK, Version, version_of};
+use super::search::{Links, Outputs, find_all};
+use super::work_dirs::WorkDir;
+use flockwork_io::private;
+use flockwork_model::blob::Blob;
+use flockwork_model::file::{FileContent, PIECE_BYTES, is_within, listed};
+use flockwork_model::id::ObjectId;
+use flockwork_model::notes::SYNC_OPTION;
+use flockwork_model::stored::local_names::{is_cache, is_local_directory};
+
+const SNAPSHOT_FILE: &str = "snapshot.json";
+
+/// The working directory of a job before its start.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Snapshot {
+    files: BTreeMap<String, Input>,
+    links: BTreeMap<String, String>,
+    directories: BTreeSet<String>,
+    /// The paths of read-only inputs, which are not searched.
+    data: BTreeSet<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Input {
+    version: Version,
+    mode: u32,
+    content: Option<ObjectId>,
+}
+
+impl Snapshot {
+    /// Saves the snapshot of a work directory. `contents` has the ids of its inputs, by their whole paths. Blocks.
+    pub(super) fn take(
+        work_dir: &Path,
+        data: BTreeSet<String>,
+        contents: &BTreeMap<PathBuf, ObjectId>,
+    ) -> io::Result<()> {
+        let own = WorkDir::kept(work_dir.to_owned()).own();
+        let mut enters = |path: &Path| !path.to_str().is_some_and(|path| data.contains(path));
+        let found = find_all(&own, &View::OfNode, &mut enters, &CancellationToken::new())?;
+        let mut files = BTreeMap::new();
+        for (name, _) in found.files {
+            let path = own.join(&name);
+            let file = path.metadata()?;
+            let content = contents.get(&path).copied();
+            files.insert(name, Input { version: version_of(&file), mode: file.mode(), content });
+        }
+        let directories = found.directories.into_iter().map(|(path, _)| path).collect();
+        let snapshot = Self { files, links: found.links.into_iter().collect(), directories, data };
+        let mut saved = private::file_options().create_new(true).write(true).open(work_dir.join(SNAPSHOT_FILE))?;
+        saved.write_all(&serde_json::to_vec(&snapshot)?)?;
+        std::thread::sleep(STAMP_TICK);
+        Ok(())
+    }
+
+    /// Blocks.
+    pub(super) fn read(work_dir: &Path) -> io::Result<Self> {
+        Ok(serde_json::from_slice(&fs::read(work_dir.join(SNAPSHOT_FILE))?)?)
+    }
+
+    /// Adds the changes in `dir` to the matches of `files_out`, and removes the unchanged matches. Blocks.
+    pub(super) fn find_changes(
+        &self,
+        dir: &Path,
+        view: &View,
+        outputs: &mut Outputs,
+        stop: &CancellationToken,
+    ) -> io::Result<()> {
+        let mut environments = Vec::new();
+        let mut enters = |path: &Path| {
+            let name = path.to_string_lossy();
+            if self.data.contains(&*name) {
+                return false;
+            }
+            let is_left = !self.directories.contains(&*name) && is_local_directory(&dir.join(path), Path::exists);
+            if is_left && !is_cache(path) && !outputs.paths().any(|kept| Path::new(kept).starts_with(path)) {
+                environments.push(format!("`{name}`"));
+            }
+            !is_left
+        };
+        let all = find_all(dir, view, &mut enters, stop)?;
+        self.find_deleted(&all, outputs);
+        if let Some(names) = listed(environments.iter().cloned(), environments.len()) {
+            outputs.notes.push(format!(
+                "{SYNC_OPTION}did not keep {names}: to get an environment or cache back, name it with --out"
+            ));
+        }
+        outputs.add(all);
+        outputs.files.retain(|(path, links)| !is_within(path, &self.data) && !self.has_file(dir, path, *links));
+        outputs.links.retain(|(path, target)| !is_within(path, &self.data) && self.links.get(path) != Some(target));
+        outputs.directories.retain(|(path, _)| !is_within(path, &self.data) && !self.directories.contains(path));
+        Ok(())
+    }
+
+    fn find_deleted(&self, now: &Outputs, outputs: &mut Outputs) {
+        let present: BTreeSet<&String> = now.paths().collect();
+        let before = self.files.keys().chain(self.links.keys()).chain(&self.directories);
+        let gone: BTreeSet<&str> = before.filter(|path| !present.contains(path)).map(String::as_str).collect();
+        let outermost = gone.iter().filter(|path| !path.rsplit_once('/').is_some_and(|(dir, _)| gone.contains(dir)));
+        let names = listed(outermost.clone().map(|path| format!("`{path}`")), outermost.count());
+        outputs
+            .notes
+            .extend(names.map(|names| format!("{SYNC_OPTION}keeps your copy of what the job has deleted: {names}")));
+        let ending_of = |path: &str| if self.directories.contains(path) { "/" } else { "" };
+        outputs.deleted = gone.into_iter().map(|path| format!("{path}{}", ending_of(path))).collect();
+    }
+
+    /// Whether the file is an input that the job has neither written nor touched.
+    fn has_file(&self, dir: &Path, path: &str, links: Links) -> bool {
+        let Some(input) = self.files.get(path) else { return false };
+        let Ok(found) = dir.join(path).metadata() else { return false };
+        let version = version_of(&found);
+        if version.0 != input.version.0 || found.mode() != input.mode {
+            return false;
+        }
+        let has_fine_times = found.ctime_nsec() != 0;
+        version == input.version && has_fine_times
+            || open_below(dir, Path::new(path), links).and_then(id_of).is_ok_and(|id| Some(id) == input.content)
+    }
+}
+
+fn id_of(file: File) -> io::Result<ObjectId> {
+    let mut pieces = Vec::new();
+    for _ in 0..file.metadata()?.len().div_ceil(PIECE_BYTES as u64).max(1) {
+        let mut bytes = Vec::new();
+        (&file).take(PIECE_BYTES as u64).read_to_end(&mut bytes)?;
+        pieces.push(FileContent::Piece(Blob::new(bytes).reference()).reference());
+    }
+    Ok(if let [only] = pieces.as_slice() { only.id } else { FileContent::Pieces(pieces).id() })
+}
