@@ -13,6 +13,8 @@ use flockwork_model::file_layers::DELETED_FILES_HINT;
 use flockwork_model::notes::{KILLED_PROCESSES, SEPARATOR};
 use flockwork_model::pod::PodEnd;
 
+use crate::processor;
+
 /// Facts about the end of an attempt, besides the exit of its pod.
 #[derive(Debug, Default)]
 pub(crate) struct Circumstances {
@@ -22,6 +24,8 @@ pub(crate) struct Circumstances {
     pub(crate) displaced: Option<String>,
     /// The working directory, if the user of the job may not write there.
     pub(crate) read_only: Option<String>,
+    /// Whether the job failed, and its output points to a program for another processor.
+    pub(crate) has_format_error: bool,
     /// How much of its output is lost, and why.
     pub(crate) lost_output: Option<String>,
     /// The names of the processes that still ran after its exit.
@@ -74,6 +78,7 @@ impl Circumstances {
             self.lost_result.map(|why| format!("its result is lost: {why}")),
             self.lost_files,
             self.input_note,
+            self.has_format_error.then(|| format!("{prefix}{}", processor::advice())),
             displaced,
             self.killed_processes.map(|names| format!("{prefix}{KILLED_PROCESSES}{names}")),
             deleted.map(|what| format!("{what}: {DELETED_FILES_HINT}")),

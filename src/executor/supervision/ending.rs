@@ -21,6 +21,7 @@ use crate::files::unstored::{self, Stage};
 use crate::files::work_dirs::WorkDirPool;
 use crate::launch::account;
 use crate::pod::Pod;
+use crate::processor;
 use flockwork_io::clock;
 use flockwork_io::log::warn;
 use flockwork_model::attempt::Exit;
@@ -45,7 +46,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
     if !spec.serve.is_empty() {
         core.registry.report(PodEvent::Reported { key, report: PodReport::Services(Vec::new()) });
     }
-    let (has_files, keeps_files) = (pod.has_files(), !spec.files_out.is_empty());
+    let (has_files, keeps_files) = (pod.has_files(), spec.keeps_files());
     let changed_data = has_changed_data(&pod).await;
     foreign_files::take_over_work_dir(&core, &pod, key).await;
     let mut saving = Duration::ZERO;
@@ -97,6 +98,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         if known.remark.is_none() && by_itself.is_some_and(|exit| exit != Exit::Code(0)) {
             known.remark = clearing.cgroups.oom_kills.kills_since(kills);
         }
+        known.has_format_error = by_itself.is_some_and(|exit| processor::has_format_error(exit, &left.tails));
         known.killed_processes = ended.facts.killed_processes.get().cloned();
         known.displaced = ended.facts.displaced.get().cloned();
         if by_itself.is_some_and(|exit| exit != Exit::Code(0))
@@ -133,7 +135,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
 /// Reports how long the files of a pod have taken, right after its save.
 fn report_times(core: &Core, pod: &Pod, key: AttemptKey, saving: Duration) {
     let fetching_ms = *pod.fetching_ms.lock();
-    let has_saved = !pod.spec().files_out.is_empty() || saving >= MIN_RECORDED_SAVE;
+    let has_saved = pod.spec().keeps_files() || saving >= MIN_RECORDED_SAVE;
     if pod.is_recovered || fetching_ms.is_none() && !has_saved {
         return;
     }
@@ -145,7 +147,7 @@ fn report_times(core: &Core, pod: &Pod, key: AttemptKey, saving: Duration) {
 fn has_something_to_store(pod: &Pod, end: &PodEnd, has_files: bool) -> bool {
     let spec = pod.spec();
     // A stop does not wait for a copy of the output that nobody has asked for.
-    let is_wanted = matches!(end, PodEnd::Exited(_)) || !spec.files_out.is_empty() || spec.keep_output.is_some();
+    let is_wanted = matches!(end, PodEnd::Exited(_)) || spec.keeps_files() || spec.keep_output.is_some();
     let has_run = pod.session.has_started() || pod.is_recovered;
     pod.rank.is_some() || has_run && is_wanted && (has_files || !pod.log.fits_into_tails())
 }
@@ -197,7 +199,7 @@ fn collect_artifacts(
             Ok(None) => {}
             Err(error) => known.lost_result = Some(error.to_string()),
         }
-        if !keeps_directory && !pod.spec().files_out.is_empty() {
+        if !keeps_directory && pod.spec().keeps_files() {
             unstored::release(work_dir.path());
         }
         match if keeps_directory { Ok(0) } else { pool.give_back(work_dir) } {

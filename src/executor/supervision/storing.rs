@@ -70,7 +70,7 @@ pub(super) async fn store_files(
     if has_checkpoint_files(pod) && was_interrupted(pod, end) {
         core.registry.report(PodEvent::Interrupted { key });
     }
-    if matches!(end, PodEnd::Exited(_)) && !pod.spec().files_out.is_empty() {
+    if matches!(end, PodEnd::Exited(_)) && pod.spec().keeps_files() {
         pod.outputs.cacher.get_or_init(|| OutputCacher::new(core, key.job));
     }
     let storing = &core.storing;
@@ -110,7 +110,7 @@ pub(super) async fn store_files(
             Err(next) => error = next,
         }
     }
-    let Some(dir) = pod.facts.cwd.get().filter(|_| !pod.spec().files_out.is_empty()) else {
+    let Some(dir) = pod.facts.cwd.get().filter(|_| pod.spec().keeps_files()) else {
         abandon(core, pod, key);
         return Err(error.reason);
     };
@@ -137,7 +137,7 @@ fn abandon(core: &Core, pod: &Pod, key: AttemptKey) {
 }
 
 fn has_checkpoint_files(pod: &Pod) -> bool {
-    pod.session.has_sent_checkpoint() && !pod.spec().files_out.is_empty()
+    pod.session.has_sent_checkpoint() && pod.spec().keeps_files()
 }
 
 fn was_interrupted(pod: &Pod, end: &PodEnd) -> bool {

@@ -18,6 +18,9 @@ use flockwork_model::spec::Driver;
 /// this label.
 const LIMITS_LABEL: &str = "limits";
 
+/// The label with the architecture of the processor, for example `arch=aarch64`.
+const ARCH_LABEL: &str = "arch";
+
 /// The label `gpu=yes` marks nodes that offer GPUs to jobs.
 const GPU_LABEL: &str = "gpu";
 
@@ -43,6 +46,7 @@ impl Pods {
     ) -> Result<Self, StartError> {
         let (options, inheritance) = (&start.options, start.inheritance.as_ref());
         let mut config = options.config.clone();
+        config.labels.entry(ARCH_LABEL.to_owned()).or_insert_with(flockwork_executor::architecture);
         offer_gpus(&mut config);
         if handlers.names().next().is_some() {
             config.drivers.insert(Driver::Handler);
