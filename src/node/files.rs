@@ -36,6 +36,7 @@ use flockwork_model::phrases::NO_STORED_FILE;
 use flockwork_model::report::STORED_CHECKPOINTS_LEVEL;
 use flockwork_model::request::{ErrorCode, JobSnapshot, Receipt, Request, RequestError, Response};
 use flockwork_model::stored::{Contents, FINE_PACKS_LEVEL, FileRequest, MAX_JOB_PATHS, Purpose, TimeOrder};
+use flockwork_model::time::Timestamp;
 use flockwork_protocol::ring::majority;
 
 /// The number of pieces of one file that are stored or read at the same time.
@@ -56,6 +57,10 @@ const MAX_PARALLEL_LOOKUPS_OF_PERSON: usize = 4;
 const PIECE_RETRIES: usize = 5;
 const PIECE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// For so long after its submit, a job waits for an input that an absent member may have. A client that changes its node
+/// during an upload can have stored the input on the other side of a network partition.
+const ABSENT_INPUT_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// A directory, its list of parts, a file, and a piece.
 const MAX_DEPTH: usize = 4;
 
@@ -75,6 +80,8 @@ pub struct ClusterFiles {
     lacks_copies: Arc<AtomicBool>,
     /// Whether a part-time node that is cut off stores a file when it is back, instead of failing.
     outlasts_absence: bool,
+    /// Until then, a read waits for a file that is not found, but may exist.
+    awaits_files_until: Option<Timestamp>,
 }
 
 impl ClusterFiles {
@@ -91,6 +98,7 @@ impl ClusterFiles {
             stored_bytes: Arc::default(),
             lacks_copies: Arc::default(),
             outlasts_absence: false,
+            awaits_files_until: None,
         }
     }
 
@@ -255,7 +263,7 @@ impl ClusterFiles {
                 Ok((found.record, holders))
             }
             Ok(_) => Err(no_such_file()),
-            Err(error) if error.code == ErrorCode::NotFound => self.find_copy(file).await,
+            Err(error) if error.code == ErrorCode::NotFound => self.await_copy(file).await,
             Err(error) => Err(error),
         }
     }
@@ -327,6 +335,17 @@ impl ClusterFiles {
             }
         }
         Err(no_such_file())
+    }
+
+    async fn await_copy(&self, file: FileRef) -> Result<(Arc<Job>, Vec<NodeId>), RequestError> {
+        loop {
+            let found = self.find_copy(file).await;
+            let has_time = self.awaits_files_until > Some(flockwork_io::clock::wall());
+            if found.is_ok() || !has_time || self.is_surely_missing(file).await {
+                return found;
+            }
+            tokio::time::sleep(PIECE_RETRY_DELAY).await;
+        }
     }
 
     /// Whether all nodes are alive that can have the file, as far as this node knows.
@@ -403,7 +422,9 @@ impl FileStore for ClusterFiles {
         name: String,
         inputs: &'a JobInputs,
     ) -> BoxFuture<'a, Result<(), RequestError>> {
-        Box::pin(async move { self.for_job(inputs).write_input(file, &dir, &name, inputs).await })
+        let awaits_files_until = inputs.submitted_at.map(|time| time + ABSENT_INPUT_TIMEOUT);
+        let files = Self { awaits_files_until, ..self.for_job(inputs) };
+        Box::pin(async move { files.write_input(file, &dir, &name, inputs).await })
     }
 
     fn fetch_left<'a>(
