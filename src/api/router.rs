@@ -34,6 +34,7 @@ fn with_common_layers(router: Router<App>, app: &App) -> Router {
         .method_not_allowed_fallback(no_such_method)
         .layer(axum::middleware::from_fn(monotonic_reads::read_header))
         .layer(axum::middleware::from_fn_with_state(app.clone(), access::admit))
+        .layer(axum::middleware::from_fn(compression::pack_json))
         .layer(CompressionLayer::new().compress_when(compression::CompleteAnswer))
         .layer(axum::middleware::map_response(compression::offer_zstd))
         .layer(CatchPanicLayer::custom(move |_| {

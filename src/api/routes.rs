@@ -110,6 +110,7 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
     let unbounded = OpenApiRouter::with_openapi(Document::openapi())
         .routes(routes!(read::wait))
         .routes(routes!(logs::read))
+        .routes(routes!(logs::many::read_many))
         .routes(routes!(files::store))
         .routes(routes!(backup::export))
         .routes(routes!(backup::import))

@@ -1,5 +1,7 @@
 //! The logs, files and results of jobs.
 
+use std::collections::BTreeMap;
+
 use flockwork_model::file::{Attributes, FileRef};
 use flockwork_model::job::JobState;
 use flockwork_model::stored::PackPlace;
@@ -8,7 +10,20 @@ use flockwork_model::wire::Stream;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{ErrorView, Word};
+use crate::{ErrorView, JobView, Word};
+
+/// The request header that asks for the job in the last line of its output. Older nodes would refuse a parameter.
+pub const WITH_JOB_HEADER: &str = "Flockwork-With-Job";
+
+/// The most jobs whose results or outputs one request reads.
+pub const MAX_JOBS_PER_READ: usize = 200;
+
+/// The short outputs of ended jobs.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct LogsView {
+    /// The lines of each job, in the order of the request, or null. After 2 MiB or two seconds, the further jobs are left out.
+    pub logs: Vec<Option<Vec<LogLine>>>,
+}
 
 /// A line of the output in the format `application/x-ndjson`. The last line has `end` or `error`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -53,6 +68,10 @@ pub enum LogLine {
         #[serde(default)]
         #[schema(required, value_type = JobState)]
         state: Word<JobState>,
+        /// The job, if it has succeeded and the request has the header `Flockwork-With-Job`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schema(value_type = Option<JobView>)]
+        job: Option<serde_json::Value>,
     },
     /// The last line after an error. Some output was not read: try again, or ask another node.
     Error {
@@ -114,6 +133,22 @@ pub struct FilesView {
     /// Notes for people about files that are missing or old.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+    /// For a job with `sync`: what it got at these paths. Only the submitter and administrators see it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub originals: Option<OriginalsView>,
+}
+
+/// The inputs that a job has changed or deleted, as they were before. A path that the job has created has no entry.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+pub struct OriginalsView {
+    /// The files, by their paths.
+    pub files: BTreeMap<String, FileRef>,
+    /// The mode of each file that has another one than 644 (420), or than 755 (493) if it is executable.
+    pub modes: BTreeMap<String, u32>,
+    /// The targets of the links, by their paths.
+    pub links: BTreeMap<String, String>,
+    /// The directories that the job has deleted.
+    pub directories: Vec<String>,
 }
 
 /// A file of a job.

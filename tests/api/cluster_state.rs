@@ -251,6 +251,7 @@ async fn openapi_document_has_every_route() {
         "get /v1/jobs/{id}/rows",
         "get /v1/jobs/{id}/wait",
         "get /v1/jobs/{id}/where",
+        "get /v1/logs",
         "get /v1/nodes",
         "get /v1/nodes/{id}/drain",
         "get /v1/nodes/{id}/impact",

@@ -1,4 +1,4 @@
-//! Chooses which answers the node compresses with gzip, for clients that accept it. Files travel with zstd.
+//! Chooses which answers the node compresses with gzip, for clients that accept it. The command gets zstd.
 //!
 //! Event streams and followed logs are never compressed, because a client must see each piece at once. Their length is
 //! unknown when the answer begins.
@@ -6,8 +6,11 @@
 use std::io;
 
 use axum::body::{Body, HttpBody};
+use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Response, header};
+use axum::middleware::Next;
 use bytes::Bytes;
+use flockwork_io::compression::locality::{MACHINE_HEADER, machine_tag};
 use flockwork_io::compression::{MIN_PACKED_BYTES, Unpacker, ZSTD, frame};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
@@ -28,10 +31,27 @@ impl Predicate for CompleteAnswer {
     }
 }
 
-/// Tells clients that they may compress uploads.
+/// Tells clients that they may compress uploads, and lets them see whether that is useful.
 pub(crate) async fn offer_zstd(mut response: Response<Body>) -> Response<Body> {
     response.headers_mut().insert(header::ACCEPT_ENCODING, HeaderValue::from_static(ZSTD));
+    if let Some(tag) = machine_tag() {
+        response.headers_mut().insert(MACHINE_HEADER, HeaderValue::from_static(tag));
+    }
     response
+}
+
+/// Compresses JSON for a client that accepts only zstd. On a new connection, each doubling of an answer costs a round trip.
+pub(crate) async fn pack_json(request: Request, next: Next) -> Response<Body> {
+    let accepts_zstd = request.headers().get(header::ACCEPT_ENCODING).is_some_and(is_zstd);
+    let mut response = next.run(request).await;
+    let is_json = response.headers().get(header::CONTENT_TYPE).is_some_and(|value| value == "application/json");
+    if !(accepts_zstd && is_json && response.status().is_success() && CompleteAnswer.should_compress(&response)) {
+        return response;
+    }
+    response.headers_mut().remove(header::CONTENT_LENGTH);
+    response.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static(ZSTD));
+    response.headers_mut().append(header::VARY, header::ACCEPT_ENCODING.into());
+    response.map(|body| Body::from_stream(packed(body.into_data_stream().map_err(io::Error::other).boxed())))
 }
 
 /// Whether a client gets so many bytes of a file compressed. Browsers and libraries name zstd among other encodings

@@ -14,13 +14,14 @@ use axum::body::{Body, Bytes};
 use axum::extract::{FromRequestParts, RawPathParams};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri, header};
-use futures_util::StreamExt;
+use futures_util::{StreamExt, TryStreamExt};
 use serde::de::{DeserializeOwned, Deserializer, IgnoredAny, SeqAccess, Visitor};
 use serde_json::error::Category;
 use serde_json::value::RawValue;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
+use super::compression;
 use super::errors::ApiError;
 use crate::app::App;
 use crate::auth::requester::Requester;
@@ -31,6 +32,7 @@ use flockwork_model::encoding::read_json_spec;
 use flockwork_model::id::JobIdPrefix;
 use flockwork_model::phrases::unknown_parameter;
 use flockwork_model::spec::{MAX_SPEC_BYTES, Spec};
+use flockwork_views::MAX_JOBS_PER_READ;
 
 /// Size of the largest request body: 16 MiB.
 pub(super) const MAX_BODY_BYTES: usize = 16 << 20;
@@ -157,6 +159,18 @@ impl Query {
         let message = format!("the query {} for this path", unknown_parameter(&unknown));
         Err(ApiError::invalid(unknown, message).with_hint(hint))
     }
+
+    /// Like [`finish`](Self::finish), for a route that reads the jobs of the parameter `jobs`.
+    pub(crate) fn finish_with_jobs(mut self) -> Result<Vec<JobIdPrefix>, ApiError> {
+        let jobs = self.take("jobs", |text| {
+            text.split(',')
+                .map(|id| id.parse::<JobIdPrefix>().map_err(|error| error.to_string()))
+                .collect::<Result<Vec<_>, _>>()
+        })?;
+        self.finish()?;
+        jobs.filter(|jobs| jobs.len() <= MAX_JOBS_PER_READ)
+            .ok_or_else(|| ApiError::invalid("jobs", format!("must have 1 to {MAX_JOBS_PER_READ} IDs")))
+    }
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for Query {
@@ -245,8 +259,9 @@ pub(crate) fn format_of(headers: &HeaderMap) -> Result<Option<Format>, ApiError>
     };
     if let Some(encoding) = headers.get(header::CONTENT_ENCODING)
         && encoding != "identity"
+        && !compression::is_zstd(encoding)
     {
-        return refused("compressed bodies are not supported".to_owned(), "Content-Encoding");
+        return refused("only zstd is supported for a compressed body".to_owned(), "Content-Encoding");
     }
     let Some(value) = headers.get(header::CONTENT_TYPE) else { return Ok(None) };
     let text = String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
@@ -284,10 +299,14 @@ pub(crate) async fn read_body(app: &App, request: &Parts, body: Body) -> Result<
         return Err(body_too_large());
     }
     let deadline = Instant::now() + app.config().body_timeout;
-    let mut frames = body.into_data_stream();
     let mut bytes = Vec::new();
     let share = request.extensions.get::<Arc<Share>>();
     let (of_token, is_stranger) = (app.token_share(), Requester::current().role().is_none());
+    let mut frames = body.into_data_stream().map_err(std::io::Error::other).boxed();
+    if !is_stranger && request.headers.get(header::CONTENT_ENCODING).is_some_and(compression::is_zstd) {
+        // The limits below count the unpacked bytes.
+        frames = compression::unpacked(frames, u64::MAX).map_err(|error| ApiError::internal(error.to_string()))?;
+    }
     let shares = share.into_iter().chain(&of_token).map(|share| &share.body_bytes);
     let limits: Vec<_> = [app.body_bytes()].into_iter().chain(shares).collect();
     let mut counted: Vec<OwnedSemaphorePermit> = Vec::new();

@@ -3,6 +3,7 @@
 mod address_moves;
 pub(super) mod compression;
 pub(super) mod errors;
+mod file_paths;
 pub(super) mod input;
 pub(super) mod json;
 pub(super) mod openapi;

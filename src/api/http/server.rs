@@ -230,6 +230,9 @@ impl Server {
             request.extensions_mut().insert(from);
             request.extensions_mut().insert(Arc::clone(&share));
             request.extensions_mut().insert(turns.clone());
+            if let Some(uri) = super::file_paths::encode_slashes(request.uri()) {
+                *request.uri_mut() = uri;
+            }
             router.clone().oneshot(request).boxed()
         };
         let limits = HeaderLimits { timeout: header_timeout, max_bytes: MAX_HEADER_BYTES };

@@ -176,7 +176,7 @@ async fn live_files(app: &App, job: &Job) -> Result<Selected, ApiError> {
         return Err(ApiError::conflict(format!("job {id} does not run: its state is {}", state.as_str()))
             .with_hint(format!("`flockwork fetch {id}` copies the files that it has left")));
     }
-    if job.spec().files_out.is_empty() {
+    if !job.spec().keeps_files() {
         return Err(ApiError::conflict(format!("job {id} was submitted without --out"))
             .with_hint(format!("`flockwork exec {id} -- cat FILE` reads any of its files")));
     }

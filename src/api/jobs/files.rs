@@ -152,6 +152,7 @@ pub(crate) async fn list(
     let record = app.job(prefix).await?.record;
     super::flows::refuse_flow(&record, "files")?;
     let Selected { contents, replaced, notes, unstored } = selection.explained_files_of(&app, &record).await?;
+    let originals = super::originals::of(&app, record.spec(), &contents.tree).await?;
     let is_large = contents.needs_shards();
     // On a full disk the list still serves to read the files by their paths.
     let shows_places = is_large || headers.contains_key(PACKS_HEADER) || app.files().unpack(&contents).await.is_err();
@@ -168,6 +169,7 @@ pub(crate) async fn list(
             attributes: Some(contents.tree.attributes.clone()).filter(|attributes| !attributes.is_empty()),
             replaced: replaced.iter().cloned().collect(),
             notes,
+            originals,
         };
         Ok(Json(view).into_response())
     };
@@ -180,7 +182,7 @@ pub(crate) async fn list(
 /// compressed, and N still counts raw bytes.
 #[utoipa::path(get, path = "/v1/jobs/{id}/files/{path}", tag = "files", operation_id = "read_job_file", security(("token" = ["read"])),
     params(("id" = String, Path, description = "ID of the job, or its first digits"),
-        ("path" = String, Path, description = "Path of the file below the working directory of the job, with `%2F` for each slash"),
+        ("path" = String, Path, description = "Path of the file below the working directory of the job, with `/` or `%2F` for each slash"),
         ("pack" = Option<bool>, Query, description = "The whole pack, if the file has a `place` in one"),
         ("unstored" = Option<bool>, Query, description = "A file that the list with `running` marks so. Only for the submitter and administrators"),
         ("attempt" = Option<u32>, Query, description = "Only the files of the attempt with this number"),

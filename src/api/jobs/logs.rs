@@ -11,6 +11,8 @@
 //! There are two formats: plain bytes for people and pipes, and lines of JSON for programs that need the attempt, the
 //! output and the offset of each part.
 
+pub(crate) mod many;
+
 use std::collections::VecDeque;
 use std::future::ready;
 use std::io;
@@ -22,23 +24,26 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::{self, BoxStream, StreamExt};
+use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
+use super::read::view_with_result;
 use super::reason::Names;
 use crate::app::{App, RequestSlot};
+use crate::auth::requester::Requester;
 use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, Query};
 use crate::limits::turns::Turn;
 use flockwork_model::attempt::{Attempt, Phase};
 use flockwork_model::blob::{Blob, BlobRef};
 use flockwork_model::file::{FileContent, output_file};
-use flockwork_model::id::{Dot, Fence, NodeId};
+use flockwork_model::id::{Dot, Fence, JobIdPrefix, NodeId};
 use flockwork_model::job::JobState;
 use flockwork_model::output_order::{Lengths, OutputOrder, Run};
 use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError};
 use flockwork_model::time::Timestamp;
 use flockwork_model::wire::{LogChunk, LogRequest, Stream};
-use flockwork_views::{ErrorBody, LogLine, MissingOutput};
+use flockwork_views::{ErrorBody, LogLine, MissingOutput, WITH_JOB_HEADER};
 
 /// Highest number of bytes in one chunk.
 const MAX_CHUNK_BYTES: u32 = 64 << 10;
@@ -81,6 +86,32 @@ enum AttemptSelection {
     Number(u32),
 }
 
+/// The parameters `stream` and `attempt`.
+#[derive(Debug, Clone)]
+struct Selection {
+    streams: Vec<Stream>,
+    which: AttemptSelection,
+}
+
+impl Selection {
+    fn take(query: &mut Query) -> Result<Self, ApiError> {
+        let streams = query.take("stream", |text| match text {
+            "stdout" => Ok(vec![Stream::Stdout]),
+            "stderr" => Ok(vec![Stream::Stderr]),
+            _ => Err(format!("`{text}` is invalid: use stdout or stderr")),
+        })?;
+        let which = query.take("attempt", |text| match (text, text.parse()) {
+            ("all", _) => Ok(AttemptSelection::All),
+            (_, Ok(number)) => Ok(AttemptSelection::Number(number)),
+            (_, Err(_)) => Err(format!("`{text}` is invalid: use the number of an attempt, or all")),
+        })?;
+        Ok(Self {
+            streams: streams.unwrap_or_else(|| Stream::BOTH.to_vec()),
+            which: which.unwrap_or(AttemptSelection::Representative),
+        })
+    }
+}
+
 /// Output of an attempt that is missing in the answer.
 #[derive(Debug)]
 struct Missing {
@@ -106,7 +137,7 @@ enum LogPart {
     /// Some output is missing at this place.
     Missing(Missing),
     /// The end: all output was read.
-    End(JobState),
+    End(JobState, Option<Value>),
     /// The end after an error: some output was not read.
     Broken(ApiError),
 }
@@ -133,6 +164,7 @@ enum LogPart {
         ("stream" = Option<Stream>, Query, description = "Only this output. The default is both"),
         ("attempt" = Option<String>, Query, description = "A number: only this attempt. `all`: all attempts from the first. The default is the attempt that succeeded, else the running one, else the last one; with `follow`, also all later ones"),
         ("last_bytes" = Option<u64>, Query, description = "Begin each output this many bytes before its end. For a running attempt, the end of a few seconds ago counts"),
+        ("Flockwork-With-Job" = Option<String>, Header, description = "With any value, the last line of JSON has the `job` if it has succeeded"),
     ),
     responses(
         (status = 200, description = "The output", content((String = "text/plain"), (LogLine = "application/x-ndjson"))),
@@ -146,52 +178,17 @@ pub(crate) async fn read(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let follow = query.take_flag("follow")?;
-    let streams = query.take("stream", |text| match text {
-        "stdout" => Ok(vec![Stream::Stdout]),
-        "stderr" => Ok(vec![Stream::Stderr]),
-        _ => Err(format!("`{text}` is invalid: use stdout or stderr")),
-    })?;
-    let which = query.take("attempt", |text| match (text, text.parse()) {
-        ("all", _) => Ok(AttemptSelection::All),
-        (_, Ok(number)) => Ok(AttemptSelection::Number(number)),
-        (_, Err(_)) => Err(format!("`{text}` is invalid: use the number of an attempt, or all")),
-    })?;
+    let selection = Selection::take(&mut query)?;
     let last_bytes = query.take("last_bytes", |text| {
         text.parse::<u64>().map_err(|_| format!("`{text}` is invalid: use a number of bytes"))
     })?;
     query.finish()?;
-    let slot = app.long_slot()?;
-    let answer = app.job(prefix).await?;
-    super::flows::refuse_flow(&answer.record, "output")?;
-    super::removal::refuse_removed(&answer.record)?;
-    if answer.record.has_tasks() {
-        let id = answer.record.id;
-        return Err(ApiError::not_found(format!("only the tasks of job {id} have output")).with_hint(format!(
-            "add the number of a task to the id, such as {id}.1: `GET /v1/jobs?array={id}` lists them"
-        )));
-    }
-    let mut reading = LogReadState {
-        app,
-        streams: streams.unwrap_or_else(|| vec![Stream::Stdout, Stream::Stderr]),
-        which: which.unwrap_or(AttemptSelection::Representative),
-        follow,
-        last_bytes: last_bytes.unwrap_or(u64::MAX),
-        answer,
-        last: None,
-        went_back_from: None,
-        over: false,
-        whole_characters: false,
-        slot: Arc::new(slot),
-    };
-    if let AttemptSelection::Number(number) = reading.which
-        && (!follow || reading.answer.record.state().is_terminal())
-        && reading.next_attempt().is_none()
-    {
-        return Err(ApiError::not_found(format!("the job has no attempt {number} with output")).with_field("attempt"));
-    }
+    let mut reading = LogReadState::open(app.clone(), prefix, selection, follow, Arc::new(app.long_slot()?)).await?;
+    reading.last_bytes = last_bytes.unwrap_or(u64::MAX);
     if accepts_lines(&headers) {
         reading.whole_characters = true;
-        let lines = parts(reading).map(|part| line_of(part).map_err(io::Error::other));
+        reading.job_for = headers.contains_key(WITH_JOB_HEADER).then(Requester::current);
+        let lines = parts(reading).map(|part| encoded(&line_of(part)).map_err(io::Error::other));
         return Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines)).into_response());
     }
     let mut parts = parts(reading);
@@ -201,8 +198,8 @@ pub(crate) async fn read(
         match parts.next().await {
             Some(LogPart::Missing(part)) => missing.push(part),
             Some(LogPart::Broken(error)) => return Err(error),
-            Some(LogPart::End(_)) if !missing.is_empty() => return Err(missing.remove(0).reason.into()),
-            Some(part @ (LogPart::Bytes { .. } | LogPart::End(_))) => first = Some(part),
+            Some(LogPart::End(..)) if !missing.is_empty() => return Err(missing.remove(0).reason.into()),
+            Some(part @ (LogPart::Bytes { .. } | LogPart::End(..))) => first = Some(part),
             None => break,
         }
     }
@@ -213,7 +210,7 @@ pub(crate) async fn read(
     });
     let begin = match &first {
         Some(LogPart::Bytes { stream, offset, .. }) => Some((*stream, *offset)),
-        Some(LogPart::Missing(_) | LogPart::End(_) | LogPart::Broken(_)) | None => None,
+        Some(LogPart::Missing(_) | LogPart::End(..) | LogPart::Broken(_)) | None => None,
     };
     // The attempt and the reason of missing bytes that no header mentions.
     let is_unreported =
@@ -234,7 +231,7 @@ pub(crate) async fn read(
                 None
             }
             // The headers are sent. A broken connection is the only way left to report missing bytes.
-            LogPart::End(_) => unreported.take().map(|(_, reason)| Err(io::Error::other(reason))),
+            LogPart::End(..) => unreported.take().map(|(_, reason)| Err(io::Error::other(reason))),
             LogPart::Broken(error) => Some(Err(io::Error::other(error.view.message))),
         })
     });
@@ -262,8 +259,8 @@ fn accepts_lines(headers: &HeaderMap) -> bool {
     })
 }
 
-fn line_of(part: LogPart) -> serde_json::Result<Bytes> {
-    let line = match part {
+fn line_of(part: LogPart) -> LogLine {
+    match part {
         LogPart::Bytes { attempt, stream, offset, at, bytes } => match String::from_utf8(bytes) {
             Ok(text) => LogLine::Text { stream, attempt, offset, at, text },
             Err(error) => {
@@ -285,10 +282,13 @@ fn line_of(part: LogPart) -> serde_json::Result<Bytes> {
                 unreachable,
             })
         }
-        LogPart::End(state) => LogLine::End { end: true, state: state.into() },
+        LogPart::End(state, job) => LogLine::End { end: true, state: state.into(), job },
         LogPart::Broken(error) => LogLine::Error { error: error.view },
-    };
-    let mut bytes = serde_json::to_vec(&line)?;
+    }
+}
+
+fn encoded(line: &LogLine) -> serde_json::Result<Bytes> {
+    let mut bytes = serde_json::to_vec(line)?;
     bytes.push(b'\n');
     Ok(bytes.into())
 }
@@ -309,6 +309,8 @@ struct LogReadState {
     went_back_from: Option<(Fence, Dot)>,
     over: bool,
     whole_characters: bool,
+    /// The client, if it wants the job in the last line.
+    job_for: Option<Requester>,
     slot: Arc<RequestSlot>,
 }
 
@@ -322,6 +324,56 @@ fn parts(reading: LogReadState) -> BoxStream<'static, LogPart> {
 }
 
 impl LogReadState {
+    async fn open(
+        app: App,
+        prefix: JobIdPrefix,
+        selection: Selection,
+        follow: bool,
+        slot: Arc<RequestSlot>,
+    ) -> Result<Self, ApiError> {
+        let answer = app.job(prefix).await?;
+        super::flows::refuse_flow(&answer.record, "output")?;
+        super::removal::refuse_removed(&answer.record)?;
+        if answer.record.has_tasks() {
+            let id = answer.record.id;
+            return Err(ApiError::not_found(format!("only the tasks of job {id} have output")).with_hint(format!(
+                "add the number of a task to the id, such as {id}.1: `GET /v1/jobs?array={id}` lists them"
+            )));
+        }
+        let reading = Self {
+            app,
+            streams: selection.streams,
+            which: selection.which,
+            follow,
+            last_bytes: u64::MAX,
+            answer,
+            last: None,
+            went_back_from: None,
+            over: false,
+            whole_characters: false,
+            job_for: None,
+            slot,
+        };
+        if let AttemptSelection::Number(number) = reading.which
+            && (!follow || reading.answer.record.state().is_terminal())
+            && reading.next_attempt().is_none()
+        {
+            return Err(
+                ApiError::not_found(format!("the job has no attempt {number} with output")).with_field("attempt")
+            );
+        }
+        Ok(reading)
+    }
+
+    /// A success is the last stage of a job, so the client cannot have seen more.
+    async fn succeeded_job(&self) -> Option<Value> {
+        let requester = self.job_for.clone()?;
+        if self.answer.record.state() != JobState::Succeeded {
+            return None;
+        }
+        serde_json::to_value(requester.handles(Box::pin(view_with_result(&self.app, &self.answer))).await).ok()
+    }
+
     /// Returns the next parts: the output of an attempt, or the end. Returns `None` after the end.
     async fn next_step(&mut self) -> Option<BoxStream<'static, LogPart>> {
         loop {
@@ -342,7 +394,8 @@ impl LogReadState {
             let state = self.answer.record.state();
             let number_was_read = matches!(self.which, AttemptSelection::Number(_)) && self.last.is_some();
             if !self.follow || state.is_terminal() || number_was_read {
-                return Some(self.last_part(LogPart::End(state)));
+                let job = self.succeeded_job().await;
+                return Some(self.last_part(LogPart::End(state, job)));
             }
             let (job, known) = (self.answer.record.id, Some(self.answer.version));
             match self.app.wait_for_change(job, known, crate::app::LONG_POLL_TIMEOUT).await {

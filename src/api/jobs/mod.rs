@@ -16,6 +16,7 @@ pub(super) mod monotonic_reads;
 mod named_inputs;
 mod new_inputs;
 mod origin;
+mod originals;
 pub(super) mod pieces;
 pub(super) mod queues;
 mod ranks;

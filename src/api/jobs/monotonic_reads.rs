@@ -28,7 +28,7 @@ pub(crate) const DESCRIPTION: &str = "What the client has seen of the jobs of th
     succeeded=ID`. A node that knows less answers 503, until no other member can know more";
 
 /// The operations that read jobs for a client.
-pub(crate) const OPERATIONS: [&str; 13] = [
+pub(crate) const OPERATIONS: [&str; 14] = [
     "list_jobs",
     "get_job",
     "wait_for_job",
@@ -36,6 +36,7 @@ pub(crate) const OPERATIONS: [&str; 13] = [
     "retry_job",
     "retry_many",
     "get_job_logs",
+    "get_logs",
     "get_results",
     "list_job_files",
     "read_job_file",
@@ -112,6 +113,10 @@ async fn check_missing(app: &App, prefix: JobIdPrefix) -> Result<(), ApiError> {
                 Err(error) if error.status == StatusCode::NOT_FOUND => confirm_loss(app, id, JobStage::Stored).await?,
                 found => check_record(app, &found?.record).await?,
             }
+            // A network partition may have healed between the two reads.
+            if let Ok(arrived) = app.job_as_found(prefix).await {
+                return Err(behind(arrived.record.id, "its copy has only just arrived"));
+            }
         }
     }
     Ok(())
@@ -170,7 +175,7 @@ fn first_missing_task(array: &Job, after: Option<ListCursor>, page: &JobPage<Enc
 /// Returns the error for a large result that cannot be read. Its pieces have other replicas than the record of its job.
 pub(super) fn unread_result(app: &App, job: &Job, error: ApiError) -> ApiError {
     // A job with `files_out` may have no result. Commands report the loss of its files at once.
-    let is_expected = seen_stage(job.id) == Some(JobStage::Succeeded) && job.spec().files_out.is_empty();
+    let is_expected = seen_stage(job.id) == Some(JobStage::Succeeded) && !job.spec().keeps_files();
     if is_expected
         && error.status == StatusCode::NOT_FOUND
         && let Err(behind) = require_all_members(app, job.id)

@@ -18,7 +18,6 @@ use crate::jobs::file_selection::Selection;
 use crate::jobs::files::{content_of, large_result};
 use crate::jobs::reason;
 
-const MAX_JOBS: usize = 200;
 const MAX_CONCURRENT_READS: usize = 16;
 
 /// A larger result is no row of a table.
@@ -34,16 +33,8 @@ const MAX_RESPONSE_BYTES: usize = 2 << 20;
     security(("token" = ["read"])),
     params(("jobs" = String, Query, description = "Up to 200 IDs, separated by commas")),
     responses((status = 200, body = ResultsView)))]
-pub(crate) async fn results(State(app): State<App>, mut query: Query) -> Result<Json<ResultsView>, ApiError> {
-    let jobs = query.take("jobs", |text| {
-        text.split(',')
-            .map(|id| id.parse::<JobIdPrefix>().map_err(|error| error.to_string()))
-            .collect::<Result<Vec<_>, _>>()
-    })?;
-    query.finish()?;
-    let jobs = jobs
-        .filter(|jobs| jobs.len() <= MAX_JOBS)
-        .ok_or_else(|| ApiError::invalid("jobs", format!("must have 1 to {MAX_JOBS} IDs")))?;
+pub(crate) async fn results(State(app): State<App>, query: Query) -> Result<Json<ResultsView>, ApiError> {
+    let jobs = query.finish_with_jobs()?;
     let slot = app.long_slot()?;
     let _turn = slot.download_turn(MAX_RESULT_BYTES * MAX_CONCURRENT_READS as u64).await;
     let mut reading = stream::iter(jobs).map(|job| read(&app, job)).buffered(MAX_CONCURRENT_READS);
@@ -92,7 +83,7 @@ async fn find(app: &App, answer: &JobSnapshot) -> Result<ResultView, ApiError> {
     let large = large_result(app, job).await?;
     let (file, place) = match large {
         Some(file) => (file, None),
-        None if job.spec().files_out.is_empty() => return Ok(no_text(Gap::NoResult)),
+        None if !job.spec().keeps_files() => return Ok(no_text(Gap::NoResult)),
         None if job.is_removed() => return Ok(no_text(Gap::Removed)),
         None => {
             let contents = Selection::Left.files_of(app, job).await?.contents;
