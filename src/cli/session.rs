@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::client::Client;
+use super::client::connections::Connections;
 use super::client::seen::Seen;
 use super::output::error::Failure;
 use super::output::json_array::JsonArray;
@@ -29,12 +30,14 @@ pub struct Session {
     pub(crate) json_array: Option<JsonArray>,
     pub state: StateFolder,
     pub(crate) seen: Arc<Mutex<Seen>>,
+    pub(crate) connections: Connections,
 }
 
 impl Session {
     /// Returns a client of the nodes in `addresses`.
     pub(crate) fn client(&self) -> Result<Client, Failure> {
         let client = self.client_of(&self.addresses.value)?.sharing(&self.seen);
+        let client = self.connections.share_with(client, self.login.as_ref());
         let stored =
             self.login.as_ref().filter(|login| !login.is_from_environment && self.addresses.source == Source::Login);
         Ok(match stored {

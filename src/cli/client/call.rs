@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::compression::FileStream;
-use super::{Client, Request, Stream, parse_answer};
+use super::{Client, MAX_COUNTED_TRY, Request, Stream, outage, parse_answer};
 use crate::json;
 use crate::output::error::Failure;
 
@@ -97,6 +97,11 @@ impl<'a> Download<'a> {
         FileStream::new(stream, size - offset).map_err(|error| Failure::internal(error.to_string()))
     }
 
+    /// How much of a try counts against [`retry_timeout`](Self::retry_timeout). At a prompt, it can contain an outage.
+    pub(crate) fn counted(duration: Duration) -> Duration {
+        if outage::is_attended() { duration.min(MAX_COUNTED_TRY) } else { duration }
+    }
+
     /// How long to open the download again if it breaks without progress.
     pub(crate) fn retry_timeout(&self) -> Duration {
         self.client.data_timeout(self.client.retry_timeout)
@@ -139,6 +144,21 @@ pub(crate) fn read_item<T: DeserializeOwned>(item: &Value) -> Result<T, Failure>
 
 pub(super) fn not_json() -> Failure {
     Failure::internal("the answer is not JSON").with_hint("does --addr name a flockwork node?")
+}
+
+/// The failure for an error that lacks the JSON of a node.
+pub(super) fn foreign_error(status: StatusCode) -> Failure {
+    let hint = match status {
+        StatusCode::PAYLOAD_TOO_LARGE => {
+            "a proxy limits the size of requests; for nginx, set `client_max_body_size 0;`"
+        }
+        StatusCode::BAD_GATEWAY => "a proxy cannot reach the node; check that the node runs",
+        StatusCode::GATEWAY_TIMEOUT => {
+            "a proxy has stopped waiting for the node; for nginx, raise `proxy_read_timeout`"
+        }
+        _ => "does --addr name a flockwork node?",
+    };
+    Failure::internal(format!("the server answered {status} without a reason")).with_hint(hint)
 }
 
 fn unreadable_answer(error: &serde_json::Error) -> Failure {

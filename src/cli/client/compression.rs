@@ -1,4 +1,4 @@
-//! Compresses the files that travel between the command and a node on another machine.
+//! Compresses the files and lists that travel between the command and a node on another machine.
 //!
 //! A node up to version 0.5.0 would store a compressed upload as it is. So the client compresses only for a node whose last
 //! response had `Accept-Encoding: zstd`. It also sends the parameter `max_size`, which those versions refuse.
@@ -8,6 +8,7 @@ use std::io;
 use std::net::{IpAddr, UdpSocket};
 
 use bytes::Bytes;
+use flockwork_io::compression::locality::{MACHINE_HEADER, machine_tag};
 use flockwork_io::compression::{MIN_PACKED_BYTES, Unpacker, ZSTD, frame, is_compressible};
 use flockwork_model::file::MAX_FILE_BYTES;
 use futures_util::TryStreamExt;
@@ -26,6 +27,7 @@ pub(super) struct Link {
     /// Within one machine, copying is faster than compressing.
     is_local: bool,
     node_unpacks: bool,
+    node_unpacks_json: bool,
 }
 
 impl Links {
@@ -34,12 +36,20 @@ impl Links {
     }
 
     pub(super) fn handle_response(&self, base: &str, response: &Response) {
-        let first = || Link {
-            is_local: response.remote_addr().is_none_or(|address| is_of_this_machine(address.ip())),
-            node_unpacks: false,
-        };
-        self.0.lock().entry(base.to_owned()).or_insert_with(first).node_unpacks =
-            response.headers().get(ACCEPT_ENCODING).is_some_and(|value| value == ZSTD);
+        let first = || Link { is_local: is_from_this_machine(response), ..Link::default() };
+        let mut links = self.0.lock();
+        let link = links.entry(base.to_owned()).or_insert_with(first);
+        link.node_unpacks = response.headers().get(ACCEPT_ENCODING).is_some_and(|value| value == ZSTD);
+        // Both came with version 0.7.0. An older node refuses the body unread, which can break the connection.
+        link.node_unpacks_json = response.headers().contains_key(MACHINE_HEADER);
+    }
+}
+
+/// For a node up to version 0.6.0, only the address can tell.
+fn is_from_this_machine(response: &Response) -> bool {
+    match response.headers().get(MACHINE_HEADER).zip(machine_tag()) {
+        Some((of_node, own)) => of_node == own,
+        None => response.remote_addr().is_none_or(|address| is_of_this_machine(address.ip())),
     }
 }
 
@@ -64,6 +74,17 @@ impl Link {
         request.body(bytes)
     }
 
+    pub(super) async fn upload_json(self, request: RequestBuilder, json: Bytes) -> RequestBuilder {
+        if self.packs_uploads()
+            && self.node_unpacks_json
+            && json.len() as u64 >= MIN_PACKED_BYTES
+            && let Ok(packed) = frame_on_thread(json.clone()).await
+        {
+            return request.header(CONTENT_ENCODING, ZSTD).body(packed);
+        }
+        request.body(json)
+    }
+
     pub(super) fn upload_parts(
         self,
         request: RequestBuilder,
@@ -75,7 +96,7 @@ impl Link {
         request.body(Body::wrap_stream(parts))
     }
 
-    fn packs_uploads(self) -> bool {
+    pub(super) fn packs_uploads(self) -> bool {
         self.node_unpacks && !self.is_local
     }
 }
@@ -86,6 +107,20 @@ fn with_frames(request: RequestBuilder, frames: Body, max_size: u64) -> RequestB
 
 async fn frame_on_thread(part: Bytes) -> io::Result<Bytes> {
     tokio::task::spawn_blocking(move || frame(&part)).await?
+}
+
+pub(super) fn is_packed(response: &Response) -> bool {
+    response.headers().get(CONTENT_ENCODING).is_some_and(|value| value == ZSTD)
+}
+
+pub(super) fn unpack(packed: Vec<u8>, max_bytes: usize) -> io::Result<Vec<u8>> {
+    let mut unpacker = Unpacker::new(max_bytes as u64)?;
+    unpacker.handle_input(packed.into());
+    let mut raw = Vec::new();
+    while let Some(part) = unpacker.poll_part()? {
+        raw.extend_from_slice(&part);
+    }
+    unpacker.finish(0).map(|()| raw)
 }
 
 /// The raw bytes of a file that a node sends.
@@ -107,7 +142,7 @@ pub(crate) enum ReadError {
 impl<'a> FileStream<'a> {
     /// A compressed response must unpack to exactly `length` bytes.
     pub(super) fn new(stream: Stream<'a>, length: u64) -> io::Result<Self> {
-        let is_packed = stream.response.headers().get(CONTENT_ENCODING).is_some_and(|value| value == ZSTD);
+        let is_packed = is_packed(&stream.response);
         Ok(Self { stream, unpacker: is_packed.then(|| Unpacker::new(length)).transpose()?, length })
     }
 

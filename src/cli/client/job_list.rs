@@ -36,7 +36,12 @@ pub(crate) struct JobList<'a, J> {
 impl Client {
     /// All jobs except tasks, newest first.
     pub(crate) fn jobs(&self) -> JobList<'_, JobView> {
-        JobList { client: self, request: Request::get(JOBS_PATH), needs_all: false, form: PhantomData }
+        JobList {
+            client: self,
+            request: Request::get(JOBS_PATH).with_long_answer(),
+            needs_all: false,
+            form: PhantomData,
+        }
     }
 
     /// The tasks of an array, the runs of a schedule, or the steps of a flow.

@@ -16,7 +16,7 @@ use super::{Client, Request, address_in, read_body};
 use crate::settings::state::StateFolder;
 
 /// The most addresses in a login, unless its token named more.
-const MAX_ADDRESSES: usize = 8;
+pub(crate) const MAX_ADDRESSES: usize = 8;
 /// How long the stored addresses count as current.
 const MAX_AGE: Duration = Duration::from_secs(60);
 /// How long a command waits for the list of nodes.

@@ -11,16 +11,20 @@
 //!   nodes of this machine, or to insecure nodes.
 //! - Every wait has a timeout: for a connection, for an answer, and for any node at all. If a node sends nothing for
 //!   [`STALL_TIMEOUT`], the client asks it whether it is alive.
+//! - The exception is a command that was typed at a prompt. It waits until an [`outage`] of the network is over.
 
 pub(super) mod call;
 pub(super) mod compression;
+pub(super) mod connections;
 pub(super) mod endpoints;
 pub(super) mod events;
 pub(super) mod job_list;
 pub(super) mod job_status;
 pub(super) mod job_warnings;
-mod known_nodes;
+pub(super) mod known_nodes;
+mod liveness;
 pub(crate) mod notes;
+pub(crate) mod outage;
 mod race;
 mod request;
 mod reserved_port;
@@ -57,10 +61,10 @@ use tokio_util::io::ReaderStream;
 
 use self::compression::Links;
 use self::known_nodes::StoredLogin;
+use self::liveness::Liveness;
 use self::request::{Request, RetrySafety};
 use self::seen::Seen;
 use super::output::error::{Failure, Kind};
-use super::output::render::{note, span};
 use super::settings::login::Login;
 use super::settings::state::StateFolder;
 
@@ -73,8 +77,11 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The size of the parts in which a file is read and sent.
 const FILE_PART_BYTES: usize = 256 << 10;
 
-/// How long a command that follows a job (`run`, `wait`, `logs -f`) retries if no node answers.
+/// How long a command that follows a job (`run`, `wait`, `logs -f`) or uploads a file retries if no node answers.
 const FOLLOW_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How much one try counts at most for an upload, or at a prompt. The rest was a slow transfer, or a suspend.
+const MAX_COUNTED_TRY: Duration = Duration::from_secs(FOLLOW_RETRY_TIMEOUT.as_secs() / 3);
 
 /// The longest line of a stream.
 const MAX_LINE_BYTES: usize = 16 << 20;
@@ -115,13 +122,14 @@ pub(crate) struct Client {
     /// The lease for which uploads ask. `None`: a day.
     lease: Option<Duration>,
     /// Index of the node that answered last.
-    preferred: AtomicUsize,
+    preferred: Arc<AtomicUsize>,
     /// How long to retry if no node answers. It counts only after a node has answered once.
     retry_timeout: Duration,
-    has_answer: AtomicBool,
+    has_answer: Arc<AtomicBool>,
     /// Whether to retry if a node is in reach, but the nodes with the data are not.
     waits_for_data: AtomicBool,
     links: Links,
+    liveness: Liveness,
     /// Whether the user has not named the addresses. Then only programs of this user and of root get requests without a
     /// token.
     has_guessed_addresses: bool,
@@ -166,11 +174,12 @@ impl Client {
             bases,
             authorization,
             lease: None,
-            preferred: AtomicUsize::new(0),
+            preferred: Arc::default(),
             retry_timeout: Duration::ZERO,
-            has_answer: AtomicBool::new(false),
+            has_answer: Arc::default(),
             waits_for_data: AtomicBool::new(true),
             links: Links::default(),
+            liveness: Liveness::default(),
             has_guessed_addresses: false,
             stored_login: None,
             seen: Arc::default(),
@@ -193,8 +202,19 @@ impl Client {
         Self { seen: Arc::clone(seen), ..self }
     }
 
+    /// Returns the same client with the node and the connections of `other`, which has the same addresses.
+    /// In a network partition, a job and its uploads must go to the same side.
+    pub(crate) fn beside(self, other: &Self) -> Self {
+        Self {
+            http: other.http.clone(),
+            preferred: Arc::clone(&other.preferred),
+            has_answer: Arc::clone(&other.has_answer),
+            ..self
+        }
+    }
+
     /// Returns the same client for a long-running command. After the first answer, it retries for
-    /// [`FOLLOW_RETRY_TIMEOUT`] if no node answers.
+    /// [`FOLLOW_RETRY_TIMEOUT`] if no node answers, and at a prompt without a limit.
     pub(crate) fn persistent(self) -> Self {
         Self { retry_timeout: FOLLOW_RETRY_TIMEOUT, ..self }
     }
@@ -277,23 +297,35 @@ impl Client {
     ) -> Result<T, Failure> {
         let begun = Instant::now();
         let mut delay = RETRY_DELAYS.0;
-        let mut is_reported = false;
+        let mut notice = outage::Notice::default();
+        // The time that counts against the limit.
+        let mut waited = Duration::ZERO;
+        let mut is_broken_upload = false;
         let mut may_reconnect = self.bases.len() > 1;
         loop {
+            let tried_at = Instant::now();
             let preferred = self.preferred.load(Ordering::Relaxed);
             let mut errors = Vec::new();
             let mut untried: Vec<usize> = (preferred..self.bases.len()).chain(0..preferred).collect();
             // A node that has answered needs no race.
             let mut proven = self.has_answer.load(Ordering::Relaxed).then_some(preferred);
-            while let Some(at) = self.select_address(proven.take(), &mut untried, &mut errors).await {
+            while let Some((at, outcome)) =
+                self.try_next(request, proven.take(), &mut untried, &mut errors, &attempt).await
+            {
                 let base = &self.bases[at];
-                match attempt(base).await {
+                match outcome {
                     Ok(answer) => {
+                        outage::handle_answer(base);
                         self.preferred.store(at, Ordering::Relaxed);
                         if !self.has_answer.swap(true, Ordering::Relaxed) {
                             self.learn_nodes(at).boxed_local().await;
                         }
                         return Ok(answer);
+                    }
+                    // Another try would store only the rest of the pipe.
+                    Err(error @ (AddressError::Lost(_) | AddressError::Busy(..))) if request.reads_pipe() => {
+                        let failure = no_answer_failure(vec![(base.as_str(), error)], false, None);
+                        return Err(failure.with_hint("a pipe can be read only once: try again, or name a file"));
                     }
                     Err(AddressError::Lost(why)) if request.repeat == RetrySafety::OnlyIfUnsent => {
                         let message = format!("{base} received the request, but its answer was lost ({why})");
@@ -308,46 +340,53 @@ impl Client {
                     Err(error) => errors.push((base.as_str(), error)),
                 }
             }
-            let a_node_was_reached = errors.iter().any(|(_, error)| !matches!(error, AddressError::Unsent(_)));
-            let retry_timeout =
-                if self.has_answer.load(Ordering::Relaxed) { self.retry_timeout } else { Duration::ZERO };
-            let is_throttled =
-                errors.iter().any(|(_, error)| matches!(error, AddressError::Busy(StatusCode::TOO_MANY_REQUESTS, _)));
-            let retry_timeout = if is_throttled {
-                retry_timeout.max(BUSY_RETRY_TIMEOUT)
-            } else if a_node_was_reached {
-                self.data_timeout(retry_timeout)
-            } else {
-                retry_timeout
+            let had_contact = outage::has_any_answered(&self.bases);
+            let is_refused = errors.iter().any(|(_, error)| matches!(error, AddressError::Busy(..)));
+            is_broken_upload |= request.is_upload && !is_refused;
+            let patience = match (had_contact, is_broken_upload) {
+                (false, _) => Duration::ZERO,
+                (true, true) => FOLLOW_RETRY_TIMEOUT,
+                (true, false) => self.retry_timeout,
             };
-            // Until a node has noticed a network partition, it can take all of `retry_timeout` to refuse one submit.
-            let is_first_refusal =
-                delay == RETRY_DELAYS.0 && errors.iter().any(|(_, error)| matches!(error, AddressError::Busy(..)));
-            if begun.elapsed() + delay > retry_timeout && !is_first_refusal {
-                return Err(no_answer_failure(errors, self.stored_login.is_some()));
+            let is_attended = !patience.is_zero() && outage::is_attended();
+            let is_first_try = delay == RETRY_DELAYS.0;
+            let counts_from_failure = !is_refused && (is_attended || request.is_upload);
+            if !counts_from_failure {
+                waited += tried_at.elapsed();
+            } else if !is_first_try {
+                waited += tried_at.elapsed().min(MAX_COUNTED_TRY);
             }
-            if !is_reported && !retry_timeout.is_zero() && begun.elapsed() > STALL_TIMEOUT {
-                let failure = no_answer_failure(errors, self.stored_login.is_some());
-                note(&format!("{}; trying again for {}", failure.message, span(retry_timeout)));
-                is_reported = true;
+            waited += delay;
+            // If a node is alive, the network is not the cause, and the request may never succeed.
+            let limit = if is_attended && !is_refused && !self.has_live_node().await {
+                waited = Duration::ZERO;
+                None
+            } else {
+                Some(self.limit_after(&errors, patience))
+            };
+            let hint = had_contact.then(|| request.advice_after_outage());
+            let failure = no_answer_failure(errors, self.stored_login.is_some(), hint);
+            // Until a node has noticed a network partition, it can take all of the limit to refuse one submit.
+            if limit.is_some_and(|limit| waited > limit) && !(is_first_try && is_refused) {
+                return Err(failure);
+            }
+            if limit != Some(Duration::ZERO) && begun.elapsed() > STALL_TIMEOUT {
+                notice.show(&failure.message, tried_at, limit);
             }
             tokio::time::sleep(delay).await;
             delay = (delay * 2).min(RETRY_DELAYS.1);
         }
     }
 
-    /// Takes the next address out of `untried`: `proven`, or else the winner of a race. Moves those that have failed in the
-    /// race to `errors`.
-    async fn select_address<'a>(
-        &'a self,
-        proven: Option<usize>,
-        untried: &mut Vec<usize>,
-        errors: &mut Vec<(&'a str, AddressError)>,
-    ) -> Option<usize> {
-        let race = self.race(if proven.is_some() { proven.as_slice() } else { untried }).boxed_local().await;
-        untried.retain(|at| Some(*at) != race.winner && race.failed.iter().all(|(failed, _)| failed != at));
-        errors.extend(race.failed.into_iter().map(|(at, why)| (self.bases[at].as_str(), AddressError::Unsent(why))));
-        race.winner
+    /// How long to retry a request with these errors. `patience` is the limit if no node is in reach.
+    fn limit_after(&self, errors: &[(&str, AddressError)], patience: Duration) -> Duration {
+        if errors.iter().any(|(_, error)| matches!(error, AddressError::Busy(StatusCode::TOO_MANY_REQUESTS, _))) {
+            patience.max(BUSY_RETRY_TIMEOUT)
+        } else if errors.iter().all(|(_, error)| matches!(error, AddressError::Unsent(_))) {
+            patience
+        } else {
+            self.data_timeout(patience)
+        }
     }
 
     async fn send(
@@ -397,10 +436,12 @@ impl Client {
             builder = builder.header(header::CONTENT_TYPE, *content_type);
             builder = if request.moves_file {
                 link.upload_bytes(builder, body.clone()).await
+            } else if request.is_upload {
+                link.upload_json(builder, body.clone()).await
             } else {
                 builder.body(body.clone())
             };
-        } else if request.moves_file {
+        } else if request.moves_file || request.has_long_answer && link.packs_uploads() {
             builder = link.download(builder);
         }
         if let Some((path, bar)) = &request.file {
@@ -414,23 +455,19 @@ impl Client {
         if let Some(within) = within {
             builder = builder.timeout(within);
         }
-        let mut sending = std::pin::pin!(builder.send());
         // If no other node may be asked, the client waits for this one up to the timeout of the request.
         let can_switch = self.bases.len() > 1 && request.repeat == RetrySafety::Freely;
-        let sent = loop {
-            match tokio::time::timeout(STALL_TIMEOUT, &mut sending).await {
-                Ok(sent) => break sent,
-                Err(_) if can_switch && !self.is_alive(base).await => {
-                    return Err(AddressError::Lost(STALLED.to_owned()));
-                }
-                Err(_) => {}
-            }
+        let sent = tokio::select! {
+            biased;
+            sent = builder.send() => sent,
+            () = self.until_stalled(base), if can_switch => return Err(AddressError::Lost(STALLED.to_owned())),
         };
         let response = sent.map_err(|error| {
             let why = root_cause(&error);
             if error.is_connect() || error.is_builder() { AddressError::Unsent(why) } else { AddressError::Lost(why) }
         })?;
         self.links.handle_response(base, &response);
+        self.liveness.handle_response(base);
         let status = response.status();
         if status == StatusCode::SERVICE_UNAVAILABLE || status == StatusCode::TOO_MANY_REQUESTS {
             let body = read_body(response).await.unwrap_or_default();
@@ -466,12 +503,6 @@ impl Client {
             None => address.ip().is_loopback().then(|| "Connection refused".to_owned()),
         }
     }
-
-    /// Asks a node that has sent nothing whether it is alive. A frozen machine keeps its connections open.
-    async fn is_alive(&self, base: &str) -> bool {
-        let asked = self.http.get(format!("{base}/livez")).timeout(CONNECT_TIMEOUT).send().await;
-        asked.is_ok_and(|answer| answer.status().is_success())
-    }
 }
 
 /// An answer that is read piece by piece.
@@ -488,13 +519,10 @@ impl Stream<'_> {
     /// Returns the next bytes, or `None` at the end of the answer. Fails if the connection breaks or the node stops
     /// answering.
     pub(crate) async fn next(&mut self) -> Result<Option<bytes::Bytes>, String> {
-        loop {
-            match tokio::time::timeout(STALL_TIMEOUT, self.response.chunk()).await {
-                Ok(Ok(chunk)) => return Ok(chunk),
-                Ok(Err(error)) => return Err(root_cause(&error)),
-                Err(_) if !self.client.is_alive(&self.base).await => return Err(STALLED.to_owned()),
-                Err(_) => {}
-            }
+        tokio::select! {
+            biased;
+            chunk = self.response.chunk() => chunk.map_err(|error| root_cause(&error)),
+            () = self.client.until_stalled(&self.base) => Err(STALLED.to_owned()),
         }
     }
 
@@ -532,6 +560,9 @@ async fn read_body(mut response: reqwest::Response) -> Result<Vec<u8>, AddressEr
         }
         body.extend_from_slice(&chunk);
     }
+    if compression::is_packed(&response) {
+        return compression::unpack(body, MAX_ANSWER_BYTES).map_err(|error| AddressError::Lost(error.to_string()));
+    }
     Ok(body)
 }
 
@@ -551,8 +582,7 @@ fn parse_answer(status: StatusCode, body: &[u8]) -> Result<(StatusCode, Value), 
         return Ok((status, answers));
     }
     let Ok(ErrorBody { error }) = serde_json::from_slice(body) else {
-        return Err(Failure::internal(format!("the node answered {status} without a reason"))
-            .with_hint("does --addr name a flockwork node?"));
+        return Err(call::foreign_error(status));
     };
     let kind = match status {
         StatusCode::NOT_FOUND => Kind::NotFound,
@@ -566,8 +596,9 @@ fn parse_answer(status: StatusCode, body: &[u8]) -> Result<(StatusCode, Value), 
 /// The end of the reason for an address at which a program of another OS user listens.
 const OF_OTHER_USER: &str = "answers there: use --addr if you trust it";
 
-/// Returns the failure if no address gave an answer, with the reason for each address.
-fn no_answer_failure(errors: Vec<(&str, AddressError)>, is_logged_in: bool) -> Failure {
+/// Returns the failure if no address gave an answer, with the reason for each address. `advice` replaces the hints for a
+/// wrong address.
+fn no_answer_failure(errors: Vec<(&str, AddressError)>, is_logged_in: bool, advice: Option<&str>) -> Failure {
     // An overloaded cluster refuses requests. It is not unreachable, so the exit code differs.
     if errors.iter().all(|(_, t)| matches!(t, AddressError::Busy(StatusCode::TOO_MANY_REQUESTS, _))) {
         let error = errors.into_iter().find_map(|(_, error)| match error {
@@ -603,7 +634,9 @@ fn no_answer_failure(errors: Vec<(&str, AddressError)>, is_logged_in: bool) -> F
         // Writing into a String cannot fail.
         let _ = write!(message, "{separator}{} ({why})", address_in(base));
     }
-    Failure::new(Kind::Unreachable, message).with_hint(if is_logged_in {
+    Failure::new(Kind::Unreachable, message).with_hint(if let Some(advice) = advice {
+        advice
+    } else if is_logged_in {
         "these addresses are from `flockwork login`; name another node with --addr HOST:PORT, or use `flockwork logout`"
     } else if errors.iter().any(|(_, error)| matches!(error, AddressError::Unsent(why) if why.ends_with(OF_OTHER_USER)))
     {

@@ -34,6 +34,10 @@ pub(super) struct Request {
     pub(super) file: Option<(PathBuf, ProgressBar)>,
     /// Whether the body, or else the response, is the content of a stored file. It may then travel compressed.
     pub(super) moves_file: bool,
+    /// Whether the request is a step of an upload. Any command then waits for the network.
+    pub(super) is_upload: bool,
+    /// Whether the response is JSON that can be long. A node on another machine may then compress it.
+    pub(super) has_long_answer: bool,
     pub(super) accept: &'static str,
     pub(super) answer_within: Duration,
     /// Whether the node may wait for slow replicas.
@@ -53,6 +57,8 @@ impl Request {
             body: None,
             file: None,
             moves_file: false,
+            is_upload: false,
+            has_long_answer: false,
             accept: "application/json",
             answer_within: ANSWER_TIMEOUT,
             is_patient: false,
@@ -118,8 +124,29 @@ impl Request {
         Self { file: Some((path.to_owned(), bar)), answer_within: UPLOAD_TIMEOUT, ..self }
     }
 
+    pub(super) fn uploading(self) -> Self {
+        Self { is_upload: true, ..self }
+    }
+
+    pub(super) fn reads_pipe(&self) -> bool {
+        self.file.as_ref().is_some_and(|(path, _)| path.metadata().is_ok_and(|found| !found.is_file()))
+    }
+
+    /// The hint if the nodes have answered earlier requests of the command, and now are out of reach.
+    pub(super) fn advice_after_outage(&self) -> &'static str {
+        if self.is_upload {
+            "check the network, and try again: the pieces that have arrived are not sent again"
+        } else {
+            "a node has answered before: check the network, and whether the nodes still run"
+        }
+    }
+
     pub(super) fn moving_file(self) -> Self {
         Self { moves_file: true, ..self }
+    }
+
+    pub(super) fn with_long_answer(self) -> Self {
+        Self { has_long_answer: true, ..self }
     }
 
     pub(super) fn accept(self, accept: &'static str) -> Self {

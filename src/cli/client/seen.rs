@@ -49,6 +49,11 @@ impl Seen {
         if !request.path.starts_with(JOBS_PATH) || request.path.ends_with("/files") {
             return;
         }
+        self.handle_jobs(body);
+    }
+
+    /// Takes the JSON of one job or of several.
+    pub(super) fn handle_jobs(&mut self, body: &[u8]) {
         // The caller reports an answer that cannot be read.
         let Ok(answer) = serde_json::from_slice::<Answer>(body) else { return };
         for job in answer.jobs.iter().chain([&answer]) {

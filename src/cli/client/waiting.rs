@@ -6,12 +6,12 @@ use std::time::Duration;
 use flockwork_model::array::group::refresh_interval;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
-use flockwork_views::JobView;
+use flockwork_views::{JobStage, JobView};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde_json::Value;
 
-use super::Client;
 use super::watcher::{LONG_POLL_TIMEOUT, MAX_LONG_POLLS, Update, Watcher, wait_once};
+use super::{Client, outage};
 use crate::output::error::Failure;
 use crate::output::progress::Progress;
 
@@ -30,6 +30,13 @@ pub(crate) enum Wanted {
     Unsuccessful,
 }
 
+impl Client {
+    /// Keeps later answers about a job as new as an event that has reported this state.
+    pub(crate) fn remember_state(&self, job: ObjectId, state: JobState) {
+        self.seen.lock().raise(job, JobStage::of(state));
+    }
+}
+
 /// Returns the jobs in the order of `ids`: when all have ended, or with their present states after `timeout`.
 pub(crate) async fn wait_for(
     client: &Client,
@@ -39,7 +46,10 @@ pub(crate) async fn wait_for(
     let mut ended = BTreeMap::new();
     let mut keep = |job: JobView, raw| drop(ended.insert(job.id, (job, raw)));
     let waiting = wait_for_each(Watcher::for_jobs(client, ids.len()).await, ids, Wanted::All, &mut keep);
-    tokio::time::timeout(timeout.unwrap_or(Duration::MAX), waiting).await.unwrap_or(Ok(()))?;
+    match tokio::time::timeout(timeout.unwrap_or(Duration::MAX), waiting).await {
+        Ok(waited) => waited?,
+        Err(_) => outage::limit_waiting(),
+    }
     let reading = stream::iter(ids).map(|id| (*id, ended.remove(id))).map(async |(id, ended)| match ended {
         Some(job) => Ok(job),
         None => wait_once(client, id, Some(Duration::ZERO)).await,

@@ -10,12 +10,13 @@ use std::time::Duration;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::timeouts::LONG_POLL_EXTRA_TIMEOUT;
-use flockwork_views::{JobStage, JobView};
+use flockwork_views::JobView;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{self, FuturesUnordered, LocalBoxStream, StreamExt};
 use serde_json::Value;
 use tokio::time::Instant;
 
+use super::call::read_answer;
 use super::events::{ChangedJob, Event};
 use super::{Client, Stream, job_warnings, notes};
 use crate::output::error::{Failure, Kind};
@@ -184,7 +185,7 @@ impl<'a> Watcher<'a> {
             return None;
         };
         if self.watched.contains(&id) {
-            self.client.seen.lock().raise(id, JobStage::of(state));
+            self.client.remember_state(id, state);
             self.reads.queued.push_front(id);
             // The caller may forget the job before it is read.
             if state == JobState::Succeeded {
@@ -224,6 +225,15 @@ async fn next_item((mut open, client): Listener<'_>) -> Option<(EventItem, Liste
         }
     };
     Some((item, (open, client)))
+}
+
+/// Replaces [`wait_once`] for a job that has succeeded, and came within another answer.
+pub(crate) fn accept_success(client: &Client, raw: &Value) -> Result<JobView, Failure> {
+    let text = raw.to_string();
+    client.seen.lock().handle_jobs(text.as_bytes());
+    let job = read_answer(text.as_bytes())?;
+    notes::show(&job);
+    Ok(job)
 }
 
 /// Returns the job as soon as it has ended, or its present state after `timeout`. Shows the warnings and notes of the node.

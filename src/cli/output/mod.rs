@@ -7,4 +7,5 @@ pub(super) mod json_array;
 pub(super) mod json_tables;
 pub(super) mod list;
 pub(crate) mod progress;
+pub(super) mod question;
 pub(super) mod render;

@@ -1,7 +1,7 @@
 //! Stores small files for the user between commands.
 //!
 //! - They contain the newest job (`last`), the running local cluster, the invite that all nodes of the user on this
-//!   machine share, and the token of `flockwork login`.
+//!   machine share, the token of `flockwork login`, and the clusters of `flockwork add --new-cluster`.
 //! - The files are in `$XDG_STATE_HOME/flockwork`, by default `~/.local/state/flockwork`.
 //! - Most commands work without them. Without a home directory, or with a full disk, `last`, the automatic address of a
 //!   local cluster, `up -d` and `down` are missing.
@@ -18,7 +18,7 @@ use std::time::Duration;
 use flockwork_io::keys::found_cluster;
 use flockwork_io::locked_file::LockedFile;
 use flockwork_io::private::{self, Access};
-use flockwork_model::id::ObjectId;
+use flockwork_model::id::{KeyId, ObjectId};
 use flockwork_model::invite::{Invite, Token};
 use serde::{Deserialize, Serialize};
 
@@ -30,6 +30,7 @@ const LAST_LIST: &str = "last-list.json";
 const LOCAL_CLUSTER: &str = "local-cluster.json";
 const CLUSTER_LOG: &str = "local-cluster.log";
 const INVITE: &str = "invite";
+const FOUNDED_CLUSTERS: &str = "founded-clusters.json";
 const LOGIN: &str = "login";
 /// An empty file. It is written whenever the addresses of the login were compared with the nodes.
 const LOGIN_CHECKED: &str = "login-checked";
@@ -37,6 +38,9 @@ const LOGIN_CHECKED: &str = "login-checked";
 const MISSING_DIRECTORIES: &str = "missing-directories.json";
 /// So many of these notes are kept.
 const MAX_MISSING_DIRECTORIES: usize = 200;
+
+/// Begins the name of a file with the key of a retry whose answer was lost.
+const UNANSWERED_RETRY: &str = "retry-";
 /// Has a directory for each job that has submitted others.
 const OF_JOBS: &str = "last-of-jobs";
 
@@ -55,6 +59,16 @@ pub(crate) struct LocalCluster {
     pub(crate) addresses: Vec<String>,
     /// Directory with the data of the nodes.
     pub(crate) dir: PathBuf,
+}
+
+/// A cluster that `flockwork add --new-cluster` has begun to found from this machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FoundedCluster {
+    pub(crate) id: KeyId,
+    /// The host of the first node.
+    pub(crate) first_host: String,
+    /// All hosts, as the command has named them.
+    pub(crate) hosts: Vec<String>,
 }
 
 /// One of the arrays that together hold a long list.
@@ -141,6 +155,17 @@ impl StateFolder {
         true
     }
 
+    pub(crate) fn remember_unanswered_retry(&self, request_hash: &str, key: &str) -> io::Result<()> {
+        self.write(&format!("{UNANSWERED_RETRY}{request_hash}"), key.as_bytes())
+    }
+
+    /// Returns the key of that retry, and forgets it.
+    pub(crate) fn take_unanswered_retry(&self, request_hash: &str) -> Option<String> {
+        let path = self.path(&format!("{UNANSWERED_RETRY}{request_hash}"))?;
+        let key = std::fs::read_to_string(&path).ok()?;
+        std::fs::remove_file(path).ok().map(|()| key)
+    }
+
     /// Stores the arrays of a long list. They count while the last of them is the newest job.
     pub(crate) fn remember_list(&self, parts: &[ListPart]) -> io::Result<()> {
         self.of_caller().write(LAST_LIST, &serde_json::to_vec(parts)?)
@@ -171,6 +196,16 @@ impl StateFolder {
         }
         let invite = std::fs::read_to_string(&path)?.parse();
         invite.map(Some).map_err(|error| io::Error::other(format!("{}: {error}", path.display())))
+    }
+
+    /// Returns the founded clusters, the newest first.
+    pub(crate) fn founded_clusters(&self) -> Vec<FoundedCluster> {
+        let stored = self.path(FOUNDED_CLUSTERS).and_then(|path| std::fs::read(path).ok());
+        stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+    }
+
+    pub(crate) fn write_founded_clusters(&self, clusters: &[FoundedCluster]) -> io::Result<()> {
+        self.write(FOUNDED_CLUSTERS, &serde_json::to_vec_pretty(clusters)?)
     }
 
     /// Returns the token that `flockwork login` has stored, with the addresses of nodes. A damaged file counts as none.

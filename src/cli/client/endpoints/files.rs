@@ -8,7 +8,10 @@ use flockwork_model::file::FileRef;
 use flockwork_model::id::ObjectId;
 use flockwork_model::stored::{DirectoryBody, PACKS_HEADER};
 use flockwork_model::wire::Stream;
-use flockwork_views::{BulkView, FilesView, LEASE_HEADER, MissingView, RemovalView, ResultsView, SpaceView, Word};
+use flockwork_views::{
+    BulkView, FilesView, LEASE_HEADER, LogsView, MissingView, RemovalView, ResultsView, SpaceView, WITH_JOB_HEADER,
+    Word,
+};
 use indicatif::ProgressBar;
 use serde_json::json;
 
@@ -50,7 +53,7 @@ impl Client {
     }
 
     fn upload_request(&self, path: &str) -> Request {
-        let request = Request::post(path, Freely);
+        let request = Request::post(path, Freely).uploading();
         match self.lease {
             Some(lease) => request.header(LEASE_HEADER, lease.as_secs()),
             None => request,
@@ -87,7 +90,7 @@ impl Client {
     }
 
     pub(crate) fn files(&self, job: ObjectId, version: FileVersion) -> Call<'_, FilesView> {
-        let request = Request::get(format!("/v1/jobs/{job}/files")).header(PACKS_HEADER, 1);
+        let request = Request::get(format!("/v1/jobs/{job}/files")).header(PACKS_HEADER, 1).with_long_answer();
         self.call(match version {
             FileVersion::Stored { attempt } => request.optional("attempt", attempt),
             FileVersion::Running => request.flag("running", true),
@@ -123,13 +126,25 @@ impl Client {
     }
 
     pub(crate) fn results(&self, jobs: &[ObjectId]) -> Call<'_, ResultsView> {
-        let ids: Vec<String> = jobs.iter().map(ToString::to_string).collect();
-        self.call(Request::get("/v1/results").query("jobs", ids.join(",")))
+        self.call(request_for_many("/v1/results", jobs))
+    }
+
+    /// Nodes up to version 0.6.0 lack this route.
+    pub(crate) fn short_logs(
+        &self,
+        jobs: &[ObjectId],
+        stream: Option<Stream>,
+        attempt: Option<&str>,
+    ) -> Call<'_, LogsView> {
+        self.call(
+            request_for_many("/v1/logs", jobs).optional("stream", stream.map(Word::Known)).optional("attempt", attempt),
+        )
     }
 
     /// Each line is a [`LogLine`](flockwork_views::LogLine).
     pub(crate) fn log_lines(&self, job: ObjectId, query: LogQuery<'_>) -> Download<'_> {
-        self.download(log_request(job, query).accept("application/x-ndjson"))
+        let request = log_request(job, query).accept("application/x-ndjson");
+        self.download(if query.follow { request.header(WITH_JOB_HEADER, 1) } else { request })
     }
 
     pub(crate) fn log_text(&self, job: ObjectId, query: LogQuery<'_>) -> Download<'_> {
@@ -151,6 +166,11 @@ impl Client {
     pub(crate) fn import(&self, entries: Vec<u8>) -> Call<'_, BulkView> {
         self.call(Request::post("/v1/import", Freely).bytes(entries))
     }
+}
+
+fn request_for_many(path: &str, jobs: &[ObjectId]) -> Request {
+    let ids: Vec<String> = jobs.iter().map(ToString::to_string).collect();
+    Request::get(path).query("jobs", ids.join(",")).with_long_answer()
 }
 
 fn file_request(job: ObjectId, path: &str) -> Request {

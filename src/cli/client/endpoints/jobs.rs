@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::client::RetrySafety::{Freely, OnlyIfUnsent};
 use crate::client::call::{Call, Download};
-use crate::client::{Client, Request, random_key};
+use crate::client::{Client, Request};
 use crate::settings::os_user;
 use crate::settings::state::enclosing_job;
 
@@ -71,8 +71,8 @@ impl Client {
         self.call(Request::post("/v1/jobs/cancel", Freely).json(&body)).within(BULK_TIMEOUT)
     }
 
-    pub(crate) fn retry(&self, job: impl Display) -> Call<'_, SubmittedView> {
-        self.call(Request::post(format!("/v1/jobs/{job}/retry"), Freely)).with_key(&random_key()).patient()
+    pub(crate) fn retry(&self, job: impl Display, key: &str) -> Call<'_, SubmittedView> {
+        self.call(Request::post(format!("/v1/jobs/{job}/retry"), Freely)).with_key(key).patient()
     }
 
     /// `body` has the jobs, and the changes for all of them. With one key, each job is retried only once.
