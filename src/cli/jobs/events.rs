@@ -37,7 +37,7 @@ fn print(printer: Printer, data: &[u8]) -> Result<(), Failure> {
     match (printer.form, read_answer::<EventView>(data)) {
         (OutputForm::Json | OutputForm::Jsonl, _) => printer.json(&raw)?,
         (OutputForm::Id, Ok(event)) => printer.line(&id_of(event))?,
-        (OutputForm::Table | OutputForm::Wide, Ok(event)) => printer.line(&format_event(printer, event))?,
+        (OutputForm::Table | OutputForm::Wide, Ok(event)) => printer.message(&format_event(printer, event))?,
         (_, Err(_)) => note(&format!("an event `{}` is from a newer version: `-o json` shows it", printable(kind))),
     }
     Ok(())

@@ -181,7 +181,7 @@ async fn result_of(client: &Client, job: Option<&JobView>) -> Result<Found, Fail
     // A list of jobs does not show a large result, which replaces a small one of an earlier attempt.
     let is_stale = has_stale_result(job) && has_stale_result(&client.job(job.id).await?);
     let found = if is_stale { NO_RESULT } else { read_text(client.result(job.id)).await? };
-    if found != NO_RESULT || job.spec.files_out.is_empty() {
+    if found != NO_RESULT || !job.spec.keeps_files() {
         return Ok(found);
     }
     if job.removed {
