@@ -7,10 +7,11 @@
 
 mod retry_group;
 mod retry_inputs;
+mod retry_key;
 mod retry_limits;
 
 use std::collections::HashSet;
-use std::io::{BufRead, IsTerminal, Write};
+use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
@@ -24,17 +25,19 @@ use serde_json::{Value, json};
 
 use self::retry_group::GroupRetry;
 use self::retry_inputs::RetryInputs;
+use self::retry_key::RetryKey;
 use self::retry_limits::RetryLimits;
 pub(crate) use self::retry_limits::retry_command;
 use super::flow_steps;
 use super::with_spinner;
+use crate::client::Client;
 use crate::client::job_list::note_missing_jobs;
 use crate::client::work::note_newer_retry;
-use crate::client::{Client, random_key};
 use crate::job_names::{Intent, Named};
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
 use crate::output::job::gap_in_resumed_files;
 use crate::output::json_array::JsonArrayOption;
+use crate::output::question;
 use crate::output::render::{OutputForm, Printer, add_bar, note};
 use crate::session::Session;
 
@@ -329,7 +332,8 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     if let Some(group) = group {
         new = group.submit(session, &client, body).await?;
     } else if let ([id], false, false, false) = (ids.as_slice(), is_selection, is_flow, body != json!({})) {
-        let answer = match client.retry(id).raw().await {
+        let key = RetryKey::of(&session.state, id);
+        let answer = match client.retry(id, &key.text).raw().await.map_err(|failure| key.handle_failure(failure)) {
             Ok(answer) => answer,
             Err(failure) => return Err(with_failed_run(&client, samples.first(), failure).await),
         };
@@ -339,20 +343,21 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
         let chunk = if is_flow { ids.len() } else { MAX_JOBS_PER_REQUEST };
         for ids in ids.chunks(chunk) {
             body["jobs"] = ids.into();
+            let own_key = RetryKey::of(&session.state, &body.to_string());
             let key = if is_selection {
                 SELECTION_KEY.to_owned()
             } else if is_flow {
                 // Two commands at the same time choose the same steps, and must not run them twice.
                 format!("{SELECTION_KEY}-{:.32}", blake3::hash(ids.concat().as_bytes()).to_hex())
             } else {
-                random_key()
+                own_key.text.clone()
             };
             let mut call = client.retry_many(&body, &key);
             if args.resume {
                 call = call.within(RESUME_TIMEOUT);
             }
-            let answer =
-                with_spinner("submitting the new jobs", call.raw()).await.map_err(retry_inputs::explain_old_node)?;
+            let answer = with_spinner("submitting the new jobs", call.raw()).await;
+            let answer = answer.map_err(|failure| retry_inputs::explain_old_node(own_key.handle_failure(failure)))?;
             for (outcome, raw) in answer.read()?.jobs.into_iter().zip(answer.into_items("jobs")) {
                 match outcome {
                     // The earlier retry had other files.
@@ -458,15 +463,11 @@ async fn matching(
 /// Asks the user at the terminal for confirmation. Without a terminal, this is a usage error.
 fn confirm_cancel(jobs: usize) -> Result<bool, Failure> {
     let jobs = if jobs == 1 { "1 job".to_owned() } else { format!("{jobs} jobs") };
-    if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
+    if !question::can_ask() {
         return Err(Failure::usage(format!("--state and --name match {jobs}; without a terminal, --yes is needed"))
             .with_hint("`flockwork ps` with the same options lists them"));
     }
-    eprint!("Cancel {jobs}? [y/N] ");
-    std::io::stderr().flush()?;
-    let mut answer = String::new();
-    std::io::stdin().lock().read_line(&mut answer)?;
-    let is_yes = matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes");
+    let is_yes = question::confirm(&format!("Cancel {jobs}?"))?;
     if !is_yes {
         note("nothing was cancelled");
     }

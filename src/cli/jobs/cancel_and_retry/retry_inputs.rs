@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use crate::client::Client;
 use crate::output::error::{Failure, Kind};
-use crate::submit::input_files::{InputFile, LocalInputs, PROJECT, Project, TakenOut, tasks_in};
+use crate::submit::input_files::{InputFile, LocalInputs, PROJECT, Project, ProjectKind, TakenOut, tasks_in};
 
 /// The number of old jobs, and of the tasks of an array, that the command looks at.
 const MAX_SAMPLES: usize = 32;
@@ -87,7 +87,12 @@ fn scan_project(old: &[JobView], new: &LocalInputs) -> Result<Project, Failure> 
             taken_out.inputs.extend(of_tasks.chain([name.to_owned()]).map(|name| plain_path(&name)));
         }
     }
-    let project = Project::scan(&taken_out)?;
+    let kind = if old.iter().all(|job| job.spec.later().sync) && !old.is_empty() {
+        ProjectKind::Synced
+    } else {
+        ProjectKind::Plain
+    };
+    let project = Project::scan(kind, &taken_out)?;
     let patterns = old.iter().flat_map(|job| &job.spec.files_out);
     project.warn_of_outputs(patterns.map(String::as_str).collect::<BTreeSet<_>>());
     Ok(project)
