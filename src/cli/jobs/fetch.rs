@@ -8,7 +8,9 @@ mod destination;
 mod follow;
 pub(crate) mod named;
 mod parts;
+mod selection;
 mod staging;
+pub(crate) mod sync;
 mod version;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,18 +21,17 @@ use std::time::SystemTime;
 use clap::Args;
 use destination::Destination;
 use flockwork_model::array::{Row, differs_between_tasks};
-use flockwork_model::file::{
-    Attributes, FileRef, TOP, Tree, check_path, link_destination, listed, plain_path, plain_pattern, quoted_pattern,
-};
+use flockwork_model::file::{Attributes, FileRef, TOP, Tree, check_path, listed};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::stored::{Contents, TimeOrder};
-use flockwork_views::{FileView, FilesView, JobView};
+use flockwork_views::{FileView, FilesView, JobView, OriginalsView};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use globset::{GlobBuilder, GlobMatcher};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use self::copying::{Copier, Wanted};
+pub(crate) use self::destination::is_temporary_name;
+use self::selection::select;
 use self::staging::Staging;
 use self::version::Version;
 use super::losses::{Losses, has_no_copy};
@@ -95,6 +96,7 @@ struct FileList {
     contents: Contents,
     /// The paths of the files that only the node of the job has.
     unstored: BTreeSet<String>,
+    originals: OriginalsView,
 }
 
 /// One run of the command.
@@ -125,6 +127,9 @@ struct Source {
     /// Says where the versions of earlier attempts are.
     earlier_versions: &'static str,
     is_removed: bool,
+    has_succeeded: bool,
+    /// Whether each list that was read after the end of the job has the same files.
+    has_one_list: bool,
     version: Version,
 }
 
@@ -141,6 +146,11 @@ impl Source {
             id: job.id,
             short_id: job.short_id(),
             is_removed: job.removed,
+            has_succeeded: job.state == JobState::Succeeded,
+            has_one_list: job.state == JobState::Succeeded
+                && job.attempts.len() == 1
+                && job.checkpoint.is_none()
+                && !job.removed,
             earlier_versions: if job.attempts.len() > 1 {
                 "`--attempt N` copies earlier versions"
             } else {
@@ -216,18 +226,23 @@ impl Fetch<'_> {
     }
 }
 
-/// Copies the files of `job`, which `sources` have. Returns `None` if there are none.
-async fn copy(
-    Fetch { session, client, args, staging, losses }: Fetch<'_>,
+/// Reads the list of each source, and shows its notes. With `has_others`, a list that is out of reach is only a loss.
+async fn lists_of(
+    client: &Client,
     job: &JobView,
     sources: &[Source],
-    to: &Path,
-) -> Result<Option<Layout>, Failure> {
+    has_others: bool,
+    staging: Option<&Staging>,
+    losses: &Losses,
+) -> Result<Vec<FileList>, Failure> {
     let mut listing = Vec::with_capacity(sources.len());
-    // Each step of a flow has a directory of its own.
-    let has_others = job.tasks.is_some() || to != args.to;
     for source in sources {
         listing.push(async move {
+            if source.has_one_list
+                && let Some(list) = staging.and_then(|staging| staging.take_list(source.id))
+            {
+                return checked_list(list, source, "", Vec::new());
+            }
             match files_of(client, source, job.tasks.is_some()).await {
                 Err(failure) if has_others || has_no_copy(&failure) => {
                     losses
@@ -241,12 +256,24 @@ async fn copy(
     }
     let bar = if sources.len() > 1 { tasks_bar(sources.len()) } else { ProgressBar::hidden() };
     let listing = stream::iter(listing).buffered(MAX_PARALLEL_READS).inspect(|_| bar.inc(1));
-    let waiting = if args.version.running { "the node of the job stores its files" } else { "reading the list" };
-    let (mut lists, notes): (Vec<FileList>, Vec<Vec<String>>) =
-        super::with_spinner(waiting, listing.try_collect()).await?;
-    let mut trees: Vec<Tree> = lists.iter_mut().map(|list| std::mem::take(&mut list.contents.tree)).collect();
+    let is_running = sources.iter().any(|source| source.version.running);
+    let waiting = if is_running { "the node of the job stores its files" } else { "reading the list" };
+    let (lists, notes): (Vec<FileList>, Vec<Vec<String>>) = super::with_spinner(waiting, listing.try_collect()).await?;
     bar.finish_and_clear();
     show_notes(notes.iter().flatten());
+    Ok(lists)
+}
+
+/// Copies the files of `job`, which `sources` have. Returns `None` if there are none.
+async fn copy(fetch: Fetch<'_>, job: &JobView, sources: &[Source], to: &Path) -> Result<Option<Layout>, Failure> {
+    let Fetch { session, client, args, staging, losses } = fetch;
+    // Each step of a flow has a directory of its own.
+    let has_others = job.tasks.is_some() || to != args.to;
+    let mut lists = lists_of(client, job, sources, has_others, staging, losses).await?;
+    if job.spec.later().sync && !args.version.checkpoint {
+        return Ok(fetch.copy_changes(job, sources, lists).await?.then_some(Layout::Merged));
+    }
+    let mut trees: Vec<Tree> = lists.iter_mut().map(|list| std::mem::take(&mut list.contents.tree)).collect();
     let modes: Vec<_> = trees.iter().map(|tree| tree.attributes.directories.clone()).collect();
     select(&args.patterns(), &mut trees)?;
     let is_apart =
@@ -255,7 +282,7 @@ async fn copy(
     let directory_modes =
         sources.iter().zip(modes).flat_map(|(source, modes)| below(&directory_of(source), modes)).collect();
     let (mut all, mut files, mut contested) = (Tree::default(), Vec::new(), BTreeSet::new());
-    for ((source, tree), FileList { contents: list, unstored }) in sources.iter().zip(trees).zip(lists) {
+    for ((source, tree), FileList { contents: list, unstored, .. }) in sources.iter().zip(trees).zip(lists) {
         let (newest, now) = (list.times.values().copied().max().unwrap_or_default(), SystemTime::now());
         let (dir, Attributes { directories, links, modes }) = (directory_of(source), tree.attributes);
         let copies = tree.files.iter().map(|(name, file)| Wanted {
@@ -286,7 +313,7 @@ async fn copy(
     let _written = Written::to_paths(paths_of(&all).map(|path| to.join(path)));
     let destination = Destination::open(to, &directory_modes).map_err(|error| cannot_write(to, &error))?;
     let bar = progress_bar(all.files.values().map(|file| file.size).sum());
-    let copier = Copier { client, all: &all, destination: &destination, dir: to, bar: &bar };
+    let copier = Copier { client, all: &all, destination: &destination, dir: to, bar: &bar, complete: None };
     let lost = copier.copy_available(files, staging, losses).await?;
     all.files.retain(|path, _| !lost.contains(path));
     bar.finish_and_clear();
@@ -300,18 +327,22 @@ async fn copy(
     let mut copied: Vec<&String> = all.files.keys().chain(all.attributes.links.keys()).collect();
     copied.sort();
     for path in copied {
-        let shown = to.join(path);
-        let shown = shown.strip_prefix(".").unwrap_or(&shown).to_string_lossy();
-        if session.json_array.is_some() {
-            session.print_result(&shown.into())?;
-        } else {
-            session.printer.line(&printable(&shown))?;
-        }
+        print_path(session, &to.join(path))?;
     }
     if job.tasks.is_some() {
         warn_of_other_directories(to, &all, is_apart);
     }
     Ok(Some(if is_apart { Layout::Numbered } else { Layout::Merged }))
+}
+
+fn print_path(session: &Session, path: &Path) -> Result<(), Failure> {
+    let shown = path.strip_prefix(".").unwrap_or(path).to_string_lossy();
+    if session.json_array.is_some() {
+        session.print_result(&shown.into())?;
+    } else {
+        session.printer.line(&printable(&shown))?;
+    }
+    Ok(())
 }
 
 async fn sources_of(works: &mut Works<'_>, job: &JobView, version: Version) -> Result<Vec<Source>, Failure> {
@@ -421,8 +452,17 @@ async fn files_of(client: &Client, source: &Source, is_task: bool) -> Result<(Fi
         all_notes.push(format!("warning: {who}{}", failure.message));
         list = Version::default().list(client, source.id).await;
     }
-    let FilesView { files, times, attributes, replaced, notes } =
-        list.map_err(|failure| failure.if_node_lacks(&["running", "checkpoint", "attempt"]))?;
+    let list = list.map_err(|failure| failure.if_node_lacks(&["running", "checkpoint", "attempt"]))?;
+    checked_list(list, source, &who, all_notes)
+}
+
+/// Converts the answer of a node. Its notes are added to `all_notes`, and begin with `who`.
+fn checked_list(
+    FilesView { files, times, attributes, replaced, notes, originals }: FilesView,
+    source: &Source,
+    who: &str,
+    mut all_notes: Vec<String>,
+) -> Result<(FileList, Vec<String>), Failure> {
     all_notes.extend(notes.iter().map(|note| format!("warning: {who}{note}")));
     let replaced = listed(replaced.iter().map(|path| format!("`{path}`")), replaced.len());
     all_notes.extend(
@@ -438,141 +478,13 @@ async fn files_of(client: &Client, source: &Source, is_task: bool) -> Result<(Fi
     valid.and_then(|()| tree.attributes.validate()).map_err(|invalid| Failure::internal(invalid.to_string()))?;
     let mut contents = Contents { tree, places, ..Contents::default() };
     contents.set_times(times.into_iter());
-    Ok((FileList { contents, unstored }, all_notes))
+    Ok((FileList { contents, unstored, originals: originals.unwrap_or_default() }, all_notes))
 }
 
 fn paths_of(tree: &Tree) -> impl Iterator<Item = &String> {
     tree.files.keys().chain(tree.attributes.links.keys()).chain(tree.attributes.directories.keys())
 }
 
-/// Removes what the user does not want, and says what is surprising about the rest.
-fn select(patterns: &[String], trees: &mut [Tree]) -> Result<(), Failure> {
-    let paths: Vec<&Path> = trees.iter().flat_map(paths_of).map(Path::new).collect();
-    let wanted = Selection::new(patterns, &paths)?;
-    for (text, pattern) in patterns.iter().zip(&wanted.patterns) {
-        if patterns.len() > 1 && !paths.iter().any(|path| path.ancestors().any(|part| pattern.is_match(part))) {
-            note(&format!("warning: no file matches `{text}`"));
-        }
-    }
-    let (mut hidden, mut dangling) = (0, Vec::new());
-    for Tree { files, attributes } in trees {
-        let mut is_copied = |path: &str| {
-            let included = wanted.includes(Path::new(path));
-            hidden += usize::from(included == Included::Hidden);
-            included == Included::Yes
-        };
-        let is_wanted = |path: &str| wanted.includes(Path::new(path)) == Included::Yes;
-        attributes.links.retain(|path, _| is_copied(path));
-        let lacks_file = |(path, target): &(&String, &String)| {
-            link_destination(path, target).is_some_and(|file| files.contains_key(&file) && !is_wanted(&file))
-        };
-        dangling.extend(attributes.links.iter().filter(lacks_file).map(|(path, target)| format!("{path} -> {target}")));
-        files.retain(|path, _| is_copied(path));
-        attributes.directories.retain(|path, _| is_wanted(path));
-    }
-    if hidden > 0 {
-        let files = if hidden == 1 { "file" } else { "files" };
-        note(&format!("left out {hidden} hidden {files}: to copy them, name their directory, or `.*`"));
-    }
-    if let Some(links) = listed(dangling.iter().cloned(), dangling.len()) {
-        note(&format!("warning: the targets of these links are not among the copied files: {links}"));
-    }
-    Ok(())
-}
-
-/// The files that the user wants.
-///
-/// As in a shell, a pattern matches names that begin with a dot only if it has a dot there too. A job chooses the names
-/// of its files, and could otherwise replace a `.bashrc` or a `project/.git/config`.
-struct Selection {
-    patterns: Vec<GlobMatcher>,
-    names_hidden: bool,
-}
-
-/// Whether a file is copied.
-#[derive(Debug, PartialEq, Eq)]
-enum Included {
-    Yes,
-    No,
-    /// No, only because its name begins with a dot.
-    Hidden,
-}
-
-impl Selection {
-    /// A text that is one of the `existing` paths, or a directory in one, stands only for itself.
-    fn new(texts: &[String], existing: &[&Path]) -> Result<Self, Failure> {
-        let matcher = |text: &String| {
-            let plain = plain_pattern(text);
-            let is_name = existing.iter().any(|path| path.starts_with(&plain));
-            let pattern = if is_name { quoted_pattern(&plain) } else { plain };
-            let glob = GlobBuilder::new(&pattern).literal_separator(true).build();
-            glob.map(|glob| glob.compile_matcher()).map_err(|error| Failure::usage(error.to_string()))
-        };
-        let is_hidden = |text: &String| plain_path(text) != TOP && has_hidden_part(Path::new(&plain_path(text)));
-        Ok(Self {
-            patterns: texts.iter().map(matcher).collect::<Result<_, _>>()?,
-            names_hidden: texts.iter().any(is_hidden),
-        })
-    }
-
-    /// A pattern that matches a directory includes all files below it.
-    fn includes(&self, path: &Path) -> Included {
-        if self.patterns.is_empty() {
-            return if has_hidden_part(path) { Included::Hidden } else { Included::Yes };
-        }
-        let above = path.ancestors().filter(|part| !part.as_os_str().is_empty());
-        let matching: Vec<&Path> =
-            above.filter(|part| self.patterns.iter().any(|pattern| pattern.is_match(part))).collect();
-        if matching.is_empty() {
-            Included::No
-        } else if self.names_hidden || matching.into_iter().any(|part| !has_hidden_part(part)) {
-            Included::Yes
-        } else {
-            Included::Hidden
-        }
-    }
-}
-
-fn has_hidden_part(path: &Path) -> bool {
-    path.iter().any(|name| name.as_encoded_bytes().starts_with(b"."))
-}
-
 fn cannot_write(path: &Path, error: &io::Error) -> Failure {
     Failure::new(Kind::Failed, format!("cannot write {}: {error}", path.display()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn name_of_an_existing_file_is_no_pattern() {
-        let existing = ["song [live].txt", "song l.txt", "a[/b"].map(Path::new);
-        let copied = |text: &str| {
-            let wanted = Selection::new(&[text.to_owned()], &existing).unwrap();
-            existing.map(|path| wanted.includes(path) == Included::Yes)
-        };
-        assert_eq!(copied("./song [live].txt"), [true, false, false]);
-        assert_eq!(copied("song [lm].txt"), [false, true, false]);
-        assert_eq!([copied("a[/"), copied(".")], [[false, false, true], [true; 3]]);
-    }
-
-    #[test]
-    fn hidden_files_are_copied_only_if_they_are_named() {
-        let included = |patterns: &[&str], path: &str| {
-            let patterns: Vec<String> = patterns.iter().map(|pattern| (*pattern).to_owned()).collect();
-            Selection::new(&patterns, &[]).unwrap().includes(Path::new(path))
-        };
-        for path in [".bashrc", ".ssh/authorized_keys"] {
-            assert_eq!(included(&[], path), Included::Hidden, "{path}");
-            assert_eq!(included(&["*"], path), Included::Hidden, "{path}");
-            assert_eq!(included(&[".*"], path), Included::Yes, "{path}");
-        }
-        for path in ["a.txt", "out/.cache/a"] {
-            assert_eq!(included(&["*"], path), Included::Yes, "{path}");
-        }
-        assert_eq!([included(&[], "out/a"), included(&[], "out/.git/config")], [Included::Yes, Included::Hidden]);
-        assert_eq!(included(&["out/*.txt"], "out/a.txt"), Included::Yes);
-        assert_eq!(included(&["out/*.txt"], "out/a.png"), Included::No);
-    }
 }

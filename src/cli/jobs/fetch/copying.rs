@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Cursor, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -16,11 +17,12 @@ use tokio::io::{AsyncSeek, AsyncSeekExt, AsyncWrite, AsyncWriteExt};
 
 use super::destination::{Destination, Partial};
 use super::staging::{Staged, Staging};
-use super::{MAX_PARALLEL_READS, Source, cannot_write};
+use super::{MAX_PARALLEL_READS, Source, cannot_write, has_content};
 use crate::client::Client;
 use crate::client::call::Download;
 use crate::client::compression::ReadError;
 use crate::jobs::losses::Losses;
+use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind};
 
 /// The delay after a download has broken off without progress.
@@ -38,12 +40,17 @@ pub(super) struct Wanted<'a> {
     pub(super) modified: Option<SystemTime>,
 }
 
+/// Gives a whole file its name. The first argument is its path in the job.
+type Complete<'a> = dyn Fn(&str, Partial) -> io::Result<()> + 'a;
+
 pub(super) struct Copier<'a> {
     pub(super) client: &'a Client,
     pub(super) all: &'a Tree,
     pub(super) destination: &'a Destination<'a>,
     pub(super) dir: &'a Path,
     pub(super) bar: &'a ProgressBar,
+    /// Without it, each file replaces what is at its path.
+    pub(super) complete: Option<&'a Complete<'a>>,
 }
 
 impl Copier<'_> {
@@ -73,49 +80,93 @@ impl Copier<'_> {
         copying.buffer_unordered(MAX_PARALLEL_READS).try_concat().await
     }
 
-    /// Copies one file, or files of one pack.
+    /// Copies one file, or files of one pack. A file that is here already only gets its mode and time.
     async fn copy(&self, group: &[Wanted<'_>], staging: Option<&Staging>) -> Result<(), Failure> {
-        let take_staged = |file: FileRef| staging?.take(file.id).inspect(|_| self.bar.inc(file.size));
-        let (Wanted { source, name, path, place, .. }, mut pack) = (&group[0], Cursor::new(Vec::new()));
-        if let Some(PackPlace { pack: stored, .. }) = *place {
-            let local = self.dir.join(path);
-            if let Some(mut staged) = take_staged(stored) {
-                io::copy(&mut staged.file, pack.get_mut()).map_err(|error| cannot_write(&local, &error))?;
-            } else {
-                let route = source.version.pack(self.client, source.id, name, stored);
-                download(&route, stored, &mut pack, &local, self.bar).await?;
-            }
-        }
-        let pack = Bytes::from(pack.into_inner());
-        for Wanted { path, place, is_unstored, modified, .. } in group {
+        let mut pack = None;
+        for wanted in group {
+            let Wanted { source, name, path, place, is_unstored, modified } = wanted;
             let (file, local) = (self.all.files[path], self.dir.join(path));
             let failed = |error: io::Error| cannot_write(&local, &error);
+            let equal = open_if_equal(&local, file).await;
+            if let (Some(place), None, None) = (place, &equal, &pack) {
+                pack = Some(self.read_pack(wanted, place.pack, staging).await?);
+            }
             let (mut written, partial) =
                 self.destination.file(Path::new(path), self.all.mode_of(path, file)).map_err(failed)?;
-            if let Some(place) = place {
+            if let Some(equal) = equal {
+                self.bar.inc(if pack.is_some() { 0 } else { file.size });
+                if can_stand_for(&equal, &written).map_err(failed)?
+                    && equal.set_modified(modified.unwrap_or_else(SystemTime::now)).is_ok()
+                {
+                    continue;
+                }
+                written = fill(written, &partial, Staged { file: equal, spare_path: None }).await.map_err(failed)?;
+            } else if let (Some(place), Some(pack)) = (place, &pack) {
                 written
-                    .write_all(&place.cut(&pack, file).map_err(|error| Failure::internal(error.message))?)
+                    .write_all(&place.cut(pack, file).map_err(|error| Failure::internal(error.message))?)
                     .map_err(failed)?;
-            } else if let Some(staged) = take_staged(file) {
-                written = fill(written, &partial, staged).await.map_err(failed)?;
             } else {
-                let mut target = tokio::fs::File::from_std(written);
                 let route = if *is_unstored {
                     self.client.unstored_file(source.id, name)
                 } else {
                     source.version.content(self.client, source.id, name, file)
                 };
-                let length = download(&route, file, &mut target, &local, self.bar).await?;
-                written = target.into_std().await;
-                written.set_len(length).map_err(failed)?;
+                if let Some(staging) = staging
+                    && let Some(staged) = staging.take(&route, file, self.bar).await?
+                {
+                    written = fill(written, &partial, staged).await.map_err(failed)?;
+                } else {
+                    let mut target = tokio::fs::File::from_std(written);
+                    let length = download(&route, file, &mut target, &local, self.bar).await;
+                    written = target.into_std().await;
+                    if let (Err(_), Some(staging)) = (&length, staging) {
+                        staging.add_unfinished(file.id, &partial);
+                    }
+                    written.set_len(length?).map_err(failed)?;
+                }
             }
             // Some shared file systems let nobody set a time.
             modified.map(|time| written.set_modified(time));
             flockwork_io::written::close(written).map_err(failed)?;
-            partial.complete().map_err(failed)?;
+            match self.complete {
+                Some(complete) => complete(name, partial).map_err(failed)?,
+                None => partial.complete().map_err(failed)?,
+            }
         }
         Ok(())
     }
+
+    async fn read_pack(&self, wanted: &Wanted<'_>, pack: FileRef, staging: Option<&Staging>) -> Result<Bytes, Failure> {
+        let Wanted { source, name, path, .. } = wanted;
+        let route = source.version.pack(self.client, source.id, name, pack);
+        let local = self.dir.join(path);
+        let mut bytes = Cursor::new(Vec::new());
+        if let Some(staging) = staging
+            && let Some(mut staged) = staging.take(&route, pack, self.bar).await?
+        {
+            io::copy(&mut staged.file, bytes.get_mut()).map_err(|error| cannot_write(&local, &error))?;
+        } else {
+            download(&route, pack, &mut bytes, &local, self.bar).await?;
+        }
+        Ok(bytes.into_inner().into())
+    }
+}
+
+/// Opens `path` if it is a regular file with the content of `file`.
+pub(super) async fn open_if_equal(path: &Path, file: FileRef) -> Option<File> {
+    path.symlink_metadata().ok().filter(|found| found.is_file() && found.len() == file.size)?;
+    let path = path.to_owned();
+    let comparing = tokio::task::spawn_blocking(move || {
+        let opened = File::open(&path).ok()?;
+        has_content(&path, file).then_some(opened)
+    });
+    with_spinner("comparing a file that is here already", comparing).await.ok()?
+}
+
+/// Whether keeping `old` has the same result as replacing it with `new`. Another hard link must keep its time.
+fn can_stand_for(old: &File, new: &File) -> io::Result<bool> {
+    let properties = |file: &File| file.metadata().map(|found| (found.mode(), found.uid(), found.gid(), found.nlink()));
+    Ok(properties(old)? == properties(new)?)
 }
 
 /// A group is one file, or the files of one pack.
@@ -136,7 +187,7 @@ async fn fill(mut empty: File, partial: &Partial, Staged { mut file, spare_path 
     tokio::task::spawn_blocking(move || io::copy(&mut file, &mut empty).map(|_| empty)).await?
 }
 
-/// Returns the length of the content. If a node stops answering, another one continues.
+/// Continues at the position of `target`, and returns the length of the content. If a node stops answering, another one continues.
 pub(super) async fn download(
     route: &Download<'_>,
     file: FileRef,
@@ -144,10 +195,13 @@ pub(super) async fn download(
     path: &Path,
     bar: &ProgressBar,
 ) -> Result<u64, Failure> {
-    let (mut received, failed) = (0, |error: io::Error| cannot_write(path, &error));
-    let mut furthest = 0;
-    let mut last_progress = Instant::now();
+    let failed = |error: io::Error| cannot_write(path, &error);
+    let mut received = target.stream_position().await.map_err(failed)?;
+    bar.inc(received);
+    let mut furthest = received;
+    let mut stalled = Duration::ZERO;
     while received < file.size || file.size == 0 {
+        let tried_at = Instant::now();
         let mut content = route.open_at(received, file.size).await?;
         let broken = loop {
             match content.next().await {
@@ -164,17 +218,19 @@ pub(super) async fn download(
             Some(ReadError::Broken(why)) => content.give_up(&why),
             Some(ReadError::Damaged(why)) => return Err(Failure::internal(format!("{}: {why}", path.display()))),
         };
+        stalled += Download::counted(tried_at.elapsed());
         // A node also breaks off at a piece that it cannot get.
         if received > furthest {
             furthest = received;
-            last_progress = Instant::now();
-        } else if last_progress.elapsed() >= route.retry_timeout() {
+            stalled = Duration::ZERO;
+        } else if stalled >= route.retry_timeout() {
             return Err(Failure::new(
                 Kind::Unreachable,
                 format!("no node sends more than {furthest} bytes of a file ({why})"),
             ));
         } else {
             tokio::time::sleep(REOPEN_DELAY).await;
+            stalled += REOPEN_DELAY;
         }
         // A small checkpoint is sent only as a whole, and may be a newer one by now.
         if file.size <= MAX_CHECKPOINT_BYTES {

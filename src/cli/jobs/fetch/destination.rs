@@ -7,10 +7,12 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use flockwork_model::file::DIRECTORY_MODE;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags};
@@ -18,6 +20,8 @@ use rustix::io::Errno;
 
 /// The rights of the owner in a mode.
 const OWNER_BITS: u32 = 0o700;
+
+const PARTIAL_PREFIX: &str = ".flockwork-";
 
 const DIRECTORY_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
 
@@ -78,11 +82,28 @@ impl<'a> Destination<'a> {
         partial.complete()
     }
 
+    /// Moves a whole file to `path`, which may differ from the path for which it was created.
+    pub(super) fn complete_at(&self, partial: Partial, path: &Path, mode: Option<u32>) -> io::Result<()> {
+        set_mode(&partial.parent, Path::new(&partial.temporary), mode);
+        let Partial { parent, name, .. } = &self.partial(path)?;
+        Ok(rustix::fs::renameat(&partial.parent, &partial.temporary, parent, name)?)
+    }
+
+    /// Sets the time of a file or directory.
+    pub(super) fn touch(&self, path: &Path, time: SystemTime, mode: Option<u32>) -> io::Result<()> {
+        let Partial { parent, name, .. } = &self.partial(path)?;
+        let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        // Some shared file systems let nobody set a time.
+        let _ = std::fs::File::from(rustix::fs::openat(parent, name, flags, Mode::empty())?).set_modified(time);
+        set_mode(parent, name, mode);
+        Ok(())
+    }
+
     fn partial(&self, path: &Path) -> io::Result<Partial> {
         Ok(Partial {
             parent: self.directory(path.parent().unwrap_or(Path::new("")))?,
             name: path.file_name().unwrap_or_default().into(),
-            temporary: format!(".flockwork-{:032x}", rand::random::<u128>()),
+            temporary: format!("{PARTIAL_PREFIX}{:032x}", rand::random::<u128>()),
         })
     }
 
@@ -93,6 +114,20 @@ impl<'a> Destination<'a> {
             Ok(rustix::fs::fchmod(&dir, Mode::from(rustix::fs::fstat(&dir)?.st_mode & (mode | !OWNER_BITS)))?)
         })
     }
+}
+
+/// Some file systems have no modes.
+fn set_mode(parent: &OwnedFd, name: &Path, mode: Option<u32>) {
+    if let Some(mode) = mode {
+        let _ = rustix::fs::chmodat(parent, name, Mode::from(mode), AtFlags::empty());
+    }
+}
+
+/// Whether this is the name of an unfinished download, or of a directory of such.
+pub(crate) fn is_temporary_name(name: &OsStr) -> bool {
+    let name = name.to_string_lossy();
+    let is_random = |text: &str| text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    name.strip_prefix(PARTIAL_PREFIX).is_some_and(is_random) || name.starts_with(super::staging::PREFIX)
 }
 
 /// A file that does not have its final name yet. It is deleted if it is dropped before.
@@ -113,6 +148,10 @@ impl Partial {
             && !has_acl(content)
             && content.set_permissions(wanted.permissions()).is_ok()
             && rustix::fs::renameat(rustix::fs::CWD, path, &self.parent, &self.temporary).is_ok())
+    }
+
+    pub(super) fn move_to(&self, path: &Path) -> io::Result<()> {
+        Ok(rustix::fs::renameat(&self.parent, &self.temporary, rustix::fs::CWD, path)?)
     }
 
     /// Gives the file its final name. This replaces an older file.

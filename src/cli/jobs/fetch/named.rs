@@ -2,7 +2,6 @@
 //!
 //! The user has spelled the directories above such a name, so local links among them are followed. No link below it is.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -19,7 +18,7 @@ use super::version::Version;
 use super::{Source, cannot_write, files_of, has_content, paths_of};
 use crate::client::Client;
 use crate::output::error::Failure;
-use crate::submit::input_files::{WrittenInParts, progress_bar};
+use crate::submit::input_files::progress_bar;
 
 #[derive(Debug, Default)]
 pub(crate) struct Copied {
@@ -33,11 +32,13 @@ pub(crate) struct Copied {
 }
 
 /// Each of `paths` is a local directory, and the name of a file or directory below it and in the job.
-pub(crate) async fn copy_named(
+///
+/// `before_write` gets some local paths and their bytes. Its result is dropped when their write has ended.
+pub(crate) async fn copy_named<Guard>(
     client: &Client,
     job: &JobView,
     paths: &[(&Path, &str)],
-    written: &RefCell<WrittenInParts>,
+    before_write: impl AsyncFn(Vec<PathBuf>, u64) -> Guard,
 ) -> Result<Copied, Failure> {
     let mut source = Source::of(job, Version::at_end_of(job));
     let (mut list, _) = files_of(client, &source, false).await?;
@@ -81,11 +82,12 @@ pub(crate) async fn copy_named(
         };
         let all = Tree { files: within(parent, part.tree.files), attributes };
         let bytes = all.files.values().map(|file| file.size).sum();
+        let to = &Path::new(TOP).join(root).join(parent);
+        let local: Vec<PathBuf> = paths_of(&all).map(|path| to.join(path)).collect();
+        copied.paths.extend_from_slice(&local);
+        let _guard = before_write(local, bytes).await;
         let bar = if bytes > PIECE_BYTES as u64 { progress_bar(bytes) } else { ProgressBar::hidden() };
         let bar = bar.with_prefix("returning ").with_finish(ProgressFinish::AndClear);
-        let to = &Path::new(TOP).join(root).join(parent);
-        written.borrow_mut().add(paths_of(&all).map(|path| to.join(path)));
-        copied.paths.extend(paths_of(&all).map(|path| to.join(path)));
         write_tree(client, all, files, to, &bar).await?;
         copied.bytes += bytes;
     }
@@ -105,7 +107,7 @@ async fn write_tree(
     bar: &ProgressBar,
 ) -> Result<(), Failure> {
     let destination = Destination::open(to, &all.attributes.directories).map_err(|error| cannot_write(to, &error))?;
-    Copier { client, all: &all, destination: &destination, dir: to, bar }.copy_all(files).await?;
+    Copier { client, all: &all, destination: &destination, dir: to, bar, complete: None }.copy_all(files).await?;
     for path in all.attributes.directories.keys() {
         destination.directory(Path::new(path)).map_err(|error| cannot_write(&to.join(path), &error))?;
     }

@@ -1,6 +1,9 @@
 //! Fetches the steps of a flow, and the runs of a schedule.
 
+use std::path::PathBuf;
+
 use flockwork_model::file::check_path;
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_views::JobView;
 
@@ -24,13 +27,17 @@ impl Fetch<'_> {
         self.args.newest || self.wants_flow(schedule)
     }
 
+    pub(super) fn directory_of_step(self, name: &str, step: ObjectId) -> PathBuf {
+        // Another user may have chosen the name.
+        let is_plain = check_path("name", name).is_ok() && !name.starts_with('.') && !name.contains('/');
+        self.args.to.join(if is_plain { name.to_owned() } else { step.to_string() })
+    }
+
     /// Gives each step a directory. Returns whether there were files.
     pub(super) async fn steps(self, job: &JobView) -> Result<bool, Failure> {
         let (mut works, mut has_copied) = (Works::new(self.client), false);
         for (name, step) in counted_steps(&mut works, flow_of(self.client, job.id).await?).await? {
-            // Another user may have chosen the name.
-            let is_plain = check_path("name", &name).is_ok() && !name.starts_with('.') && !name.contains('/');
-            let directory = self.args.to.join(if is_plain { name.clone() } else { step.id.to_string() });
+            let directory = self.directory_of_step(&name, step.id);
             if step.removed {
                 note(&format!("warning: the files of step {name} were removed"));
                 continue;

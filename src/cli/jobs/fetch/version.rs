@@ -93,11 +93,16 @@ impl Version {
             ("has no such files in a checkpoint", "a job saves one with `flockwork pod checkpoint FILE`".to_owned())
         } else if self.running {
             ("has written no such files yet", format!("`flockwork exec {short} -- ls` lists its directory"))
-        } else if job.spec.files_out.is_empty() {
+        } else if !job.spec.keeps_files() {
             let hint = "a job keeps the files that match its option --out: `flockwork run --out 'plots/*' -- CMD`";
             ("has left no such files", hint.to_owned())
         } else if job.state == JobState::Running && self.attempt.is_none() {
-            ("still runs", format!("`flockwork fetch {short} --running` copies its files as they are now"))
+            (
+                "still runs",
+                format!(
+                    "`flockwork fetch {short} --running` copies its files as they are now, and --follow waits for its end"
+                ),
+            )
         } else if job.end_cause() == Some(EndCause::NodeLost) {
             (
                 "has no such files stored",

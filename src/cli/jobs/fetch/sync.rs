@@ -1,0 +1,291 @@
+//! Brings the changes of jobs with `--sync` back, for `run`, `submit --wait`, `parallel` and `fetch`.
+//!
+//! - No local file is deleted, and no local change is overwritten: see [`verdict`].
+//! - Nothing is written into the directories of version control.
+//! - Hidden files return unasked only to the directory that has sent the job. Another user's job could otherwise plant
+//!   a file such as `.envrc`.
+
+mod arrival;
+mod verdict;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use flockwork_model::file::{PIECE_BYTES, TOP, Tree, listed};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
+use flockwork_model::spec::Spec;
+use flockwork_model::stored::local_names::VERSION_CONTROL;
+use flockwork_views::JobView;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use indicatif::{ProgressBar, ProgressFinish};
+
+use self::arrival::Arrival;
+use super::named::Copied;
+use super::staging::Staging;
+use super::version::Version;
+use super::{
+    Fetch, FileList, MAX_PARALLEL_READS, Source, cannot_write, files_of, lists_of, print_path, select, sources_of,
+};
+use crate::client::Client;
+use crate::client::watcher::wait_once;
+use crate::client::work::Works;
+use crate::compat::parallel::termination::Termination;
+use crate::jobs::losses::Losses;
+use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
+use crate::output::job::exit_code_for_shell;
+use crate::output::render::note;
+use crate::submit::ctrl_c::CtrlC;
+use crate::submit::input_files::{Fact, Ledger, PROJECT, progress_bar};
+use crate::submit::warnings::warn;
+
+/// A local directory that takes changes.
+#[derive(Debug)]
+pub(crate) struct SyncedDir {
+    path: PathBuf,
+    ledger: Ledger,
+    /// Whether this very command has sent the directory.
+    has_sent_job: bool,
+}
+
+#[derive(Debug, Default)]
+struct Arrived {
+    /// The local paths that were written or touched.
+    paths: BTreeSet<String>,
+    /// The path of each conflict, and that of the job's version.
+    conflicts: BTreeSet<(String, String)>,
+    /// Whether the job of a conflict got nothing at that path.
+    has_unsent_conflict: bool,
+}
+
+impl Arrived {
+    fn add(&mut self, name: &str, path: String, was_sent: bool) {
+        if path != name {
+            self.has_unsent_conflict |= !was_sent;
+            self.conflicts.insert((name.to_owned(), path.clone()));
+        }
+        self.paths.insert(path);
+    }
+
+    fn merge(&mut self, other: Self) {
+        self.paths.extend(other.paths);
+        self.conflicts.extend(other.conflicts);
+        self.has_unsent_conflict |= other.has_unsent_conflict;
+    }
+
+    /// Fails unless all changes are in their places.
+    fn check(&self, losses: &Losses) -> Result<(), Failure> {
+        for (path, beside) in &self.conflicts {
+            note(&format!("conflict: `{path}` stays as it is here; the job's version is `{beside}`"));
+        }
+        losses.report("not copied")?;
+        let paths: BTreeSet<String> = self.conflicts.iter().map(|(path, _)| format!("`{path}`")).collect();
+        let Some(paths) = listed(paths.iter().cloned(), paths.len()) else { return Ok(()) };
+        let cause = match self.has_unsent_conflict {
+            true => "the job has not seen the local version, which is newer or was left out",
+            false => "you or another job changed the local version meanwhile",
+        };
+        Err(Failure::new(Kind::Failed, format!("not replaced: {paths}"))
+            .with_hint(format!("{cause}: compare both, and keep one")))
+    }
+}
+
+impl SyncedDir {
+    pub(crate) fn current() -> Self {
+        Self { has_sent_job: true, ..Self::at(Path::new(TOP)) }
+    }
+
+    fn at(path: &Path) -> Self {
+        Self { path: path.to_owned(), ledger: Ledger::of(path), has_sent_job: false }
+    }
+
+    /// When this directory was listed for the job. `None` if another directory has sent it.
+    fn sent_at(&self, spec: &Spec) -> Option<SystemTime> {
+        self.ledger.time_of(&Fact::Sent(spec.files_in.get(PROJECT)?.id))
+    }
+
+    /// Writes the changes of a task that has ended. For `before_write`, see [`copy_named`](super::named::copy_named).
+    pub(crate) async fn copy_task<Guard>(
+        &self,
+        client: &Client,
+        task: &JobView,
+        before_write: impl AsyncFn(Vec<PathBuf>, u64) -> Guard,
+    ) -> Result<Copied, Failure> {
+        let source = Source::of(task, Version::at_end_of(task));
+        let (list, _) = files_of(client, &source, false).await?;
+        let bytes = bytes_in(&list);
+        let _guard = before_write(list.contents.tree.paths().map(|path| self.path.join(path)).collect(), bytes).await;
+        let losses = Losses::default();
+        let arrived = self.write(client, task, &[source], vec![list], None, &losses).await?;
+        arrived.check(&losses)?;
+        let paths = arrived.paths.iter().map(|path| self.path.join(path)).collect();
+        Ok(Copied { bytes, paths, ..Copied::default() })
+    }
+
+    /// Writes the changes of a job or an array that has ended.
+    async fn copy_job(&self, client: &Client, job: &JobView, losses: &Losses) -> Result<Arrived, Failure> {
+        // A file can have specs with and without `sync`.
+        if !job.spec.later().sync {
+            return Ok(Arrived::default());
+        }
+        let mut sources = sources_of(&mut Works::new(client), job, Version::at_end_of(job)).await?;
+        // The command has printed the reason of a failure.
+        sources.iter_mut().for_each(|source| source.note = None);
+        let lists = lists_of(client, job, &sources, job.is_array(), None, losses).await?;
+        self.write(client, job, &sources, lists, None, losses).await
+    }
+
+    async fn write(
+        &self,
+        client: &Client,
+        job: &JobView,
+        sources: &[Source],
+        mut lists: Vec<FileList>,
+        staging: Option<&Staging>,
+        losses: &Losses,
+    ) -> Result<Arrived, Failure> {
+        lists.iter_mut().for_each(|list| remove_version_control(&mut list.contents.tree));
+        let bytes: u64 = lists.iter().map(bytes_in).sum();
+        // `parallel` has a bar of its own for its many small tasks.
+        let is_brief = bytes == 0 || job.number.is_some() && bytes <= PIECE_BYTES as u64;
+        let bar = if is_brief { ProgressBar::hidden() } else { progress_bar(bytes) };
+        let bar = &bar.with_prefix("returning ").with_finish(ProgressFinish::AndClear);
+        let writing = sources.iter().zip(&lists).map(|(source, list)| async move {
+            let arrival =
+                Arrival::new(self, &job.spec, source, list).map_err(|error| cannot_write(&self.path, &error))?;
+            arrival.write(client, staging, losses, bar).await
+        });
+        let mut written = stream::iter(writing).buffer_unordered(MAX_PARALLEL_READS);
+        let mut all = Arrived::default();
+        while let Some(arrived) = written.try_next().await? {
+            all.merge(arrived);
+        }
+        Ok(all)
+    }
+}
+
+fn bytes_in(list: &FileList) -> u64 {
+    list.contents.tree.files.values().map(|file| file.size).sum()
+}
+
+/// Some file systems ignore the case of names.
+fn remove_version_control(tree: &mut Tree) {
+    let is_reserved = |part: &&Path| {
+        part.file_name().is_some_and(|name| VERSION_CONTROL.iter().any(|reserved| name.eq_ignore_ascii_case(reserved)))
+    };
+    let reserved = tree.paths().filter_map(|path| Path::new(path).ancestors().find(is_reserved));
+    let reserved: BTreeSet<String> = reserved.map(|path| path.to_string_lossy().into_owned()).collect();
+    if let Some(paths) = listed(reserved.iter().cloned(), reserved.len()) {
+        warn(format!("--sync writes nothing into {paths}"));
+    }
+    tree.remove_all(&reserved);
+}
+
+impl Fetch<'_> {
+    /// Returns false if the user has expected files, and there are none.
+    pub(super) async fn copy_changes(
+        self,
+        job: &JobView,
+        sources: &[Source],
+        mut lists: Vec<FileList>,
+    ) -> Result<bool, Failure> {
+        let Self { session, client, args, staging, losses } = self;
+        let local = SyncedDir::at(&args.to);
+        let is_sender = local.sent_at(&job.spec).is_some();
+        let is_unchanged = lists.iter().all(|list| list.contents.tree.entries() == 0)
+            && !sources.iter().any(|source| source.is_removed);
+        if !is_sender || !args.paths.is_empty() {
+            let mut trees: Vec<Tree> = lists.iter_mut().map(|list| std::mem::take(&mut list.contents.tree)).collect();
+            select(&args.paths, &mut trees)?;
+            lists.iter_mut().zip(trees).for_each(|(list, tree)| list.contents.tree = tree);
+        }
+        let has_files = lists.iter().any(|list| list.contents.tree.entries() > 0);
+        let arrived = local.write(client, job, sources, lists, staging, losses).await?;
+        arrived.paths.iter().try_for_each(|path| print_path(session, &args.to.join(path)))?;
+        arrived.check(losses)?;
+        if is_unchanged && args.paths.is_empty() && job.state == JobState::Succeeded {
+            note(&format!("{} has changed no file", job.short_id()));
+            return Ok(true);
+        }
+        Ok(has_files)
+    }
+}
+
+pub(crate) fn fetch_advice(ids: &[ObjectId]) -> String {
+    match ids {
+        [id] => format!("`flockwork fetch --follow {id}` brings its files here"),
+        _ => "`flockwork fetch --follow ID` brings the files of each job here".to_owned(),
+    }
+}
+
+/// Ends a command that has sent the current directory, and has waited for its jobs with the outcome `waited`.
+///
+/// `ended` is one of the jobs, if the command has read it. The exit code of a failed job counts before a failed copy.
+pub(crate) async fn bring_back(client: &Client, ids: &[ObjectId], ended: Option<&JobView>, waited: Outcome) -> Outcome {
+    let advice = fetch_advice(ids);
+    let is_output_closed = waited.as_ref().is_err_and(|failure| failure.kind == Kind::OutputClosed);
+    let mut code = match waited {
+        Ok(code) => code,
+        // The files are the result, so `| head` must not end the command before they are here.
+        Err(_) if is_output_closed => exit::SUCCESS,
+        Err(failure) if ended.is_some() => {
+            print_failure(&failure);
+            failure.exit_code()
+        }
+        Err(failure) => return Err(failure.with_hint(format!("the job is not affected: {advice}"))),
+    };
+    let copying = async {
+        match ended {
+            None if is_output_closed => {
+                let (job, _) = wait_once(client, ids[0], None).await?;
+                code = exit_code_for_shell(&job);
+                copy_all(client, ids, Some(&job)).await
+            }
+            ended => copy_all(client, ids, ended).await,
+        }
+    };
+    // A signal drops the copy, which deletes its unfinished files.
+    let (mut ctrl_c, mut termination) = (CtrlC::listen()?, Termination::listen(true)?);
+    let stopped = |code: u8| {
+        note(&advice);
+        Ok(code)
+    };
+    let copied = tokio::select! {
+        copied = Box::pin(copying) => copied,
+        () = ctrl_c.pressed() => return stopped(exit::CANCELLED),
+        code = termination.next() => return stopped(code),
+    };
+    let Err(mut failure) = copied else { return Ok(code) };
+    if failure.hint.is_none() || failure.kind == Kind::Unreachable {
+        failure = failure.with_hint(advice);
+    }
+    if code == exit::SUCCESS {
+        return Err(failure);
+    }
+    print_failure(&failure);
+    Ok(code)
+}
+
+async fn copy_all(client: &Client, ids: &[ObjectId], ended: Option<&JobView>) -> Result<(), Failure> {
+    let local = &SyncedDir::current();
+    let losses = &Losses::default();
+    let copying = ids.iter().map(|id| async move {
+        match ended.filter(|job| job.id == *id) {
+            Some(job) => local.copy_job(client, job, losses).await,
+            None => local.copy_job(client, &wait_once(client, *id, None).await?.0, losses).await,
+        }
+    });
+    let mut copied = stream::iter(copying).buffer_unordered(MAX_PARALLEL_READS);
+    let mut all = Arrived::default();
+    while let Some(arrived) = copied.try_next().await? {
+        all.merge(arrived);
+    }
+    // Under make, this line would follow each command.
+    if std::env::var_os("MAKELEVEL").is_none()
+        && let Some(paths) = listed(all.paths.iter().cloned(), all.paths.len())
+    {
+        note(&format!("returned {paths}"));
+    }
+    all.check(losses)
+}

@@ -1,0 +1,119 @@
+//! Decides where a change of a job with `--sync` goes, by a three-way comparison with the local directory.
+//!
+//! | the local entry is | the job's version |
+//! |---|---|
+//! | as it was when the job was sent | takes its place |
+//! | equal to the job's version | gives it a new time |
+//! | something else, and the job has only touched it | is dropped |
+//! | something else, or lies behind a file or link | goes beside it |
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use flockwork_model::id::ObjectId;
+
+use crate::submit::input_files::reference_of;
+
+/// The longest name of a file, in bytes.
+const MAX_NAME_BYTES: usize = 255;
+
+/// What a directory has at one path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Entry {
+    File(ObjectId),
+    Link(String),
+    Directory,
+    /// A pipe, a device, or a file that cannot be read.
+    Other,
+}
+
+impl Entry {
+    pub(super) fn at(path: &Path) -> io::Result<Option<Self>> {
+        let found = match path.symlink_metadata() {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            found => found?,
+        };
+        Ok(Some(if found.is_dir() {
+            Self::Directory
+        } else if found.is_symlink() {
+            path.read_link()?.into_os_string().into_string().map_or(Self::Other, Self::Link)
+        } else if found.is_file() {
+            reference_of(path).map_or(Self::Other, |file| Self::File(file.id))
+        } else {
+            Self::Other
+        }))
+    }
+}
+
+/// One path that a job has created, changed or touched.
+#[derive(Debug)]
+pub(super) struct Change<'a> {
+    pub(super) path: &'a str,
+    pub(super) sent: Option<Entry>,
+    /// Whether a missing local entry means that the user has deleted it.
+    pub(super) was_here: bool,
+    pub(super) left: Entry,
+}
+
+/// In a conflict, the path differs from that of the change.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Write(String),
+    Touch(String),
+    Drop,
+}
+
+impl Change<'_> {
+    /// `job` is a part of the name in a conflict. `is_superseded` knows further local contents that may be replaced.
+    pub(super) fn verdict(
+        &self,
+        dir: &Path,
+        job: &str,
+        is_superseded: impl Fn(ObjectId) -> bool,
+    ) -> io::Result<Verdict> {
+        let obstacle = obstacle_above(dir, self.path);
+        if obstacle.is_none() {
+            let path = self.path.to_owned();
+            match Entry::at(&dir.join(self.path))? {
+                None if self.was_here => {}
+                None => return Ok(Verdict::Write(path)),
+                Some(local) if local == self.left => return Ok(Verdict::Touch(path)),
+                // A directory can take the place of a file only if that is deleted.
+                Some(_) if self.left == Entry::Directory => {}
+                local if local == self.sent => return Ok(Verdict::Write(path)),
+                Some(Entry::File(content)) if is_superseded(content) => return Ok(Verdict::Write(path)),
+                Some(_) => {}
+            }
+        }
+        if self.sent.as_ref() == Some(&self.left) {
+            return Ok(Verdict::Drop);
+        }
+        let (taken, rest) = self.path.split_at(obstacle.unwrap_or(self.path).len());
+        let mut suffix = format!(".flockwork-{job}");
+        // The user may have edited the copy from an earlier `fetch`.
+        for number in 2_u32.. {
+            let beside = with_suffix(taken, &suffix) + rest;
+            if obstacle_above(dir, &beside).is_none() {
+                match Entry::at(&dir.join(&beside))? {
+                    None => return Ok(Verdict::Write(beside)),
+                    Some(local) if local == self.left => return Ok(Verdict::Touch(beside)),
+                    Some(_) => {}
+                }
+            }
+            suffix = format!(".flockwork-{job}-{number}");
+        }
+        Err(ErrorKind::AlreadyExists.into())
+    }
+}
+
+/// The file or link that stands where `path` needs a directory.
+fn obstacle_above<'a>(dir: &Path, path: &'a str) -> Option<&'a str> {
+    let mut parents = path.match_indices('/').map(|(at, _)| &path[..at]);
+    parents.find(|parent| dir.join(parent).symlink_metadata().is_ok_and(|found| !found.is_dir()))
+}
+
+fn with_suffix(path: &str, suffix: &str) -> String {
+    let name_at = path.rfind('/').map_or(0, |slash| slash + 1);
+    let end = path.floor_char_boundary(name_at + MAX_NAME_BYTES - suffix.len());
+    format!("{}{suffix}", &path[..end])
+}
