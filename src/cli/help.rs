@@ -332,10 +332,11 @@ Examples:
 
 pub(crate) const ADD: &str = "\
 Examples:
+  flockwork add --new-cluster ana@a ana@b ana@c # from a laptop
   flockwork add ana@b.example ana@c.example     # both at once
   flockwork add root@10.0.0.4 -- --slots 4 --label disk=ssd
   flockwork add --ssh-option IdentityFile=key.pem ssh://ana@d.example:2222
-  flockwork add --program arm/flockwork ana@pi  # another processor
+  flockwork add --program target/packages pc pi # mixed processors
 
 Each host gets this program, joins the cluster, and runs its node as a service that survives logout and reboot. Jobs there run as USER.
 

@@ -78,6 +78,7 @@ Nodes:
 /// The options that `submit` and `run` share.
 const JOB: &str = "\
 Files, if the machines share no disk:
+      --sync               Send this directory, and bring the changes back
       --in <PATH>          Send a file or directory to the job
       --project            Send the current directory
       --out <PATTERN>      Keep these files; `flockwork fetch last` copies them

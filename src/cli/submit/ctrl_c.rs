@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::client::Client;
+use crate::client::{Client, outage};
 use crate::output::error::Failure;
 use crate::output::render::{joined, note};
 
@@ -21,7 +21,8 @@ pub(crate) struct CtrlC {
 
 impl CtrlC {
     pub(crate) fn listen() -> Result<Self, Failure> {
-        let signals = signal(SignalKind::interrupt());
+        let kind = SignalKind::interrupt();
+        let signals = outage::limit_waiting_after(kind.as_raw_value()).and_then(|()| signal(kind));
         let signals = signals.map_err(|error| Failure::internal(format!("cannot handle Ctrl-C: {error}")))?;
         Ok(Self { signals, is_pressed: false })
     }

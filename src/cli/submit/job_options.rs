@@ -27,7 +27,7 @@ use serde_json::Value;
 use super::context::SubmitContext;
 use super::earlier_specs::{EarlierField, restore_without_scripts};
 use super::hooks::Hooks;
-use super::input_files::{self, InputFile, LocalInputs, Project, TakenOut, Task};
+use super::input_files::{self, InputFile, LocalInputs, Project, ProjectKind, TakenOut, Task};
 use crate::client::Client;
 use crate::client::work::Works;
 use crate::job_names::{Intent, Named, full_id};
@@ -81,6 +81,10 @@ pub(crate) struct JobOptions {
     /// name, and .git, .env, virtual environments and caches. The job gets the PATH of its node
     #[arg(long, conflicts_with = "cwd")]
     pub(crate) project: bool,
+    /// Run in a copy of the current directory, and bring back the files that the command creates or changes. Also sends
+    /// what Git ignores. Deletes nothing here, and overwrites no change that was made here meanwhile
+    #[arg(long, conflicts_with = "cwd")]
+    pub(crate) sync: bool,
     #[arg(skip)]
     taken_out: TakenOut,
     /// Send a file or directory to the job, which then starts in a directory of its own. NAME is its path there. With
@@ -91,7 +95,7 @@ pub(crate) struct JobOptions {
     #[arg(long, value_name = "[NAME=]PATH", conflicts_with = "cwd")]
     data: Vec<InputFile>,
     #[arg(skip)]
-    stored: input_files::Stored,
+    pub(super) stored: input_files::Stored,
     /// Send the files that another job left (--out) to this job, in the directory NAME. The job starts after the other one
     /// has succeeded. May be repeated
     #[arg(long, value_name = "NAME=ID", value_parser = key_value)]
@@ -322,12 +326,13 @@ impl JobOptions {
         command: &[String],
         tasks: &[Task],
     ) -> Result<(), Failure> {
-        self.store(session, is_dry_run, command.first().map(String::as_str), tasks, self.project).await
+        let project = ProjectKind::of_options(self.project, self.sync);
+        self.store(session, is_dry_run, command.first().map(String::as_str), tasks, project).await
     }
 
     /// Stores the files of `--in` and `--data` for a flow. Its project depends on the steps, and is stored with their files.
     pub(crate) async fn store_inputs_of_flow(&mut self, session: &Session, is_dry_run: bool) -> Result<(), Failure> {
-        self.store(session, is_dry_run, None, &[], false).await
+        self.store(session, is_dry_run, None, &[], None).await
     }
 
     async fn store(
@@ -336,9 +341,9 @@ impl JobOptions {
         is_dry_run: bool,
         program: Option<&str>,
         tasks: &[Task],
-        with_project: bool,
+        project: Option<ProjectKind>,
     ) -> Result<(), Failure> {
-        let has_files = !self.inputs.is_empty() || !self.data.is_empty() || with_project;
+        let has_files = !self.inputs.is_empty() || !self.data.is_empty() || project.is_some();
         let scripts = self.hooks.or(&session.hooks).scripts();
         if !has_files && (scripts.is_empty() || !self.own_dir && self.files_from.is_empty()) {
             return Ok(());
@@ -346,7 +351,7 @@ impl JobOptions {
         let here = Path::new("");
         let mut inputs = LocalInputs::scan(here, &self.inputs, &self.data, tasks)?;
         self.taken_out.add(inputs.taken_out());
-        let project = with_project.then(|| Project::scan(&self.taken_out)).transpose()?;
+        let project = project.map(|kind| Project::scan(kind, &self.taken_out)).transpose()?;
         for program in program.filter(|_| has_files).into_iter().chain(scripts.iter().map(String::as_str)) {
             inputs.add_program(here, program, project.as_ref())?;
         }
@@ -406,7 +411,7 @@ impl JobOptions {
         if self.own_dir || !(self.stored.files_in.is_empty() && self.files_from.is_empty()) && self.cwd.is_none() {
             (context.cwd, context.cwd_optional) = (None, false);
         }
-        if self.project {
+        if self.project || self.sync {
             context = SubmitContext::default();
         }
         let SubmitContext { cwd, cwd_optional, submitter_env } = context;
@@ -469,7 +474,11 @@ impl JobOptions {
             serve: self.serve.iter().map(|(name, port)| self.service(name, *port)).collect(),
             ..self.hooks.set_in(Spec::default())
         };
-        spec.update_later(|later| (later.gpu_memory, later.source_groups) = (self.gpu_mem, self.source_groups.clone()));
+        spec.update_later(|later| {
+            later.gpu_memory = self.gpu_mem;
+            later.source_groups.clone_from(&self.source_groups);
+            later.sync = self.sync;
+        });
         Ok(spec)
     }
 }

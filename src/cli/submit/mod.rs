@@ -29,6 +29,7 @@ mod terminal_job;
 pub(super) mod warnings;
 
 use flockwork_model::array::fill_text;
+use serde_json::Value;
 
 use self::args::{SubmitArgs, schedule};
 use self::lines::{
@@ -46,6 +47,8 @@ use super::output::render::{note, now};
 use super::session::Session;
 use super::settings::text;
 use crate::client::watcher::{Watcher, wait_once};
+use crate::jobs::fetch::sync::bring_back;
+use crate::json::spec_of;
 
 /// The number of planned times that `submit --dry-run` prints for a schedule.
 const PREVIEWED_RUNS: usize = 5;
@@ -87,6 +90,10 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     }
     let spec_file =
         args.file.as_deref().map(|file| spec_file::read(file).map(|read| (file.to_owned(), read))).transpose()?;
+    if args.options.sync && (schedule(&args).is_some() || matches!(spec_file, Some((_, SpecFile::Flow(_))))) {
+        return Err(Failure::usage("--sync works for jobs and arrays, but not for flows and schedules")
+            .with_hint("send the directory with --project, and name the results with --out or files_out"));
+    }
     match spec_file {
         Some((_, SpecFile::Flow(_))) => args.options.store_inputs_of_flow(session, args.dry_run).await?,
         Some((_, SpecFile::Json(_))) | None => {
@@ -129,6 +136,10 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
             note("a submit adds to the field `after` of each array the id of the one before it");
         }
         return dry_run(session, &specs);
+    }
+    let syncs = specs.iter().any(|spec| spec["sync"] == true);
+    if syncs {
+        args.options.stored.warn_of_copies(count_jobs(&specs), "--in {}, like --trc of `parallel`,");
     }
     let is_single = specs.len() == 1;
     let is_array = specs.iter().any(|spec| spec.get("array").is_some());
@@ -191,7 +202,16 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         [id] if is_single => wait_once(&client, *id, None).await.map(|ended| report_end(&ended.0)),
         _ => report_many(watcher, selection_by_name(args), &ids, outcomes.len(), code).await,
     };
+    if syncs {
+        return bring_back(&client, &ids, None, waited).await;
+    }
     waited.map_err(|failure| failure.while_waiting_for(&ids))
+}
+
+/// Counts an array by its tasks.
+fn count_jobs(specs: &[Value]) -> usize {
+    let tasks_of = |spec: &Value| Some(spec_of(spec).ok()?.array?.numbers().ok()?.len());
+    specs.iter().map(|spec| tasks_of(spec).unwrap_or(1)).sum()
 }
 
 /// Returns the option of `ps` that selects the submitted jobs, if they have a name.

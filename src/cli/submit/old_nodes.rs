@@ -3,6 +3,7 @@
 //! A coordinator of this version refuses them itself. An older one sees no new field, and accepts the array.
 
 use flockwork_model::array::{has_newer_placeholders, has_path_parts};
+use flockwork_model::features::SYNC_LEVEL;
 use flockwork_model::spec::Spec;
 use flockwork_views::NodeView;
 use serde_json::Value;
@@ -40,9 +41,22 @@ pub(super) async fn check_placeholders(client: &Client, specs: &[Value]) -> Resu
     for used in PLACEHOLDERS.iter().filter(|placeholders| specs.iter().any(placeholders.is_used)) {
         let mut live = members(client).await?.into_iter().filter(NodeView::is_live);
         if let Some(old) = live.find(|node| used.old_versions.iter().any(|old| node.version.starts_with(old))) {
-            let message = format!("node {} runs {}, which does not support {}", old.name, old.version, used.names);
-            return Err(Failure::new(Kind::Refused, message).with_hint("upgrade it first"));
+            return Err(too_old(&old, used.names));
         }
     }
     Ok(())
+}
+
+/// An older node refuses `sync` as an unknown field. Returns a refusal that says what to do.
+pub(super) async fn explain_refusal(client: &Client, spec: &Value, refusal: Failure) -> Failure {
+    if spec["sync"] != true || !matches!(refusal.kind, Kind::Usage | Kind::Refused) {
+        return refusal;
+    }
+    let mut nodes = members(client).await.into_iter().flatten();
+    nodes.find(|node| node.is_live() && node.feature_level < SYNC_LEVEL).map_or(refusal, |old| too_old(&old, "--sync"))
+}
+
+fn too_old(node: &NodeView, feature: &str) -> Failure {
+    let message = format!("node {} runs {}, which does not support {feature}", node.name, node.version);
+    Failure::new(Kind::Refused, message).with_hint("upgrade it first")
 }

@@ -7,7 +7,7 @@ use clap::Args;
 use flockwork_model::array::Array;
 use flockwork_model::job::JobState;
 use flockwork_model::spec::Spec;
-use flockwork_views::{NodeView, short_id};
+use flockwork_views::{JobView, NodeView, short_id};
 
 use super::ctrl_c::CtrlC;
 use super::failure_summary::Failures;
@@ -22,6 +22,7 @@ use crate::client::job_status::{show_status, spinner_text};
 use crate::client::waiting::wait_for;
 use crate::client::watcher::wait_once;
 use crate::compat::parallel::termination::Termination;
+use crate::jobs::fetch::sync::{bring_back, fetch_advice};
 use crate::jobs::logs::{LogReader, show_output_with_tags};
 use crate::json::spec_of;
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
@@ -93,6 +94,7 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
 
 /// Submits a job, shows its output, and returns its exit code. `has_input` says whether the job gets standard input.
 pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool, on_sigterm: OnSigterm) -> Outcome {
+    let syncs = spec.later().sync;
     let (is_held, has_terminal, spec) = (spec.hold, spec.terminal, serde_json::to_value(spec)?);
     let client = session.client()?.persistent();
     // Ctrl-C is handled before the submit, because the job may run before the answer arrives.
@@ -116,31 +118,50 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool, on
     if is_held {
         note(&format!("{0} is paused: this command waits until `flockwork resume {0}` lets it run", short_id(id)));
     }
-    if has_terminal {
-        return Box::pin(terminal_job::attach(&client, id, has_input, ctrl_c, termination)).await;
-    }
-    on_sigterm.watch(&[id]);
-    tokio::select! {
-        code = Box::pin(follow(session, &client, outcome, has_input, ctrl_c)) => code,
-        _ = termination.next(), if on_sigterm == OnSigterm::Cancel => match cancel_and_die(&client, id).await {},
+    let mut ended = None;
+    let waited = if has_terminal {
+        Box::pin(terminal_job::attach(&client, id, has_input, ctrl_c, termination)).await
+    } else {
+        on_sigterm.watch(&[id]);
+        tokio::select! {
+            code = Box::pin(follow(session, &client, outcome, has_input, ctrl_c, &mut ended)) => code,
+            _ = termination.next(), if on_sigterm == OnSigterm::Cancel => match cancel_and_die(&client, id).await {},
+        }
+    };
+    match waited {
+        waited if !syncs => waited,
+        // A signal has stopped the wait.
+        Ok(code) if ended.is_none() && (!has_terminal || code > 128) => {
+            note(&fetch_advice(&[id]));
+            Ok(code)
+        }
+        waited => bring_back(&client, &[id], ended.as_ref(), waited).await,
     }
 }
 
-/// Shows the output of a submitted job, and returns its exit code.
-async fn follow(session: &Session, client: &Client, outcome: &SubmittedJob, has_input: bool, ctrl_c: CtrlC) -> Outcome {
+/// Shows the output of a submitted job, and returns its exit code. Sets `ended_job` if it has seen the end.
+async fn follow(
+    session: &Session,
+    client: &Client,
+    outcome: &SubmittedJob,
+    has_input: bool,
+    ctrl_c: CtrlC,
+    ended_job: &mut Option<JobView>,
+) -> Outcome {
     let id = outcome.id()?;
     if !session.printer.is_for_people() {
         let (job, raw) = tokio::select! {
             ended = wait_once(client, id, None) => ended.map_err(|failure| failure.while_waiting_for(&[id]))?,
             () = ctrl_c.cancels(client, std::slice::from_ref(&id)) => return Ok(exit::CANCELLED),
         };
+        let job = ended_job.insert(job);
         match session.printer.form {
             OutputForm::Id => session.printer.line(&id.to_string())?,
             OutputForm::Table | OutputForm::Wide | OutputForm::Json | OutputForm::Jsonl => {
                 session.printer.json(&raw)?;
             }
         }
-        return Ok(exit_code_for_shell(&job));
+        return Ok(exit_code_for_shell(job));
     }
     let mut reader = LogReader::new(client, id, OutputForm::Table);
     reader.attempts = Some("all".to_owned());
@@ -161,7 +182,8 @@ async fn follow(session: &Session, client: &Client, outcome: &SubmittedJob, has_
         never = unread_input => match never {},
         ended = reader.follow() => match ended {
             Ok(job) => {
-                let code = report_end(&job);
+                let job = ended_job.insert(job);
+                let code = report_end(job);
                 match reader.incomplete(job.representative_attempt().map(|attempt| attempt.number)) {
                     Some(failure) if code == exit::SUCCESS => Err(Failure { kind: Kind::Internal, ..failure }),
                     Some(failure) => {
@@ -225,5 +247,6 @@ async fn run_on_each_node(session: &Session, spec: Spec) -> Outcome {
         note(&format!("{} {}: {}", short_id(id), job.state.as_str(), job.reason));
         Failures::of_array(&client, id).await?.explain(&client, &short_id(id)).await;
     }
-    Ok(exit_code_for_shell(&job))
+    let waited = Ok(exit_code_for_shell(&job));
+    if spec.later().sync { bring_back(&client, &[id], Some(&job), waited).await } else { waited }
 }

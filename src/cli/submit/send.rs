@@ -122,7 +122,10 @@ async fn submit_batch(
     let lacks_copies = |job: &SubmittedView| job.receipt.stored < job.receipt.wanted;
     if let ([only], true) = (batch.as_slice(), is_single) {
         let call = if checks_cwd { client.submit_checking_cwd(only) } else { client.submit(only) };
-        let sent = call.raw().await?;
+        let sent = match call.raw().await {
+            Err(refusal) => return Err(old_nodes::explain_refusal(client, only, refusal).await),
+            Ok(sent) => sent,
+        };
         let job = sent.read()?;
         // The status 202 says the same as the receipt.
         let is_below_durability = lacks_copies(&job) || sent.status == reqwest::StatusCode::ACCEPTED;

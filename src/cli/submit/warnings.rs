@@ -5,6 +5,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use clap::ArgMatches;
+use flockwork_model::array::step_line::has_shell_characters;
 use flockwork_model::array::{Row, any_text_of_array, columns_in, fill_text, path_parts_in};
 use flockwork_model::resources::Memory;
 use flockwork_model::spec::Spec;
@@ -35,6 +36,12 @@ pub(super) fn of_spec(spec: &Spec) {
     }
     if spec.cache && spec.cwd.is_some() && spec.image.is_none() {
         warn("--cache sees no change of the files in this directory; send them with --project or --in".to_owned());
+    }
+    if spec.later().sync
+        && let Ok(here) = std::env::current_dir()
+        && spec.command.iter().any(|word| word.contains(&format!("{}/", here.display())))
+    {
+        warn(format!("the job has its copy of {} at another path: use relative paths with --sync", here.display()));
     }
     of_bash_redirection(spec);
     let Some(array) = &spec.array else { return };
@@ -183,12 +190,6 @@ pub(super) fn of_options_in_one_word<'a>(
             "step {step}: {placeholder} passes `{line}` as one word; for several, write ${expansion} without quotes"
         ));
     }
-}
-
-/// Whether a shell would read the line as anything but one word.
-pub(super) fn has_shell_characters(line: &str) -> bool {
-    line.is_empty()
-        || line.chars().any(|char| char.is_ascii() && !char.is_ascii_alphanumeric() && !"_-+./:=@%,".contains(char))
 }
 
 /// Prints each warning once, because many specs can have the same value.

@@ -41,7 +41,9 @@ pub(super) async fn store_files_in_turn(
     });
     let (positions, sources): (Vec<usize>, Vec<Source<'_>>) = numbered.unzip();
     let mut stored = vec![(Contents::default(), BTreeMap::new()); listings.len()];
-    for ((at, source), uploaded) in positions.into_iter().zip(&sources).zip(upload(client, &sources, turn).await?) {
+    let index = listings.iter().find_map(|listing| listing.index.as_ref());
+    let uploads = upload(client, &sources, index, turn).await?;
+    for ((at, source), uploaded) in positions.into_iter().zip(&sources).zip(uploads) {
         let (contents, sent) = &mut stored[at];
         source.add_to(contents, uploaded.file, &uploaded.packed);
         let name = match source.files() {
@@ -90,7 +92,8 @@ pub(super) async fn send_tree(
         return reference_of(&contents.tree, shards).map_err(|invalid| Failure::usage(format!("--in: {invalid}")));
     };
     if !shards.is_empty() {
-        let stored = upload(Some(client), &shards.into_iter().map(Source::Shard).collect::<Vec<_>>(), None).await?;
+        let stored =
+            upload(Some(client), &shards.into_iter().map(Source::Shard).collect::<Vec<_>>(), None, None).await?;
         let storing =
             client.store_directory(&DirectoryBody::of(&contents, stored.iter().map(|shard| shard.file).collect()));
         return with_spinner("storing the list of files", storing.within(LARGE_LIST_TIMEOUT)).await;

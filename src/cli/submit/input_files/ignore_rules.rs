@@ -4,6 +4,7 @@
 //! - These patterns also apply to a link to a directory, because a project may follow the link, and Git does not.
 //! - `.flockworkignore` has the same syntax. It overrides `.gitignore`, [`CREDENTIALS`] and [`USUALLY_LOCAL`], and
 //!   brings back collected results.
+//! - `--sync` also sends what Git ignores, because data and build products are just that. [`PROBABLE_SECRETS`] stay.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,12 +16,13 @@ use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 
 use super::git::IgnoredPaths;
+use super::project::ProjectKind;
 use super::scan::unreadable;
 use super::written::real_path;
 use crate::output::error::Failure;
 use crate::output::render::note;
 use crate::settings::text;
-use flockwork_model::file::ENVIRONMENT_MARKERS;
+use flockwork_model::stored::local_names::{VERSION_CONTROL, is_local_directory};
 
 /// Files and directories that usually have secrets. Links to them, or into them, are left out too.
 const CREDENTIALS: &str = "\
@@ -28,23 +30,28 @@ const CREDENTIALS: &str = "\
     id_dsa* id_ecdsa* id_ed25519* id_rsa* *.ppk \
     .aws/ .azure/ .docker/ .gnupg/ .kube/ .ssh/";
 
-/// Version control, installed packages, caches, and the lock files of editors.
-const USUALLY_LOCAL: &str = "\
-    .git .hg .jj .svn \
-    node_modules/ .nox/ .pixi/ .tox/ .venv/ \
-    .cache/ __pycache__/ .ipynb_checkpoints/ .mypy_cache/ .pytest_cache/ .ruff_cache/ \
-    .DS_Store .*.swp .~lock.*# ~$*";
+/// Names that count as secrets where Git ignores them, in any case of their letters.
+const PROBABLE_SECRETS: &str = "\
+    .env* *.pem *.pem.* *.key *.key.* *.p12 *.pfx *.jks *.keystore *.kdbx *.tfstate *.tfstate.* *.tfvars *.tfvars.* \
+    *secret* *credential* *password* *api_key* *apikey* token .token *.token token.txt token.json";
+
+/// The files of desktops and editors. The model names the directories that each machine makes for itself.
+const USUALLY_LOCAL: &str = ".DS_Store .*.swp .~lock.*# ~$*";
 
 /// The rules of the directories from the top one to the one that is being read.
 #[derive(Debug)]
 pub(super) struct IgnoreRules {
     /// The absolute path of the project.
     root: PathBuf,
+    kind: ProjectKind,
     credentials: Gitignore,
+    probable_secrets: Gitignore,
     usually_local: Gitignore,
     of_git: Vec<Gitignore>,
     /// For each directory that is being read, the answer of Git that covers it.
     listed: Vec<Option<Arc<IgnoredPaths>>>,
+    /// For each of these directories, whether Git ignores it or one above it.
+    within_ignored: Vec<bool>,
     of_flockwork: Vec<Gitignore>,
     /// Paths in the project that are left out whatever the rules say.
     always: BTreeSet<String>,
@@ -53,9 +60,14 @@ pub(super) struct IgnoreRules {
 }
 
 impl IgnoreRules {
-    pub(super) fn new(root: &Path, always: BTreeSet<String>, collected: BTreeSet<String>) -> Result<Self, Failure> {
+    pub(super) fn new(
+        root: &Path,
+        kind: ProjectKind,
+        always: BTreeSet<String>,
+        collected: BTreeSet<String>,
+    ) -> Result<Self, Failure> {
         let credentials = rules_of(root, root, CREDENTIALS.split(' '))?;
-        let usually_local = rules_of(root, root, USUALLY_LOCAL.split(' '))?;
+        let usually_local = rules_of(root, root, USUALLY_LOCAL.split(' ').chain(VERSION_CONTROL))?;
         let mut of_git = Vec::new();
         if let Some(depth) = root.ancestors().position(|dir| dir.join(".git").exists()) {
             let dirs: Vec<&Path> = root.ancestors().take(depth + 1).collect();
@@ -76,7 +88,10 @@ impl IgnoreRules {
         }
         Ok(Self {
             root: root.to_owned(),
+            kind,
             credentials,
+            probable_secrets: rules_of(root, root, PROBABLE_SECRETS.split(' '))?,
+            within_ignored: Vec::new(),
             usually_local,
             of_git,
             listed: Vec::new(),
@@ -90,6 +105,7 @@ impl IgnoreRules {
     pub(super) fn enter(&mut self, name: &str) -> Result<(), Failure> {
         let dir: PathBuf = self.root.join(name).components().collect();
         let is_top = self.listed.is_empty();
+        self.within_ignored.push(!is_top && (self.is_within_ignored() || self.is_ignored_by_git(&dir, true)));
         let has_repository =
             dir.ancestors().take(if is_top { usize::MAX } else { 1 }).any(|dir| dir.join(".git").exists());
         let is_brought_back =
@@ -112,6 +128,7 @@ impl IgnoreRules {
 
     pub(super) fn leave(&mut self) {
         self.listed.pop();
+        self.within_ignored.pop();
         self.of_git.pop();
         self.of_flockwork.pop();
     }
@@ -121,13 +138,40 @@ impl IgnoreRules {
         let is_local = || {
             self.usually_local.matched(&path, is_dir).is_ignore()
                 || self.credentials.matched(&path, is_dir).is_ignore()
-                || self.is_link_to_credentials(&path, is_dir)
+                || self.is_link_to(&self.credentials, &path, is_dir)
                 || self.is_collected(name)
-                || is_dir && ENVIRONMENT_MARKERS.iter().any(|marker| path.join(marker).exists())
+                || is_dir && is_local_directory(&path, Path::exists)
+        };
+        let follows_git = || match self.kind {
+            ProjectKind::Plain => self.is_ignored_by_git(&path, is_dir),
+            ProjectKind::Synced => {
+                (self.is_within_ignored() || self.is_ignored_by_git(&path, is_dir))
+                    && (self.is_probable_secret(name, is_dir) || self.is_link_to(&self.probable_secrets, &path, is_dir))
+            }
         };
         self.always.contains(name)
-            || verdict(&self.of_flockwork, &path, is_dir)
-                .unwrap_or_else(|| self.is_ignored_by_git(&path, is_dir) || is_local())
+            || verdict(&self.of_flockwork, &path, is_dir).unwrap_or_else(|| follows_git() || is_local())
+    }
+
+    /// Whether a path that is sent is the outermost one that Git ignores.
+    pub(super) fn overrides_git(&self, name: &str, is_dir: bool) -> bool {
+        self.kind == ProjectKind::Synced
+            && !self.is_within_ignored()
+            && self.is_ignored_by_git(&self.root.join(name), is_dir)
+    }
+
+    fn is_within_ignored(&self) -> bool {
+        self.within_ignored.last() == Some(&true)
+    }
+
+    /// The compiled form of a source such as `secret.c` is no secret, and the linker needs it.
+    fn is_probable_secret(&self, name: &str, is_dir: bool) -> bool {
+        let is_compiled = [".o", ".lo", ".a", ".so", ".d", ".class"].iter().any(|ending| name.ends_with(ending));
+        (is_dir || !is_compiled)
+            && self
+                .probable_secrets
+                .matched(self.root.join(name.trim_end_matches('~').to_lowercase()), is_dir)
+                .is_ignore()
     }
 
     fn is_ignored_by_git(&self, path: &Path, is_dir: bool) -> bool {
@@ -147,12 +191,12 @@ impl IgnoreRules {
     }
 
     /// The directories above the project do not count, whatever their names are.
-    fn is_link_to_credentials(&self, path: &Path, is_dir: bool) -> bool {
+    fn is_link_to(&self, names: &Gitignore, path: &Path, is_dir: bool) -> bool {
         let (Ok(target), Some(dir)) = (fs::read_link(path), path.parent()) else { return false };
         [real_path(&dir.join(target)), fs::canonicalize(path).ok()].iter().flatten().any(|target| {
             target.ancestors().take_while(|part| !self.root.starts_with(part)).any(|part| {
                 let name = self.root.join(part.file_name().unwrap_or_default());
-                self.credentials.matched(name, is_dir || part != target.as_path()).is_ignore()
+                names.matched(name, is_dir || part != target.as_path()).is_ignore()
             })
         })
     }
@@ -179,7 +223,14 @@ fn read(dir: &Path, name: &str) -> Result<Gitignore, Failure> {
     };
     let bytes = text::read_from(&file.display().to_string(), &bytes[..], text::LIST)?.script();
     if bytes.contains(&0) {
-        return Err(Failure::usage(format!("--project: {} is not UTF-8", file.display())).with_hint("save it as UTF-8"));
+        return Err(Failure::usage(format!("--in: {} is not UTF-8", file.display())).with_hint("save it as UTF-8"));
+    }
+    // Git reads its own files as bytes.
+    if name == ".flockworkignore" && str::from_utf8(&bytes).is_err() {
+        note(&format!(
+            "warning: {} is not UTF-8, so its patterns with letters such as é may match nothing",
+            file.display()
+        ));
     }
     rules_of(dir, &file, String::from_utf8_lossy(&bytes).lines())
 }
@@ -191,5 +242,5 @@ fn rules_of<'a>(dir: &Path, file: &Path, lines: impl Iterator<Item = &'a str>) -
             note(&format!("warning: {}, line {number} has no effect: {error}", file.display()));
         }
     }
-    builder.build().map_err(|error| Failure::usage(format!("--project: {}: {error}", file.display())))
+    builder.build().map_err(|error| Failure::usage(format!("--in: {}: {error}", file.display())))
 }

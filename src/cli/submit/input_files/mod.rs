@@ -3,10 +3,13 @@
 //! Each path of the job has one source. `--data` takes its paths out of the directories of `--in`, and both take theirs
 //! out of the project.
 
+mod deletions;
 mod directory;
 mod git;
+mod hash_index;
 pub(super) mod hook_scripts;
 mod ignore_rules;
+mod ledger;
 mod places;
 mod project;
 mod python_project;
@@ -33,14 +36,16 @@ use super::job_options::check;
 use crate::client::Client;
 use crate::output::error::Failure;
 use crate::output::render::note;
+pub(crate) use deletions::Deletions;
+pub(crate) use ledger::{Fact, Ledger};
 pub(crate) use places::Task;
 use places::{Place, has_placeholder, path_below, places_of};
-pub(crate) use project::{PROJECT, Project, StoredProject, TakenOut};
+pub(crate) use project::{PROJECT, Project, ProjectKind, StoredProject, TakenOut};
 use scan::{Listing, too_large};
 pub(crate) use task_inputs::{SharedInputs, TaskInputs};
 pub(crate) use turn::{Turn, Turns};
 pub(crate) use upload::{progress_bar, reference_of};
-pub(crate) use written::{Written, WrittenInParts};
+pub(crate) use written::{Written, WrittenInParts, redirected_to};
 
 /// A value of `--in` or `--data`: `PATH`, or `NAME=PATH`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,6 +88,24 @@ pub(crate) struct Stored {
     pub(crate) without_attributes: BTreeMap<String, FileRef>,
     /// The field `data` of the spec.
     pub(crate) data: BTreeSet<String>,
+    project_files: usize,
+}
+
+impl Stored {
+    /// Warns if the copies of the project for so many tasks will take longer than most work. `remedy` names an option.
+    pub(crate) fn warn_of_copies(&self, tasks: usize, remedy: &str) {
+        const MANY_FILES: usize = 200_000;
+        const MANY_BYTES: u64 = 20 << 30;
+        let bytes = self.files_in.get(PROJECT).map_or(0, |project| project.size) * tasks as u64;
+        let files = self.project_files * tasks;
+        if tasks > 1 && (files > MANY_FILES || bytes > MANY_BYTES) {
+            let amount = project::amount_text(files, bytes);
+            note(&format!(
+                "warning: --sync copies the directory for each of {tasks} tasks, {amount} in all; {remedy} gives each \
+                 task only its own file, and --data shares what they only read"
+            ));
+        }
+    }
 }
 
 /// The local files of `--in` and `--data`. All of them can be read and are within the limits.
@@ -201,8 +224,8 @@ impl LocalInputs {
     ) -> Result<Stored, Failure> {
         let mut stored = self.store(client).await?;
         if let Some(project) = project {
-            let directory = project.store(client).await?.directory(client, &BTreeSet::new()).await?;
-            stored.files_in.insert(PROJECT.to_owned(), directory);
+            stored.files_in.insert(PROJECT.to_owned(), project.store_whole(client).await?);
+            stored.project_files = project.file_count();
         }
         Ok(stored)
     }

@@ -1,4 +1,4 @@
-//! Lists and stores the current directory for `--project`, and says what was sent and left out.
+//! Lists and stores the current directory for `--project` and `--sync`, and says what was sent and left out.
 //!
 //! The id of a project depends only on the paths, contents and modes of its files. It must stay the same while a user
 //! edits a table or collects results, because `--cache` compares it. So a project has none of these:
@@ -7,24 +7,34 @@
 //! - the files that describe the jobs, such as a table,
 //! - the files that flockwork has written (see `written.rs`), and
 //! - empty directories, as in Git.
+//!
+//! The project of `--sync` has the last two, because its command must find the directory as it is here.
+
+mod synced;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use flockwork_model::array::fill_text;
 use flockwork_model::file::{FileRef, TOP, listed, plain_pattern, quoted_pattern};
 use flockwork_model::resources::Memory;
 use flockwork_model::stored::{Contents, MAX_TREE_FILES};
 use globset::GlobBuilder;
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
+use super::deletions::Deletions;
+use super::hash_index::HashIndex;
 use super::ignore_rules::IgnoreRules;
+use super::ledger::Ledger;
 use super::scan::{Listing, MAX_COUNTED_FILES};
+use super::sources::LocalFile;
 use super::written::{Notes, real_path, redirected_to, state_dir};
 use super::{of_option, send_tree, warn_of_entries};
 use crate::client::Client;
-use crate::output::error::Failure;
-use crate::output::render::note;
+use crate::output::error::{Failure, Kind};
+use crate::output::render::{add_bar, note};
 
 /// The key of the project in `files_in`.
 pub(crate) const PROJECT: &str = "./";
@@ -34,6 +44,29 @@ const MAX_PROJECT_BYTES: u64 = 1 << 30;
 
 /// The number of left-out paths that the message names.
 const MAX_NAMED: usize = 12;
+
+/// How often a project is listed if its files keep changing or disappearing during the upload.
+const MAX_SCANS: usize = 5;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ProjectKind {
+    Plain,
+    Synced,
+}
+
+impl ProjectKind {
+    /// Takes the values of `--project` and `--sync`.
+    pub(crate) fn of_options(project: bool, sync: bool) -> Option<Self> {
+        if sync { Some(Self::Synced) } else { project.then_some(Self::Plain) }
+    }
+
+    fn option(self) -> &'static str {
+        match self {
+            Self::Plain => "--project",
+            Self::Synced => "--sync",
+        }
+    }
+}
 
 /// The paths that the options of a command take out of its project.
 #[derive(Debug, Clone, Default)]
@@ -59,6 +92,9 @@ impl TakenOut {
 /// The files of the current directory that will be sent.
 #[derive(Debug)]
 pub(crate) struct Project {
+    kind: ProjectKind,
+    options: TakenOut,
+    listed_at: SystemTime,
     listing: Listing,
     notes: Option<Notes>,
     taken_out: BTreeSet<String>,
@@ -66,17 +102,18 @@ pub(crate) struct Project {
 
 impl Project {
     /// Lists the project, and checks its limits.
-    pub(crate) fn scan(taken_out: &TakenOut) -> Result<Self, Failure> {
+    pub(crate) fn scan(kind: ProjectKind, taken_out: &TakenOut) -> Result<Self, Failure> {
+        let option = kind.option();
         if taken_out.inputs.contains(TOP) {
-            return Err(Failure::usage("--project and --in would both fill the working directory")
+            return Err(Failure::usage(format!("{option} and --in would both fill the working directory"))
                 .with_hint("give the directory of --in a name: --in NAME=PATH"));
         }
         let root = std::env::current_dir()
-            .map_err(|error| Failure::usage(format!("--project needs a current directory: {error}")))?;
-        Self::scan_dir(&root, taken_out).map_err(|failure| of_option("--project", failure))
+            .map_err(|error| Failure::usage(format!("{option} needs a current directory: {error}")))?;
+        Self::scan_dir(&root, kind, taken_out).map_err(|failure| of_option(option, failure))
     }
 
-    fn scan_dir(root: &Path, options: &TakenOut) -> Result<Self, Failure> {
+    fn scan_dir(root: &Path, kind: ProjectKind, options: &TakenOut) -> Result<Self, Failure> {
         let name_of = |path: &PathBuf| Some(real_path(path)?.strip_prefix(root).ok()?.to_str()?.to_owned());
         let notes = Notes::of(root);
         let mut taken_out: BTreeSet<String> = options.local.iter().filter_map(name_of).collect();
@@ -85,25 +122,50 @@ impl Project {
         let own = [redirected_to(1), redirected_to(2), state_dir()];
         let mut always: BTreeSet<String> = own.iter().flatten().filter_map(name_of).collect();
         always.extend(taken_out.clone());
-        let written = notes.iter().flat_map(|notes| notes.written().into_keys());
+        let written = notes.iter().filter(|_| kind == ProjectKind::Plain).flat_map(|notes| notes.written().into_keys());
         let collected = written.filter(|name| !always.contains(name)).collect();
-        let mut listing = Listing::of_project(IgnoreRules::new(root, always, collected)?);
+        let mut listing = Listing::of_project(IgnoreRules::new(root, kind, always, collected)?);
         listing.skipped.clone_from(&options.inputs);
         listing.earlier_files = options.files;
+        if kind == ProjectKind::Synced {
+            listing.index = notes.as_ref().and_then(|notes| notes.file("index").ok()).map(HashIndex::open);
+        }
+        listing.spinner = Some(listing_spinner());
         listing.add(TOP, Path::new(TOP))?;
-        listing.drop_empty_directories();
+        listing.spinner = None;
+        match kind {
+            ProjectKind::Plain => listing.drop_empty_directories(),
+            ProjectKind::Synced => {
+                listing.directories.remove(TOP);
+                if let Some(deletions) = Deletions::of_make(&Ledger::of(root)).filter(|deletions| !deletions.is_empty())
+                {
+                    listing.remove(|name| deletions.contains(name));
+                }
+            }
+        }
         check_limits(&listing)?;
         listing.check_size()?;
         super::python_project::warn_of_missing_files(root, listing.has(".git/HEAD"));
-        Ok(Self { listing, notes, taken_out })
+        Ok(Self { kind, options: options.clone(), listed_at: SystemTime::now(), listing, notes, taken_out })
+    }
+
+    pub(crate) fn local_paths(&self) -> impl Iterator<Item = &Path> {
+        self.listing.local_paths()
     }
 
     pub(crate) fn has(&self, path: &str) -> bool {
         self.listing.has(path)
     }
 
+    pub(super) fn file_count(&self) -> usize {
+        self.listing.file_count()
+    }
+
     /// Warns of files that a job would return as its output, also if it does not write them.
     pub(crate) fn warn_of_outputs<'a>(&self, patterns: impl IntoIterator<Item = &'a str>) {
+        if self.kind == ProjectKind::Synced {
+            return;
+        }
         let patterns = patterns
             .into_iter()
             .map(plain_pattern)
@@ -123,6 +185,34 @@ impl Project {
         }
     }
 
+    /// Stores the files and their directory. Lists them again if another program has changed them so that this fails.
+    pub(super) async fn store_whole(&self, client: Option<&Client>) -> Result<FileRef, Failure> {
+        let mut newer: Option<Self> = None;
+        for _ in 1..MAX_SCANS {
+            let project = newer.as_ref().unwrap_or(self);
+            match project.store_once(client).await {
+                Err(Failure { kind: Kind::Usage, .. })
+                    if project.listing.files.values().any(LocalFile::has_changed) => {}
+                stored => return stored,
+            }
+            newer = Some(Self::scan(self.kind, &self.options)?);
+        }
+        newer.as_ref().unwrap_or(self).store_once(client).await
+    }
+
+    async fn store_once(&self, client: Option<&Client>) -> Result<FileRef, Failure> {
+        match self.kind {
+            ProjectKind::Plain => self.store(client).await?.directory(client, &BTreeSet::new()).await,
+            ProjectKind::Synced => self.store_synced(client).await.map_err(|failure| of_option("--sync", failure)),
+        }
+    }
+
+    fn note_submit(&self) {
+        if let Some(Err(error)) = self.notes.as_ref().map(|notes| notes.note_submit(&self.taken_out)) {
+            note(&format!("cannot save the notes about this project: {error}"));
+        }
+    }
+
     /// Stores the files. Without a client, only computes their ids.
     pub(crate) async fn store(&self, client: Option<&Client>) -> Result<StoredProject, Failure> {
         warn_of_entries("--project", &self.listing);
@@ -138,23 +228,14 @@ impl Project {
         let bytes = contents.tree.files.values().map(|file| file.size).sum();
         note(&format!("the project has {}{sent}", amount_text(contents.tree.files.len(), bytes)));
         self.note_left_out();
-        if let Some(notes) = self.notes.as_ref().filter(|_| client.is_some())
-            && let Err(error) = notes.note_submit(&self.taken_out)
-        {
-            note(&format!("cannot save the notes about this project: {error}"));
+        if client.is_some() {
+            self.note_submit();
         }
         Ok(StoredProject { contents, variants: BTreeMap::new() })
     }
 
     fn note_left_out(&self) {
-        let mut names: Vec<&str> = self.listing.ignored.iter().map(String::as_str).collect();
-        names.sort_by_key(|name| (name.trim_end_matches('/').matches('/').count(), *name));
-        let more = names.len().saturating_sub(MAX_NAMED);
-        names.truncate(MAX_NAMED);
-        if !names.is_empty() {
-            let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-            note(&format!("left out of the project: {}{more}", names.join(", ")));
-        }
+        note_paths("left out of the project", self.listing.ignored.iter());
         let collected = &self.listing.collected;
         if let Some(names) = listed(collected.iter().cloned(), collected.len()) {
             note(&format!(
@@ -162,6 +243,24 @@ impl Project {
             ));
         }
     }
+}
+
+/// Names the outer paths first.
+fn note_paths<'a>(what: &str, paths: impl Iterator<Item = &'a String>) {
+    let mut names: Vec<&str> = paths.map(String::as_str).collect();
+    names.sort_by_key(|name| (name.trim_end_matches('/').matches('/').count(), *name));
+    let more = names.len().saturating_sub(MAX_NAMED);
+    names.truncate(MAX_NAMED);
+    if !names.is_empty() {
+        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+        note(&format!("{what}: {}{more}", names.join(", ")));
+    }
+}
+
+fn listing_spinner() -> ProgressBar {
+    let style =
+        ProgressStyle::with_template("{spinner} listing: {pos} files").expect("the template is a valid constant");
+    add_bar(ProgressBar::new_spinner().with_style(style)).with_finish(ProgressFinish::AndClear)
 }
 
 /// A project whose files are stored.
@@ -208,7 +307,7 @@ fn check_limits(listing: &Listing) -> Result<(), Failure> {
         false => format!("{name} ({})", size_text(*size)),
     });
     Err(Failure::usage(format!(
-        "--project: the project has {}{}, and may have {}; the largest parts are {}",
+        "--in: the project has {}{}, and may have {}; the largest parts are {}",
         if files >= MAX_COUNTED_FILES { "at least " } else { "" },
         amount_text(files, bytes),
         amount_text(MAX_TREE_FILES, MAX_PROJECT_BYTES),
@@ -217,7 +316,7 @@ fn check_limits(listing: &Listing) -> Result<(), Failure> {
     .with_hint("name what the job does not need in .flockworkignore, and send large inputs with --data PATH"))
 }
 
-fn amount_text(files: usize, bytes: u64) -> String {
+pub(super) fn amount_text(files: usize, bytes: u64) -> String {
     format!("{files} file{}, {}", if files == 1 { "" } else { "s" }, size_text(bytes))
 }
 

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -14,9 +15,12 @@ use flockwork_model::file::{
     link_destination,
 };
 use flockwork_model::stored::{Contents, MAX_JOB_PATHS, MAX_TREE_FILES, needs_packs};
+use indicatif::ProgressBar;
 
+use super::hash_index::HashIndex;
 use super::ignore_rules::IgnoreRules;
 use super::sources::LocalFile;
+use crate::jobs::fetch::is_temporary_name;
 use crate::output::error::Failure;
 
 /// The listing of a project ends after this many files. It continues beyond the limit to find the largest directories.
@@ -27,6 +31,8 @@ pub(super) const MAX_COUNTED_FILES: usize = MAX_TREE_FILES + 200_000;
 pub(super) struct Listing {
     pub(super) files: BTreeMap<String, LocalFile>,
     links: BTreeMap<String, String>,
+    /// The local paths of these links.
+    link_paths: Vec<PathBuf>,
     pub(super) directories: BTreeMap<String, u32>,
     /// Pipes, sockets and devices in directories.
     pub(super) left_out: Vec<PathBuf>,
@@ -46,6 +52,11 @@ pub(super) struct Listing {
     pub(super) ignored: Vec<String>,
     /// The files that a project leaves out because flockwork has written them.
     pub(super) collected: BTreeSet<String>,
+    /// The outermost paths that `--sync` sends although Git ignores them.
+    pub(super) ignored_by_git: Vec<String>,
+    pub(super) index: Option<HashIndex>,
+    /// Counts the entries of a project.
+    pub(super) spinner: Option<ProgressBar>,
 }
 
 impl Listing {
@@ -92,20 +103,25 @@ impl Listing {
         if above.contains(&identity(found)) {
             return Err(Failure::usage(format!("--in: a link leads to {}, which contains itself", path.display())));
         }
-        self.directories.insert(name.to_owned(), found.mode());
-        above.push(identity(found));
         // The directory is closed before the next one is opened.
         let entries = fs::read_dir(path).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
         let entries: Vec<_> = entries.map_err(|error| unreadable(path, &error))?;
         self.rules.as_mut().map(|rules| rules.enter(name)).transpose()?;
-        for entry in entries {
+        self.directories.insert(name.to_owned(), found.mode());
+        above.push(identity(found));
+        for entry in entries.into_iter().filter(|entry| !is_temporary_name(entry)) {
             let path = path.join(&entry);
             if self.leaves_out(&joined(name, &entry.to_string_lossy()), &path) {
                 continue;
             }
-            let entry =
-                entry.to_str().ok_or_else(|| Failure::usage(format!("--in: the name of {path:?} is not UTF-8")))?;
-            self.add_entry(&joined(name, entry), &path, &joined(within, entry), above)?;
+            let entry = entry.to_str().ok_or_else(|| {
+                Failure::usage(format!("--in: the name of {path:?} is not UTF-8")).with_hint("rename it")
+            })?;
+            let added = self.add_entry(&joined(name, entry), &path, &joined(within, entry), above);
+            // Another program may have deleted its temporary file since the directory was read.
+            if added.is_err() && !path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+                return added;
+            }
         }
         self.rules.iter_mut().for_each(IgnoreRules::leave);
         above.pop();
@@ -122,6 +138,8 @@ impl Listing {
         let is_ignored = rules.excludes(name, is_dir);
         self.ignored.extend(is_ignored.then(|| format!("{name}{}", if is_dir { "/" } else { "" })));
         self.collected.extend((is_ignored && rules.is_collected(name)).then(|| name.to_owned()));
+        self.ignored_by_git.extend((!is_ignored && rules.overrides_git(name, is_dir)).then(|| name.to_owned()));
+        self.spinner.iter().for_each(|spinner| spinner.inc(1));
         is_ignored
     }
 
@@ -142,9 +160,22 @@ impl Listing {
             .retain(|name| !name.trim_end_matches('/').rsplit_once('/').is_some_and(|(dir, _)| is_within(dir, &empty)));
     }
 
+    /// A directory stays while it has an entry.
+    pub(super) fn remove(&mut self, is_removed: impl Fn(&str) -> bool) {
+        self.files.retain(|name, _| !is_removed(name));
+        self.links.retain(|name, _| !is_removed(name));
+        self.directories.retain(|name, _| !is_removed(name));
+    }
+
     /// Whether the job finds something at this path, perhaps through a link.
     pub(super) fn has(&self, path: &str) -> bool {
         self.files.contains_key(path) || self.links.keys().any(|link| Path::new(path).starts_with(link))
+    }
+
+    /// The files and links on this machine, including the collected ones.
+    pub(super) fn local_paths(&self) -> impl Iterator<Item = &Path> {
+        let listed = self.files.values().map(|file| &file.path).chain(&self.link_paths);
+        listed.map(PathBuf::as_path).chain(self.collected.iter().map(Path::new))
     }
 
     /// The number of files and links.
@@ -165,6 +196,7 @@ impl Listing {
         if let Some(target) = target.to_str().filter(|target| link_destination(within, target).is_some()) {
             if !self.files.contains_key(name) && !self.directories.contains_key(name) {
                 self.links.insert(name.to_owned(), target.to_owned());
+                self.link_paths.push(path.to_owned());
             }
             return self.check_count(path);
         }

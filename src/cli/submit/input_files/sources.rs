@@ -10,6 +10,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use indicatif::ProgressBar;
 
+use super::hash_index::FileVersion;
 use flockwork_model::blob::Blob;
 use flockwork_model::file::{FileContent, FileRef, PIECE_BYTES};
 use flockwork_model::stored::{Contents, Pack, PackCutter, PackPlace, Packing};
@@ -22,6 +23,7 @@ pub(crate) struct LocalFile {
     pub(crate) mode: u32,
     /// In nanoseconds since 1970.
     modified: i64,
+    pub(super) version: FileVersion,
     /// A pipe can be read only once.
     pub(crate) is_pipe: bool,
     /// Whether the way to it has a link that leaves the sent directory.
@@ -33,7 +35,13 @@ impl LocalFile {
         let modified = found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec());
         // The mode of a pipe says nothing about its content.
         let mode = if found.is_file() { found.mode() } else { 0o644 };
-        Self { path, size: found.len(), mode, modified, is_pipe: !found.is_file(), is_behind_link }
+        let version = FileVersion::of(found);
+        Self { path, size: found.len(), mode, modified, version, is_pipe: !found.is_file(), is_behind_link }
+    }
+
+    /// Whether the file was written, replaced or deleted since it was listed.
+    pub(super) fn has_changed(&self) -> bool {
+        !self.path.metadata().is_ok_and(|found| FileVersion::of(&found) == self.version)
     }
 
     fn with_path(&self, error: &io::Error) -> io::Error {
@@ -41,7 +49,7 @@ impl LocalFile {
     }
 
     fn read_at(&self, offset: u64, size: u64) -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::with_capacity(size as usize);
+        let mut bytes = Vec::with_capacity(size.min(self.size + 1) as usize);
         let read = File::open(&self.path).and_then(|mut file| {
             (offset > 0).then(|| file.seek(SeekFrom::Start(offset))).transpose()?;
             file.take(size).read_to_end(&mut bytes)
@@ -119,11 +127,15 @@ impl<'a> Source<'a> {
 
     /// Reads a pack or a shard.
     pub(crate) fn read_whole(&self) -> io::Result<(Vec<u8>, Packed)> {
-        let Self::Pack(files, _) = self else { return Ok((self.read(0, self.size())?, Vec::new())) };
+        let Self::Pack(files, packing) = self else { return Ok((self.read(0, self.size())?, Vec::new())) };
         let mut pack = Pack::default();
-        let add = |(_, file): &Named<'_>| match file.read_at(0, file.size + 1)? {
-            content if content.len() as u64 == file.size => Ok(pack.add(content)),
-            _ => Err(file.with_path(&io::Error::other("its size has changed since it was listed"))),
+        // A file such as a log may have grown since it was listed.
+        let add = |(_, file): &Named<'_>| {
+            let room = packing.max_file_bytes().min(packing.max_pack_bytes() - pack.bytes.len() as u64);
+            match file.read_at(0, room + 1)? {
+                content if content.len() as u64 <= room => Ok(pack.add(content)),
+                _ => Err(file.with_path(&io::Error::other("its size has changed since it was listed"))),
+            }
         };
         let packed = files.iter().map(add).collect::<io::Result<_>>()?;
         Ok((pack.bytes, packed))

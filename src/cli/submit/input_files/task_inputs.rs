@@ -34,6 +34,10 @@ impl LocalInputs {
         check_limits(&self.listings).map_err(|failure| of_option(option, failure))
     }
 
+    pub(crate) fn local_paths(&self) -> impl Iterator<Item = &Path> {
+        self.listings.iter().flat_map(|(.., listing)| listing.local_paths())
+    }
+
     pub(crate) fn shared(&self) -> SharedInputs {
         SharedInputs { places: self.places.clone(), names: self.taken_out.inputs.clone() }
     }
@@ -71,6 +75,10 @@ impl TaskInputs {
 
     pub(crate) fn add(&mut self, name: &str, path: &Path) -> Result<(), Failure> {
         self.0.add(name, path).map_err(|failure| of_option(TRANSFER, failure))
+    }
+
+    pub(crate) fn local_paths(&self) -> impl Iterator<Item = &Path> {
+        self.0.local_paths()
     }
 
     pub(crate) fn file_count(&self) -> usize {

@@ -20,6 +20,7 @@ use flockwork_model::resources::Memory;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
+use super::hash_index::HashIndex;
 use super::sources::{Packed, Source, pieces_of};
 use super::turn::{Turn, Turns};
 use crate::client::Client;
@@ -68,9 +69,10 @@ type Hashed = Option<(Vec<FileRef>, Packed, Vec<PathBuf>)>;
 pub(super) async fn upload(
     client: Option<&Client>,
     sources: &[Source<'_>],
+    index: Option<&HashIndex>,
     turn: Option<Turn>,
 ) -> Result<Vec<Uploaded>, Failure> {
-    let mut hashed = hash_all(sources, client.is_none()).map_err(unreadable)?;
+    let mut hashed = hash_all(sources, index, client.is_none()).map_err(unreadable)?;
     let Some(client) = client else {
         return Ok(hashed
             .into_iter()
@@ -126,14 +128,22 @@ pub(super) async fn upload(
     Ok(uploaded)
 }
 
-fn hash_all(sources: &[Source<'_>], with_pipes: bool) -> io::Result<Vec<Hashed>> {
+fn hash_all(sources: &[Source<'_>], index: Option<&HashIndex>, with_pipes: bool) -> io::Result<Vec<Hashed>> {
     let bar = bar_of("reading", sources.iter().map(Source::size).sum());
     let hash = |source: &Source<'_>| {
         if !with_pipes && source.files().iter().any(|(_, file)| file.is_pipe) {
             return Ok(None);
         }
+        if let Some((pieces, packed)) = index.and_then(|index| index.get(source)) {
+            bar.inc(source.size());
+            return Ok(Some((pieces, packed, Vec::new())));
+        }
         let watch = source.watch();
-        source.hash(&bar).map(|(pieces, packed)| Some((pieces, packed, watch.changed())))
+        let (pieces, packed) = source.hash(&bar)?;
+        if let Some(index) = index {
+            index.add(source, &pieces, &packed);
+        }
+        io::Result::Ok(Some((pieces, packed, watch.changed())))
     };
     std::thread::scope(|scope| {
         let shares = sources.chunks(sources.len().div_ceil(MAX_READERS).max(1));

@@ -50,12 +50,18 @@ impl Notes {
         serde_json::from_slice(&json).unwrap_or_default()
     }
 
-    /// Notes that the project was sent without these paths.
-    pub(super) fn note_submit(&self, taken_out: &BTreeSet<String>) -> io::Result<()> {
+    /// Returns the path for notes of this kind, and creates the directories above it.
+    pub(super) fn file(&self, kind: &str) -> io::Result<PathBuf> {
         for dir in self.stem.ancestors().skip(1).take(2).collect::<Vec<_>>().into_iter().rev() {
             private::create_dir(dir, Access::Owner)?;
         }
-        private::replace(&self.stem.with_extension("sent"), &serde_json::to_vec(taken_out)?)
+        Ok(self.stem.with_extension(kind))
+    }
+
+    /// Notes that the project was sent without these paths.
+    pub(super) fn note_submit(&self, taken_out: &BTreeSet<String>) -> io::Result<()> {
+        let (file, json) = (self.file("sent")?, serde_json::to_vec(taken_out)?);
+        if fs::read(&file).is_ok_and(|saved| saved == json) { Ok(()) } else { private::replace(&file, &json) }
     }
 
     /// The files that are still as flockwork wrote them.
@@ -94,7 +100,7 @@ pub(super) fn real_path(path: &Path) -> Option<PathBuf> {
 }
 
 /// The regular file to which this process writes with a descriptor, such as 1 for standard output.
-pub(super) fn redirected_to(descriptor: u8) -> Option<PathBuf> {
+pub(crate) fn redirected_to(descriptor: u8) -> Option<PathBuf> {
     fs::read_link(format!("/proc/self/fd/{descriptor}")).ok().filter(|path| path.is_absolute() && path.is_file())
 }
 

@@ -1,0 +1,50 @@
+//! `Deletions` hides a file that one command of a run of make has deleted from the later commands of that run.
+//!
+//! `--sync` deletes no local file. But a recipe may be `rm -f lib.a`, and then `ar cq lib.a *.o` in a line of its own. If
+//! the second line got the old archive, it would append to it, and the program would be linked with stale code.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::LazyLock;
+
+use super::ledger::{Fact, Ledger};
+
+/// The process id and the start time of the make that has started this command.
+static MAKE: LazyLock<Option<String>> = LazyLock::new(|| {
+    std::env::var_os("MAKELEVEL")?;
+    let parent = std::os::unix::process::parent_id();
+    let status = std::fs::read_to_string(format!("/proc/{parent}/stat")).ok()?;
+    // The start time is field 22, and the name of the program is field 2.
+    Some(format!("{parent} {}", status.rsplit_once(") ")?.1.split(' ').nth(19)?))
+});
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Deletions<'a> {
+    ledger: &'a Ledger,
+    make: &'a str,
+}
+
+impl<'a> Deletions<'a> {
+    /// Returns `None` outside of make.
+    pub(crate) fn of_make(ledger: &'a Ledger) -> Option<Self> {
+        Some(Self { ledger, make: MAKE.as_deref()? })
+    }
+
+    pub(crate) fn is_empty(self) -> bool {
+        !self.ledger.has(&Fact::MakeHasDeleted(self.make))
+    }
+
+    /// `name` is a path below the current directory. It counts as deleted until it changes here.
+    pub(crate) fn add(self, name: &str) {
+        self.ledger.add(self.fact(name).into_iter().chain([Fact::MakeHasDeleted(self.make)]));
+    }
+
+    pub(crate) fn contains(self, name: &str) -> bool {
+        self.fact(name).is_some_and(|fact| self.ledger.has(&fact))
+    }
+
+    fn fact<'b>(&'b self, path: &'b str) -> Option<Fact<'b>> {
+        let found = Path::new(path).symlink_metadata().ok()?;
+        Some(Fact::Deleted { make: self.make, path, version: (found.ino(), found.ctime(), found.ctime_nsec()) })
+    }
+}

@@ -1,0 +1,59 @@
+//! Stores the project of `--sync`, and names the paths of which the user does not know yet.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use flockwork_model::file::{FileRef, TOP};
+
+use super::{HashIndex, Listing, MAX_NAMED, Project, note_paths};
+use crate::client::Client;
+use crate::output::error::Failure;
+use crate::output::render::note;
+use crate::submit::input_files::{Fact, Ledger, send_tree, store_files, warn_of_entries};
+
+impl Project {
+    /// Names each path only once, because make runs a command for each line of a recipe. A dry run names all.
+    pub(super) async fn store_synced(&self, client: Option<&Client>) -> Result<FileRef, Failure> {
+        let Listing { ignored, ignored_by_git, index, .. } = &self.listing;
+        let ledger = Ledger::of(Path::new(TOP));
+        let is_new = |fact: Fact<'_>| client.is_none() || !ledger.has(&fact);
+        warn_of_entries("--sync", &self.listing);
+        note_paths(
+            "unless .flockworkignore has `!NAME`, --sync leaves out",
+            ignored.iter().filter(|path| is_new(Fact::LeftOut(path))),
+        );
+        note_ignored_by_git(ignored_by_git.iter().filter(|path| is_new(Fact::MayBeSent(path))));
+        if client.is_some() {
+            ledger.add(ignored.iter().map(|path| Fact::LeftOut(path)));
+            ledger.add(ignored_by_git.iter().map(|path| Fact::MayBeSent(path)));
+        }
+        let (contents, _) = store_files(client, &[&self.listing]).await?.remove(0);
+        if let Some(Err(error)) = index.as_ref().map(HashIndex::save) {
+            note(&format!("cannot save the index of this directory, so the next command reads it again: {error}"));
+        }
+        let stored = send_tree(client, contents, false).await?;
+        if client.is_some() {
+            ledger.set_time([Fact::Sent(stored.id)], self.listed_at);
+            self.note_submit();
+        }
+        Ok(stored)
+    }
+}
+
+/// Any of these paths could be a secret, so the list is never cut. Many paths with one extension are counted.
+fn note_ignored_by_git<'a>(paths: impl Iterator<Item = &'a String>) {
+    let mut by_extension: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
+    for path in paths {
+        by_extension.entry(Path::new(path).extension()).or_default().insert(path.clone());
+    }
+    let mut names = Vec::new();
+    for (extension, paths) in by_extension {
+        match extension.filter(|_| paths.len() > MAX_NAMED) {
+            Some(extension) => names.push(format!("*.{} ({} files)", extension.display(), paths.len())),
+            None => names.extend(paths),
+        }
+    }
+    if !names.is_empty() {
+        note(&format!("--sync also sends what Git ignores, unless .flockworkignore names it: {}", names.join(", ")));
+    }
+}
