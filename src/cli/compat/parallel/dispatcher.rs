@@ -23,15 +23,18 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::files::cleanup::{self, Event};
 use super::files::columns;
 use super::files::leases::is_whole;
+use super::files::returns::Returns;
 use super::follower::{EndedTask, Follower, News};
 use super::halt::{HaltRule, Tally};
 use super::journal::{Delivery, Journal, Line, NotedTask};
 use super::queue::InputQueue;
 use super::report::{OTHER_ERROR, Report};
+use super::results::ResultFiles;
 use super::specs::{BLOCK_FILE, Specs};
 use super::task::{Task, TaskBuilder};
 use super::termination::Termination;
 use crate::client::Client;
+use crate::client::watcher::Watcher;
 use crate::jobs::cancel_and_retry::cancel_all;
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind, Outcome, exit};
@@ -74,7 +77,7 @@ pub(super) struct Plan {
     pub(super) uploader: Arc<Client>,
     /// When the upload of the files for all tasks began, while only a short lease keeps them.
     pub(super) shared_since: Option<SystemTime>,
-    pub(super) journal: Journal,
+    pub(super) journal: Rc<Journal>,
 }
 
 /// The way to [`cleanup::run`], and its result. `None` without `--cleanup`.
@@ -105,19 +108,21 @@ struct Dispatcher<'a> {
 }
 
 /// Runs the tasks, and returns the exit code of the command. `outputs` are the files to which all tasks are reported.
-pub(super) async fn run(
-    session: &Session,
-    client: &Client,
+pub(super) async fn run<'a>(
+    session: &'a Session,
+    watcher: Watcher<'a>,
     plan: Plan,
     report: Report,
     outputs: Vec<PathBuf>,
 ) -> Outcome {
+    let client = watcher.client;
     let (sender, events) = mpsc::unbounded_channel();
     let (done, cleaned) = oneshot::channel();
     let cleanup = plan.cleans_up.then_some((sender, cleaned));
+    let journal = Rc::clone(&plan.journal);
     let cleaning = async {
         // After Ctrl-C, the command does not wait for the result.
-        let _ = done.send(cleanup::run(client, events, outputs).await);
+        let _ = done.send(cleanup::run(client, events, outputs, &journal).await);
         std::future::pending().await
     };
     let mut termination = Termination::listen(report.has_joblog())?;
@@ -126,23 +131,36 @@ pub(super) async fn run(
         sleep(TERMINATION_TIMEOUT).await;
         code
     };
-    tokio::select! {
+    let outcome = tokio::select! {
         biased;
-        outcome = dispatch(session, client, plan, report, cleanup) => outcome,
+        outcome = dispatch(session, watcher, plan, report, cleanup) => outcome,
         never = Box::pin(cleaning) => never,
         code = overdue => {
             note("stopped waiting; tasks may still run: see `flockwork ps`");
             Ok(code)
         }
+    };
+    if matches!(outcome, Ok(exit::CANCELLED)) && journal.is_kept() {
+        note("the same command with --resume continues with the tasks that the joblog lacks");
     }
+    outcome
 }
 
-async fn dispatch(session: &Session, client: &Client, plan: Plan, report: Report, cleanup: CleanupLink) -> Outcome {
+async fn dispatch<'a>(
+    session: &'a Session,
+    watcher: Watcher<'a>,
+    plan: Plan,
+    report: Report,
+    cleanup: CleanupLink,
+) -> Outcome {
+    let client = watcher.client;
     let mut termination = Termination::listen(report.has_joblog())?;
+    let is_serial = plan.pace.limit == Some(1);
+    let returns = Returns::new(client, is_serial, plan.cleans_up, Rc::clone(&plan.journal));
     let mut dispatcher = Dispatcher {
         session,
         client,
-        follower: Follower::new(client, report.order, plan.pace.limit == Some(1), plan.cleans_up).await,
+        follower: Follower::new(watcher, report.order, is_serial, returns),
         report,
         tally: Tally::new(plan.pace.halt, plan.known_tasks),
         progress: plan.pace.has_bar.then(|| Progress::new(0)),
@@ -216,7 +234,7 @@ fn arrival_of(EndedTask { task, job, returned_bytes, .. }: &EndedTask) -> Event 
         task: task.number,
         input_bytes: task.block_bytes as u64 + task.sent.as_ref().map_or(0, |sent| sent.bytes()),
         left_bytes: returned_bytes + logs.sum::<u64>(),
-        results: task.results.iter().flat_map(|files| [files.stdout.clone(), files.stderr.clone()]).collect(),
+        results: task.results.iter().flat_map(ResultFiles::paths).collect(),
     }
 }
 
@@ -344,8 +362,9 @@ impl Dispatcher<'_> {
         spec.key = self.list.next_key(tasks[0].number, growth);
         spec.after.extend(after.map(|job| Dependency { job, condition: Condition::Ended }));
         let last = &tasks[tasks.len() - 1];
-        let shares_inputs =
-            !spec.files_in.is_empty() || last.sent.as_ref().is_some_and(|sent| sent.directory.last_task > last.number);
+        // The next array names the files for all tasks, but not always those of this batch.
+        let for_shared = if spec.files_in.is_empty() { 0 } else { last.number.saturating_add(1) };
+        let kept_until = last.sent.as_ref().map_or(0, |sent| sent.directory.last_task).max(for_shared);
         self.follower.during(self.plan.add_inputs(self.client, &mut spec, &tasks[0], block)).await?;
         check(&spec)?;
         for dir in tasks.iter().filter_map(|task| task.dir.as_ref()) {
@@ -363,7 +382,7 @@ impl Dispatcher<'_> {
         self.plan.journal.write(&Line::Submitted { array: id, cleans_up: self.plan.cleans_up, tasks: noted });
         self.list.add(self.session, id, tasks[0].number, growth);
         let numbers = tasks.iter().map(|task| task.number).collect();
-        self.tell_cleanup(Event::Submitted { array: id, tasks: numbers, shares_inputs });
+        self.tell_cleanup(Event::Submitted { array: id, tasks: numbers, kept_until });
         self.follow(id, after, tasks);
         Ok(id)
     }
@@ -371,7 +390,7 @@ impl Dispatcher<'_> {
     fn follow(&mut self, array: ObjectId, after: Option<ObjectId>, tasks: &[Rc<Task>]) {
         self.follower.add(array, after, tasks);
         self.used_slots.extend(tasks.iter().map(|task| task.slot).filter(|slot| *slot > 0));
-        self.has_returns |= tasks.iter().any(|task| !task.returns.is_empty());
+        self.has_returns |= tasks.iter().any(|task| task.returns_files());
         self.running += tasks.len();
         self.progress.iter().for_each(|progress| progress.add(tasks.len()));
     }
@@ -431,6 +450,8 @@ impl Dispatcher<'_> {
                     None | Some(_) => Delivery::Partial,
                 };
                 let arrival = arrival_of(&ended);
+                let _noted =
+                    self.plan.journal.note_write(ended.task.results.iter().flat_map(ResultFiles::paths).collect());
                 let exit_code = self.follower.returns.during(self.report.take(*ended)).await?;
                 self.tally.set_exit_code(number, exit_code);
                 self.plan.journal.write(&Line::Reported { task: number, delivery });
@@ -479,8 +500,6 @@ impl Dispatcher<'_> {
         if let Some((events, cleaned)) = self.cleanup {
             drop(events);
             if let Ok(Err(failure)) = with_spinner("removing the files from the cluster", cleaned).await {
-                // The journal calls the unsynced output delivered, so `--resume` would remove its stored copy.
-                self.plan.journal.delete();
                 return Err(failure);
             }
         }

@@ -14,6 +14,7 @@ use flockwork_model::array::{has_placeholder, with_literal_braces};
 use flockwork_model::spec::{MAX_SPEC_BYTES, SUBMITTER_VARIABLES};
 use rustix::fs::Mode;
 
+use super::fingerprint::hash_of;
 use super::options::ParallelArgs;
 use crate::output::error::Failure;
 use crate::output::render::note;
@@ -48,6 +49,16 @@ const OF_MACHINE: [&str; 22] = [
 const OF_ACCOUNT: [&str; 9] =
     ["CONDA_*", "HOME", "LD_LIBRARY_PATH", "LOGNAME", "OLDPWD", "PWD", "PYTHONHOME", "USER", "XDG_*"];
 
+/// Variables that differ between two terminals or logins of one user. Tasks get them, but `--resume` does not compare them.
+const OF_TERMINAL: &str = "\
+    _ OLDPWD PWD SHLVL PS1 PROMPT_COMMAND ATUIN_* STARSHIP_* P9K_* _P9K_* DIRENV_* \
+    TERM TERM_* TERMCAP TERMINFO COLORTERM COLORFGBG COLUMNS LINES LS_COLORS LC_TERMINAL* GPG_TTY \
+    STY WINDOW TMUX* ZELLIJ* BYOBU_* \
+    ALACRITTY_* GHOSTTY_* GNOME_* ITERM_* KITTY_* KONSOLE_* TERMINATOR_* TILIX_* VTE_* WEZTERM_* WT_* XTERM_* \
+    VSCODE_* GIT_ASKPASS WSL_INTEROP WINDOWID WINDOWPATH SHELL_SESSION_ID SESSION_MANAGER DESKTOP_* GIO_LAUNCHED_* \
+    I3SOCK SWAYSOCK XDG_ACTIVATION_TOKEN XDG_SEAT* XDG_SESSION_* XDG_VTNR KRB5CCNAME MOTD_SHOWN SUDO_COMMAND \
+    INVOCATION_ID JOURNAL_STREAM MANAGERPID SYSTEMD_EXEC_PID";
+
 /// Shells with the syntax of `sh`.
 const POSIX_SHELLS: [&str; 9] = ["ash", "bash", "dash", "ksh", "ksh93", "mksh", "sh", "yash", "zsh"];
 
@@ -66,6 +77,8 @@ pub(super) struct Environment {
     pub(super) variables: BTreeMap<String, String>,
     /// Shell code that restores the escaped variables. It contains no values.
     pub(super) prelude: String,
+    /// Leaves out the variables of the terminal, unless the command line names them.
+    pub(super) variables_hash: u64,
 }
 
 impl Environment {
@@ -74,7 +87,7 @@ impl Environment {
         let (assigned, named): (Vec<_>, Vec<_>) = args.env.iter().partition(|text| text.contains('='));
         let named: Vec<&str> = named.iter().flat_map(|names| names.split(',')).collect();
         let mut values: BTreeMap<String, OsString> = BTreeMap::new();
-        let is_remote = args.project || args.has_own_dirs();
+        let is_remote = args.project_kind().is_some() || args.has_own_dirs();
         let is_of_machine = |name: &str| is_of_machine(name) || is_remote && is_among(&OF_ACCOUNT, name);
         for (name, value) in std::env::vars_os() {
             let name = name.to_string_lossy().into_owned();
@@ -91,7 +104,15 @@ impl Environment {
         let assigned = assigned.iter().filter_map(|text| text.split_once('='));
         let assigned = assigned.chain(args.tmpdir.as_deref().map(|dir| ("TMPDIR", dir)));
         values.extend(assigned.map(|(name, value)| (name.to_owned(), value.into())));
-        let mut environment = Self { shell: shell(), ..Self::default() };
+        let of_terminal: Vec<&str> = OF_TERMINAL.split(' ').collect();
+        let is_asked_for = |name: &str| {
+            named.contains(&name)
+                || args.env.iter().any(|text| text.split('=').next() == Some(name))
+                || uses(command, name)
+        };
+        let compared = values.iter().filter(|(name, _)| !is_among(&of_terminal, name) || is_asked_for(name));
+        let variables_hash = hash_of(compared.collect::<Vec<_>>());
+        let mut environment = Self { shell: shell(), variables_hash, ..Self::default() };
         values.into_iter().for_each(|(name, value)| environment.add(name, value.into_vec()));
         environment.check_size()?;
         Ok(environment)
@@ -164,8 +185,11 @@ fn is_among(names: &[&str], name: &str) -> bool {
 
 /// Whether the command names a variable whose value it may expect. Nodes set their own variables for each task.
 fn is_surprising(name: &str, command: &str) -> bool {
-    let is_named = ["$", "${"].iter().any(|sign| command.contains(&format!("{sign}{name}")));
-    is_named && !name.starts_with("FLOCKWORK_") && !name.starts_with("PARALLEL_")
+    uses(command, name) && !name.starts_with("FLOCKWORK_") && !name.starts_with("PARALLEL_")
+}
+
+fn uses(command: &str, variable: &str) -> bool {
+    ["$", "${"].iter().any(|sign| command.contains(&format!("{sign}{variable}")))
 }
 
 /// Returns a value as `printf %b` reads it, without an opening brace.

@@ -3,7 +3,7 @@
 //! - A [`Watcher`] says which tasks have ended, and reads each array about once a second. If its counts show that an event
 //!   was lost, the list of its tasks is read.
 //! - The files of a task are copied at its end, whatever the order. Its output is reported after they have arrived.
-//! - Only a few outputs are in memory at once.
+//! - Only a few large outputs are in memory at once.
 //! - All requests are stored futures, so the caller may stop waiting for [`Follower::next`] at any time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -18,7 +18,7 @@ use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::sleep;
 
-use super::files::returns::{Returned, Returns};
+use super::files::returns::{Returned, Returns, SMALL_BYTES};
 use super::task::Task;
 use crate::client::Client;
 use crate::client::watcher::{Update, Watcher, wait_once};
@@ -28,6 +28,12 @@ use crate::output::render::OutputForm;
 
 /// How many outputs are read at once.
 const MAX_READERS: usize = 8;
+
+/// The same for outputs that are known to be small.
+const MAX_SMALL_READERS: usize = 24;
+
+/// How many jobs stay in memory between their files and their output. With `-k`, all tasks can wait for a slow one.
+const MAX_KEPT_JOBS: usize = 1_000;
 
 /// How many outputs are read at once while their tasks run.
 const MAX_LIVE_READERS: usize = 256;
@@ -100,6 +106,8 @@ struct OpenArray {
     tasks: BTreeMap<u32, Rc<Task>>,
     /// The number of its other tasks.
     ended: usize,
+    /// The number of ended tasks when the array was last read.
+    counted: usize,
     is_being_checked: bool,
 }
 
@@ -125,6 +133,8 @@ pub(super) struct Follower<'a> {
     returning: BTreeMap<u32, Option<EndedTask>>,
     /// The outcomes of these copies, until the outputs are read.
     returned: BTreeMap<u32, Result<u64, Failure>>,
+    /// The jobs that these copies have read.
+    jobs: BTreeMap<u32, JobView>,
     order: Order,
     /// Whether one task runs at a time. The outputs then keep the order of the inputs, also if events do not.
     is_serial: bool,
@@ -142,13 +152,14 @@ pub(super) struct Follower<'a> {
 }
 
 impl<'a> Follower<'a> {
-    pub(super) async fn new(client: &'a Client, order: Order, is_serial: bool, cleans_up: bool) -> Self {
+    pub(super) fn new(watcher: Watcher<'a>, order: Order, is_serial: bool, returns: Returns<'a>) -> Self {
         Self {
-            client,
-            watcher: Watcher::with_events(client).await,
-            returns: Returns::new(client, is_serial, cleans_up),
+            client: watcher.client,
+            watcher,
+            returns,
             returning: BTreeMap::new(),
             returned: BTreeMap::new(),
+            jobs: BTreeMap::new(),
             order: if is_serial && order == Order::Ended { Order::Input } else { order },
             is_serial,
             arrays: BTreeMap::new(),
@@ -164,7 +175,7 @@ impl<'a> Follower<'a> {
     /// Follows these tasks of a submitted array. Their numbers are higher than those of earlier calls.
     pub(super) fn add(&mut self, id: ObjectId, after: Option<ObjectId>, tasks: &[Rc<Task>]) {
         self.unread.extend(tasks.iter().map(|task| (task.number, (id, Rc::clone(task)))));
-        let new = OpenArray { id, after, tasks: BTreeMap::new(), ended: 0, is_being_checked: false };
+        let new = OpenArray { id, after, tasks: BTreeMap::new(), ended: 0, counted: 0, is_being_checked: false };
         let array = self.arrays.entry(key_of(id)).or_insert(new);
         array.tasks.extend(tasks.iter().map(|task| (task.number, Rc::clone(task))));
         // An array that waits for another one has no news, and reading it can cost a megabyte.
@@ -213,26 +224,37 @@ impl<'a> Follower<'a> {
         }
     }
 
-    fn start_requests(&mut self) {
-        let most = match (self.order.is_live(), self.is_serial) {
+    /// The output of this task is read only while fewer others are.
+    fn max_readers(&self, task: u32) -> usize {
+        match (self.order.is_live(), self.is_serial) {
             (true, true) => 1,
             (true, false) => MAX_LIVE_READERS,
+            (false, _) if self.jobs.get(&task).is_some_and(|job| output_bytes(job) <= SMALL_BYTES) => MAX_SMALL_READERS,
             (false, _) => MAX_READERS,
-        };
+        }
+    }
+
+    fn start_requests(&mut self) {
         let is_in_order = self.is_serial || self.order == Order::Input;
-        while self.reading.len().max(self.held.len()) < most
-            && let Some(&number) = self.readable.first()
+        while let Some(&number) = self.readable.first()
+            && self.reading.len().max(self.held.len()) < self.max_readers(number)
             && (!is_in_order || self.unread.keys().next() == Some(&number))
         {
             self.readable.remove(&number);
             let Some((array, task)) = self.unread.remove(&number) else { continue };
             self.held.extend((self.order == Order::Input).then_some((number, None)));
-            self.reading.push(read_task(self.client, array, task, self.order).boxed_local());
+            self.reading.push(read_task(self.client, array, task, self.jobs.remove(&number), self.order).boxed_local());
         }
         self.watcher.poll_timeout = if self.watcher.takes_turns() { SHARED_CHECK_INTERVAL } else { CHECK_INTERVAL };
     }
 
-    fn handle_returned(&mut self, (number, bytes): Returned) {
+    fn handle_returned(&mut self, (number, copied): Returned) {
+        let bytes = copied.map(|(job, bytes)| {
+            if !self.order.is_live() && self.jobs.len() < MAX_KEPT_JOBS {
+                self.jobs.insert(number, job);
+            }
+            bytes
+        });
         self.returned.insert(number, bytes);
         match self.returning.remove(&number).flatten() {
             Some(ended) => self.handle_output(ended),
@@ -271,8 +293,14 @@ impl<'a> Follower<'a> {
             Update::Read(read) => {
                 let JobView { id, state, tasks, .. } = read.0;
                 let Some(array) = self.arrays.get_mut(&key_of(id)) else { return };
-                let has_lost_event = tasks.is_some_and(|tasks| tasks.ended() as usize > array.ended);
-                if state.is_terminal() || (self.order.is_live() || has_lost_event) && !array.is_being_checked {
+                // An event can be a little slower than the counts, so it has time until the next read.
+                let has_lost_event = array.counted > array.ended;
+                array.counted = tasks.map_or(0, |tasks| tasks.ended() as usize);
+                if state == JobState::Succeeded && tasks.is_some_and(|tasks| tasks.succeeded == tasks.total()) {
+                    for number in array.tasks.keys().copied().collect::<Vec<_>>() {
+                        self.end(key_of(id), number, state);
+                    }
+                } else if state.is_terminal() || (self.order.is_live() || has_lost_event) && !array.is_being_checked {
                     array.is_being_checked = true;
                     let finished = tasks.map_or(0, |tasks| tasks.succeeded + tasks.failed) as usize;
                     let check = Check { array: id, state, finished, tries: 0, tasks: Vec::new() };
@@ -327,7 +355,7 @@ impl<'a> Follower<'a> {
         if state == JobState::Cancelled {
             self.unread.remove(&number);
             self.readable.remove(&number);
-        } else if task.returns.is_empty() {
+        } else if !task.returns_files() {
             self.set_readable(number);
         } else {
             self.returning.insert(number, None);
@@ -354,8 +382,18 @@ async fn list_tasks(client: &Client, check: Check) -> Result<Check, Failure> {
     Ok(Check { tasks, tries: check.tries + 1, ..check })
 }
 
+fn output_bytes(job: &JobView) -> u64 {
+    job.representative_attempt().map_or(0, |of| of.stdout_bytes.unwrap_or(0) + of.stderr_bytes.unwrap_or(0))
+}
+
 /// Reads the output of a task. With a live order, prints it until the task has ended.
-async fn read_task(client: &Client, array: ObjectId, task: Rc<Task>, order: Order) -> Result<EndedTask, Failure> {
+async fn read_task(
+    client: &Client,
+    array: ObjectId,
+    task: Rc<Task>,
+    ended: Option<JobView>,
+    order: Order,
+) -> Result<EndedTask, Failure> {
     let id = array.of_task(task.number);
     let mut reader = LogReader::new(client, id, OutputForm::Table);
     if order.is_live() {
@@ -369,9 +407,15 @@ async fn read_task(client: &Client, array: ObjectId, task: Rc<Task>, order: Orde
     }
     reader.captured = Some(Vec::new());
     // After a node died, another one may answer that does not know yet how the task has ended, or what it has written.
-    let (job, _) = wait_once(client, id, None).await?;
-    let attempt = job.representative_attempt();
-    let bytes = attempt.map_or(0, |of| of.stdout_bytes.unwrap_or(0) + of.stderr_bytes.unwrap_or(0));
+    let job = match ended {
+        Some(job) => job,
+        None => wait_once(client, id, None).await?.0,
+    };
+    let bytes = output_bytes(&job);
+    // A node reports a success together with the size of the output.
+    if bytes == 0 && job.state == JobState::Succeeded && !job.removed {
+        return Ok(EndedTask { task, job, stdout: Vec::new(), stderr: Vec::new(), returned_bytes: 0, missing: None });
+    }
     let mut missing = None;
     for tries in 1.. {
         let why = match reader.read(false).await? {

@@ -1,16 +1,19 @@
 //! `Journal` notes the submitted tasks of a joblog, so that `--resume` collects those that have run or still run.
 //!
 //! - The joblog has the format of GNU parallel, so the journal is a file in the state directory.
-//! - A task is collected only if its [`fingerprint`] is the same. Otherwise it runs again, as it does without a journal.
+//! - A task is collected only if its fingerprint is the same. Otherwise it runs again, as it does without a journal.
+//! - `--cleanup` removes the task of an earlier command only if that command has synced its output.
 //! - The journal is deleted when all tasks are reported completely.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Once};
 
+use flockwork_model::file::listed;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_views::{JobStage, JobView};
@@ -18,14 +21,17 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 
 use super::files::cleanup::Event;
+use super::fingerprint::{FileState, Fingerprints, OwnFiles};
 use super::input::TaskInput;
 use super::options::ParallelArgs;
+use super::sources::Items;
 use super::task::TaskBuilder;
 use crate::client::Client;
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 use crate::session::Session;
+use crate::submit::input_files::redirected_to;
 use crate::submit::warnings::warn;
 
 /// How many arrays are read at once.
@@ -33,8 +39,25 @@ const MAX_READS: usize = 8;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Line {
-    Submitted { array: ObjectId, cleans_up: bool, tasks: Vec<NotedTask> },
-    Reported { task: u32, delivery: Delivery },
+    Submitted {
+        array: ObjectId,
+        cleans_up: bool,
+        tasks: Vec<NotedTask>,
+    },
+    Reported {
+        task: u32,
+        delivery: Delivery,
+    },
+    /// The output of these reported tasks is on the disk.
+    Synced {
+        tasks: Vec<u32>,
+    },
+    BeforeWrite {
+        files: Vec<FileState>,
+    },
+    AfterWrite {
+        files: Vec<FileState>,
+    },
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -64,11 +87,34 @@ pub(super) struct EarlierTask {
 
 #[derive(Debug, Default)]
 pub(super) struct Journal {
-    file: Option<(PathBuf, File)>,
+    file: RefCell<Option<(PathBuf, File)>>,
     /// The earlier tasks that were not reported, or whose delivery broke.
     open: BTreeMap<u32, EarlierTask>,
-    /// For each earlier array with `--cleanup`, the number of its tasks without a whole delivery.
+    /// For each earlier array with `--cleanup`, the number of its tasks without a whole and synced delivery.
     undelivered: BTreeMap<ObjectId, usize>,
+    /// Those of these tasks that lack only the sync, with their arrays.
+    unsynced: BTreeMap<u32, ObjectId>,
+    own_files: OwnFiles,
+}
+
+/// Notes the new state of files when it is dropped, so also after a failed write.
+pub(super) struct NotedWrite<'a> {
+    journal: &'a Journal,
+    paths: Vec<PathBuf>,
+}
+
+impl NotedWrite<'_> {
+    fn note(&self, line_of: impl FnOnce(Vec<FileState>) -> Line) {
+        if self.journal.is_kept() && !self.paths.is_empty() {
+            self.journal.write(&line_of(self.paths.iter().map(|path| FileState::read(path)).collect()));
+        }
+    }
+}
+
+impl Drop for NotedWrite<'_> {
+    fn drop(&mut self) {
+        self.note(|files| Line::AfterWrite { files });
+    }
 }
 
 impl Journal {
@@ -79,6 +125,18 @@ impl Journal {
         let is_resumed = (args.resume || args.resume_failed) && joblog.metadata().is_ok_and(|found| found.len() > 0);
         if let Err(error) = journal.load(session, joblog, is_resumed) {
             warn_of(&error);
+        }
+        // These files grow until the command ends, and are never inputs.
+        let table = args.output.results.as_ref().map(PathBuf::from);
+        let outputs = [Some(joblog.to_owned()), table, redirected_to(1), redirected_to(2)];
+        let line = Line::BeforeWrite { files: outputs.iter().flatten().map(|path| FileState::absent(path)).collect() };
+        journal.write(&line);
+        journal.replay(line);
+        let unsynced = journal.unsynced.iter().map(|(task, array)| format!("{array}.{task}"));
+        if let Some(tasks) = listed(unsynced, journal.unsynced.len()) {
+            warn(format!(
+                "--cleanup spares the tasks whose output may not have reached the disk: {tasks}; `flockwork logs ID` shows it"
+            ));
         }
         journal
     }
@@ -94,7 +152,7 @@ impl Journal {
         for line in io::read_to_string(&file)?.lines().flat_map(serde_json::from_str) {
             self.replay(line);
         }
-        self.file = Some((path, file));
+        self.file.replace(Some((path, file)));
         Ok(())
     }
 
@@ -110,32 +168,53 @@ impl Journal {
             Line::Reported { task, delivery } => {
                 let Some(earlier) = self.open.remove(&task) else { return };
                 match delivery {
-                    Delivery::Whole => _ = self.undelivered.entry(earlier.array).and_modify(|count| *count -= 1),
+                    Delivery::Whole if self.undelivered.contains_key(&earlier.array) => {
+                        self.unsynced.insert(task, earlier.array);
+                    }
                     Delivery::Broken => {
                         _ = self.open.insert(task, EarlierTask { breaks: earlier.breaks + 1, ..earlier });
                     }
-                    Delivery::Partial => {}
+                    Delivery::Whole | Delivery::Partial => {}
                 }
             }
+            Line::Synced { tasks } => {
+                for array in tasks.iter().filter_map(|task| self.unsynced.remove(task)) {
+                    self.undelivered.entry(array).and_modify(|count| *count -= 1);
+                }
+            }
+            Line::BeforeWrite { files } => files.into_iter().for_each(|file| self.own_files.begin_write(file)),
+            Line::AfterWrite { files } => files.into_iter().for_each(|file| self.own_files.end_write(file)),
         }
     }
 
     pub(super) fn is_kept(&self) -> bool {
-        self.file.is_some()
+        self.file.borrow().is_some()
     }
 
-    pub(super) fn write(&mut self, line: &Line) {
-        let Some((_, file)) = &mut self.file else { return };
+    pub(super) fn fingerprints(&self) -> Option<Fingerprints> {
+        self.is_kept().then(|| Fingerprints::new(self.own_files.clone()))
+    }
+
+    /// Call this before results are written, so that they do not pass for changed inputs.
+    pub(super) fn note_write(&self, paths: Vec<PathBuf>) -> NotedWrite<'_> {
+        let write = NotedWrite { journal: self, paths };
+        write.note(|files| Line::BeforeWrite { files });
+        write
+    }
+
+    pub(super) fn write(&self, line: &Line) {
+        let mut kept = self.file.borrow_mut();
+        let Some((_, file)) = &mut *kept else { return };
         let text = serde_json::to_string(line).map_err(io::Error::from);
         if let Err(error) = text.and_then(|text| file.write_all(format!("\n{text}").as_bytes())) {
             warn_of(&error);
             // After a gap, a report could count for an earlier run of its task.
-            self.file = None;
+            *kept = None;
         }
     }
 
-    pub(super) fn delete(self) {
-        if let Some((path, _)) = self.file {
+    pub(super) fn delete(&self) {
+        if let Some((path, _)) = self.file.take() {
             // Otherwise it goes when it is old.
             let _ = std::fs::remove_file(path);
         }
@@ -171,9 +250,6 @@ impl Journal {
         let client = &session.client()?.persistent();
         let reads = stream::iter(by_array).map(|(array, tasks)| collectable_of(client, array, tasks, repeats_failed));
         let tasks = with_spinner("looking for earlier tasks", reads.buffer_unordered(MAX_READS).try_concat()).await?;
-        if !tasks.is_empty() {
-            note("tasks that --resume collects have the directories and variables of the earlier command");
-        }
         Ok(tasks.into_iter().map(|task| (task.noted.number, task)).collect())
     }
 }
@@ -209,25 +285,24 @@ fn warn_of(error: &io::Error) {
     warn(format!("cannot note the submitted tasks, so --resume would run the unreported ones again: {error}"));
 }
 
-/// Hashes the command of a task, its directory, its block, its paths, and the size and time of the files that it names.
-pub(super) fn fingerprint(builder: &TaskBuilder, input: &TaskInput) -> Result<u64, Failure> {
-    let task = builder.build(input, 1)?;
-    let mut hasher = blake3::Hasher::new();
-    let mut add = |bytes: &[u8]| _ = hasher.update(&bytes.len().to_le_bytes()).update(bytes);
-    add(task.command.as_bytes());
-    add(std::env::current_dir().unwrap_or_default().join(task.dir.unwrap_or_default()).as_os_str().as_bytes());
-    add(input.block.as_deref().unwrap_or_default());
-    for path in &task.returns {
-        add(path.name.as_bytes());
-    }
-    for path in builder.transfers(input)?.iter().chain(builder.paths.shared()) {
-        add(path.local().as_os_str().as_bytes());
-        // The time of a directory changes when results return into it.
-        if let Some(file) = path.local().metadata().ok().filter(std::fs::Metadata::is_file) {
-            add(format!("{} {} {}", file.len(), file.mtime(), file.mtime_nsec()).as_bytes());
+/// Gives each input its fingerprint, and the collectable task that has the same one.
+pub(super) fn match_earlier(
+    inputs: Items<TaskInput>,
+    builder: Arc<TaskBuilder>,
+    fingerprints: Fingerprints,
+    collectable: BTreeMap<u32, EarlierTask>,
+) -> Items<TaskInput> {
+    static NOTICE: Once = Once::new();
+    Box::new(inputs.map(move |input| {
+        let mut input = input?;
+        input.fingerprint = fingerprints.of_task(&builder, &input)?;
+        match collectable.get(&input.number) {
+            Some(task) if task.noted.fingerprint == input.fingerprint => input.earlier = Some(*task),
+            Some(_) => {
+                NOTICE.call_once(|| note("unreported tasks whose command, files or variables have changed run again"));
+            }
+            None => {}
         }
-    }
-    let mut first = [0; 8];
-    hasher.finalize_xof().fill(&mut first);
-    Ok(u64::from_le_bytes(first))
+        Ok(input)
+    }))
 }

@@ -22,7 +22,7 @@ trap : TERM; (shift; exec "$@"); code=$?
 left=$(find . ! -type d ! -name .flockwork-block | sed -n '1,5s/^../ /p; 6s/.*/ .../p' | tr -d '\n')
 say="flockwork: task $PARALLEL_SEQ ran in an empty directory, because $FLOCKWORK_NODE lacks $1"
 if [ -n "$left" ]; then
-    printf '%s\n' "$say. These files are lost:$left; --trc FILE or --return FILE brings a file back" >&2
+    printf '%s\n' "$say. These files are lost:$left; --sync brings them back, and so does --trc FILE" >&2
     [ "$code" != 0 ] || code=126
 elif [ "$code" != 0 ] && [ -e .flockwork-block ]; then printf '%s\n' "$say" >&2; fi
 exit "$code""#;

@@ -8,7 +8,7 @@
 //! | submit the commands as lines of arrays | `environment`, `specs`, `dispatcher`, `termination` |
 //! | send and return their files | `files` |
 //! | report the ended tasks | `follower`, `report`, `joblog`, `results`, `halt` |
-//! | find the tasks of an interrupted command | `journal` |
+//! | find the tasks of an interrupted command | `journal`, `fingerprint` |
 //!
 //! An option works as in GNU parallel, or is refused. `tests/parallel` compares both programs.
 
@@ -17,6 +17,7 @@ mod defaults;
 mod dispatcher;
 mod environment;
 mod files;
+mod fingerprint;
 mod follower;
 mod halt;
 mod input;
@@ -36,6 +37,7 @@ mod template;
 pub(crate) mod termination;
 
 use std::io::BufReader;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -55,6 +57,7 @@ use self::report::Report;
 use self::sources::Items;
 use self::specs::Specs;
 use self::task::TaskBuilder;
+use crate::client::watcher::Watcher;
 use crate::cluster::nodes::members;
 use crate::jobs::logs::write_now;
 use crate::output::error::{Failure, Outcome, exit};
@@ -64,8 +67,8 @@ use crate::session::Session;
 pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome {
     args.check()?;
     let (words, halt) = (Words::split(args), args.halt()?);
-    let journal = Journal::open(session, args);
-    let Inputs { items, builder, names, is_stream } = inputs(session, args, &words, &journal).await?;
+    let journal = Rc::new(Journal::open(session, args));
+    let Inputs { mut items, builder, names, is_stream } = inputs(session, args, &words, &journal).await?;
     if args.output.dry_run {
         return dry_run(session, args, &builder, items).await;
     }
@@ -81,12 +84,19 @@ pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome 
     let mut specs = Specs::new(args, &words.command, builder.has_dirs())?;
     let client = session.client()?.persistent();
     let cleans_up = args.files.cleans_up();
-    let uploader = Arc::new(session.client()?.persistent().with_lease(cleans_up.then_some(SHORT_LEASE)));
+    let uploader =
+        Arc::new(session.client()?.beside(&client).persistent().with_lease(cleans_up.then_some(SHORT_LEASE)));
     // The next command usually needs the project and its data again.
-    let keeps_shared = args.project || !args.data.is_empty();
+    let keeps_shared = args.project_kind().is_some() || !args.data.is_empty();
     let shared_since = (cleans_up && !keeps_shared).then(SystemTime::now);
     let of_shared = if keeps_shared { &client } else { &*uploader };
-    let shared = specs.store_inputs(of_shared, args, &words.command, &builder.paths).await?;
+    let mut fingerprints = journal.fingerprints();
+    let shared = specs.store_inputs(of_shared, args, &words.command, &builder.paths, fingerprints.as_mut()).await?;
+    if let Some(mut fingerprints) = fingerprints {
+        specs.add_settings_to(&mut fingerprints, &words.command);
+        let collectable = journal.collectable(session, args.resume_failed).await?;
+        items = journal::match_earlier(items, Arc::clone(&builder), fingerprints, collectable);
+    }
     let mut inputs = InputQueue::new(items, args.input.pipe);
     if halt.is_some_and(|halt| halt.is_percent) {
         inputs.collect(false).await?;
@@ -110,7 +120,12 @@ pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome 
     let limit = limit(session, args, is_one_by_one || halt.is_some()).await?;
     let pace = Pace { limit, delay, halt, is_one_by_one, has_bar: args.output.bar };
     let known_tasks = inputs.len();
+    if args.sync {
+        specs.stored.warn_of_copies(known_tasks, "--trc");
+    }
     let last_task = if inputs.is_complete() { inputs.iter().last().map(|input| input.number) } else { None };
+    // This request chooses the node. Beside the first upload, each of them could choose another one.
+    let watcher = Watcher::with_events(&client).await;
     if builder.paths.has_transfers() {
         inputs = files::uploads::start(inputs, Arc::clone(&uploader), Arc::clone(&builder), shared, args.input.pipe);
     }
@@ -118,7 +133,7 @@ pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome 
         Plan { inputs, known_tasks, last_task, builder, specs, pace, cleans_up, uploader, shared_since, journal };
     let results = args.output.results.iter().map(Into::into);
     let outputs = results.chain(args.joblog_file().map(Into::into)).collect();
-    dispatcher::run(session, &client, plan, report, outputs).await
+    dispatcher::run(session, watcher, plan, report, outputs).await
 }
 
 /// The numbered inputs of the tasks that must run.
@@ -154,19 +169,10 @@ async fn inputs(session: &Session, args: &ParallelArgs, words: &Words, journal: 
         let files = of_results.as_ref().and_then(|builder| builder.build(input, 1).ok()?.results);
         finished.contains(&input.number) || files.is_some_and(|files| files.stdout.is_file())
     };
-    let collectable = journal.collectable(session, args.resume_failed).await?;
     let broken = journal.broken();
-    let of_journal = journal.is_kept().then(|| Arc::clone(&builder));
     let numbered = items.zip(1..=u32::MAX).map(move |(input, number)| {
-        let mut input = TaskInput { number, ..input? };
-        if is_finished(&input) && !broken.contains(&number) {
-            return Ok(None);
-        }
-        if let Some(builder) = &of_journal {
-            input.fingerprint = journal::fingerprint(builder, &input)?;
-        }
-        input.earlier = collectable.get(&number).copied().filter(|task| task.noted.fingerprint == input.fingerprint);
-        Ok(Some(input))
+        let input = TaskInput { number, ..input? };
+        Ok((!is_finished(&input) || broken.contains(&number)).then_some(input))
     });
     let items = Box::new(numbered.filter_map(Result::transpose));
     Ok(Inputs { items, builder, names, is_stream })

@@ -11,7 +11,7 @@ use super::files::FileArgs;
 use super::halt::HaltRule;
 use super::results::separator_of;
 use crate::output::error::Failure;
-use crate::submit::input_files::InputFile;
+use crate::submit::input_files::{InputFile, ProjectKind};
 
 /// The value of `--wd` that gives each task a new directory.
 pub(super) const OWN_DIR: &str = "...";
@@ -51,6 +51,9 @@ pub(crate) struct ParallelArgs {
     /// Send the current directory, and start each task in a copy of it, as `flockwork submit --project` does
     #[arg(long, conflicts_with = "wd")]
     pub(super) project: bool,
+    /// Run each task in a copy of the current directory, and bring back the files that it creates or changes
+    #[arg(long, conflicts_with = "wd")]
+    pub(super) sync: bool,
     /// Send a file or directory that the tasks only read. They start in directories of their own. May be repeated
     #[arg(long, value_name = "[NAME=]PATH", conflicts_with = "wd")]
     pub(super) data: Vec<InputFile>,
@@ -277,6 +280,10 @@ impl ParallelArgs {
             ),
             (self.output.echoes > 1, "-vv shows the wrappers of GNU parallel, which do not exist here: use -v"),
             (
+                self.sync && self.files.has_files(),
+                "--sync sends and returns the files itself: leave out --transfer, --return, --trc and --basefile",
+            ),
+            (
                 self.project && self.files.has_transfers(),
                 "--project sends the whole directory: leave out --transfer and --transferfile, and use --return for --trc",
             ),
@@ -298,6 +305,10 @@ impl ParallelArgs {
             ),
         ];
         refusals.into_iter().find(|(applies, _)| *applies).map_or(Ok(()), |(_, why)| Err(Failure::usage(why)))
+    }
+
+    pub(super) fn project_kind(&self) -> Option<ProjectKind> {
+        ProjectKind::of_options(self.project, self.sync)
     }
 
     /// Whether the options of GNU parallel give each task a new directory on its node.

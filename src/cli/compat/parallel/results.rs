@@ -90,6 +90,10 @@ pub(super) struct ResultFiles {
 }
 
 impl ResultFiles {
+    pub(super) fn paths(&self) -> [PathBuf; 3] {
+        [self.stdout.clone(), self.stderr.clone(), self.number.clone()]
+    }
+
     pub(super) fn write(&self, number: u32, stdout: &[u8], stderr: &[u8]) -> io::Result<()> {
         if let Some(dir) = self.stdout.parent() {
             std::fs::create_dir_all(dir)?;

@@ -10,6 +10,7 @@ use flockwork_model::spec::{Backoff, Driver, MAX_SPEC_BYTES, Spec, Stdin};
 use super::environment::{Environment, may_hold_function, umask};
 use super::files::columns;
 use super::files::paths::PathTemplates;
+use super::fingerprint::Fingerprints;
 use super::missing_dir::{DirCheck, refuse_left_files};
 use super::options::ParallelArgs;
 use super::task::Task;
@@ -70,7 +71,10 @@ pub(super) struct Specs {
     pub(super) posix_shell: String,
     /// The name that `--process-slot-var` gives.
     slot_variable: Option<String>,
+    variables_hash: u64,
     pub(super) dir_check: DirCheck,
+    /// The files that all tasks get.
+    pub(super) stored: Stored,
 }
 
 impl Specs {
@@ -78,7 +82,7 @@ impl Specs {
     pub(super) fn new(args: &ParallelArgs, command: &[String], has_dirs: bool) -> Result<Self, Failure> {
         let environment = Environment::of_caller(args, &command.join(" "))?;
         let posix_shell = if environment.has_posix_shell() { &environment.shell } else { "/bin/sh" }.to_owned();
-        let Environment { shell, variables: mut env, prelude } = environment;
+        let Environment { shell, variables: mut env, prelude, variables_hash } = environment;
         env.insert(NUMBER_VARIABLE.to_owned(), "{#}".to_owned());
         let dir = args.work_dir();
         let dir = dir.as_deref().filter(|_| !has_dirs).unwrap_or(".");
@@ -86,7 +90,7 @@ impl Specs {
         let cwd_optional = args.work_dir().is_some();
         // The directory may be possible only on the nodes.
         let _ = std::fs::create_dir_all(dir);
-        let program = command.first().and_then(|text| text.split_whitespace().next()).unwrap_or("commands");
+        let program = program_of(command).unwrap_or("commands");
         let nice = args.nice.into_iter().flat_map(|nice| ["nice".to_owned(), "-n".to_owned(), nice.to_string()]);
         let [initial, max] = RETRY_DELAYS;
         let template = Spec {
@@ -108,7 +112,9 @@ impl Specs {
             shell,
             posix_shell,
             slot_variable: args.process_slot_var.clone(),
+            variables_hash,
             dir_check: DirCheck::default(),
+            stored: Stored::default(),
         })
     }
 
@@ -119,8 +125,9 @@ impl Specs {
         args: &ParallelArgs,
         command: &[String],
         paths: &PathTemplates,
+        fingerprints: Option<&mut Fingerprints>,
     ) -> Result<SharedInputs, Failure> {
-        let sends_program = args.project || !args.data.is_empty();
+        let sends_program = args.project_kind().is_some() || !args.data.is_empty();
         if !sends_program && !args.has_own_dirs() {
             return Ok(SharedInputs::default());
         }
@@ -130,20 +137,35 @@ impl Specs {
         let shared = inputs.shared();
         let mut taken_out = inputs.taken_out().clone();
         taken_out.local.extend(args.joblog.iter().map(|file| file.trim_start_matches('+').into()));
-        let project = args.project.then(|| Project::scan(&taken_out)).transpose()?;
+        let project = args.project_kind().map(|kind| Project::scan(kind, &taken_out)).transpose()?;
         if sends_program
             && !paths.has_transfers()
-            && let Some(program) = command.first().and_then(|text| text.split_whitespace().next())
+            && let Some(program) = program_of(command)
         {
             inputs.add_program(here, program, project.as_ref())?;
         }
-        let Stored { files_in, data, .. } = inputs.store_with(Some(client), project.as_ref()).await?;
+        if let Some(fingerprints) = fingerprints {
+            fingerprints.add_common_files(inputs.local_paths().chain(project.iter().flat_map(Project::local_paths)));
+        }
+        self.stored = inputs.store_with(Some(client), project.as_ref()).await?;
+        let Stored { files_in, data, .. } = self.stored.clone();
+        self.template.update_later(|later| later.sync = args.sync);
         (self.template.files_in, self.template.data, self.template.cwd) = (files_in, data, None);
         self.template.cwd_optional = false;
-        if args.project {
+        if args.project_kind().is_some() {
             self.template.submitter_env.clear();
         }
         Ok(shared)
+    }
+
+    /// Adds the settings on which the results of all tasks depend.
+    pub(super) fn add_settings_to(&self, fingerprints: &mut Fingerprints, command: &[String]) {
+        let Spec { cwd, submitter_env, retries, timeout, files_in, .. } = &self.template;
+        let names: Vec<&String> = files_in.keys().collect();
+        fingerprints.add_common((&self.shell, self.variables_hash, &self.slot_variable, submitter_env));
+        fingerprints.add_common((cwd, retries, timeout, names, self.template.later().sync));
+        // A script on a shared disk is among no inputs.
+        fingerprints.add_common_files(program_of(command).filter(|program| program.contains('/')).map(Path::new));
     }
 
     /// Whether an option, the command or an exported function uses a variable with the slot.
@@ -225,6 +247,10 @@ impl Specs {
     }
 }
 
+fn program_of(command: &[String]) -> Option<&str> {
+    command.first()?.split_whitespace().next()
+}
+
 fn line_of(task: &Task) -> String {
     match &task.dir {
         // With `./`, no shell reads the directory as an option or searches it in `CDPATH`.
@@ -248,7 +274,9 @@ mod tests {
             shell: "sh".into(),
             posix_shell: "sh".into(),
             slot_variable: None,
+            variables_hash: 0,
             dir_check: DirCheck::default(),
+            stored: Stored::default(),
         };
         let task = |number| Rc::new(Task { number, command: command.to_owned(), ..Task::default() });
         let tasks: Vec<_> = (1..=tasks).map(task).collect();

@@ -36,6 +36,8 @@ pub(super) struct Task {
     /// The files of `--transfer`.
     pub(super) sent: Option<Sent>,
     pub(super) returns: Vec<FilePath>,
+    /// Whether its changes come back (`--sync`).
+    pub(super) syncs: bool,
     /// Whether the output begins with the command (`-v`).
     pub(super) echoes: bool,
     /// Whether the command is printed to standard error (`-t`).
@@ -46,6 +48,10 @@ impl Task {
     /// Whether the task gets or returns files of its own.
     pub(super) fn has_files(&self) -> bool {
         self.sent.is_some() || !self.returns.is_empty()
+    }
+
+    pub(super) fn returns_files(&self) -> bool {
+        self.syncs || !self.returns.is_empty()
     }
 
     /// Returns the text with which standard output begins.
@@ -86,6 +92,7 @@ pub(super) struct TaskBuilder {
     pub(super) paths: PathTemplates,
     /// Whether tasks keep their inputs.
     has_table: bool,
+    syncs: bool,
     echoes: bool,
     is_verbose: bool,
 }
@@ -116,6 +123,7 @@ impl TaskBuilder {
             has_table: output.results.is_some() && results.is_none(),
             results,
             paths: PathTemplates::new(&args.files, &syntax)?,
+            syncs: args.sync,
             echoes: output.echoes() || output.dry_run,
             is_verbose: output.verbose,
         })
@@ -167,6 +175,7 @@ impl TaskBuilder {
             block_bytes: input.block.as_ref().map_or(0, Vec::len),
             sent: input.sent.clone(),
             returns: self.paths.returns(values)?,
+            syncs: self.syncs,
             echoes: self.echoes,
             is_verbose: self.is_verbose,
         })

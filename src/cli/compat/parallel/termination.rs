@@ -3,6 +3,7 @@
 use flockwork_io::inherited::is_ignored;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
+use crate::client::outage;
 use crate::output::error::Failure;
 
 /// The caught signals, with their numbers.
@@ -14,7 +15,11 @@ impl Termination {
     pub(crate) fn listen(with_hangup: bool) -> Result<Self, Failure> {
         let kinds = [SignalKind::terminate()].into_iter().chain(with_hangup.then(SignalKind::hangup));
         let kinds = kinds.filter(|kind| !is_ignored(kind.as_raw_value()));
-        let caught: std::io::Result<_> = kinds.map(|kind| Ok((kind.as_raw_value(), signal(kind)?))).collect();
+        let catch = |kind: SignalKind| {
+            outage::limit_waiting_after(kind.as_raw_value())?;
+            Ok((kind.as_raw_value(), signal(kind)?))
+        };
+        let caught: std::io::Result<_> = kinds.map(catch).collect();
         caught.map(Self).map_err(|error| Failure::internal(format!("cannot handle signals: {error}")))
     }
 

@@ -2,7 +2,7 @@
 //!
 //! - A task is removed only after it has *arrived*: its files and its output are complete and synced on this machine.
 //! - The removal of an array takes all its tasks along, so all of them must have arrived. Only then are its inputs freed.
-//! - The newest array stays if further arrays will name its inputs.
+//! - An array stays while further arrays will name its inputs.
 //! - A command with little data removes it at its end, with one request for each array.
 
 use std::cell::Cell;
@@ -19,6 +19,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use super::batch::BATCH_BYTES;
 use crate::client::Client;
 use crate::client::watcher::wait_once;
+use crate::compat::parallel::journal::{Journal, Line};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::{joined, note};
 use crate::submit::warnings::warn;
@@ -30,8 +31,8 @@ const MIN_SINGLE_BYTES: u64 = 16 << 10;
 
 #[derive(Debug)]
 pub(in crate::compat::parallel) enum Event {
-    /// `tasks` have not arrived yet. With `shares_inputs`, the next array may name the same stored files.
-    Submitted { array: ObjectId, tasks: Vec<u32>, shares_inputs: bool },
+    /// `tasks` have not arrived yet. The array keeps its inputs stored until the task `kept_until` is submitted.
+    Submitted { array: ObjectId, tasks: Vec<u32>, kept_until: u32 },
     /// An earlier command has submitted the array, and so many of its tasks have not arrived.
     Inherited { array: ObjectId, awaited: usize },
     /// `--resume` collects the task from an earlier array.
@@ -48,6 +49,7 @@ pub(in crate::compat::parallel) enum Event {
 struct Array {
     awaited: usize,
     halted: usize,
+    kept_until: u32,
     /// The arrived tasks that are not removed, with the bytes that they have left.
     arrived: Vec<(u32, u64)>,
 }
@@ -63,9 +65,10 @@ enum Removal {
 struct Cleanup {
     arrays: BTreeMap<ObjectId, Array>,
     awaited: BTreeMap<u32, ObjectId>,
-    with_shared_inputs: Option<ObjectId>,
+    last_submitted: u32,
     /// The bytes of the tasks that have arrived since the last removal.
     new_bytes: u64,
+    unsynced_tasks: Vec<u32>,
     unsynced: Vec<PathBuf>,
     has_ended: bool,
 }
@@ -73,13 +76,14 @@ struct Cleanup {
 impl Cleanup {
     fn handle(&mut self, event: Event) {
         match event {
-            Event::Submitted { array, tasks, shares_inputs } => {
-                self.arrays.entry(array).or_default().awaited += tasks.len();
+            Event::Submitted { array, tasks, kept_until } => {
+                self.arrays.insert(array, Array { awaited: tasks.len(), kept_until, ..Array::default() });
+                self.last_submitted = tasks.last().copied().unwrap_or(self.last_submitted);
                 self.awaited.extend(tasks.into_iter().map(|task| (task, array)));
-                self.with_shared_inputs = shares_inputs.then_some(array);
             }
             Event::Arrived { task, input_bytes, left_bytes, results } => {
                 self.new_bytes += input_bytes + left_bytes;
+                self.unsynced_tasks.push(task);
                 self.unsynced.extend(results);
                 if let Some(array) = self.take_array_of(task) {
                     array.awaited -= 1;
@@ -110,7 +114,7 @@ impl Cleanup {
             let is_done = if self.has_ended {
                 array.awaited == array.halted
             } else {
-                array.awaited == 0 && self.with_shared_inputs != Some(*id)
+                array.awaited == 0 && self.last_submitted >= array.kept_until
             };
             if is_done {
                 removals.push(Removal::Array(*id));
@@ -135,6 +139,7 @@ pub(in crate::compat::parallel) async fn run(
     client: &Client,
     mut events: UnboundedReceiver<Event>,
     common_outputs: Vec<PathBuf>,
+    journal: &Journal,
 ) -> Result<(), Failure> {
     let mut cleanup = Cleanup::default();
     let mut received = Vec::new();
@@ -147,7 +152,9 @@ pub(in crate::compat::parallel) async fn run(
         if cleanup.has_ended {
             removals.extend(failed.drain(..).map(|(removal, _)| removal));
         }
-        if removals.is_empty() {
+        // If this command is killed, the next one cannot sync its output.
+        let owes_sync = journal.is_kept() && !cleanup.unsynced_tasks.is_empty();
+        if removals.is_empty() && !owes_sync {
             continue;
         }
         let paths = [std::mem::take(&mut cleanup.unsynced), common_outputs.clone()].concat();
@@ -155,6 +162,7 @@ pub(in crate::compat::parallel) async fn run(
             Failure::internal(format!("cannot write the output of the tasks: {error}"))
                 .with_hint("`flockwork logs last` shows the output that --cleanup has not removed")
         })?;
+        journal.write(&Line::Synced { tasks: std::mem::take(&mut cleanup.unsynced_tasks) });
         failed.extend(remove_all(client, removals).await);
     }
     if let [(Removal::Array(id) | Removal::Task(id), failure), others @ ..] = &failed[..] {
@@ -212,9 +220,9 @@ mod tests {
         cleanup.poll_removals()
     }
 
-    fn two_tasks(shares_inputs: bool) -> Cleanup {
+    fn two_tasks(kept_until: u32) -> Cleanup {
         let mut cleanup = Cleanup::default();
-        cleanup.handle(Event::Submitted { array: ARRAY, tasks: vec![1, 2], shares_inputs });
+        cleanup.handle(Event::Submitted { array: ARRAY, tasks: vec![1, 2], kept_until });
         cleanup
     }
 
@@ -224,26 +232,28 @@ mod tests {
 
     #[test]
     fn array_goes_only_after_all_its_tasks_have_arrived() {
-        let mut cleanup = two_tasks(false);
+        let mut cleanup = two_tasks(0);
         assert_eq!(after(&mut cleanup, arrived(2, BATCH_BYTES)), [Removal::Task(ARRAY.of_task(2))]);
         assert_eq!(after(&mut cleanup, arrived(1, BATCH_BYTES)), [Removal::Array(ARRAY)]);
     }
 
     #[test]
     fn end_spares_a_task_that_has_not_arrived_unless_it_was_halted() {
-        let mut cleanup = two_tasks(false);
+        let mut cleanup = two_tasks(0);
         assert_eq!(after(&mut cleanup, arrived(1, 1)), []);
         assert_eq!(after(&mut cleanup, Event::End), [Removal::Task(ARRAY.of_task(1))]);
         assert_eq!(after(&mut cleanup, Event::Halted(2)), [Removal::Array(ARRAY)]);
     }
 
     #[test]
-    fn shared_inputs_stay_until_the_next_array_names_them() {
-        let mut cleanup = two_tasks(true);
+    fn shared_inputs_stay_until_their_last_task_is_submitted() {
+        let mut cleanup = two_tasks(4);
         cleanup.handle(arrived(1, 1));
         let last = Event::Arrived { task: 2, input_bytes: BATCH_BYTES, left_bytes: 0, results: Vec::new() };
         assert_eq!(after(&mut cleanup, last), []);
-        let next = Event::Submitted { array: ObjectId(2 << 100), tasks: vec![3], shares_inputs: true };
+        let without_file = Event::Submitted { array: ObjectId(2 << 100), tasks: vec![3], kept_until: 0 };
+        assert_eq!(after(&mut cleanup, without_file), []);
+        let next = Event::Submitted { array: ObjectId(3 << 100), tasks: vec![4], kept_until: 4 };
         assert_eq!(after(&mut cleanup, next), [Removal::Array(ARRAY)]);
     }
 }

@@ -89,11 +89,6 @@ pub(crate) struct PathTemplates {
 }
 
 impl PathTemplates {
-    /// The files that all tasks get.
-    pub(crate) fn shared(&self) -> impl Iterator<Item = &FilePath> {
-        self.basefiles.iter().chain(&self.common)
-    }
-
     pub(in crate::compat::parallel) fn new(args: &FileArgs, syntax: &Syntax) -> Result<Self, Failure> {
         let mut paths = Self::default();
         if args.transfer || !args.trc.is_empty() && args.transferfile.is_empty() {

@@ -1,8 +1,8 @@
-//! Copies the files of `--return` to this machine when their task has ended.
+//! Copies the files of `--return` and `--sync` to this machine when their task has ended.
 
-use std::cell::RefCell;
+use std::cell::{LazyCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,20 +14,28 @@ use flockwork_model::notes::NO_MATCH;
 use flockwork_views::JobView;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, Semaphore};
 
 use crate::client::Client;
 use crate::client::watcher::wait_once;
 use crate::cluster::nodes::members;
+use crate::compat::parallel::journal::Journal;
 use crate::compat::parallel::task::Task;
 use crate::jobs::fetch::named::{Copied, copy_named};
+use crate::jobs::fetch::sync::SyncedDir;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 use crate::submit::input_files::WrittenInParts;
 use crate::submit::warnings::warn;
 
-/// The number of tasks whose files are copied at once.
-const MAX_AT_ONCE: usize = 16;
+/// The number of tasks whose files are copied at once. A small file takes three round trips, and hardly uses the link.
+const MAX_AT_ONCE: usize = 48;
+
+/// A download of many files or bytes counts as so many tasks. It needs several connections, or fills the link.
+const LARGE_WEIGHT: usize = 3;
+
+/// Up to this size, a download takes about as long as its round trips.
+pub(in crate::compat::parallel) const SMALL_BYTES: u64 = 256 << 10;
 
 /// A node below this feature level may list the files of a task as they were before its end.
 const CURRENT_LISTS_LEVEL: u16 = 6;
@@ -36,17 +44,19 @@ const FINAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_FINAL_CHECKS: u32 = 10;
 
 /// The state that all downloads share.
-#[derive(Default)]
 struct Shared {
+    free_weight: Semaphore,
+    journal: Rc<Journal>,
     written: RefCell<WrittenInParts>,
+    synced_dir: LazyCell<SyncedDir>,
     cleans_up: bool,
     has_old_node: OnceCell<bool>,
     /// The tasks of which the cluster may have further files.
     doubtful: RefCell<BTreeSet<u32>>,
 }
 
-/// The number of a task, and the size of its copied files.
-pub(crate) type Returned = (u32, Result<u64, Failure>);
+/// The number of a task, its job, and the size of its copied files.
+pub(crate) type Returned = (u32, Result<(JobView, u64), Failure>);
 
 /// The downloads of one command. They are stored futures, so the caller may stop waiting at any time.
 pub(in crate::compat::parallel) struct Returns<'a> {
@@ -62,12 +72,20 @@ pub(in crate::compat::parallel) struct Returns<'a> {
 
 impl<'a> Returns<'a> {
     /// With `is_serial`, the file of a later task replaces that of an earlier one.
-    pub(crate) fn new(client: &'a Client, is_serial: bool, cleans_up: bool) -> Self {
+    pub(crate) fn new(client: &'a Client, is_serial: bool, cleans_up: bool, journal: Rc<Journal>) -> Self {
         let most = if is_serial { 1 } else { MAX_AT_ONCE };
         Self {
             client,
             most,
-            shared: Rc::new(Shared { cleans_up, ..Shared::default() }),
+            shared: Rc::new(Shared {
+                free_weight: Semaphore::new(MAX_AT_ONCE),
+                journal,
+                written: RefCell::default(),
+                synced_dir: LazyCell::new(SyncedDir::current),
+                cleans_up,
+                has_old_node: OnceCell::new(),
+                doubtful: RefCell::default(),
+            }),
             waiting: BTreeMap::new(),
             copying: FuturesUnordered::new(),
             ended: VecDeque::new(),
@@ -110,7 +128,8 @@ impl<'a> Returns<'a> {
             let shared = Rc::clone(&self.shared);
             let copying = async move {
                 let copied = copy(client, array.of_task(number), &task, &shared).await;
-                let message = |why| format!("--return of task {number}: {why}");
+                let option = if task.syncs { "--sync" } else { "--return" };
+                let message = |why| format!("{option} of task {number}: {why}");
                 (number, copied.map_err(|failure| Failure { message: message(failure.message), ..failure }))
             };
             self.copying.push(copying.boxed_local());
@@ -122,11 +141,22 @@ impl<'a> Returns<'a> {
 /// Copies the files that the task has left. Also returns whether the cluster may have more of them.
 async fn copy_left(client: &Client, job: &JobView, task: &Task, shared: &Shared) -> Result<(Copied, bool), Failure> {
     let paths: Vec<(&Path, &str)> = task.returns.iter().map(|path| (path.root.as_path(), path.name.as_str())).collect();
-    let mut copied = copy_named(client, job, &paths, &shared.written).await?;
+    let before_write = async |local: Vec<PathBuf>, bytes: u64| {
+        let weight = if bytes > SMALL_BYTES { LARGE_WEIGHT } else { local.len().min(LARGE_WEIGHT) };
+        let turn = shared.free_weight.acquire_many(weight as u32).await;
+        if !task.syncs {
+            shared.written.borrow_mut().add(local.iter().cloned());
+        }
+        (turn, shared.journal.note_write(local))
+    };
+    if task.syncs {
+        return Ok((shared.synced_dir.copy_task(client, job, &before_write).await?, false));
+    }
+    let mut copied = copy_named(client, job, &paths, &before_write).await?;
     let may_be_stale = !copied.missing.is_empty() && *shared.has_old_node.get_or_init(|| has_old_node(client)).await;
     if may_be_stale && job.state == JobState::Succeeded && !confirms_absence(job, &copied.missing) {
         let is_final = becomes_final(client, job.id).await?;
-        copied = copy_named(client, job, &paths, &shared.written).await?;
+        copied = copy_named(client, job, &paths, &before_write).await?;
         if !is_final && let Some(names) = listed(copied.missing.iter().cloned(), copied.missing.len()) {
             return Err(Failure::new(Kind::Unreachable, format!("no node in reach knows whether it has left {names}")));
         }
@@ -142,7 +172,7 @@ async fn copy_left(client: &Client, job: &JobView, task: &Task, shared: &Shared)
 }
 
 /// A file that the task has not written is no failure, as in GNU parallel.
-async fn copy(client: &Client, id: ObjectId, task: &Task, shared: &Shared) -> Result<u64, Failure> {
+async fn copy(client: &Client, id: ObjectId, task: &Task, shared: &Shared) -> Result<(JobView, u64), Failure> {
     let advise = |failure: Failure, name: String| {
         // `Failed` would tell `--resume` that the cluster lacks the files.
         let failure = if failure.kind == Kind::Failed { Failure { kind: Kind::Internal, ..failure } } else { failure };
@@ -171,7 +201,7 @@ async fn copy(client: &Client, id: ObjectId, task: &Task, shared: &Shared) -> Re
         let hint = if copied.is_rescued { format!("{rescue}; these have returned already") } else { rescue };
         return Err(Failure::new(Kind::Failed, reason).with_hint(hint));
     }
-    Ok(copied.bytes)
+    Ok((job, copied.bytes))
 }
 
 /// Whether the node of the task has noted for each of these names that there was no such file.

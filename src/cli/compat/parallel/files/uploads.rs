@@ -58,7 +58,7 @@ pub(crate) struct StoredBatch {
     client: Arc<Client>,
     /// The wall clock also counts the time in which this machine sleeps.
     stored: Mutex<(FileRef, SystemTime)>,
-    /// Whether an array has named the directory. `cleanup` then keeps such an array until `last_task` is submitted.
+    /// Whether an array has named the directory. `cleanup` then keeps that array until `last_task` is submitted.
     is_named: AtomicBool,
     pub(crate) last_task: u32,
     _share: Option<Share>,
