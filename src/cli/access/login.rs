@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use flockwork_io::https::key_hash;
+use flockwork_io::routes::main_ip;
 use flockwork_model::invite::Token;
 use flockwork_model::roster::Role;
 use flockwork_model::time::duration;
@@ -22,6 +23,7 @@ use crate::cluster::nodes::members;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, note, printable};
 use crate::session::Session;
+use crate::settings::config::{Setting, Source};
 use crate::settings::login::{Login, TOKEN_VARIABLE};
 
 /// `flockwork login`.
@@ -40,20 +42,36 @@ pub(crate) async fn login(session: &Session, args: &LoginArgs) -> Outcome {
     if token.addresses.is_empty() {
         token.addresses.clone_from(&session.addresses.value);
     }
-    let login = Login { token, is_from_environment: true };
-    let client = Client::new(&login.token.addresses, Some(&login))?;
-    client.summary().raw().await?;
-    let stored = session.state.write_login(&login.token);
-    stored.map_err(|error| Failure::internal(format!("cannot store the token: {error}")))?;
+    client_with(&token)?.summary().raw().await?;
+    store(session, &token)?;
+    announce(session, &token);
+    Ok(exit::SUCCESS)
+}
+
+/// Returns a client of the nodes that a token names, whatever login and addresses this machine has.
+pub(crate) fn client_with(token: &Token) -> Result<Client, Failure> {
+    Client::new(&token.addresses, Some(&Login { token: token.clone(), is_from_environment: true }))
+}
+
+pub(crate) fn store(session: &Session, token: &Token) -> Result<(), Failure> {
+    session.state.write_login(token).map_err(|error| Failure::internal(format!("cannot store the token: {error}")))
+}
+
+/// Tells the user of a new login, and of the settings that override it.
+pub(crate) fn announce(session: &Session, token: &Token) {
     note(&format!(
         "logged in to cluster {}; all commands now use {}",
-        login.token.cluster.short(),
-        login.token.addresses.join(", ")
+        token.cluster.short(),
+        token.addresses.join(", ")
     ));
     if std::env::var_os(TOKEN_VARIABLE).is_some() {
         note(&format!("{TOKEN_VARIABLE} is set, and has precedence"));
     }
-    Ok(exit::SUCCESS)
+    let Setting { value, source } = &session.addresses;
+    if matches!(source, Source::Environment | Source::File) && *value != token.addresses {
+        let setting = if *source == Source::File { "`addr` in the settings file" } else { "FLOCKWORK_ADDR" };
+        note(&format!("{setting} names {}, and has precedence", value.join(", ")));
+    }
 }
 
 pub(crate) fn logout(session: &Session) -> Outcome {
@@ -112,14 +130,9 @@ pub(crate) async fn token(session: &Session, command: &TokenCommand) -> Outcome 
                     ));
                     // Other users of a machine can see the arguments of a program, but not those of the shell's `echo`.
                     printer.line(&format!("echo {} | flockwork login", created.login))?;
-                    let addresses = created.login.split_once('@').map_or("", |(_, addresses)| addresses);
-                    if addresses.split(',').all(is_loopback) {
-                        note(
-                            "warning: other machines cannot reach this node; start it with --http and an address of its machine",
-                        );
-                    }
                 }
             }
+            explain_loopback(created.login.split_once('@').map_or("", |(_, addresses)| addresses));
             if *role == Role::Submit && !created.is_isolated {
                 note(&format!(
                     "warning: this node does not run as root, so jobs of {} run as its own user, and can control the cluster",
@@ -155,6 +168,21 @@ pub(crate) async fn token(session: &Session, command: &TokenCommand) -> Outcome 
         }
     }
     Ok(exit::SUCCESS)
+}
+
+/// Says how other machines reach a node that a new token names by a loopback address.
+fn explain_loopback(addresses: &str) {
+    let mut parsed = addresses.split(',').filter_map(|address| address.parse::<SocketAddr>().ok());
+    let Some(local) = parsed.find(|address| address.ip().is_loopback()) else { return };
+    let port = local.port();
+    let open = main_ip().map_or_else(|| format!("ADDRESS:{port}"), |ip| SocketAddr::new(ip, port).to_string());
+    let host = main_ip().map_or_else(|| "HOST".to_owned(), |ip| ip.to_string());
+    let others = if addresses.split(',').all(is_loopback) { "" } else { ", but the token names other nodes too" };
+    note(&format!("warning: other machines cannot reach this node at {local}{others}. To reach it from elsewhere:"));
+    note(&format!(
+        "  start it with `--http {open}` (a service: `flockwork node --install --http {open}`), and create the token again"
+    ));
+    note(&format!("  or keep a tunnel open on the other machine: ssh -N -L {local}:{local} {host}"));
 }
 
 fn is_loopback(address: &str) -> bool {

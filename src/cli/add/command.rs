@@ -3,7 +3,7 @@
 //! - The arguments and the cluster are checked before any host is contacted.
 //! - All logins come before the first progress bar, and only one `ssh` at a time may prompt.
 
-use std::io::IsTerminal;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -11,20 +11,20 @@ use clap::Args;
 use flockwork_views::{ClusterSettingsView, InviteView};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 
+use super::host::Host;
 use super::messages::{InstallRequest, RunningNode, ServiceKind};
-use super::node_options;
-use super::program::{HostFacts, Program};
+use super::program::HostFacts;
 use super::ssh::{self, Connection, Prompts};
+use super::{new_cluster, node_options, program_files};
 use crate::client::Client;
 use crate::cluster::nodes::members;
 use crate::local::node_process::quoted;
 use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{OutputForm, Printer, Tone, add_bar, note, printable};
+use crate::output::render::{OutputForm, Printer, Tone, note, printable};
 use crate::session::Session;
 
 /// How many connections are open at once. Each takes a process and three file descriptors.
@@ -34,31 +34,43 @@ const MAX_PENDING_LOGINS: usize = 8;
 const LOGIN_PAUSES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(1), Duration::from_secs(3)];
 
 /// How many hosts are installed at once. Their copies share the network of this machine.
-const MAX_INSTALLS: usize = 8;
+pub(super) const MAX_INSTALLS: usize = 8;
 /// How long an invite is valid. Each host gets one that has at least half of this time left.
 const INVITE_VALIDITY: Duration = Duration::from_mins(10);
 /// How long the cluster may take to see a node that is ready.
 const ALIVE_TIMEOUT: Duration = Duration::from_mins(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// `flockwork add`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AddArgs {
     /// Machines as `ssh` names them; an alias of ~/.ssh/config works too
     #[arg(value_name = "USER@HOST", required = true, value_parser = ssh::destination)]
-    hosts: Vec<String>,
-    /// Program to copy, for hosts with another processor or an older system [default: this one]
-    #[arg(long, value_name = "FILE")]
-    program: Option<PathBuf>,
+    pub(super) hosts: Vec<String>,
+    /// Found a cluster on these hosts, and log this machine in. No node runs here
+    #[arg(long)]
+    new_cluster: bool,
+    /// Binary, archive or directory of packages. May be repeated: each host gets the first that fits [default: this program]
+    #[arg(long, value_name = "PATH")]
+    program: Vec<PathBuf>,
     /// Setting for `ssh -o`, such as IdentityFile=key.pem. May be repeated
     #[arg(long = "ssh-option", value_name = "NAME=VALUE")]
-    ssh_options: Vec<String>,
+    pub(super) ssh_options: Vec<String>,
     /// Options of `flockwork node` on each host [default: those of the host's last `add`]
     #[arg(last = true, value_name = "NODE_OPTIONS")]
-    node_options: Vec<String>,
+    pub(super) node_options: Vec<String>,
 }
 
 impl AddArgs {
+    /// Returns the request for one host, without an invite.
+    pub(super) fn request_for(&self, host: &str) -> InstallRequest {
+        InstallRequest {
+            options: self.node_options.clone(),
+            command: Some(self.command_for(host)),
+            ..InstallRequest::default()
+        }
+    }
+
     /// Returns this command for one host, up to the options of the node.
     fn command_for(&self, host: &str) -> String {
         let program = self.program.iter().map(|file| format!("--program={}", file.display()));
@@ -83,41 +95,82 @@ async fn add_all(session: &Session, args: &AddArgs) -> Outcome {
         return Err(Failure::usage(format!("the host {host} is named twice")));
     }
     node_options::check(&args.node_options, args.hosts.len())?;
-    let program = Program::read(args.program.as_deref())?;
+    if args.new_cluster && args.hosts.len() > MAX_CONNECTIONS {
+        return Err(Failure::usage(format!(
+            "--new-cluster takes at most {MAX_CONNECTIONS} hosts, not {}",
+            args.hosts.len()
+        ))
+        .with_hint("add the others afterwards, without this option"));
+    }
+    let programs = program_files::read(&args.program)?;
+    let mut report = Report { printer: session.printer, hosts: &args.hosts, results: BTreeMap::new(), added: 0 };
+    if args.new_cluster {
+        if let Err(failure) = new_cluster::found(session, args, &programs, &mut report).await {
+            report.print_json()?;
+            return Err(failure);
+        }
+        return report.finish();
+    }
     let cluster = Cluster::inspect(session.client()?.persistent()).await?;
-    let (mut results, mut failed) = (Vec::new(), 0);
+    let add_host = async |name: &str, login| {
+        let mut host = Host::prepare(name, login, &programs).await?;
+        let node = cluster.admit(&mut host, args.request_for(name)).await;
+        host.close().await;
+        node
+    };
     for hosts in args.hosts.chunks(MAX_CONNECTIONS) {
         let mut logins: Vec<_> = hosts.iter().zip(log_in(hosts, &args.ssh_options).await).collect();
         // Failures are reported at once.
         logins.sort_by_key(|(_, login)| login.is_ok());
-        let installs = stream::iter(logins).map(async |(host, login)| match login {
-            Ok((connection, facts)) => (host, add_host(host, connection, &facts, &program, &cluster, args).await),
-            Err(failure) => (host, Err(failure)),
-        });
+        let installs = stream::iter(logins).map(async |(host, login)| (host, add_host(host, login).await));
         let mut installs = installs.buffer_unordered(MAX_INSTALLS);
         while let Some((host, result)) = installs.next().await {
-            // A closed output pipe must not leave the other hosts half done, or hide a failure.
-            match print_result(session.printer, host, &result) {
-                Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => return Err(error.into()),
-                Ok(()) | Err(_) => {}
-            }
-            failed += usize::from(result.is_err());
-            results.push((args.hosts.iter().position(|named| named == host), result_json(host, &result)));
+            report.add(host, &result)?;
         }
     }
-    if session.printer.form == OutputForm::Json {
-        results.sort_by_key(|(position, _)| *position);
-        let hosts: Vec<Value> = results.into_iter().map(|(_, result)| result).collect();
-        session.printer.json(&json!({ "hosts": hosts }))?;
+    report.finish()
+}
+
+/// Prints the result of each host when it is known, and a summary at the end.
+pub(super) struct Report<'a> {
+    printer: Printer,
+    hosts: &'a [String],
+    results: BTreeMap<String, Value>,
+    added: usize,
+}
+
+impl Report<'_> {
+    pub(super) fn add(&mut self, host: &str, result: &Result<RunningNode, Failure>) -> std::io::Result<()> {
+        self.added += usize::from(result.is_ok());
+        self.results.insert(host.to_owned(), result_json(host, result));
+        // A closed output pipe must not leave the other hosts half done, or hide a failure.
+        match print_result(self.printer, host, result) {
+            Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(error),
+            Ok(()) | Err(_) => Ok(()),
+        }
     }
-    if failed > 0 && args.hosts.len() > 1 {
-        note(&format!("{failed} of {} hosts failed; it is safe to repeat the command", args.hosts.len()));
+
+    fn print_json(&self) -> std::io::Result<()> {
+        if self.printer.form != OutputForm::Json {
+            return Ok(());
+        }
+        let skipped = Err(Failure::new(Kind::Failed, "the command has ended before this host was added"));
+        let result = |host: &String| self.results.get(host).cloned().unwrap_or_else(|| result_json(host, &skipped));
+        self.printer.json(&json!({ "hosts": self.hosts.iter().map(result).collect::<Vec<_>>() }))
     }
-    Ok(if failed == 0 { exit::SUCCESS } else { exit::FAILED })
+
+    fn finish(self) -> Outcome {
+        self.print_json()?;
+        let failed = self.hosts.len() - self.added;
+        if failed > 0 && self.hosts.len() > 1 {
+            note(&format!("{failed} of {} hosts failed; it is safe to repeat the command", self.hosts.len()));
+        }
+        Ok(if failed == 0 { exit::SUCCESS } else { exit::FAILED })
+    }
 }
 
 /// Connects to all hosts at once. Hosts that need an answer of the user get a second try, one after the other.
-async fn log_in(hosts: &[String], options: &[String]) -> Vec<Result<(Connection, HostFacts), Failure>> {
+pub(super) async fn log_in(hosts: &[String], options: &[String]) -> Vec<Result<(Connection, HostFacts), Failure>> {
     let can_prompt = ssh::can_prompt();
     if let [host] = hosts {
         note(&format!("connecting to {host}"));
@@ -143,43 +196,6 @@ async fn log_in(hosts: &[String], options: &[String]) -> Vec<Result<(Connection,
         }
     }
     logins
-}
-
-async fn add_host(
-    host: &str,
-    mut connection: Connection,
-    facts: &HostFacts,
-    program: &Program,
-    cluster: &Cluster,
-    args: &AddArgs,
-) -> Result<RunningNode, Failure> {
-    program.check(facts)?;
-    let bar = add_bar(ProgressBar::new(program.bytes.len() as u64).with_finish(ProgressFinish::AndClear));
-    let show = |step: &str, details: &str| {
-        let style = ProgressStyle::with_template(&format!("{{spinner}} {{msg}} {details}"));
-        bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()));
-        bar.set_message(format!("{host}: {step}"));
-        bar.enable_steady_tick(POLL_INTERVAL);
-        if !std::io::stderr().is_terminal() {
-            note(&format!("{host}: {step}"));
-        }
-    };
-    let missing = Some(program).filter(|program| !program.is_installed_on(facts));
-    if missing.is_some() {
-        show("copying the program", "{bytes}/{total_bytes}");
-    }
-    connection.provide(missing, &bar).await?;
-    show("waiting for the node", "{elapsed}");
-    let request = InstallRequest {
-        invite: cluster.invite().await?,
-        cluster_options: cluster.options.clone(),
-        options: args.node_options.clone(),
-        set_elsewhere: node_options::parse(&cluster.options).into_keys().collect(),
-        command: Some(args.command_for(host)),
-    };
-    let node = connection.install(&request).await?;
-    cluster.wait_until_alive(&node).await?;
-    Ok(node)
 }
 
 pub(super) fn print_result(printer: Printer, host: &str, result: &Result<RunningNode, Failure>) -> std::io::Result<()> {
@@ -232,7 +248,7 @@ pub(super) fn result_json(host: &str, result: &Result<RunningNode, Failure>) -> 
 }
 
 /// The cluster that the hosts join.
-struct Cluster {
+pub(super) struct Cluster {
     client: Client,
     /// See [`InstallRequest::cluster_options`].
     options: Vec<String>,
@@ -242,12 +258,18 @@ struct Cluster {
 
 impl Cluster {
     /// Reads the settings of the cluster, and checks that other machines can join it.
-    async fn inspect(client: Client) -> Result<Self, Failure> {
+    pub(super) async fn inspect(client: Client) -> Result<Self, Failure> {
         const START: &str =
             "`flockwork node --install --listen ADDRESS:7071`, with an address that the hosts can reach";
         let list = client.membership().await.map_err(|failure| {
             let is_unreachable = failure.kind == Kind::Unreachable;
-            if is_unreachable { failure.with_hint(format!("start the first node: {START}")) } else { failure }
+            if is_unreachable {
+                failure.with_hint(format!(
+                    "start the first node: {START}. For a cluster without this machine, add --new-cluster"
+                ))
+            } else {
+                failure
+            }
         })?;
         let Some(own) = list.members.iter().find(|member| member.id == list.node) else {
             return Err(Failure::internal("the node does not list itself as a member"));
@@ -266,6 +288,20 @@ impl Cluster {
             format!("--forget-after={:.0}ms", forget_after_seconds * 1_000.0),
         ];
         Ok(Self { client, options, invite: Mutex::new((Instant::now(), invite)) })
+    }
+
+    /// Starts the node of a host with an invite and the options of the cluster, and waits until it is alive.
+    pub(super) async fn admit(&self, host: &mut Host, request: InstallRequest) -> Result<RunningNode, Failure> {
+        let _progress = host.show_step("waiting for the node");
+        let request = InstallRequest {
+            invite: self.invite().await?,
+            cluster_options: self.options.clone(),
+            set_elsewhere: node_options::parse(&self.options).into_keys().collect(),
+            ..request
+        };
+        let node = host.install(request).await?;
+        self.wait_until_alive(&node).await?;
+        Ok(node)
     }
 
     async fn invite(&self) -> Result<String, Failure> {

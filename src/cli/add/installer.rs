@@ -9,7 +9,7 @@
 
 use std::fs;
 use std::io::{BufRead, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
@@ -17,13 +17,14 @@ use super::login_shell;
 use crate::output::render::note;
 use flockwork_io::binary;
 use flockwork_io::private;
+use serde_json::Value;
 
 use super::launcher::{parse_invite, with_settings};
-use super::messages::{InstallAnswer, InstallRequest, MARKER, RunningNode, ServiceKind};
+use super::messages::{InstallAnswer, InstallRequest, MARKER, Request, RunningNode, ServiceKind, Survey};
 use super::node_options::MergedOptions;
 use super::service_files::{ServiceFiles, ServiceSettings, cannot_write};
 use super::systemd::{self, Systemd};
-use super::{detached, node_options, tools};
+use super::{detached, host_addresses, membership, node_options, tools};
 use crate::local::node_process::Announcement;
 use crate::node::remembered;
 use crate::output::error::{Failure, Kind, exit};
@@ -35,21 +36,45 @@ const READY_TIMEOUT: Duration = Duration::from_mins(2);
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Answers the request on standard input, and returns the exit code.
+/// Answers the requests on standard input, and returns the exit code for the last one.
 pub(super) fn install() -> u8 {
-    let (answer, code) = match read_request().and_then(start_node) {
-        Ok(node) => (InstallAnswer::Running(node), exit::SUCCESS),
-        Err(Failure { message, hint, .. }) => (InstallAnswer::Failed { message, hint }, exit::FAILED),
-    };
-    let line = serde_json::to_string(&answer).unwrap_or_default();
-    writeln!(std::io::stdout(), "{MARKER}{line}").map_or(exit::FAILED, |()| code)
+    let mut code = exit::FAILED;
+    for line in std::io::stdin().lock().lines().map_while(Result::ok) {
+        let answer = answer(&line);
+        code = if answer.is_ok() { exit::SUCCESS } else { exit::FAILED };
+        let answer = answer.unwrap_or_else(|Failure { message, hint, .. }| InstallAnswer::Failed { message, hint });
+        if writeln!(std::io::stdout(), "{MARKER}{}", serde_json::to_string(&answer).unwrap_or_default()).is_err() {
+            return exit::FAILED;
+        }
+    }
+    code
 }
 
-fn read_request() -> Result<InstallRequest, Failure> {
-    let mut line = String::new();
-    let read = std::io::stdin().lock().read_line(&mut line);
-    read.and_then(|_| Ok(serde_json::from_str(&line)?))
-        .map_err(|error| Failure::usage(format!("standard input has no request of `flockwork add`: {error}")))
+fn answer(line: &str) -> Result<InstallAnswer, Failure> {
+    let request = serde_json::from_str(line)
+        .map_err(|error| Failure::usage(format!("standard input has no request of `flockwork add`: {error}")))?;
+    match request {
+        Request::Survey { options } => survey(options).map(InstallAnswer::Survey),
+        Request::Token { name } => membership::admin_token(&ServiceFiles::of_user()?, &name).map(InstallAnswer::Token),
+        Request::Install(request) => start_node(request).map(InstallAnswer::Running),
+    }
+}
+
+/// Changes nothing on the host.
+fn survey(options: Vec<String>) -> Result<Survey, Failure> {
+    let files = ServiceFiles::of_user()?;
+    let earlier = files.read_settings()?;
+    let (mut settings, _) =
+        new_settings(InstallRequest { options, ..InstallRequest::default() }, earlier.as_ref(), &files);
+    settings.variables.clear();
+    let mut shown = check_settings(&own_program()?, &settings, &files)?;
+    let data_dir: String = serde_json::from_value(shown["data_dir"]["value"].take())?;
+    let membership = membership::read(earlier.as_ref(), &files.home.join(&data_dir))?;
+    Ok(Survey { membership, data_dir, ssh_ip: host_addresses::ssh_ip() })
+}
+
+fn own_program() -> Result<PathBuf, Failure> {
+    std::env::current_exe().map_err(|error| failed(format!("the program's path is unknown: {error}")))
 }
 
 pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure> {
@@ -62,6 +87,7 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
     let earlier = files.read_settings()?;
     let (mut service, mut was_running) = Service::choose(&files)?;
     let gpu_choice = gpu_choice(&request, earlier.as_ref());
+    let new_cluster = request.new_cluster.clone();
     let (mut settings, dropped_options) = new_settings(request, earlier.as_ref(), &files);
     let of_login = std::mem::take(&mut settings.variables);
     if was_running
@@ -73,13 +99,18 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
         return Err(failed("a node of another cluster runs there")
             .with_hint(format!("drain it, stop it with `{}`, and repeat the command", service.stop_command())));
     }
-    let own_program = std::env::current_exe();
-    let own_program = own_program.map_err(|error| failed(format!("the program's path is unknown: {error}")))?;
+    let own_program = own_program()?;
     if was_running && earlier.as_ref().is_some_and(|earlier| earlier.invite.is_empty()) {
         // The first node needs no invite, and one of another cluster would keep it from its next start.
         settings.invite.clear();
     }
-    let inherited = check_settings(&own_program, &settings, &files)?;
+    let mut shown = check_settings(&own_program, &settings, &files)?;
+    if let Some(hosts) = new_cluster
+        && earlier.is_none()
+    {
+        host_addresses::choose(&mut settings, &shown, &hosts)?;
+    }
+    let inherited: Vec<String> = serde_json::from_value(shown["inherit_env"]["value"].take())?;
     settings.variables = of_login.into_iter().filter(|(name, _)| inherited.contains(name)).collect();
     settings.variables.extend(gpu_choice);
     let has_new_program = install_program(&own_program, &files.program())?;
@@ -109,7 +140,7 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
         }
     };
     let at_boot = service.start_at_boot();
-    let Some(Announcement { node, name, .. }) = announcement else {
+    let Some(Announcement { node, name, http_addr, .. }) = announcement else {
         let time = humantime::format_duration(READY_TIMEOUT);
         let dropped = dropped_options.map(|warning| format!("; {warning}")).unwrap_or_default();
         return Err(failed(format!("the node is not ready after {time}, and keeps trying{dropped}"))
@@ -139,7 +170,15 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
     {
         warnings.push(format!("needrestart may stop the node's jobs after an update of the system: {failure}"));
     }
-    Ok(RunningNode { node, name, service: service.kind(), was_running, survives_reboot: at_boot.is_ok(), warnings })
+    Ok(RunningNode {
+        node,
+        name,
+        service: service.kind(),
+        was_running,
+        survives_reboot: at_boot.is_ok(),
+        warnings,
+        http: http_addr.parse().ok(),
+    })
 }
 
 /// Stops the node of this machine for good. Other machines with the same home directory keep theirs.
@@ -191,17 +230,18 @@ fn new_settings(
     earlier: Option<&ServiceSettings>,
     files: &ServiceFiles,
 ) -> (ServiceSettings, Option<String>) {
-    let InstallRequest { invite, cluster_options, options, set_elsewhere, command } = request;
+    let InstallRequest { invite, cluster_options, options, set_elsewhere, command, .. } = request;
     let merged = MergedOptions::of(earlier.map_or(&[], |earlier| &earlier.options), &options, &set_elsewhere);
     let variables = login_shell::variables();
     let path = login_shell::path(&variables, &files.program(), &files.home);
-    let data_dir = match earlier {
-        Some(earlier) => earlier.defaults.iter().find(|option| option.starts_with("--data-dir=")).cloned(),
-        None => files.data_dir_option(),
+    let is_of_host = |option: &&String| option.starts_with("--data-dir=") || option.starts_with("--http=");
+    let of_host: Vec<String> = match earlier {
+        Some(earlier) => earlier.defaults.iter().filter(is_of_host).cloned().collect(),
+        None => files.data_dir_option().into_iter().collect(),
     };
     let (invite, defaults) = match earlier.filter(|_| invite.is_empty()) {
         Some(earlier) => (earlier.invite.clone(), earlier.defaults.clone()),
-        None => (invite, cluster_options.into_iter().chain(data_dir).collect()),
+        None => (invite, cluster_options.into_iter().chain(of_host).collect()),
     };
     let options = remembered::words(&merged.options).collect();
     let warning = merged.warning(command.as_deref().unwrap_or("flockwork node --install"));
@@ -209,14 +249,14 @@ fn new_settings(
 }
 
 /// Checks the settings as the node would. A running node would otherwise fail only at its next start. Returns the
-/// names of `inherit_env`.
-fn check_settings(program: &Path, settings: &ServiceSettings, files: &ServiceFiles) -> Result<Vec<String>, Failure> {
+/// `value` and the `source` of each setting, by its name.
+fn check_settings(program: &Path, settings: &ServiceSettings, files: &ServiceFiles) -> Result<Value, Failure> {
     let output =
         with_settings(program, &["config", "show", "--output", "json"], settings, files).stdin(Stdio::null()).output();
     let output = output.map_err(|error| failed(format!("cannot check the settings: {error}")))?;
     if output.status.success() {
-        let mut shown: serde_json::Value = serde_json::from_slice(&output.stdout)?;
-        return Ok(serde_json::from_value(shown["node"]["inherit_env"]["value"].take())?);
+        let mut shown: Value = serde_json::from_slice(&output.stdout)?;
+        return Ok(shown["node"].take());
     }
     let failure = last_failure(&String::from_utf8_lossy(&output.stderr));
     Err(failure.unwrap_or_else(|| failed(format!("the check of the settings ended with {}", output.status))))
@@ -247,7 +287,7 @@ fn install_program(own: &Path, target: &Path) -> Result<bool, Failure> {
     Ok(true)
 }
 
-fn version_numbers(version: &str) -> Vec<u32> {
+pub(super) fn version_numbers(version: &str) -> Vec<u32> {
     version.split(['.', '-']).map_while(|number| number.parse().ok()).collect()
 }
 

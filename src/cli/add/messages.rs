@@ -3,16 +3,28 @@
 //! With `--program`, the two can have different versions. So new fields need defaults.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 
+use flockwork_model::id::KeyId;
 use serde::{Deserialize, Serialize};
-
-use crate::output::error::{Failure, Kind};
 
 /// Precedes each message from a host. The start files of a shell can print other text.
 pub(super) const MARKER: &str = "flockwork-add: ";
 
-/// The data that the installer needs to start a node. It has no `Debug`, because the invite is secret.
+/// A line for the installer. Up to 0.6.0, an installer reads one `Install`, and refuses the others.
 #[derive(Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Request {
+    /// Asks for the [`Survey`] of a node with these options.
+    Survey { options: Vec<String> },
+    /// Asks the running node for a token with the role `admin`.
+    Token { name: String },
+    #[serde(untagged)]
+    Install(InstallRequest),
+}
+
+/// The data that the installer needs to start a node. It has no `Debug`, because the invite is secret.
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct InstallRequest {
     pub(super) invite: String,
     /// The options of `flockwork node` that must be equal on all nodes, each as `--name=value`.
@@ -25,23 +37,38 @@ pub(super) struct InstallRequest {
     /// The user's command without `options`, unless it is `flockwork node --install`.
     #[serde(default)]
     pub(super) command: Option<String>,
+    /// With `--new-cluster`, the SSH addresses of its hosts. See [`host_addresses`](super::host_addresses).
+    #[serde(default)]
+    pub(super) new_cluster: Option<Vec<IpAddr>>,
 }
 
-/// The answer of the installer.
-#[derive(Debug, Serialize, Deserialize)]
+/// The answer of the installer. It has no `Debug`, because a token is secret.
+#[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum InstallAnswer {
     Running(RunningNode),
+    Survey(Survey),
+    Token(String),
     Failed { message: String, hint: Option<String> },
 }
 
-impl InstallAnswer {
-    pub(super) fn into_result(self) -> Result<RunningNode, Failure> {
-        match self {
-            Self::Running(node) => Ok(node),
-            Self::Failed { message, hint } => Err(Failure { hint, ..Failure::new(Kind::Failed, message) }),
-        }
-    }
+/// The state of a host before `--new-cluster` changes it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Survey {
+    pub(super) membership: Membership,
+    pub(super) data_dir: String,
+    /// The address of the host at which the SSH connection has arrived, if other machines can use it.
+    pub(super) ssh_ip: Option<IpAddr>,
+}
+
+/// The cluster of a host's node, which may be stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Membership {
+    Free,
+    Of(KeyId),
+    /// The host has a node whose cluster has no known id, such as one with `--insecure`.
+    Unidentified,
 }
 
 /// A node that is ready on its host.
@@ -54,6 +81,9 @@ pub(super) struct RunningNode {
     pub(super) was_running: bool,
     pub(super) survives_reboot: bool,
     pub(super) warnings: Vec<String>,
+    /// The address that the node announces for clients.
+    #[serde(default)]
+    pub(super) http: Option<SocketAddr>,
 }
 
 /// The kind of service that keeps a node running.

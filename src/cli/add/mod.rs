@@ -7,20 +7,26 @@
 //!                                      launcher: runs `flockwork node` with these settings, at each start
 //! ```
 //!
-//! - The invite travels on standard input, and is in no command line.
+//! - Invites and tokens travel on standard input and output, and are in no command line.
 //! - A node that runs is never stopped or restarted, so a repeated command ends no job.
 //! - A host counts as added only when the cluster sees its node alive.
 
 pub(super) mod command;
 mod detached;
+mod host;
+mod host_addresses;
 pub(super) mod installer;
 pub(super) mod launcher;
 mod login_shell;
+mod membership;
 mod messages;
+mod new_cluster;
 mod node_options;
 pub(super) mod own_machine;
 pub(super) mod program;
+mod program_files;
 mod reload;
+mod repeat;
 mod service_files;
 mod ssh;
 mod systemd;
@@ -38,7 +44,7 @@ use super::session::Session;
 /// The commands that run on a host of `flockwork add`. Services on such hosts contain these names, so they must stay.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum AddedNodeCommand {
-    /// Read a request from standard input, and start the node as a service
+    /// Answer the requests on standard input, and start the node as a service
     Install,
     /// Become the node, with the stored settings
     Run,

@@ -43,6 +43,7 @@ pub(crate) fn install(session: &Session, plan: &NodePlan, matches: &ArgMatches) 
         options,
         set_elsewhere: config.map(|_| plan.remembered.replaced.clone()).unwrap_or_default(),
         command: None,
+        new_cluster: None,
     };
     note("installing the service, and waiting for the node");
     let node = Ok(installer::start_node(request)?);

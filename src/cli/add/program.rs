@@ -1,5 +1,6 @@
-//! Reads the program that `flockwork add` copies, and decides whether it can run on a host.
+//! Decides which of the programs of `flockwork add` can run on a host.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -10,11 +11,19 @@ use crate::output::error::{Failure, Kind};
 const ARCHITECTURES: [(u16, &str); 6] =
     [(62, "x86_64"), (183, "aarch64"), (243, "riscv64"), (21, "ppc64le"), (22, "s390x"), (258, "loongarch64")];
 
+/// The architectures that `packaging/build` takes.
+const PACKAGED_ARCHITECTURES: [&str; 2] = ["x86_64", "aarch64"];
+
+/// Without Rust's target for musl, the program of `packaging/build` needs at most glibc 2.N.
+const PACKAGED_GLIBC_MINOR: u32 = 17;
+
+pub(super) const ELF_MAGIC: &[u8] = b"\x7fELF";
+
 /// Linkers put the names of dynamic symbols and of their versions at the beginning of a file, within this size.
 const SYMBOL_AREA_BYTES: usize = 1 << 20;
 
 /// A build with all debug information is smaller.
-const MAX_BINARY_BYTES: u64 = 2 << 30;
+pub(super) const MAX_BINARY_BYTES: u64 = 2 << 30;
 
 /// Refuses a device or a data set in place of a binary, before its first byte is read.
 pub(crate) fn check_size(binary: &Path) -> Result<(), String> {
@@ -30,6 +39,8 @@ pub(crate) fn check_size(binary: &Path) -> Result<(), String> {
 
 /// A program file for Linux.
 pub(super) struct Program {
+    /// The path of the binary or of its archive, for messages.
+    pub(super) source: String,
     pub(super) bytes: Vec<u8>,
     sha256: String,
     /// `None` if it is none of [`ARCHITECTURES`]. The host then finds out whether the program runs.
@@ -56,29 +67,68 @@ impl HostFacts {
         let mut next = || fields.next().unwrap_or_default();
         Self { system: next(), architecture: next(), libc: next(), sha256: next() }
     }
+
+    /// Returns the first program that fits this host. A program that surely fits comes before one that only may.
+    pub(super) fn choose<'a>(&self, programs: &'a [Program]) -> Result<&'a Program, Failure> {
+        let Self { system, architecture, libc, .. } = self;
+        if system != "Linux" {
+            return Err(Failure::new(Kind::Failed, format!("the host runs {system}, and a node needs Linux"))
+                .with_hint("add a virtual machine with Linux that runs there"));
+        }
+        let for_processor =
+            programs.iter().filter(|program| program.architecture.is_none_or(|own| own == architecture));
+        let fitting =
+            for_processor.clone().filter(|program| !program.glibc_minor.is_some_and(|minor| self.lacks_glibc(minor)));
+        let risk = |program: &&Program| {
+            let unchecked_glibc = if libc.is_empty() { program.glibc_minor } else { None };
+            (program.architecture.is_none(), unchecked_glibc)
+        };
+        if let Some(program) = fitting.min_by_key(risk) {
+            return Ok(program);
+        }
+        let message = match for_processor.filter_map(|program| program.glibc_minor).min() {
+            Some(needed) => format!("the host has {libc}, and the program needs glibc 2.{needed}"),
+            None => {
+                let offered: BTreeSet<&str> = programs.iter().filter_map(|program| program.architecture).collect();
+                let offered = Vec::from_iter(offered).join(" and ");
+                let subject = if programs.len() == 1 { "the program is" } else { "the programs are" };
+                format!("the host's processor is {architecture}, and {subject} for {offered}")
+            }
+        };
+        Err(Failure::new(Kind::Failed, message).with_hint(self.build_hint()))
+    }
+
+    /// Whether the host is known to have neither glibc 2.`minor` nor a newer one.
+    fn lacks_glibc(&self, minor: u32) -> bool {
+        self.libc == "musl"
+            || self.libc.strip_prefix("glibc 2.").and_then(leading_number).is_some_and(|has| has < minor)
+    }
+
+    /// Names the command that builds a program for this host.
+    pub(super) fn build_hint(&self) -> String {
+        let architecture = self.architecture.as_str();
+        if !PACKAGED_ARCHITECTURES.contains(&architecture) {
+            return "build flockwork on that host with `cargo build --locked --release`, and name a copy with --program"
+                .to_owned();
+        }
+        let mut command = format!("packaging/build {architecture}");
+        if self.lacks_glibc(PACKAGED_GLIBC_MINOR) {
+            command = format!("rustup target add {architecture}-unknown-linux-musl && {command}");
+        }
+        format!("run `{command}` in the source of flockwork, and add this host with `--program target/packages`")
+    }
 }
 
 impl Program {
-    /// Reads the file of `--program`, or else the running program.
-    pub(super) fn read(named: Option<&Path>) -> Result<Self, Failure> {
-        // This link also works if the file was replaced since the start.
-        let path = named.unwrap_or(Path::new("/proc/self/exe"));
-        let wrong = |why: String| Failure::usage(format!("--program {}: {why}", path.display()));
-        check_size(path).map_err(wrong)?;
-        let bytes = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
-        Self::parse(bytes).ok_or_else(|| {
-            wrong("this is no program for Linux".to_owned()).with_hint("name bin/flockwork of the unpacked archive")
-        })
-    }
-
-    fn parse(bytes: Vec<u8>) -> Option<Self> {
-        let header = bytes.first_chunk::<20>().filter(|header| header.starts_with(b"\x7fELF"))?;
+    pub(super) fn parse(source: &Path, bytes: Vec<u8>) -> Option<Self> {
+        let header = bytes.first_chunk::<20>().filter(|header| header.starts_with(ELF_MAGIC))?;
         let (is_64_bit, is_big_endian, machine) = (header[4] == 2, header[5] == 2, [header[18], header[19]]);
         let machine = if is_big_endian { u16::from_be_bytes(machine) } else { u16::from_le_bytes(machine) };
         let architecture = ARCHITECTURES.iter().find(|(known, _)| is_64_bit && *known == machine);
         let names = bytes[..bytes.len().min(SYMBOL_AREA_BYTES)].split(|byte| *byte == 0);
         let minors = names.filter_map(|name| leading_number(str::from_utf8(name.strip_prefix(b"GLIBC_2.")?).ok()?));
         Some(Self {
+            source: source.display().to_string(),
             sha256: data_encoding::HEXLOWER.encode(digest(&SHA256, &bytes).as_ref()),
             architecture: architecture.map(|(_, name)| *name),
             glibc_minor: minors.max(),
@@ -89,34 +139,7 @@ impl Program {
     pub(super) fn is_installed_on(&self, host: &HostFacts) -> bool {
         self.sha256 == host.sha256
     }
-
-    /// Refuses a host on which the program cannot run.
-    pub(super) fn check(&self, host: &HostFacts) -> Result<(), Failure> {
-        let HostFacts { system, architecture, libc, .. } = host;
-        let refused = |message: String, hint: String| Err(Failure::new(Kind::Failed, message).with_hint(hint));
-        if system != "Linux" {
-            let hint = "add a virtual machine with Linux that runs there".to_owned();
-            return refused(format!("the host runs {system}, and a node needs Linux"), hint);
-        }
-        if let Some(own) = self.architecture.filter(|own| own != architecture) {
-            let hint = format!("build flockwork for {architecture}, and name that file with --program");
-            return refused(format!("the host's processor is {architecture}, and the program is for {own}"), hint);
-        }
-        let is_too_old = |needed: &u32| {
-            libc == "musl" || libc.strip_prefix("glibc 2.").and_then(leading_number).is_some_and(|has| has < *needed)
-        };
-        match self.glibc_minor.filter(is_too_old) {
-            Some(needed) => {
-                refused(format!("the host has {libc}, and the program needs glibc 2.{needed}"), BUILD_HINT.to_owned())
-            }
-            None => Ok(()),
-        }
-    }
 }
-
-/// The advice for a host that lacks the libraries of the program.
-pub(super) const BUILD_HINT: &str =
-    "build flockwork on that host or with `packaging/build`, and name that file with --program";
 
 fn leading_number(text: &str) -> Option<u32> {
     text.split('.').next()?.parse().ok()
@@ -128,8 +151,8 @@ mod tests {
 
     fn refusal(symbols: &str, host: &str) -> Option<String> {
         let header = b"\x7fELF\x02\x01\0\0\0\0\0\0\0\0\0\0\x03\0\x3e\0";
-        let program = Program::parse([header, symbols.as_bytes()].concat()).unwrap();
-        program.check(&HostFacts::parse(host)).err().map(|failure| failure.message)
+        let program = Program::parse(Path::new("flockwork"), [header, symbols.as_bytes()].concat()).unwrap();
+        HostFacts::parse(host).choose(&[program]).err().map(|failure| failure.message)
     }
 
     #[test]

@@ -15,8 +15,8 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::messages::{InstallAnswer, InstallRequest, MARKER, RunningNode};
-use super::program::{BUILD_HINT, HostFacts, Program};
+use super::messages::{InstallAnswer, MARKER, Request};
+use super::program::{HostFacts, Program};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 
@@ -36,7 +36,8 @@ if [ "$size" -gt 0 ]; then
     head -c "$size" >"$program" && [ $(wc -c <"$program") -eq "$size" ] && chmod 755 "$program" || exit;
     say received;
 fi;
-"$program" --version >/dev/null || exit;
+version=$("$program" --version) || exit;
+case $version in flockwork*) ;; *) echo "it is not flockwork" >&2; exit 1;; esac;
 say runs;
 "$program" added-node install
 "#;
@@ -66,6 +67,17 @@ pub(super) fn destination(text: &str) -> Result<String, String> {
         return Err("write a port as ssh://USER@HOST:PORT".to_owned());
     }
     Ok(text.to_owned())
+}
+
+/// Returns the name or address that `ssh` dials for a destination, which may be an alias.
+pub(super) async fn host_name(host: &str, options: &[String]) -> Option<String> {
+    let mut command = Command::new("ssh");
+    for option in options {
+        command.args(["-o", option]);
+    }
+    command.args(["-G", "--", host]).stdin(Stdio::null()).kill_on_drop(true);
+    let settings = timeout(EXIT_TIMEOUT, command.output()).await.ok()?.ok()?.stdout;
+    String::from_utf8_lossy(&settings).lines().find_map(|line| line.strip_prefix("hostname ")).map(str::to_owned)
 }
 
 /// Whether `ssh` may ask the user for a password, or about an unknown host key.
@@ -138,7 +150,12 @@ impl Connection {
     }
 
     /// Sends the program, or with `None` chooses the installed one. Returns when the program has run on the host.
-    pub(super) async fn provide(&mut self, program: Option<&Program>, bar: &ProgressBar) -> Result<(), Failure> {
+    pub(super) async fn provide(
+        &mut self,
+        program: Option<&Program>,
+        host: &HostFacts,
+        bar: &ProgressBar,
+    ) -> Result<(), Failure> {
         const STEP: &str = "cannot copy the program";
         self.send(format!("{}\n", program.map_or(0, |program| program.bytes.len())).as_bytes(), STEP).await?;
         if let Some(program) = program {
@@ -150,22 +167,30 @@ impl Connection {
             self.receive(STEP).await?;
         }
         let runs = self.receive("the program does not run there").await;
-        runs.map(drop).map_err(|failure| failure.with_hint(BUILD_HINT))
+        let hint = format!(
+            "the file may be damaged, or its directory may forbid programs; for a new one, {}",
+            host.build_hint()
+        );
+        runs.map(drop).map_err(|failure| failure.with_hint(hint))
     }
 
-    /// Calls the installer, and logs out.
-    pub(super) async fn install(mut self, request: &InstallRequest) -> Result<RunningNode, Failure> {
-        const STEP: &str = "cannot start the node";
-        self.send(format!("{}\n", serde_json::to_string(request)?).as_bytes(), STEP).await?;
-        let answer: InstallAnswer = serde_json::from_str(&self.receive(STEP).await?)?;
+    /// Sends a request to the installer. `step` begins the text of a failure of the connection.
+    pub(super) async fn ask(&mut self, request: &Request, step: &str) -> Result<InstallAnswer, Failure> {
+        self.send(format!("{}\n", serde_json::to_string(request)?).as_bytes(), step).await?;
+        Ok(serde_json::from_str(&self.receive(step).await?)?)
+    }
+
+    /// Logs out, and lets the host remove a copy of the program that it has not installed.
+    pub(super) async fn close(mut self) {
         self.input = None;
-        // The answer is complete, so the exit code adds nothing.
+        // The answers are complete, so the exit code adds nothing.
         let _ = timeout(EXIT_TIMEOUT, self.ssh.wait()).await;
-        answer.into_result()
     }
 
     async fn send(&mut self, bytes: &[u8], step: &str) -> Result<(), Failure> {
-        let Some(input) = &mut self.input else { return Err(self.failure(step).await) };
+        let Some(input) = &mut self.input else {
+            return Err(Failure::new(Kind::Failed, format!("{step}: the connection has closed")));
+        };
         match timeout(SILENCE_TIMEOUT, input.write_all(bytes)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(self.failure(step).await),

@@ -171,6 +171,18 @@ async fn systemd_runs_the_nodes_of_root_and_of_a_lingering_user() {
 
 #[tokio::test]
 #[ignore = ".ci/long"]
+async fn new_cluster_under_systemd_outlasts_a_reboot_of_its_first_host() {
+    let Some(mut hosts) = Hosts::boot(&[Init::Systemd, Init::Cron]).await else { return };
+    let (code, results) = add(&hosts, &["--new-cluster", "root@h0", "bob@h1"]).await;
+    assert_eq!(json!([code, results[0]["service"]]), json!([0, "systemd_system"]), "{results:#?}");
+    assert_eq!(hosts.read("prompts").lines().count(), 1);
+    let before = member(&hosts, &results[0]).await;
+    hosts.reboot(0).await;
+    assert_eq!(restarted(&hosts, &before).await["addresses"], before["addresses"]);
+}
+
+#[tokio::test]
+#[ignore = ".ci/long"]
 async fn user_who_cannot_linger_gets_a_process_that_outlasts_the_logout_or_a_refusal() {
     let Some(mut hosts) = Hosts::boot(&[Init::Systemd]).await else { return };
     hosts.start_first_node(&["--listen", FIRST_NODE]).await;
@@ -217,6 +229,7 @@ async fn program_that_cannot_run_is_refused_and_leaves_no_file() {
         (for_s390x, &["the program is for s390x", "--program"][..]),
         ([&header, &b"\0GLIBC_2.999\0"[..]].concat(), &["needs glibc 2.999", "packaging/build"]),
         (header, &["does not run there", "packaging/build"]),
+        (std::fs::read("/bin/true").unwrap(), &["it is not flockwork"]),
     ] {
         hosts.write("program", content);
         assert_fails(&hosts.flockwork(&["add", "--program", "program", "root@h0"]).await, 1, texts);
@@ -225,6 +238,82 @@ async fn program_that_cannot_run_is_refused_and_leaves_no_file() {
     hosts.write("h0/local/bin/flockwork", "#!/bin/sh\necho flockwork 99.0.0\n");
     assert_fails(&hosts.flockwork(&["add", "root@h0"]).await, 1, &["99.0.0, which is newer"]);
     assert!(hosts.read("h0/local/bin/flockwork").contains("99.0.0"));
+}
+
+/// Makes a directory of packages, and an `ssh` whose host `ARCH-LIBC` stores the program that it gets and hangs up.
+const MIXED_HOSTS: &str = r#"
+mkdir bin packages got
+cat >bin/ssh <<'END'
+#!/bin/sh
+until [ "$1" = -- ]; do shift; done
+echo "flockwork-add: Linux,${2%-*},$(echo "${2#*-}" | sed 's/^2/glibc 2/'),"
+read -r size && echo 'flockwork-add: receiving' && head -c "$size" >"got/$2"
+END
+chmod 755 bin/ssh
+binary() { printf '\177ELF\2\1'; head -c 12 /dev/zero; printf "$1"'\0%s\0' "$2"; }
+archive() { mkdir -p $1/bin; cat >$1/bin/flockwork; tar -czf packages/$1.tar.gz $1/bin/flockwork; }
+binary '\76' GLIBC_2.34 >new
+binary '\76' GLIBC_2.28 | archive flockwork-0.10.0-x86_64
+binary '\267' GLIBC_2.28 | archive flockwork-0.10.0-aarch64
+binary '\267' stale | archive flockwork-0.9.0-aarch64
+binary '\76' static >packages/flockwork-static
+binary '\26' foreign >packages/other-program
+cp packages/flockwork-0.10.0-aarch64.tar.gz 'renamed (1).tar.gz'
+touch packages/flockwork_0.10.0_amd64.deb packages/flockwork-0.10.0-x86_64-image.tar
+head -c 60 packages/flockwork-0.10.0-x86_64.tar.gz >flockwork-0.10.0-x86_64.tar.gz
+"#;
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn mixed_hosts_get_the_program_that_fits_or_the_command_that_builds_it() {
+    let home = TempDir::new().unwrap();
+    let dir = home.path();
+    assert!(std::process::Command::new("sh").args(["-ec", MIXED_HOSTS]).current_dir(dir).status().unwrap().success());
+    let found = async |arguments: &[&str]| {
+        let mut command = program(dir);
+        command.env("PATH", format!("{}/bin:/usr/bin:/bin", dir.display())).current_dir(dir);
+        command.args(["add", "--new-cluster"]);
+        Running::start(command, arguments).finish().await
+    };
+    let served = [
+        ("x86_64-2.36", "new"),
+        ("x86_64-2.28", "flockwork-0.10.0-x86_64/bin/flockwork"),
+        ("aarch64-2.31", "flockwork-0.10.0-aarch64/bin/flockwork"),
+        ("x86_64-musl", "packages/flockwork-static"),
+        ("x86_64-", "packages/flockwork-static"),
+    ];
+    let result = found(&[&["--program=new", "--program=packages"][..], &served.map(|(host, _)| host)].concat()).await;
+    for (host, file) in served {
+        let expected = std::fs::read(dir.join(file)).unwrap();
+        assert_eq!(std::fs::read(dir.join("got").join(host)).ok(), Some(expected), "{host}: {result:?}");
+    }
+    for (path, host, code, texts) in [
+        ("new", "aarch64-2.31", 1, ["is for x86_64", "`packaging/build aarch64`"]),
+        ("new", "x86_64-2.28", 1, ["needs glibc 2.34", "`packaging/build x86_64`"]),
+        ("packages", "aarch64-musl", 1, ["ignoring packages/flockwork-0.9.0", "musl && packaging/build aarch64`"]),
+        ("packages", "s390x-2.36", 1, ["aarch64 and x86_64", "cargo build"]),
+        ("renamed (1).tar.gz", "x86_64-2.36", 1, ["is for aarch64", "packaging/build"]),
+        ("flockwork-0.10.0-aarch64", "x86_64-2.36", 1, ["is for aarch64", "packaging/build"]),
+        ("bin", "x86_64-2.36", 2, ["--program bin", "no binary"]),
+        ("flockwork-0.10.0-x86_64.tar.gz", "x86_64-2.36", 2, ["--program flockwork-", "cannot unpack"]),
+    ] {
+        assert_fails(&found(&["--program", path, host]).await, code, &texts);
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn host_runs_the_binary_of_an_archive() {
+    let Some(mut hosts) = Hosts::boot(&[Init::None]).await else { return };
+    hosts.start_first_node(&["--listen", FIRST_NODE]).await;
+    let pack = r#"name=flockwork-1.0.0-$(uname -m); mkdir -p packages $name/bin; strip -o $name/bin/flockwork "$0"
+        tar -c $name | gzip -1 >packages/$name.tar.gz"#;
+    let mut packing = std::process::Command::new("sh");
+    packing.args(["-ec", pack, env!("CARGO_BIN_EXE_flockwork")]).current_dir(hosts.path(""));
+    assert!(packing.status().unwrap().success());
+    let result = added(&hosts, &["--program", "packages", "ana@h0"]).await;
+    let architecture = hosts.ssh("root@h0", "uname -m").await.success();
+    assert_eq!(member(&hosts, &result).await["labels"]["arch"], architecture.trim());
 }
 
 #[tokio::test]

@@ -1,0 +1,92 @@
+//! Copies the program to one host of `flockwork add`, and sends requests to its installer.
+
+use std::io::IsTerminal;
+
+use flockwork_model::invite::Token;
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+
+use super::command::POLL_INTERVAL;
+use super::messages::{InstallAnswer, InstallRequest, Request, RunningNode, Survey};
+use super::program::{HostFacts, Program};
+use super::ssh::Connection;
+use crate::output::error::{Failure, Kind};
+use crate::output::render::{add_bar, note};
+
+/// A host whose installer waits for requests.
+pub(super) struct Host {
+    pub(super) name: String,
+    connection: Connection,
+}
+
+impl Host {
+    pub(super) async fn prepare(
+        name: &str,
+        login: Result<(Connection, HostFacts), Failure>,
+        programs: &[Program],
+    ) -> Result<Self, Failure> {
+        let (mut connection, facts) = login?;
+        let program = facts.choose(programs)?;
+        if program.is_installed_on(&facts) {
+            connection.provide(None, &facts, &ProgressBar::hidden()).await?;
+        } else {
+            let what = if programs.len() > 1 { &program.source } else { "the program" };
+            let bar = show_step(name, &format!("copying {what}"), "{bytes}/{total_bytes}");
+            bar.set_length(program.bytes.len() as u64);
+            connection.provide(Some(program), &facts, &bar).await?;
+        }
+        Ok(Self { name: name.to_owned(), connection })
+    }
+
+    /// Shows the step and its time until the result is dropped.
+    pub(super) fn show_step(&self, step: &str) -> ProgressBar {
+        show_step(&self.name, step, "{elapsed}")
+    }
+
+    pub(super) async fn survey(&mut self, options: &[String]) -> Result<Survey, Failure> {
+        let answer =
+            self.connection.ask(&Request::Survey { options: options.to_vec() }, "cannot inspect the host").await?;
+        if let InstallAnswer::Survey(survey) = answer {
+            return Ok(survey);
+        }
+        let failure = failure_in(answer);
+        // These are the words of the installers up to 0.6.0.
+        if failure.message.contains("missing field `invite`") {
+            return Err(Failure::new(Kind::Failed, "--program: --new-cluster needs version 0.7.0 or later"));
+        }
+        Err(failure)
+    }
+
+    pub(super) async fn install(&mut self, request: InstallRequest) -> Result<RunningNode, Failure> {
+        let answer = self.connection.ask(&Request::Install(request), "cannot start the node").await?;
+        if let InstallAnswer::Running(node) = answer { Ok(node) } else { Err(failure_in(answer)) }
+    }
+
+    pub(super) async fn admin_token(&mut self, name: String) -> Result<Token, Failure> {
+        let answer = self.connection.ask(&Request::Token { name }, "cannot create a token").await?;
+        let InstallAnswer::Token(text) = answer else { return Err(failure_in(answer)) };
+        text.parse().map_err(|error| Failure::internal(format!("the answer of the host: {error}")))
+    }
+
+    pub(super) async fn close(self) {
+        self.connection.close().await;
+    }
+}
+
+fn failure_in(answer: InstallAnswer) -> Failure {
+    let InstallAnswer::Failed { message, hint } = answer else {
+        return Failure::internal("the host has answered another request");
+    };
+    Failure { hint, ..Failure::new(Kind::Failed, message) }
+}
+
+fn show_step(host: &str, step: &str, details: &str) -> ProgressBar {
+    let bar = add_bar(ProgressBar::new(0).with_finish(ProgressFinish::AndClear));
+    let style = ProgressStyle::with_template(&format!("{{spinner}} {{msg}} {details}"));
+    bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner()));
+    bar.set_message(format!("{host}: {step}"));
+    bar.enable_steady_tick(POLL_INTERVAL);
+    if !std::io::stderr().is_terminal() {
+        note(&format!("{host}: {step}"));
+    }
+    bar
+}

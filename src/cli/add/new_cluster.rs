@@ -1,0 +1,324 @@
+//! Runs `flockwork add --new-cluster`: starts a first node, logs in with its token, and then adds the hosts as usual.
+//!
+//! - No host changes before all have named their cluster, and the user has agreed to lose another login.
+//! - The id of the cluster is stored here before its first node starts, so a [`repeat`] finds it after any interruption.
+//! - The founding invite never ends, so no machine keeps it: the first host gets an ordinary invite afterwards.
+//! - The login names the addresses at which nodes have accepted the token from this machine.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use flockwork_io::keys::found_cluster;
+use flockwork_model::id::KeyId;
+use flockwork_model::invite::Token;
+use futures_util::{FutureExt, StreamExt, stream};
+use tokio::time::Instant;
+
+use super::command::{AddArgs, Cluster, MAX_INSTALLS, POLL_INTERVAL, Report, log_in};
+use super::host::Host;
+use super::messages::{InstallRequest, Membership, RunningNode, Survey};
+use super::program::Program;
+use super::repeat::{self, NamedHosts};
+use super::ssh;
+use crate::access::login::{self, client_with};
+use crate::client::known_nodes::MAX_ADDRESSES;
+use crate::output::error::{Failure, Kind};
+use crate::output::question;
+use crate::output::render::note;
+use crate::session::Session;
+use crate::settings::os_user;
+use crate::settings::state::FoundedCluster;
+
+/// How long a node that is alive may take to learn the token.
+const TOKEN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A host that has answered, and has no result yet.
+struct Candidate {
+    host: Host,
+    survey: Survey,
+    /// Its node, if that was started to get the token.
+    started: Option<RunningNode>,
+}
+
+/// The values that all steps of the command share.
+struct Founding<'a> {
+    session: &'a Session,
+    args: &'a AddArgs,
+    ssh_ips: Vec<IpAddr>,
+}
+
+pub(super) async fn found(
+    session: &Session,
+    args: &AddArgs,
+    programs: &[Program],
+    report: &mut Report<'_>,
+) -> Result<(), Failure> {
+    let mut candidates = survey_all(args, programs, report).boxed_local().await?;
+    if candidates.is_empty() {
+        return Ok(());
+    }
+    let mut hosts: NamedHosts<'_> = args.hosts.iter().map(|name| (name.as_str(), None)).collect();
+    hosts.extend(candidates.iter().map(|found| (found.host.name.as_str(), Some(found.survey.membership))));
+    let continued = repeat::continued_cluster(&session.state.founded_clusters(), &hosts);
+    refuse_other_clusters(&mut candidates, continued, report)?;
+    if let Some(other) = session.state.login().filter(|token| Some(token.cluster) != continued) {
+        ask_to_replace(&other).await?;
+    }
+    let founding =
+        Founding { session, args, ssh_ips: candidates.iter().filter_map(|found| found.survey.ssh_ip).collect() };
+    let id = match continued {
+        Some(id) => {
+            note(&format!("continuing cluster {}, which an earlier command has founded", id.short()));
+            id
+        }
+        None => founding.start_first_node(&mut candidates, report).boxed_local().await?,
+    };
+    let mut token = founding.get_token(id, &mut candidates, report).boxed_local().await?;
+    let cluster = Cluster::inspect(client_with(&token)?.persistent()).await?;
+    login::store(session, &token)?;
+    token.addresses = founding.add_all(candidates, &cluster, &token, report).boxed_local().await?;
+    login::store(session, &token)?;
+    login::announce(session, &token);
+    Ok(())
+}
+
+/// Returns the hosts that answer, in the order of the command, and reports the others.
+async fn survey_all(args: &AddArgs, programs: &[Program], report: &mut Report<'_>) -> Result<Vec<Candidate>, Failure> {
+    let survey = async |name: &str, login| -> Result<Candidate, Failure> {
+        let mut host = Host::prepare(name, login, programs).await?;
+        Ok(Candidate { survey: host.survey(&args.node_options).await?, host, started: None })
+    };
+    let logins = args.hosts.iter().zip(log_in(&args.hosts, &args.ssh_options).await);
+    let mut surveys =
+        stream::iter(logins).map(async |(name, login)| (name, survey(name, login).await)).buffered(MAX_INSTALLS);
+    let mut candidates = Vec::new();
+    while let Some((name, result)) = surveys.next().await {
+        match result {
+            Ok(candidate) => candidates.push(candidate),
+            Err(failure) => report.add(name, &Err(failure))?,
+        }
+    }
+    Ok(candidates)
+}
+
+/// Takes out the hosts of other clusters. Such a host prevents a new cluster, because the user may mean that one.
+fn refuse_other_clusters(
+    candidates: &mut Vec<Candidate>,
+    continued: Option<KeyId>,
+    report: &mut Report<'_>,
+) -> Result<(), Failure> {
+    let allowed = [Some(Membership::Free), continued.map(Membership::Of)];
+    let refused: Vec<_> =
+        candidates.extract_if(.., |found| !allowed.contains(&Some(found.survey.membership))).collect();
+    for Candidate { host, survey, .. } in &refused {
+        let failure = Failure::new(Kind::Failed, "the host belongs to another cluster").with_hint(format!(
+            "leave it out. To free it, drain and stop its node (a service: `flockwork node --uninstall`), and remove {}",
+            survey.data_dir
+        ));
+        report.add(&host.name, &Err(failure))?;
+    }
+    match refused.first() {
+        Some(Candidate { host, .. }) if continued.is_none() => Err(Failure::new(
+            Kind::Failed,
+            "no cluster was founded, and no host was changed",
+        )
+        .with_hint(format!(
+            "to use the existing cluster, log in with a token from `flockwork token create NAME --role admin` on {}, \
+                 and add hosts without --new-cluster",
+            host.name
+        ))),
+        Some(_) | None => Ok(()),
+    }
+}
+
+async fn ask_to_replace(other: &Token) -> Result<(), Failure> {
+    let state = format!(
+        "this machine is logged in to another cluster, {} at {}",
+        other.cluster.short(),
+        other.addresses.join(", ")
+    );
+    if !question::can_ask() {
+        return Err(Failure::usage(state)
+            .with_hint("to replace that login, repeat the command at a terminal, or run `flockwork logout` first"));
+    }
+    note(&state);
+    // Ctrl-C must end the command while it waits for the answer.
+    match tokio::task::spawn_blocking(|| question::confirm("Replace that login?")).await {
+        Ok(Ok(true)) => Ok(()),
+        Ok(_) | Err(_) => Err(Failure::new(Kind::Failed, "the login stays, and no host was changed")),
+    }
+}
+
+impl Founding<'_> {
+    fn request_for(&self, host: &Host) -> InstallRequest {
+        InstallRequest { new_cluster: Some(self.ssh_ips.clone()), ..self.args.request_for(&host.name) }
+    }
+
+    /// Founds the cluster on the first host whose node starts, and returns its id.
+    async fn start_first_node(
+        &self,
+        candidates: &mut Vec<Candidate>,
+        report: &mut Report<'_>,
+    ) -> Result<KeyId, Failure> {
+        let earlier = self.session.state.founded_clusters();
+        let remember = |clusters: &[FoundedCluster]| {
+            let written = self.session.state.write_founded_clusters(clusters);
+            written.map_err(|error| Failure::internal(format!("cannot store the id of the cluster: {error}")))
+        };
+        while let Some(Candidate { host, survey, started }) = candidates.first_mut() {
+            let invite = found_cluster(Vec::new());
+            let mut clusters = earlier.clone();
+            clusters.insert(
+                0,
+                FoundedCluster { id: invite.cluster, first_host: host.name.clone(), hosts: self.args.hosts.clone() },
+            );
+            remember(&clusters)?;
+            let progress = host.show_step("starting the first node");
+            let node = host.install(InstallRequest { invite: invite.to_string(), ..self.request_for(host) }).await;
+            drop(progress);
+            if node.is_ok() {
+                survey.membership = Membership::Of(invite.cluster);
+                *started = node.ok();
+                return Ok(invite.cluster);
+            }
+            report.add(&host.name, &node)?;
+            // The installer finishes even if the connection breaks.
+            if !host.survey(&self.args.node_options).await.is_ok_and(|now| now.membership == Membership::Free) {
+                return Err(Failure::new(Kind::Failed, format!("the first node may still start on {}", host.name))
+                    .with_hint("repeat the command to finish"));
+            }
+            remember(&earlier)?;
+            candidates.remove(0).host.close().await;
+        }
+        Err(Failure::new(Kind::Failed, "no cluster was founded, because no node has started"))
+    }
+
+    /// Returns the stored login if it works as an administrator's, and otherwise a token of the first member that gives one.
+    async fn get_token(
+        &self,
+        id: KeyId,
+        candidates: &mut Vec<Candidate>,
+        report: &mut Report<'_>,
+    ) -> Result<Token, Failure> {
+        let stored = self.session.state.login().filter(|token| token.cluster == id);
+        if let Some(token) = if_administrator(stored.as_ref()).await {
+            return Ok(token);
+        }
+        while let Some(at) = candidates.iter().position(|found| found.survey.membership == Membership::Of(id)) {
+            match self.token_from(&mut candidates[at], stored.as_ref()).await {
+                Ok(token) => return Ok(token),
+                Err(failure) => report.add(&candidates.remove(at).host.name, &Err(failure))?,
+            }
+        }
+        Err(Failure::new(
+            Kind::Failed,
+            format!("no node of cluster {} is in reach, so the other hosts cannot join", id.short()),
+        )
+        .with_hint("repeat the command when a failed host works, or leave those hosts out to found another cluster"))
+    }
+
+    async fn token_from(&self, member: &mut Candidate, stored: Option<&Token>) -> Result<Token, Failure> {
+        let Candidate { host, started, .. } = member;
+        let _progress = host.show_step("logging in");
+        let node = match started {
+            Some(node) => node,
+            None => started.insert(host.install(self.request_for(host)).await?),
+        };
+        // The stored login has also failed if all nodes were stopped.
+        if let Some(token) = if_administrator(stored).await {
+            return Ok(token);
+        }
+        let name = os_user::user().replace(|c: char| !c.is_ascii_graphic() || c == '/', "_");
+        let token = host.admin_token(name).await?;
+        Ok(Token { addresses: vec![self.reach(&host.name, node, &token).await?], ..token })
+    }
+
+    /// Adds the hosts, and returns the addresses for the login.
+    async fn add_all(
+        &self,
+        candidates: Vec<Candidate>,
+        cluster: &Cluster,
+        token: &Token,
+        report: &mut Report<'_>,
+    ) -> Result<Vec<String>, Failure> {
+        let installs = stream::iter(candidates).map(async |Candidate { mut host, started, .. }| {
+            let name = host.name.clone();
+            let request = self.request_for(&host);
+            let mut result = cluster.admit(&mut host, request).await.map(|node| started.unwrap_or(node));
+            host.close().await;
+            let mut address = None;
+            if let Ok(node) = &mut result {
+                match self.reach(&name, node, token).await {
+                    Ok(reached) => address = Some(reached),
+                    Err(failure) => {
+                        node.warnings.push(format!("the login depends on the other hosts: {}", failure.message));
+                    }
+                }
+            }
+            (name, result, address)
+        });
+        let mut installs = installs.buffer_unordered(MAX_INSTALLS);
+        let mut reached = Vec::new();
+        while let Some((name, result, address)) = installs.next().await {
+            report.add(&name, &result)?;
+            reached.extend(address);
+        }
+        reached.sort();
+        let mut addresses = Vec::new();
+        for address in reached.iter().chain(&token.addresses) {
+            if addresses.len() < MAX_ADDRESSES && !addresses.contains(address) {
+                addresses.push(address.clone());
+            }
+        }
+        Ok(addresses)
+    }
+
+    /// Returns an address at which the node accepts the token: its own, or else the one that `ssh` dials, as behind NAT.
+    async fn reach(&self, host: &str, node: &RunningNode, token: &Token) -> Result<String, Failure> {
+        let http = node.http.ok_or_else(|| Failure::internal("the node has no address for clients"))?;
+        let port = http.port();
+        let mut addresses = Vec::new();
+        if !http.ip().is_loopback() && !http.ip().is_unspecified() {
+            addresses.push(http.to_string());
+        }
+        if let Some(name) = ssh::host_name(host, &self.args.ssh_options).await {
+            addresses.push(
+                name.parse().map_or_else(|_| format!("{name}:{port}"), |ip| SocketAddr::new(ip, port).to_string()),
+            );
+        }
+        addresses.dedup();
+        let mut reasons = Vec::new();
+        for address in addresses {
+            match wait_until_accepted(&Token { addresses: vec![address.clone()], ..token.clone() }).await {
+                Ok(()) => return Ok(address),
+                Err(failure) => reasons.push(failure.message),
+            }
+        }
+        Err(Failure::new(
+            Kind::Failed,
+            format!("the node runs, but this machine cannot reach its port {port}: {}", reasons.join("; ")),
+        )
+        .with_hint(format!(
+            "open TCP port {port} in the firewall of the host. Commands do not pass a jump host of SSH"
+        )))
+    }
+}
+
+/// Returns the token if a node answers, and lets it do what only the role `admin` may.
+async fn if_administrator(token: Option<&Token>) -> Option<Token> {
+    client_with(token?).ok()?.tokens().await.ok()?;
+    token.cloned()
+}
+
+async fn wait_until_accepted(token: &Token) -> Result<(), Failure> {
+    let client = client_with(token)?;
+    let deadline = Instant::now() + TOKEN_TIMEOUT;
+    loop {
+        match client.tokens().await {
+            Err(failure) if failure.kind == Kind::Refused && Instant::now() < deadline => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            answer => return answer.map(drop),
+        }
+    }
+}
