@@ -753,6 +753,23 @@ fn impact_is_a_table_or_json() {
 }
 
 #[test]
+fn impact_names_the_cost_of_a_lost_majority() {
+    let impact = json!({
+        "node": "0000000a", "name": "n1", "state": "alive", "safe": true,
+        "jobs": {"running": 0, "stuck": 0, "stuck_jobs": []},
+        "partitions": {"total": 1024, "owned": 500, "kept": 1024, "unknown": 0},
+        "records": {"kept": 0, "below_majority": 0, "only_here": 0},
+        "members": {"alive": 1, "majority": false},
+    });
+    let node = FakeNode::new(move |line, _, _| match line {
+        "GET /v1/nodes" => json_reply(200, &json!({"nodes": [{"id": "0000000a", "name": "n1"}]})),
+        _ => json_reply(200, &impact),
+    });
+    let shown = stdout_of(&Home::new().flockwork(&["impact", "n1", "--addr", &node.addr()]).assert().code(0));
+    assert!(shown.contains("the others are no majority: jobs with") && !shown.contains("safe to stop"), "{shown}");
+}
+
+#[test]
 fn control_characters_in_job_names_are_escaped() {
     let node = FakeNode::new(|_, _, _| {
         json_reply(200, &json!({"jobs": [{"id": JOB, "state": "pending", "title": "\u{1b}[2J"}]}))

@@ -451,6 +451,7 @@ fn dispatch(cli: Cli, matches: &ArgMatches, node_commands: NodeCommands) -> Outc
                 json_array: None,
                 state: state.clone(),
                 seen: Default::default(),
+                connections: Default::default(),
             },
             form,
         ))

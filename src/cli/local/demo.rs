@@ -349,7 +349,8 @@ impl<'a> DemoRun<'a> {
                 let spread = Vec::from_iter(
                     counts.nodes.iter().map(|(node, (running, done))| format!("{} on {node}", running + done)),
                 );
-                self.say(&format!("gossiped load has spread the jobs: {}", spread.join(", ")))?;
+                let started = counts.running + counts.succeeded;
+                self.say(&format!("gossiped load has spread the first {started} jobs: {}", spread.join(", ")))?;
                 let Some(node) = self.cluster.nodes.get_mut(at) else { continue };
                 let pid = node.announcement.pid;
                 node.kill().await.map_err(|error| Failure::internal(format!("cannot kill {name}: {error}")))?;

@@ -235,18 +235,20 @@ impl ReadyCluster {
         let addresses: Vec<&str> = self.nodes.iter().map(|node| node.http_addr.as_str()).collect();
         printer.message(&format!(
             "\nData in {} ({})\n\n\
-             Open one of the addresses in a browser, or in {} terminal:\n\n  \
-             export FLOCKWORK_ADDR={}\n  \
-             flockwork run -- echo hello        # run a job and show its output\n  \
+             Open one of the addresses in a browser, or in {} terminal:\n",
+            self.dir.display(),
+            if args.dir.is_some() { "kept" } else { "removed at the end; --dir keeps it" },
+            if args.detach { "any" } else { "another" },
+        ))?;
+        // A wrapped command could not be pasted.
+        printer.line(&format!("  export FLOCKWORK_ADDR={}", addresses.join(",")))?;
+        printer.message(&format!(
+            "  flockwork run -- echo hello        # run a job and show its output\n  \
              flockwork submit -- sleep 30       # submit a job and print its id\n  \
              flockwork ps                       # list the newest jobs\n  \
              flockwork debug --watch            # do the nodes agree?\n  \
              {:<35}# kill a node; its jobs run again\n{}\n\
              {}",
-            self.dir.display(),
-            if args.dir.is_some() { "kept" } else { "removed at the end; --dir keeps it" },
-            if args.detach { "any" } else { "another" },
-            addresses.join(","),
             self.nodes.last().map(|node| format!("kill -9 {}", node.pid)).unwrap_or_default(),
             if args.enable_fault_injection {
                 "  flockwork cut node-1               # simulate a network partition\n"

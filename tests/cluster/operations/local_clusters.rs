@@ -21,7 +21,7 @@ async fn demo_succeeds_within_a_minute() {
     let acknowledged = report["acknowledged"].as_u64().unwrap();
     assert!(acknowledged >= 12, "{report}");
     assert_eq!((&report["lost"], report["outputs_right"].as_u64()), (&Value::from(0), Some(acknowledged)), "{report}");
-    for words in ["of 1024 partitions", "SWIM: ", "has spread the jobs", "vector clock", "report outranks \"lost\""] {
+    for words in ["of 1024 partitions", "SWIM: ", "has spread the first", "vector clock", "report outranks \"lost\""] {
         assert!(result.err.contains(words), "{words}: {}", result.err);
     }
 }

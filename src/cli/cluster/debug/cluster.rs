@@ -29,6 +29,7 @@ fn format_own_state(seen: &ConvergenceView, printer: Printer) -> String {
         behind.push("…".to_owned());
     }
     let ring = if seen.ring.agree { "all agree on" } else { "not all agree with" };
+    let copies = if seen.misplaced_copies == 1 { "copy" } else { "copies" };
     let fields = [
         ("since", format!("{} ago", age(seen.verdict.as_ref().map_or(seen.since, |verdict| verdict.since)))),
         ("seen by", format!("{} ({})", printable(&observer), seen.node)),
@@ -36,7 +37,7 @@ fn format_own_state(seen: &ConvergenceView, printer: Printer) -> String {
         ("ring", format!("{ring} {}", seen.ring.own)),
         ("partitions", format!("{} of {} in sync", seen.partitions.in_sync, seen.partitions.total)),
         ("behind", if behind.is_empty() { "none".to_owned() } else { behind.join(", ") }),
-        ("misplaced", format!("{} copies", seen.misplaced_copies)),
+        ("misplaced", format!("{} {copies}", seen.misplaced_copies)),
         ("moving", seen.moving.as_ref().map_or_else(|| "nothing".to_owned(), moving_text)),
     ];
     fields.map(|(name, value)| printer.format_field(name, "partitions".len(), &value)).join("\n")

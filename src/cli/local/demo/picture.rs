@@ -85,7 +85,9 @@ impl ProgressDisplay {
     /// a program.
     pub(super) fn say(&self, text: &str) -> io::Result<()> {
         let time = self.printer.paint(&format!("{:5.1}s", self.begun.elapsed().as_secs_f64()), Tone::Faint);
-        self.print(&format!("{time}  {text}"))
+        // Further lines begin below the text, not below the time.
+        let indented = format!("        {text}");
+        self.print(&format!("{time}  {}", self.printer.wrapped(&indented).trim_start()))
     }
 
     pub(super) fn show_merge(&self, merge: &MergeTraceView) -> io::Result<()> {
