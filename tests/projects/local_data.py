@@ -46,11 +46,11 @@ def main():
             (folder / f"own-{number}.fq").write_text(reads(90))
 
         expect(hosts, "the first run", 15, "0 of 3 steps, 0 of 12 tasks")
-        expect(hosts, "no change", 15, "2 of 3 steps, 12 of 12 tasks")
+        expect(hosts, "no change", 15, "3 of 3 steps, 12 of 12 tasks")
         hosts.run("sed -i 's/-L 50/-L 80/' flow.toml")
         expect(hosts, "a change of the first step", 9, "0 of 3 steps, 0 of 12 tasks")
         hosts.run("sed -i 's/-L 80/-L 50/' flow.toml")
-        expect(hosts, "that change is undone", 15, "2 of 3 steps, 12 of 12 tasks")
+        expect(hosts, "that change is undone", 15, "3 of 3 steps, 12 of 12 tasks")
         (folders[0] / "own-1.fq").touch()
         expect(hosts, "a touched file after that", 15, "0 of 3 steps, 5 of 12 tasks")
         hosts.run("sed -i 's/print sum/print 2 * sum/' flow.toml")

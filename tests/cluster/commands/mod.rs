@@ -5,6 +5,7 @@ mod console;
 mod finding;
 mod notes;
 pub mod options;
+mod round_trips;
 mod screens;
 mod task_names;
 pub mod top;

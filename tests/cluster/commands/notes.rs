@@ -203,7 +203,7 @@ async fn parallel_runs_without_its_directory_unless_a_task_leaves_files() {
     let Some(ran) = on_laptop(&cluster, script).await else { return };
     assert_eq!(ran.out, "x\ny\n3\n30000\n1\n1\n1\n1\n", "{ran:?}");
     assert!(
-        ran.err.contains("lost: a.gz; --trc") && ran.err.contains("lost: copy;") && !ran.err.contains("cd:"),
+        ran.err.contains("lost: a.gz; --sync") && ran.err.contains("lost: copy;") && !ran.err.contains("cd:"),
         "{ran:?}"
     );
 }

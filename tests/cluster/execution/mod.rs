@@ -7,6 +7,8 @@ mod docker_faults;
 mod job_environment;
 mod limits;
 mod misbehaving_jobs;
+mod old_kernel;
 mod ordinary_programs;
 mod output;
 mod priorities;
+mod processors;

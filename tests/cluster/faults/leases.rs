@@ -67,15 +67,9 @@ async fn exclusive_pods_of_a_frozen_node_end_before_the_next_attempt_starts() {
     .await;
     // Another job on the same node is not exclusive, so it must keep running.
     let mut neighbour = spec(&free, "run");
-    neighbour["require"] = json!({});
-    let neighbour = loop {
-        let id = cluster.submit(via, neighbour.clone()).await;
-        if cluster.runs_on(via, &id).await == place {
-            break id;
-        }
-        cluster.cancel(via, &id, "on another node").await;
-        cluster.ended(via, &id).await;
-    };
+    neighbour["require"] = json!({"node": format!("node-{place}")});
+    let neighbour = cluster.submit(via, neighbour).await;
+    assert_eq!(cluster.runs_on(via, &neighbour).await, place);
 
     cluster.freeze(place);
     let again =

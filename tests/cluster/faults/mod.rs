@@ -6,6 +6,7 @@ pub mod disks;
 mod joining;
 mod lasting;
 mod leases;
+mod offline_client;
 mod outages;
 mod partitions;
 mod reinstalls;

@@ -1,7 +1,7 @@
 //! Tests that `parallel --trc` frees what has arrived, loses nothing else, and continues with `--resume`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use flockwork::model::features::FEATURE_LEVEL;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -91,32 +91,78 @@ async fn input_that_changes_during_its_upload_is_named() {
     assert!(said.contains("warning: busy changed during the upload"), "{said}");
 }
 
-#[tokio::test]
-#[ignore = ".ci/run"]
-async fn result_with_a_late_write_error_stays_until_resume_collects_it() {
+/// In the script, `failing CALL COMMAND` lets that call fail for files of 777 bytes. The tasks get the same variables as without it.
+async fn run_with_late_errors(script: &str) -> String {
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/files/late_error.c");
-    let script = r#"touch 777 5000000
-        trc() { env "$@" flockwork parallel --joblog log --resume --trc {}.o \
-            "unset LD_PRELOAD; echo >>$PWD/runs; head -c {} /dev/zero >{}.o" ::: 777 5000000; }
-        for call in close fsync; do
-            trc LD_PRELOAD=$PWD/late.so FAILING_CALL=$call FAILING_SIZE=777 || echo $?
-            flockwork fetch last --to $call; rm -f 777.o
-            trc; echo $(cat *.o | wc -c) $(wc -l <runs); rm log runs
-        done"#;
-    let output = run(&format!("cc -shared -fPIC -o late.so {source}; {script}")).await;
-    assert_eq!(output, "255\nclose/777.o\n5000777 2\n255\nfsync/777.o\n5000777 2\n");
+    let prelude = r#"export PARALLEL='--env LD_PRELOAD= --env FAILING_CALL= --env FAILING_SIZE='
+        library=$PWD/late.so
+        failing() (export LD_PRELOAD=$library FAILING_CALL=$1 FAILING_SIZE=777; shift; "$@")"#;
+    run(&format!("cc -shared -fPIC -o late.so {source}; {prelude}; {script}")).await
 }
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn resume_runs_a_task_with_a_broken_delivery_again_if_a_shared_file_has_changed() {
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/files/late_error.c");
-    let script = r#"touch a; head -c 777 /dev/zero >base
-        trc() { env "$@" flockwork parallel --joblog log --resume --basefile base --trc {}.o \
-            "unset LD_PRELOAD; cp base {}.o" ::: a; }
-        trc LD_PRELOAD=$PWD/late.so FAILING_CALL=close FAILING_SIZE=777 || echo $?
-        echo new >base; trc; cat a.o"#;
-    assert_eq!(run(&format!("cc -shared -fPIC -o late.so {source}; {script}")).await, "255\nnew\n");
+async fn result_with_a_late_write_error_stays_until_resume_collects_it() {
+    let script = r#"touch 777 5000000
+        trc() { flockwork parallel --joblog log --resume --trc {}.o \
+            "echo >>$PWD/runs; head -c {} /dev/zero >{}.o" ::: 777 5000000; }
+        for call in close fsync; do
+            failing $call trc || echo $?
+            flockwork fetch last --to $call; rm -f 777.o
+            trc; echo $(cat *.o | wc -c) $(wc -l <runs); rm log runs
+        done"#;
+    assert_eq!(run_with_late_errors(script).await, "255\nclose/777.o\n5000777 2\n255\nfsync/777.o\n5000777 2\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn resume_runs_a_task_again_only_if_its_files_or_variables_have_changed() {
+    // The result of task 777 never arrives. The other one returns into the directory that both get.
+    let script = r#"runs=$PWD/runs; mkdir -p project/d; cd project; touch d/code
+        again() { : >$runs; failing close flockwork parallel --joblog d/log --resume --results d/results $sent \
+            --return {}.o "echo >>$runs; head -c {/} /dev/zero >{}.o" ::: d/1 d/777 || wc -l <$runs; }
+        for sent in --project '--transferfile d' '--transferfile {//}'; do
+            echo $(again; export TMUX_PANE=%7 SHLVL=9; again; echo >>d/code; again; export SEED=1; again; again)
+            rm -r d/log d/results
+        done"#;
+    assert_eq!(run_with_late_errors(script).await, "2 0 1 1 0\n".repeat(3));
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn resume_spares_output_that_a_killed_command_has_not_synced() {
+    let script = r#"touch 777 777.go 1
+        set -- flockwork parallel --joblog log --resume --trc {} \
+            "until test -e $PWD/{}.go; do sleep .1; done; head -c {} /dev/zero" ::: 777 1
+        failing fsync sh -c 'echo $$ >pid; exec "$@" >out' sh "$@" &
+        until grep -rqs Whole ~/.local/state; do sleep .1; done; kill -9 $(cat pid)
+        touch 1.go; "$@" 2>said | wc -c
+        flockwork logs $(sed -n 's/.*reached the disk: \(.*\);.*/\1/p' said) | wc -c"#;
+    assert_eq!(run_with_late_errors(script).await, "1\n777\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn ctrl_c_with_a_joblog_advises_resume() {
+    let script = r"flockwork parallel --joblog log 'touch began; sleep' ::: 1000 2>said &
+        until test -e began; do sleep .1; done; kill -INT $!; wait $! || echo $?; grep -c 'with --resume' said";
+    assert_eq!(run(script).await, "130\n1\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn task_without_output_costs_three_requests() {
+    let cluster = Cluster::of(1).await;
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&requests);
+    let address = old_node(&cluster, move |request| {
+        let line = request.lines().next().unwrap_or_default();
+        counted.fetch_add(usize::from(line.contains("00000001/") || line.contains("array=")), Ordering::Relaxed);
+        None
+    });
+    let script = format!("echo x >a; flockwork parallel --addr {} --trc out cp {{}} out ::: a; cat out", address.await);
+    assert_eq!(Desk::at(&cluster).shell(&script).await.success(), "x\n");
+    assert_eq!(requests.load(Ordering::Relaxed), 3);
 }
 
 #[tokio::test]

@@ -56,14 +56,52 @@ async fn damaged_and_oversized_uploads_are_refused() {
     }
 }
 
+/// Forwards a loopback port to host 0 like `ssh -L`, until the script ends.
+const TUNNEL: &str = r#"read < <(exec python3 -uc '
+import asyncio
+async def copy(source, target):
+    while part := await source.read(65536):
+        target.write(part)
+    target.close()
+async def forward(reader, writer):
+    answers, node = await asyncio.open_connection("host0", 7070)
+    await asyncio.gather(copy(reader, node), copy(answers, writer))
+async def main():
+    async with await asyncio.start_server(forward, "127.0.0.1", 7070):
+        print()
+        await asyncio.sleep(600)
+asyncio.run(main())'); trap "kill $!" EXIT; export FLOCKWORK_ADDR=https://127.0.0.1:7070"#;
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn limit_of_a_json_body_counts_its_unpacked_bytes() {
+    let cluster = Cluster::of(1).await;
+    for (spaces, expected) in [(1 << 10, 201), (17 << 20, 413)] {
+        let spec = format!(r#"{{"command": ["true"]{}}}"#, " ".repeat(spaces));
+        let request = cluster.request(0, Method::POST, "/v1/jobs").header("Content-Type", "application/json");
+        let request = request.header("Content-Encoding", "zstd").body(packed_with_window(spec.as_bytes(), 20));
+        assert_eq!(send_request(request).await.0, expected);
+    }
+}
+
 #[tokio::test]
 #[ignore = ".ci/run"]
 async fn laptop_moves_a_fraction_of_its_text() {
+    check_traffic_after("true").await;
+}
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn text_is_also_compressed_in_a_tunnel() {
+    check_traffic_after(TUNNEL).await;
+}
+
+async fn check_traffic_after(preparation: &str) {
     let Some(mut hosts) = Hosts::connect(2) else { return };
     hosts.start(0, &format!("flockwork node --listen {SEED} --http 0.0.0.0:7070")).await;
     let login = hosts.run(0, "flockwork token create laptop --role submit").await.success();
     let script = format!(
-        "set -e; {} >&2; yes a line of text | head -c 9M > text; head -c 100K /dev/urandom > noise
+        "set -e; {} >&2; {preparation}; yes a line of text | head -c 9M > text; head -c 100K /dev/urandom > noise
         flockwork submit --in text --in noise --in piped=<(tr a b < text) --out all -- sh -c 'cat noise text piped > all' >&2
         flockwork fetch last --follow >&2; tr a b < text | cat noise text - | cmp - all
         awk '/eth0/ {{ print $2 + $10 }}' /proc/net/dev",

@@ -11,9 +11,11 @@ mod leftovers;
 mod links;
 mod node_caches;
 mod projects;
+mod proxies;
 mod returning;
 pub mod space;
 mod steps;
+mod sync;
 mod trees;
 
 use std::fs;

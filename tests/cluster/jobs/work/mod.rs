@@ -31,7 +31,10 @@ const PREVIOUS_RELEASE: &str = "0.6.0";
 
 /// A rule that the previous release breaks. Nothing else excuses a different response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Correction {}
+pub enum Correction {
+    /// The cache reuses the reader of an array that reads files itself.
+    ReaderOfReadingArray,
+}
 
 /// The lines of a response, or `None` for a refusal.
 type Response = Option<Vec<String>>;

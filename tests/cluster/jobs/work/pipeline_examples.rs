@@ -20,6 +20,50 @@ async fn change_of_a_step_runs_the_later_ones_again() {
 }
 
 #[tokio::test]
+#[ignore = ".ci/run"]
+async fn table_step_runs_only_its_new_row() {
+    let script = r#"echo "steps.fit = { table = 'rows.csv', run = 'printf [%s] {city} \"{seed}\" \$# >> $PWD/ran' }" > flow.toml
+        echo city,seed > rows.csv
+        for row in Lyon,1 ,2 'New York,3' 'Rome,4 5' Oslo,6; do
+            echo "$row" >> rows.csv; flockwork submit -f flow.toml --cache --wait >&2
+        done; cat ran"#;
+    assert_eq!(output_of(script).await, "[Lyon][1][0][][2][0][New York][3][0][Rome][4 5][0][Oslo][6][0]\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn table_step_reuses_no_task_that_read_its_cell_as_code() {
+    let script = r#"printf 'a,b\n,1\nx,2\n' > rows.csv; line="'printf [%s] {a} {b} >> $PWD/ran{b}'"
+        for field in "command = ['sh', '-c', $line]" "run = $line"; do
+            echo "steps.fit = { table = 'rows.csv', $field }" > flow.toml; flockwork submit -f flow.toml --cache --wait >&2
+        done; cat ran1 ran2"#;
+    assert_eq!(output_of(script).await, "[1][][1][x][2]\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn table_step_that_is_too_large_is_refused_before_any_submit() {
+    let script = r#"{ echo path; seq -f %01000g 1200; } > rows.csv
+        echo "steps.index.run = 'true'
+            steps.align = { table = 'rows.csv', run = 'echo {path}', after = ['index'] }" > flow.toml
+        flockwork submit -f flow.toml 2> said || grep -c 'step align .* 1200 rows' said; flockwork ps --all -o id | wc -l"#;
+    assert_eq!(output_of(script).await, "1\n0\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn table_step_between_two_steps_repeats_nothing() {
+    let script = r#"printf 'name\na\n' > rows.csv
+        for version in 1 1 2 2; do
+            echo "steps.index = { run = 'echo $version > i', files_out = ['i'] }
+                steps.align = { table = 'rows.csv', run = 'cp index/i {name}', files_from = ['index'], files_out = ['{name}'] }
+                steps.merge = { run = 'cat align/* >> $PWD/ran', files_from = ['align'] }" > flow.toml
+            flockwork submit -f flow.toml --cache --wait >&2
+        done; cat ran"#;
+    assert_eq!(output_of(script).await, "1\n2\n");
+}
+
+#[tokio::test]
 #[ignore = ".ci/long"]
 async fn redo_replaces_a_cached_task_with_its_own_input() {
     let script = r#"touch a; sweep() { echo a | flockwork submit -a - --in {} --cache --wait -- sh -c "cat $PWD/value"; }
