@@ -75,11 +75,15 @@ ARRAY = "flockwork submit --array 1-2 --in 1 --out {}.out -- $WORK {}"
 FLOW = "flockwork submit -f flow.toml | sed -n 1p"
 FAILED = "flockwork submit --wait -- sh -c 'mkdir $WORK.failed && exit 1; $WORK 1' || true"
 FETCHED = {"to/1.out": content(1), "to/2.out": content(2)}
+RETURNED = {"1.out": content(1), "2.out": content(2)}
 STEPS = {"to/one/1.out": content(1), "to/two/2.out": content(2)}
 OUTPUTS = [output(1), output(2)]
 
 CASES = {
     "run": Case("flockwork run -- $WORK 1", 1, prints=[output(1)]),
+    "run-sync": Case("flockwork run --sync -- $WORK 1", 1, files={"1.out": content(1)}),
+    "submit-sync": Case("flockwork submit --sync --wait --array 1-2 -- $WORK {}", 2, files=RETURNED),
+    "parallel-sync": Case("flockwork parallel --sync $WORK ::: 1 2", 2, files=RETURNED),
     "submit-wait": Case("flockwork submit --wait --array 1-2 --in 1 --out {}.out -- $WORK {}", 2),
     "submit-wait-flow": Case("flockwork submit --wait -f flow.toml", 2),
     "fetch": Case("flockwork fetch $ID --to to", 1, JOB, True, files={"to/1.out": content(1)}),

@@ -21,7 +21,7 @@ from relay import Fault
 from trial import Trial
 
 LAGS = ["misses-end", "misses-job"]
-QUICK_CASES = ["run", "fetch-array", "results", "logs", "parallel-trc"]
+QUICK_CASES = ["run", "run-sync", "fetch-array", "results", "logs", "parallel-trc"]
 TRIALS_IN_ROUND = 48
 # For how long after a fault the node still lags, if a client waits for it. The command gives up after 60 seconds.
 LAG_SECONDS = 3
@@ -55,7 +55,8 @@ def cut(cluster: LocalCluster) -> None:
 
 def is_idle(cluster: LocalCluster) -> bool:
     lists = (cluster.get(f"/v1/jobs?state={state}&fields=row&limit=1") for state in ["pending", "running"])
-    return not any(json.loads(page)["jobs"] for page in lists)
+    # A list lacks the jobs of a node that has not answered in time.
+    return not any(page["jobs"] or page.get("missing") for page in map(json.loads, lists))
 
 
 def has_met_lag(trial: Trial) -> bool:
@@ -84,9 +85,12 @@ def run_round(program: Path, package: Path, lag: str | None, plans: list[Plan]) 
                 cut(cluster)
             for trial in trials:
                 trial.relay.expects_polls = False
-        wait_until("the jobs end", lambda: is_idle(cluster))
+        # With the other lag, a job waits for the heal if its input has gone to the lagging node.
+        if lag != "misses-job":
+            wait_until("the jobs end", lambda: is_idle(cluster))
         for trial in trials:
             if trial.case.reads_ended_job:
+                wait_until(f"the job of {trial.name} ends", trial.has_ended_job)
                 trial.start()
         for trial in trials:
             what = f"{trial.name} ends or meets the lagging node after {trial.relay.requests}"

@@ -1,5 +1,6 @@
 """`Trial` runs one case with one broken request, and judges the bytes that have arrived."""
 
+import json
 import re
 import subprocess
 import sys
@@ -58,8 +59,16 @@ class Trial:
         return sorted(map(int, (self._home / "runs").read_text().split()))
 
     def is_under_way(self) -> bool:
-        """Whether all tasks have begun, or the fault may keep them from it."""
-        return len(self.runs()) >= self.case.tasks or self.relay.broken_at is not None or self.has_ended()
+        """Whether all tasks have begun, or the fault or the lagging node may keep them from it."""
+        is_disturbed = self.relay.broken_at is not None or self.relay.changed_node_at is not None
+        return len(self.runs()) >= self.case.tasks or is_disturbed or self.has_ended()
+
+    def has_ended_job(self) -> bool:
+        """Whether the current node knows the end of the job that `prepare` has submitted, or of its flow."""
+        job = json.loads(self._cluster.get(f"/v1/jobs/{self._env['ID']}"))
+        if job.get("flow"):
+            job = json.loads(self._cluster.get(f"/v1/jobs/{job['flow']}"))
+        return job["state"] == "succeeded"
 
     def has_ended(self) -> bool:
         return self.process is not None and self.process.poll() is not None
