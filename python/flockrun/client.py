@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
-from . import system
+from . import downloads, system
 from .background import in_thread, iterate, run
 from .connection import Behind, Busy, Connection, message_of
 from .directories import store_directory
@@ -170,25 +170,33 @@ class AsyncJob(JobInfo):
         path, params = plain_path(path), _selection(running, checkpoint, attempt)
         route = f"/v1/jobs/{self.id}/files/{quote(path, safe='')}"
         if running or checkpoint:
-            file, params = (await self._listed_files(params)).get(path), {}
+            file = (await self._listed_files(params)).get(path)
             if file is None:
                 raise FlockworkError(f"the job has no file `{path}`")
-            if file.get("unstored"):
-                params = {"unstored": 1}
-            elif place := file.get("place"):
-                pack = await self._client._request("GET", f"/v1/files/{place['pack']['id']}")
-                return pack.content[place["offset"] :][: file["size"]]
-            elif checkpoint and path == "checkpoint":
-                route = f"/v1/jobs/{self.id}/checkpoint"
-            else:
-                route = f"/v1/files/{file['id']}"
+            route, query = downloads.route_of(self.id, params, file)
+            content = (await self._client._request("GET", route, params=query)).content
+            return content[file["place"]["offset"] :][: file["size"]] if file.get("place") else content
         return (await self._client._request("GET", route, params=params)).content
 
+    async def fetch(
+        self,
+        *paths: str | Iterable[str],
+        to: Directory = ".",
+        running: bool = False,
+        checkpoint: bool = False,
+        attempt: int | None = None,
+    ) -> list[Path]:
+        """Copies these files into a directory, like `flockwork fetch`, and returns their local paths.
+
+        `paths` are names or patterns, or lists of them. By default, all files but hidden ones are copied.
+        """
+        names = downloads.names_of(paths)
+        if paths and not names:
+            return []
+        return await downloads.fetch(self._client, self.id, names, Path(to), _selection(running, checkpoint, attempt))
+
     async def _listed_files(self, params: Mapping[str, int]) -> dict[str, dict[str, Any]]:
-        timeout = STORING_TIMEOUT if "running" in params else 2 * LONG_POLL
-        route, headers = f"/v1/jobs/{self.id}/files", {"Flockwork-Packs": "1"}
-        answer = await self._client._read("GET", route, params=params, headers=headers, timeout=timeout)
-        return {file["path"]: file for file in answer["files"]}
+        return {file["path"]: file for file in (await self._client._file_list(self.id, params))["files"]}
 
     async def update(self, *, ttl: str | float) -> None:
         """Keeps the job and its files for at least `ttl` from now, such as "30days". The job may have ended."""
@@ -239,6 +247,20 @@ class Job(JobInfo):
     ) -> bytes:
         """Returns the content of one of these files."""
         return run(self._async().read_file(path, running=running, checkpoint=checkpoint, attempt=attempt))
+
+    def fetch(
+        self,
+        *paths: str | Iterable[str],
+        to: Directory = ".",
+        running: bool = False,
+        checkpoint: bool = False,
+        attempt: int | None = None,
+    ) -> list[Path]:
+        """Copies these files into a directory, like `flockwork fetch`, and returns their local paths.
+
+        `paths` are names or patterns, or lists of them. By default, all files but hidden ones are copied.
+        """
+        return run(self._async().fetch(*paths, to=to, running=running, checkpoint=checkpoint, attempt=attempt))
 
     def update(self, *, ttl: str | float) -> None:
         """Keeps the job and its files for at least `ttl` from now, such as "30days". The job may have ended."""
@@ -441,6 +463,11 @@ class AsyncClient:
         if not is_given and {"", ".."}.isdisjoint(program.split("/")) and (path := project.root / program).is_file():
             inputs[program] = await self._store_with_mode(path)
         return inputs | {PROJECT: await self._store_project(project)}
+
+    async def _file_list(self, job: str, params: Mapping[str, int]) -> Any:
+        timeout = STORING_TIMEOUT if "running" in params else 2 * LONG_POLL
+        headers = {"Flockwork-Packs": "1"}
+        return await self._read("GET", f"/v1/jobs/{job}/files", params=params, headers=headers, timeout=timeout)
 
     async def _output(
         self, job: str, follow: bool = False, stream: Stream | None = None

@@ -124,4 +124,6 @@ def message_of(response: Response) -> str:
         error = (answer["jobs"][0] if "jobs" in answer else answer)["error"]
         return f"{error['message']}\nhint: {error['hint']}" if error.get("hint") else str(error["message"])
     except (ValueError, LookupError, TypeError, AttributeError):
+        if response.status == 413:
+            return "a proxy limits the size of requests (413)\nhint: for nginx, set `client_max_body_size 0;`"
         return f"the node answered {response.status}"

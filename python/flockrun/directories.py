@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from blake3 import blake3
@@ -38,8 +39,10 @@ COARSE = Packing(256 << 10, 1 << 20, PIECE_BYTES)
 Places = dict[str, tuple[StoredFile, int]]
 
 
-async def store_directory(project: Project, uploader: Uploader, read: Callable[..., Awaitable[Any]]) -> StoredFile:
-    """`read` sends a request, and returns the JSON of its answer."""
+async def store_directory(
+    project: Project, uploader: Uploader, read: Callable[..., Awaitable[Any]], unpacked: Container[Path] = ()
+) -> StoredFile:
+    """`read` sends a request, and returns the JSON of its answer. The cluster has the files `unpacked` singly."""
     names = sorted(project.files)
     is_large = len(names) > MAX_LISTED_FILES or sum(len(name.encode()) for name in names) > MAX_LISTED_PATH_BYTES
     packing, has_packs = COARSE if is_large else FINE, len(names) >= MIN_PACKED_FILES
@@ -49,6 +52,7 @@ async def store_directory(project: Project, uploader: Uploader, read: Callable[.
                 raise FlockworkError(f"node {node['name']} is too old for a project of {len(names)} files")
             has_packs = False
     small = [name for name in names if has_packs and project.files[name].size <= packing.max_file_bytes]
+    small = [name for name in small if is_large or project.files[name].path not in unpacked]
     files, places = await _store_packs(project, uploader, small, packing)
     others = [name for name in names if name not in files]
     files.update(zip(others, await uploader.store([project.files[name].path for name in others]), strict=True))

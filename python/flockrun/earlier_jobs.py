@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from .errors import FlockworkError
 from .types import SpecArgs
+from .uv_commands import without_second_try
 
 if TYPE_CHECKING:
     from .client import AsyncClient, AsyncJob
@@ -34,7 +35,7 @@ class EarlierJobs:
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
         # The names in `env` that this package has added.
-        self.default_variables: set[str] = set()
+        self.default_variables = {"FLOCKWORK_KEEP_WARM", "FLOCKRUN_EXECUTOR"}
         self._searches: dict[str, asyncio.Task[dict[bytes, Spec]]] = {}
 
     async def submit(
@@ -44,14 +45,14 @@ class EarlierJobs:
         try:
             if cached is not None:
                 with contextlib.suppress(FlockworkError):  # the files of that job may be gone
-                    return await self._client.submit(command, **self._with_parts_of(cached, spec))
+                    return await self._submit_with_parts_of(cached, command, spec)
             return await self._client.submit(command, **spec)
         except FlockworkError as error:
             holder = re.search(r"by job ([0-9a-f]+)", str(error))
             if error.status == 409 and holder and (earlier := await self._spec_of(holder[1])):
                 for form in [form async for form in forms]:
                     if self._digest(form) == self._digest(earlier):
-                        return await self._client.submit(command, **self._with_parts_of(earlier, form))
+                        return await self._submit_with_parts_of(earlier, command, form)
             raise
 
     async def cached(self, spec: SpecArgs) -> Spec | None:
@@ -71,7 +72,7 @@ class EarlierJobs:
         for at in range(0, len(ids), MAX_REQUESTS):
             for earlier in await asyncio.gather(*map(self._spec_of, ids[at : at + MAX_REQUESTS])):
                 if earlier is not None:
-                    parts = {"env": earlier.get("env", {}), "files_in": earlier["files_in"]}
+                    parts = {name: earlier[name] for name in ["command", "env", "files_in"] if name in earlier}
                     found.setdefault(self._digest(earlier), parts)
         return found
 
@@ -110,13 +111,14 @@ class EarlierJobs:
         env = {name: value for name, value in spec.get("env", {}).items() if name not in self.default_variables}
         return hashlib.sha256(json.dumps([stdin, files, env], sort_keys=True).encode()).digest()
 
-    @staticmethod
-    def _with_parts_of(earlier: Spec, spec: SpecArgs) -> SpecArgs:
+    async def _submit_with_parts_of(self, earlier: Spec, command: list[str], spec: SpecArgs) -> AsyncJob:
+        if earlier.get("command") == without_second_try(command):
+            command = earlier["command"]
         spec = spec.copy()
         spec["env"] = earlier.get("env", {})
         if RUNTIME_FILE in spec.get("files_in", {}):
             spec["files_in"] = {**spec["files_in"], RUNTIME_FILE: earlier["files_in"][RUNTIME_FILE]}
-        return spec
+        return await self._client.submit(command, **spec)
 
 
 def _file_ids(spec: Spec) -> dict[str, str]:

@@ -107,7 +107,7 @@ class Executor(StandardExecutor):
       builds.
     - `python` is the interpreter on the nodes. It needs the same version as the one here, and this package unless there
       is a project.
-    - `keep_warm` is for how many seconds a worker waits for further calls of this executor. With 0, `cache` or `key`,
+    - `keep_warm` is for how many seconds a worker waits for further calls of this executor. With 0 or `key`,
       each job starts a new process.
     - `bundle_seconds` is how much work a job gets if calls are shorter than that. With 0, each call has a job of its
       own.
@@ -162,6 +162,7 @@ class Executor(StandardExecutor):
             reuse=self._reuse,
         )
         run(self._client._connect(None))  # at the exit of Python it would be too late
+        run(self._launcher.adapt_to_nodes())
         run(self._launcher.store_project())
         self._bundle_seconds = bundle_seconds
         self._max_calls_of_job = 1 if spec.get("retries") or not bundle_seconds else max_tasks_per_child or sys.maxsize

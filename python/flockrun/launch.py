@@ -20,7 +20,6 @@ import contextlib
 import io
 import os
 import pickle
-import re
 import sys
 import time
 import uuid
@@ -34,13 +33,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import cloudpickle
 
-from . import pickles, system
+from . import pickles, python_version, system
 from .earlier_jobs import RUNTIME_FILE
 from .errors import FlockworkError
 from .pickles import Part, Pickled
 from .reloads import Reloads
 from .script import CallPickler, with_globals_of
 from .types import SpecArgs
+from .uv_commands import build_command
 from .worker import INPUT_DIRECTORY, PYTHON_VERSION
 
 if TYPE_CHECKING:
@@ -52,6 +52,8 @@ MAX_STDIN_BYTES = 256 << 10
 STORED_FOR = 11 * 3600
 # A node kills a worker that has not ended after 5 seconds.
 END_TIMEOUT = 6
+# The lowest feature level of nodes whose cache keys leave out the variables of warm workers.
+WARM_CACHE_LEVEL = 6
 
 # The scripts get the version of Python as `$0`, and the arguments of the interpreter.
 FIND_PYTHON = """\
@@ -65,8 +67,6 @@ export VIRTUAL_ENV="$PWD/.venv" UV_PROJECT_ENVIRONMENT="$PWD/.venv"
 {{ {build}; }} </dev/null >&2 || {{ echo "{failed}" >&2; exit 1; }}
 PATH="$VIRTUAL_ENV/bin:$PATH" exec "$VIRTUAL_ENV/bin/python" "$@"
 """
-SYNC_PROJECT = 'uv sync --python "$0"'
-INSTALL_REQUIREMENTS = 'uv venv --no-project --python "$0" && uv pip install -r requirements.txt'
 
 # With the id of the process, which differs after a fork, this identifies the program.
 _PROGRAM = uuid.uuid4().hex
@@ -124,11 +124,12 @@ class Launcher:
         # A worker looks for edited modules before each job that has another id than the last one, or none.
         self._id: str | None = None
         self._variables: dict[str, str] = {}
-        # With `cache` or `key`, equal calls of two programs must give equal jobs. So these jobs get new processes.
-        if keep_warm and not spec.get("cache") and not spec.get("key"):
+        # With `key`, equal calls of two programs must give equal jobs. So these jobs get new processes.
+        # A cache key leaves out the two variables, but it would cover the id.
+        if keep_warm and not spec.get("key"):
             own = uuid.uuid4().hex
             owner = f"{_PROGRAM}-{os.getpid()}" if reuse is Reuse.PROGRAM and not self.has_own_workers else own
-            self._id = None if reuse is Reuse.UNTIL_EDIT else own
+            self._id = None if reuse is Reuse.UNTIL_EDIT or spec.get("cache") else own
             self._variables = {"FLOCKWORK_KEEP_WARM": f"{keep_warm}", "FLOCKRUN_EXECUTOR": owner}
         if spec.get("cache") and project is None and "image" not in spec:
             advice = 'send them with Executor(project=".")'
@@ -153,7 +154,7 @@ class Launcher:
             return [os.path.abspath(python) if is_local else python]
         if self.project is None and system.IS_LINUX:
             return [sys.executable]
-        build = None if self.project is None else _build_command(self.project)
+        build = None if self.project is None else build_command(self.project)
         if system.IS_LINUX and "image" not in self._spec:
             # Nodes that have this interpreter then use it. uv looks only for one outside of a virtual environment.
             places = dict.fromkeys(map(os.path.dirname, [sys.executable, os.path.realpath(sys.executable)]))
@@ -188,7 +189,7 @@ class Launcher:
         return None if initializer is None else pickles.dump((initializer, self._initargs, {}), CallPickler)
 
     def note_ended(self, job: AsyncJob, spec: SpecArgs) -> None:
-        if self._owns_workers and job.attempts:
+        if self._owns_workers and job.attempts and not job._answer.get("reused_from"):
             self._jobs_with_workers[job.attempts[-1]["node"], spec.get("env", {}).get("FLOCKRUN_PATH")] = job.id
 
     async def end_workers(self) -> None:
@@ -196,6 +197,14 @@ class Launcher:
         ending = [self._client._request("DELETE", f"/v1/jobs/{id}/workers") for id in self._jobs_with_workers.values()]
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(asyncio.gather(*ending, return_exceptions=True), END_TIMEOUT)
+
+    async def adapt_to_nodes(self) -> None:
+        """Gives up warm workers for `cache` if a node would take their variables into the key."""
+        if self._variables and self._spec.get("cache"):
+            nodes: Sequence[Mapping[str, Any]] = await self._client.nodes()
+            if any(node["state"] != "left" and node.get("feature_level", 0) < WARM_CACHE_LEVEL for node in nodes):
+                self._variables = {}
+                self._owns_workers = False
 
     async def store_project(self) -> None:
         """Stores the project and the data, unless the nodes still have them. So all calls see the same files."""
@@ -296,16 +305,6 @@ def other_inputs(spec: SpecArgs) -> list[str]:
     return [RUNTIME_FILE, INPUT_DIRECTORY, *spec.get("files_in", {}), *map(os.fspath, spec.get("data", []))]
 
 
-def _build_command(project: Path) -> str | None:
-    """Returns the command that builds the environment of a project, if the project describes one."""
-    settings = project / "pyproject.toml"
-    # The file may have only the settings of tools.
-    tables = rb"^\W*\[\s*(project|tool\.uv\.workspace|dependency-groups)\s*\]"
-    if settings.is_file() and re.search(tables, re.sub(rb"#.*", b"", settings.read_bytes()), re.MULTILINE):
-        return SYNC_PROJECT
-    return INSTALL_REQUIREMENTS if (project / "requirements.txt").is_file() else None
-
-
 def _search_path_in(project: Path) -> list[str]:
     """Returns the entries of `sys.path` that lie in the project, as relative paths."""
     entries = [Path(os.path.realpath(entry)) for entry in sys.path]
@@ -317,7 +316,8 @@ def _runtime() -> bytes:
     """Returns a zip file that Python runs as a worker. Equal packages give equal bytes."""
     content = io.BytesIO()
     with zipfile.ZipFile(content, "w") as archive:
-        main = "import sys\nfrom flockrun.worker import main\nsys.exit(main(*sys.argv[1:]))\n"
+        main = Path(python_version.__file__).read_text()
+        main += "exit_unless_python_is(sys.argv[1])\nfrom flockrun.worker import main\nsys.exit(main(sys.argv[2]))\n"
         archive.writestr(zipfile.ZipInfo("__main__.py"), main)
         for package in [Path(__file__).parent, Path(cloudpickle.__file__).parent]:
             for source in sorted(package.rglob("*.py")):

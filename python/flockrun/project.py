@@ -70,7 +70,7 @@ class Project:
         # The state directory has the user's token.
         self._own = set(_identities([1, 2, system.state_folder()]))
         try:
-            self._rules = None if is_data else IgnoreRules(self.root, self._collected())
+            self._rules = None if is_data else IgnoreRules(self.root, _collected(self.root))
             self._add_directory("", self.root, "", [_identity(self.root.stat())])
         except OSError as error:
             raise FlockworkError(f"project: cannot read {error.filename}: {error.strerror}") from None
@@ -141,29 +141,13 @@ class Project:
 
     def note_submit(self) -> None:
         """Lets `flockwork fetch` and `results` remember the files that they write into this project from now on."""
-        notes = self._notes(".sent")
+        notes = _notes(self.root, ".sent")
         try:
             if notes is not None and not notes.exists():
                 notes.parents[1].mkdir(mode=0o700, parents=True, exist_ok=True)
                 system.write_private(notes, b"[]")
         except OSError as error:
             _log.info("cannot save the notes about this project: %s", error)
-
-    def _notes(self, suffix: str) -> Path | None:
-        folder = system.state_folder()
-        return folder and folder / "projects" / (blake3(os.fsencode(self.root)).hexdigest()[:32] + suffix)
-
-    def _collected(self) -> set[str]:
-        """Returns the files that are still as flockwork wrote them (`src/cli/submit/input_files/written.rs`)."""
-        notes, names = self._notes(".written"), set()
-        with contextlib.suppress(OSError):
-            for line in notes.read_bytes().splitlines() if notes else []:
-                with contextlib.suppress(OSError, ValueError, TypeError):
-                    name, stamp = json.loads(line)
-                    found = os.lstat(self.root / name)
-                    if stamp == [found.st_size, *divmod(found.st_mtime_ns, 10**9)]:
-                        names.add(name)
-        return names
 
     def _add_directory(self, name: str, path: Path, within: str, above: list[tuple[int, int]]) -> None:
         """`within` is the path below the directory that links must not leave. `above` are those being read."""
@@ -240,6 +224,47 @@ class Project:
             raise FlockworkError(f"the project has {has}, and may have {limit}; the largest parts are {parts}{hint}")
         if sum(len(name.encode()) for name in self.files) > MAX_BYTES_OF_ALL_PATHS:
             raise FlockworkError(f"the paths of the project have more than {MAX_BYTES_OF_ALL_PATHS >> 20} MiB{hint}")
+
+
+def _notes(root: Path, suffix: str) -> Path | None:
+    folder = system.state_folder()
+    return folder and folder / "projects" / (blake3(os.fsencode(root)).hexdigest()[:32] + suffix)
+
+
+def _stamp_of(path: Path) -> list[int]:
+    found = os.lstat(path)
+    return [found.st_size, *divmod(found.st_mtime_ns, 10**9)]
+
+
+def _collected(root: Path) -> set[str]:
+    """Returns the files that are still as flockwork wrote them (`src/cli/submit/input_files/written.rs`)."""
+    notes, names = _notes(root, ".written"), set()
+    with contextlib.suppress(OSError):
+        for line in notes.read_bytes().splitlines() if notes else []:
+            with contextlib.suppress(OSError, ValueError, TypeError):
+                name, stamp = json.loads(line)
+                if stamp == _stamp_of(root / name):
+                    names.add(name)
+    return names
+
+
+@contextlib.contextmanager
+def noting_written(directory: Path, names: Sequence[str]) -> Iterator[None]:
+    """Keeps the files that the block creates out of the projects around them. A replaced file of the user stays in."""
+    directory = directory.resolve()
+    projects = []
+    for root in [directory, *directory.parents]:
+        if (notes := _notes(root, ".written")) and os.path.exists(notes.with_suffix(".sent")):
+            paths = [(directory / name).relative_to(root).as_posix() for name in names]
+            old = {path for path in paths if os.path.lexists(root / path)}
+            projects.append((root, notes, set(paths) - (old and old - _collected(root))))
+    try:
+        yield
+    finally:
+        for root, notes, new in projects:
+            with contextlib.suppress(OSError), notes.open("ab", buffering=0) as file:
+                stamps = [(name, _stamp_of(root / name)) for name in new if os.path.lexists(root / name)]
+                file.write("".join(f"{json.dumps(stamp)}\n" for stamp in stamps).encode())
 
 
 def _settings_in(directory: Path) -> bytes:

@@ -65,6 +65,7 @@ class SpecArgs(TypedDict, total=False):
     data: Sequence[str]
     files_in: Mapping[str, Mapping[str, Any]]
     files_from: Mapping[str, str]
+    sync: bool
     files_out: Sequence[str]
     halt: str
     keep_output: str

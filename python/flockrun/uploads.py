@@ -151,7 +151,7 @@ def _questions(pieces: Iterable[Piece]) -> Iterator[list[str]]:
         yield ids
 
 
-async def _for_each(items: Iterable[T], handle: Callable[[T], Awaitable[None]]) -> None:
+async def _for_each(items: Iterable[T], handle: Callable[[T], Awaitable[None]], limit: int = MAX_UPLOADS) -> None:
     """Handles several items at once. The first error ends the work on all others."""
     waiting = list(items)[::-1]
 
@@ -159,7 +159,7 @@ async def _for_each(items: Iterable[T], handle: Callable[[T], Awaitable[None]]) 
         while waiting:
             await handle(waiting.pop())
 
-    workers = [asyncio.create_task(work()) for _ in range(min(MAX_UPLOADS, len(waiting)))]
+    workers = [asyncio.create_task(work()) for _ in range(min(limit, len(waiting)))]
     try:
         await asyncio.gather(*workers)
     finally:
@@ -218,9 +218,10 @@ def _part_of(source: Source, offset: int, size: int) -> Content:
 
 
 class _Progress:
-    """A line on the terminal that shows how much was sent, if that takes more than a second."""
+    """A line on the terminal that shows how much was transferred, if that takes more than a second."""
 
-    def __init__(self, total: int) -> None:
+    def __init__(self, total: int, verb: str = "sent") -> None:
+        self._verb = verb
         self._total, self._sent = total, 0
         self._next_at = time.monotonic() + 1
         self._line = ""
@@ -229,7 +230,7 @@ class _Progress:
         self._sent += size
         if time.monotonic() >= self._next_at and sys.stderr is not None and sys.stderr.isatty():
             self._next_at = time.monotonic() + 0.2
-            self._line = f"flockrun: sent {self._sent / 2**20:.1f} of {self._total / 2**20:.1f} MiB"
+            self._line = f"flockrun: {self._verb} {self._sent / 2**20:.1f} of {self._total / 2**20:.1f} MiB"
             print(f"\r{self._line}", end="", file=sys.stderr, flush=True)
 
     def clear(self) -> None:

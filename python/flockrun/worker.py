@@ -20,6 +20,12 @@ import traceback
 from collections.abc import Mapping
 from typing import Any
 
+from .python_version import PYTHON_VERSION as PYTHON_VERSION
+from .python_version import exit_unless_python_is, write_old_result
+
+if __name__ == "__main__":
+    exit_unless_python_is(sys.argv[1])
+
 import cloudpickle
 
 from . import inside, journal, pickles
@@ -27,7 +33,6 @@ from .journal import Kind
 from .script import Script
 from .warm import Channel, LoadedModules
 
-PYTHON_VERSION = "{}.{}".format(*sys.version_info)
 # The node gives the files below this directory to one job, and keeps all others for the next jobs of the worker.
 INPUT_DIRECTORY = ".attempt"
 # A job with larger outcomes begins no further call.
@@ -36,10 +41,7 @@ MAX_JOURNAL_BYTES = 64 << 20
 Work = dict[str, Any]
 
 
-def main(version: str, path: str) -> int:
-    if version != PYTHON_VERSION:
-        _write_old_result(0, 0, [])
-        return 0
+def main(path: str) -> int:
     work = _read_work(0 if path == "-" else path)
     if "inputs" not in work:
         return _serve_old_executor(work)
@@ -235,14 +237,9 @@ def _serve_old_executor(work: Work) -> int:
         outcomes.append(run(call, {}))
         if time.monotonic() - begun > work["seconds"]:
             break
-    _write_old_result(begun - started, time.monotonic() - begun, outcomes)
+    write_old_result(begun - started, time.monotonic() - begun, outcomes)
     return 0 if all(succeeded for succeeded, _ in outcomes) else 1
 
 
-def _write_old_result(import_seconds: float, call_seconds: float, outcomes: list[tuple[bool, bytes]]) -> None:
-    with open(os.environ["FLOCKWORK_RESULT_FILE"], "wb") as file:
-        pickle.dump((PYTHON_VERSION, import_seconds, call_seconds, outcomes), file, protocol=4)
-
-
 if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))
+    sys.exit(main(sys.argv[2]))

@@ -38,7 +38,7 @@ print(json.dumps({case: result(case) for case in sys.argv[2:]}))
 """
 
 
-@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "0.6.0"])
 def test_keys_and_caches_of_a_release_stay_valid(tmp_path: Path, version: str) -> None:
     uses = ["", " project", " initializer", " joblib", " project initializer", " project joblib"]
     expected = {option + use: "found" for option in ["key", "cache"] for use in uses}

@@ -100,12 +100,19 @@ def test_random_patterns_select_what_the_program_selects(client: Client, tmp_pat
         pytest.fail(f"these rules differ: {[(it / '.gitignore').read_text() for it in different]}")
 
 
-@pytest.mark.parametrize("name", ["CREDENTIALS", "USUALLY_LOCAL", "MARKERS"])
-def test_lists_of_names_are_those_of_the_program(name: str) -> None:
-    path = "src/model/file.rs" if name == "MARKERS" else "src/cli/submit/input_files/ignore_rules.rs"
-    source = (Path(__file__).parents[2] / path).read_text()
-    value = re.findall(rf"const [A-Z_]*{name}: [^=]*= (.*?);\n", source, re.DOTALL)[0]
-    assert " ".join(re.findall('"(.*?)"', value, re.DOTALL)).replace("\\", "").split() == getattr(ignore_rules, name)
+def names_in(path: str, constant: str) -> list[str]:
+    source = (Path(__file__).parents[2] / "src" / path).read_text()
+    value = re.findall(rf"const [A-Z_]*{constant}: [^=]*=(.*?);\n", source, re.DOTALL)[0]
+    return " ".join(re.findall('"(.*?)"', value, re.DOTALL)).replace("\\", "").split()
+
+
+def test_lists_of_names_are_those_of_the_program() -> None:
+    rules, model = "cli/submit/input_files/ignore_rules.rs", "model/stored/local_names.rs"
+    assert names_in(rules, "CREDENTIALS") == ignore_rules.CREDENTIALS
+    assert names_in("model/file.rs", "MARKERS") == ignore_rules.MARKERS
+    directories = [f"{name}/" for name in names_in(model, "ENVIRONMENTS") + names_in(model, "CACHES")]
+    local = names_in(model, "VERSION_CONTROL") + directories + names_in(rules, "USUALLY_LOCAL")
+    assert local == ignore_rules.USUALLY_LOCAL
 
 
 def test_other_inputs_replace_their_paths(client: Client, tmp_path: Path) -> None:

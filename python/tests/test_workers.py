@@ -154,6 +154,18 @@ def test_later_executor_finds_the_job_again(new_executor, project: Path, options
     assert first == second
 
 
+def test_cached_calls_share_a_worker_and_keep_their_keys(new_executor, project: Path) -> None:
+    def pids(count: int, **options: object) -> list[int]:
+        with new_executor(project=project, cache=True, initializer=os.getpid, **options) as executor:
+            return [executor.submit(lambda _: os.getpid(), number).result() for number in range(count)]
+
+    cold = pids(2, keep_warm=0)
+    warm = pids(5)
+    assert warm[:2] == cold and len(set(cold)) == 2 and len(set(warm[2:])) == 1
+    assert state_of(warm[-1]) is None
+    assert pids(5) == warm
+
+
 def test_key_gives_no_call_the_result_of_another(new_executor) -> None:
     executor = new_executor(key="one-call")
     assert executor.submit(abs, -1).result() == 1
@@ -529,13 +541,41 @@ def test_calls_run_in_a_copy_of_the_project(new_executor, project: Path, monkeyp
     assert new_executor(project=project).submit(look).result()[0] == 2
 
 
+def write_wheel(directory: Path, name: str) -> Path:
+    path = directory / f"{name}-1-py3-none-any.whl"
+    with zipfile.ZipFile(path, "w") as wheel:
+        wheel.writestr(f"{name}.py", "value = 7")
+        wheel.writestr(f"{name}-1.dist-info/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: 1\n")
+        wheel.writestr(f"{name}-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+        wheel.writestr(f"{name}-1.dist-info/RECORD", "")
+    return path
+
+
+@pytest.mark.parametrize(
+    "add", ["uv init --bare && uv add ../*.whl ./*.whl", "ls ../*.whl ./*.whl > requirements.txt"], ids=["uv", "pip"]
+)
+def test_node_needs_no_wheel_of_flockrun(new_executor, tmp_path: Path, add: str) -> None:
+    (project := tmp_path / "study").mkdir()
+    write_wheel(project, "extra")
+    wheel = write_wheel(tmp_path, "flockrun")
+    env = {"UV_OFFLINE": "1"}
+    subprocess.run(add, shell=True, cwd=project, env=os.environ | env | {"UV_PYTHON": sys.executable}, check=True)
+    wheel.unlink()
+    assert new_executor(project=project, env=env).submit(lambda: __import__("extra").value).result() == 7
+
+
+@pytest.mark.parametrize("version", ["3.6", "3.8"])
+def test_old_python_is_named(new_executor, project: Path, version: str) -> None:
+    found = [*Path("/usr/bin").glob(f"python{version}"), *Path.home().glob(f".pyenv/versions/{version}.*/bin/python")]
+    if not found:
+        pytest.skip(f"Python {version} is not installed")
+    with pytest.raises(flockrun.VersionMismatch, match=f"has Python {version} "):
+        pid_in(new_executor(project=project, python=found[0]))
+
+
 @pytest.mark.parametrize("file", ["pyproject.toml", "requirements.txt"])
 def test_uv_builds_the_environment(new_executor, project: Path, file: str) -> None:
-    with zipfile.ZipFile(project / "extra-1-py3-none-any.whl", "w") as wheel:
-        wheel.writestr("extra.py", "value = 7")
-        wheel.writestr("extra-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: extra\nVersion: 1\n")
-        wheel.writestr("extra-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
-        wheel.writestr("extra-1.dist-info/RECORD", "")
+    write_wheel(project, "extra")
     text = '[project]\nname = "p"\nversion = "1"\ndependencies = ["{}"]' if file == "pyproject.toml" else "{}"
     options = {"project": project, "env": {"UV_FIND_LINKS": str(project), "UV_OFFLINE": "1"}}
     (project / file).write_text(text.format("extra"))

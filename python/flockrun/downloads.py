@@ -1,0 +1,214 @@
+"""Copies the files of a job or an array into a local directory, for `Job.fetch`."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import logging
+import shutil
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import aclosing
+from pathlib import Path, PurePath
+from typing import TYPE_CHECKING, Any, BinaryIO
+from urllib.parse import quote
+
+import msgpack
+from blake3 import blake3
+
+from .background import in_thread
+from .destination import Destination
+from .errors import ClusterUnreachable, FlockworkError
+from .file_lists import RemoteFile, Tree, merged, need_own_directories, select, tree_of
+from .project import _listed, noting_written
+from .transport import NoAnswer
+from .uploads import TIMEOUT, _for_each, _pieces_of, _Progress
+
+if TYPE_CHECKING:
+    from .client import AsyncClient
+
+MAX_DOWNLOADS = 8
+# A download fails if it breaks off so often in a row without a new byte.
+MAX_STALLS = 30
+
+_log = logging.getLogger("flockrun")
+
+
+def names_of(paths: Iterable[object]) -> list[str]:
+    names = []
+    for path in paths:
+        if isinstance(path, str | PurePath):
+            names.append(path if isinstance(path, str) else path.as_posix())
+        elif isinstance(path, Iterable) and not isinstance(path, bytes):
+            names += names_of(path)
+        else:
+            raise TypeError(f"`paths` has {path!r}, and must have names or patterns, or lists of them")
+    return names
+
+
+async def fetch(client: AsyncClient, id: str, paths: Sequence[str], to: Path, version: Mapping[str, int]) -> list[Path]:
+    job = (await client.job(id))._answer
+    spec = job["spec"]
+    if spec.get("schedule") or job.get("steps") or spec.get("sync") and "checkpoint" not in version:
+        raise FlockworkError(f"job {id[:12]} is a flow or a schedule, or has `sync`: use `flockwork fetch {id[:12]}`")
+    losses: list[str] = []
+    is_array = bool(job.get("tasks"))
+    if is_array and version:
+        raise FlockworkError(f'{", ".join(version)} needs one task of the array, such as client.job("{id[:12]}.1")')
+    if is_array:
+        trees = await _trees_of_tasks(client, id, losses)
+    else:
+        trees = {0: tree_of(id, version, await client._file_list(id, version))}
+    existing = {name for tree in trees.values() for name in [*tree.files, *tree.links]}
+    select(paths or (["checkpoint"] if "checkpoint" in version else []), list(trees.values()))
+    tree = merged(trees, is_array and need_own_directories(spec, list(trees.values())))
+    copied = [to / name for name in sorted([*tree.files, *tree.links])]
+    if tree.paths():
+        try:
+            with noting_written(to, tree.paths()):
+                losses += await _Copier(client, tree, to).copy()
+        except FlockworkError:
+            raise
+        except OSError as error:
+            raise FlockworkError(f"cannot write to {to}: {error}") from error
+    if losses:
+        raise FlockworkError(f"not copied: {_listed(losses)}")
+    if not tree.paths():
+        wanted = f" as {_listed([f'`{path}`' for path in paths])}" if paths else ""
+        hints = "; ".join(_hints(job, version, existing))
+        raise FlockworkError(f"job {id[:12]} ({job['state']}) has left no such files{wanted}; {hints}")
+    return copied
+
+
+def _hints(job: Mapping[str, Any], version: Mapping[str, int], existing: set[str]) -> list[str]:
+    """Says what to do if no file matches."""
+    hints = [f"it has {_listed(list(map(repr, existing)))}" if existing else "it keeps those of `files_out`"]
+    if job["state"] in ("pending", "running") and not version:
+        hints.append("`job.wait()` waits for its end")
+        if job["state"] == "running" and not job.get("tasks"):
+            hints.append("`running=True` copies its files as they are now")
+    return hints
+
+
+async def _trees_of_tasks(client: AsyncClient, array: str, losses: list[str]) -> dict[int, Tree]:
+    rows = (await client._read("GET", f"/v1/jobs/{array}/rows", timeout=TIMEOUT))["rows"]
+    trees = {}
+
+    async def read(row: Mapping[str, Any]) -> None:
+        try:
+            trees[row["number"]] = tree_of(row["job"], {}, await client._file_list(row["job"], {}))
+        except FlockworkError as error:
+            losses.append(_loss(f"the files of task {row['number']}", error))
+
+    if others := [str(row["number"]) for row in rows if row["state"] != "succeeded" or not row["job"]]:
+        _log.warning("flockrun: warning: these tasks have not succeeded, or have expired: %s", _listed(others))
+    await _for_each((row for row in rows if row["job"]), read, MAX_DOWNLOADS)
+    return trees
+
+
+def _loss(what: str, error: FlockworkError) -> str:
+    """Describes files that no node can give. If no node answers at all, the other files cannot come either."""
+    if type(error) is ClusterUnreachable:
+        raise error
+    return f"{what} ({str(error).splitlines()[0]})"
+
+
+def route_of(job: str, version: Mapping[str, int], view: Mapping[str, Any]) -> tuple[str, Mapping[str, int]]:
+    """Returns the route and parameters for a listed file, or for its pack. A file that can change is read by its id."""
+    by_path = f"/v1/jobs/{job}/files/{quote(view['path'], safe='')}"
+    place = view.get("place")
+    if view.get("unstored"):
+        return by_path, {"unstored": 1}
+    if "running" not in version and "checkpoint" not in version:
+        return by_path, {**version, "pack": 1} if place else version
+    if "checkpoint" in version and view["path"] == "checkpoint":
+        return f"/v1/jobs/{job}/checkpoint", {}
+    return f"/v1/files/{(place['pack'] if place else view)['id']}", {}
+
+
+class _Copier:
+    def __init__(self, client: AsyncClient, tree: Tree, to: Path) -> None:
+        self._client = client
+        self._tree = tree
+        self._destination = Destination(to, tree.directory_modes)
+        self._progress = _Progress(sum(file.view["size"] for file in tree.files.values()), "fetched")
+        self._losses: list[str] = []
+
+    async def copy(self) -> list[str]:
+        """Goes on after files that no node can give, and returns their descriptions."""
+        groups: dict[object, list[str]] = {}
+        for name, file in self._tree.files.items():
+            place = file.view.get("place")
+            groups.setdefault((file.job, place["pack"]["id"]) if place else name, []).append(name)
+        try:
+            await _for_each(groups.values(), self._copy_group, MAX_DOWNLOADS)
+        finally:
+            self._progress.clear()
+        top = self._destination.top
+        for name in self._tree.directories:
+            if not (top / name).is_dir():
+                self._destination.directory(name)
+        for name, target in self._tree.links.items():
+            if not (top / name).is_symlink() or (top / name).readlink() != Path(target):
+                self._destination.link(name, target)
+        self._destination.complete()
+        return self._losses
+
+    async def _copy_group(self, names: list[str]) -> None:
+        """Copies one file, or the files of one pack."""
+        pack = io.BytesIO()
+        try:
+            for name in names:
+                await self._copy_file(name, pack)
+        except FlockworkError as error:
+            self._losses.append(_loss(_listed(names), error))
+
+    async def _copy_file(self, name: str, pack: io.BytesIO) -> None:
+        file = self._tree.files[name]
+        local = self._destination.top / name
+        is_equal = local.is_file() and await in_thread(_has_content, local, file.view)
+        if is_equal and self._destination.is_behind_link(name):
+            return
+        with self._destination.file(name, file.mode, file.modified) as target:
+            if is_equal:
+                with local.open("rb") as old:
+                    await in_thread(shutil.copyfileobj, old, target)
+            elif place := file.view.get("place"):
+                if not pack.tell():
+                    await self._download(file, pack)
+                target.write(pack.getbuffer()[place["offset"] :][: file.view["size"]])
+            else:
+                await self._download(file, target)
+
+    async def _download(self, file: RemoteFile, target: BinaryIO) -> None:
+        """If the connection breaks, another node sends the rest."""
+        route, params = route_of(file.job, file.version, file.view)
+        furthest = stalls = 0
+        while stalls < MAX_STALLS:
+            headers = {"Range": f"bytes={target.tell()}-"} if target.tell() else {}
+            response = await self._client._request(
+                "GET", route, params=params, headers=headers, stream=True, timeout=TIMEOUT
+            )
+            if response.status != 206:
+                target.truncate(target.seek(0))
+            try:
+                async with aclosing(response.parts()) as parts:
+                    async for part in parts:
+                        self._progress.add(target.write(part))
+                return
+            except NoAnswer:
+                stalls = 0 if target.tell() > furthest else stalls + 1
+                furthest = max(furthest, target.tell())
+                await asyncio.sleep(min(stalls, 1))
+        raise FlockworkError(f"the download keeps breaking off after {furthest} bytes")
+
+
+def _has_content(path: Path, view: Mapping[str, Any]) -> bool:
+    """Compares with the id of a stored file, which `FileContent::id` defines."""
+    try:
+        pieces = _pieces_of(path) if path.stat().st_size == view["size"] else []
+    except FlockworkError:
+        return False
+    if len(pieces) == 1:
+        return bool(view["id"] == pieces[0].id)
+    encoded = msgpack.packb({"pieces": [{"id": bytes.fromhex(piece.id), "size": piece.size} for piece in pieces]})
+    return bool(view["id"] == blake3(encoded, derive_key_context="flockwork 2026 list of files").hexdigest()[:32])
