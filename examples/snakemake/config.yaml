@@ -1,0 +1,2 @@
+max_error_rate: 0.01
+min_length: 60

@@ -1,0 +1,93 @@
+"""Finds local files that a job names but does not get, for warnings. Each word that is an existing path counts."""
+
+import contextlib
+import glob
+import os
+import re
+import shlex
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from .plan import Plan
+from .sources import Sources, absolute
+
+WORD = re.compile(r"""[^\s\0'"`‘’=:,;|&<>()]+""")
+QUOTED = re.compile(r"""(?<=['"‘])[^\n'"’]+(?=['"’])""")
+MKDIR = re.compile(r"\bmkdir\s[^\n;&|]*")
+LOG_TAIL_BYTES = 8 << 10
+
+
+class UnsentFiles:
+    def __init__(self, plan: Plan, sources: Sources) -> None:
+        self._sources = sources
+        self._logs = plan.logs
+        self._on_node = plan.inputs | sources.undeclared | set(plan.products)
+
+    def named_by_rule(self, job: Any) -> list[str]:
+        """Describes the files, directories and patterns in `shell:` and `params:` that do not travel whole."""
+        found = []
+        for word in {word for text in _texts_of([job.shellcmd, job.params]) for word in _words_of(text)}:
+            if not self._is_unsent(word):
+                continue
+            # A lone `*` is more often a multiplication, and `.*` a regular expression.
+            is_pattern = re.search(r"\w", word) and not os.path.exists(word)
+            names = glob.iglob(word) if is_pattern else [word]
+            if file := next((file for name in names for file in self._files_at(name)), None):
+                found.append(word if file == word else f"{word} (such as {os.path.normpath(file)})")
+        return found
+
+    def named_by_failure(self, output: str) -> list[str]:
+        """Searches the output of the job, and the ends of its `log:` files."""
+        text = "\n".join([output, *map(_tail_of, self._logs)])
+        words = {word.rstrip(".") for word in WORD.findall(text) + QUOTED.findall(text)}
+        return [word for word in words if self._is_unsent(word) and os.path.isfile(word)]
+
+    def _is_unsent(self, name: str) -> bool:
+        path = absolute(name)
+        could_travel = "\0" not in name and ".snakemake" not in path.parts and bool(self._sources.travelling([name]))
+        return could_travel and self._on_node.isdisjoint([path, *path.parents])
+
+    def _files_at(self, name: str) -> Iterator[str]:
+        if not self._is_unsent(name):
+            return
+        if os.path.isfile(name):
+            yield name
+        for parent, directories, files in os.walk(name):
+            directories[:] = [entry for entry in directories if self._is_missed(parent, entry)]
+            yield from (os.path.join(parent, entry) for entry in files if self._is_missed(parent, entry))
+
+    def _is_missed(self, parent: str, entry: str) -> bool:
+        return not entry.startswith((".", "__pycache__")) and absolute(Path(parent, entry)) not in self._on_node
+
+
+def _texts_of(values: Iterable[object]) -> Iterator[str]:
+    for value in values:
+        if isinstance(value, str | Path):
+            yield str(value)
+        elif isinstance(value, Mapping):
+            yield from _texts_of(value.values())
+        elif isinstance(value, list | tuple | set):
+            yield from _texts_of(value)
+
+
+def _words_of(text: str) -> Iterator[str]:
+    text = MKDIR.sub("", text)
+    if os.path.exists(text):
+        yield text
+        return
+    lexer = shlex.shlex(text, posix=True, punctuation_chars=True)
+    lexer.whitespace_split = True
+    with contextlib.suppress(ValueError):  # an open quote
+        yield from (argument.rpartition("=")[2] for argument in lexer)
+    # An argument can be code or prose. Within it, only a word that looks like a path counts.
+    yield from (word for word in WORD.findall(text) if re.search(r"\w/|\.\w", word))
+
+
+def _tail_of(log: Path) -> str:
+    try:
+        with log.open("rb") as file:
+            file.seek(max(0, log.stat().st_size - LOG_TAIL_BYTES))
+            return file.read().decode(errors="replace")
+    except OSError:
+        return ""
