@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs flockwork for you (below ~/.local), or for all users if root runs it (below /usr/local).
 #
-# - Required: Linux, tar, gzip, sha256sum, and curl or wget.
+# - Required: Linux, tar, gzip, sha256sum, and curl or wget. Also glibc @GLIBC@ or later, unless the program is static.
 # - PREFIX names another directory.
 # - FLOCKWORK_DOWNLOADS names another address or directory with the archive and its SHA-256 file.
 # - The shell runs nothing until it has read the whole script, so an interrupted download does no harm.
@@ -35,6 +35,10 @@ download() {
 main() {
     machine=$(uname -m)
     [ "$(uname -s)" = Linux ] || fail "there is no package for $(uname -s); build flockwork from source"
+    case $machine in
+    x86_64 | aarch64) ;;
+    *) fail "there is no package for $machine, only for x86_64 and aarch64; build flockwork from source" ;;
+    esac
     if [ "$(id -u)" = 0 ]; then
         prefix=${PREFIX:-/usr/local}
     else
@@ -53,9 +57,16 @@ main() {
     (cd "$work" && sha256sum -c sha256 >/dev/null 2>&1) ||
         fail "$archive is damaged: its SHA-256 is not the one in $archive.sha256. Nothing was installed"
 
-    mkdir -p "$prefix"
+    # A program that does not run must not replace an installed one. It is tried here, because /tmp may forbid programs.
+    mkdir -p "$prefix/bin"
+    trial=$(mktemp "$prefix/bin/.flockwork.XXXXXX")
+    trap 'rm -rf "$work" "$trial"' EXIT
+    tar -xzOf "$work/$archive" "${archive%.tar.gz}/bin/flockwork" >"$trial"
+    chmod 700 "$trial"
+    installed=$("$trial" --version) ||
+        fail "the program of $archive does not run in $prefix/bin. Unless it is static, it needs glibc @GLIBC@ or later. Nothing was installed"
+    rm "$trial"
     tar -xzof "$work/$archive" -C "$prefix" --strip-components=1
-    installed=$("$prefix/bin/flockwork" --version) || fail "$prefix/bin/flockwork does not run on this machine"
     echo "installed $installed in $prefix/bin"
     if [ "$(command -v flockwork)" != "$prefix/bin/flockwork" ]; then
         echo "Your shell does not find it there yet. Type this, and add it to your ~/.profile:"
