@@ -1,0 +1,59 @@
+# pipelines.py runs these rules by their names.
+import sys
+import threading
+
+glob_wildcards("data/{name}")
+if workflow.remote_exec:
+    threading.Thread(target=threading.Event().wait).start()
+if "later_snakemake" in config:
+    del sys.modules["snakemake.jobs"].Job.prepare
+
+
+rule broken:
+    output: "broken", update("precious")
+    log: "broken.log"
+    shell: "echo noted | tee {log} {output}; echo error $((6 * 7)) >&2; false"
+
+
+rule absolute:
+    input: "/home/ana/only-here"
+    shell: "true"
+
+
+rule undeclared:
+    shell: "cat data/*"
+
+
+rule model:
+    resources: gpu=1, gpu_model="a100"
+    shell: "true"
+
+
+rule image:
+    container: "docker://debian"
+    shell: "true"
+
+
+rule endless:
+    output: "endless"
+    log: "endless.log"
+    shell: "echo part >{output}; echo begun >{log}; echo sleeping; sleep 1000"
+
+
+rule greedy:
+    threads: 1
+    resources: mem="1GB", runtime="2h", gpu=3
+    shell: "true"
+
+
+rule large:
+    output: "large"
+    log: "threads"
+    threads: 10000
+    shell: "echo {threads} >{log}; head -c 10000000 /dev/urandom >{output}"
+
+
+rule checksum:
+    input: "large"
+    output: "checksum"
+    shell: "md5sum {input} >{output}"
