@@ -23,6 +23,7 @@ TIERS = (
     ".ci/long from-VERSION",  # once with each earlier release
     ".ci/long versions",  # needs one particular release
     ".ci/long training",
+    ".ci/long old-kernel",
     HELPER,  # no test: another test starts it
 )
 # The simulator has a build of its own, whose ignored tests all run in one step.
