@@ -125,8 +125,8 @@ class Hosts:
         # A smaller bucket than the bytes of two milliseconds would lower the speed.
         shape = f"root tbf rate {mbit}mbit burst {max(32, mbit // 4)}k latency {queue_ms}ms"
         for host in self.numbers:
-            subprocess.run(f"tc qdisc add dev v{host} {shape}".split(), check=True)
-            subprocess.run(f"tc -n h{host} qdisc add dev eth0 {shape}".split(), check=True)
+            subprocess.run(f"tc qdisc replace dev v{host} {shape}".split(), check=True)
+            subprocess.run(f"tc -n h{host} qdisc replace dev eth0 {shape}".split(), check=True)
 
     def sent_bytes(self, host: int | None = None) -> int:
         """Returns what one host has sent, or all of them, with the headers of the packets."""

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Times work with files on hosts with limited links, beside GNU parallel over ssh: `benches/real_links.py PROGRAM`.
+"""Times work with files on hosts with limited links, beside other tools: `benches/real_links.py PROGRAM`.
 
 Each host runs two tasks at a time. Tasks sleep, so the links decide and not the CPUs. 100 MB over 100 Mbit/s stand for
 1 GB over a gigabit. Each measurement gets new hosts.
@@ -10,15 +10,19 @@ Each host runs two tasks at a time. Tasks sleep, so the links decide and not the
 - In `three-steps`, both kinds of parallel run one task, and keep no intermediate file.
 
 hosts.py describes the hosts, and what they need. `gnu` also needs sshd, rsync and parallel, and --chart matplotlib.
+`vine` needs TaskVine (`ndcctools` of conda-forge): its `vine_worker` must be in PATH, and readable for all users.
 """
 
 import argparse
 import importlib.util
+import json
+import shlex
+import shutil
 import statistics
 import subprocess
 import sys
 import threading
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from hosts import MB, USER_HOST, Failed, Hosts, address, as_root, isolate, new_hosts, wait_until
@@ -28,10 +32,13 @@ SLOTS_PER_HOST = 2
 GOODPUT = 0.95
 TOOLS = {
     "gnu": "GNU parallel",
+    "vine": "TaskVine",
     "wait": "`submit --wait`, `fetch`",
     "follow": "`submit`, `fetch --follow`",
     "parallel": "`flockwork parallel`",
 }
+PEER_COLORS = {"gnu": "darkgray", "vine": "gainsboro"}
+VINE_PORT = 9123
 # Prints lines without end, which compress to a quarter.
 SENSOR_LOG = """awk -v seed=$i 'BEGIN { srand(seed); for (n = 0; ; n++)
     print 1700000000 + n ",sensor" int(rand() * 50) "," int(rand() * 400) / 10 ",ok" }'"""
@@ -41,19 +48,37 @@ Times = dict[str, dict[str, list[float]]]
 
 
 @dataclass(frozen=True)
+class VineTask:
+    command: str
+    inputs: list[str]
+    output: str
+
+
+def vine_tasks(quoted: str, items: list[str], inputs: list[str]) -> list[VineTask]:
+    """One task for each item, which replaces `{}` as in GNU parallel."""
+    (command,) = shlex.split(quoted)
+    return [
+        VineTask(command.replace("{}", item), [name.format(item) for name in inputs], f"{item}.out") for item in items
+    ]
+
+
+@dataclass(frozen=True)
 class Work:
     """Shell scripts for one kind of work. `script` sets their variables $WAIT and $PARALLEL."""
 
     submit: str
     parallel: str
+    vine: list[VineTask]
     check: str
     limit_seconds: float
     preparation: str = "true"
     gnu_workdir: str = "..."
 
     def script(self, tool: str) -> str:
+        tasks = shlex.quote(json.dumps([asdict(task) for task in self.vine]))
         return {
             "gnu": f"PARALLEL='parallel --will-cite --slf ../hosts --workdir {self.gnu_workdir}'; {self.parallel}",
+            "vine": f"printf %s {tasks} > ../tasks; grep -x 0 ../failed",
             "wait": f"WAIT=--wait; {self.submit}; flockwork fetch last",
             "follow": f"{self.submit}; flockwork fetch --follow last",
             "parallel": f"PARALLEL='flockwork parallel'; {self.parallel}",
@@ -66,6 +91,7 @@ def for_each_file(source: str, program: str, payload: int, limit_seconds: float)
         preparation=f"for i in $(seq 16); do {source} | head -c {payload // 16} > $i.in; done",
         submit=f"ls *.in | flockwork submit -a - --in {{}} --out {{}}.out $WAIT -- sh -c {task}",
         parallel=f"ls *.in | $PARALLEL --trc {{}}.out {task}",
+        vine=vine_tasks(task, [f"{n + 1}.in" for n in range(16)], ["{}"]),
         check=f"for file in *.in; do {program} < $file | cmp - $file.out; done",
         limit_seconds=limit_seconds,
     )
@@ -77,6 +103,7 @@ def one_model_for_all(payload: int, slots: int, link_seconds: float) -> Work:
         preparation=f"head -c {payload} /dev/urandom > model",
         submit=f"flockwork submit --array 1-{slots} --data model --out {{}}.out $WAIT -- sh -c {task}",
         parallel=f"seq {slots} | $PARALLEL --basefile model --return {{}}.out {task}",
+        vine=vine_tasks(task, [str(n + 1) for n in range(slots)], ["model"]),
         gnu_workdir="work",
         check=f"test $(cat *.out | grep -cx {payload}) = {slots}",
         limit_seconds=link_seconds + 2,
@@ -88,6 +115,7 @@ def render_frames(payload: int, slots: int, link_seconds: float) -> Work:
     return Work(
         submit=f"flockwork submit --array 1-64 --in ../hosts --out {{}}.out $WAIT -- sh -c {task}",
         parallel=f"seq 64 | $PARALLEL --return {{}}.out {task}",
+        vine=vine_tasks(task, [str(n + 1) for n in range(64)], []),
         check=f"test $(cat *.out | wc -c) = {payload}",
         # Only the last frames of the other hosts travel after the sleeps.
         limit_seconds=3 * 64 / slots + link_seconds * (slots - SLOTS_PER_HOST) / 64,
@@ -104,6 +132,11 @@ def three_steps(payload: int) -> Work:
             b=$(flockwork submit --files-from a=$a --out x -- sh -c '{convert}')
             flockwork submit --files-from b=$b --out size $WAIT -- sh -c '{count}'""",
         parallel=f"echo size | $PARALLEL --return {{}} {task}",
+        vine=[
+            VineTask(f"{create}; mkdir -p a; mv x a", [], "a/x"),
+            VineTask(f"{convert}; mkdir -p b; mv x b", ["a/x"], "b/x"),
+            VineTask(count, ["b/x"], "size"),
+        ],
         check=f"grep -qx {payload // 2} size",
         limit_seconds=6,
     )
@@ -122,7 +155,13 @@ def kinds_of_work(hosts: int, mbit: int, payload: int) -> dict[str, Work]:
     }
 
 
-def start_sshd(hosts: Hosts) -> list[str]:
+def list_logins(hosts: Hosts) -> None:
+    """Writes ../hosts, for --slf of GNU parallel."""
+    logins = [f"{SLOTS_PER_HOST}/{address(host)}\n" for host in hosts.numbers]
+    (hosts.work_folder.parent / "hosts").write_text("".join(logins))
+
+
+def start_sshd(hosts: Hosts, user_host: int = USER_HOST) -> list[str]:
     """Also opens a shared connection to each host, so that no task waits for a login. Returns the user's prefix."""
     key = hosts.folder / "key"
     subprocess.run(["ssh-keygen", "-qt", "ed25519", "-N", "", "-f", key], check=True)
@@ -144,19 +183,38 @@ def start_sshd(hosts: Hosts) -> list[str]:
             '-oForceCommand cd; eval "$SSH_ORIGINAL_COMMAND"',
         ]
         hosts.start_daemon(host, [*as_root(host), "/usr/sbin/sshd", "-Def/dev/null", f"-h{key}", *options])
-    user = [*as_root(USER_HOST), *hosts.environment(USER_HOST)]
+    user = [*as_root(user_host), *hosts.environment(user_host)]
     logins = "; ".join(f"ssh {address(host)} true >/dev/null 2>&1" for host in hosts.numbers)
     wait_until("sshd accepts logins", lambda: hosts.run(logins, user) == "")
     return user
 
 
+def start_vine(hosts: Hosts) -> list[str]:
+    """Starts a worker on each host, and the manager on that of the user. Returns the user's prefix."""
+    worker = shutil.which("vine_worker")
+    if not worker:
+        raise Failed("vine_worker is not in PATH")
+    script = shutil.copy(Path(__file__).with_name("vine_manager.py"), hosts.folder / "bin")
+    manager = f"{Path(worker).resolve().with_name('python')} {script} {VINE_PORT} {len(hosts.numbers) * SLOTS_PER_HOST}"
+    hosts.run(f"mkfifo ../tasks ../failed; CATALOG_HOST=127.0.0.1 {manager} > ../../manager.log 2>&1 &")
+    for host in hosts.numbers:
+        options = (
+            f"--cores {SLOTS_PER_HOST} --memory 4000 --disk 4000 --max-backoff 1 --workspace {hosts.folder}/h{host}/w"
+        )
+        command = f"CATALOG_HOST=127.0.0.1 {worker} {options} {address(USER_HOST)} {VINE_PORT}"
+        hosts.start_daemon(host, [*hosts.as_user(host), *command.split()])
+    wait_until("the workers connect", (hosts.work_folder.parent / "ready").exists)
+    return hosts.as_user(USER_HOST)
+
+
 def measure(arguments: argparse.Namespace, work: Work, tool: str) -> tuple[float, str]:
     """Returns the seconds, and a text about the traffic."""
     with new_hosts(arguments.hosts) as hosts:
-        logins = [f"{SLOTS_PER_HOST}/{address(host)}\n" for host in hosts.numbers]
-        (hosts.work_folder.parent / "hosts").write_text("".join(logins))
+        list_logins(hosts)
         if tool == "gnu":
             user = start_sshd(hosts)
+        elif tool == "vine":
+            user = start_vine(hosts)
         else:
             hosts.start_nodes(arguments.program, SLOTS_PER_HOST)
             user = hosts.as_user(USER_HOST)
@@ -214,7 +272,7 @@ def draw_chart(times: Times, works: dict[str, Work], tools: list[str], title: st
             [statistics.median(seconds) for seconds in samples],
             height,
             xerr=[below, above],
-            color="darkgray" if tool == "gnu" else None,
+            color=PEER_COLORS.get(tool),
             label=TOOLS[tool].replace("`", ""),
         )
         axes.bar_label(bars, fmt="%.1f", padding=4)
@@ -225,7 +283,7 @@ def draw_chart(times: Times, works: dict[str, Work], tools: list[str], title: st
     axes.margins(x=0.08)
     axes.set(title=title, xlabel="seconds, median and range (less is better)")
     axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(loc="outside lower center", ncols=4, frameon=False)
+    figure.legend(loc="outside lower center", ncols=5, frameon=False)
     with rc_context({"svg.fonttype": "none"}):
         figure.savefig(path)
 
@@ -247,8 +305,8 @@ def parse_arguments() -> argparse.Namespace:
     arguments = parser.parse_args()
     if not arguments.tools:
         arguments.tools = ["follow", "parallel"] if arguments.fault else ["gnu", "follow", "parallel"]
-    if arguments.fault and (arguments.hosts < 3 or "gnu" in arguments.tools):
-        parser.error("--fault needs at least 3 hosts, and does not work with the tool gnu")
+    if arguments.fault and (arguments.hosts < 3 or PEER_COLORS.keys() & arguments.tools):
+        parser.error("--fault needs at least 3 hosts, and does not work with the tools gnu and vine")
     if arguments.chart and not importlib.util.find_spec("matplotlib"):
         parser.error("--chart needs matplotlib 3.7 or newer: pip install matplotlib")
     return arguments

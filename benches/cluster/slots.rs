@@ -19,7 +19,7 @@ pub fn busy(rounds: usize, table: &mut Table) -> anyhow::Result<()> {
         of_array.push(100.0 * waves as f64 / seconds_of_array(&start()?, count * slots * waves, "1")?);
         of_jobs.push(100.0 * waves as f64 / seconds_of_jobs(&start()?, count * slots * waves)?);
         of_no_ops.push(throughput::run(&Nodes::start(1, "--slots 2")?, 4_000)?);
-        of_xargs.push(peers::xargs(4_000, &["/bin/true"])?);
+        of_xargs.push(peers::xargs(2, 4_000, &["/bin/true"])?);
     }
     for (what, shares) in [("an array", of_array), ("single jobs", of_jobs)] {
         let what = format!("{count} nodes with {slots} slots, sleep 1, {what}");

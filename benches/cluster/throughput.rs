@@ -32,7 +32,7 @@ pub fn processes(rounds: usize, table: &mut Table) -> anyhow::Result<()> {
         times_of_limit.push(times_of(myself)? - before);
         of_one.push(run_timed(&single, &mut times_of_one)?);
         of_three.push(run_timed(&three, &mut times_of_three)?);
-        of_xargs.extend(table.unless_skipped("xargs", peers::xargs(JOBS, &["/bin/true"])));
+        of_xargs.extend(table.unless_skipped("xargs", peers::xargs(2, JOBS, &["/bin/true"])));
     }
     table.rates("no-op processes, 1 durable node", &of_one, "the spawn limit", &limit);
     table.rates("no-op processes, 3 nodes, R=3", &of_three, "the spawn limit", &limit);

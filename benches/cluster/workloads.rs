@@ -40,16 +40,18 @@ const WORKLOADS: [Workload; 3] = [
 pub fn arrays(rounds: usize, table: &mut Table) -> anyhow::Result<()> {
     let hyperqueue = table.unless_skipped("HyperQueue", HyperQueue::start());
     for Workload { name, tasks, command } in WORKLOADS {
-        let [mut of_xargs, mut of_one, mut of_four, mut of_hyperqueue] = [const { Vec::new() }; 4];
+        let [mut of_xargs, mut of_one, mut of_four, mut of_wide_xargs, mut of_hyperqueue] = [const { Vec::new() }; 5];
         for _ in 0..rounds {
             of_one.push(run(1, tasks, command)?);
-            of_xargs.push(peers::xargs(tasks, command)?);
+            of_xargs.push(peers::xargs(2, tasks, command)?);
             of_four.push(run(4, tasks, command)?);
+            // Four nodes on two CPUs run eight tasks at a time.
+            of_wide_xargs.push(peers::xargs(8, tasks, command)?);
             let rate = hyperqueue.as_ref().map(|hyperqueue| hyperqueue.rate(tasks, command));
             of_hyperqueue.extend(rate.and_then(|rate| table.unless_skipped("HyperQueue", rate)));
         }
         table.rates(&format!("{name}, 1 node"), &of_one, "xargs -P2", &of_xargs);
-        table.rates(&format!("{name}, 4 nodes"), &of_four, "xargs -P2", &of_xargs);
+        table.rates(&format!("{name}, 4 nodes"), &of_four, "xargs -P8", &of_wide_xargs);
         table.rates_of_peer(&format!("{name}, HyperQueue"), &of_hyperqueue, "xargs -P2", &of_xargs);
     }
     Ok(())
@@ -58,7 +60,7 @@ pub fn arrays(rounds: usize, table: &mut Table) -> anyhow::Result<()> {
 /// Runs one very large array of commands that do nothing. HyperQueue then works on the same array for a tenth of that time.
 pub fn large_array(tasks: usize, table: &mut Table) -> anyhow::Result<()> {
     let (command, name) = (["/bin/true"], format!("{tasks} no-op tasks"));
-    let (of_xargs, of_one) = ([peers::xargs(tasks / 100, &command)?], run(1, tasks, &command)?);
+    let (of_xargs, of_one) = ([peers::xargs(2, tasks / 100, &command)?], run(1, tasks, &command)?);
     table.rates(&format!("{name}, 1 node"), &[of_one], "xargs -P2", &of_xargs);
     let time = Duration::from_secs_f64(tasks as f64 / of_one) / 10;
     let rate = HyperQueue::start().and_then(|hyperqueue| hyperqueue.rate_within(time, tasks, &command));

@@ -9,15 +9,16 @@ use anyhow::{Context, ensure};
 
 use super::spawn;
 
-/// Runs a command `count` times, two processes at a time. Its last argument is the number of the run. Returns the runs per
+/// Runs a command `count` times, `at_once` at a time. Its last argument is the number of the run. Returns the runs per
 /// second.
-pub fn xargs(count: usize, command: &[&str]) -> anyhow::Result<f64> {
+pub fn xargs(at_once: usize, count: usize, command: &[&str]) -> anyhow::Result<f64> {
     let mut lines = String::new();
     for at in 1..=count {
         writeln!(lines, "{at}")?;
     }
     let begun = Instant::now();
-    let mut process = spawn(Command::new("xargs").args(["-P2", "-n1"]).args(command).stdin(Stdio::piped()))?;
+    let mut process =
+        spawn(Command::new("xargs").args(["-P", &at_once.to_string(), "-n1"]).args(command).stdin(Stdio::piped()))?;
     let written = process.stdin.take().context("the process has no pipe")?.write_all(lines.as_bytes());
     let status = process.wait()?;
     written?;
