@@ -247,6 +247,10 @@ def cell(seconds: list[float], rounds: int) -> str:
     return f"{statistics.median(seconds):.1f}{spread}"
 
 
+def unit(rounds: int) -> str:
+    return "seconds, median and range" if rounds > 1 else "seconds, one round"
+
+
 def print_table(times: Times, works: dict[str, Work], tools: list[str], rounds: int) -> None:
     print("| work | limit of the links |", " | ".join(TOOLS[tool] for tool in tools), "|")
     print("|---" * (len(tools) + 2) + "|")
@@ -255,7 +259,7 @@ def print_table(times: Times, works: dict[str, Work], tools: list[str], rounds: 
         print(f"| {kind.replace('-', ' ')} | {works[kind].limit_seconds:.1f} | {cells} |")
 
 
-def draw_chart(times: Times, works: dict[str, Work], tools: list[str], title: str, path: Path) -> None:
+def draw_chart(times: Times, works: dict[str, Work], tools: list[str], rounds: int, title: str, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
@@ -281,7 +285,7 @@ def draw_chart(times: Times, works: dict[str, Work], tools: list[str], title: st
     axes.set_yticks(rows, [kind.replace("-", " ") for kind in times])
     axes.invert_yaxis()
     axes.margins(x=0.08)
-    axes.set(title=title, xlabel="seconds, median and range (less is better)")
+    axes.set(title=title, xlabel=f"{unit(rounds)} (less is better)")
     axes.spines[["top", "right"]].set_visible(False)
     figure.legend(loc="outside lower center", ncols=5, frameon=False)
     with rc_context({"svg.fonttype": "none"}):
@@ -333,12 +337,12 @@ def main() -> None:
     title = f"{arguments.megabytes} MB on {arguments.hosts} hosts with {arguments.mbit} Mbit/s"
     if arguments.fault:
         title += f", with the fault {arguments.fault}"
-    print(f"\n{title}; seconds, median and range:\n")
+    print(f"\n{title}; {unit(arguments.rounds)}:\n")
     print_table(times, works, arguments.tools, arguments.rounds)
     if failures:
         sys.exit(f"failed measurements: {failures}")
     if arguments.chart:
-        draw_chart(times, works, arguments.tools, title, arguments.chart)
+        draw_chart(times, works, arguments.tools, arguments.rounds, title, arguments.chart)
 
 
 if __name__ == "__main__":
