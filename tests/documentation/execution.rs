@@ -108,6 +108,8 @@ static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
         (r"GENERATION +\d+ ", "GENERATION INCARNATION "),
         (r"\b(\d+(\.\d+)?(ms|s|m|h|d))+\b", "DURATION"),
         (r"\b\d+(\.\d+)?([KMG]i)?B\b", "SIZE"),
+        // The random ids of the jobs decide whether one side of a network partition has all copies of some.
+        (r"; (about \d+% of the jobs and files|some jobs may) have no copy in reach", ""),
         (r"\b\d+%", "PERCENTAGE"),
         (r"\b\d+/\d+\b", "USED"),
         (r"\b\d+ pairs of attempts", "COUNT pairs of attempts"),
@@ -116,6 +118,7 @@ static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
         (r"\b(partitions owned|partitions stored|job records stored|after step) +\d+", "$1 COUNT"),
         // Whether a node has this label depends on the machine.
         (r",?limits=enforced", ""),
+        (r"\barch=\w+", "arch=PROCESSOR"),
         (r"\s+", " "),
         // `ps` shows how long a job has run only after its start.
         (r"(DURATION )+", "DURATION "),
