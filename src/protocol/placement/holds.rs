@@ -29,6 +29,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct Holds {
     by_job: BTreeMap<ObjectId, Hold>,
     pub(super) suspended: Option<SuspendedHold>,
+    took_jobs: bool,
     pub(super) sabotage: Sabotage,
 }
 
@@ -78,6 +79,11 @@ impl Holds {
     /// The job that has the place, with its need.
     pub(super) fn first(&self) -> Option<(ObjectId, &Resources, &Place)> {
         self.by_job.iter().find_map(|(job, hold)| Some((*job, &hold.need, hold.place.as_ref()?)))
+    }
+
+    /// Notes whether the node takes jobs. Returns whether it has just begun to.
+    pub(super) fn handle_intake(&mut self, takes_jobs: bool) -> bool {
+        !std::mem::replace(&mut self.took_jobs, takes_jobs) && takes_jobs
     }
 
     /// Puts the place aside until the node takes jobs again. Its owner would release it meanwhile.

@@ -245,6 +245,31 @@ fn hold_outlasts_restarts() {
 }
 
 #[test]
+fn idle_node_returns_to_the_hold_of_a_job_for_two() {
+    for (seed, is_killed) in (1..=8).zip([false, true].into_iter().cycle()) {
+        let mut world = cluster_of(Options { slots: 1, ..Options::new(seed, 3) });
+        let limited = |limit| Spec { timeout: Some(hours(limit)), ..long(limit) };
+        let specs = [limited(2), limited(9), Spec { nodes: Some(2), ..limited(1) }, limited(5)];
+        let jobs = specs.map(|spec| settle(&mut world, spec));
+        assert_eq!(jobs.map(|job| world.pods(job)), [1, 1, 0, 0], "seed {seed}");
+        let idle = (0..3).find(|node| world.ledger.running().all(|run| run.node != *node)).unwrap();
+        if is_killed {
+            world.kill(idle);
+        } else {
+            world.drain(idle, true);
+        }
+        world.run_for(SECOND * 30);
+        if is_killed {
+            world.start(idle);
+        } else {
+            world.drain(idle, false);
+        }
+        world.run_for(SECOND * 60);
+        assert_eq!(jobs.map(|job| world.pods(job)), [1, 1, 0, 0], "seed {seed}");
+    }
+}
+
+#[test]
 fn array_whose_program_cannot_start_waits_a_while_for_a_busy_node() {
     for (busy_minutes, lacking, end) in
         [(5, 1..2, JobState::Succeeded), (5, 0..2, JobState::Failed), (60, 1..2, JobState::Failed)]

@@ -254,7 +254,21 @@ impl Dispatcher {
         self.holds.suspended = hold;
     }
 
+    /// Holds capacity for one lease if the first job needs several nodes, and has a hold elsewhere. A node that returns is often
+    /// idle, and later jobs would fill it before its bid reaches the owner.
+    fn join_hold(&mut self, cx: &Context<'_>) {
+        let Some((owner, head)) = self.first_head(cx).filter(|(_, head)| head.ticket.other_nodes > 0) else { return };
+        let key = Bid::key_of(&head.ticket, &head.need);
+        if let Some(job) = cx.view.values().filter_map(Bid::of).filter(|bid| bid.key == key).find_map(|bid| bid.holder)
+        {
+            self.handle_hold(cx, owner, job, head.need.clone(), head.ticket.clone());
+        }
+    }
+
     pub(super) fn update_forecast(&mut self, cx: &Context<'_>) {
+        if self.holds.handle_intake(cx.takes_jobs) {
+            self.join_hold(cx);
+        }
         if let Some(SuspendedHold { owner, job, need, ticket }) = self.holds.suspended.take_if(|_| cx.takes_jobs) {
             return self.handle_hold(cx, owner, job, need, ticket);
         }
@@ -266,23 +280,26 @@ impl Dispatcher {
             return;
         };
         let (mut submitters, soon) = (forecast.in_the_way.clone(), cx.now.moment + MAX_SHORT_TIME);
-        let mut backfill_until = match forecast.wait {
+        let own_end = match forecast.wait {
             Wait::None => None,
             Wait::Until(end) => Some(end),
             Wait::Since(_) => Some(soon),
         };
-        // A job for several nodes waits for the last of them.
+        // A job for several nodes waits for the last of them. While a hold moves, it has more nodes than it needs.
+        let mut ends = Vec::new();
         let others =
             cx.view.values().take_while(|_| place.ticket.other_nodes > 0).filter(|it| it.info.node != cx.me.node);
         for bid in others.filter_map(Bid::of).filter(|bid| bid.holder == Some(job)) {
             submitters.extend(bid.submitter);
-            backfill_until = backfill_until.max(match bid.outlook {
+            ends.push(match bid.outlook {
                 Outlook::Since(_) => Some(soon),
                 Outlook::Now | Outlook::Until(_) => {
                     bid.outlook.until().map(|end| cx.now.moment + end.since(cx.now.wall))
                 }
             });
         }
+        ends.sort_unstable();
+        let backfill_until = ends.into_iter().take(place.ticket.other_nodes as usize).fold(own_end, Option::max);
         if let Some(place) = self.holds.place_mut() {
             (place.forecast, place.backfill_until, place.submitters) = (forecast, backfill_until, submitters);
         }
@@ -312,7 +329,7 @@ impl Dispatcher {
             };
             Bid { key: Bid::key_of(ticket, need), holder, other_nodes: ticket.other_nodes, outlook, submitter }
         };
-        let first = self.first_head(cx).cloned();
+        let first = self.first_head(cx).map(|(_, head)| head.clone());
         let key = first.as_ref().map(|head| Bid::key_of(&head.ticket, &head.need));
         if key != self.first_since.0 {
             self.first_since = (key, cx.now.moment);
@@ -340,8 +357,8 @@ impl Dispatcher {
         heads.flat_map(|head| &head.ticket.submitters).copied().find(|job| place.forecast.in_the_way.contains(job))
     }
 
-    /// The first job of the cluster for which this node could hold capacity.
-    fn first_head(&self, cx: &Context<'_>) -> Option<&Head> {
+    /// The first job of the cluster for which this node could hold capacity, with its owner.
+    fn first_head(&self, cx: &Context<'_>) -> Option<(NodeId, &Head)> {
         let fits =
             |head: &Head| !head.is_passive && suits(cx.me, head) && self.fits_later(cx, &head.need, &head.ticket);
         let mut all = self.other_owners.candidates(cx.now.moment, |_, head| fits(head));
@@ -353,6 +370,6 @@ impl Dispatcher {
             });
         }
         order::sort(&mut all, self.tolerance(), |person| self.score_of(cx, person));
-        if let Source::Owner(_, head) = all.first()?.source { Some(head) } else { None }
+        if let Source::Owner(owner, head) = all.first()?.source { Some((owner, head)) } else { None }
     }
 }
