@@ -1,7 +1,8 @@
 //! `Coverage` finds the partitions that have no caught-up copy in reach, for the verdict, lists, exports and `forget`.
 //!
 //! - A *gap* opens when a member with records of a partition falls silent, and no live replica has any.
-//! - Gossip names a member's partitions only after a while. Until then, only the nodes that passed it a job know.
+//! - Gossip names a member's partitions only after a while. Until then, only the nodes that passed it a job know. So if all
+//!   replicas of a partition fall silent together, every node assumes a *possible gap*. It does not count in the share.
 //! - The gap closes when one of its silent holders serves again, or when all of them are forgotten. New jobs and new
 //!   replicas do not close it, because they bring none of the older records.
 //! - A node that has not seen the holders fall silent cannot tell what their temporary replicas have copied.
@@ -48,6 +49,8 @@ pub(super) struct Coverage {
     was_alive: BTreeMap<NodeId, bool>,
     /// Each gap with its silent holders.
     gaps: BTreeMap<Partition, BTreeSet<NodeId>>,
+    /// The silent replicas of each possible gap.
+    possible_gaps: BTreeSet<BTreeSet<NodeId>>,
     has_met_majority: bool,
 }
 
@@ -59,17 +62,28 @@ impl Coverage {
         }
         self.has_met_majority |= majority_in_reach(view);
         let is_back = |member: &Member| is_alive(member) && !member.info.status.is_starting();
-        self.gaps.retain(|_, holders| {
+        let stays_open = |holders: &mut BTreeSet<NodeId>| {
             holders.retain(|node| view.get(node).is_some_and(|member| member.state != MemberState::Left));
             !holders.is_empty() && !holders.iter().filter_map(|node| view.get(node)).any(is_back)
-        });
+        };
+        self.gaps.retain(|_, holders| stays_open(holders));
+        self.possible_gaps = std::mem::take(&mut self.possible_gaps)
+            .into_iter()
+            .filter_map(|mut replicas| stays_open(&mut replicas).then_some(replicas))
+            .collect();
         let members: Vec<&Member> = full_time_members(view).collect();
         let mut affected = PartitionSet::default();
+        let mut has_witnessed_loss = false;
         for member in &members {
-            if !is_alive(member) && self.was_alive.get(&member.info.node) != Some(&false) {
+            let was_alive = self.was_alive.get(&member.info.node);
+            if !is_alive(member) && was_alive != Some(&false) {
                 affected.union_with(&member.info.held_partitions);
                 affected.union_with(&unlisted.partitions());
+                has_witnessed_loss |= was_alive.is_some();
             }
+        }
+        if has_witnessed_loss {
+            self.possible_gaps.extend(silent_replicas(view, ring));
         }
         for partition in ring.all().filter(|partition| affected.contains(*partition)) {
             if let Some(holders) = self.find_gap(partition, &members, ring, unlisted) {
@@ -134,11 +148,21 @@ impl Coverage {
             }
             unreached.percent = (100 * gaps).div_ceil(held.iter().count()) as u32;
         }
+        unreached.holders.extend(self.possible_gaps.iter().filter(|replicas| replicas.iter().any(is_down)).flatten());
         if !self.has_met_majority {
             unreached.holders.extend(full_time_members(view).map(|member| member.info.node).filter(is_down));
         }
         unreached
     }
+}
+
+/// Returns the active replicas of each partition for which all of them are suspects. No other node has got its latest writes.
+fn silent_replicas(view: &ClusterView, ring: &Ring) -> impl Iterator<Item = BTreeSet<NodeId>> {
+    let is_suspect = |node: &NodeId| view.get(node).is_some_and(|member| member.state == MemberState::Suspect);
+    ring.all()
+        .map(|partition| ring.active_replicas(partition))
+        .filter(move |replicas| !replicas.is_empty() && replicas.iter().all(is_suspect))
+        .map(|replicas| replicas.iter().copied().collect())
 }
 
 fn is_alive(member: &Member) -> bool {

@@ -96,6 +96,31 @@ fn jobs_lack_a_copy_until_one_of_their_holders_returns() {
 }
 
 #[test]
+fn all_nodes_know_of_a_gap_whose_holders_had_no_time_to_gossip() {
+    let holders = |world: &World, node| world.peer(node).unwrap().assess(world.local_now(node)).unreached.holders;
+    let mut world = cluster(5);
+    let jobs: Vec<_> = (0..60).map(|_| world.submit(0, work(10, 0))).collect();
+    world.run_for(SECOND / 50);
+    (2..5).for_each(|node| world.power_off(node));
+    world.run_for(SECOND * 60);
+    assert!(jobs.iter().any(|job| !world.has(0, *job) && !world.has(1, *job)));
+    let gone = (2..5).map(|node| world.nodes[node].id).collect();
+    assert_eq!([0, 1].map(|node| holders(&world, node) == gone), [true; 2]);
+    world.start(3);
+    world.wait_until("the gap is closed", |world| (0..2).all(|node| holders(world, node).is_empty()));
+}
+
+#[test]
+fn empty_cluster_has_no_gap_if_its_nodes_fail_one_by_one() {
+    let mut world = cluster(7);
+    for node in 4..7 {
+        world.power_off(node);
+        world.run_for(SECOND * 30);
+    }
+    assert!(world.peer(0).unwrap().assess(world.local_now(0)).unreached.holders.is_empty());
+}
+
+#[test]
 fn jobs_stay_in_reach_if_their_replicas_fail_one_by_one() {
     let mut world = cluster_with_jobs();
     for node in other_replicas(&world) {
