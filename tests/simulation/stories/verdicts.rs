@@ -99,15 +99,17 @@ fn jobs_lack_a_copy_until_one_of_their_holders_returns() {
 fn all_nodes_know_of_a_gap_whose_holders_had_no_time_to_gossip() {
     let holders = |world: &World, node| world.peer(node).unwrap().assess(world.local_now(node)).unreached.holders;
     let mut world = cluster(5);
-    let jobs: Vec<_> = (0..60).map(|_| world.submit(0, work(10, 0))).collect();
+    let job = world.submit(0, work(10, 0));
     world.run_for(SECOND / 50);
-    (2..5).for_each(|node| world.power_off(node));
+    let (gone, others): (Vec<usize>, Vec<usize>) = (0..5).partition(|node| world.has(*node, job));
+    assert_eq!(gone.len(), 3);
+    gone.iter().for_each(|node| world.power_off(*node));
     world.run_for(SECOND * 60);
-    assert!(jobs.iter().any(|job| !world.has(0, *job) && !world.has(1, *job)));
-    let gone = (2..5).map(|node| world.nodes[node].id).collect();
-    assert_eq!([0, 1].map(|node| holders(&world, node) == gone), [true; 2]);
-    world.start(3);
-    world.wait_until("the gap is closed", |world| (0..2).all(|node| holders(world, node).is_empty()));
+    for node in &others {
+        assert_eq!(holders(&world, *node), gone.iter().map(|node| world.nodes[*node].id).collect(), "n{node}");
+    }
+    world.start(gone[0]);
+    world.wait_until("the gap is closed", |world| others.iter().all(|node| holders(world, *node).is_empty()));
 }
 
 #[test]
