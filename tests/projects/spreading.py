@@ -58,7 +58,8 @@ def check_encodings(hosts):
 
 
 def check_cpu_load(hosts, group):
-    cpu_quotas.set_quota(group, 0.05)
+    # The node's own use is no load of other programs, and an idle debug build takes about 2% of a CPU.
+    cpu_quotas.set_quota(group, 0.25)
     hosts.start_daemon(2, [*as_root(2), "sh", "-c", "while :; do :; done"])
     job = hosts.run("flockwork submit --hold -- true").strip()
     wait_for_others(hosts, job, {"n1": 0, "n2": 100, "n3": 0})
