@@ -15,6 +15,7 @@ import interfaces
 import rust_items
 import stored_data
 from builds import HERE, Build
+from cumulative import INTERFACES, RUST_ITEMS
 from interfaces import removed
 
 import examples
@@ -24,10 +25,7 @@ RUNS = 3
 
 
 def check_interfaces(build: Build) -> Iterator[str]:
-    missing = {
-        version: interfaces.read_lines(HERE / version / "interfaces.txt") - removed(version)
-        for version in builds.versions()
-    }
+    missing = {version: lines - removed(version) for version, lines in INTERFACES.read_all(builds.versions()).items()}
     for run in range(RUNS):
         if lacking := set().union(*missing.values()):
             if run > 0:
@@ -39,14 +37,18 @@ def check_interfaces(build: Build) -> Iterator[str]:
 
 
 def check_rust(build: Build) -> Iterator[str]:
-    command = [sys.executable, "-m", "unittest", "test_rust_items"]
+    command = [sys.executable, "-m", "unittest", "test_rust_items", "test_cumulative"]
     proof = subprocess.run(command, cwd=HERE, capture_output=True, text=True, check=False)
     if proof.returncode != 0:
-        yield f"the tests of rust_items.py fail:\n{proof.stderr}"
-    for version in builds.versions():
-        lines, left_out = (HERE / version / "items.rs").read_text().splitlines(), removed(version)
-        text = "\n".join(line for line in lines if rust_items.item_of(line) not in left_out)
-        broken = rust_items.broken(text, builds.compiled(build).options)
+        yield f"the tests of rust_items.py or cumulative.py fail:\n{proof.stderr}"
+    # Each release is compiled alone, because a short name can mean another type in another release.
+    results: dict[str, dict[str, str]] = {}
+    for version, lines in RUST_ITEMS.read_all(builds.versions()).items():
+        left_out = removed(version)
+        text = "\n".join(line for line in sorted(lines) if rust_items.item_of(line) not in left_out)
+        if text not in results:
+            results[text] = rust_items.broken(text, builds.compiled(build).options)
+        broken = results[text]
         for name in sorted(broken):
             yield f"{version} had: {name}\n    {broken[name]}"
 

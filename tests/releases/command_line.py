@@ -101,7 +101,7 @@ def settings(cluster: LocalCluster) -> Iterator[str]:
 
 def documented_variables(program: Path, source: Path) -> Iterator[str]:
     """Describes the variables that the program names, if this manual or an earlier one has them."""
-    pages = [source / "README.md", *(source / "docs").rglob("*.md"), *HERE.glob("*/interfaces.txt")]
+    pages = [source / "README.md", *(source / "docs").rglob("*.md"), HERE / "interfaces.txt"]
     manual = "".join(path.read_text() for path in pages)
     code = program.read_bytes()
     for name in set(re.findall(r"\b(?:FLOCKWORK_[A-Z_]*[A-Z]|NO_COLOR|DOCKER_HOST|CUDA_VISIBLE_DEVICES)\b", manual)):

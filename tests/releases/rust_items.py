@@ -2,7 +2,7 @@
 
 - Each line uses one item with its types, and ends with a comment that names it.
 - The line "the shape of" a type has a full literal or an exhaustive `match`, so a new field or variant breaks it.
-  The files of 0.1.0 and 0.2.0 have no such lines.
+  Releases 0.1.0 and 0.2.0 have no such lines.
 - An item has lines for each of its public paths in the crate `flockwork`. Items with `#[doc(hidden)]` have none.
 - A hidden type that an earlier release documented still has the line for its shape.
 - Only `write` reads the JSON of rustdoc, whose format is unstable. The check needs nothing but the compiler.
@@ -47,7 +47,8 @@ class UnnamedTypeError(Exception):
 
 def broken(text: str, options: list[str]) -> dict[str, str]:
     """Returns the items whose lines do not compile, each with the message of the compiler."""
-    lines = text.splitlines()
+    # The functions get their names only here, so that equal uses in two releases are equal lines.
+    lines = [line.replace("fn _", f"fn _{at}", 1) for at, line in enumerate(text.splitlines())]
     found: dict[str, str] = {}
     # Some errors hide others, so the broken lines are removed until the rest compiles.
     while errors := compile_errors("\n".join(lines), options):
@@ -86,7 +87,7 @@ def write(compiled: Compiled, earlier_paths: set[str]) -> str:
     documented = Library(documents, with_hidden=False)
     hidden_paths = earlier_paths - {path for path, _ in documented.exports}
     uses = sorted({*documented.uses(), *Library(documents, with_hidden=True).shapes(hidden_paths)})
-    return "".join(f"{code.replace('fn _', f'fn _{at}', 1)} // {name}\n" for at, (name, code) in enumerate(uses))
+    return "".join(f"{code} // {name}\n" for name, code in uses)
 
 
 def document(crate: Crate, options: list[str]) -> Json:
