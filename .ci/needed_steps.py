@@ -16,34 +16,39 @@ NEEDS = {
     # Messages and stored data.
     "history from-PREVIOUS versions": "src/model/ src/protocol/ src/io/net/ src/io/store src/api/ src/cli/client/"
     " tests/releases/ tests/cluster/compat/upgrades Cargo.lock",
-    "fuzz": "src/model/ src/io/net/ src/api/ tests/tools/fuzz/",
-    "chaos": "src/model/ src/protocol/ src/io/ src/node/ src/cli/client/ src/cli/jobs/fetch tests/tools/chaos/",
+    "fuzz": "src/model/ src/io/net/ src/api/ tests/stress/fuzz/",
+    "chaos": "src/model/ src/protocol/ src/io/ src/node/ src/cli/client/ src/cli/jobs/fetch tests/stress/chaos/",
     # Its tests use all layers.
     "slowest": "src/ tests/cluster/harness/ tests/common/ Cargo.lock",
     "docs": "src/",
-    "spreading": "src/protocol/placement/ src/model/capacity/ src/io/os/ tests/projects/spreading",
-    "sbatch slurm slurm-more": "src/cli/compat/slurm/ tests/slurm/",
-    "parallel": "src/cli/compat/parallel/ tests/parallel/",
+    "spreading": "src/protocol/placement/ src/model/capacity/ src/io/os/ tests/stress/spreading",
+    "sbatch slurm slurm-more": "src/cli/compat/slurm/ tests/other_programs/slurm/",
+    "parallel": "src/cli/compat/parallel/ tests/other_programs/parallel/",
     "python": "python/ src/api/ src/views/ src/executor/drivers/workers docs/use-from/python",
     "old-kernel": "src/executor/ src/io/os/ tests/cluster/execution/old_kernel/ Cargo.lock",
-    "mpi training": "src/executor/ranks/ tests/training/ tests/cluster/jobs/mpi_and_torch",
-    "projects local-data everyday": "src/executor/ src/cli/submit/ tests/projects/",
-    "systemd": "src/cli/add/ src/cli/node/ src/node_command/ src/node/start/ src/executor/handover/ tests/systemd/",
-    "new-cluster": "src/cli/add/ src/cli/access/ src/cli/node/addresses/ tests/laptop/ docs/guide/from-a-laptop",
-    "podman": "src/executor/drivers/container src/executor/drivers/docker src/executor/drivers/podman tests/hosting/",
-    "nginx": "src/api/http/ src/api/auth/ docs/operations/console tests/hosting/",
-    "sync": "src/executor/files/ src/cli/submit/input_files/ src/cli/jobs/fetch tests/laptop/",
-    "recipes": "python/flockrun/ src/cli/compat/slurm/ tests/laptop/ docs/use-from/workflow-tools",
-    "snakemake": "python/snakemake python/flockrun/ src/executor/files/ examples/snakemake/ tests/laptop/",
+    "mpi training": "src/executor/ranks/ tests/other_programs/mpi_and_torch/ tests/cluster/jobs/mpi_and_torch",
+    "projects local-data everyday": "src/executor/ src/cli/submit/ tests/end_to_end/projects/"
+    " tests/end_to_end/local_data",
+    "systemd": "src/cli/add/ src/cli/node/ src/node_command/ src/node/start/ src/executor/handover/"
+    " tests/platforms/systemd/",
+    "new-cluster": "src/cli/add/ src/cli/access/ src/cli/node/addresses/ tests/end_to_end/laptop/"
+    " docs/guide/from-a-laptop",
+    "podman": "src/executor/drivers/container src/executor/drivers/docker src/executor/drivers/podman"
+    " tests/other_programs/podman_and_nginx/",
+    "nginx": "src/api/http/ src/api/auth/ docs/operations/console tests/other_programs/podman_and_nginx/",
+    "sync": "src/executor/files/ src/cli/submit/input_files/ src/cli/jobs/fetch tests/end_to_end/laptop/",
+    "recipes": "python/flockrun/ src/cli/compat/slurm/ tests/end_to_end/laptop/ docs/use-from/workflow-tools",
+    "snakemake": "python/snakemake python/flockrun/ src/executor/files/ examples/snakemake/ tests/end_to_end/laptop/",
     "package": "packaging/ Cargo.toml",
-    "portable arm": "packaging/build src/allocator src/io/os/ src/executor/sandbox/ tests/portable/ Cargo.lock",
+    "portable arm": "packaging/build src/allocator src/io/os/ src/executor/sandbox/ tests/platforms/portable/"
+    " Cargo.lock",
     "release work": "src/model/jobs/ src/node/work/ src/cli/jobs/ tests/cluster/jobs/work/",
     "release relay": "src/api/jobs/ src/cli/client/ src/cli/jobs/ src/cli/submit/ src/cli/compat/parallel/"
-    " python/flockrun/ tests/relay/",
+    " python/flockrun/ tests/stress/broken_requests/",
     "release lives": "src/protocol/cluster/ src/protocol/parts/cluster/ src/protocol/verdict/ src/node/joining"
-    " src/node/seeds src/node/address src/cli/node/addresses/ src/cli/cluster/ tests/lives/",
+    " src/node/seeds src/node/address src/cli/node/addresses/ src/cli/cluster/ tests/stress/changing_members/",
     "release loads": "src/model/cluster/timeouts src/protocol/cluster/failure_detector src/io/net/ src/node/node_loop"
-    " src/executor/cgroups/ src/executor/launch/ tests/loads/",
+    " src/executor/cgroups/ src/executor/launch/ tests/stress/busy_machines/",
 }
 
 

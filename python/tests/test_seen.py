@@ -1,4 +1,7 @@
-"""Tests what a client tells the nodes about earlier answers. `tests/relay` tests it with a node that lags."""
+"""Tests what a client tells the nodes about earlier answers.
+
+`tests/stress/broken_requests` tests it with a node that lags.
+"""
 
 import pytest
 

@@ -29,7 +29,7 @@ use super::{Block, Page, ShellCommand, calls, pages};
 
 /// Beginnings of the commands that the test does not run, and why.
 const NOT_RUN: [(&str, &str); 6] = [
-    ("cargo ", "builds from source; .ci/run and tests/examples.rs run most of them"),
+    ("cargo ", "builds from source; .ci/run and tests/documentation/examples.rs run most of them"),
     ("FLOCKWORK_BENCH_PYTHON=", "takes an hour"),
     ("apt-get install", "changes the machine"),
     ("python3 -m venv", "downloads programs"),

@@ -495,7 +495,7 @@ fn every_example_test_and_benchmark_exists() {
                 let Some(at) = words.iter().position(|word| word == option) else { continue };
                 let path = Path::new(folder).join(&words[at + 1]);
                 let places = [".", "src/model", "tests/simulation"].map(|package| root().join(package).join(&path));
-                let tool = root().join("tests/tools").join(&words[at + 1]);
+                let tool = root().join("tests/stress").join(&words[at + 1]);
                 let is_target = |place: &PathBuf| place.is_dir() || place.with_extension("rs").exists();
                 let exists = places.iter().any(is_target) || (option == "--example" && is_target(&tool));
                 assert!(exists, "{}: {} does not exist", page.path.display(), path.display());

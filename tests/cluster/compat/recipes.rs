@@ -1,4 +1,4 @@
-//! Runs the job files in `tests/recipes`, which were written for other systems.
+//! Runs the job files in `tests/cluster/compat/recipes`, which were written for other systems.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! Tests of the commands of Slurm against real nodes. `tests/slurm/run.sh` tests programs that use these commands.
+//! Tests of the commands of Slurm against real nodes.
+//! `tests/other_programs/slurm/run.sh` tests programs that use these commands.
 
 use std::path::{Path, PathBuf};
 
@@ -33,10 +34,10 @@ impl Site {
         std::fs::read_to_string(self.path(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
     }
 
-    /// Copies files of `tests/recipes` into the directory.
+    /// Copies files of `tests/cluster/compat/recipes` into the directory.
     pub fn copy_recipes(&self, names: &[&str]) {
         for name in names {
-            let recipe = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/recipes").join(name);
+            let recipe = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/compat/recipes").join(name);
             std::fs::copy(recipe, self.path(name)).unwrap();
         }
     }

@@ -1,4 +1,5 @@
-//! Tests files with the requests and answers that a proxy makes. `tests/hosting/nginx.sh` uses a real one.
+//! Tests files with the requests and answers that a proxy makes.
+//! `tests/other_programs/podman_and_nginx/nginx.sh` uses a real one.
 
 use axum::body::Bytes;
 use axum::http::StatusCode;

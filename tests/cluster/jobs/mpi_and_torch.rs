@@ -1,6 +1,7 @@
 //! Runs MPI and PyTorch on machines with addresses and host names of their own.
 //!
-//! The test of PyTorch is too long for each change. `tests/training/run.sh` installs PyTorch and starts it.
+//! The test of PyTorch is too long for each change.
+//! `tests/other_programs/mpi_and_torch/run.sh` installs PyTorch and starts it.
 
 use std::path::Path;
 
@@ -13,11 +14,12 @@ use crate::members::networks::Network;
 use crate::skip::skip;
 use crate::{eventually, seconds};
 
-/// Starts nodes on `count` machines. The first one has a copy of `tests/training/FILE` in its home directory.
+/// Starts nodes on `count` machines.
+/// The first one has a copy of `tests/other_programs/mpi_and_torch/FILE` in its home directory.
 async fn network_with(count: usize, file: &str) -> Option<Network> {
     let mut network = Network::connect(count)?;
     network.found_with(&Vec::from_iter(1..count)).await;
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/training").join(file);
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/other_programs/mpi_and_torch").join(file);
     std::fs::copy(source, network.machines.home(0).join(file)).unwrap();
     Some(network)
 }
@@ -25,7 +27,7 @@ async fn network_with(count: usize, file: &str) -> Option<Network> {
 #[tokio::test]
 #[ignore = ".ci/run"]
 async fn mpi_program_sums_over_two_nodes() {
-    // `tests/training/mpi.sh` names other kinds of MPI.
+    // `tests/other_programs/mpi_and_torch/mpi.sh` names other kinds of MPI.
     let named = std::env::var_os("MPI_BIN").map(|dir| Path::new(&dir).join("mpicc"));
     let Some(compiler) = named.or_else(|| find("mpicc")) else {
         return skip("the test of MPI needs libopenmpi-dev".to_owned());

@@ -1,4 +1,4 @@
-//! Tests a node under the conditions of a service, without systemd. `tests/systemd` has the real one.
+//! Tests a node under the conditions of a service, without systemd. `tests/platforms/systemd` has the real one.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::SocketAddr;

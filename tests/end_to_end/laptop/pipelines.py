@@ -1,0 +1,168 @@
+#!/usr/bin/env python3
+"""Runs Snakemake from a laptop on three hosts that share nothing: `pipelines.py BINARY [CASE...]`.
+
+The hosts have only uv, and a directory of wheels in place of PyPI. No machine has a Rust compiler.
+"""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from lab import USER_ID, Machine, lab, obstacle
+
+REPOSITORY = Path(__file__).resolve().parents[3]
+PLUGIN = "snakemake-executor-plugin-flockwork"
+LOCAL = "~/venv/bin/snakemake --cores 2"
+REMOTE = "~/venv/bin/snakemake --executor flockwork --jobs 3"
+SINGLE = f"{REMOTE} --snakefile ~/snakefiles/single_rules.smk"
+
+Hosts = dict[str, Machine]
+
+
+def download(tools: Path) -> None:
+    subprocess.run([sys.executable, "-m", "venv", tools / "venv"], check=True)
+    # The machines have only the Python in /usr.
+    pip = [tools / "venv/bin/pip", "--quiet", "--disable-pip-version-check", "--python", "/usr/bin/python3"]
+    packages = [REPOSITORY / "python" / PLUGIN, "pytest", "hatchling"]
+    subprocess.run([*pip, "wheel", "--wheel-dir", tools / "wheels", *packages], check=True)
+    subprocess.run([*pip, "install", "--root-user-action=ignore", "--target", tools / "uv", "uv"], check=True)
+    subprocess.run(["git", "clone", "--quiet", "--bare", "--no-hardlinks", REPOSITORY, tools / "git"], check=True)
+    subprocess.run(["chown", "-hR", str(USER_ID), tools], check=True)
+
+
+def install(laptop: Machine, hosts: Hosts, tools: Path) -> None:
+    settings = f'offline = true\nno-index = true\nfind-links = ["{tools}/wheels"]'
+    for machine in (laptop, *hosts.values()):
+        machine.run(f"mkdir -p .local/bin .config/uv; ln -s {tools}/uv/bin/uv .local/bin")
+        machine.run(f"echo '{settings}' >.config/uv/uv.toml")
+    shutil.copytree(Path(__file__).with_name("snakefiles"), laptop.home / "snakefiles")
+    results = shutil.ignore_patterns(".snakemake", "reads", "results")
+    shutil.copytree(REPOSITORY / "examples/snakemake", laptop.home / "example", ignore=results)
+    laptop.own_files()
+    laptop.run(f"ln -s {tools}/git git; uv venv venv; uv pip install -p venv --compile-bytecode {PLUGIN} pytest")
+    laptop.run("flockwork add --new-cluster ana@a ana@b ana@c")
+
+
+def jobs_of(laptop: Machine, log: str) -> dict[str, dict]:
+    """Returns the jobs of one call of Snakemake, by rule and wildcards."""
+    listing = log[log.index("flockwork ps --name") :].partition("`")[0]
+    ids = laptop.run(f"{listing} -o id").stdout.split()
+    jobs = [json.loads(laptop.run(f"flockwork job {id} -o json").stdout) for id in ids]
+    return {job["name"].split("-", 2)[2]: job for job in jobs}
+
+
+def base(laptop: Machine, _: Hosts) -> None:
+    assert "2 passed" in laptop.run("venv/bin/pytest snakefiles/test_base.py", timeout=900).stdout
+
+
+def files(laptop: Machine, _: Hosts) -> None:
+    laptop.run("""echo far >outside; mkdir here; cd here; cp ../snakefiles/files.smk Snakefile
+        echo word >.word; echo 1 >.note-a; echo 2 >.note-b; echo 'color: red' >../color.yaml
+        echo 'echo "$@"' >helper.sh; echo first >notes
+        echo 'import iniconfig; print(open(snakemake.input[0]).read().upper(), file=open(snakemake.output[0], "w"))' \
+            >upper.py
+        cp -r . ../there""")
+    laptop.run(f"cd here; {LOCAL} --configfile ../color.yaml")
+    command = f"cd there; {REMOTE} --configfile ../color.yaml"
+    log = laptop.run(command, timeout=900).stderr
+    assert re.findall("were not kept: (.*)", log) == ["notes, stray"], log
+    warnings = re.findall(r"rule (\w+) names files that its node does not get: (\S+)", log)
+    assert sorted(warnings) == [("link", "out"), ("upper", "out")], log
+    laptop.run("diff -r here/out there/out; grep max_rss there/split.tsv; test ! -w there/out/all*")
+    assert "Nothing to be done" in laptop.run(command).stderr
+
+
+def temporary(laptop: Machine, _: Hosts) -> None:
+    for name, command in (("local", LOCAL), ("remote", REMOTE)):
+        laptop.run(f"mkdir -p temporary/{name}; cd temporary/{name}; {command} --snakefile ~/snakefiles/temporary.smk")
+    laptop.run("cd temporary; diff -r -x .snakemake local remote")
+    assert laptop.run("ls temporary/remote").stdout.split() == ["last", "left.copy"]
+
+
+def failures(laptop: Machine, _: Hosts) -> None:
+    laptop.run("touch only-here; mkdir -p failures/data; cd failures; echo old >precious; truncate -s 2M data/big")
+    log = laptop.run(f"cd failures; {SINGLE} --keep-going broken absolute undeclared", expect=1).stderr
+    for text in ("error 42", "lacks /home/ana/only-here", "cat: data/big: No such file", "of these rules: image"):
+        assert text in log, log
+    assert "nodes: data/big. Undeclared files are sent only up to 1 MiB each" in log, log
+    assert "does not get: data/* (such as data/big)" in log, log
+    assert re.findall(r"rule (\w+): these files exist here, but were not sent: (\S+)\.", log) == [
+        ("undeclared", "data/big")
+    ], log
+    assert not re.search(r"  \| .*(localrule|Forced|Storing output|mem_mb|Error in rule|At least one)", log), log
+    assert laptop.run("cd failures; test ! -e broken; cat broken.log precious").stdout == "noted\nold\n"
+    assert "resource `gpu_model`" in laptop.run(f"cd failures; {SINGLE} model", expect=1).stderr
+    assert "image; use `--sdm conda`" in laptop.run(f"cd failures; {SINGLE} image --sdm apptainer", expect=1).stderr
+    log = laptop.run(f"cd failures; {SINGLE} image --config later_snakemake=1", expect=1).stderr
+    assert "needs the internal `snakemake.jobs:Job.prepare`, which Snakemake 9." in log, log
+
+
+def interrupt(laptop: Machine, _: Hosts) -> None:
+    log = laptop.run(f"""mkdir interrupt; cd interrupt
+        env --default-signal=INT {SINGLE} endless greedy 2>log &
+        until grep -qs 'no live node can run' log; do kill -0 $!; sleep 0.2; done
+        until flockwork logs $(flockwork ps --name '*-endless' -o id) | grep sleeping; do kill -0 $!; sleep 0.2; done
+        kill -INT $!; wait; cat log""").stdout
+    assert laptop.run("cd interrupt; cat endless*", expect=None).stdout == "begun\n", log
+    for job in jobs_of(laptop, log).values():
+        laptop.run(f"flockwork wait {job['id']}", expect=None)
+    jobs = jobs_of(laptop, log)
+    assert [job["state"] for job in jobs.values()] == ["cancelled"] * 2, jobs
+    spec = jobs["greedy"]["spec"]
+    assert [spec[name] for name in ("cpus", "gpus", "memory", "timeout")] == [1, 3, "1250000000B", "2h 1m"], spec
+    assert not jobs["endless"]["spec"].get("memory")
+
+
+def traffic(laptop: Machine, _: Hosts) -> None:
+    sent = "cat /sys/class/net/eth0/statistics/tx_bytes"
+    script = f"mkdir traffic; cd traffic; {sent}; {SINGLE} checksum --cores 9999; md5sum --quiet -c checksum; {sent}"
+    result = laptop.run(script)
+    assert int(laptop.run("cat traffic/threads").stdout) == jobs_of(laptop, result.stderr)["large"]["spec"]["cpus"]
+    before, after = map(int, result.stdout.split())
+    assert after - before < 3_000_000, after - before
+
+
+def example(laptop: Machine, hosts: Hosts) -> None:
+    laptop.run(f"cd example; ./simulate.py a b; {REMOTE}", timeout=900)
+
+    laptop.run(f"uv pip uninstall -p venv {PLUGIN}")
+    laptop.run(f"uv pip install -p venv git+file://$(realpath git)#subdirectory=python/{PLUGIN}")
+    log = laptop.run(f"cd example; ./simulate.py c; {REMOTE}").stderr
+    assert jobs_of(laptop, log).keys() == {"trim-c", "drop_short-c", "count-c", "merge"}, log
+
+    # The jobs on the victim cannot end before it dies. The laptop talks to this host, too.
+    hold = "if [ $HOSTNAME = a ]; then touch ~/held; sleep 1000; fi"
+    command = laptop.command(f"cd example; ./simulate.py d e f; timeout 900 {REMOTE} --precommand '{hold}' 2>../log")
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL) as snakemake:
+        hosts["a"].run("until [ -e held ]; do sleep 0.1; done")
+        hosts["a"].kill()
+    log = (laptop.home / "log").read_text()
+    assert snakemake.returncode == 0, log
+    assert any(len(job["attempts"]) > 1 for job in jobs_of(laptop, log).values())
+    laptop.run(f"cp -r example local; cd local; rm -r results; {LOCAL}; diff -r results ../example/results")
+
+
+def main() -> None:
+    if why := obstacle():
+        print(f"skipped: {why}")
+        return
+    if subprocess.run("test -x /usr/bin/seqtk && /usr/bin/python3 -c 'import tomllib'", shell=True).returncode:
+        print("skipped: /usr/bin lacks seqtk, or Python 3.11 or later")
+        return
+    with tempfile.TemporaryDirectory(prefix="flockwork-tools-") as directory:
+        tools = Path(directory)
+        download(tools)
+        with lab(sys.argv[1], tools=[tools]) as (laptop, hosts):
+            install(laptop, hosts, tools)
+            for case in (base, files, temporary, failures, interrupt, traffic, example):
+                if len(sys.argv) == 2 or case.__name__ in sys.argv[2:]:
+                    case(laptop, hosts)
+                    print(f"{case.__name__}: passed", flush=True)
+
+
+if __name__ == "__main__":
+    main()
