@@ -1,8 +1,8 @@
 """Fills the data directory of a node for a fixture, and checks that a later program finds everything in it.
 
-- `tests/fixtures/data-VERSION.tar.gz` has the whole directory, and what the release answered about its content.
+- `tests/releases/data/data-VERSION.tar.gz` has the whole directory, and what the release answered about its content.
 - The keys, the token and the secret in it belong to no real cluster.
-- `tests/stores.rs` checks the names of the stored fields in the same archive.
+- `tests/releases/stores.rs` checks the names of the stored fields in the same archive.
 """
 
 import hashlib
@@ -31,12 +31,12 @@ CHANGING_FIELDS = {"as_of", "reason", "replicas", "version"}
 
 
 def has_fixture(version: str) -> bool:
-    """Version 0.1.0 lacks most kinds of data. `tests/stores.rs` reads its databases."""
+    """Version 0.1.0 lacks most kinds of data. `tests/releases/stores.rs` reads its databases."""
     return version != "0.1.0"
 
 
 def fixture(version: str) -> Path:
-    return ROOT / f"tests/fixtures/data-{version}.tar.gz"
+    return ROOT / f"tests/releases/data/data-{version}.tar.gz"
 
 
 def record(program: Path, archive: Path) -> None:

@@ -1,7 +1,7 @@
 //! Tests that this version can read stores and frames of earlier versions.
 //!
-//! Each `.db` file of `tests/fixtures` is the database of a node as an earlier version left it. `tests/fixtures/make-store`
-//! created it. `frames-0.1.0.bin` contains one frame of each kind as version 0.1.0 sent it, each after its length.
+//! Each `.db` file of `tests/releases/data` is the database of a node as an earlier version left it. `make-store`
+//! there created it. `frames-0.1.0.bin` contains one frame of each kind as version 0.1.0 sent it, each after its length.
 //! `data-VERSION.tar.gz` is a whole data directory, from `tests/releases/record.py`.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it cannot do")]
 
@@ -17,7 +17,7 @@ use flockwork::model::packed::PackedRecord;
 use flockwork::model::time::Timestamp;
 use flockwork::model::wire::{Frame, Message};
 
-/// The expected content of a file in `tests/fixtures`.
+/// The expected content of a file in `tests/releases/data`.
 struct ExpectedStore {
     file: &'static str,
     node: NodeId,
@@ -41,7 +41,7 @@ fn store_with_schema_3_can_be_read() {
 
 fn assert_store_can_be_read(expected: &ExpectedStore) {
     let dir = tempfile::tempdir().unwrap();
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(expected.file);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases/data").join(expected.file);
     std::fs::copy(path, dir.path().join("node.db")).unwrap();
     // The store is opened twice, because the second start must read what the first one wrote.
     for start in 0..2 {
@@ -82,7 +82,7 @@ fn assert_store_can_be_read(expected: &ExpectedStore) {
 fn records_of_each_release_are_understood_and_written_back_unchanged() {
     /// The length of the format byte and the checksum before each value.
     const HEADER_BYTES: usize = 5;
-    let fixtures = std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures")).unwrap();
+    let fixtures = std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases/data")).unwrap();
     let paths = fixtures.map(|entry| entry.unwrap().path());
     let archives: Vec<_> = paths.filter(|path| path.extension().is_some_and(|ending| ending == "gz")).collect();
     assert!(!archives.is_empty());
@@ -108,7 +108,7 @@ fn records_of_each_release_are_understood_and_written_back_unchanged() {
 /// If this fails for a new field, the field needs `#[serde(default)]`: nodes of version 0.1.0 do not send it.
 #[test]
 fn frames_of_version_0_1_0_can_be_read() {
-    let mut rest = &include_bytes!("fixtures/frames-0.1.0.bin")[..];
+    let mut rest = &include_bytes!("data/frames-0.1.0.bin")[..];
     let mut count = 0;
     while let Some((length, after)) = rest.split_first_chunk() {
         let (encoded, next) = after.split_at(u32::from_be_bytes(*length) as usize);
