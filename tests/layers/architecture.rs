@@ -109,6 +109,15 @@ fn tests_report_a_skip_with_the_shared_function() {
     assert!(files.is_empty(), "call `skip` of tests/common/skip.rs in {files:?}");
 }
 
+/// `Cargo.toml` builds no test program for the binary, so a unit test in its files would never run.
+#[test]
+fn binary_has_no_unit_tests() {
+    let mut files = rust_files(&root().join("src/node_command"));
+    files.extend(["src/main.rs", "src/allocator.rs"].map(|file| root().join(file)));
+    files.retain(|file| ["#[test]", "#[tokio::test"].iter().any(|attribute| code_of(file).contains(attribute)));
+    assert!(files.is_empty(), "remove `test = false` from the binary in Cargo.toml, because of {files:?}");
+}
+
 /// Returns the text of a file without its comments.
 fn code_of(file: &Path) -> String {
     let text = fs::read_to_string(file).unwrap();

@@ -1,6 +1,7 @@
 //! Simulates whole clusters with random faults in virtual time, and checks what flockwork promises.
 //!
 //! `stories/` has the tests, and `examples/simulate.rs` the command line.
+#![cfg(feature = "tools")]
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 #![allow(missing_debug_implementations, reason = "a failure prints a trace, and not the state")]
 

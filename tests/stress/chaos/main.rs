@@ -1,7 +1,7 @@
 //! This program runs jobs on a cluster of real nodes, injects random faults, and checks flockwork's promises.
 //!
 //! ```text
-//! cargo build && cargo run --example chaos -- --seconds 120
+//! cargo build && cargo run --features tools --example chaos -- --seconds 120
 //! ```
 //!
 //! 1. It starts several `flockwork node` processes, each on its own loopback address, and submits jobs all the time.
@@ -24,7 +24,7 @@
 //! second. The other submitted jobs wait, and run after the last fault:
 //!
 //! ```text
-//! cargo build --release && cargo run --release --example chaos -- \
+//! cargo build --release && cargo run --release --features tools --example chaos -- \
 //!     --seconds 1200 --jobs 100000 --kills 200 --jobs-per-second 85 --calm-within 1800
 //! ```
 

@@ -1,7 +1,7 @@
 //! This program sends changed messages to real nodes, and checks that they do not panic, hang or use much memory.
 //!
 //! ```text
-//! cargo build && cargo run --example fuzz -- --seconds 60
+//! cargo build && cargo run --features tools --example fuzz -- --seconds 60
 //! ```
 //!
 //! 1. It starts three `flockwork node` processes without encryption. Each of them tells the others the address of a
