@@ -1,5 +1,9 @@
 #!/usr/bin/env python3
-"""Names the steps of .ci/long that the changed paths need: `.ci/needed_steps.py [COMMIT]`.
+"""Names the steps that the changed paths need, from the table in needs.py.
+
+    .ci/needed_steps.py [COMMIT]          prints the command for .ci/long
+    .ci/needed_steps.py --run [COMMIT]    prints the steps of .ci/run, and in a second line their modules of tests.
+                                          It prints nothing if the changes need everything
 
 Uncommitted changes count. Without COMMIT, the changes are those that the upstream branch lacks. If there are none, as
 in a fresh clone, or if there is no upstream, they are those since the last release, before which all steps have run.
@@ -10,46 +14,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-# Steps, and the beginnings of the paths that need them. PREVIOUS stands for the last release.
-NEEDS = {
-    "stories simulate sabotage days": "src/model/ src/protocol/ tests/simulation/ .cargo/",
-    # Messages and stored data.
-    "history from-PREVIOUS versions": "src/model/ src/protocol/ src/io/net/ src/io/store src/api/ src/cli/client/"
-    " tests/releases/ tests/cluster/compat/upgrades Cargo.lock",
-    "fuzz": "src/model/ src/io/net/ src/api/ tests/stress/fuzz/",
-    "chaos": "src/model/ src/protocol/ src/io/ src/node/ src/cli/client/ src/cli/jobs/fetch tests/stress/chaos/",
-    # Its tests use all layers.
-    "slowest": "src/ tests/cluster/harness/ tests/common/ Cargo.lock",
-    "docs": "src/",
-    "spreading": "src/protocol/placement/ src/model/capacity/ src/io/os/ tests/stress/spreading",
-    "sbatch slurm slurm-more": "src/cli/compat/slurm/ tests/other_programs/slurm/",
-    "parallel": "src/cli/compat/parallel/ tests/other_programs/parallel/",
-    "python": "python/ src/api/ src/views/ src/executor/drivers/workers docs/use-from/python",
-    "old-kernel": "src/executor/ src/io/os/ tests/cluster/execution/old_kernel/ Cargo.lock",
-    "mpi training": "src/executor/ranks/ tests/other_programs/mpi_and_torch/ tests/cluster/jobs/mpi_and_torch",
-    "projects local-data everyday": "src/executor/ src/cli/submit/ tests/end_to_end/projects/"
-    " tests/end_to_end/local_data",
-    "systemd": "src/cli/add/ src/cli/node/ src/node_command/ src/node/start/ src/executor/handover/"
-    " tests/platforms/systemd/",
-    "new-cluster": "src/cli/add/ src/cli/access/ src/cli/node/addresses/ tests/end_to_end/laptop/"
-    " docs/guide/from-a-laptop",
-    "podman": "src/executor/drivers/container src/executor/drivers/docker src/executor/drivers/podman"
-    " tests/other_programs/podman_and_nginx/",
-    "nginx": "src/api/http/ src/api/auth/ docs/operations/console tests/other_programs/podman_and_nginx/",
-    "sync": "src/executor/files/ src/cli/submit/input_files/ src/cli/jobs/fetch tests/end_to_end/laptop/",
-    "recipes": "python/flockrun/ src/cli/compat/slurm/ tests/end_to_end/laptop/ docs/use-from/workflow-tools",
-    "snakemake": "python/snakemake python/flockrun/ src/executor/files/ examples/snakemake/ tests/end_to_end/laptop/",
-    "package": "packaging/ Cargo.toml",
-    "portable arm": "packaging/build src/allocator src/io/os/ src/executor/sandbox/ tests/platforms/portable/"
-    " Cargo.lock",
-    "release work": "src/model/jobs/ src/node/work/ src/cli/jobs/ tests/cluster/jobs/work/",
-    "release relay": "src/api/jobs/ src/cli/client/ src/cli/jobs/ src/cli/submit/ src/cli/compat/parallel/"
-    " python/flockrun/ tests/stress/broken_requests/",
-    "release lives": "src/protocol/cluster/ src/protocol/parts/cluster/ src/protocol/verdict/ src/node/joining"
-    " src/node/seeds src/node/address src/cli/node/addresses/ src/cli/cluster/ tests/stress/changing_members/",
-    "release loads": "src/model/cluster/timeouts src/protocol/cluster/failure_detector src/io/net/ src/node/node_loop"
-    " src/executor/cgroups/ src/executor/launch/ tests/stress/busy_machines/",
-}
+from needs import CALLERS, LONG_NEEDS, RUN_NEEDS, Needs
+
+CLUSTER = Path("tests/cluster")
 
 
 def git(*words: str) -> str:
@@ -68,37 +35,137 @@ def changed_paths(commit: str) -> list[str] | None:
     return (changed + untracked).split("\0")[:-1]
 
 
-def steps_for(path: str) -> set[str]:
-    needed = set()
-    for steps, beginnings in NEEDS.items():
-        if path.startswith(tuple(beginnings.split())):
-            needed.update(steps.split())
-    # A file with tests needs the steps that their tiers name.
-    if path.endswith(".rs") and not path.startswith("tests/simulation/") and Path(path).is_file():
-        for step in re.findall(r'#\[ignore = "\.ci/long ?(.*?)"', Path(path).read_text()):
-            needed.add(step.replace("VERSION", "PREVIOUS") or "slowest")
-    return needed
-
-
 def last_release() -> Path:
     releases = (file.parent for file in Path("tests/releases").glob("*/commit"))
     return max(releases, key=lambda release: [int(number) for number in release.name.split(".")])
 
 
-def advice(commit: str | None) -> str:
-    release = last_release()
-    since = commit or "the upstream branch"
+def changes(commit: str | None) -> tuple[str, list[str] | None]:
+    """Returns what the changes are compared with, and their paths."""
     paths = changed_paths(commit or "@{upstream}")
-    if not paths and not commit:
-        since = f"release {release.name}"
-        paths = changed_paths((release / "commit").read_text().strip())
+    if paths or commit:
+        return commit or "the upstream branch", paths
+    release = last_release()
+    return f"release {release.name}", changed_paths((release / "commit").read_text().strip())
+
+
+def files_with(pattern: str, folder: str | Path) -> list[Path]:
+    return [Path(file) for file in git("grep", "--untracked", "-IlE", pattern, "--", str(folder)).splitlines()]
+
+
+def cluster_module(file: Path) -> str:
+    """Returns the module with the tests of a file in tests/cluster. For a helper or data, it is the one around it."""
+    for place in (file, *file.parents):
+        if place == CLUSTER:
+            break
+        if place.name != "mod.rs" and files_with(r"^ *#\[(tokio::)?test", place):
+            return "::".join(place.with_suffix("").parts[1:])
+    return "cluster"
+
+
+def tests_of_cluster_file(file: Path) -> set[str]:
+    """Returns the file's folder, and the modules of other folders that use a helper in that file."""
+    folder = CLUSTER / file.relative_to(CLUSTER).parts[0]
+    path = "::".join(file.relative_to(CLUSTER).with_suffix("").parts).removesuffix("::mod")
+    users = files_with(rf"crate::{re.escape(path)}\b", CLUSTER)
+    return {cluster_module(place) for place in (folder, *users)}
+
+
+def needs_of(path: str) -> Needs | None:
+    rows = {beginning: needs for beginnings, needs in RUN_NEEDS.items() for beginning in beginnings.split()}
+    fitting = [beginning for beginning in rows if path.startswith(beginning)]
+    # A manifest can change the features of the libraries that all crates share.
+    if not fitting or path.endswith("Cargo.toml"):
+        return None
+    return rows[max(fitting, key=len)]
+
+
+def run_steps_for(path: str, needs: Needs) -> tuple[set[str], set[str]]:
+    """Returns the steps of .ci/run, and the modules of tests."""
+    steps = set(needs.steps.split())
+    tests = set(needs.tests.split())
+    if path.endswith(".rs"):
+        steps |= {"fmt", "clippy", "tiers"}
+    elif not path.endswith(".md"):
+        steps |= {"lint", "tiers"}
+    if Path(path).is_relative_to(CLUSTER):
+        tests |= tests_of_cluster_file(Path(path))
+    for name in needs.commands.split():
+        # The command follows the program, a variable or the usual alias `f`, or it begins a string.
+        call = rf"""(flockwork |\bf |\$[{{A-Za-z0-9_}}]+"? |["']){name}([ ;)|"']|$)"""
+        tests.update(map(cluster_module, files_with(call, CLUSTER)))
+        steps.update(step for step, folder in CALLERS.items() if files_with(call, folder))
+    if tests & {"cluster", "cluster::faults", "cluster::faults::lasting"}:
+        steps.add("faults")
+    if tests:
+        steps |= {"test", "features"}
+    if steps - {"fmt", "clippy", "tiers", "lint", "types", "site", "simulator"}:
+        steps.add("build")
+    return steps, tests
+
+
+def print_run_steps(commit: str | None) -> None:
+    since, paths = changes(commit)
+    if paths is None and commit:
+        sys.exit(f"error: {commit!r} is no commit of this history. For uncommitted changes, name HEAD")
+    if paths is None:
+        print(f"the Git history lacks {since}, so all steps run", file=sys.stderr)
+        return
+    # Without any name, .ci/run would run all steps.
+    steps = {"fmt"}
+    tests: set[str] = set()
+    for path in paths:
+        needs = needs_of(path)
+        if needs is None:
+            print(f"{path} has changed since {since}, so all steps run", file=sys.stderr)
+            return
+        steps_of_path, tests_of_path = run_steps_for(path, needs)
+        steps |= steps_of_path
+        tests |= tests_of_path
+    print(*sorted(steps))
+    print(*sorted(module for module in tests if not module.startswith(tuple(f"{outer}::" for outer in tests))))
+
+
+def long_step_of(file: Path) -> str:
+    """Returns the step that runs the tests of the tier `.ci/long` in a file."""
+    return f"cluster-{file.parts[2]}" if file.parent.is_relative_to(CLUSTER) and file.parent != CLUSTER else "layers"
+
+
+def long_steps_for(path: str) -> set[str]:
+    needed = set()
+    for steps, beginnings in LONG_NEEDS.items():
+        if path.startswith(tuple(beginnings.split())):
+            needed.update(steps.split())
+    # A file with tests needs the steps that their tiers name.
+    if path.endswith(".rs") and not path.startswith("tests/simulation/") and Path(path).is_file():
+        for step in re.findall(r'#\[ignore = "\.ci/long ?(.*?)"', Path(path).read_text()):
+            needed.add(step.replace("VERSION", "PREVIOUS") or long_step_of(Path(path)))
+    return needed
+
+
+def advice(commit: str | None) -> str:
+    since, paths = changes(commit)
     if paths is None:
         return f"the Git history lacks {since}, so the changes may need all steps: bash .ci/long"
-    steps = {step.replace("PREVIOUS", release.name) for path in paths for step in steps_for(path)}
+    release = last_release().name
+    steps = {step.replace("PREVIOUS", release) for path in paths for step in long_steps_for(path)}
+    if "cluster-FOLDER" in steps:
+        steps.remove("cluster-FOLDER")
+        steps.update(map(long_step_of, files_with(r'#\[ignore = "\.ci/long"', CLUSTER)))
     if not steps:
         return f"the changes since {since} need no step of .ci/long"
-    return f"the changes since {since} also need: bash .ci/long build {' '.join(sorted(steps))}"
+    return f"the changes since {since} also need: bash .ci/long {' '.join(sorted(steps))}"
 
 
 if __name__ == "__main__":
-    print(advice(sys.argv[1] if sys.argv[1:] else None))
+    match sys.argv[1:]:
+        case ["--run"]:
+            print_run_steps(None)
+        case ["--run", commit]:
+            print_run_steps(commit)
+        case []:
+            print(advice(None))
+        case [commit] if not commit.startswith("-"):
+            print(advice(commit))
+        case _:
+            sys.exit("error: name at most one commit, and no steps")

@@ -3,10 +3,13 @@
 #
 # - All steps run, even if one fails. If the caller has arguments, only the steps with those names run.
 # - A step that exits with 77 has skipped checks, and none has failed.
+# - If the caller sets PASSED_STEPS to a directory, the steps that pass are noted there. See .ci/passed_steps.sh.
 
+# Incremental builds have files of their own. On a developer's machine, the steps therefore keep the setting of
+# `cargo test`, and reuse its build. A CI service builds only once, which is faster without that cache.
+[[ -z ${CI:-} ]] || export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 export CI=true CARGO_TERM_COLOR=never
-export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} # no step builds the same code twice
-export PATH=$PATH:$PWD/target/tools/bin          # from .ci/install
+export PATH=$PATH:$PWD/target/tools/bin # from .ci/install
 
 logs=$(mktemp -d) || exit 1
 readonly logs
@@ -14,7 +17,12 @@ trap 'rm -rf "$logs"' EXIT
 touch "$logs"/{summary,names,times}
 export TEST_TIMES_FILE=$logs/times # see tests/cluster/harness/admission.rs
 export IGNORED_TESTS_FILE=$logs/ignored # see .ci/tiers.py
-readonly selected=("$@")
+selected=("$@")
+source .ci/passed_steps.sh
+
+is_selected() {
+    [[ ${#selected[@]} == 0 || " ${selected[*]} " == *" $1 "* ]]
+}
 
 # step NAME COMMAND...: runs a step, and adds its result to the summary. Its output is also in $logs/NAME.
 step() {
@@ -22,7 +30,12 @@ step() {
     local TIMEFORMAT='%0U %0S' user system
     shift
     echo "$name" >>"$logs/names"
-    [[ ${#selected[@]} == 0 || " ${selected[*]} " == *" $name "* ]] || return 0
+    is_selected "$name" || return 0
+    if passed_earlier "$name" "$@"; then
+        printf '%-18s passed earlier, with the same sources\n' "$name" >>"$logs/summary"
+        return 0
+    fi
+    forget_pass "$name"
     printf '\n=== %s: %s\n' "$name" "$*"
     { time { ((left > 0)) && timeout --kill-after=10 "$left" "$@" 2>&1; }; } 2>"$logs/$name.cpu" | tee "$logs/$name"
     code=${PIPESTATUS[0]}
@@ -34,8 +47,24 @@ step() {
     elif ((code == 77)) || [[ -n $skipped ]]; then
         outcome=partial
     fi
-    printf '%-14s %-7s %4d s %5d CPU s%s\n' "$name" "$outcome" $((SECONDS - begun)) $((user + system)) \
+    [[ $outcome != ok ]] || note_pass "$name" "$@"
+    printf '%-18s %-7s %4d s %5d CPU s%s\n' "$name" "$outcome" $((SECONDS - begun)) $((user + system)) \
         "${skipped:+$'\n'$skipped}" >>"$logs/summary"
+    [[ $outcome != FAILED ]]
+}
+
+# build_step NAME USERS COMMAND...: a step that makes programs for the steps USERS, or for `all`. It runs whenever one of
+# them is selected, also if it has passed earlier, because other commands may have replaced the programs since then.
+build_step() {
+    local name=$1 users=$2 user
+    shift 2
+    for user in $users; do
+        if [[ $user == all ]] || is_selected "$user"; then
+            is_selected "$name" || selected+=("$name")
+        fi
+    done
+    forget_pass "$name"
+    step "$name" "$@" || distrust_programs "$users"
 }
 
 # beside COMMAND...: runs a step, or a function with steps, beside the next ones. `finish` prints the output.

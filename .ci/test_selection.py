@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
-"""Tests tiers.py and needed_steps.py on a small crate with a Git history of its own."""
+"""Tests tiers.py, needed_steps.py and the table of needs.py, mostly on a small crate with a Git history of its own."""
 
+import json
 import os
 import re
 import subprocess
@@ -8,7 +9,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from needed_steps import NEEDS
+from needs import CALLERS, LONG_NEEDS, RUN_NEEDS, UPPER_TESTS
 
 CI = Path(__file__).resolve().parent
 TESTS = """
@@ -16,8 +17,14 @@ TESTS = """
 #[test] #[ignore = ".ci/run"] fn quick() {}
 #[test] #[ignore = ".ci/long"] fn quick_only_by_name() { panic!() }
 #[test] #[ignore = ".ci/long versions"] fn old() {}
+mod a { #[test] fn plain() {} #[test] #[ignore = ".ci/run"] fn quick() {} }
+mod ab { #[test] fn plain() {} }
 """
 COMMIT = "git add . && git -c user.name=a -c user.email=a@example.com -c commit.gpgsign=false commit -qm change"
+
+
+def results(output: str) -> list[tuple[str, str]]:
+    return sorted(re.findall(r"test ([\w:]+) \.\.\. (\w+)", output))
 
 
 class Selection(unittest.TestCase):
@@ -48,13 +55,19 @@ class Selection(unittest.TestCase):
 
     def test_tier_runs_only_its_tests_and_the_others_are_counted(self) -> None:
         output = self.shell("tiers.py check && tiers.py run .ci/run")
-        self.assertEqual(re.findall(r"test (\w+) \.\.\. (\w+)", output), [("quick", "ok")])
+        self.assertEqual(results(output), [("a::quick", "ok"), ("quick", "ok")])
         self.write("log", output + "tests/test_a.py::test_one[3] PASSED")
         summary = self.shell("tiers.py left-out log ignored")
         self.assertIn("2 Rust tests: 1 of `.ci/long`, 1 of `.ci/long versions`", summary)
         self.assertIn("1 of 2 test functions of Python", summary)
         self.shell("tiers.py run .ci/long", code=101)
         self.assertIn("no test has the tier", self.shell("tiers.py run '.ci/run faults'", code=1))
+
+    def test_modules_narrow_a_tier(self) -> None:
+        self.assertEqual(results(self.shell("tiers.py run 'cargo test' --in small::a")), [("a::plain", "ok")])
+        self.assertEqual(results(self.shell("tiers.py run .ci/run --not-in small::a")), [("quick", "ok")])
+        self.assertEqual(results(self.shell("tiers.py run .ci/run --in small::ab")), [])
+        self.assertIn("no test is in the module 'small::b'", self.shell("tiers.py run .ci/run --in small::b", code=1))
 
     def test_unknown_tier_fails(self) -> None:
         for attribute in ("#[ignore]", '#[ignore = "slow"]'):
@@ -65,20 +78,87 @@ class Selection(unittest.TestCase):
     def test_changes_count_from_the_upstream_or_else_from_the_release(self) -> None:
         self.write("python/new.py", "")
         self.shell(f"{COMMIT} && git clone -q . target/full && git clone -q --depth 1 file://$PWD target/shallow")
-        since_release = "release 0.10.0 also need: bash .ci/long build from-0.10.0 history python versions\n"
+        since_release = "release 0.10.0 also need: bash .ci/long from-0.10.0 history python versions\n"
         self.assertIn(since_release, self.shell("needed_steps.py"))
         self.assertIn(since_release, self.shell("cd target/full && needed_steps.py"))
         self.assertIn("all steps", self.shell("cd target/shallow && needed_steps.py"))
         self.write("target/full/README.md", "")
         self.assertIn("upstream branch need no step", self.shell("cd target/full && needed_steps.py"))
         self.write("target/full/tests/small.rs", TESTS + "\n")
-        self.assertIn("long build slowest versions\n", self.shell("cd target/full && needed_steps.py"))
+        self.assertIn("long layers versions\n", self.shell("cd target/full && needed_steps.py"))
 
-    def test_table_has_each_step_and_only_existing_paths(self) -> None:
-        steps = re.findall(r"^ *step ([\w-]+) ", (CI / "long").read_text(), re.M)
-        self.assertEqual({"build", *" ".join(NEEDS).split()}, {"from-PREVIOUS", *steps})
-        for beginning in " ".join(NEEDS.values()).split():
+    def needed_after(self, *paths: str) -> list[set[str]]:
+        """Changes the files, and returns the steps and the modules that `.ci/run --changed` would run."""
+        for path in paths:
+            self.write(path, f"#[test] fn changed() {{}} // {os.urandom(8).hex()}")
+        lines = self.shell("needed_steps.py --run HEAD 2>/dev/null").splitlines()
+        self.shell(COMMIT)
+        return [set(line.split()) for line in lines]
+
+    def test_changes_select_their_steps_and_modules(self) -> None:
+        manual = [{"build", "fmt", "site", "test", "features"}, {"documentation"}]
+        self.assertEqual(self.needed_after("docs/guide/new.md"), manual)
+        self.assertEqual(self.needed_after("benches/new.py"), [{"fmt", "lint", "tiers"}, set()])
+        steps, modules = self.needed_after("src/executor/new.rs", "python/flockrun/new.py")
+        self.assertLessEqual({"clippy", "faults", "types", "python"}, steps)
+        self.assertNotIn("simulator", steps)
+        self.assertLessEqual({"flockwork_executor", "executor", "cluster"}, modules)
+
+    def test_path_without_a_row_selects_everything(self) -> None:
+        for path in ("new/file", "src/new/lib.rs", "src/model/job.rs", "src/cli/Cargo.toml", "tests/common/skip.rs"):
+            self.assertEqual(self.needed_after("README.md", path), [], path)
+        self.assertIn("'nowhere' is no commit", self.shell("needed_steps.py --run nowhere", code=1))
+
+    def test_command_or_helper_selects_the_tests_that_use_it(self) -> None:
+        self.write("tests/cluster/jobs/calls.rs", '#[test] fn a() { shell("flockwork trigger x") }')
+        self.write("tests/cluster/jobs/other.rs", "#[test] fn triggers() { crate::faults::disks::fill() }")
+        self.write("tests/cluster/files/helper.rs", 'fn b() { run(&["trigger"]) }')
+        self.write("tests/cluster/files/trees.rs", "#[test] fn c() {}")
+        self.write("python/tests/test_b.py", 'run("trigger")')
+        self.shell(COMMIT)
+        steps, modules = self.needed_after("src/cli/jobs/trigger.rs")
+        self.assertEqual({name for name in modules if "cluster" in name}, {"cluster::jobs::calls", "cluster::files"})
+        self.assertEqual(steps & CALLERS.keys(), {"python"})
+        self.assertIn("cluster", self.needed_after("src/cli/jobs/new_command.rs")[1])
+        steps, modules = self.needed_after("tests/cluster/faults/disks.rs")
+        self.assertEqual(modules, {"architecture", "cluster::faults", "cluster::jobs::other"})
+        self.assertIn("faults", steps)
+        self.write("tests/cluster/harness/new.rs", "fn start() {}")
+        self.assertIn("cluster", self.needed_after()[1])
+
+    def test_long_tests_of_a_folder_have_their_own_step(self) -> None:
+        self.write("tests/cluster/files/a.rs", TESTS)
+        self.write("tests/cluster/jobs/deep/b.rs", TESTS)
+        self.assertIn("long cluster-files cluster-jobs versions\n", self.shell("needed_steps.py HEAD"))
+        self.shell(COMMIT)
+        self.write("src/new.rs", "")
+        self.assertIn("long cluster-files cluster-jobs docs layers\n", self.shell("needed_steps.py HEAD"))
+
+
+class Table(unittest.TestCase):
+    def steps_of(self, script: str) -> set[str]:
+        return set(re.findall(r"^ *(?:beside )?step ([\w-]+) ", (CI / script).read_text(), re.M))
+
+    def test_it_has_each_step(self) -> None:
+        self.assertEqual(set(" ".join(LONG_NEEDS).split()), {"from-PREVIOUS", "cluster-FOLDER", *self.steps_of("long")})
+        # needed_steps.py adds the first ones by rule, and `laws` runs with everything.
+        named = {"build", "test", "features", "fmt", "clippy", "tiers", "lint", "laws"}
+        named.update(*(needs.steps.split() for needs in RUN_NEEDS.values()))
+        self.assertEqual(named, self.steps_of("run"))
+
+    def test_its_paths_exist(self) -> None:
+        for beginning in " ".join([*LONG_NEEDS.values(), *RUN_NEEDS, *CALLERS.values()]).split():
             self.assertTrue(any(CI.parent.glob(f"{beginning}*")), beginning)
+
+    def test_it_has_each_test_program_and_only_existing_modules(self) -> None:
+        metadata = subprocess.check_output("cargo metadata --no-deps --format-version 1".split(), cwd=CI)
+        lowest = ("flockwork-model", "flockwork-protocol", "flockwork-simulation")
+        packages = [package for package in json.loads(metadata)["packages"] if package["name"] not in lowest]
+        programs = {target["name"] for package in packages for target in package["targets"] if target["test"]}
+        self.assertEqual(set(UPPER_TESTS.split()), programs)
+        for module in " ".join(needs.tests for needs in RUN_NEEDS.values()).split():
+            path = CI.parent / "tests" / module.replace("::", "/")
+            self.assertTrue(module in programs or path.is_dir() or path.with_suffix(".rs").exists(), module)
 
 
 if __name__ == "__main__":

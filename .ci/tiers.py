@@ -5,9 +5,14 @@
     .ci/tiers.py run TIER... [-- TEST OPTION...]    runs the tests of these tiers
     .ci/tiers.py left-out LOG...                    counts the tests that did not run, also those of Python
 
+After the tiers, `--in MODULE...` runs only the tests of these modules, and `--not-in MODULE...` all others. A module
+begins with its test program, as in `flockwork_cli` or `cluster::files`. The tier `cargo test` is the tests that are not
+ignored.
+
 libtest cannot select by reason, but it prints the reason of each test that it ignores.
 """
 
+import argparse
 import os
 import re
 import subprocess
@@ -15,11 +20,12 @@ import sys
 from collections import Counter
 from pathlib import Path
 
+NOT_IGNORED = "cargo test"
 HELPER = "child process"
 TIERS = (
-    ".ci/run",  # its step `slow`
+    ".ci/run",  # its step `features`
     ".ci/run faults",
-    ".ci/long",  # its step `slowest`, or `stories` for the simulator
+    ".ci/long",  # its steps `cluster-FOLDER` and `layers`, or `stories` for the simulator
     ".ci/long from-VERSION",  # once with each earlier release
     ".ci/long versions",  # needs one particular release
     ".ci/long training",
@@ -28,7 +34,7 @@ TIERS = (
 )
 # The simulator has a build of its own, whose ignored tests all run in one step.
 STORY_TIERS = (".ci/long",)
-CARGO_TEST = ["cargo", "test", "--locked", "--no-fail-fast", "--tests", "--"]
+CARGO_TEST = ["cargo", "test", "--locked", "--no-fail-fast", "--color=never", "--tests", "--"]
 
 TEST_LINE = r"^test (\S+)(?: - should panic)? \.\.\. "
 IGNORED = re.compile(TEST_LINE + r"ignored(?:, (.*))?$", re.M)
@@ -36,9 +42,9 @@ STARTED = re.compile(TEST_LINE + r"(?!ignored)", re.M)
 
 
 def output_of(command: list[str]) -> str:
-    done = subprocess.run(command, capture_output=True, text=True)
+    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     if done.returncode != 0:
-        sys.exit(f"{done.stderr}error: `{' '.join(command[:2])}` has failed")
+        sys.exit(f"{done.stdout}error: `{' '.join(command[:2])}` has failed")
     return done.stdout
 
 
@@ -70,18 +76,50 @@ def ignored_tests() -> dict[str, str]:
     return tiers
 
 
+def all_tests() -> list[tuple[str, str]]:
+    """Returns the program and the name of each test."""
+    tests = []
+    _, *parts = re.split(r"^ +Running .*/(\w+)-[0-9a-f]+\)$", output_of([*CARGO_TEST, "--list"]), flags=re.M)
+    for program, listing in zip(parts[::2], parts[1::2], strict=True):
+        tests += [(program, name) for name in re.findall(r"^(\S+): test$", listing, re.M)]
+    return tests
+
+
+def is_in(test: tuple[str, str], modules: list[str]) -> bool:
+    program, name = test
+    return any(f"{program}::{name}::".startswith(f"{module}::") for module in modules)
+
+
 def run(arguments: list[str]) -> None:
     end = arguments.index("--") if "--" in arguments else len(arguments)
-    wanted = arguments[:end]
+    parser = argparse.ArgumentParser(prog=".ci/tiers.py run")
+    parser.add_argument("tiers", nargs="+")
+    parser.add_argument("--in", dest="only", nargs="*", default=[])
+    parser.add_argument("--not-in", nargs="*", default=[])
+    wanted = parser.parse_args(arguments[:end])
+
     tiers = ignored_tests()
-    # Without any name, libtest would run all tests.
-    for tier in wanted or [""]:
-        if tier not in tiers.values():
+    tests = all_tests()
+    for tier in wanted.tiers:
+        if tier != NOT_IGNORED and tier not in tiers.values():
             sys.exit(f"error: no test has the tier {tier!r}")
+    for module in wanted.only + wanted.not_in:
+        if not any(is_in(test, [module]) for test in tests):
+            sys.exit(f"error: no test is in the module {module!r}")
     if log := os.environ.get("IGNORED_TESTS_FILE"):
         Path(log).write_text("".join(f"test {name} ... ignored, {tier}\n" for name, tier in tiers.items()))
-    names = [name for name, tier in tiers.items() if tier in wanted]
-    os.execvp("cargo", [*CARGO_TEST, "--ignored", "--exact", *arguments[end + 1 :], *names])
+
+    if not tests:
+        sys.exit("error: cannot read the list of tests")
+    if wanted.only:
+        tests = [test for test in tests if is_in(test, wanted.only)]
+    tests = [test for test in tests if not is_in(test, wanted.not_in)]
+    names = [name for _, name in tests if tiers.get(name, NOT_IGNORED) in wanted.tiers]
+    # Without any name, libtest would run all tests.
+    if not names:
+        print("these modules have no test of this tier")
+        return
+    os.execvp("cargo", [*CARGO_TEST, "--include-ignored", "--exact", *arguments[end + 1 :], *names])
 
 
 def print_left_out(logs: list[str]) -> None:

@@ -1,0 +1,126 @@
+"""The table of paths says which checks a change can affect. needed_steps.py applies it."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Needs:
+    """A part of .ci/run. Each field is a list of words."""
+
+    steps: str = ""
+    # Modules of Rust tests, as tiers.py names them.
+    tests: str = ""
+    # Commands of flockwork. They select the modules of tests/cluster, and the steps of CALLERS, that call them.
+    commands: str = ""
+
+
+# Steps whose scripts call commands, and the folders of these scripts.
+CALLERS = {
+    "relay": "tests/stress/broken_requests",
+    "interfaces": "tests/other_programs/openapi_and_metrics",
+    "python": "python",
+}
+
+PROGRAM_STEPS = "doctests faults relay python interfaces releases"
+COMMAND_TESTS = "flockwork_cli cli architecture documentation help"
+# All test programs but those of `model` and `protocol`.
+UPPER_TESTS = (
+    f"{COMMAND_TESTS} flockwork flockwork_io flockwork_executor flockwork_node flockwork_views flockwork_api"
+    " api executor pod_api transport examples stores cluster"
+)
+
+
+def command(names: str) -> Needs:
+    """For the code of some commands. `names` also lists the commands that use a part of this code."""
+    return Needs("releases", COMMAND_TESTS, names)
+
+
+def page(steps: str = "", tests: str = "") -> Needs:
+    return Needs(f"site {steps}", f"documentation {tests}")
+
+
+# Beginnings of paths, and what they need of .ci/run. The longest beginning that fits counts.
+# A path that has no row needs everything. That is right for `model`, `protocol`, the manifests and .ci.
+# needed_steps.py adds the formatter and the linters, and the tests that a file of tests/cluster holds or helps.
+RUN_NEEDS = {
+    "src/io/ src/executor/ src/node/ src/views/ src/api/ src/node_command/": Needs(PROGRAM_STEPS, UPPER_TESTS),
+    "src/api/console/": Needs(tests="flockwork_api api cluster::access cluster::commands"),
+    "src/cli/": Needs(PROGRAM_STEPS, f"{COMMAND_TESTS} examples cluster"),
+    "src/cli/access/secrets": command("secret"),
+    "src/cli/add/": command("add upgrade restart"),
+    "src/cli/cluster/merges": command("merges"),
+    "src/cli/cluster/restart": command("restart upgrade add"),
+    "src/cli/cluster/status": command("status"),
+    "src/cli/jobs/backup": command("export import"),
+    "src/cli/jobs/ps": command("ps list job"),
+    "src/cli/jobs/services": command("services"),
+    "src/cli/jobs/space": command("df rm"),
+    "src/cli/jobs/top": command("top job"),
+    "src/cli/jobs/traces": command("traces"),
+    "src/cli/jobs/trigger": command("trigger"),
+    "src/cli/jobs/update": command("update pause resume slurm scontrol"),
+    "src/cli/jobs/usage": command("usage"),
+    "src/cli/local/demo": command("demo"),
+    "python/": Needs("types python relay releases"),
+    "python/tests/ python/snakemake": Needs("types python"),
+    "docs/ README.md ARCHITECTURE.md CONTRIBUTING.md CHANGELOG.md tests/README.md": page(),
+    # Further tests read these pages.
+    "docs/coming-from/cron.md": page(tests="cluster::jobs::settings"),
+    "docs/coming-from/slurm.md": page(tests="flockwork_cli"),
+    "docs/internals/protocol.md": page(tests="cluster::operations::protocol_log"),
+    "docs/use-from/": page("python"),
+    "examples/": Needs("interfaces", "examples documentation cluster::jobs::examples cluster::files::checkpoints"),
+    "packaging/": Needs(tests="flockwork_cli documentation"),
+    "tests/cluster/": Needs(tests="architecture"),
+    "tests/documentation/": Needs(tests="architecture documentation examples help"),
+    "tests/layers/": Needs(tests="architecture api cli executor pod_api transport"),
+    "tests/releases/": Needs("releases relay", "architecture stores"),
+    "tests/simulation/": Needs("simulator", "architecture"),
+    "tests/other_programs/mpi_and_torch/": Needs(tests="cluster::jobs::mpi_and_torch"),
+    "tests/other_programs/openapi_and_metrics/": Needs("interfaces"),
+    "tests/stress/broken_requests/": Needs("relay"),
+    # .ci/run only lints these.
+    "benches/ tests/end_to_end/ tests/other_programs/ tests/platforms/ tests/stress/": Needs(),
+}
+
+# Steps of .ci/long, and the beginnings of the paths that call for them. Every row that fits counts, because these steps
+# come on top of .ci/run. PREVIOUS stands for the last release, and FOLDER for each folder of tests/cluster.
+LONG_NEEDS = {
+    "stories simulate sabotage days": "src/model/ src/protocol/ tests/simulation/ .cargo/",
+    # Messages and stored data.
+    "history from-PREVIOUS versions": "src/model/ src/protocol/ src/io/net/ src/io/store src/api/ src/cli/client/"
+    " tests/releases/ tests/cluster/compat/upgrades Cargo.lock",
+    "fuzz": "src/model/ src/io/net/ src/api/ tests/stress/fuzz/",
+    "chaos": "src/model/ src/protocol/ src/io/ src/node/ src/cli/client/ src/cli/jobs/fetch tests/stress/chaos/",
+    # Their tests use all layers.
+    "cluster-FOLDER layers": "src/ tests/cluster/harness/ tests/common/ Cargo.lock",
+    "docs": "src/",
+    "spreading": "src/protocol/placement/ src/model/capacity/ src/io/os/ tests/stress/spreading",
+    "sbatch slurm slurm-more": "src/cli/compat/slurm/ tests/other_programs/slurm/",
+    "parallel": "src/cli/compat/parallel/ tests/other_programs/parallel/",
+    "python": "python/ src/api/ src/views/ src/executor/drivers/workers docs/use-from/python",
+    "old-kernel": "src/executor/ src/io/os/ tests/cluster/execution/old_kernel/ Cargo.lock",
+    "mpi training": "src/executor/ranks/ tests/other_programs/mpi_and_torch/ tests/cluster/jobs/mpi_and_torch",
+    "projects local-data everyday": "src/executor/ src/cli/submit/ tests/end_to_end/projects/"
+    " tests/end_to_end/local_data",
+    "systemd": "src/cli/add/ src/cli/node/ src/node_command/ src/node/start/ src/executor/handover/"
+    " tests/platforms/systemd/",
+    "new-cluster": "src/cli/add/ src/cli/access/ src/cli/node/addresses/ tests/end_to_end/laptop/"
+    " docs/guide/from-a-laptop",
+    "podman": "src/executor/drivers/container src/executor/drivers/docker src/executor/drivers/podman"
+    " tests/other_programs/podman_and_nginx/",
+    "nginx": "src/api/http/ src/api/auth/ docs/operations/console tests/other_programs/podman_and_nginx/",
+    "sync": "src/executor/files/ src/cli/submit/input_files/ src/cli/jobs/fetch tests/end_to_end/laptop/",
+    "recipes": "python/flockrun/ src/cli/compat/slurm/ tests/end_to_end/laptop/ docs/use-from/workflow-tools",
+    "snakemake": "python/snakemake python/flockrun/ src/executor/files/ examples/snakemake/ tests/end_to_end/laptop/",
+    "package": "packaging/ Cargo.toml",
+    "portable arm": "packaging/build src/allocator src/io/os/ src/executor/sandbox/ tests/platforms/portable/"
+    " Cargo.lock",
+    "work": "src/model/jobs/ src/node/work/ src/cli/jobs/ tests/cluster/jobs/work/",
+    "relay": "src/api/jobs/ src/cli/client/ src/cli/jobs/ src/cli/submit/ src/cli/compat/parallel/"
+    " python/flockrun/ tests/stress/broken_requests/",
+    "lives": "src/protocol/cluster/ src/protocol/parts/cluster/ src/protocol/verdict/ src/node/joining"
+    " src/node/seeds src/node/address src/cli/node/addresses/ src/cli/cluster/ tests/stress/changing_members/",
+    "loads": "src/model/cluster/timeouts src/protocol/cluster/failure_detector src/io/net/ src/node/node_loop"
+    " src/executor/cgroups/ src/executor/launch/ tests/stress/busy_machines/",
+}
