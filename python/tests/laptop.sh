@@ -28,7 +28,7 @@ if [[ ${1:-} != --inside ]]; then
         install --no-compile "$wheel"
     # The originals may be below /mnt, which the namespaces cover.
     cp "$1" "$dir/flockwork"
-    cp "$here/laptop.sh" "$dir"
+    cp "$here/laptop.sh" "$here/../../tests/common/laptop_and_nodes.sh" "$dir"
     cd "$dir"
     # All processes end with the namespace.
     timeout --kill-after=5 200 unshare --mount --net --pid --fork --kill-child --mount-proc \
@@ -36,25 +36,9 @@ if [[ ${1:-} != --inside ]]; then
     exit
 fi
 
-nodes=()
-finish() {
-    local code=$?
-    ((code == 0)) || tail -n 20 /mnt/*.log
-    # A node removes its control groups when it stops.
-    kill -INT "${nodes[@]}" 2>/dev/null || true
-    wait "${nodes[@]}" 2>/dev/null || true
-    exit "$code"
-}
-trap finish EXIT
-
-# await WHAT COMMAND...: repeats a command until it succeeds.
-await() {
-    local deadline=$((SECONDS + 120))
-    until "${@:2}" >/dev/null 2>&1; do
-        ((SECONDS < deadline)) || { echo "error: waited in vain until $1" >&2 && exit 1; }
-        sleep 0.2
-    done
-}
+laptop='' # create_laptop sets it
+# shellcheck source=/dev/null
+source ./laptop_and_nodes.sh
 
 # laptop SCRIPT: runs a line of shell code in the project's directory on the laptop. Only its environment is in PATH.
 laptop() {
@@ -99,19 +83,9 @@ with flockrun.Client() as client:
 print("the function has run on", *sorted(set(nodes)))
 END
 
-unshare --mount --net sh -ec 'mount -t tmpfs laptop /mnt; mkdir /mnt/home; mv venv project /mnt
-    touch laptop-is-ready; exec sleep infinity' &
-laptop=$!
-await "the laptop has its files" test -e laptop-is-ready
-
-mount -t tmpfs -o mode=755 nodes /mnt
+create_laptop 'mv venv project /mnt'
 install -D flockwork /mnt/bin/flockwork
 rm flockwork
-ip link set lo up
-ip link add nodes type veth peer name laptop netns "$laptop"
-ip address add 10.9.0.1/24 dev nodes
-ip link set nodes up
-nsenter --target "$laptop" --net sh -ec 'ip link set lo up; ip address add 10.9.0.2/24 dev laptop; ip link set laptop up'
 
 join=() port=7070
 for name in a b; do
