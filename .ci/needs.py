@@ -95,6 +95,10 @@ LONG_NEEDS = {
     # Their tests use all layers.
     "cluster-FOLDER layers": "src/ tests/cluster/harness/ tests/common/ Cargo.lock",
     "docs": "src/",
+    # The helpers in tests/common.
+    "new-cluster sync recipes snakemake": "tests/common/host_files",
+    "projects python package": "tests/common/laptop_and_nodes",
+    "sbatch slurm slurm-more parallel projects everyday": "tests/common/local_cluster",
     "spreading": "src/protocol/placement/ src/model/capacity/ src/io/os/ tests/stress/spreading",
     "sbatch slurm slurm-more": "src/cli/compat/slurm/ tests/other_programs/slurm/",
     "parallel": "src/cli/compat/parallel/ tests/other_programs/parallel/",
@@ -102,7 +106,7 @@ LONG_NEEDS = {
     "old-kernel": "src/executor/ src/io/os/ tests/cluster/execution/old_kernel/ Cargo.lock",
     "mpi training": "src/executor/ranks/ tests/other_programs/mpi_and_torch/ tests/cluster/jobs/mpi_and_torch",
     "projects local-data everyday": "src/executor/ src/cli/submit/ tests/end_to_end/projects/"
-    " tests/end_to_end/local_data",
+    " tests/end_to_end/local_data docs/guide/projects",
     "systemd": "src/cli/add/ src/cli/node/ src/node_command/ src/node/start/ src/executor/handover/"
     " tests/platforms/systemd/",
     "new-cluster": "src/cli/add/ src/cli/access/ src/cli/node/addresses/ tests/end_to_end/laptop/"
