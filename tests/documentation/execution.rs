@@ -1,7 +1,7 @@
 //! Runs the commands of the README and of the site on real nodes, and compares their output with the documented one.
 //!
 //! - Each page has a directory, nodes and loopback addresses of its own. `flockwork up` and `flockwork node` run until
-//!   the end of the page. A page that starts no nodes uses those of `docs/guide/several-machines.md`.
+//!   the end of the page. A page that starts no nodes uses those of `docs/operations/without-ssh.md`.
 //! - Each documented line must appear in the output, in the same order. Rows of tables may change places, and the page
 //!   may leave lines out. Values that differ between runs count as equal: see [`MASKS`].
 //! - A command must fail if the page shows an error, and succeed otherwise.
@@ -50,10 +50,18 @@ const PAGES_AT_ONCE: usize = 4;
 const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Page whose nodes the pages without nodes of their own use.
-const MACHINES: &str = "docs/guide/several-machines.md";
+const MACHINES: &str = "docs/operations/without-ssh.md";
 
 /// Pages whose nodes see neither the files of the user nor those of each other. This needs root.
-const WITHOUT_SHARED_DISK: [&str; 3] = ["docs/guide/files.md", "docs/guide/hooks.md", "docs/guide/schedules.md"];
+const WITHOUT_SHARED_DISK: [&str; 7] = [
+    "docs/guide/arrays.md",
+    "docs/guide/files.md",
+    "docs/guide/hooks.md",
+    "docs/guide/schedules.md",
+    "docs/operations/troubleshooting.md",
+    "docs/reference/arrays.md",
+    "docs/reference/files.md",
+];
 
 /// Runs a command in a mount namespace, in which its home directory covers the directory above it.
 const ON_OWN_DISK: &str =
@@ -177,7 +185,7 @@ fn needs_nodes(text: &str) -> bool {
     let names = subcommands(text);
     text.starts_with("curl ")
         || text.starts_with("sbatch ")
-        || names.iter().any(|name| !["config", "demo", "up", "node", "slurm"].contains(&name.as_str()))
+        || names.iter().any(|name| !["--version", "config", "demo", "up", "node", "slurm"].contains(&name.as_str()))
 }
 
 /// The index of the entry of [`NOT_RUN`] that leaves out this command.

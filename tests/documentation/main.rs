@@ -263,7 +263,7 @@ fn without_effect(words: &[String]) -> (Vec<&str>, i32) {
         "up" | "down" | "demo" | "debug" | "pod" | "slurm" => (with_help(&words), 0),
         // These commands need a real node or its export. `execution` runs them.
         "export" | "import" => (with_help(&words), 0),
-        "completions" | "config" => (words, 0),
+        "--version" | "completions" | "config" => (words, 0),
         _ => (words, NOT_FOUND),
     }
 }

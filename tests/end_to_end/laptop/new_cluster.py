@@ -54,7 +54,7 @@ def power_on(laptop, host):
 
 def guide(laptop, a, b, c, _):
     commands = re.findall(r"^\$ (.*)", PAGE.read_text(), re.MULTILINE)
-    assert [command.split()[1:3] for command in commands] == [["add", "--new-cluster"], ["run", "--sync"]], commands
+    assert [command.split()[1:3] for command in commands[:2]] == [["add", "--new-cluster"], ["run", "--sync"]]
     laptop.run("mkdir work; printf 'pear\\napple\\n' >work/words.txt")
     for command in commands:
         laptop.run(f"cd work; {command}")
