@@ -1,13 +1,11 @@
 //! Runs nodes with default settings in network namespaces, and cuts their network for real.
 //!
-//! Each machine is a namespace with one link to a bridge, which has a namespace of its own. A cut takes the link off the
-//! bridge: packets vanish, and neither side gets an error. No traffic leaves these namespaces.
+//! A cut takes a machine's link off the [`Bridge`]: packets vanish, and neither side gets an error.
 
 use std::ffi::OsStr;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -18,8 +16,8 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::timeout;
 
 use super::admission::admit;
+use super::bridge::{Bridge, ip};
 use crate::program::{CommandResult, Running, program_at};
-use crate::skip::skip;
 use crate::{eventually, processes, seconds};
 
 /// Longest time until a node is ready or has exited, or until the nodes agree.
@@ -27,8 +25,7 @@ const NODE_TIMEOUT: Duration = seconds(60);
 
 /// The machines of one test. They are named `m0`, `m1`, and so on.
 pub struct Machines {
-    /// The namespace of the bridge. The names of the other namespaces begin with it.
-    network: String,
+    bridge: Bridge,
     slots: u32,
     /// The running nodes. Each shuts down when its standard input closes.
     nodes: Vec<Option<(Child, ChildStdin)>>,
@@ -38,26 +35,12 @@ pub struct Machines {
 impl Machines {
     /// Connects machines without starting their nodes. Returns `None` if this user cannot create namespaces.
     pub fn connect(count: usize, slots: u32) -> Option<Self> {
-        static NETWORKS: AtomicU32 = AtomicU32::new(0);
         admit(count);
-        let network = format!("flockwork-{}-{}", std::process::id(), NETWORKS.fetch_add(1, Ordering::Relaxed));
-        if let Err(error) = try_ip(&format!("netns add {network}")) {
-            skip(format!("network namespaces need root and the program `ip`: {error}"));
-            return None;
-        }
-        let machines = Self { network, slots, nodes: (0..count).map(|_| None).collect(), dir: TempDir::new().unwrap() };
-        let network = &machines.network;
-        ip(&format!("-n {network} link add bridge0 up type bridge"));
+        let mut bridge = Bridge::new()?;
         for machine in 0..count {
-            let namespace = machines.namespace(machine);
-            ip(&format!("netns add {namespace}"));
-            ip(&format!("-n {network} link add m{machine} up type veth peer name eth0 netns {namespace}"));
-            ip(&format!("-n {namespace} address add {}/24 dev eth0", address(machine)));
-            ip(&format!("-n {namespace} link set eth0 up"));
-            ip(&format!("-n {namespace} link set lo up"));
-            machines.reconnect(machine);
+            bridge.connect(&format!("m{machine}"), &address(machine));
         }
-        Some(machines)
+        Some(Self { bridge, slots, nodes: (0..count).map(|_| None).collect(), dir: TempDir::new().unwrap() })
     }
 
     /// Connects machines, starts their nodes, and waits until they agree.
@@ -119,11 +102,11 @@ impl Machines {
     }
 
     pub fn disconnect(&self, machine: usize) {
-        ip(&format!("-n {} link set m{machine} nomaster", self.network));
+        ip(&format!("-n {} link set m{machine} nomaster", self.bridge.name));
     }
 
     pub fn reconnect(&self, machine: usize) {
-        ip(&format!("-n {} link set m{machine} master bridge0", self.network));
+        ip(&format!("-n {} link set m{machine} master bridge0", self.bridge.name));
     }
 
     /// Takes the network away from a machine for this time.
@@ -206,7 +189,7 @@ impl Machines {
     }
 
     fn namespace(&self, machine: usize) -> String {
-        format!("{}-m{machine}", self.network)
+        self.bridge.namespace(&format!("m{machine}"))
     }
 
     /// The end of this file is printed if the test fails.
@@ -219,10 +202,6 @@ impl Drop for Machines {
     fn drop(&mut self) {
         // Each node is killed when its handle is dropped, and its guard ends its pods.
         let count = std::mem::take(&mut self.nodes).len();
-        for namespace in (0..count).map(|machine| self.namespace(machine)).chain([self.network.clone()]) {
-            // Ignore errors: the test may have failed before it created the namespace.
-            let _ = try_ip(&format!("netns delete {namespace}"));
-        }
         for machine in (0..count).filter(|_| std::thread::panicking()) {
             let log = std::fs::read_to_string(self.log_path(machine)).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
@@ -233,14 +212,4 @@ impl Drop for Machines {
 
 pub fn address(machine: usize) -> String {
     format!("10.77.0.{}", machine + 1)
-}
-
-fn ip(arguments: &str) {
-    try_ip(arguments).unwrap_or_else(|error| panic!("ip {arguments}: {error}"));
-}
-
-fn try_ip(arguments: &str) -> Result<(), String> {
-    let output =
-        std::process::Command::new("ip").args(arguments.split(' ')).output().map_err(|error| error.to_string())?;
-    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
 }

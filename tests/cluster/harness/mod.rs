@@ -1,6 +1,7 @@
 //! Starts and controls nodes, commands and machines for the cluster tests.
 
 pub mod admission;
+pub mod bridge;
 pub mod browser;
 pub mod cluster;
 pub mod docker;

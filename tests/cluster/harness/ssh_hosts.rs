@@ -8,7 +8,6 @@ use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -17,6 +16,7 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
 use super::admission::admit;
+use super::bridge::Bridge;
 use crate::program::{CommandResult, Running, program_at};
 use crate::skip::skip;
 use crate::{eventually, processes, seconds};
@@ -25,6 +25,9 @@ pub const PATIENCE: Duration = seconds(120);
 
 /// The cluster address of a first node that the hosts can reach.
 pub const FIRST_NODE: &str = "10.78.0.1:7071";
+
+/// Shell functions for [`CREATE_HOST`] and [`BOOT`].
+const HOST_FILES: &str = include_str!("../../common/host_files.sh");
 
 /// Fills the directory of the test: keys, the configuration of `ssh`, and an `ssh` that records its arguments.
 const CREATE_CLIENT: &str = r#"
@@ -43,23 +46,18 @@ touch ssh-calls prompts
 
 /// Creates the files of the host `$1`. Its only units are those that a login and a user's manager need.
 const CREATE_HOST: &str = r#"
-umask 022
 mkdir "$1" && cd "$1"
-mkdir -p etc/ssh etc/pam.d etc/systemd/system usr local/bin units proc sys dev run tmp root home/ana home/bob
-mkdir -p var/spool/cron/crontabs var/lib var/log/journal
-for link in bin sbin lib lib64; do ln -s usr/$link $link; done
+create_files
+mkdir -p etc/pam.d etc/systemd/system units home/bob var/spool/cron/crontabs var/lib var/log/journal
 ln -s /run var/run
-chmod 1777 tmp
 chmod 1733 var/spool/cron/crontabs
-chmod 700 root
-cp -a /etc/alternatives /etc/ld.so.cache /etc/login.defs etc/
+cp -a /etc/login.defs etc/
 cp -L /etc/os-release etc/
 od -An -N16 -tx1 /dev/urandom | tr -d ' ' >etc/machine-id
-printf '%s\n' root:x:0:0::/root:/bin/sh sshd:x:100:65534::/run/sshd:/bin/false messagebus:x:101:65534::/:/bin/false \
-    ana:x:61000:61000::/home/ana:/bin/bash bob:x:61001:61001::/home/bob:/bin/sh >etc/passwd
-{ grep -E '^(root|crontab|systemd-journal|nogroup):' /etc/group; printf 'ana:x:61000:\nbob:x:61001:\n'; } >etc/group
+printf '%s\n' messagebus:x:101:65534::/:/bin/false bob:x:61001:61001::/home/bob:/bin/sh >>etc/passwd
+{ echo bob:x:61001:; grep -E '^(crontab|systemd-journal|nogroup):' /etc/group; } >>etc/group
 # The hash is that of the password `sesame`.
-printf '%s:20000:0:99999:7:::\n' 'root:*' 'ana:*' 'bob:$5$test$XWiI1iWOXpYXhqRTQdVhgUNYwuD85OfrYfnuo3jV/h0' >etc/shadow
+echo 'bob:$5$test$XWiI1iWOXpYXhqRTQdVhgUNYwuD85OfrYfnuo3jV/h0:20000:0:99999:7:::' >>etc/shadow
 printf 'auth required pam_unix.so\naccount required pam_permit.so\nsession required pam_permit.so\n' >etc/pam.d/other
 echo 'echo -n "a start file of the shell prints this"' >home/ana/.bashrc
 chown -R 61000:61000 home/ana
@@ -68,7 +66,6 @@ cp ../host-key etc/ssh/
 cp ../key.pub etc/ssh/root.pub
 cp ../key.pub etc/ssh/ana.pub
 chmod 644 etc/ssh/*.pub
-chmod 755 .
 printf '%s\n' 'HostKey /etc/ssh/host-key' 'AuthorizedKeysFile /etc/ssh/%u.pub' 'UsePAM yes' 'PidFile none' \
     'KbdInteractiveAuthentication no' >etc/ssh/sshd_config
 [ "$2" = systemd ] || exit 0
@@ -87,16 +84,8 @@ printf '[Unit]\nAfter=systemd-logind.service\n[Service]\nExecStart=/usr/sbin/ssh
 
 /// Runs as the first process of a host, in its directory. `$1` is `systemd`, `cron` or `none`.
 const BOOT: &str = r#"
-mount --bind . .
-cd "$PWD"
-mount -o bind,ro /usr usr
-mount --bind local usr/local
-mount -t proc none proc
-mount -o bind,ro proc/sys proc/sys
-for dir in sys dev run; do mount -t tmpfs -o mode=755 none $dir; done
-for device in null zero full random urandom tty; do touch dev/$device; mount --bind /dev/$device dev/$device; done
-mkdir run/sshd
-hostname "${PWD##*/}"
+mount_files
+mount -t tmpfs -o mode=755 none sys
 case $1 in
 systemd)
     mkdir -p sys/fs/cgroup
@@ -107,9 +96,7 @@ systemd)
 cron) set -- sh -c 'cron; /usr/sbin/sshd -D -e & wait' ;;
 none) set -- sh -c '/usr/sbin/sshd -D -e & wait' ;;
 esac
-mkdir -p old-root
-pivot_root . old-root
-umount -l /old-root
+enter_host
 exec env -i container=test PATH=/usr/sbin:/usr/bin "$@"
 "#;
 
@@ -133,8 +120,8 @@ impl Init {
 
 /// The hosts of one test, `h0`, `h1` and so on, and the user's machine.
 pub struct Hosts {
-    /// The namespace of the user's machine. The names of the other namespaces and of control groups begin with it.
-    network: String,
+    /// Its namespace is that of the user's machine. The control group of a host has the name of the host's namespace.
+    bridge: Bridge,
     /// Each running host has an `unshare`, whose only child is the host's first process.
     hosts: Vec<(Init, Option<std::process::Child>)>,
     first_node: Option<Child>,
@@ -144,33 +131,28 @@ pub struct Hosts {
 impl Hosts {
     /// Boots the hosts. Returns `None` if this machine cannot.
     pub async fn boot(inits: &[Init]) -> Option<Self> {
-        static NETWORKS: AtomicU32 = AtomicU32::new(0);
         admit(inits.len() + 1);
-        let network = format!("flockwork-ssh-{}-{}", std::process::id(), NETWORKS.fetch_add(1, Ordering::Relaxed));
         let dir = TempDir::new().unwrap();
         let mut needs = vec!["test -L /bin", "ls /usr/bin/ssh /usr/sbin/sshd /usr/sbin/cron", "unshare -mp -f true"];
         if inits.contains(&Init::Systemd) {
             needs.push("ls /usr/lib/systemd/systemd /usr/bin/dbus-daemon /usr/lib/*/security/pam_systemd.so");
             needs.push("test -w /sys/fs/cgroup/unified/cgroup.procs -o -w /sys/fs/cgroup/cgroup.procs");
         }
-        let create_network = format!("ip netns add {network}");
-        for need in needs.into_iter().chain([create_network.as_str()]) {
+        for need in needs {
             if let Err(error) = try_shell(dir.path(), need, &[]) {
                 skip(format!("hosts with sshd need root, and `{need}` fails: {error}"));
                 return None;
             }
         }
-        let mut hosts =
-            Self { network, hosts: inits.iter().map(|init| (*init, None)).collect(), first_node: None, dir };
+        let bridge = Bridge::new()?;
+        let mut hosts = Self { bridge, hosts: inits.iter().map(|init| (*init, None)).collect(), first_node: None, dir };
         hosts.shell(CREATE_CLIENT, &[]);
-        let bridge = "ip -n $1 link set lo up; ip -n $1 link add bridge0 up type bridge
-            ip -n $1 address add 10.78.0.1/24 dev bridge0";
-        hosts.shell(bridge, &[&hosts.network]);
+        let first = "ip -n $1 link set lo up; ip -n $1 address add 10.78.0.1/24 dev bridge0";
+        hosts.shell(first, &[&hosts.bridge.name]);
         for (host, init) in inits.iter().enumerate() {
-            let link = "ip netns add $1-h$2; ip -n $1 link add h$2 up master bridge0 type veth peer name eth0 netns $1-h$2
-                ip -n $1-h$2 address add 10.78.0.1$2/24 dev eth0; ip -n $1-h$2 link set eth0 up; ip -n $1-h$2 link set lo up";
-            hosts.shell(link, &[&hosts.network, &host.to_string()]);
-            hosts.shell(CREATE_HOST, &[&format!("h{host}"), init.name()]);
+            let name = format!("h{host}");
+            hosts.bridge.connect(&name, &format!("10.78.0.1{host}"));
+            hosts.shell(&format!("{HOST_FILES}{CREATE_HOST}"), &[&name, init.name()]);
             hosts.power_on(host).await;
         }
         Some(hosts)
@@ -241,20 +223,20 @@ impl Hosts {
         command.env_remove("XDG_DATA_HOME").current_dir(self.dir.path()).args([
             "netns",
             "exec",
-            &self.network,
+            &self.bridge.name,
             program,
         ]);
         command
     }
 
     async fn power_on(&mut self, host: usize) {
-        let (init, name) = (self.hosts[host].0, format!("{}-h{host}", self.network));
+        let (init, name) = (self.hosts[host].0, self.bridge.namespace(&format!("h{host}")));
         // systemd takes over the control group in which it starts.
         let start = r#"
             if [ "$2" = systemd ]; then mkdir "$4"; echo $$ >"$4/cgroup.procs"; fi
             exec ip netns exec "$1" unshare --mount --pid --uts --ipc --cgroup --fork --kill-child sh -ec "$3" sh "$2""#;
         let mut command = std::process::Command::new("sh");
-        command.args(["-ec", start, "sh", &name, init.name(), BOOT, &control_group(&name)]);
+        command.args(["-ec", start, "sh", &name, init.name(), &format!("{HOST_FILES}{BOOT}"), &control_group(&name)]);
         let log = self.log(&format!("h{host}"));
         command.current_dir(self.path(&format!("h{host}"))).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         self.hosts[host].1 = Some(command.spawn().unwrap());
@@ -274,7 +256,7 @@ impl Hosts {
             &[&unshare.id().to_string()],
         );
         let _ = unshare.wait();
-        let group = control_group(&format!("{}-h{host}", self.network));
+        let group = control_group(&self.bridge.namespace(&format!("h{host}")));
         let _ = try_shell(self.dir.path(), "find $1 -depth -type d -exec rmdir {} +", &[&group]);
     }
 
@@ -293,10 +275,7 @@ impl Drop for Hosts {
         self.first_node = None;
         for host in 0..self.hosts.len() {
             self.power_off(host);
-            // The test may have failed before it created the namespace.
-            let _ = try_shell(self.dir.path(), "ip netns delete $1", &[&format!("{}-h{host}", self.network)]);
         }
-        let _ = try_shell(self.dir.path(), "ip netns delete $1", &[&self.network]);
         if std::thread::panicking() {
             let logs = "tail -n 20 *.log h*/var/lib/*/node.log h*/home/*/.local/share/*/*/node.log >&2 || true
                 for journal in h*/var/log/journal; do journalctl -q -n 60 -D $journal >&2 || true; done; false";

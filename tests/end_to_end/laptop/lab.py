@@ -21,41 +21,24 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+HOST_FILES = (Path(__file__).resolve().parents[2] / "common/host_files.sh").read_text()
+# That of `ana` in host_files.sh.
 USER_ID = 61000
 
-CREATE = f"""
-umask 022
-mkdir -p etc/ssh usr local/bin proc sys dev run/sshd tmp var/tmp home/ana/.ssh old-root
-for link in bin sbin lib lib64; do ln -s usr/$link $link; done
-chmod 1777 tmp var/tmp
-cp -a /etc/alternatives /etc/ld.so.cache etc/
-printf '%s\\n' 'root:*:0:0::/:/bin/false' 'sshd:*:100:65534::/run/sshd:/bin/false' \\
-    'ana:*:{USER_ID}:{USER_ID}::/home/ana:/bin/bash' >etc/passwd
-printf 'root:x:0:\\nana:x:{USER_ID}:\\n' >etc/group
+CREATE = f"""{HOST_FILES}
+create_files
+mkdir home/ana/.ssh
 printf '127.0.0.1 localhost\\n127.0.1.1 %s\\n' "$(basename "$PWD")" >etc/hosts
 echo 'hosts: files' >etc/nsswitch.conf
 """
 
 # The first process of a machine. Its arguments are the directories that it sees read-only.
-BOOT = """
-mount --bind . .
-cd "$PWD"
-for dir; do mkdir -p ".$dir"; mount -o bind,ro "$dir" ".$dir"; done
-mount --bind local usr/local
-mount -t proc none proc
+BOOT = f"""{HOST_FILES}
+mount_files "$@"
 mount -t sysfs -o ro none sys
-mount -t tmpfs -o mode=755 none dev
-for device in null zero full random urandom tty; do touch dev/$device; mount --bind /dev/$device dev/$device; done
-mkdir -m 1777 dev/shm dev/pts
-mount -t devpts -o newinstance,ptmxmode=666 none dev/pts
-ln -s pts/ptmx /proc/self/fd dev/
-ln -s fd/0 dev/stdin; ln -s fd/1 dev/stdout; ln -s fd/2 dev/stderr
-hostname "$(basename "$PWD")"
 ip link set lo up
-pivot_root . old-root
-umount -l /old-root
+enter_host
 if [ -e /etc/ssh/key ]; then
-    rm -f /run/sshd.pid
     /usr/sbin/sshd -f /dev/null -h /etc/ssh/key -E /run/sshd.log
     timeout 60 sh -c 'until [ -s /run/sshd.pid ]; do sleep 0.05; done'
 fi
@@ -89,14 +72,13 @@ class Machine:
         self._unshare: subprocess.Popen | None = None
         self._pid = 0
         root.mkdir()
-        root.chmod(0o755)
         subprocess.run(["sh", "-ec", CREATE], cwd=root, check=True)
 
     def boot(self) -> None:
         """Starts the machine with the files that it had. No node starts by itself."""
         self.own_files()
         self._unshare = subprocess.Popen(
-            ["unshare", "-nmpuif", "--kill-child", "sh", "-ec", BOOT, "sh", "/usr", *self._tools],
+            ["unshare", "-nmpuif", "--kill-child", "sh", "-ec", BOOT, "sh", *self._tools],
             cwd=self.root,
             env={"PATH": "/usr/sbin:/usr/bin"},
             stdin=subprocess.PIPE,
