@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the sweep of the README as a user does: from a laptop that has a token, and shares no files with three nodes.
+# Runs the sweep of the manual as a user does: from a laptop that has a token, and shares no files with three nodes.
 #
 # - The laptop and the nodes have network and mount namespaces of their own. Each side has its files in its own /mnt.
 # - The nodes have flockwork, uv, Python and a directory of wheels. One of them is killed during the first sweep.
@@ -26,7 +26,7 @@ if [[ ${1:-} != --inside ]]; then
     { python3 -m venv "$dir/venv" && "$dir/venv/bin/pip" install --quiet --disable-pip-version-check uv==0.13.15; } ||
         skip "uv cannot be installed with python3 -m venv and pip"
     # The originals may be below /mnt, which the namespaces cover.
-    cp -r "$dir/venv/bin/uv" "$here" "$here/../../../README.md" "$dir"
+    cp -r "$dir/venv/bin/uv" "$here" "$here/../../common/laptop_and_nodes.sh" "$here/../../../docs/guide/projects.md" "$dir"
     cp "$flockwork" "$dir/flockwork"
     cd "$dir"
     # All processes end with the namespace.
@@ -35,25 +35,9 @@ if [[ ${1:-} != --inside ]]; then
     exit
 fi
 
-nodes=()
-finish() {
-    local code=$?
-    ((code == 0)) || tail -n 20 /mnt/*.log
-    # A node removes its control groups when it stops.
-    kill -INT "${nodes[@]}" 2>/dev/null || true
-    wait "${nodes[@]}" 2>/dev/null || true
-    exit "$code"
-}
-trap finish EXIT
-
-# await WHAT COMMAND...: repeats a command until it succeeds.
-await() {
-    local deadline=$((SECONDS + 120))
-    until "${@:2}" >/dev/null 2>&1; do
-        ((SECONDS < deadline)) || { echo "error: waited in vain until $1" >&2 && exit 1; }
-        sleep 0.2
-    done
-}
+laptop='' # create_laptop sets it
+# shellcheck source=/dev/null
+source ./laptop_and_nodes.sh
 
 # laptop SCRIPT: runs a line of shell code in the project's directory on the laptop.
 laptop() {
@@ -65,12 +49,7 @@ on_node() {
     HOME=/mnt/$1 flockwork --addr "127.0.0.1:${ports[$1]}" "${@:2}"
 }
 
-unshare --mount --net sh -ec 'mount -t tmpfs laptop /mnt; mkdir /mnt/bin /mnt/home; cp flockwork /mnt/bin
-    cp -r projects/example /mnt/project; touch laptop-is-ready; exec sleep infinity' &
-laptop=$!
-await "the laptop has its files" test -e laptop-is-ready
-
-mount -t tmpfs -o mode=755 nodes /mnt
+create_laptop 'mkdir /mnt/bin; cp flockwork /mnt/bin; cp -r projects/example /mnt/project'
 mkdir /mnt/bin /mnt/wheels
 cp flockwork uv /mnt/bin
 python3 - <<'END'
@@ -83,12 +62,6 @@ with zipfile.ZipFile("/mnt/wheels/fitting-1-py3-none-any.whl", "w") as wheel:
     wheel.writestr("fitting-1.dist-info/RECORD", "fitting.py,,\n")
 END
 chmod -R a+rX /mnt
-
-ip link set lo up
-ip link add nodes type veth peer name laptop netns "$laptop"
-ip address add 10.9.0.1/24 dev nodes
-ip link set nodes up
-laptop 'ip link set lo up; ip address add 10.9.0.2/24 dev laptop; ip link set laptop up'
 
 declare -A ports=([a]=7070 [b]=7072 [c]=7074)
 join=()
@@ -111,8 +84,8 @@ laptop "$(on_node a token create ana 2>/dev/null | grep -o 'fwt_[^ ]*' | sed 's/
 laptop 'head -c 9000000 /dev/urandom >corpus.bin; echo KEY=secret >.env; mkdir .venv; touch .venv/pyvenv.cfg
     printf "lr,seed\n0.5,1\n0.5,2\n0.5,3\n0.25,1\n0.25,2\n0.25,3\n" >params.csv'
 [[ ! -e /mnt/project ]] && laptop 'test ! -e /mnt/a' || exit 1
-submit=$(grep '^flockwork submit --project --table' README.md)
-results=$(grep '^flockwork results last' README.md)
+submit=$(grep '^flockwork submit --project --table' projects.md)
+results=$(grep '^flockwork results last' projects.md)
 
 echo "--- the first sweep, while node a is killed: $submit"
 laptop "$submit" &
