@@ -1322,7 +1322,7 @@ use flockwork::protocol::sabotage::Sabotage; // flockwork::protocol::sabotage::S
 use flockwork::protocol::scheduler as _; // flockwork::protocol::scheduler
 use flockwork::protocol::scheduler::Scheduler; // flockwork::protocol::scheduler::Scheduler
 
-// Releases: 0.1.0 0.2.0 0.3.0 0.4.0 0.5.0 0.6.0
+// Releases: 0.1.0 0.2.0 0.3.0 0.4.0 0.5.0 0.6.0 0.7.0
 async fn _(a0: &Executor) { let _: () = <Executor>::shut_down(a0).await; } // flockwork::io::executor::Executor::shut_down
 async fn _(a0: &Executor) { let _: Vec<AttemptKey> = <Executor>::reap_leftovers(a0).await; } // flockwork::io::executor::Executor::reap_leftovers
 async fn _(a0: &Executor, a1: LogRequest) { let _: Result<LogChunk, String> = <Executor>::read_log(a0, a1).await; } // flockwork::io::executor::Executor::read_log
@@ -2063,7 +2063,7 @@ use flockwork::protocol::snapshot::JobCounts; // flockwork::protocol::snapshot::
 use flockwork::protocol::snapshot::Moving; // flockwork::protocol::snapshot::Moving
 use flockwork::protocol::snapshot::Snapshot; // flockwork::protocol::snapshot::Snapshot
 
-// Releases: 0.1.0 0.3.0 0.4.0 0.5.0 0.6.0
+// Releases: 0.1.0 0.3.0 0.4.0 0.5.0 0.6.0 0.7.0
 fn _() { let _: &usize = &flockwork::model::record::MAX_REASON_BYTES; } // flockwork::model::record::MAX_REASON_BYTES
 use flockwork::model::attempt::Fate; // flockwork::model::attempt::Fate
 use flockwork::model::id::JobId; // flockwork::model::id::JobId
@@ -3135,7 +3135,7 @@ fn _() where CredentialsError: Send + Sync + std::convert::From<KeyError> + std:
 fn _() where Gpu: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::fmt::Debug, GpuList: std::iter::FromIterator<Gpu> {} // the traits of flockwork::model::gpu::Gpu
 fn _() where InvalidField: Clone + Send + Sync + std::cmp::Eq + std::cmp::PartialEq + std::error::Error + std::fmt::Debug + std::fmt::Display, RequestError: std::convert::From<InvalidField>, StartError: std::convert::From<InvalidField> {} // the traits of flockwork::model::spec::InvalidField
 
-// Releases: 0.2.0 0.3.0 0.4.0 0.5.0 0.6.0
+// Releases: 0.2.0 0.3.0 0.4.0 0.5.0 0.6.0 0.7.0
 async fn _(a0: &ClusterFiles, a1: FileRef) { let _: Result<(FileContent, Vec<NodeId>), RequestError> = <ClusterFiles>::content(a0, a1).await; } // flockwork::node::files::ClusterFiles::content
 async fn _(a0: &ClusterFiles, a1: FileRef, a2: u64) { let _: _ = <ClusterFiles>::read(a0, a1, a2).await; } // flockwork::node::files::ClusterFiles::read
 async fn _(a0: &ClusterFiles, a1: impl tokio::io::AsyncRead + Send + std::marker::Unpin) { let _: Result<FileRef, RequestError> = <ClusterFiles>::store(a0, a1).await; } // flockwork::node::files::ClusterFiles::store
@@ -4107,14 +4107,14 @@ use flockwork::node::files::ClusterFiles; // flockwork::node::files::ClusterFile
 use flockwork::protocol::snapshot::MissingCopies; // flockwork::protocol::snapshot::MissingCopies
 use flockwork::protocol::snapshot::QuarantinedRecord; // flockwork::protocol::snapshot::QuarantinedRecord
 
-// Releases: 0.2.0 0.4.0 0.5.0 0.6.0
+// Releases: 0.2.0 0.4.0 0.5.0 0.6.0 0.7.0
 fn _() where RequestError: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::convert::From<InvalidField> + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::model::request::RequestError
 
 // Releases: 0.3.0
 fn _() where RequestError: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::convert::From<InvalidField> + std::error::Error + std::fmt::Debug + std::fmt::Display, WaitError: std::convert::From<RequestError> {} // the traits of flockwork::RequestError
 fn _() where RequestError: Clone + Send + Sync + serde::de::DeserializeOwned + serde::ser::Serialize + std::cmp::Eq + std::cmp::PartialEq + std::convert::From<InvalidField> + std::error::Error + std::fmt::Debug + std::fmt::Display, WaitError: std::convert::From<RequestError> {} // the traits of flockwork::model::request::RequestError
 
-// Releases: 0.3.0 0.4.0 0.5.0 0.6.0
+// Releases: 0.3.0 0.4.0 0.5.0 0.6.0 0.7.0
 async fn _(a0: &ClusterFiles, a1: FileRef) { let _: Result<Option<std::sync::Arc<Tree>>, RequestError> = <ClusterFiles>::tree(a0, a1).await; } // flockwork::node::files::ClusterFiles::tree
 async fn _(a0: &Executor, a1: &[AttemptKey]) { let _: _ = <Executor>::previous_outcomes(a0, a1).await; } // flockwork::io::executor::Executor::previous_outcomes
 async fn _(a0: &Handle) { let _: Result<(), RequestError> = <Handle>::drain_now(a0).await; } // flockwork::Handle::drain_now
@@ -5382,7 +5382,7 @@ use flockwork::model::wire::RelayMessage; // flockwork::model::wire::RelayMessag
 use flockwork::node::Unreached; // flockwork::node::Unreached
 use flockwork::node::WaitError; // flockwork::node::WaitError
 
-// Releases: 0.4.0 0.5.0 0.6.0
+// Releases: 0.4.0 0.5.0 0.6.0 0.7.0
 async fn _(a0: NodeBuilder) { let _: Result<Node, StartError> = <NodeBuilder>::start(a0).await; } // flockwork::NodeBuilder::start
 async fn _(a0: NodeBuilder) { let _: Result<Node, StartError> = <NodeBuilder>::start(a0).await; } // flockwork::node::NodeBuilder::start
 fn _() where CredentialsError: Send + Sync + std::convert::From<KeyError> + std::error::Error + std::fmt::Debug + std::fmt::Display {} // the traits of flockwork::io::credentials::CredentialsError
@@ -5430,5 +5430,8 @@ use flockwork::model::later::LaterSpec; // flockwork::model::later::LaterSpec
 use flockwork::model::later::LaterSubmission; // flockwork::model::later::LaterSubmission
 use flockwork::node::NodeBuilder; // flockwork::node::NodeBuilder
 
-// Releases: 0.6.0
+// Releases: 0.6.0 0.7.0
 fn _(a0: Scale, a1: &Timing) { let _: Timing = <Scale>::timing(a0, a1); } // flockwork::model::scale::Scale::timing
+
+// Releases: 0.7.0
+fn _(it: &LaterSpec) { let _: &bool = &it.sync; } // flockwork::model::later::LaterSpec.sync

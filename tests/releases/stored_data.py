@@ -48,6 +48,7 @@ def record(program: Path, archive: Path) -> None:
         submit_ended_jobs(cluster, token)
         submit_flows_and_hooks(cluster)
         submit_projects(cluster)
+        submit_synced_job(cluster)
         submit_saved_work(cluster)
         submit_large_inputs(cluster)
         submit_on_two_nodes(cluster)
@@ -131,6 +132,15 @@ def submit_projects(cluster: LocalCluster) -> None:
         files = run_job(cluster, "files", *PROJECT, "--cache", "--secret", "PASSWORD", "--", "./fit.sh", "1")
         run_job(cluster, "follows", "--files-from", f"first={files}", "--cache", "--", "cat", "first/copy")
     submit_held_jobs(cluster)
+    cluster.cwd = cluster.home
+
+
+def submit_synced_job(cluster: LocalCluster) -> None:
+    """Runs a job with `--sync`, which keeps a file that no option names."""
+    cluster.cwd = cluster.home / "synced"
+    cluster.cwd.mkdir()
+    (cluster.cwd / "original").write_text("sent with --sync\n")
+    run_job(cluster, "files", "--sync", "--", "cp", "original", "copy")
     cluster.cwd = cluster.home
 
 

@@ -20,7 +20,7 @@ use crate::{eventually, seconds};
 
 /// The release that users upgrade from. `.ci/long` repeats the tests with older ones.
 fn previous() -> String {
-    std::env::var("PREVIOUS_RELEASE").unwrap_or_else(|_| "0.6.0".to_owned())
+    std::env::var("PREVIOUS_RELEASE").unwrap_or_else(|_| "0.7.0".to_owned())
 }
 
 const SECRET: &str = "set before the upgrade";

@@ -27,14 +27,11 @@ use crate::compat::upgrades::program_of;
 const PARALLEL_SEQUENCES: usize = 8;
 
 /// The release whose faults [`Correction`] lists.
-const PREVIOUS_RELEASE: &str = "0.6.0";
+const PREVIOUS_RELEASE: &str = "0.7.0";
 
 /// A rule that the previous release breaks. Nothing else excuses a different response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Correction {
-    /// The cache reuses the reader of an array that reads files itself.
-    ReaderOfReadingArray,
-}
+pub enum Correction {}
 
 /// The lines of a response, or `None` for a refusal.
 type Response = Option<Vec<String>>;
@@ -177,7 +174,7 @@ async fn commands_agree_with_the_model() {
 
 #[tokio::test]
 #[ignore = ".ci/long versions"]
-async fn version_0_6_differs_only_where_it_was_wrong() {
+async fn version_0_7_differs_only_where_it_was_wrong() {
     let binary = std::env::var_os("WORK_BINARY").unwrap_or_else(|| program_of(PREVIOUS_RELEASE));
     crate::harness::admission::admit(2);
     let previous = Terminal::start(binary).await;

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::{Correction, Exchange, Response, Subject, System, Terminal};
+use super::{Exchange, Response, Subject, System, Terminal};
 
 const STEPS: usize = 3;
 
@@ -93,9 +93,7 @@ impl Model {
                 lines.clone_from(&self.cached[&key]);
             }
         }
-        let is_corrected = chain.arrays[1] && chain.reads[1] && chain.reads[2];
-        let correction = is_corrected.then_some(Correction::ReaderOfReadingArray);
-        Some(Exchange { command, expected: Some(lines), correction })
+        Some(Exchange { command, expected: Some(lines), correction: None })
     }
 }
 
