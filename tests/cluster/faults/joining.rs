@@ -8,7 +8,7 @@ const SLOW_LOOKUPS: &str = r"
     printf 'nameserver 127.0.0.1\noptions timeout:5 attempts:1\n' >.resolv && mount --bind .resolv /etc/resolv.conf &&
     echo 'hosts: dns files' >.nsswitch && mount --bind .nsswitch /etc/nsswitch.conf &&";
 
-/// Returns the command of the README, which is the same on every host.
+/// Returns the command of the manual, which is the same on every host.
 async fn founding_command(hosts: &Hosts, seed: &str) -> String {
     let invite = hosts.run(0, &format!("flockwork invite --new-cluster '{seed}' -o id")).await.success();
     format!("FLOCKWORK_JOIN='{}' flockwork node --seed '{seed}'", invite.trim())

@@ -1,4 +1,4 @@
-//! Tests that an address can get a new node, and a node a new address. All hosts run the one command of the README.
+//! Tests that an address can get a new node, and a node a new address. All hosts run the one command of the manual.
 
 use crate::harness::hosts::{Hosts, SEED};
 use crate::{eventually, seconds};

@@ -1,4 +1,4 @@
-"""Runs the README's command on hosts that each have a name, a home and a /tmp of their own."""
+"""Runs the manual's one command on hosts that each have a name, a home and a /tmp of their own."""
 
 import json
 import shlex
