@@ -71,6 +71,27 @@ def tests_of_cluster_file(file: Path) -> set[str]:
     return {cluster_module(place) for place in (folder, *users)}
 
 
+def call_of(command: str) -> str:
+    """Returns the pattern of a call, for `git grep -E` and for Python."""
+    # Scripts name the program, its usual alias `f` or a variable, and then perhaps global options.
+    after_program = r"""(flockwork|\bf|\$[{A-Za-z0-9_}]+"?) (-[^ ]+ [^ ]+ )*"""
+    # A string is an argument, unless it is a key of JSON: `node["status"]` or `"status": 1`.
+    in_string = r"""(^|[^[]|[^])A-Za-z0-9_]\[)["]"""
+    return rf"""({after_program}|{in_string}){command}([ ;)|'`]|"([^:]|$)|$)"""
+
+
+def tests_with(pattern: str, file: Path) -> set[str]:
+    """Returns the tests of a file in tests/cluster that contain the pattern, or all of them if a helper contains it."""
+    code = re.sub(r"^ *//.*\n", "", file.read_text(), flags=re.M)
+    module = "::".join(file.with_suffix("").parts[1:]).removesuffix("::mod")
+    tests = set()
+    for item in re.split(r"\n\n(?=\S)", code):
+        if re.search(pattern, item, re.M):
+            test = re.match(r"#\[(?:tokio::)?test.*\n(?:#.*\n)*(?:async )?fn (\w+)", item)
+            tests.add(f"{module}::{test[1]}" if test else cluster_module(file))
+    return tests
+
+
 def needs_of(path: str) -> Needs | None:
     rows = {beginning: needs for beginnings, needs in RUN_NEEDS.items() for beginning in beginnings.split()}
     fitting = [beginning for beginning in rows if path.startswith(beginning)]
@@ -91,9 +112,10 @@ def run_steps_for(path: str, needs: Needs) -> tuple[set[str], set[str]]:
     if Path(path).is_relative_to(CLUSTER):
         tests |= tests_of_cluster_file(Path(path))
     for name in needs.commands.split():
-        # The command follows the program, a variable or the usual alias `f`, or it begins a string.
-        call = rf"""(flockwork |\bf |\$[{{A-Za-z0-9_}}]+"? |["']){name}([ ;)|"']|$)"""
-        tests.update(map(cluster_module, files_with(call, CLUSTER)))
+        call = call_of(name)
+        # Docker has commands of the same names.
+        for file in set(files_with(call, CLUSTER)) - {CLUSTER / "harness/docker.rs"}:
+            tests |= tests_with(call, file)
         steps.update(step for step, folder in CALLERS.items() if files_with(call, folder))
     if tests & {"cluster", "cluster::faults", "cluster::faults::lasting"}:
         steps.add("faults")

@@ -10,7 +10,7 @@ class Needs:
     steps: str = ""
     # Modules of Rust tests, as tiers.py names them.
     tests: str = ""
-    # Commands of flockwork. They select the modules of tests/cluster, and the steps of CALLERS, that call them.
+    # Commands of flockwork. They select the tests in tests/cluster, and the steps of CALLERS, that call them.
     commands: str = ""
 
 
@@ -30,9 +30,9 @@ UPPER_TESTS = (
 )
 
 
-def command(names: str) -> Needs:
+def command(names: str, tests: str = "") -> Needs:
     """For the code of some commands. `names` also lists the commands that use a part of this code."""
-    return Needs("releases", COMMAND_TESTS, names)
+    return Needs("releases", f"{COMMAND_TESTS} {tests}", names)
 
 
 def page(steps: str = "", tests: str = "") -> Needs:
@@ -45,21 +45,31 @@ def page(steps: str = "", tests: str = "") -> Needs:
 RUN_NEEDS = {
     "src/io/ src/executor/ src/node/ src/views/ src/api/ src/node_command/": Needs(PROGRAM_STEPS, UPPER_TESTS),
     "src/api/console/": Needs(tests="flockwork_api api cluster::access cluster::commands"),
-    "src/cli/": Needs(PROGRAM_STEPS, f"{COMMAND_TESTS} examples cluster"),
+    # The code that several commands share. Two files of `parallel` belong to it.
+    "src/cli/ src/cli/compat/parallel/termination src/cli/compat/parallel/notes": Needs(
+        PROGRAM_STEPS, f"{COMMAND_TESTS} examples cluster"
+    ),
     "src/cli/access/secrets": command("secret"),
     "src/cli/add/": command("add upgrade restart"),
+    "src/cli/cluster/autoscale": command("autoscale", "cluster::operations::autoscaling"),
+    "src/cli/cluster/cut": command("cut heal demo", "examples"),
     "src/cli/cluster/merges": command("merges"),
     "src/cli/cluster/restart": command("restart upgrade add"),
     "src/cli/cluster/status": command("status"),
+    "src/cli/compat/parallel/": command("parallel"),
+    "src/cli/compat/slurm/": command("slurm sbatch srun squeue scontrol pod", "cluster::compat cluster::jobs::rounds"),
     "src/cli/jobs/backup": command("export import"),
+    "src/cli/jobs/events": command("events"),
     "src/cli/jobs/ps": command("ps list job"),
+    "src/cli/jobs/queue": command("queue"),
+    "src/cli/jobs/results": command("results fetch"),
     "src/cli/jobs/services": command("services"),
     "src/cli/jobs/space": command("df rm"),
     "src/cli/jobs/top": command("top job"),
     "src/cli/jobs/traces": command("traces"),
     "src/cli/jobs/trigger": command("trigger"),
     "src/cli/jobs/update": command("update pause resume slurm scontrol"),
-    "src/cli/jobs/usage": command("usage"),
+    "src/cli/jobs/usage": command("usage job"),
     "src/cli/local/demo": command("demo"),
     "python/": Needs("types python relay releases"),
     "python/tests/ python/snakemake": Needs("types python"),
@@ -80,7 +90,7 @@ RUN_NEEDS = {
     "tests/other_programs/openapi_and_metrics/": Needs("interfaces"),
     "tests/stress/broken_requests/": Needs("relay"),
     # .ci/run only lints these.
-    "benches/ tests/end_to_end/ tests/other_programs/ tests/platforms/ tests/stress/": Needs(),
+    ".github/ benches/ tests/end_to_end/ tests/other_programs/ tests/platforms/ tests/stress/": Needs(),
 }
 
 # Steps of .ci/long, and the beginnings of the paths that call for them. Every row that fits counts, because these steps
@@ -96,7 +106,7 @@ LONG_NEEDS = {
     "cluster-FOLDER layers": "src/ tests/cluster/harness/ tests/common/ Cargo.lock",
     "docs": "src/",
     # The helpers in tests/common.
-    "new-cluster sync recipes snakemake": "tests/common/host_files",
+    "new-cluster sync guides recipes snakemake": "tests/common/host_files",
     "projects python package": "tests/common/laptop_and_nodes",
     "sbatch slurm slurm-more parallel projects everyday": "tests/common/local_cluster",
     "spreading": "src/protocol/placement/ src/model/capacity/ src/io/os/ tests/stress/spreading",
@@ -115,6 +125,8 @@ LONG_NEEDS = {
     " tests/other_programs/podman_and_nginx/",
     "nginx": "src/api/http/ src/api/auth/ docs/operations/console tests/other_programs/podman_and_nginx/",
     "sync": "src/executor/files/ src/cli/submit/input_files/ src/cli/jobs/fetch tests/end_to_end/laptop/",
+    "guides": "src/cli/add/ src/cli/submit/input_files/ src/cli/jobs/fetch tests/end_to_end/laptop/"
+    " docs/guide/from-a-laptop docs/guide/several-machines docs/guide/test-suites",
     "recipes": "python/flockrun/ src/cli/compat/slurm/ tests/end_to_end/laptop/ docs/use-from/workflow-tools",
     "snakemake": "python/snakemake python/flockrun/ src/executor/files/ examples/snakemake/ tests/end_to_end/laptop/",
     "package": "packaging/ Cargo.toml",

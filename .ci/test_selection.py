@@ -110,14 +110,15 @@ class Selection(unittest.TestCase):
         self.assertIn("'nowhere' is no commit", self.shell("needed_steps.py --run nowhere", code=1))
 
     def test_command_or_helper_selects_the_tests_that_use_it(self) -> None:
-        self.write("tests/cluster/jobs/calls.rs", '#[test] fn a() { shell("flockwork trigger x") }')
+        self.write("tests/cluster/jobs/calls.rs", '#[test]\nfn a() { run("f trigger x") }\n\n#[test]\nfn b() {}')
         self.write("tests/cluster/jobs/other.rs", "#[test] fn triggers() { crate::faults::disks::fill() }")
         self.write("tests/cluster/files/helper.rs", 'fn b() { run(&["trigger"]) }')
+        self.write("tests/cluster/jobs/keys.rs", '#[test] fn d() { job["trigger"] == json!({"trigger": 1}) }')
         self.write("tests/cluster/files/trees.rs", "#[test] fn c() {}")
         self.write("python/tests/test_b.py", 'run("trigger")')
         self.shell(COMMIT)
         steps, modules = self.needed_after("src/cli/jobs/trigger.rs")
-        self.assertEqual({name for name in modules if "cluster" in name}, {"cluster::jobs::calls", "cluster::files"})
+        self.assertEqual({name for name in modules if "::" in name}, {"cluster::jobs::calls::a", "cluster::files"})
         self.assertEqual(steps & CALLERS.keys(), {"python"})
         self.assertIn("cluster", self.needed_after("src/cli/jobs/new_command.rs")[1])
         steps, modules = self.needed_after("tests/cluster/faults/disks.rs")
