@@ -2,7 +2,8 @@
 """Names the steps that the changed paths need, from the table in needs.py.
 
     .ci/needed_steps.py [COMMIT]          prints the command for .ci/long
-    .ci/needed_steps.py --run [COMMIT]    prints the steps of .ci/run, and in a second line their modules of tests.
+    .ci/needed_steps.py --run [COMMIT]    prints the steps of .ci/run, in a second line their modules of tests, and in
+                                          a third the changed pages if nothing else has changed.
                                           It prints nothing if the changes need everything
 
 Uncommitted changes count. Without COMMIT, the changes are those that the upstream branch lacks. If there are none, as
@@ -146,6 +147,8 @@ def print_run_steps(commit: str | None) -> None:
         tests |= tests_of_path
     print(*sorted(steps))
     print(*sorted(module for module in tests if not module.startswith(tuple(f"{outer}::" for outer in tests))))
+    if all(re.fullmatch(r"\S+\.md", path) for path in paths):
+        print(*paths)
 
 
 def long_step_of(file: Path) -> str:

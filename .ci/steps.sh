@@ -90,7 +90,8 @@ finish() {
     find "$logs" -name 'beside.*' -exec cat {} \; -delete
     printf '\n=== results of the tests\n'
     # With the command that replays each failed simulation, and what its checkers found.
-    grep -ahE -d skip '^(test result:|error:|test .* FAILED$|cargo (run .*|simulate )--seed|    at [0-9])|^ +(Running|Doc-tests) ' "$logs"/*
+    grep -ahE -d skip '^(test result:|error:|test .* FAILED$|cargo (run .*|simulate )--seed|    at [0-9])|^ +(Running|Doc-tests) ' "$logs"/* |
+        sed -E '/^ +Running /N; /test result: ok\. 0 passed; 0 failed; 0 ignored/d' # programs of which no test was selected
     printf '\n=== slowest tests with real nodes\n'
     # The second list is that of pytest's --durations.
     { cat "$logs/times" && grep -ahE -d skip '^[0-9.]+s call ' "$logs"/*; } | sort -rn |

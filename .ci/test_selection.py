@@ -88,7 +88,7 @@ class Selection(unittest.TestCase):
         self.assertIn("long layers versions\n", self.shell("cd target/full && needed_steps.py"))
 
     def needed_after(self, *paths: str) -> list[set[str]]:
-        """Changes the files, and returns the steps and the modules that `.ci/run --changed` would run."""
+        """Changes the files, and returns the steps, modules and pages that `.ci/run --changed` would run."""
         for path in paths:
             self.write(path, f"#[test] fn changed() {{}} // {os.urandom(8).hex()}")
         lines = self.shell("needed_steps.py --run HEAD 2>/dev/null").splitlines()
@@ -96,8 +96,9 @@ class Selection(unittest.TestCase):
         return [set(line.split()) for line in lines]
 
     def test_changes_select_their_steps_and_modules(self) -> None:
-        manual = [{"build", "fmt", "site", "test", "features"}, {"documentation"}]
+        manual = [{"build", "fmt", "site", "test", "features"}, {"documentation"}, {"docs/guide/new.md"}]
         self.assertEqual(self.needed_after("docs/guide/new.md"), manual)
+        self.assertEqual(len(self.needed_after("docs/guide/new.md", "src/cli/help.rs")), 2, "all pages must run")
         self.assertEqual(self.needed_after("benches/new.py"), [{"fmt", "lint", "tiers"}, set()])
         steps, modules = self.needed_after("src/executor/new.rs", "python/flockrun/new.py")
         self.assertLessEqual({"clippy", "faults", "types", "python"}, steps)

@@ -25,7 +25,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::skip::skip;
-use super::{Block, Page, ShellCommand, calls, pages};
+use super::{Block, Page, ShellCommand, calls, pages, pages_to_try};
 
 /// Beginnings of the commands that the test does not run, and why.
 const NOT_RUN: [(&str, &str); 6] = [
@@ -50,7 +50,7 @@ const PAGES_AT_ONCE: usize = 4;
 const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Page whose nodes the pages without nodes of their own use.
-const MACHINES: &str = "docs/operations/without-ssh.md";
+pub(crate) const MACHINES: &str = "docs/operations/without-ssh.md";
 
 /// Pages whose nodes see neither the files of the user nor those of each other. This needs root.
 const WITHOUT_SHARED_DISK: [&str; 7] = [
@@ -519,7 +519,7 @@ fn run_page(number: usize, page: &Page) -> Result<usize, String> {
 #[test]
 #[ignore = ".ci/run"]
 fn commands_print_what_the_pages_show() {
-    let pages = pages();
+    let pages = pages_to_try();
     let selected = SELECTED_PAGE.as_deref().unwrap_or_default();
     let selected: Vec<&Page> = pages.iter().filter(|page| page.path.to_str().unwrap().contains(selected)).collect();
     let queue = Mutex::new(selected.iter().enumerate());

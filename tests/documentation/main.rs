@@ -186,6 +186,18 @@ fn pages() -> Vec<Page> {
     std::iter::once(Page::read("README.md")).chain(site()).collect()
 }
 
+/// The pages whose commands are tried: all, unless `.ci/run --changed` has found that only some pages have changed.
+fn pages_to_try() -> Vec<Page> {
+    let changed = std::env::var("CHANGED_PAGES").unwrap_or_default();
+    let changed: Vec<&Path> = changed.split_whitespace().map(Path::new).collect();
+    let mut pages = pages();
+    // Other pages use the nodes of that page.
+    if !changed.is_empty() && !changed.contains(&Path::new(execution::MACHINES)) {
+        pages.retain(|page| changed.contains(&page.path.as_path()));
+    }
+    pages
+}
+
 /// Splits a line into commands as a shell does. [`ID`] replaces each variable and each `$(...)`.
 fn commands(line: &str) -> Vec<Vec<String>> {
     let line = without_arithmetic(line);
@@ -348,7 +360,7 @@ fn program_understands_every_command() {
             errors.push(format!("{page}: flockwork {command}\nexit code {code}, expected {expected}\n{message}"));
         }
     };
-    for page in pages() {
+    for page in pages_to_try() {
         for words in page.calls("flockwork") {
             let (arguments, expected) = without_effect(&words);
             check(&page, &arguments, expected);
@@ -361,7 +373,7 @@ fn program_understands_every_command() {
         }
     }
     assert!(errors.is_empty(), "{}", errors.join("\n"));
-    assert!(count > 100, "found only {count} commands");
+    assert!(count > 100 || pages_to_try().len() < pages().len(), "found only {count} commands");
 }
 
 /// Checks that the HTTP interface has a route for `method` and `target`, with the parameters of `target`.
