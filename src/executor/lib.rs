@@ -181,6 +181,14 @@ impl Executor {
         }
     }
 
+    /// Ends a pod only if it still fetches its inputs.
+    #[doc(hidden)]
+    pub fn stop_fetch(&self, key: AttemptKey) {
+        if let Some(pod) = self.core.registry.get(key) {
+            pod.stop_fetch.cancel();
+        }
+    }
+
     /// Replaces the time limit of a pod. It counts from the start of the pod. Does nothing if the pod has ended.
     pub fn set_timeout(&self, key: AttemptKey, timeout: Option<Duration>) {
         if let Some(pod) = self.core.registry.get(key) {
@@ -243,6 +251,7 @@ impl Executor {
     /// Returns what the pods have used since the last call.
     #[doc(hidden)]
     pub fn take_use(&self) -> PodsUse {
+        self.core.cgroups.oom_kills.recent_count();
         self.core.registry.take_use()
     }
 

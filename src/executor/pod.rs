@@ -39,6 +39,8 @@ pub(super) struct Pod {
     /// When the node told the executor to start the pod. Used to detect that the node was frozen since then.
     pub(super) requested_at: BootTime,
     pub(super) stop: CancellationToken,
+    /// Ends only the fetch of the inputs. It is a child of `stop`.
+    pub(super) stop_fetch: CancellationToken,
     pub(super) session: Arc<PodSession>,
     /// Token with which the pod authenticates at the pod API.
     pub(super) token: String,
@@ -82,6 +84,8 @@ pub(super) struct PodFacts {
     pub(super) remark: OnceLock<String>,
     /// The note for people, if the kernel has killed processes of the pod for lack of memory.
     pub(super) out_of_memory: OnceLock<String>,
+    /// Whether the pod's own limit was the cause of that.
+    pub(super) has_reached_limit: AtomicBool,
     /// The names of the processes that still ran after an ordinary exit.
     pub(super) killed_processes: OnceLock<String>,
     /// The working directory of the pod's process.
@@ -110,10 +114,12 @@ impl Pod {
         log: AttemptLog,
         rank: Option<Box<PodRank>>,
     ) -> Self {
+        let stop = CancellationToken::new();
         Self {
             since: Tick::now(),
             requested_at: BootTime::now(),
-            stop: CancellationToken::new(),
+            stop_fetch: stop.child_token(),
+            stop,
             session,
             token,
             facts: PodFacts::default(),

@@ -88,8 +88,8 @@ impl Registry {
         let now = Instant::now();
         let since = state.use_taken_at.replace(now).unwrap_or(now);
         let mut sum = std::mem::take(&mut state.use_of_ended);
-        for pod in state.pods.values() {
-            pod.activity.add_use_since(since, &mut sum);
+        for (key, pod) in &state.pods {
+            pod.activity.add_use_since(*key, since, &mut sum);
         }
         sum
     }

@@ -12,10 +12,12 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::crowding::MemoryKill;
 use crate::end_cause::EndCause;
 use crate::file::FileRef;
-use crate::id::{Dot, ObjectId};
+use crate::id::{Dot, NodeId, ObjectId};
 use crate::notes::CountedNote;
+use crate::placement_notes::PlacementNote;
 use crate::resources::Memory;
 use crate::saved_work::{CheckpointFiles, ResumedWork};
 use crate::stored::{FileRequest, FileUses, TimeOrder, Transfer};
@@ -69,6 +71,12 @@ pub struct LaterSpec {
     /// caches. `files_out` adds to them. Needs the entry `./` in `files_in`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub sync: bool,
+    /// IDs of the nodes that the job uses only if no other node can run it. For the retry of an array, the node names those on
+    /// which tasks have only failed. `key` and `cache` do not compare the field.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub avoided_nodes: Vec<NodeId>,
 }
 
 /// The later fields of a [`Submission`]. An older node does not act on a job that has one.
@@ -83,6 +91,10 @@ pub struct LaterSubmission {
     pub(crate) only_removes: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) file_request: Option<FileRequest>,
+    /// The pod's part of the node's CPUs. Only the copy in a [`PodStart`](crate::pod::PodStart) has it, whose own shape is released.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub threads: Option<u32>,
 }
 
 /// The later fields of a [`Job`]. Each merges by the greater encoded value.
@@ -118,6 +130,10 @@ pub struct LaterJob {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub notes: Option<(u64, Vec<CountedNote>)>,
+    /// For an array: the number of changes of this field, and what its owners have learnt.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub placement_notes: Option<(u64, Vec<PlacementNote>)>,
 }
 
 /// The later fields of an [`Attempt`]. Each merges by the greater encoded value.
@@ -167,4 +183,16 @@ pub struct LaterAttempt {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub lacked_copies: bool,
+    /// Present if the attempt was returned because its machine ran out of memory.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_kill: Option<MemoryKill>,
+    /// The owner expects that further tasks keep all slots of the node busy, so the attempt should use only its part of the CPUs.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub shares_cpus: bool,
+    /// The owner has a quicker node for the task. The executor returns the attempt if it still fetches its inputs, or is preemptible.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_straggler: bool,
 }

@@ -28,7 +28,7 @@ pub use self::deprecated::record;
 
 pub use self::capacity::{activity, daily_usage, sharing};
 #[doc(hidden)]
-pub use self::capacity::{bid, load};
+pub use self::capacity::{bid, crowding, load};
 pub use self::capacity::{gpu, ports, resources, shape};
 pub use self::cluster::{config, features, invite, member, part_time, ring, roster, scale};
 pub use self::cluster::{reach, restart, spreading, sync_report, timeouts, verdict};
@@ -37,6 +37,6 @@ pub use self::jobs::{
     array, attempt, dependency, export, flow, hook, job, kind, queue, report, round, schedule, service, spec, trace,
 };
 pub use self::jobs::{end_cause, file_layers, notes, old_reasons, output_order, packed, saved_work, time_spent, work};
-pub use self::jobs::{headline, merge_trace};
+pub use self::jobs::{headline, merge_trace, placement_notes};
 pub use self::messages::{call, phrases, sequence_numbers, tunnel};
 pub use self::messages::{request, wire};

@@ -267,8 +267,8 @@ impl NodeLoop {
                 _ = machine.tick() => {
                     let load = self.services.machine.sample();
                     let jobs = self.services.executor.take_use();
-                    let measured = other_use.measure(&self.services.machine, load, jobs, self.peer.membership().me());
-                    self.peer.handle_other_use(measured);
+                    let (others, pods) = other_use.measure(&self.services.machine, load, jobs, self.peer.membership().me());
+                    self.peer.handle_measurement(self.services.clock.now(), others, &pods);
                     if next_load_at <= Instant::now() + MACHINE_LOAD_INTERVAL / 2 {
                         next_load_at = Instant::now() + self.peer.membership().scale().pace(MACHINE_LOAD_INTERVAL);
                         self.peer.handle_machine_load(load.cpu_permille, load.memory_available_bytes);
@@ -604,6 +604,7 @@ impl NodeLoop {
                 }
                 Effect::ReleaseRank { key, files } => self.services.executor.release_rank(key, files),
                 Effect::SetPodTimeout { key, timeout } => self.services.executor.set_timeout(key, timeout),
+                Effect::StopFetch(key) => self.services.executor.stop_fetch(key),
                 Effect::RevokePodAccess(key) => self.services.executor.silence(key),
                 Effect::AnswerPod { answer, result } => self.services.executor.answer_pod(answer, result),
                 Effect::FetchBlob { from, blob, repair } => self.fetch_blob(from, blob, repair),

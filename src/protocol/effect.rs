@@ -61,6 +61,8 @@ pub enum Effect {
     StartSequence(Vec<PodStart>),
     /// End a pod: send SIGTERM, and SIGKILL after the grace period.
     StopPod(AttemptKey),
+    /// End a pod only if it still fetches its inputs. The executor decides, because it reports a start with a delay.
+    StopFetch(AttemptKey),
     /// Let the pod of a rank end: that of rank 0 after [`PodReport::Exited`], or an idle one with exit code 0.
     ReleaseRank {
         key: AttemptKey,

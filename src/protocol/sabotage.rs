@@ -116,6 +116,10 @@ pub enum Bug {
     ServeWithStalledDisk,
     /// An owner takes the first proposed node that has room, whatever its load is.
     IgnoreLoad,
+    /// A command that has exited by itself after a kill starts again, like the victim.
+    RepeatExitAfterKill,
+    /// A memory gate admits no further job while the running ones have not ended.
+    KeepGateClosed,
 }
 
 impl Bug {

@@ -66,7 +66,9 @@ impl Effect {
             inner::Effect::LogEvent(value) => Self::LogEvent(value),
             inner::Effect::DeleteJobFiles(value) => Self::DeleteJobFiles(value),
             inner::Effect::ReleaseLog { key, has_tails } => Self::ReleaseLog { key, has_tails },
-            inner::Effect::VerifyBlobs { .. } | inner::Effect::IgnoreGossip { .. } => return None,
+            inner::Effect::VerifyBlobs { .. } | inner::Effect::IgnoreGossip { .. } | inner::Effect::StopFetch(_) => {
+                return None;
+            }
         })
     }
 

@@ -9,6 +9,7 @@ use flockwork_model::headline::representative_attempt;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{JobState, WaitingFor};
 use flockwork_model::notes::CountedNote;
+use flockwork_model::placement_notes::PlacementNote;
 use flockwork_model::spec::{Spec, Stdin, TextOrBytes};
 use flockwork_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -130,6 +131,9 @@ pub struct JobView {
     /// deleted. Clients should show these notes. Other jobs have theirs in the `remark` of an attempt.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notes: Option<Vec<CountedNote>>,
+    /// For an array: what the cluster has learnt from its tasks, for example that a node is slow or has run out of memory.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub placement_notes: Vec<PlacementNote>,
     /// ID of the array or schedule, if this job is a task of it.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]

@@ -215,7 +215,7 @@ impl World {
                 let is_free = info.capacity.minus(&info.load.used).fits(&shape.need);
                 let is_due = matches!(reason.waiting_for, WaitingFor::Resources | WaitingFor::Queue);
                 let is_paused = || peers().any(|holder| array_fails_only_on(holder, *job, info.node));
-                (is_due && fits && is_free && !is_paused()).then_some(())
+                (is_due && fits && is_free && !is_paused() && !self.may_leave_out(&record, info)).then_some(())
             };
             // An exclusive job also waits for attempts that may still run elsewhere, and a job in a queue for its place.
             let has_to_wait = record.spec().on_partition == OnPartition::Pause
@@ -259,7 +259,8 @@ impl World {
             let limits = [record.parallel(), spec.queue.as_ref().map(|queue| queue.limit)];
             slot_time_needed(spec) / limits.into_iter().flatten().fold(slots, u32::min).max(1)
         };
-        open.values().map(time_needed).sum()
+        let slowest = self.nodes.iter().map(|node| 1 + node.quirks.extra_time).max().unwrap_or(1);
+        open.values().map(time_needed).sum::<Duration>() * slowest
     }
 
     fn is_at_rest(&self) -> bool {
@@ -321,6 +322,7 @@ impl World {
             self.judge_saved_work(&record);
             self.judge_results(&record);
             self.judge_reports(&record);
+            self.judge_exits(&record);
             self.judge_array(&record);
             self.judge_flow(&record);
             self.judge_hooks(&record, &hooks);

@@ -267,6 +267,7 @@ impl World {
         }
         self.share_at_random(&mut spec);
         spec = self.with_random_nodes(spec);
+        spec = self.add_needs_at_random(spec);
         spec = self.with_random_hooks(spec, 5.0);
         if self.rng.chance(60.0) {
             self.clients.next_key += 1;

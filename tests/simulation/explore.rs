@@ -36,6 +36,11 @@ impl Run {
         if has_some { 1 + (self.seed / 11) as usize % (self.nodes - 1) } else { 0 }
     }
 
+    /// About one run in four has machines that differ. As with part-time nodes, a run with a planted bug has none.
+    fn has_unequal_machines(&self) -> bool {
+        [1, 5, 9].contains(&(self.seed % 13)) && self.planted.is_none() && self.nodes >= 3
+    }
+
     /// The command that replays the run.
     pub fn replay(&self) -> String {
         let Self { seed, nodes, minutes, pace_ms, planted } = self;
@@ -114,6 +119,9 @@ pub fn explore(run: Run, trace: Trace) -> World {
     options.planted = run.planted;
     let mut world = World::new(options);
     world.trace = trace;
+    if run.has_unequal_machines() {
+        world.make_machines_unequal();
+    }
     let has_part_time = run.part_time_nodes() > 0;
     world.nodes.iter_mut().rev().take(run.part_time_nodes()).for_each(|node| node.starts_part_time = true);
     let kinds = choose_kinds(&mut world);

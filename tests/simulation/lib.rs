@@ -34,6 +34,7 @@ pub mod saved_work;
 pub mod sharing;
 pub mod spreading;
 pub mod story_steps;
+pub mod unequal;
 pub mod verdicts;
 pub mod workloads;
 pub mod world;

@@ -55,6 +55,10 @@ pub struct Run {
     /// The depth with which it began.
     pub first_depth: u64,
     pub rank: Option<RankRun>,
+    /// How its process ended, if its node did not end it.
+    pub exit: Option<Exit>,
+    /// The value of `OMP_NUM_THREADS` that it got for sharing the CPUs.
+    pub threads: Option<u32>,
     serial: u64,
     plan: Plan,
 }
@@ -200,7 +204,11 @@ pub fn slot_time_needed(spec: &Spec) -> Duration {
 
 impl World {
     pub fn start_pod(&mut self, node: usize, start: PodStart) {
-        let PodStart { key, number, submission, checkpoint, rank, .. } = start;
+        let PodStart { key, number, mut submission, checkpoint, rank, .. } = start;
+        let threads = submission.later().threads;
+        if threads.is_some() {
+            Arc::make_mut(&mut submission).update_later(|later| later.threads = None);
+        }
         let Some(process) = self.process(node).map(|process| process.number) else {
             return;
         };
@@ -228,7 +236,12 @@ impl World {
             let (number, nodes, is_idle) = (rank.number, rank.hosts.len(), spec.launcher && rank.number > 0);
             RankRun { number, nodes, is_idle, end: None, is_released: false, last_event: None }
         });
-        let plan = rank.as_ref().map_or_else(|| plan_of(spec, number), |rank| plan_of_rank(spec, number, job, rank));
+        let mut plan =
+            rank.as_ref().map_or_else(|| plan_of(spec, number), |rank| plan_of_rank(spec, number, job, rank));
+        let quirks = self.nodes[node].quirks;
+        if spec.timeout.is_none() {
+            plan.takes += plan.takes * quirks.extra_time;
+        }
         let slots = if submission.hook_of.is_some() { 0 } else { spec.slots };
         if slots == 0 {
             let mut live = self.ledger.live.values().map(|run| &self.ledger.runs[*run]);
@@ -247,8 +260,23 @@ impl World {
         if rank.is_some() {
             self.check_start_of_rank(node, key, depth);
         }
-        let (started, ended, first_depth) = (None, None, depth);
-        let run_of = Run { job, claim, number, node, slots, started, ended, depth, first_depth, rank, serial: 0, plan };
+        let (started, ended, exit, first_depth) = (None, None, None, depth);
+        let run_of = Run {
+            job,
+            claim,
+            number,
+            node,
+            slots,
+            started,
+            ended,
+            depth,
+            first_depth,
+            rank,
+            exit,
+            threads,
+            serial: 0,
+            plan,
+        };
         self.ledger.runs.push(run_of);
         self.ledger.live.insert((key, node), run);
         if !self.options.is_benchmark {
@@ -257,7 +285,7 @@ impl World {
                 format!("n{node} uses {taken} slots for its pods, but has only {has}")
             });
         }
-        let takes = self.rng.ms(1.0, 20.0);
+        let takes = self.rng.ms(1.0, 20.0) + if spec.has_input_files() { quirks.fetch_time } else { Duration::ZERO };
         self.schedule(takes, SimEvent::PodStarts { node, process, run });
     }
 
@@ -363,6 +391,7 @@ impl World {
         }
         let event = PodEvent::Started { key, at: self.local_wall(node) };
         self.send_pod_events(node, process, vec![event]);
+        self.meet_quirks(node, process, run);
         if takes > MAX_POD_TIME_IN_SEQUENCE {
             self.continue_sequence(node, process, run);
         }
@@ -374,6 +403,9 @@ impl World {
         if self.ledger.runs[run].ended.is_some() {
             return;
         }
+        if end.is_none() && self.waits_for_partners(run) {
+            return self.schedule(Duration::from_secs(1), SimEvent::PodEnds { node, process, run, end });
+        }
         if end.is_none() {
             self.note_finished_run(run);
         }
@@ -382,6 +414,9 @@ impl World {
         let end = end.unwrap_or(PodEnd::Exited(exit));
         self.note(node, || format!("pod: {} ends, {end:?}", short(job.0)));
         self.ledger.runs[run].ended = Some(self.now);
+        if let PodEnd::Exited(exit) = end {
+            self.ledger.runs[run].exit = Some(exit);
+        }
         let key = AttemptKey { job, claim };
         self.ledger.live.remove(&(key, node));
         let output = Blob::new(format!("{claim} says goodbye{}", ".".repeat(200)));
@@ -394,8 +429,8 @@ impl World {
             tails: OutputTails { stdout: Some((0, output)), ..OutputTails::default() },
             ..PodArtifacts::default()
         };
-        let mut events =
-            vec![PodEvent::Ended { key, at: self.local_wall(node), end: end.clone(), left: Box::new(left) }];
+        let mut events = self.events_of_kill(run, &end);
+        events.push(PodEvent::Ended { key, at: self.local_wall(node), end: end.clone(), left: Box::new(left) });
         if let Some(rank) = &mut self.ledger.runs[run].rank {
             rank.end = Some(end.clone());
             if rank.number == 0 {

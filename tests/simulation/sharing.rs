@@ -91,7 +91,13 @@ impl World {
         }
         // A slow disk delays the start, and a missing majority ends an exclusive job at any time.
         let ran = self.now - started.unwrap_or(self.now);
-        if !self.disturbances.any && record.spec().on_partition == OnPartition::Run && ran + SECOND < MIN_RUN_TIME {
+        // A straggler gives way to no other job, so it has no minimum run time.
+        let is_straggler = record.attempts.get(&claim).is_some_and(|attempt| attempt.later().is_straggler);
+        if !self.disturbances.any
+            && !is_straggler
+            && record.spec().on_partition == OnPartition::Run
+            && ran + SECOND < MIN_RUN_TIME
+        {
             self.report_violation(PREEMPTION_CHECKER, format!("{} is stopped after {ran:?}", short(record.id.0)));
         }
         true

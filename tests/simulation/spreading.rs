@@ -40,7 +40,10 @@ impl World {
     /// Lets other programs use this much of a machine from now on. Its node measures that at its next round of gossip.
     pub fn set_other_use(&mut self, node: usize, cpu_permille: u16, memory_bytes: u64) {
         self.note(node, || format!("other programs use {cpu_permille} permille and {memory_bytes} bytes"));
-        self.nodes[node].other_programs.0.push((self.now, OtherUse { cpu_permille, memory_bytes }));
+        self.nodes[node]
+            .other_programs
+            .0
+            .push((self.now, OtherUse { cpu_permille, memory_bytes, ..OtherUse::default() }));
     }
 
     /// Judges each start so far. All jobs must fit on all nodes, and take only slots.

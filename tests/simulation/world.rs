@@ -52,6 +52,7 @@ use crate::rounds::Rounds;
 use crate::running_work::RunningWork;
 use crate::saved_work::SavedWork;
 use crate::spreading::OtherPrograms;
+use crate::unequal::{Hunger, Quirks};
 use crate::verdicts::Verdicts;
 
 /// The most effects that a Peer may return at one instant. A Peer that returns more is in an endless loop.
@@ -189,6 +190,7 @@ pub struct Node {
     pub crashes: u32,
     pub slots: u32,
     pub other_programs: OtherPrograms,
+    pub quirks: Quirks,
     /// Whether it starts with `--idle-exit`. It only says so, and never leaves.
     pub leaves_when_idle: bool,
     /// Whether it starts with the label `autoscale=keep`.
@@ -432,6 +434,7 @@ pub struct World {
     pub nodes: Vec<Node>,
     pub network: Network,
     pub ledger: Ledger,
+    pub hunger: Hunger,
     pub clients: Clients,
     pub findings: Findings,
     pub disturbances: Disturbances,
@@ -484,6 +487,7 @@ impl World {
             nodes: Vec::new(),
             network: Network::default(),
             ledger: Ledger::default(),
+            hunger: Hunger::default(),
             clients: Clients::default(),
             findings: Findings::default(),
             disturbances: Disturbances::default(),
@@ -536,6 +540,7 @@ impl World {
             crashes: 0,
             slots: self.options.slots,
             other_programs: OtherPrograms::default(),
+            quirks: Quirks::default(),
             leaves_when_idle: false,
             is_kept: false,
             starts_part_time: false,
@@ -748,8 +753,8 @@ impl World {
                 }
             }
             SimEvent::GossipTick { .. } => {
-                let other_use = self.nodes[node].other_programs.present();
-                self.call(node, |peer| peer.handle_other_use(other_use));
+                let ((others, pods), now) = (self.measure(node), self.local_now(node));
+                self.call(node, |peer| peer.handle_measurement(now, others, &pods));
                 if self.options.is_benchmark {
                     return self.gossip_tick(node);
                 }
@@ -862,6 +867,7 @@ impl World {
             Effect::StartPod(start) => self.start_pod(node, start),
             Effect::StartSequence(starts) => self.start_sequence(node, starts),
             Effect::StopPod(key) => self.stop_pod(node, key),
+            Effect::StopFetch(key) => self.stop_fetch(node, key),
             Effect::ReleaseRank { key, .. } => self.release_rank(node, key),
             // The simulated disk has no damage.
             Effect::VerifyBlobs { asker, .. } => self.call(node, |peer| peer.handle_verified(asker, &[])),
@@ -932,7 +938,7 @@ impl World {
 
     fn config(&self, node: usize) -> Config {
         let slots = self.nodes[node].slots;
-        let memory = Memory { bytes: self.options.memory_bytes };
+        let memory = Memory { bytes: self.nodes[node].quirks.memory_bytes.unwrap_or(self.options.memory_bytes) };
         let capacity = Resources { slots, memory, gpus: GpuShares::whole(slots as usize), ..Resources::default() };
         let mut labels = BTreeMap::from([("place".to_owned(), format!("n{node}"))]);
         if self.nodes[node].is_kept {

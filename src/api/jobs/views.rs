@@ -312,6 +312,7 @@ fn job_view(record: &Job, snapshot: &Snapshot, now: Timestamp, most_attempts: us
         next_runs: record.next_runs(now, SHOWN_RUNS),
         tasks,
         notes: matches!(record.kind(), Kind::Array | Kind::Flow).then(|| record.notes()),
+        placement_notes: record.placement_notes().to_vec(),
         flow: record.submission.flow,
         hooks: record.hooks().to_vec(),
         hook_of: record.submission.hook_of.as_ref().map(|hook| hook.job),

@@ -502,11 +502,13 @@ impl Container<'_> {
             Err(error) => return status_of(&error).is_some(),
         };
         if state.oom_killed {
-            let limit = if spec.memory.bytes > 0 { format!("of {} ", spec.memory) } else { String::new() };
-            let _ = pod
-                .facts
-                .out_of_memory
-                .set(format!("out of memory: the container reached its limit {limit}and was killed"));
+            let has_limit = spec.memory.bytes > 0;
+            pod.facts.has_reached_limit.store(has_limit, std::sync::atomic::Ordering::Relaxed);
+            let _ = pod.facts.out_of_memory.set(if has_limit {
+                format!("out of memory: the container reached its limit of {} and was killed", spec.memory)
+            } else {
+                "out of memory: the kernel killed a process of the container".to_owned()
+            });
         } else if !state.error.is_empty() {
             pod.note(state.error);
         }
@@ -633,7 +635,8 @@ fn container_request<'a>(
     let gpus = GpuVariables::of_container(start);
     let text = |(name, value): (&str, String)| format!("{name}={value}");
     let of_rank = ranks::variables::defaults(start, &std::path::Path::new(MOUNT_DIR).join("exchange"));
-    let env = environment::defaults_for_programs(start).chain(gpus.defaults).chain(of_rank).map(text);
+    let env = environment::shared_threads(start).into_iter().chain(environment::defaults_for_programs(start));
+    let env = env.chain(gpus.defaults).chain(of_rank).map(text);
     let env = env.chain(spec.variables().map(|(name, value)| format!("{name}={value}")));
     let env = env.chain(gpus.fixed.into_iter().map(text));
     let has_files = spec.has_input_files() || spec.keeps_files();
@@ -666,7 +669,7 @@ fn container_request<'a>(
             security_opt: is_apart.then(|| security_options(isolation, is_root)),
             // Files of an image can carry capabilities, which `no-new-privileges` does not always stop.
             cap_drop: (is_apart && !is_root).then(|| vec!["ALL".to_owned()]),
-            oom_score_adj: Some(oom_scores::of_job(isolation).into()),
+            oom_score_adj: Some(oom_scores::of_job(spec, isolation).into()),
             cpu_shares: is_apart.then_some(CPU_SHARES_APART),
             // The node reads the output and keeps it in its own log.
             log_config: Some(HostConfigLogConfig { typ: Some("none".to_owned()), config: None }),

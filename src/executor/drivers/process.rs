@@ -495,7 +495,9 @@ async fn end_cgroup(pod: &Pod, spec: &Spec, control: PodCgroup, measured: Usage)
         let killed = format!("the kernel killed {} {processes} of the job", seen.memory_kills);
         // The memory of the machine, or that of other people's jobs, can run out before the job reaches its limit.
         let is_near_limit = seen.usage.peak_memory_bytes.is_none_or(|peak| peak >= spec.memory.bytes / 10 * 9);
-        let _ = pod.facts.out_of_memory.set(if spec.memory.bytes > 0 && is_near_limit {
+        let has_reached_limit = spec.memory.bytes > 0 && is_near_limit;
+        pod.facts.has_reached_limit.store(has_reached_limit, Ordering::Relaxed);
+        let _ = pod.facts.out_of_memory.set(if has_reached_limit {
             format!("out of memory: the job reached its limit of {}, and {killed}", spec.memory)
         } else {
             format!("out of memory: {killed}")

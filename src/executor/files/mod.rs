@@ -302,11 +302,15 @@ async fn finish_inputs(
             (path.strip_prefix(dir).unwrap_or(&path).display().to_string(), cannot_write(&path, &error))
         })
     };
-    let written = pod.stop.run_until_cancelled(completing).await;
+    let written = pod.stop_fetch.run_until_cancelled(completing).await;
     // These threads have the rights of the node. The next job in this directory could lead them anywhere with a link.
     inputs.threads.close();
     inputs.threads.wait().await;
-    written.ok_or_else(|| Cause::Stopped.before_start())
+    match written {
+        Some(written) => Ok(written),
+        None if pod.stop.is_cancelled() => Err(Cause::Stopped.before_start()),
+        None => Err(node_cannot_start("its inputs arrived slowly, and a quicker node was free")),
+    }
 }
 
 /// Whether the same input would be missing on another node, have the same path as another one, or be too large.

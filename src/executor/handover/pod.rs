@@ -106,6 +106,7 @@ impl CarriedPod {
             // The new binary makes these again, or carried pods have none.
             requested_at: _,
             stop: _,
+            stop_fetch: _,
             token: _,
             worker: _,
             rank: _,
@@ -124,6 +125,7 @@ impl CarriedPod {
             input_paths: _,
             // These are set at the end.
             out_of_memory: _,
+            has_reached_limit: _,
             killed_processes: _,
             usage: _,
             ended_at: _,

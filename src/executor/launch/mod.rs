@@ -320,7 +320,7 @@ impl Launch<'_> {
             count.ok_or_else(|| could_not_start(126, LOCKED_OUTPUTS.to_owned()))
         });
         let outputs = self.set_streams(&mut command, threads.transpose()?).map_err(cannot)?;
-        if let Some(count) = core.cgroups.oom_kills.count_at_start() {
+        if let Some(count) = core.cgroups.oom_kills.recent_count() {
             // `memory_kills` is set only here.
             let _ = pod.facts.memory_kills.set(count);
         }
@@ -376,7 +376,7 @@ impl Launch<'_> {
             kill(group);
         }
         if identity.is_none() {
-            priority::set_oom_score_adj(group, oom_scores::of_job(isolation));
+            priority::set_oom_score_adj(group, oom_scores::of_job(spec, isolation));
         }
         let environment = command.get_envs().filter_map(|(name, value)| Some((name.into(), value?.into()))).collect();
         let has_own_mounts = self.mounts.private.is_some() || self.mounts.data.is_some();
@@ -449,7 +449,7 @@ impl Launch<'_> {
         command.env_clear();
         let launching = &self.core.launching;
         let of_login = launching.login_variables.get_or_init(|| account::missing_login_variables(&launching.names));
-        command.envs(of_login.iter().cloned());
+        command.envs(of_login.iter().cloned()).envs(environment::shared_threads(self.start));
         command.envs(self.core.launching.inherited_environment.iter().map(|(name, value)| (name, value)));
         if let Some(account) = &self.account {
             account.set_user_variables(command);

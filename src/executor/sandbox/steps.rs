@@ -259,13 +259,13 @@ impl StartSteps {
             leaves_terminal: *HAS_TERMINAL && !leads_session,
             other_user,
             isolation,
-            oom_score: oom_scores::of_job(isolation).to_string(),
+            oom_score: oom_scores::of_job(spec, isolation).to_string(),
             umask: spec.umask_bits().map(Mode::from_bits_truncate),
             open_files: open_files::limit_of_jobs(),
             limits: others.map(|(limit, value)| (resource(*limit), *value)).chain(processes).collect(),
             socket: pod.worker.far_end().filter(|_| is_first),
         };
-        if !steps.is_empty() {
+        if !steps.is_empty() || oom_scores::is_memory_short() {
             #[expect(
                 unsafe_code,
                 reason = "between fork and exec only system calls are made; nothing is allocated or locked"

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use flockwork_model::activity::{AttemptActivity, GpuSample, MAX_GPU_SAMPLES, MAX_SAMPLES, Sample};
-use flockwork_model::id::ObjectId;
+use flockwork_model::id::{AttemptKey, ObjectId};
 use flockwork_model::job::Submission;
-use flockwork_model::pod::PodStart;
+use flockwork_model::pod::{PodSample, PodStart};
 use flockwork_model::spec::Driver;
 
 /// The shortest time between two samples. The kernel counts processor time in steps of 10 ms.
@@ -25,13 +25,15 @@ const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_TITLE_CHARS: usize = 120;
 
 /// The use by all pods in a period, estimated from their latest samples. Handlers count as the node's own process.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PodsUse {
     pub cpu_ms: u64,
     /// For how much of the period a pod ran that has no sample yet.
     pub unmeasured: Duration,
     /// The memory that the pods use now, each up to its reservation.
     pub reserved_memory_bytes: u64,
+    /// The running pods that have a sample.
+    pub samples: Vec<PodSample>,
 }
 
 /// The description and the samples of one pod.
@@ -84,15 +86,24 @@ impl Activity {
     }
 
     /// Adds the use of this running pod to `sum`.
-    pub(crate) fn add_use_since(&self, since: Instant, sum: &mut PodsUse) {
+    pub(crate) fn add_use_since(&self, key: AttemptKey, since: Instant, sum: &mut PodsUse) {
         let Some((began, history)) = &*self.running.lock() else { return };
         let (spec, time) = (&self.submission.spec, since.max(*began).elapsed());
         if let Some(latest) = history.latest {
             sum.cpu_ms += cpu_ms_in(time, latest);
             sum.reserved_memory_bytes += latest.memory_bytes.min(spec.memory.bytes);
+            let Sample { cpu_millis, memory_bytes, .. } = latest;
+            let peak_bytes = history.points.iter().map(|point| point.memory_bytes).fold(memory_bytes, u64::max);
+            sum.samples.push(PodSample { key, cpu_millis, memory_bytes, peak_bytes });
         } else if spec.driver != Driver::Handler && began.elapsed() < FIRST_SAMPLE_TIMEOUT {
             sum.unmeasured = sum.unmeasured.max(time);
         }
+    }
+
+    /// Returns the memory of the pod, or `None` if the pod is so young that it may have grown far beyond its latest sample.
+    pub(crate) fn settled_memory_bytes(&self) -> Option<u64> {
+        let Some((began, history)) = &*self.running.lock() else { return Some(0) };
+        (began.elapsed() >= FIRST_SAMPLE_TIMEOUT).then(|| history.latest.map_or(0, |latest| latest.memory_bytes))
     }
 
     /// Returns the CPU time from `since` to the end of the pod. `total_ms` is that of the whole pod.

@@ -13,7 +13,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use super::conclusion::Circumstances;
-use super::storing;
+use super::{oom_kills, storing};
 use crate::context::Core;
 use crate::drivers::foreign_files;
 use crate::files;
@@ -38,6 +38,10 @@ const MIN_RECORDED_SAVE: Duration = Duration::from_millis(100);
 pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end: PodEnd) {
     let (key, spec) = (start.key, &start.submission.spec);
     let driver = spec.driver;
+    if let Some(shortage) = oom_kills::find_shortage(&core, &pod, &end) {
+        pod.session.report_start();
+        core.registry.report(PodEvent::MachineOutOfMemory { key, shortage });
+    }
     pod.entrance.close().await;
     pod.log.close();
     if pod.is_recovered {
@@ -89,8 +93,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         known.lost_checkpoint = ended.facts.lost_checkpoint.get().cloned();
         known.input_note = ended.facts.input_note.get().cloned();
         let kills = ended.facts.memory_kills.get().copied();
-        let seen = || by_itself.and_then(|exit| clearing.cgroups.oom_kills.remark(exit, kills));
-        let lack_of_memory = ended.facts.out_of_memory.get().cloned().or_else(seen);
+        let lack_of_memory = ended.facts.out_of_memory.get().cloned();
         if lack_of_memory.is_some() && by_itself.is_some_and(|exit| exit != Exit::Code(0)) {
             clearing.registry.report(PodEvent::OutOfMemory { key });
         }

@@ -1,71 +1,160 @@
-//! Finds out whether a killed pod may have been killed because the machine ran out of memory.
+//! Finds out whether the kernel has killed a pod because the machine ran out of memory.
 //!
-//! If the kernel kills a pod to free memory, the pod ends by SIGKILL, as if a person had killed it. The kernel does not
-//! say which process it chose, but it counts its kills. The executor reads the count when a pod starts (at most once a
-//! second) and again when a pod has failed. If the count has increased, it says so in a note, but does not claim that
-//! this pod was the victim.
+//! Such a pod ends by SIGKILL, as if a person had killed it. The kernel does not say which process it chose, but it counts
+//! its kills. So a pod counts as the victim if it ends by SIGKILL just after the count has risen.
+//!
+//! - Each kill explains only one pod, because a victim may start again, and a command that has exited by itself must not.
+//! - Only a kill during the life of a pod can explain its end. The count at its start is up to a second old.
 
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::context::Core;
+use crate::drivers::workers;
+use crate::pod::Pod;
 use flockwork_io::machine::MemoryKills;
 use flockwork_model::attempt::Exit;
+use flockwork_model::pod::{PodEnd, Shortage};
 
 /// Maximum age of the count that is used for a starting pod.
 const MAX_COUNT_AGE: Duration = Duration::from_secs(1);
+/// For how long a kill can explain the end of a pod. A machine that swaps needs seconds to end a large process.
+const MAX_KILL_AGE: Duration = Duration::from_secs(20);
+/// The counter of a whole machine can rise without end.
+const MAX_UNEXPLAINED_KILLS: usize = 1_024;
 
 /// Exit code that a shell returns if its child was killed by SIGKILL.
 const CODE_OF_KILLED_CHILD: i32 = 137;
 
-/// Reads and caches the kernel's count of out-of-memory kills.
+/// Reads the kernel's count of out-of-memory kills, and remembers the kills that have explained no pod yet.
 #[derive(Debug)]
 pub(crate) struct MemoryWatch {
     kills: MemoryKills,
-    last: Mutex<Option<(Instant, Option<u64>)>>,
+    state: Mutex<UnexplainedKills>,
+}
+
+#[derive(Debug, Default)]
+struct UnexplainedKills {
+    /// The latest count, and when it was read.
+    count: Option<(u64, Instant)>,
+    /// The count that each kill has reached, and when the node noticed it. The oldest is first.
+    kills: VecDeque<(u64, Instant)>,
+}
+
+impl UnexplainedKills {
+    fn handle_count(&mut self, now: Instant, count: u64) {
+        if let Some((before, _)) = self.count.replace((count, now)) {
+            self.kills.extend((before + 1..=count).take(MAX_UNEXPLAINED_KILLS).map(|number| (number, now)));
+        }
+        self.kills.retain(|(_, at)| now.duration_since(*at) < MAX_KILL_AGE);
+    }
+
+    /// Whether a kill is left for a pod that has started at this count. If the pod was killed, it uses that kill up.
+    fn explain(&mut self, at_start: u64, was_killed: bool) -> bool {
+        let Some(position) = self.kills.iter().position(|(number, _)| *number > at_start) else { return false };
+        if was_killed {
+            self.kills.remove(position);
+        }
+        true
+    }
 }
 
 impl MemoryWatch {
     pub(crate) fn new() -> Self {
-        Self { kills: MemoryKills::around_this_process(), last: Mutex::default() }
+        Self { kills: MemoryKills::around_this_process(), state: Mutex::default() }
     }
 
-    /// The count for a pod that starts now. Blocks briefly.
-    pub(crate) fn count_at_start(&self) -> Option<u64> {
-        let mut last = self.last.lock();
-        let now = Instant::now();
-        match *last {
-            Some((at, count)) if now.duration_since(at) < MAX_COUNT_AGE => count,
-            _ => {
-                let count = self.kills.count();
-                *last = Some((now, count));
-                count
-            }
-        }
-    }
-
-    /// A note about memory for a pod that ended with `exit`. `at_start` is the count when the pod started. Blocks
+    /// Returns a count that is at most a second old. The node also calls this regularly, so that kills get their age. Blocks
     /// briefly.
-    pub(crate) fn remark(&self, exit: Exit, at_start: Option<u64>) -> Option<String> {
-        let was_killed = match exit {
-            Exit::Signal(signal) => signal == rustix::process::Signal::KILL.as_raw(),
-            Exit::Code(code) => code == CODE_OF_KILLED_CHILD,
-            Exit::TimedOut => false,
-        };
-        if !was_killed {
-            return None;
-        }
-        self.kills_since(at_start).map(|kills| format!("out of memory: {kills}"))
+    pub(crate) fn recent_count(&self) -> Option<u64> {
+        let known = self.state.lock().count.filter(|(_, at)| at.elapsed() < MAX_COUNT_AGE);
+        known.map(|(count, _)| count).or_else(|| self.read_count())
+    }
+
+    fn read_count(&self) -> Option<u64> {
+        let mut state = self.state.lock();
+        let count = self.kills.count()?;
+        state.handle_count(Instant::now(), count);
+        Some(count)
     }
 
     /// Describes the kills since a pod started. A job that loses one of its processes can fail with any exit code. Blocks
     /// briefly.
     pub(crate) fn kills_since(&self, at_start: Option<u64>) -> Option<String> {
-        let (before, after) = (at_start?, self.kills.count()?);
+        let (before, after) = (at_start?, self.read_count()?);
         let victims = after.checked_sub(before).filter(|victims| *victims > 0)?;
         let processes = if victims == 1 { "process" } else { "processes" };
         let scope = self.kills.scope;
         Some(format!("the kernel killed {victims} {processes} {scope} to free memory while the job ran"))
+    }
+}
+
+/// Judges a pod whose processes have just ended, and notes in its facts if it was killed. Returns the state of the machine
+/// if the machine has run out of memory, and not only the pod. Blocks briefly.
+pub(super) fn find_shortage(core: &Arc<Core>, pod: &Pod, end: &PodEnd) -> Option<Shortage> {
+    let (spec, watch) = (pod.spec(), &core.cgroups.oom_kills);
+    let runs_tasks = spec.array.is_some();
+    let was_killed = match end {
+        PodEnd::Exited(Exit::Code(0)) => return None,
+        PodEnd::Exited(Exit::KILLED) => true,
+        // A job with several tasks has the code of one task, which may have ended long ago.
+        PodEnd::Exited(Exit::Code(code)) => *code == CODE_OF_KILLED_CHILD && !runs_tasks,
+        // Such a job requeues itself after a kill.
+        PodEnd::Stopped(_) if runs_tasks => false,
+        PodEnd::Exited(Exit::Signal(_)) => false,
+        PodEnd::Exited(Exit::TimedOut)
+        | PodEnd::Stopped(_)
+        | PodEnd::ResultLost
+        | PodEnd::Silent(_)
+        | PodEnd::KilledByGuard
+        | PodEnd::CouldNotStart { .. }
+        | PodEnd::NodeCannotStart { .. } => return None,
+    };
+    let at_start = pod.facts.memory_kills.get().copied();
+    let kills = watch.kills_since(at_start);
+    let is_recent = at_start.is_some_and(|at_start| watch.state.lock().explain(at_start, was_killed));
+    let has_own_proof = pod.facts.out_of_memory.get().is_some();
+    let had_killed_task = runs_tasks && *end == PodEnd::Exited(Exit::Code(CODE_OF_KILLED_CHILD));
+    if let Some(kills) = kills
+        && (was_killed && is_recent || had_killed_task)
+    {
+        pod.facts.out_of_memory.get_or_init(|| format!("out of memory: {kills}"));
+    }
+    let peak_bytes = pod.facts.usage.get().and_then(|usage| usage.peak_memory_bytes).unwrap_or(0);
+    // Without a control group, no limit stops a job that needs more than it has reserved.
+    let has_reached_limit =
+        pod.facts.has_reached_limit.load(Ordering::Relaxed) || spec.memory.bytes > 0 && peak_bytes > spec.memory.bytes;
+    if has_reached_limit || !(is_recent || has_own_proof) {
+        return None;
+    }
+    // The memory of idle workers would be missing again at the next start.
+    let (available_bytes, idle_bytes) = workers::end_idle(core);
+    let others = core.registry.pods();
+    let others = others.iter().filter(|other| !std::ptr::eq(&***other, pod));
+    let of_pods: Option<u64> = others.map(|other| other.activity.settled_memory_bytes()).sum();
+    let neighbours_bytes = of_pods.map(|bytes| bytes + idle_bytes);
+    Some(Shortage { is_victim: was_killed, peak_bytes, neighbours_bytes, available_bytes })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kill_explains_one_pod_that_ran_and_only_for_a_while() {
+        let (mut kills, now) = (UnexplainedKills::default(), Instant::now());
+        kills.handle_count(now, 5);
+        assert!(!kills.explain(0, true), "the kills before the start of the node explain nothing");
+        kills.handle_count(now, 7);
+        assert!(!kills.explain(7, true), "this pod has started after the kills");
+        assert_eq!([false, true, true, true].map(|was_killed| kills.explain(5, was_killed)), [true, true, true, false]);
+        kills.handle_count(now, 8);
+        kills.handle_count(now + MAX_KILL_AGE, 8);
+        assert!(!kills.explain(5, true));
     }
 }

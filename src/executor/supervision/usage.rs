@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use super::activity::MIN_PERIOD;
 use super::oom_scores;
 use crate::pod::Pod;
+use crate::sandbox::isolation::Isolation;
 use flockwork_io::procfs::{self, Stat, Status};
 use flockwork_model::attempt::Usage;
 
@@ -41,9 +42,10 @@ impl MemorySamples {
             tokio::time::sleep(interval).await;
             let with_cpu = recorded_at.elapsed() >= MIN_PERIOD;
             let may_lack_scores = interval == FIRST_SAMPLE && pod.sandbox.user().is_none();
+            let score = oom_scores::of_job(pod.spec(), Isolation::Trusted);
             let sampling = tokio::task::spawn_blocking(move || {
                 if may_lack_scores {
-                    oom_scores::raise_for_early_children(leader);
+                    oom_scores::raise_for_early_children(leader, score);
                 }
                 use_of_tree(leader, with_cpu)
             });

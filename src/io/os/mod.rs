@@ -13,6 +13,7 @@ pub mod journal;
 pub mod locked_file;
 pub mod machine;
 pub mod open_files;
+pub mod paging;
 pub mod priority;
 pub mod private;
 pub mod process_handle;

@@ -1,7 +1,6 @@
-//! Computes the load of a node for placement: what its jobs have reserved, plus what other programs use.
+//! Computes the load of a node for placement: what its jobs have reserved, what they use beyond that, and what other programs use.
 //!
-//! Jobs count by their reservations, and not by their measured use. One task can keep all CPUs busy, so a measurement cannot
-//! tell one task from seven. It would also linger after their end.
+//! A reservation counts at once, and ends with its job. A measurement is seconds old, so it only adds to the reservations.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -59,7 +58,7 @@ impl fmt::Display for Share {
     }
 }
 
-/// The use of a node's machine by other programs. Versions before 0.7.0 report none.
+/// The use of a node's machine that differs from the reservations of its jobs. Versions before 0.7.0 report none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OtherUse {
@@ -69,6 +68,15 @@ pub struct OtherUse {
     /// The part of the node's offered memory that is in use without a reservation.
     #[serde(skip_serializing_if = "is_default")]
     pub memory_bytes: u64,
+    /// The part of `memory_bytes` that the node's own jobs use.
+    #[serde(skip_serializing_if = "is_default")]
+    pub undeclared_bytes: u64,
+    /// The CPU load of the node's jobs beyond their reservations, in thousandths of the usable CPUs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub excess_cpu_permille: u16,
+    /// Whether jobs run and all of them are nearly idle, as when they wait for a partner.
+    #[serde(skip_serializing_if = "is_default")]
+    pub are_jobs_idle: bool,
 }
 
 /// The resources that count for the load.
@@ -135,7 +143,7 @@ impl NodeLoad {
         Self { reserved: self.reserved - less, ..self }
     }
 
-    /// The load as a job with this need sees it: the largest reserved share of what it needs, plus [`Self::of_others`].
+    /// The load as a job with this need sees it: the largest reserved share of what it needs, plus the use without a reservation.
     pub fn for_job(&self, need: Amounts) -> Share {
         let (slots, cpus) = self.slots_and_cpus();
         // The job reserves no CPUs, but it runs on them. With the maximum, one large job would hide many such jobs.
@@ -143,13 +151,13 @@ impl NodeLoad {
         if need.memory_bytes > 0 {
             reserved = reserved.max(Share::of(self.reserved.memory_bytes, self.capacity.memory_bytes));
         }
-        reserved + self.of_others()
+        reserved + self.unreserved()
     }
 
     /// No job sees a lower load than this.
     pub fn at_least(&self) -> Share {
         let (slots, cpus) = self.slots_and_cpus();
-        slots.max(cpus) + self.of_others()
+        slots.max(cpus) + self.unreserved()
     }
 
     fn slots_and_cpus(&self) -> (Share, Share) {
@@ -157,11 +165,20 @@ impl NodeLoad {
         (Share::of(reserved.slots, capacity.slots), Share::of(reserved.cpu_millis, capacity.cpu_millis))
     }
 
-    /// The CPU load of other programs. It is the whole node if they have taken nearly all memory.
-    pub fn of_others(&self) -> Share {
+    /// The CPU load without a reservation. It is the whole node if nearly all memory is in use without one.
+    fn unreserved(&self) -> Share {
         let all = self.capacity.memory_bytes;
-        let is_out_of_memory = all.saturating_sub(self.other.memory_bytes) < all / SPARE_MEMORY_DIVISOR;
-        if is_out_of_memory { Share::FULL } else { Share::of(self.other.cpu_permille.into(), 1_000) }
+        if all.saturating_sub(self.other.memory_bytes) < all / SPARE_MEMORY_DIVISOR {
+            return Share::FULL;
+        }
+        // An owner learns of the end of a job before the next measurement.
+        let excess = if self.reserved.slots > 0 { self.other.excess_cpu_permille } else { 0 };
+        Share::of(u64::from(self.other.cpu_permille) + u64::from(excess), 1_000)
+    }
+
+    /// The part of the load that other programs cause.
+    pub fn of_others(&self) -> Share {
+        self.without_jobs().unreserved()
     }
 
     /// The memory that neither a job has reserved, nor another program uses.
@@ -177,7 +194,9 @@ impl NodeLoad {
     /// The load after the end of all jobs.
     #[must_use]
     pub fn without_jobs(self) -> Self {
-        Self { reserved: Amounts::default(), ..self }
+        let memory_bytes = self.other.memory_bytes.saturating_sub(self.other.undeclared_bytes);
+        let other = OtherUse { cpu_permille: self.other.cpu_permille, memory_bytes, ..OtherUse::default() };
+        Self { capacity: self.capacity, reserved: Amounts::default(), other }
     }
 }
 
@@ -207,7 +226,7 @@ mod tests {
     }
 
     fn node(cpu_permille: u16, gibibytes: u64) -> NodeLoad {
-        let other = OtherUse { cpu_permille, memory_bytes: gibibytes * GIB };
+        let other = OtherUse { cpu_permille, memory_bytes: gibibytes * GIB, ..OtherUse::default() };
         NodeLoad { capacity: amounts(10, 10, 40), reserved: Amounts::default(), other }
     }
 
@@ -217,6 +236,17 @@ mod tests {
         assert_eq!(load.for_job(amounts(1, 1, 0)).percent(), 50);
         assert_eq!(load.for_job(amounts(1, 1, 1)).percent(), 80);
         assert_eq!(load.at_least().percent(), 50);
+    }
+
+    #[test]
+    fn use_of_jobs_beyond_their_reservations_counts_until_they_end() {
+        let mut idle = node(0, 30);
+        idle.other = OtherUse { excess_cpu_permille: 900, undeclared_bytes: 30 * GIB, ..idle.other };
+        let busy = idle.with(PLAIN);
+        assert_eq!([busy, idle].map(|load| load.for_job(PLAIN).percent()), [100, 0]);
+        assert_eq!(busy.of_others(), Share::ZERO);
+        let need = amounts(1, 0, 16);
+        assert!(busy.lacks_memory_for(need) && !busy.without_jobs().lacks_memory_for(need));
     }
 
     #[test]

@@ -3,6 +3,8 @@
 pub mod activity;
 #[doc(hidden)]
 pub mod bid;
+#[doc(hidden)]
+pub mod crowding;
 pub mod daily_usage;
 pub mod gpu;
 #[doc(hidden)]

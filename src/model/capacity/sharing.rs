@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::resources::Resources;
 use crate::bid::Bid;
+use crate::crowding::{GateRoom, MAX_MEMORY_GATES, Program};
 use crate::encoding::{at_most, is_default};
 use crate::gpu::WithheldGpus;
 use crate::id::Generation;
@@ -79,6 +80,9 @@ pub struct Ticket {
     /// The jobs that have submitted this one, also through others, and may wait for it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub submitters: Vec<ObjectId>,
+    /// Present in offers. A [`Head`] has it only while some node has a memory gate for the program.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub program: Option<Program>,
 }
 
 impl Ticket {
@@ -94,6 +98,7 @@ impl Ticket {
             other_nodes: spec.nodes.unwrap_or(1).saturating_sub(1),
             gpu_memory: spec.later().gpu_memory,
             submitters: spec.later().submitter_jobs.clone(),
+            program: Program::of(record),
         }
     }
 
@@ -209,6 +214,9 @@ pub struct Sharing {
     pub withheld_gpus: WithheldGpus,
     #[serde(skip_serializing_if = "is_default")]
     pub other_use: OtherUse,
+    /// The programs of which the node runs fewer jobs, because it has run out of memory.
+    #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "at_most::<_, _, MAX_MEMORY_GATES>")]
+    pub memory_gates: Vec<GateRoom>,
     /// Whether an autoscaler asks this node how many nodes the jobs need.
     #[serde(skip_serializing_if = "is_default")]
     pub has_autoscaler: bool,

@@ -10,7 +10,7 @@ use crate::request::{ErrorCode, RequestError};
 use crate::spec::{ISOLATED_USER, Spec};
 
 /// The feature level of this program. Version 0.1.0 gossips none, which counts as 0.
-pub const FEATURE_LEVEL: u16 = 6;
+pub const FEATURE_LEVEL: u16 = 7;
 
 /// The lowest feature level of nodes that keep the fields of a record which they do not know.
 #[doc(hidden)]
@@ -35,6 +35,10 @@ pub const CWD_CHECK_LEVEL: u16 = 6;
 /// The lowest feature level of nodes that keep the changed files of a job with `sync`.
 #[doc(hidden)]
 pub const SYNC_LEVEL: u16 = 6;
+
+/// The lowest feature level of nodes that know the field `avoided_nodes` of a spec.
+#[doc(hidden)]
+pub const AVOIDED_NODES_LEVEL: u16 = 7;
 
 /// The lowest feature level of nodes that gossip [bids](crate::bid), and say when a job fits into the capacity that they hold.
 #[doc(hidden)]
@@ -163,6 +167,12 @@ const FEATURES: &[Feature] = &[
         name: "submitter_jobs",
         is_used: |spec| !spec.later().submitter_jobs.is_empty(),
         leave_out: Some(|spec| spec.set_submitter_jobs(&[])),
+    },
+    Feature {
+        level: AVOIDED_NODES_LEVEL,
+        name: "avoided_nodes",
+        is_used: |spec| !spec.later().avoided_nodes.is_empty(),
+        leave_out: Some(|spec| spec.set_avoided_nodes(&[])),
     },
 ];
 

@@ -94,6 +94,8 @@ pub enum PodEvent {
     FewCopies { key: AttemptKey },
     /// The pod has failed for lack of memory.
     OutOfMemory { key: AttemptKey },
+    /// The pod's processes have ended just after a kill for which its own limit of memory was not the cause.
+    MachineOutOfMemory { key: AttemptKey, shortage: Shortage },
     /// The processes have ended, and their files cannot be stored yet. The reason is for people.
     StoringDelayed { key: AttemptKey, reason: String },
     /// The executor no longer tries to store the files, and keeps their directory.
@@ -101,6 +103,40 @@ pub enum PodEvent {
     /// The executor stores the files of a pod from before its restart, and will report the end of that pod. If the pod
     /// died with its node, that end is [`PodEnd::KilledByGuard`].
     Recovering { key: AttemptKey },
+}
+
+/// The memory of a machine right after the kernel has killed a process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Shortage {
+    /// Whether the kill has ended the pod. Otherwise the pod has outlived it, and then exited by itself.
+    pub is_victim: bool,
+    /// The most memory that the pod was seen to use.
+    pub peak_bytes: u64,
+    /// The memory of the other pods and of idle workers. `None` if a pod is too young for a measurement.
+    pub neighbours_bytes: Option<u64>,
+    pub available_bytes: u64,
+}
+
+/// One measurement of the running pods of a node, and of their machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PodsSample {
+    pub pods: Vec<PodSample>,
+    /// The CPUs that the node may use, in thousandths. Zero if all members share them, so that their load decides nothing.
+    pub usable_cpu_millis: u64,
+    pub total_bytes: u64,
+    pub available_bytes: u64,
+    /// How often programs had to wait for a page from the disk.
+    pub major_faults_per_second: u64,
+}
+
+/// The latest measurement of one pod.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PodSample {
+    pub key: AttemptKey,
+    /// In thousandths of a CPU.
+    pub cpu_millis: u64,
+    pub memory_bytes: u64,
+    pub peak_bytes: u64,
 }
 
 /// A report of a running pod.

@@ -398,7 +398,9 @@ impl Attempt {
     /// frozen. Such an attempt may have ended before another one started. The time of the kill is reported later, but
     /// it proves nothing because clocks can be wrong. It is only shown to users.
     pub(super) fn certainly_ran(&self) -> bool {
-        let was_killed_unseen = self.outcome.phase == Phase::Returned && self.outcome.exit == Some(Exit::KILLED);
+        let was_killed_unseen = self.outcome.phase == Phase::Returned
+            && self.outcome.exit == Some(Exit::KILLED)
+            && self.later().memory_kill.is_none();
         self.started_at.is_some() && self.phase() != Phase::Lost && !was_killed_unseen
     }
 }

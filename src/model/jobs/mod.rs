@@ -18,6 +18,7 @@ pub mod notes;
 pub mod old_reasons;
 pub mod output_order;
 pub mod packed;
+pub mod placement_notes;
 pub mod queue;
 pub mod report;
 mod rivals;

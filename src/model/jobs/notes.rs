@@ -25,6 +25,9 @@ pub const OUT_OPTION: &str = "--out ";
 pub const SYNC_OPTION: &str = "--sync ";
 /// In the note about a missing directory, the name of the node follows.
 pub const ON_NODE: &str = " on node ";
+/// Begins the note of a job that has succeeded after a kill. The advice follows if the job has reserved no memory.
+pub const STARTED_AGAIN: &str = "it had to start again, because its node ran out of memory";
+pub const MEM_ADVICE: &str = ": `--mem SIZE` reserves memory";
 
 /// So many different texts of one kind are kept.
 const MAX_TEXTS_OF_KIND: usize = 5;
@@ -36,6 +39,7 @@ pub enum NoteKind {
     DeletedFiles,
     NoMatch,
     FewCopies,
+    StartedAgain,
     Other,
 }
 
@@ -45,6 +49,7 @@ impl NoteKind {
             _ if note.ends_with(EMPTY_DIRECTORY_NOTE) => Self::MissingDirectory,
             _ if note.ends_with(DELETED_FILES_HINT) => Self::DeletedFiles,
             _ if note.ends_with(FEW_COPIES_NOTE) => Self::FewCopies,
+            _ if note.starts_with(STARTED_AGAIN) => Self::StartedAgain,
             _ if note.contains(NO_MATCH) => Self::NoMatch,
             _ if note.contains(KILLED_PROCESSES) => Self::KilledProcesses,
             _ => Self::Other,

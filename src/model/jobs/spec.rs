@@ -504,7 +504,7 @@ impl Spec {
     }
 
     /// The spec without the fields that depend on where and when the job was submitted: an optional `cwd`, `submitter_env`,
-    /// `submitter_jobs`, `submitter_os_user`, `token_id`, `secret_versions`, `hook_scripts` and `renews_cache`.
+    /// `submitter_jobs`, `submitter_os_user`, `token_id`, `secret_versions`, `hook_scripts`, `renews_cache` and `avoided_nodes`.
     ///
     /// Idempotency keys compare specs in this form. So a script can repeat a submit from another directory.
     pub fn without_submitter_context(&self) -> Self {
@@ -514,6 +514,7 @@ impl Spec {
         spec.secret_versions.clear();
         spec.set_submitter_os_user(None);
         spec.set_submitter_jobs(&[]);
+        spec.set_avoided_nodes(&[]);
         spec.set_hook_scripts(BTreeMap::new());
         if spec.later().renews_cache {
             spec.update_later(|later| later.renews_cache = false);
@@ -526,6 +527,13 @@ impl Spec {
     pub fn set_submitter_jobs(&mut self, jobs: &[ObjectId]) {
         if self.later().submitter_jobs != jobs {
             self.update_later(|later| later.submitter_jobs = jobs.to_vec());
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn set_avoided_nodes(&mut self, nodes: &[crate::id::NodeId]) {
+        if self.later().avoided_nodes != nodes {
+            self.update_later(|later| later.avoided_nodes = nodes.to_vec());
         }
     }
 

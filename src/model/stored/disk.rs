@@ -37,12 +37,16 @@ impl Disk {
         pairs.iter().any(|(one, other)| one.abs_diff(*other) >= (one / 100).max(128 << 10))
     }
 
+    pub fn is_nearly_full(self) -> bool {
+        self.free <= self.reserved || self.room() < (self.size / 20).min(20 << 30)
+    }
+
     /// Says for people that the node `name` takes no files, or soon takes none.
     pub fn warning(self, name: &str) -> Option<String> {
         let (free, size) = (Memory { bytes: self.free }.rounded(), Memory { bytes: self.size }.rounded());
         let effect = if self.free <= self.reserved { "refuses" } else { "will soon refuse" };
-        let is_short = self.free <= self.reserved || self.room() < (self.size / 20).min(20 << 30);
-        is_short.then(|| format!("the disk of {name} is nearly full ({free} of {size} free), so it {effect} files"))
+        self.is_nearly_full()
+            .then(|| format!("the disk of {name} is nearly full ({free} of {size} free), so it {effect} files"))
     }
 }
 

@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 
 use flockwork_executor::PodsUse;
 use flockwork_io::machine::{Machine, MachineLoad, own_cpu_ms};
+use flockwork_io::paging::major_faults;
 use flockwork_model::load::OtherUse;
 use flockwork_model::member::NodeInfo;
+use flockwork_model::pod::PodsSample;
 use flockwork_model::resources::{Memory, Resources};
 
 /// The samples of the pods are up to five seconds old, and leave out the kernel's work for them.
@@ -21,23 +23,39 @@ const MIN_PERIOD: Duration = Duration::from_millis(500);
 pub(super) struct OtherUseMeter {
     measured_at: Instant,
     own_cpu_ms: u64,
+    major_faults: u64,
 }
 
 impl OtherUseMeter {
     pub(super) fn new() -> Self {
-        Self { measured_at: Instant::now(), own_cpu_ms: own_cpu_ms() }
+        Self { measured_at: Instant::now(), own_cpu_ms: own_cpu_ms(), major_faults: major_faults() }
     }
 
     /// `load` and `pods` are for the time since the last call.
-    pub(super) fn measure(&mut self, machine: &Machine, load: MachineLoad, pods: PodsUse, me: &NodeInfo) -> OtherUse {
+    pub(super) fn measure(
+        &mut self,
+        machine: &Machine,
+        load: MachineLoad,
+        mut pods: PodsUse,
+        me: &NodeInfo,
+    ) -> (OtherUse, PodsSample) {
         let before = std::mem::replace(self, Self::new());
-        let with_node = PodsUse { cpu_ms: pods.cpu_ms + self.own_cpu_ms.saturating_sub(before.own_cpu_ms), ..pods };
-        let period = self.measured_at - before.measured_at;
-        let mut measured = other_use(period, &machine.capacity(), load, with_node, me.capacity.memory);
+        let (period, usable) = (self.measured_at - before.measured_at, machine.capacity());
+        let faults = self.major_faults.saturating_sub(before.major_faults);
+        let mut sample = PodsSample {
+            pods: std::mem::take(&mut pods.samples),
+            usable_cpu_millis: usable.cpus.millis.into(),
+            total_bytes: usable.memory.bytes,
+            available_bytes: load.memory_available_bytes,
+            major_faults_per_second: (faults as f64 / period.max(MIN_PERIOD).as_secs_f64()) as u64,
+        };
+        pods.cpu_ms += self.own_cpu_ms.saturating_sub(before.own_cpu_ms);
+        let mut measured = other_use(period, &usable, load, pods, me.capacity.memory);
         if shares_cpus_with_all_members(me) {
             measured.cpu_permille = 0;
+            sample.usable_cpu_millis = 0;
         }
-        measured
+        (measured, sample)
     }
 }
 
@@ -58,7 +76,8 @@ fn other_use(period: Duration, usable: &Resources, load: MachineLoad, own: PodsU
     }
     // A node may offer less memory than the machine has. Other programs then use the rest first.
     let for_jobs = load.memory_available_bytes.saturating_add(own.reserved_memory_bytes);
-    OtherUse { cpu_permille, memory_bytes: usable.memory.min(offered).bytes.saturating_sub(for_jobs) }
+    let memory_bytes = usable.memory.min(offered).bytes.saturating_sub(for_jobs);
+    OtherUse { cpu_permille, memory_bytes, ..OtherUse::default() }
 }
 
 #[cfg(test)]
@@ -84,6 +103,6 @@ mod tests {
     #[test]
     fn memory_counts_only_without_a_reservation_and_within_the_offer() {
         let own = PodsUse { reserved_memory_bytes: 20, ..PodsUse::default() };
-        assert_eq!([40, 60, 100, 400].map(|offered| measured(own, offered).memory_bytes), [0, 10, 50, 50]);
+        assert_eq!([40, 60, 100, 400].map(|offered| measured(own.clone(), offered).memory_bytes), [0, 10, 50, 50]);
     }
 }

@@ -207,6 +207,7 @@ fn subjects_of_effect(effect: &Effect) -> Vec<Subject> {
         Effect::StartPod(start) => named([&start.key.job]),
         Effect::StartSequence(starts) => named(starts.iter().map(|start| &start.key.job)),
         Effect::StopPod(key)
+        | Effect::StopFetch(key)
         | Effect::RevokePodAccess(key)
         | Effect::ReleaseRank { key, .. }
         | Effect::SetPodTimeout { key, .. }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flockwork_model::blob::BlobRef;
+use flockwork_model::crowding::MemoryKill;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{AttemptKey, Dot, ObjectId};
 use flockwork_model::report::Checkpoint;
@@ -51,6 +52,8 @@ pub struct Pod {
     /// The claim of the attempt whose checkpoint the pod gets.
     pub(crate) continues: Option<Dot>,
     pub(crate) file_times: Option<FileTimes>,
+    /// Present if the pod has met a kill, with whether that kill has ended it.
+    pub(crate) memory_kill: Option<(MemoryKill, bool)>,
     /// The time limit, once it has differed from that of the spec.
     pub changed_timeout: Option<Option<Duration>>,
     /// The number of the pod's rank, or 0 if its attempt is no round.
@@ -75,6 +78,7 @@ impl Pods {
             cause: None,
             continues: checkpoint.map(|checkpoint| checkpoint.claim),
             file_times: None,
+            memory_kill: None,
             changed_timeout: None,
             rank: 0,
         };

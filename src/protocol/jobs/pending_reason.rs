@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flockwork_model::attempt::{Attempt, Phase};
+use flockwork_model::crowding::{GateRoom, Program};
 use flockwork_model::id::NodeId;
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::member::{ClusterView, Member, majority_in_reach};
@@ -134,7 +135,12 @@ pub fn pending_reason(
     }
     let unsuitable = record.unsuitable_nodes();
     let has_other_node = view.values().any(|member| shape.fits(member) && !unsuitable.contains(&member.info.node));
-    let sentence = if !unsuitable.is_empty() && has_other_node {
+    let is_gated =
+        |member: &Member| Program::of(record).and_then(|program| GateRoom::on(&member.info, program)) == Some(0);
+    let sentence = if free_nodes > 0 && view.values().filter(|member| is_free(member)).all(is_gated) {
+        "waits for memory: the nodes with a free slot have run out of it with such jobs, and run fewer of them"
+            .to_owned()
+    } else if !unsuitable.is_empty() && has_other_node {
         "waits for free resources on a node that has not failed to run it yet".to_owned()
     } else if let Some(member) = view.values().find(|member| is_free(member)) {
         format!("waits for free resources: {} has last reported enough, but has not taken the job", member.info.name)

@@ -6,8 +6,8 @@ use std::time::Duration;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use flockwork_model::id::{KeyId, NodeId, ObjectId, Partition};
-use flockwork_model::job::JobState;
+use flockwork_model::id::{Dot, KeyId, NodeId, ObjectId, Partition};
+use flockwork_model::job::{Job, JobState};
 use flockwork_model::member::Member;
 use flockwork_model::request::{JobDraft, Request, Response};
 use flockwork_model::time::{Moment, Now};
@@ -81,6 +81,13 @@ impl Base {
     ) -> T {
         let context = context_of(&self.agenda, &self.cluster, &self.replica, pods, now);
         input(&mut self.dispatcher, &context)
+    }
+
+    /// Writes fields that are not essential, unless a member is too old to keep them.
+    pub(crate) fn write_later_fields(&mut self, now: Now, job: ObjectId, write: impl FnOnce(&mut Job, Dot)) {
+        if self.cluster.may_write_later_fields() {
+            self.replica.write(&self.cluster, now, job, write);
+        }
     }
 
     pub(crate) fn placement_context<'a>(&'a self, pods: &'a Pods, now: Now) -> Context<'a> {

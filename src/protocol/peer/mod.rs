@@ -44,8 +44,10 @@ use flockwork_model::config::Config;
 use flockwork_model::daily_usage::{DailyUsage, USAGE_RETENTION, day_of};
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{Actor, KeyId, NodeId, ObjectId};
+use flockwork_model::load::OtherUse;
 use flockwork_model::member::{NodeInfo, Status};
 use flockwork_model::packed::PackedRecord;
+use flockwork_model::pod::PodsSample;
 use flockwork_model::previous_run::PreviousRunOutcomes;
 use flockwork_model::request::{JobDraft, Request, RequestError};
 use flockwork_model::spec::Driver;
@@ -284,9 +286,9 @@ impl Peer {
         self.base.cluster.handle_machine_load(cpu_permille, memory_available_bytes);
     }
 
-    /// Handles a measurement of what other programs use of the machine.
-    pub fn handle_other_use(&mut self, measured: flockwork_model::load::OtherUse) {
-        self.base.dispatcher.handle_other_use(measured, &self.base.cluster.info().capacity);
+    /// Handles a measurement of what other programs use of the machine, and of the pods.
+    pub fn handle_measurement(&mut self, now: Now, others: OtherUse, pods: &PodsSample) {
+        self.base.dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.handle_measurement(cx, others, pods));
     }
 
     /// Notes that a client has asked how many nodes the jobs need.

@@ -128,7 +128,7 @@ impl Peer {
             progress = true;
             self.reconcile(now, job);
         }
-        progress |= self.owner.run_changed_arrays(&mut self.base, now) | self.hand_out(now);
+        progress |= self.owner.run_changed_arrays(&mut self.base, self.runner.pods(), now) | self.hand_out(now);
         progress |= self.owner.look_up_equal_jobs(&mut self.base, now);
         progress |= self.place(now);
         progress |= self.base.replica.send_pushes(&self.base.cluster, now.moment);
@@ -213,6 +213,18 @@ impl Peer {
                 Placed::Preempt(key) => {
                     self.base.counters.preempted += 1;
                     self.runner.end_pod(&mut self.base, now, key, EndCause::Preemption);
+                }
+                Placed::Relieve(key) => {
+                    let reason = "it was preempted, because its machine had run out of memory and was swapping";
+                    self.runner.end_pod_with_reason(&mut self.base, now, key, EndCause::Preemption, reason);
+                }
+                Placed::MarkStraggler(key) => {
+                    self.base.write_later_fields(now, key.job, |record, dot| {
+                        record.update_attempt(dot, key.claim, |later| later.is_straggler = true);
+                    });
+                }
+                Placed::Note(array, notes) => {
+                    self.base.write_later_fields(now, array, |record, dot| record.set_placement_notes(dot, notes));
                 }
             }
             self.hand_out(now);

@@ -2,6 +2,7 @@
 //!
 //! - That node then gets these jobs one at a time, with growing pauses. Other jobs get it as before.
 //! - The pauses double only with proof that the node is the cause. Neighbouring rows of a sweep often share a bad parameter.
+//! - Until a job has succeeded on a node, a failure there leaves its slot empty, because the neighbours may be about to fail too.
 //! - A success there ends this. So does an attempt that runs much longer than the failed ones.
 //! - A wrong command fails on all nodes, so it pauses none.
 
@@ -9,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flockwork_model::attempt::{Attempt, Phase};
+use flockwork_model::crowding::MemoryKill;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{Job, Submission};
 use flockwork_model::time::Moment;
@@ -16,6 +18,8 @@ use flockwork_model::time::Moment;
 /// After how many failures in a row a node is paused.
 const MAX_FAILURES: u32 = 3;
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
+/// The first pause if no job has ever worked on the node. It then probably lacks something, which takes a person to repair.
+const FIRST_PAUSE_WITHOUT_SUCCESS: Duration = Duration::from_secs(60);
 const MAX_PAUSE: Duration = Duration::from_secs(3_600);
 /// The same without proof. Twenty failures then take 10 seconds, and seventy a quarter of an hour.
 const FIRST_UNPROVEN_PAUSE: Duration = Duration::from_millis(250);
@@ -39,7 +43,11 @@ impl Group {
     pub(super) fn of(record: &Job) -> Self {
         let Submission { task_of, coordinator, submitted_at, .. } = &*record.submission;
         let id = task_of.map_or(u128::from(coordinator.0) << 64 | u128::from(submitted_at.0), |task| task.array.0);
-        Self(crc32fast::hash(&id.to_le_bytes()))
+        Self::of_array(ObjectId(id))
+    }
+
+    pub(super) fn of_array(array: ObjectId) -> Self {
+        Self(crc32fast::hash(&array.0.to_le_bytes()))
     }
 }
 
@@ -65,8 +73,9 @@ impl Streak {
 
 /// Whether an attempt has failed or succeeded. Other ends say nothing about its node, and nor does the failure of a round.
 pub(super) fn has_failed(attempt: &Attempt) -> Option<bool> {
-    let is_failure =
-        attempt.round.is_none() && (attempt.outcome.phase == Phase::Failed || attempt.has_failed_to_start());
+    let lacked_memory = attempt.later().memory_kill.is_some_and(MemoryKill::was_alone);
+    let is_failure = attempt.round.is_none()
+        && (attempt.outcome.phase == Phase::Failed || attempt.has_failed_to_start() || lacked_memory);
     (is_failure || attempt.outcome.phase == Phase::Succeeded).then_some(is_failure)
 }
 
@@ -74,7 +83,7 @@ pub(super) fn has_failed(attempt: &Attempt) -> Option<bool> {
 #[derive(Debug, Default)]
 pub(super) struct FailingNodes {
     groups: BTreeMap<Group, BTreeMap<NodeId, History>>,
-    /// The histories with at least `MAX_FAILURES`. Each queued job looks for one, and a group may run on all nodes.
+    /// The histories whose node may be paused. Each queued job looks for one, and a group may run on all nodes.
     failing: BTreeSet<(Group, NodeId)>,
     running: BTreeMap<ObjectId, (Group, NodeId, Moment)>,
     forgotten_at: Option<Moment>,
@@ -94,10 +103,20 @@ struct History {
     unstartable_since: Option<Moment>,
     latest_starts: [Option<Moment>; WITNESSES],
     pause: Duration,
+    paused_at: Option<Moment>,
     paused_until: Option<Moment>,
     /// The start of the first attempt since the last end.
     trial_since: Option<Moment>,
     ended_at: Option<Moment>,
+}
+
+impl History {
+    /// Whether no job has succeeded yet, and the neighbours of a failed one have neither ended nor clearly outlived it.
+    fn awaits_neighbours(&self, now: Moment) -> bool {
+        let trial = self.longest_failure * 3 / 2 + START_SPREAD;
+        let is_young = self.latest_starts[0].is_some_and(|start| now.since(start) < trial);
+        !self.has_succeeded && self.failures > 0 && self.running > 0 && is_young
+    }
 }
 
 impl FailingNodes {
@@ -138,17 +157,23 @@ impl FailingNodes {
         history.failures += 1;
         history.longest_failure = history.longest_failure.max(now.since(since));
         history.failing_since.get_or_insert(since);
-        let further_failures = history.failures.checked_sub(MAX_FAILURES)?;
-        self.failing.insert((group, node));
+        if history.failures < MAX_FAILURES {
+            return (history.awaits_neighbours(now) && self.failing.insert((group, node))).then_some(group);
+        }
+        let is_new = self.failing.insert((group, node));
         let is_proven = self.is_cause(group, node);
         let history = self.groups.get_mut(&group)?.get_mut(&node)?;
         history.pause = if is_proven {
-            (history.pause * 2).clamp(FIRST_PAUSE, MAX_PAUSE)
+            let first = if history.has_succeeded { FIRST_PAUSE } else { FIRST_PAUSE_WITHOUT_SUCCESS };
+            // The jobs that started together fail together, and count once.
+            let has_had_pause = history.paused_at.is_some_and(|at| at <= since);
+            (history.pause * if has_had_pause { 2 } else { 1 }).clamp(first, MAX_PAUSE)
         } else {
             history.pause.mul_f64(UNPROVEN_GROWTH).clamp(FIRST_UNPROVEN_PAUSE, MAX_UNPROVEN_PAUSE)
         };
+        history.paused_at = Some(now);
         history.paused_until = Some(now + history.pause);
-        (further_failures == 0).then_some(group)
+        is_new.then_some(group)
     }
 
     /// Notes that the program of a job could not start. Its end follows.
@@ -215,8 +240,15 @@ impl FailingNodes {
 
     /// Whether the node gets no job of the group now.
     pub(super) fn is_paused(&self, now: Moment, group: Group, node: NodeId) -> bool {
-        self.is_bad(now, group, node)
-            && self.history(group, node).is_some_and(|it| it.trial_since.is_some() || it.paused_until > Some(now))
+        let Some(history) = self.history(group, node) else { return false };
+        let has_pause = history.trial_since.is_some() || history.paused_until > Some(now);
+        history.awaits_neighbours(now) && self.works_beside(group, node) || has_pause && self.is_bad(now, group, node)
+    }
+
+    /// The nodes that are clearly the cause of the group's failures.
+    pub(super) fn proven_nodes(&self, now: Moment, group: Group) -> impl Iterator<Item = NodeId> + '_ {
+        let failing = self.failing.range((group, NodeId(0))..=(group, NodeId(u32::MAX))).map(|(_, node)| *node);
+        failing.filter(move |node| self.is_bad(now, group, *node) && self.is_cause(group, *node))
     }
 
     pub(super) fn forget_old(&mut self, now: Moment) {
@@ -255,11 +287,43 @@ mod tests {
         let mut nodes = FailingNodes::default();
         nodes.handle_claim(NOW, GROUP, ObjectId(9), NodeId(2));
         nodes.handle_claim(NOW, GROUP, ObjectId(8), NodeId(2));
-        fail(&mut nodes, BAD, 5);
+        nodes.handle_claim(NOW, GROUP, ObjectId(1), BAD);
+        nodes.handle_end(NOW, ObjectId(1), Some(false));
+        let later = NOW + Duration::from_millis(1);
+        fail(&mut nodes, BAD, 2);
+        for job in [6, 7] {
+            nodes.handle_claim(later, GROUP, ObjectId(job), NodeId(2));
+        }
+        fail(&mut nodes, BAD, 3);
         let paused_after = |nodes: &FailingNodes, seconds| nodes.is_paused(NOW + FIRST_PAUSE * seconds, GROUP, BAD);
         assert!(paused_after(&nodes, 3) && !paused_after(&nodes, 4) && !nodes.is_paused(NOW, Group(2), BAD));
         nodes.handle_claim(NOW + FIRST_PAUSE * 4, GROUP, ObjectId(1), BAD);
         assert!(paused_after(&nodes, 5) && !paused_after(&nodes, 15));
+    }
+
+    #[test]
+    fn node_without_a_success_fails_one_job_for_each_slot() {
+        let mut nodes = FailingNodes::default();
+        for (job, node) in [(1, BAD), (2, BAD), (3, BAD), (4, BAD), (8, NodeId(2)), (9, NodeId(2))] {
+            nodes.handle_claim(NOW, GROUP, ObjectId(job), node);
+        }
+        let failed_at = NOW + FIRST_PAUSE;
+        for job in (1..=4).map(ObjectId) {
+            nodes.handle_end(failed_at, job, Some(true));
+            assert!(nodes.is_paused(failed_at, GROUP, BAD) && nodes.has_failing_node(GROUP));
+        }
+        let paused_after = |seconds| nodes.is_paused(failed_at + FIRST_PAUSE * seconds, GROUP, BAD);
+        assert!(paused_after(59) && !paused_after(60));
+    }
+
+    #[test]
+    fn slot_of_a_bad_row_is_used_again_when_its_neighbour_has_outlived_it() {
+        let mut nodes = FailingNodes::default();
+        for (job, node) in [(1, BAD), (2, BAD), (9, NodeId(2))] {
+            nodes.handle_claim(NOW, GROUP, ObjectId(job), node);
+        }
+        nodes.handle_end(NOW + FIRST_PAUSE * 2, ObjectId(1), Some(true));
+        assert_eq!([4, 5].map(|seconds| nodes.is_paused(NOW + FIRST_PAUSE * seconds, GROUP, BAD)), [true, false]);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use crate::placement::preemption::fewest_to_fit;
+use flockwork_model::crowding::Program;
 use flockwork_model::id::ObjectId;
 use flockwork_model::ports::Ports;
 use flockwork_model::resources::Resources;
@@ -19,6 +20,7 @@ pub(super) struct Occupant {
     /// Its time limit with its grace.
     pub(super) time: Option<Duration>,
     pub(super) is_preemptible: bool,
+    pub(super) program: Option<Program>,
 }
 
 impl Occupant {

@@ -1,56 +1,64 @@
-//! `MemoryWaits` decides whether a task waits for memory, or starts on a node where other programs have taken it.
+//! `MemoryWaits` decides whether a task with `--mem` waits, or starts on a node whose free memory seems too small for it.
 //!
-//! A task waits only for tasks of its own array that run with their memory, because the end of each makes room for it.
-//! Any other job starts: the kernel may be able to free more memory than it reports, and a running job may wait for this one.
+//! Free memory is only an estimate, because the kernel may be able to free more than it reports. So a task waits only while
+//! other tasks of its array run, whose ends make room for it. Those tasks may in turn wait for this one, so the wait has an end.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flockwork_model::id::ObjectId;
+use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::time::Moment;
 
-/// For how long a task without a time limit lets others wait. It may never end, or wait for them.
+/// For how long tasks that are nearly idle let the next one wait.
+const IDLE_MEMORY_WAIT: Duration = Duration::from_secs(10);
+/// For how long busy tasks without a time limit do so.
 const MAX_MEMORY_WAIT: Duration = Duration::from_hours(1);
 
+/// The tasks of one array.
 #[derive(Debug, Default)]
-pub(crate) struct MemoryWaits {
-    /// The tasks that were offered to a node with their memory, and when. Some have ended.
-    with_memory: BTreeMap<ObjectId, Moment>,
+pub(super) struct MemoryWaits {
+    /// The nodes of the tasks that were offered or have started. Some of them have ended.
+    placed: BTreeMap<ObjectId, NodeId>,
+    last_start: Moment,
+    /// The last start that had its memory, or else the first start.
+    waiting_since: Moment,
 }
 
 impl MemoryWaits {
-    /// Handles the offer or the early claim of a task that reserves memory.
-    pub(crate) fn handle_offer(&mut self, now: Moment, task: ObjectId, has_memory: bool) {
-        if has_memory {
-            self.with_memory.insert(task, now);
-        } else {
-            self.with_memory.remove(&task);
+    /// Handles the offer or the early claim of a task.
+    pub(super) fn handle_offer(&mut self, now: Moment, task: ObjectId, node: NodeId, has_memory: bool) {
+        if has_memory || self.placed.is_empty() {
+            self.waiting_since = now;
         }
+        self.last_start = now;
+        self.placed.insert(task, node);
     }
 
-    /// `has_waited` tells whether the task has been due for a time, and `is_placed` whether a task is offered or runs.
-    pub(crate) fn must_wait(
+    /// `has_waited` tells whether the task has been due for a time, `is_placed` whether a task is offered or runs, and `is_idle`
+    /// whether the jobs of a node are nearly idle.
+    pub(super) fn must_wait(
         &self,
         now: Moment,
         task: &Job,
         has_waited: impl Fn(Duration) -> bool,
         is_placed: impl Fn(ObjectId) -> bool,
+        is_idle: impl Fn(NodeId) -> bool,
     ) -> bool {
-        let Some(task_of) = task.submission.task_of else { return false };
         let deadlines = [task.spec().queue_timeout, task.total_timeout()];
-        if !task.spec().serve.is_empty() || deadlines.into_iter().flatten().any(|limit| has_waited(limit / 2)) {
+        let is_urgent = deadlines.into_iter().flatten().any(|limit| has_waited(limit / 2));
+        let may_never_end = task.timeout().is_none() && now.since(self.waiting_since) >= MAX_MEMORY_WAIT;
+        if is_urgent || may_never_end || !task.spec().serve.is_empty() {
             return false;
         }
-        let will_end = task.timeout().is_some();
-        let siblings = self.with_memory.range(task_of.array.of_task(0)..=task_of.array.of_task(u32::MAX));
-        siblings.rev().any(|(sibling, at)| (will_end || now.since(*at) < MAX_MEMORY_WAIT) && is_placed(*sibling))
+        let has_just_started = now.since(self.last_start) < IDLE_MEMORY_WAIT;
+        self.placed.iter().rev().any(|(sibling, node)| is_placed(*sibling) && (has_just_started || !is_idle(*node)))
     }
 
     /// Forgets the tasks that have ended. Returns whether any task may have waited.
-    pub(crate) fn review(&mut self, is_placed: impl Fn(ObjectId) -> bool) -> bool {
-        let had_tasks = !self.with_memory.is_empty();
-        self.with_memory.retain(|task, _| is_placed(*task));
+    pub(super) fn review(&mut self, is_placed: impl Fn(ObjectId) -> bool) -> bool {
+        let had_tasks = !self.placed.is_empty();
+        self.placed.retain(|task, _| is_placed(*task));
         had_tasks
     }
 }

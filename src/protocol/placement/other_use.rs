@@ -1,4 +1,4 @@
-//! `OtherUseFilter` turns the measurements of other programs on this machine into the value that placement uses.
+//! `OtherUseFilter` turns the measured use of this machine without a reservation into the value that placement uses.
 //!
 //! - Small use counts as none. So noise moves no job away from an idle owner, and the OS takes no slot from an array.
 //! - Small changes are left out, because each change is gossiped to all members.
@@ -28,13 +28,10 @@ pub(crate) struct OtherUseFilter {
 
 impl OtherUseFilter {
     pub(crate) fn handle_measurement(&mut self, measured: OtherUse, offered_bytes: u64) {
-        let OtherUse { cpu_permille, memory_bytes } = &mut self.present;
-        // The value falls to zero at half of its threshold, so that a load near the threshold causes no steady gossip.
-        if measured.cpu_permille < MIN_CPU_PERMILLE / 2 {
-            *cpu_permille = 0;
-        } else if cpu_permille.abs_diff(measured.cpu_permille) >= MIN_CPU_PERMILLE {
-            *cpu_permille = measured.cpu_permille;
-        }
+        self.handle_excess(measured.excess_cpu_permille);
+        let OtherUse { cpu_permille, memory_bytes, undeclared_bytes, are_jobs_idle, .. } = &mut self.present;
+        follow_cpu(cpu_permille, measured.cpu_permille);
+        *are_jobs_idle = measured.are_jobs_idle;
         let change = offered_bytes / MEMORY_CHANGE_DIVISOR;
         let threshold = offered_bytes / MIN_MEMORY_DIVISOR - if *memory_bytes > 0 { change } else { 0 };
         if measured.memory_bytes < threshold {
@@ -42,6 +39,15 @@ impl OtherUseFilter {
         } else if memory_bytes.abs_diff(measured.memory_bytes) >= change {
             *memory_bytes = measured.memory_bytes;
         }
+        let undeclared = measured.undeclared_bytes.min(*memory_bytes);
+        if undeclared_bytes.abs_diff(undeclared) >= change || *undeclared_bytes > *memory_bytes {
+            *undeclared_bytes = undeclared;
+        }
+    }
+
+    /// Handles a new CPU load of the jobs beyond their reservations.
+    pub(crate) fn handle_excess(&mut self, permille: u16) {
+        follow_cpu(&mut self.present.excess_cpu_permille, permille);
     }
 
     pub(crate) fn present(&self) -> OtherUse {
@@ -52,11 +58,21 @@ impl OtherUseFilter {
     pub(crate) fn poll_gossip(&mut self, now: Moment, pause: Duration, offered_bytes: u64) -> OtherUse {
         let (present, gossiped) = (self.present, self.gossiped);
         let is_large = present.cpu_permille.abs_diff(gossiped.cpu_permille) >= LARGE_CPU_CHANGE_PERMILLE
+            || present.excess_cpu_permille.abs_diff(gossiped.excess_cpu_permille) >= LARGE_CPU_CHANGE_PERMILLE
             || present.memory_bytes.abs_diff(gossiped.memory_bytes) > offered_bytes / LARGE_MEMORY_CHANGE_DIVISOR;
         if present != gossiped && (is_large || self.gossiped_at.is_none_or(|at| now.since(at) >= pause)) {
             (self.gossiped, self.gossiped_at) = (present, Some(now));
         }
         self.gossiped
+    }
+}
+
+/// The value falls to zero at half of its threshold, so that a load near the threshold causes no steady gossip.
+fn follow_cpu(permille: &mut u16, measured: u16) {
+    if measured < MIN_CPU_PERMILLE / 2 {
+        *permille = 0;
+    } else if permille.abs_diff(measured) >= MIN_CPU_PERMILLE {
+        *permille = measured;
     }
 }
 
@@ -67,7 +83,7 @@ mod tests {
     const OFFERED: u64 = 3_200;
 
     fn filtered(filter: &mut OtherUseFilter, cpu_permille: u16, memory_bytes: u64) -> (u16, u64) {
-        filter.handle_measurement(OtherUse { cpu_permille, memory_bytes }, OFFERED);
+        filter.handle_measurement(OtherUse { cpu_permille, memory_bytes, ..OtherUse::default() }, OFFERED);
         (filter.present().cpu_permille, filter.present().memory_bytes)
     }
 

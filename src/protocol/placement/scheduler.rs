@@ -18,6 +18,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
+use flockwork_model::crowding::Program;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{Job, Version};
 use flockwork_model::member::ClusterView;
@@ -27,8 +28,8 @@ use flockwork_model::shape::Shape;
 use flockwork_model::sharing::{Lane, Ticket};
 use flockwork_model::time::{CoarseMoment, Moment, Now, Timestamp};
 
-use self::avoiding::Avoidance;
 pub use self::avoiding::PATIENCE;
+use self::avoiding::{Avoidance, Preference};
 pub(crate) use self::avoiding::{UNTRIED_NODE_TIMEOUT, tries_another_node};
 use self::lanes::{Heads, hash_of};
 use self::late_answers::LateAnswers;
@@ -76,11 +77,12 @@ pub struct JobClass {
     pub unsuitable: BTreeSet<NodeId>,
     /// The queue that limits how many of the jobs run at once.
     pub queue: Option<Queue>,
-    /// The ticket of the jobs, with a rank of 0.
+    /// The ticket of the jobs, with a rank of 0. It has their program only while a node has a memory gate for that.
     pub(super) ticket: Ticket,
     avoidance: Avoidance,
-    /// The group of the jobs, if they keep failing on a node. So other jobs still get that node.
-    failing_group: Option<Group>,
+    preference: Preference,
+    /// The group of the jobs, if they keep failing on a node or are slow there. So other jobs still get that node.
+    own_group: Option<Group>,
 }
 
 impl JobClass {
@@ -105,6 +107,7 @@ struct WaitingJob {
     position: Position,
     due_since: CoarseMoment,
     group: Group,
+    program: Option<Program>,
     class: Arc<JobClass>,
 }
 
@@ -157,6 +160,9 @@ pub struct Scheduler {
     offers: OpenOffers,
     declined: BTreeMap<NodeId, Moment>,
     failing: FailingNodes,
+    /// The groups with a slow node, and the programs with a memory gate. Their jobs form classes of their own.
+    slow_groups: BTreeSet<Group>,
+    gated_programs: BTreeSet<Program>,
     /// Whether all members compare ranks to the millisecond. They must settle conflicts between holds in the same way.
     pub(super) has_exact_ranks: bool,
     sabotage: Sabotage,
@@ -182,14 +188,19 @@ impl Scheduler {
         let has_names = !shape.require.is_empty() || !shape.need.named.is_empty();
         let names = has_names.then(|| rmp_serde::to_vec(&(&shape.require, &shape.need.named)).unwrap_or_default());
         let group = Group::of(record);
+        let mut ticket = Ticket::of(record, 0);
+        let program = ticket.program;
+        ticket.program.take_if(|program| !self.gated_programs.contains(program));
+        let is_apart = self.failing.has_failing_node(group) || self.slow_groups.contains(&group);
         let class = JobClass {
             names_hash: names.map_or(0, |names| Version::of(&names).0),
             shape,
             unsuitable: record.unsuitable_nodes(),
             queue: record.spec().queue.clone(),
-            ticket: Ticket::of(record, 0),
+            ticket,
             avoidance: Avoidance::of(record),
-            failing_group: self.failing.has_failing_node(group).then_some(group),
+            preference: Preference::of(record),
+            own_group: is_apart.then_some(group),
         };
         let position = Position::new(record, &class.ticket.lane, waiting_since);
         if let Some(known) = self.waiting.get(&job) {
@@ -207,7 +218,7 @@ impl Scheduler {
         positions.insert(position);
         let new_head = positions.first().copied();
         self.handle_class_change(&class, head, new_head, 1);
-        self.waiting.insert(job, WaitingJob { position, due_since: due_since.to_coarse(), group, class });
+        self.waiting.insert(job, WaitingJob { position, due_since: due_since.to_coarse(), group, program, class });
     }
 
     fn dequeue(&mut self, job: ObjectId) {
@@ -393,9 +404,21 @@ impl Scheduler {
         &self,
         now: Moment,
         node: NodeId,
+        free: Resources,
+        view: &ClusterView,
+        until: Option<&Ticket>,
+    ) -> Vec<(ObjectId, Resources)> {
+        self.jobs_where(node, free, view, until, |job| self.may_run_on(now, job, node, view))
+    }
+
+    /// Like [`jobs_for`](Self::jobs_for), with the caller's rule for whether a job `may_run` on the node.
+    pub(super) fn jobs_where(
+        &self,
+        node: NodeId,
         mut free: Resources,
         view: &ClusterView,
         until: Option<&Ticket>,
+        may_run: impl Fn(ObjectId) -> bool,
     ) -> Vec<(ObjectId, Resources)> {
         let mut next: BTreeSet<Position> = match until {
             Some(until) => self.heads.of_lane(hash_of(&until.lane)).take(MAX_CLASSES_PER_PASS).collect(),
@@ -415,7 +438,7 @@ impl Scheduler {
                     && until.submitters.iter().all(|job| class.ticket.submitters.contains(job))
             });
             let usable = class.ticket.usable(free.clone(), &member.info);
-            if is_wanted && class.width() == 1 && usable.fits(need) && self.may_run_on(now, job, node, view) {
+            if is_wanted && class.width() == 1 && usable.fits(need) && may_run(job) {
                 free = free.minus(&usable.choose(need));
                 jobs.push((job, need.clone()));
                 let behind =

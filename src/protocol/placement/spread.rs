@@ -53,7 +53,7 @@ mod tests {
     }
 
     fn node(slots: u32, cpu_permille: u16, memory_bytes: u64) -> NodeLoad {
-        let other = OtherUse { cpu_permille, memory_bytes };
+        let other = OtherUse { cpu_permille, memory_bytes, ..OtherUse::default() };
         NodeLoad { capacity: amounts(slots, 1_000), other, ..NodeLoad::default() }
     }
 

@@ -262,7 +262,7 @@ async fn jobs_with_a_token_cannot_harm_their_node_or_other_jobs() {
         "API": cluster.node(0).http_addr()});
     let (job, output) = run(json!({"command": ["sh", "-c", script], "env": env})).await;
     let lines: Vec<&str> = output.lines().collect();
-    assert!(lines.len() == 2 && lines[0].parse::<u32>().unwrap() >= 61_184 && lines[1] == "401 800", "{output} {job}");
+    assert!(lines.len() == 2 && lines[0].parse::<u32>().unwrap() >= 61_184 && lines[1] == "401 1000", "{output} {job}");
     assert_eq!((&job["result"], &job["spec"]["submitted_by"]), (&json!("7\n"), &json!("alice")));
     crate::processes::wait_until_gone("3131", seconds(10)).await;
     let shared = std::fs::read_to_string("/proc/sysvipc/shm").unwrap();

@@ -35,6 +35,7 @@ mod seals;
 mod sharing;
 mod spreading;
 mod stops;
+mod unequal;
 mod usage;
 mod verdicts;
 

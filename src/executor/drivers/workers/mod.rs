@@ -26,7 +26,7 @@ use rustix::process::Pid;
 
 use self::channel::Channel;
 use self::key::{WorkerKey, attempt_inputs, idle_limit};
-pub(crate) use self::pool::{Workers, end_all, make_room};
+pub(crate) use self::pool::{Workers, end_all, end_idle, make_room};
 use self::worker::{WaitingProcess, Worker};
 use super::process;
 use crate::cgroups::pod_cgroups::PodCgroup;

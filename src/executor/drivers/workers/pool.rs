@@ -8,6 +8,7 @@
 //! | the node has more than [`MAX_IDLE_PER_SLOT`] for each slot | when a worker becomes idle |
 //! | its memory and the reservations of jobs exceed what the node offers | before a job starts, and regularly |
 //! | less than a tenth of the machine's memory would stay available | the same |
+//! | the kernel has killed a job for lack of memory | at the end of that job |
 //! | its job had GPUs or named resources, and another kind of job needs some | before that job starts |
 //!
 //! The worker that has been idle longest ends first.
@@ -157,6 +158,17 @@ pub(super) fn add(core: &Arc<Core>, worker: IdleWorker) {
 /// Ends a worker in a task of its own.
 pub(super) fn end(core: &Arc<Core>, worker: IdleWorker) -> JoinHandle<()> {
     core.tasks.spawn(core.workers.ending.track_future(worker.end(Arc::clone(core))))
+}
+
+/// Ends all idle workers. Returns the memory that the machine has available, and the memory of these workers.
+pub(crate) fn end_idle(core: &Arc<Core>) -> (u64, u64) {
+    let available_bytes = core.workers.machine.lock().sample().memory_available_bytes;
+    let mut idle_bytes = 0;
+    for worker in core.workers.take_where(|_| true) {
+        idle_bytes += worker.resident_bytes;
+        drop(end(core, worker));
+    }
+    (available_bytes, idle_bytes)
 }
 
 /// Ends workers, and waits until their memory is free.

@@ -197,7 +197,7 @@ impl IdleWorker {
         if let Some(rights) = worker.first_pod.sandbox.rights() {
             pod.sandbox.set_user(rights.clone());
         }
-        if let Some(count) = core.cgroups.oom_kills.count_at_start() {
+        if let Some(count) = core.cgroups.oom_kills.recent_count() {
             // No process was started for this pod, so `memory_kills` is not set yet.
             let _ = pod.facts.memory_kills.set(count);
         }
@@ -241,7 +241,7 @@ impl IdleWorker {
             tmp: work_dir.own(),
         };
         process.channel.send_attempt(&job_variables(core, pod, start, places), &files)?;
-        set_oom_score_adj(process.group, oom_scores::of_job(pod.sandbox.isolation()));
+        set_oom_score_adj(process.group, oom_scores::of_job(spec, pod.sandbox.isolation()));
         rustix::process::kill_process_group(process.group, Signal::CONT)?;
         let control = process.control.as_ref().filter(|_| pod.sandbox.isolation() >= Isolation::Apart);
         let watched = control.and_then(PodCgroup::unified_dir).and_then(|dir| OpenCgroup::open(dir).ok());

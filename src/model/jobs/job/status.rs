@@ -47,14 +47,14 @@ impl Job {
         }
     }
 
-    /// The nodes that the next attempt should avoid: the job has failed there, or its program could not start. Or it was
-    /// twice lost there, or returned before its start, for example because of a full disk.
+    /// The nodes that the next attempt should avoid: the job has failed there, was too slow there, or its program could not
+    /// start. Or it was twice lost there, or returned before its start, for example because of a full disk.
     pub fn unsuitable_nodes(&self) -> BTreeSet<NodeId> {
         let mut faults: BTreeMap<NodeId, u32> = BTreeMap::new();
         for attempt in self.attempts.values() {
             *faults.entry(attempt.node_of_outcome()).or_default() += match attempt.outcome.phase {
                 Phase::Failed => 2,
-                Phase::Returned if attempt.has_failed_to_start() => 2,
+                Phase::Returned if attempt.has_failed_to_start() || attempt.later().is_straggler => 2,
                 Phase::Lost => 1,
                 Phase::Returned if attempt.started_at.is_none() => 1,
                 Phase::Claimed | Phase::Running | Phase::Returned | Phase::Stopped | Phase::Succeeded => 0,

@@ -169,6 +169,7 @@ classify! {
     umask              0      YES      YES      NO       YES      YES      YES      YES;
     user               0      YES      YES      YES      YES      YES      NO       YES;
     [later]
+    avoided_nodes      0      NO       NO       NO       YES      YES      YES      YES;
     gpu_memory         3      YES      YES      NO       YES      YES      YES      YES;
     hook_scripts       4      NO       NO       NO       YES      YES      NO       YES;
     renews_cache       4      NO       NO       NO       YES      YES      YES      YES;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::dependency::Condition;
-use crate::id::ObjectId;
+use crate::id::{NodeId, ObjectId};
 use crate::job::{Job, JobState};
 use crate::kind::Kind;
 use crate::time::Timestamp;
@@ -28,6 +28,8 @@ pub struct Fact {
     /// The job was cancelled, because a condition of `after` cannot hold.
     pub is_skipped: bool,
     pub parts: Parts,
+    /// The node of the attempt that has decided the state.
+    pub node: Option<NodeId>,
     pub is_removed: bool,
     /// The job has saved a checkpoint, or has begun with one.
     pub has_checkpoint: bool,
@@ -71,6 +73,7 @@ impl Fact {
             after: BTreeMap::new(),
             is_skipped: false,
             parts: Parts::None,
+            node: None,
             is_removed: false,
             has_checkpoint: false,
             last_hour: None,
@@ -102,6 +105,7 @@ impl Fact {
             after: spec.after.iter().map(|after| (after.job, after.condition)).collect(),
             is_skipped: job.state() == JobState::Cancelled && job.stop.as_ref().is_some_and(|stop| stop.skipped),
             parts,
+            node: job.representative_attempt().map(|attempt| attempt.node_of_outcome()),
             is_removed: job.is_removed(),
             has_checkpoint: job.checkpoint().is_some() || spec.resumed_work().is_some(),
             last_hour: job.last_hour(retention),

@@ -16,10 +16,11 @@ mod rows;
 mod search;
 mod steps;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::id::ObjectId;
+use crate::id::{NodeId, ObjectId};
+use crate::job::JobState;
 
 pub use self::expiry::Keep;
 pub use self::fact::{Fact, Parts, Tasks};
@@ -77,6 +78,25 @@ impl Work {
     /// Adds a task of one of the [`arrays`](Self::arrays). Other tasks count as not created, or as expired.
     pub fn add_task(&mut self, task: Fact) {
         self.tasks.insert(task.id, task);
+    }
+
+    /// Returns the nodes on which tasks have failed and none has succeeded, those with the most failures first.
+    ///
+    /// If they outnumber the nodes with a success, the tasks themselves are probably wrong, and the list is empty.
+    pub fn failing_nodes(&self) -> Vec<NodeId> {
+        let nodes_with =
+            |state| self.tasks.values().filter(move |task| task.state == state).filter_map(|task| task.node);
+        let sound: BTreeSet<NodeId> = nodes_with(JobState::Succeeded).collect();
+        let mut failures: BTreeMap<NodeId, u32> = BTreeMap::new();
+        for node in nodes_with(JobState::Failed).filter(|node| !sound.contains(node)) {
+            *failures.entry(node).or_default() += 1;
+        }
+        if failures.len() > sound.len() {
+            return Vec::new();
+        }
+        let mut nodes: Vec<NodeId> = failures.keys().copied().collect();
+        nodes.sort_by_key(|node| std::cmp::Reverse(failures[node]));
+        nodes
     }
 
     /// The oldest is first.

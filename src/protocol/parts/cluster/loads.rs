@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use flockwork_model::id::NodeId;
-use flockwork_model::load::OtherUse;
 use flockwork_model::member::{Load, NodeInfo};
 use flockwork_model::resources::Resources;
 use flockwork_model::scale::Scale;
@@ -27,16 +26,25 @@ impl Cluster {
         self.update_census(&nodes);
     }
 
-    /// Handles the load in the answer to an offer. Of `sharing`, an answer has only the use by other programs.
+    /// Handles the load in the answer to an offer. Of `sharing`, an answer has only the use without a reservation, and the
+    /// memory gates.
     ///
     /// Single jobs that are submitted together have many owners. So the answer for one of them counts offers that are about
     /// to be withdrawn, and it hides the gossip only briefly, however large the cluster is.
     pub(crate) fn handle_answered_load(&mut self, now: Moment, node: NodeId, load: Load, is_for_task: bool) {
         let Some(member) = self.view().get(&node) else { return };
-        let other_use_in = |load: &Load| load.sharing.as_ref().map_or(OtherUse::default(), |sharing| sharing.other_use);
+        let (known, answered) = (member.info.load.sharing.as_deref(), load.sharing.as_deref());
+        let other_use = answered.map(|sharing| sharing.other_use).unwrap_or_default();
+        let gates = answered.map_or(&[][..], |sharing| &sharing.memory_gates);
+        let is_known = match known {
+            Some(known) => known.other_use == other_use && known.memory_gates == gates,
+            None => answered.is_none(),
+        };
         let mut sharing = member.info.load.sharing.clone();
-        if other_use_in(&load) != other_use_in(&member.info.load) {
-            Arc::make_mut(sharing.get_or_insert_default()).other_use = other_use_in(&load);
+        if !is_known {
+            let sharing = Arc::make_mut(sharing.get_or_insert_default());
+            sharing.other_use = other_use;
+            sharing.memory_gates = gates.to_vec();
         }
         self.hide_gossip(now, node, if is_for_task { self.scale() } else { Scale(1) });
         self.set_load(node, Load { sharing, ..load });
@@ -53,7 +61,14 @@ impl Cluster {
         let Some(member) = self.view().get(&node) else { return };
         let load = &member.info.load;
         let used = load.used.minus(&load.used.choose(need));
-        self.set_load(node, Load { used, ..load.clone() });
+        let mut load = Load { used, ..load.clone() };
+        // The job was probably behind a gate, if the node has one. Otherwise the next answer corrects this.
+        if let Some(sharing) = load.sharing.as_mut().filter(|sharing| !sharing.memory_gates.is_empty()) {
+            for gate in &mut Arc::make_mut(sharing).memory_gates {
+                gate.jobs = gate.jobs.saturating_add(1);
+            }
+        }
+        self.set_load(node, load);
     }
 
     /// Ignores the gossiped reservations of a member for as long as gossip takes in a cluster of this `scale`.

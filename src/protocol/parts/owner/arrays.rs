@@ -16,6 +16,7 @@ use super::cached_jobs::task_origins;
 use crate::arrays::{ArrayContext, ArraySteps, MEMORY_CHECK_INTERVAL, TasksToStop};
 use crate::parts::agenda::MAX_WORK_PER_STEP;
 use crate::parts::base::Base;
+use crate::pods::Pods;
 
 /// While more changed records wait for the disk, the replicas or a decision, no new tasks are created. For heavy tasks, this
 /// number is divided by their weight.
@@ -29,7 +30,7 @@ const BACKLOG_DELAY: Duration = Duration::from_millis(100);
 
 impl Owner {
     /// Runs an array whose first task is due.
-    pub(super) fn run_array(&mut self, base: &mut Base, now: Now, array: ObjectId) {
+    pub(super) fn run_array(&mut self, base: &mut Base, pods: &Pods, now: Now, array: ObjectId) {
         let records = base.replica.records();
         if !self
             .arrays
@@ -76,9 +77,16 @@ impl Owner {
         if let Some(progress) = count {
             let origins = task_origins(base, array, progress.tasks);
             let notes = if base.cluster.may_write_later_fields() { self.arrays.notes(array) } else { Notes::default() };
+            // A command that waits must get the last notes together with the end.
+            let is_last = progress.tasks.unfinished() == 0 && base.cluster.may_write_later_fields();
+            let last_notes =
+                is_last.then(|| base.dispatcher.placement_notes(&base.placement_context(pods, now), array));
             base.replica.write(&base.cluster, now, array, |record, dot| {
                 let before = record.clock.clone();
                 record.count_tasks_with_notes(dot, progress, notes);
+                if let Some(last_notes) = last_notes.filter(|_| record.clock != before) {
+                    record.set_placement_notes(dot, last_notes);
+                }
                 if origins.is_some() && record.clock != before && record.later().task_origins.is_none() {
                     record.update_later(|later| later.task_origins = origins);
                 }
@@ -93,12 +101,12 @@ impl Owner {
     }
 
     /// Runs the arrays whose tasks have changed. Returns whether there were any.
-    pub(crate) fn run_changed_arrays(&mut self, base: &mut Base, now: Now) -> bool {
+    pub(crate) fn run_changed_arrays(&mut self, base: &mut Base, pods: &Pods, now: Now) -> bool {
         let mut has_run = false;
         while let Some(array) = self.arrays.poll_changed() {
             has_run = true;
             if !base.agenda.is_exhausted() {
-                self.run_array(base, now, array);
+                self.run_array(base, pods, now, array);
             } else {
                 base.agenda.reconsider(array);
             }

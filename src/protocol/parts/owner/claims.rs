@@ -126,6 +126,8 @@ pub(super) fn write_claim(
         record.spec().queue.as_ref().map(|queue| {
             base.replica.records().queues().next_fence(&queue.name, base.cluster.clock().corrected(now).wall)
         });
+    let shares_cpus = base.cluster.may_write_later_fields()
+        && base.dispatcher.should_share_cpus(&base.placement_context(pods, now), record);
     base.dispatch(pods, now, |dispatcher, cx| dispatcher.handle_claim(cx, record, executor.node));
     base.counters.claimed += 1;
     let is_cut_off =
@@ -134,6 +136,9 @@ pub(super) fn write_claim(
         record.claim_with_majority(dot, executor, now.wall, queue_fence, majority);
         if !ranks.is_empty() {
             record.set_ranks(dot, ranks);
+        }
+        if shares_cpus {
+            record.update_attempt(dot, dot, |later| later.shares_cpus = true);
         }
         if is_cut_off {
             record.note_cut_off(dot, dot);

@@ -140,7 +140,7 @@ impl Owner {
                 if record.spec().halt.is_none() {
                     self.task_rates.add_array(job);
                 }
-                self.run_array(base, now, job);
+                self.run_array(base, pods, now, job);
             }
             OwnerAction::Confirm(claim) => self.confirm(base, now, job, claim),
             OwnerAction::Place => {

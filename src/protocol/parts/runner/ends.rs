@@ -1,6 +1,7 @@
 //! `Runner` stops pods, and writes the outcomes of attempts.
 
 use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
+use flockwork_model::crowding::MemoryKill;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::file_layers::FEW_COPIES_NOTE;
 use flockwork_model::id::{AttemptKey, Dot, ObjectId};
@@ -29,6 +30,7 @@ pub(super) struct EndedPod {
     pub(super) because: &'static str,
     pub(super) cause: Option<EndCause>,
     pub(super) file_times: Option<FileTimes>,
+    pub(super) memory_kill: Option<(MemoryKill, bool)>,
 }
 
 impl EndedPod {
@@ -47,7 +49,7 @@ impl Runner {
         self.end_pod_with_reason(base, now, key, cause, cause.reason());
     }
 
-    pub(super) fn end_pod_with_reason(
+    pub(crate) fn end_pod_with_reason(
         &mut self,
         base: &mut Base,
         now: Now,
@@ -105,7 +107,8 @@ impl Runner {
     pub(super) fn ended_pod(&self, key: AttemptKey, at: Timestamp, end: PodEnd) -> EndedPod {
         let pod = self.pods.get(key.claim);
         let (because, cause) = pod.map_or(("", None), |pod| (pod.ended_because, pod.cause));
-        EndedPod { at, end, because, cause, file_times: pod.and_then(|pod| pod.file_times) }
+        let (file_times, memory_kill) = pod.map_or((None, None), |pod| (pod.file_times, pod.memory_kill));
+        EndedPod { at, end, because, cause, file_times, memory_kill }
     }
 
     /// Frees the capacity of a pod that has ended or will not start, and writes its end.
@@ -148,7 +151,7 @@ impl Runner {
 /// Reports an attempt that was marked as lost before this node could start it.
 pub(super) fn report_not_started(base: &mut Base, now: Now, key: AttemptKey) {
     let end = PodEnd::NodeCannotStart { reason: "its node was away when it should start".to_owned() };
-    let ending = EndedPod { at: now.wall, end, because: "", cause: None, file_times: None };
+    let ending = EndedPod { at: now.wall, end, because: "", cause: None, file_times: None, memory_kill: None };
     base.replica.write(&base.cluster, now, key.job, |record, dot| {
         let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
         record.advance(key.claim, outcome);
@@ -205,6 +208,6 @@ pub(super) fn attempt_outcome(record: &Job, claim: Dot, dot: Dot, ending: EndedP
     AttemptOutcome { phase, reported_by_executor: true, dot, at, exit, reason }
 }
 
-fn with_remark(reason: &str, remark: &str) -> String {
+pub(super) fn with_remark(reason: &str, remark: &str) -> String {
     [reason, remark].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ")
 }

@@ -3,6 +3,7 @@
 mod early_claims;
 mod ends;
 mod kept_work;
+mod memory_kills;
 mod metering;
 mod ranks;
 mod reports;
@@ -76,6 +77,7 @@ impl Runner {
                     pod.cause.get_or_insert(EndCause::OutOfMemory);
                 }
             }
+            PodEvent::MachineOutOfMemory { key, shortage } => self.handle_shortage(base, now, key, shortage),
             PodEvent::Timed { key, times } => {
                 if let Some(pod) = self.pods.get_mut(key.claim) {
                     pod.file_times = Some(times);

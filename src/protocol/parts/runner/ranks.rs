@@ -173,7 +173,7 @@ impl Runner {
                             base,
                             now,
                             key,
-                            EndedPod { at: now.wall, end, because, cause, file_times: None },
+                            EndedPod { at: now.wall, end, because, cause, file_times: None, memory_kill: None },
                             PodArtifacts::default(),
                         );
                     }

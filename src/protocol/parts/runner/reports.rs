@@ -18,6 +18,7 @@ use flockwork_model::time::{Now, Timestamp};
 use super::Runner;
 use super::ends::{EndedPod, attempt_outcome, would_fail_cut_off};
 use super::kept_work::note_failed_ranks;
+use super::memory_kills::{add_kill, note_earlier_kills, starts_again};
 use super::ranks::conclude_attempt;
 use crate::effect::{Effect, OutputTails, PodArtifacts, PodReport, Rejected};
 use crate::parts::base::Base;
@@ -165,6 +166,9 @@ impl Runner {
                 .records()
                 .get(key.job)
                 .is_some_and(|held| tries_another_node(&held.record(), base.cluster.id(), base.cluster.view()));
+        // The kills of a job are counted in a later field.
+        let memory_kill = if base.cluster.may_write_later_fields() { ending.memory_kill } else { None };
+        let is_forgiven = memory_kill.is_some_and(|(kill, is_victim)| is_victim && starts_again(base, key, kill));
         // `write` changes nothing if the record is sealed or was dropped.
         let (mut has_tails, is_cut_off) = (false, would_fail_cut_off(base, key));
         let more_follow =
@@ -188,6 +192,10 @@ impl Runner {
             if moves_on {
                 outcome.phase = Phase::Returned;
             }
+            if let Some((kill, _)) = memory_kill {
+                add_kill(record, key.claim, &mut outcome, kill, is_forgiven);
+            }
+            note_earlier_kills(record, &mut outcome);
             if cause.is_some() {
                 record.update_attempt(dot, key.claim, |later| later.cause = cause);
             }

@@ -74,6 +74,9 @@ impl Runner {
                 base.replica.write(&base.cluster, now, job, |record, dot| record.note_cut_off(dot, *claim));
             }
             match executor_decides(record, *claim, attempt, base.cluster.me(), state, base.cluster.view()) {
+                ExecutorAction::Wait if state == PodState::Running && attempt.later().is_straggler => {
+                    self.return_straggler(base, now, record, AttemptKey { job, claim: *claim });
+                }
                 ExecutorAction::Wait => {
                     if attempt.is_live()
                         && attempt.claim.executor == base.cluster.me()
@@ -104,6 +107,17 @@ impl Runner {
                     self.report_lost_in_restart(base, now, key, PodArtifacts::default());
                 }
             }
+        }
+    }
+
+    /// Gives back a task for which its owner has a quicker node. A command that has started is stopped only with the user's consent.
+    fn return_straggler(&mut self, base: &mut Base, now: Now, record: &Job, key: AttemptKey) {
+        if record.spec().preemptible {
+            let reason =
+                "it was preempted, because it took much longer than the other tasks and a quicker node was free";
+            self.end_pod_with_reason(base, now, key, EndCause::Preemption, reason);
+        } else {
+            base.replica.emit(Effect::StopFetch(key));
         }
     }
 
@@ -200,11 +214,16 @@ impl Runner {
         }
         self.update_pod_timeout(base, record, claim);
         base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.handle_start(cx, record));
+        let mut submission = Arc::clone(&record.submission);
+        if attempt.later().shares_cpus {
+            let threads = base.dispatcher.threads_for(&base.placement_context(&self.pods, now), record);
+            Arc::make_mut(&mut submission).update_later(|later| later.threads = Some(threads));
+        }
         let start = PodStart {
             key,
             number: attempt.claim.number,
             fence: attempt.claim.queue_fence.map_or_else(|| attempt.fence(), Fence::of_queue),
-            submission: Arc::clone(&record.submission),
+            submission,
             checkpoint: saved.filter(|_| has_content).map(|checkpoint| checkpoint.blob),
             stored_checkpoint: match saved.filter(|_| has_content) {
                 Some(own) => own.stored,

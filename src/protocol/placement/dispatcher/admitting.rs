@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use flockwork_model::attempt::Attempt;
 use flockwork_model::bid::{Bid, Outlook};
+use flockwork_model::crowding::Program;
+use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::id::{Dot, NodeId, ObjectId};
 use flockwork_model::job::Job;
@@ -45,6 +47,9 @@ impl Dispatcher {
 
     /// The idle capacity that a job may use. Without a ticket, the capacity that is free for all.
     pub(super) fn room(&self, cx: &Context<'_>, job: Option<ObjectId>, ticket: Option<&Ticket>) -> Resources {
+        if ticket.is_some_and(|ticket| self.is_gated_here(cx, job, ticket.program)) {
+            return Resources::default();
+        }
         let room = self.holds.room(cx.now.moment, self.idle(), job, ticket);
         ticket.into_iter().fold(room, |room, ticket| ticket.usable(room, cx.me))
     }
@@ -143,8 +148,8 @@ impl Dispatcher {
     fn count_use(&mut self, cx: &Context<'_>, job: ObjectId, need: &Resources, ticket: &Ticket) {
         let since = cx.now.moment;
         self.shares.begin(since, job, &ticket.lane.person, weight_of(need, &cx.me.capacity));
-        self.occupants
-            .insert(job, Occupant { job, since, time: ticket.time(), is_preemptible: ticket.lane.preemptible });
+        let (time, is_preemptible, program) = (ticket.time(), ticket.lane.preemptible, ticket.program);
+        self.occupants.insert(job, Occupant { job, since, time, is_preemptible, program });
         self.update_forecast(cx);
     }
 
@@ -155,6 +160,17 @@ impl Dispatcher {
         }
         if let Some(time) = run_time(attempt) {
             self.short_jobs.handle_end(now, time);
+            self.last_end = now;
+            let has_gates = self.memory_gates.programs().next().is_some();
+            let has_met_kill =
+                attempt.later().memory_kill.is_some() || attempt.end_cause() == Some(EndCause::OutOfMemory);
+            if has_gates
+                && !has_met_kill
+                && let Some(program) = Program::of(record)
+            {
+                let peak_bytes = attempt.usage.as_ref().and_then(|usage| usage.peak_memory_bytes);
+                self.memory_gates.handle_end(now, program, peak_bytes.unwrap_or(0), time);
+            }
         }
     }
 
@@ -162,6 +178,9 @@ impl Dispatcher {
     pub(crate) fn end_use(&mut self, now: Moment, job: ObjectId) {
         self.shares.end(now, job);
         self.occupants.remove(&job);
+        if self.own_use.remove(job) {
+            self.other_use.handle_excess(self.own_use.excess_cpu_permille());
+        }
     }
 
     /// The jobs whose capacity a waiting job with this ticket can expect.
@@ -172,7 +191,7 @@ impl Dispatcher {
     /// The jobs that have capacity, as a waiting job with this ticket sees them.
     fn all_occupants(&self, cx: &Context<'_>, ticket: &Ticket) -> Vec<(Occupant, Resources)> {
         let seen = |(job, part): (ObjectId, &Resources)| {
-            let unknown = Occupant { job, since: cx.now.moment, time: None, is_preemptible: false };
+            let unknown = Occupant { job, since: cx.now.moment, time: None, is_preemptible: false, program: None };
             let mut occupant = self.occupants.get(&job).copied().unwrap_or(unknown);
             occupant.is_preemptible &= !ticket.lane.preemptible;
             (occupant, ticket.usable(self.without_withheld(part.clone()), cx.me))

@@ -13,11 +13,12 @@ use flockwork_model::job::JobState;
 use flockwork_model::load::{Amounts, NodeLoad, Share};
 use flockwork_model::member::MemberState;
 use flockwork_model::resources::Resources;
+use flockwork_model::stored::Disk;
 
 use super::{Context, Dispatcher};
 use crate::placement::choices::{Choice, Reason};
 use crate::placement::rented::is_rented;
-use crate::placement::scheduler::JobClass;
+use crate::placement::scheduler::{JobClass, Scheduler};
 use crate::placement::spread::{self, Candidate};
 use crate::sabotage::Bug;
 
@@ -127,22 +128,12 @@ impl Dispatcher {
     /// Whether more such jobs could start than slots are free. Then the order of the nodes does not matter, and to fill one
     /// after the other lets the jobs share messages and commits.
     fn fills_all_slots(&self, cx: &Context<'_>, job: ObjectId, class: &JobClass) -> bool {
-        let uncreated = self.uncreated_tasks.get(&job.without_task_number()).map_or(0, |(_, tasks)| *tasks);
+        let uncreated = self.array_of(job).map_or(0, |array| array.uncreated);
         let jobs = self.scheduler.jobs_of(class) + uncreated as usize;
         // The census may still count jobs that have ended, so one job alone always compares the nodes.
         let open = self.scheduler.open_slots(cx.census);
         let fills = |jobs: usize| jobs > 1 && jobs as u64 * u64::from(class.shape.need.slots) > open;
         fills(jobs) && class.queue.as_ref().is_none_or(|queue| fills(self.free_places(cx, queue)))
-    }
-
-    /// Notes how many tasks of an array could start now, but do not exist yet.
-    pub(crate) fn expect_tasks(&mut self, array: ObjectId, tasks: u32) {
-        let key = array.of_task(0).without_task_number();
-        if tasks > 0 {
-            self.uncreated_tasks.insert(key, (array, tasks));
-        } else {
-            self.uncreated_tasks.remove(&key);
-        }
     }
 
     /// Searches the other nodes for one that `fits` and beats `best`: the least loaded with the job, or else any that has the memory.
@@ -268,7 +259,7 @@ impl Dispatcher {
         Some(rate(cx, node, self.load_of(cx, node)?, need))
     }
 
-    fn load_of(&self, cx: &Context<'_>, node: NodeId) -> Option<NodeLoad> {
+    pub(super) fn load_of(&self, cx: &Context<'_>, node: NodeId) -> Option<NodeLoad> {
         if node != cx.me.node {
             return Some(self.scheduler.load_on(cx.view.get(&node)?));
         }
@@ -297,68 +288,58 @@ impl Dispatcher {
 
     /// Whether a waiting job may start on `node` if that has room: the node fits, is not avoided, and has the memory.
     pub(super) fn may_run_on(&self, cx: &Context<'_>, job: ObjectId, node: NodeId) -> bool {
-        self.scheduler.may_run_on(cx.now.moment, job, node, cx.view)
-            && !self.waits_for_memory(cx, job, || self.load_of(cx, node))
+        self.is_suitable(cx, job, node) && !self.waits_for_memory(cx, job, || self.load_of(cx, node))
     }
 
     /// Like [`may_run_on`](Self::may_run_on), for the time when the jobs on the node have ended.
     pub(super) fn may_run_later_on(&self, cx: &Context<'_>, job: ObjectId, node: NodeId) -> bool {
-        self.scheduler.may_run_on(cx.now.moment, job, node, cx.view)
+        self.is_suitable(cx, job, node)
             && !self.waits_for_memory(cx, job, || Some(self.load_of(cx, node)?.without_jobs()))
     }
 
-    fn waits_for_memory(&self, cx: &Context<'_>, job: ObjectId, load: impl FnOnce() -> Option<NodeLoad>) -> bool {
-        let Some(need) = self.scheduler.class_of(job).map(|class| &class.shape.need) else { return false };
-        if need.memory.bytes == 0 || !load().is_some_and(|load| load.lacks_memory_for(need.into())) {
-            return false;
-        }
-        let Some(held) = cx.records.get(job) else { return false };
-        let has_waited = |time| self.scheduler.has_waited(cx.now.moment, job, time);
-        let is_placed = |task| self.scheduler.class_of_offer(task).is_some() || is_running(cx, task);
-        self.memory_waits.must_wait(cx.now.moment, &held.record(), has_waited, is_placed)
+    fn is_suitable(&self, cx: &Context<'_>, job: ObjectId, node: NodeId) -> bool {
+        self.scheduler.may_run_on(cx.now.moment, job, node, cx.view)
+            && !self.is_gated(cx, job, node)
+            && !self.is_too_slow(cx, job, node)
     }
 
-    /// The nodes with room that a waiting task leaves out, because other programs have taken their memory.
-    pub(super) fn nodes_without_memory(&self, cx: &Context<'_>, job: ObjectId) -> Vec<NodeId> {
-        let Some(class) = self.scheduler.class_of(job).filter(|class| class.shape.need.memory.bytes > 0) else {
+    /// The nodes with room for a waiting job, on which it may not start for a `reason`.
+    pub(super) fn nodes_left_out(
+        &self,
+        cx: &Context<'_>,
+        job: ObjectId,
+        reason: impl Fn(NodeId) -> bool,
+    ) -> Vec<NodeId> {
+        let Some(class) = self.scheduler.class_of(job) else { return Vec::new() };
+        // Other jobs leave out no node, and should not cost a look at each.
+        if class.shape.need.memory.bytes == 0 && !class.may_avoid_nodes() {
             return Vec::new();
-        };
+        }
         let with_room = cx
             .view
             .values()
             .filter(|member| class.shape.fits(member) && self.scheduler.free_on(member).fits(&class.shape.need));
-        let nodes = with_room.map(|member| member.info.node);
-        nodes.filter(|node| self.waits_for_memory(cx, job, || self.load_of(cx, *node))).collect()
+        with_room.map(|member| member.info.node).filter(|node| reason(*node)).collect()
     }
 
     /// Remembers the choice for an offer or an early claim.
     pub(super) fn note_choice(&mut self, cx: &Context<'_>, job: ObjectId, need: &Resources, choice: Choice) {
         self.choices.handle_offer(cx.now.moment, job, choice);
-        if need.memory.bytes > 0 && is_task(cx, job) {
-            self.memory_waits.handle_offer(cx.now.moment, job, !choice.candidate.lacks_memory);
-        }
-    }
-
-    /// Forgets old jobs and arrays, and lets tasks try again that may have waited for memory.
-    pub(super) fn review_choices(&mut self, cx: &Context<'_>) {
-        let is_placed = |job| self.scheduler.class_of_offer(job).is_some() || is_running(cx, job);
-        self.choices.prune(is_placed);
-        self.uncreated_tasks.retain(|_, (array, _)| cx.records.task_counts(*array).unfinished() > 0);
-        if self.memory_waits.review(is_placed) {
-            self.wake();
+        if need.memory.bytes > 0
+            && let Some(array) = self.arrays.get_mut(&job.without_task_number())
+        {
+            let Candidate { node, lacks_memory, .. } = choice.candidate;
+            array.memory_waits.handle_offer(cx.now.moment, job, node, !lacks_memory);
         }
     }
 }
 
-/// A suspect may never answer, and a rented node should become idle. So both count as full.
+/// A suspect may never answer, a rented node should become idle, and a nearly full disk fails jobs. So all these count as full.
 fn rate(cx: &Context<'_>, node: NodeId, load: NodeLoad, need: Amounts) -> Candidate {
     let mut candidate = Candidate::new(node, load, need);
-    if node != cx.me.node
-        && cx
-            .view
-            .get(&node)
-            .is_some_and(|member| member.state != MemberState::Alive || is_rented(&member.info, cx.census))
-    {
+    let Some(member) = cx.view.get(&node) else { return candidate };
+    let is_spared = node != cx.me.node && (member.state != MemberState::Alive || is_rented(&member.info, cx.census));
+    if is_spared || Disk::of(member).is_some_and(Disk::is_nearly_full) {
         candidate.load = candidate.load + Share::FULL;
     }
     candidate
@@ -373,6 +354,7 @@ fn is_task(cx: &Context<'_>, job: ObjectId) -> bool {
     cx.records.get(job).is_some_and(|held| held.summary.is_task())
 }
 
-fn is_running(cx: &Context<'_>, job: ObjectId) -> bool {
-    cx.records.get(job).is_some_and(|held| held.state() == JobState::Running)
+/// Whether a job is offered to a node, or runs.
+pub(super) fn is_placed(scheduler: &Scheduler, cx: &Context<'_>, job: ObjectId) -> bool {
+    scheduler.class_of_offer(job).is_some() || cx.records.get(job).is_some_and(|held| held.state() == JobState::Running)
 }

@@ -37,6 +37,7 @@ impl Dispatcher {
         let name = |node: NodeId| view.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone());
         let mut sentences = Vec::from_iter(Self::explain_preemption(record, name));
         sentences.extend(self.explain_choice(cx, record, name));
+        sentences.extend(self.placement_notes(cx, record.id).into_iter().map(|note| note.text));
         let tasks = record.has_tasks().then(|| cx.records.open_tasks(record.id)).into_iter().flatten();
         let waiting = [record.id].into_iter().chain(tasks).find_map(|job| Some((job, self.scheduler.ticket_of(job)?)));
         let Some((job, ticket)) = waiting else { return sentences };
@@ -64,12 +65,14 @@ impl Dispatcher {
         }
         let avoided = names(self.scheduler.avoided_nodes(cx.now.moment, job, view));
         sentences.extend(
-            avoided
-                .map(|nodes| format!("it avoids {nodes}, where it or others of its submit have failed or were lost")),
+            avoided.map(|nodes| {
+                format!("it avoids {nodes}, where it or related jobs have failed, were lost or were slow")
+            }),
         );
-        if let Some(nodes) = names(self.nodes_without_memory(cx, job)) {
-            sentences
-                .push(format!("it waits for the end of other tasks, because other programs use the memory of {nodes}"));
+        if let Some(why) = self.describe_memory_wait(cx, job)
+            && !sentences.iter().any(|sentence| sentence.ends_with(&why))
+        {
+            sentences.push(format!("it waits for the end of other jobs, because {why}"));
         }
         // Only jobs that can run on one of the same nodes compete with this one.
         let shape = Shape::of_job(record);

@@ -6,18 +6,23 @@
 //! | `choosing` | owner | to which nodes a job is offered. This node may be one of them |
 //! | `locality` | owner | which node has the large inputs of a job |
 //! | `holding` | owner | which nodes hold capacity for a job that fits nowhere, and for how long |
+//! | `arrays` | owner | what follows from the times of an array's tasks, and from the memory that they need |
+//! | `gating` | executor | how many jobs of one program run after the machine has run out of memory |
 //! | `admitting` | executor | whether an offer is accepted, and for which job capacity is held |
 //! | `pulling` | executor | which owner is asked for work |
 //! | `preempting` | both | which preemptible jobs give way |
-//! | `reporting`, `explaining` | both | what other nodes and users are told |
+//! | `reporting`, `explaining`, `noting` | both | what other nodes and users are told |
 //!
 //! The caller carries out all [`Action`]s after each input. `docs/guide/scheduling.md` describes the result.
 
 mod admitting;
+mod arrays;
 mod choosing;
 mod explaining;
+mod gating;
 mod holding;
 mod locality;
+mod noting;
 mod offering;
 mod preempting;
 mod pulling;
@@ -29,6 +34,7 @@ use std::time::Duration;
 use flockwork_model::bid::Bid;
 use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::member::{ClusterView, NodeInfo};
+use flockwork_model::placement_notes::PlacementNote;
 use flockwork_model::resources::Resources;
 use flockwork_model::ring::Placement;
 use flockwork_model::sharing::{EXACT_RANKS_LEVEL, Sharing, Ticket};
@@ -42,9 +48,10 @@ use crate::placement::declined_owners::DeclinedOwners;
 use crate::placement::failing_nodes::Streak;
 use crate::placement::forecast::Occupant;
 use crate::placement::holds::Holds;
-use crate::placement::memory_waits::MemoryWaits;
+use crate::placement::memory_gates::MemoryGates;
 use crate::placement::order::{Haste, OtherOwners};
 use crate::placement::other_use::OtherUseFilter;
+use crate::placement::own_use::OwnUse;
 use crate::placement::preemption::PreemptionRequests;
 use crate::placement::rented::ScalingRequests;
 use crate::placement::reservations::Reservations;
@@ -60,6 +67,7 @@ use flockwork_model::scale::Scale;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
+use self::arrays::OwnedArray;
 use self::holding::HoldRequest;
 use self::locality::Producer;
 use self::reporting::Report;
@@ -93,16 +101,21 @@ pub(crate) enum Action {
     /// The node will release these resources, because an offer was withdrawn.
     Freed(NodeId, Box<Resources>),
     Preempt(AttemptKey),
+    /// The caller stops this preemptible pod, because the machine swaps.
+    Relieve(AttemptKey),
+    /// The caller marks the attempt as a [straggler](flockwork_model::later::LaterAttempt::is_straggler).
+    MarkStraggler(AttemptKey),
+    /// The caller stores these notes in the record of an array.
+    Note(ObjectId, Vec<PlacementNote>),
 }
 
 #[derive(Debug)]
 pub(crate) struct Dispatcher {
     scheduler: Scheduler,
     choices: Choices,
-    memory_waits: MemoryWaits,
     short_jobs: ShortJobs,
-    /// Arrays with the number of their tasks that could start now if they existed, by the common part of the tasks' ids.
-    uncreated_tasks: BTreeMap<u128, (ObjectId, u32)>,
+    /// By the common part of the ids of their tasks.
+    arrays: BTreeMap<u128, OwnedArray>,
     producers: BTreeMap<ObjectId, Producer>,
     hold_requests: BTreeMap<ObjectId, HoldRequest>,
     preemption_requests: PreemptionRequests,
@@ -112,6 +125,10 @@ pub(crate) struct Dispatcher {
     withheld_gpus: WithheldGpus,
     disk: Option<Disk>,
     other_use: OtherUseFilter,
+    own_use: OwnUse,
+    memory_gates: MemoryGates,
+    /// When a pod of this node last ended.
+    last_end: Moment,
     scaling_requests: ScalingRequests,
     gpu_failures: Streak,
     holds: Holds,
@@ -141,9 +158,8 @@ impl Dispatcher {
         Self {
             scheduler: Scheduler::default(),
             choices: Choices::default(),
-            memory_waits: MemoryWaits::default(),
             short_jobs: ShortJobs::default(),
-            uncreated_tasks: BTreeMap::new(),
+            arrays: BTreeMap::new(),
             producers: BTreeMap::new(),
             hold_requests: BTreeMap::new(),
             preemption_requests: PreemptionRequests::default(),
@@ -152,6 +168,9 @@ impl Dispatcher {
             withheld_gpus: WithheldGpus::default(),
             disk: None,
             other_use: OtherUseFilter::default(),
+            own_use: OwnUse::default(),
+            memory_gates: MemoryGates::default(),
+            last_end: now.moment,
             scaling_requests: ScalingRequests::default(),
             gpu_failures: Streak::default(),
             holds: Holds::default(),
@@ -322,7 +341,8 @@ impl Dispatcher {
         self.scheduler.is_due |= self.holds.expire(now);
         self.scheduler.review(now, cx.view);
         self.review_full_queues(cx);
-        self.review_choices(cx);
+        self.choices.prune(|job| choosing::is_placed(&self.scheduler, cx, job));
+        self.review_arrays(cx);
         self.update_forecast(cx);
         let heads = self.update_heads(cx);
         self.update_bid(cx);

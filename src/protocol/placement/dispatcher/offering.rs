@@ -36,6 +36,7 @@ impl Dispatcher {
     pub(crate) fn forget(&mut self, me: NodeId, job: ObjectId) {
         self.hold_requests.remove(&job);
         self.forget_producer(job);
+        self.arrays.remove(&super::arrays::key_of(job));
         for node in self.scheduler.forget(job) {
             if node == me {
                 self.reservations.cancel(job);
@@ -53,6 +54,8 @@ impl Dispatcher {
             && let Some(candidate) = self.candidate(cx, node, (&need).into())
         {
             self.note_choice(cx, record.id, &need, Choice { candidate, reason: Reason::EarlyClaim });
+        } else if let Some(array) = self.arrays.get_mut(&record.id.without_task_number()) {
+            array.times.handle_claim(cx.now.moment, record.id, node);
         }
         self.choices.handle_claim(record.id);
         self.scheduler.handle_claim(cx.now.moment, record, node);
@@ -68,6 +71,7 @@ impl Dispatcher {
     /// Handles a changed record without a live attempt. Returns the jobs to enqueue again.
     pub(crate) fn handle_rest(&mut self, now: Moment, record: &Job) -> Vec<ObjectId> {
         record.spec().queue.iter().for_each(|queue| self.scheduler.handle_free_place(&queue.name));
+        self.handle_task_end(now, record);
         self.scheduler.handle_end(now, record.id, record.last_attempt())
     }
 
@@ -118,9 +122,8 @@ impl Dispatcher {
         most: u32,
     ) -> bool {
         let mut has_offered = false;
-        for (job, _) in
-            self.scheduler.jobs_for(cx.now.moment, node, free.clone(), cx.view, until).into_iter().take(most as usize)
-        {
+        let jobs = self.scheduler.jobs_where(node, free.clone(), cx.view, until, |job| self.may_run_on(cx, job, node));
+        for (job, _) in jobs.into_iter().take(most as usize) {
             // A failing node gets one job at a time.
             has_offered |= self.may_run_on(cx, job, node) && self.offer_on_request(cx, job, node, &free);
         }
@@ -149,7 +152,8 @@ impl Dispatcher {
     /// Every start but an early claim passes here. Returns `false` if the job must wait for its queue.
     fn offer(&mut self, cx: &Context<'_>, job: ObjectId, Chosen { mut nodes, choice }: Chosen) -> bool {
         let Some(need) = self.scheduler.need_of(job).filter(|_| self.has_place_in_queue(cx, job)) else { return false };
-        let (ticket, me) = (self.scheduler.ticket_of(job), cx.me.node);
+        let (program, me) = (self.scheduler.program_of(job), cx.me.node);
+        let ticket = self.scheduler.ticket_of(job).map(|ticket| Ticket { program, ..ticket });
         self.note_choice(cx, job, &need, choice);
         self.scheduler.offer(cx.now.moment, job, nodes.clone());
         if nodes == [me] {

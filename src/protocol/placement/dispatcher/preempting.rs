@@ -19,7 +19,7 @@ const MAX_OPEN_REQUESTS: usize = 256;
 
 impl Dispatcher {
     /// The preemptible pods that have had their minimum run time, with their capacity. Some may be ending already.
-    fn preemptible_pods<'a>(
+    pub(super) fn preemptible_pods<'a>(
         &'a self,
         cx: &'a Context<'a>,
     ) -> impl Iterator<Item = (AttemptKey, &'a Pod, &'a Resources)> {

@@ -10,7 +10,6 @@ use std::time::Duration;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::load::OtherUse;
 use flockwork_model::member::Load;
-use flockwork_model::resources::Resources;
 use flockwork_model::stored::Disk;
 use flockwork_model::time::{Moment, Timestamp};
 
@@ -42,10 +41,6 @@ impl Dispatcher {
         self.disk = self.disk.filter(|known| !known.differs_from(disk)).or(Some(disk));
     }
 
-    pub(crate) fn handle_other_use(&mut self, measured: OtherUse, capacity: &Resources) {
-        self.other_use.handle_measurement(measured, capacity.memory.bytes);
-    }
-
     pub(crate) fn handle_scaling_request(&mut self, now: Moment) {
         self.scaling_requests.handle_request(now);
     }
@@ -74,8 +69,9 @@ impl Dispatcher {
     /// Returns the load for the answer to an offer.
     pub(super) fn load_to_answer(&self, cx: &Context<'_>) -> Load {
         let (mut load, other_use) = (self.load(cx), self.other_use.present());
-        if other_use != OtherUse::default() {
-            load.sharing = Some(Arc::new(Sharing { other_use, ..Sharing::default() }));
+        let memory_gates = self.gates_to_report(cx);
+        if other_use != OtherUse::default() || !memory_gates.is_empty() {
+            load.sharing = Some(Arc::new(Sharing { other_use, memory_gates, ..Sharing::default() }));
         }
         load
     }
@@ -97,7 +93,9 @@ impl Dispatcher {
         let complete = |(_, job, head)| {
             let is_passive = self.hold_requests.get(&job).is_some_and(|request| request.is_pausing(cx.now.moment));
             let mut avoids = self.scheduler.avoided_nodes(cx.now.moment, job, cx.view);
-            avoids.extend(self.nodes_without_memory(cx, job));
+            avoids.extend(self.nodes_left_out(cx, job, |node| {
+                self.is_too_slow(cx, job, node) || self.waits_for_memory(cx, job, || self.load_of(cx, node))
+            }));
             avoids.truncate(MAX_AVOIDED_NODES);
             (job, Head { is_passive, avoids, ..head })
         };
@@ -158,6 +156,7 @@ impl Dispatcher {
             }
         }
         sharing.disk = self.disk;
+        sharing.memory_gates = self.gates_to_report(cx);
         sharing.other_use =
             self.other_use.poll_gossip(cx.now.moment, scale.pace(UPDATE_INTERVAL), cx.me.capacity.memory.bytes);
         sharing.has_autoscaler = self.scaling_requests.has_autoscaler(cx.now.moment);

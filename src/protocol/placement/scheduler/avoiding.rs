@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flockwork_model::attempt::{Attempt, Phase, REJECTED_CONTAINER_PREFIX};
+use flockwork_model::crowding::{Program, has_more_room};
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{Job, JobState};
-use flockwork_model::member::ClusterView;
+use flockwork_model::member::{ClusterView, NodeInfo};
 use flockwork_model::shape::Shape;
 use flockwork_model::time::Moment;
 
@@ -21,7 +22,7 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 const PATIENCE_AFTER_FAILED_START: Duration = Duration::from_secs(2);
 /// How long such an array waits for a busy node that has tried none of its tasks. All of them would fail otherwise.
 pub(crate) const UNTRIED_NODE_TIMEOUT: Duration = Duration::from_mins(10);
-/// How long a job waits before it runs on a node that keeps crashing.
+/// How long a job waits before it runs on a node that keeps crashing, or that its [`Preference`] excludes.
 const PATIENCE_AFTER_LOSSES: Duration = Duration::from_secs(3_600);
 /// On how many nodes a program may fail to start without using a retry.
 const MAX_FREE_STARTS: usize = 2;
@@ -54,6 +55,30 @@ impl Avoidance {
     }
 }
 
+/// The nodes on which a job would probably fail, as its record says.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Preference {
+    /// The run that the job retries has only failed on these nodes.
+    avoided_nodes: Vec<NodeId>,
+    /// The job has run out of this much memory, although it was alone.
+    too_few_bytes: Option<u64>,
+}
+
+impl Preference {
+    pub(super) fn of(record: &Job) -> Self {
+        let too_few_bytes = record.memory_kills().filter(|kill| kill.was_alone()).map(|kill| kill.room_bytes).max();
+        Self { avoided_nodes: record.spec().later().avoided_nodes.clone(), too_few_bytes }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.avoided_nodes.is_empty() && self.too_few_bytes.is_none()
+    }
+
+    fn excludes(&self, node: &NodeInfo) -> bool {
+        self.avoided_nodes.contains(&node.node) || self.too_few_bytes.is_some_and(|bytes| !has_more_room(node, bytes))
+    }
+}
+
 fn is_rejected_container(attempt: &Attempt) -> bool {
     attempt.has_failed_to_start() && attempt.outcome.reason.starts_with(REJECTED_CONTAINER_PREFIX)
 }
@@ -71,8 +96,11 @@ pub(crate) fn tries_another_node(record: &Job, node: NodeId, view: &ClusterView)
 }
 
 impl JobClass {
-    pub(super) fn may_avoid_nodes(&self) -> bool {
-        !self.unsuitable.is_empty() || self.failing_group.is_some()
+    pub(crate) fn may_avoid_nodes(&self) -> bool {
+        !self.unsuitable.is_empty()
+            || !self.preference.is_empty()
+            || self.own_group.is_some()
+            || self.ticket.program.is_some()
     }
 }
 
@@ -82,7 +110,12 @@ impl Scheduler {
         let Some(waiting) = self.waiting.get(&job) else { return false };
         let (class, group) = (&waiting.class, waiting.group);
         let fits = |node: &NodeId| view.get(node).is_some_and(|member| class.shape.fits_rank(class.width(), member));
+        let waited = now.since(waiting.due_since.moment());
+        let has_preference = !class.preference.is_empty() && waited < PATIENCE_AFTER_LOSSES;
         let avoids = |node: NodeId| {
+            if has_preference && view.get(&node).is_some_and(|member| class.preference.excludes(&member.info)) {
+                return true;
+            }
             if !class.unsuitable.contains(&node) {
                 return self.failing.is_paused(now, group, node);
             }
@@ -95,7 +128,7 @@ impl Scheduler {
                 Avoidance::Failures => PATIENCE,
                 Avoidance::Losses => PATIENCE_AFTER_LOSSES,
             };
-            now.since(waiting.due_since.moment()) < patience
+            waited < patience
         };
         fits(&node)
             && (!avoids(node)
@@ -126,6 +159,37 @@ impl Scheduler {
     /// Whether the last job of this job's group has failed on `node`, while the group works elsewhere.
     pub(crate) fn doubts(&self, job: ObjectId, node: NodeId) -> bool {
         self.waiting.get(&job).is_some_and(|waiting| self.failing.is_doubtful(waiting.group, node))
+    }
+
+    /// The nodes that are clearly the cause of the failures of an array's tasks.
+    pub(crate) fn failing_nodes(&self, now: Moment, array: ObjectId) -> Vec<NodeId> {
+        self.failing.proven_nodes(now, Group::of_array(array)).collect()
+    }
+
+    /// The waiting task of an array with the lowest number.
+    pub(crate) fn first_task_of(&self, array: ObjectId) -> Option<ObjectId> {
+        self.waiting.range(array.of_task(0)..=array.of_task(u32::MAX)).next().map(|(task, _)| *task)
+    }
+
+    pub(crate) fn program_of(&self, job: ObjectId) -> Option<Program> {
+        self.waiting.get(&job)?.program
+    }
+
+    /// Sets the arrays that have a slow node, and the programs that have a memory gate. Returns the jobs to enqueue again,
+    /// because they now need a class of their own.
+    pub(crate) fn set_apart(&mut self, arrays: &[ObjectId], programs: BTreeSet<Program>) -> Vec<ObjectId> {
+        let groups: BTreeSet<Group> = arrays.iter().copied().map(Group::of_array).collect();
+        let has_news = !groups.is_subset(&self.slow_groups) || !programs.is_subset(&self.gated_programs);
+        self.slow_groups = groups;
+        self.gated_programs = programs;
+        if !has_news {
+            return Vec::new();
+        }
+        let needs_class = |WaitingJob { group, program, class, .. }: &WaitingJob| {
+            let is_gated = program.is_some_and(|program| self.gated_programs.contains(&program));
+            is_gated && class.ticket.program.is_none() || self.slow_groups.contains(group) && class.own_group.is_none()
+        };
+        self.waiting.iter().filter(|(_, waiting)| needs_class(waiting)).map(|(job, _)| *job).collect()
     }
 
     /// Removes a job that is claimed for `node`.

@@ -62,6 +62,11 @@ impl Scheduler {
         self.offers.sum_unanswered_by(node).slots > 0
     }
 
+    /// The number of offers that a node has yet to answer.
+    pub(crate) fn unanswered_by(&self, node: NodeId) -> usize {
+        self.offers.unanswered_by(node).count()
+    }
+
     pub(crate) fn class_of_offer(&self, job: ObjectId) -> Option<&JobClass> {
         self.offers.get(job).map(|offer| &*offer.class)
     }

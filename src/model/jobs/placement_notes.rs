@@ -1,0 +1,64 @@
+//! `PlacementNote` tells users what the owner of an array has learnt from its tasks.
+//!
+//! The owner stores the notes in the record of the array. So they outlast the array, and waiting commands get them with its counts.
+
+use crdts::CmRDT;
+use serde::{Deserialize, Serialize};
+
+use crate::id::Dot;
+use crate::job::Job;
+
+/// A node has run out of memory, and runs fewer tasks.
+pub const OUT_OF_MEMORY: &str = "out_of_memory";
+/// Tasks wait for memory now.
+pub const MEMORY_WAIT: &str = "memory_wait";
+pub const FAILING_NODE: &str = "failing_node";
+pub const SLOW_NODE: &str = "slow_node";
+/// A task that still runs has taken much longer than the others.
+pub const SLOW_TASK: &str = "slow_task";
+
+/// Begins the advice at the end of a note about memory. `parallel` has no such option, and leaves it out.
+pub const MEM_ADVICE_START: &str = ". With --mem ";
+
+/// A fact that the cluster has learnt from the tasks of an array.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct PlacementNote {
+    /// One of `out_of_memory`, `failing_node` and `slow_node`, which stay, or `memory_wait` and `slow_task`, which end with
+    /// their cause. Later versions may add kinds.
+    pub kind: String,
+    /// The note, for people.
+    pub text: String,
+}
+
+impl PlacementNote {
+    pub fn new(kind: &str, text: String) -> Self {
+        Self { kind: kind.to_owned(), text }
+    }
+
+    fn stays(&self) -> bool {
+        [OUT_OF_MEMORY, FAILING_NODE, SLOW_NODE].contains(&self.kind.as_str())
+    }
+}
+
+impl Job {
+    #[doc(hidden)]
+    pub fn placement_notes(&self) -> &[PlacementNote] {
+        self.later().placement_notes.as_ref().map_or(&[], |(_, notes)| notes)
+    }
+
+    /// Stores the present notes of an array. Earlier notes of a lasting kind stay, because a new owner does not know them.
+    #[doc(hidden)]
+    pub fn set_placement_notes(&mut self, dot: Dot, mut notes: Vec<PlacementNote>) {
+        for earlier in self.placement_notes().iter().filter(|note| note.stays()) {
+            if notes.iter().all(|note| note.kind != earlier.kind) {
+                notes.push(earlier.clone());
+            }
+        }
+        notes.sort_by(|one, other| one.kind.cmp(&other.kind));
+        if notes != self.placement_notes() && !self.is_final() {
+            let changes = self.later().placement_notes.as_ref().map_or(0, |(changes, _)| *changes);
+            self.update_later(|later| later.placement_notes = Some((changes.saturating_add(1), notes)));
+            self.clock.apply(dot.into());
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! `Runner` lets a job start again if the kernel has killed it because the cluster had started too much beside it.
+//!
+//! - A command that has exited by itself is never repeated here, even if it failed because a child was killed.
+//! - A job that died alone starts again only if another node has clearly more memory. So a job that fits nowhere fails at once.
+//! - Like the loss of a node, a kill uses no retry, and `lost_limit` bounds how often it is forgiven.
+
+use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
+use flockwork_model::crowding::{MemoryKill, has_more_room};
+use flockwork_model::id::{AttemptKey, Dot};
+use flockwork_model::job::Job;
+use flockwork_model::notes::{MEM_ADVICE, STARTED_AGAIN};
+use flockwork_model::pod::Shortage;
+use flockwork_model::shape::Shape;
+use flockwork_model::time::Now;
+
+use super::Runner;
+use super::ends::with_remark;
+use crate::parts::base::Base;
+use crate::sabotage::Bug;
+
+impl Runner {
+    pub(super) fn handle_shortage(&mut self, base: &mut Base, now: Now, key: AttemptKey, shortage: Shortage) {
+        let Some(record) = base.replica.records().get(key.job).map(|held| held.record()) else { return };
+        let kill =
+            base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.handle_shortage(cx, key, &record, shortage));
+        let is_victim = shortage.is_victim || base.cluster.has_bug(Bug::RepeatExitAfterKill);
+        if let Some(pod) = self.pods.get_mut(key.claim) {
+            pod.memory_kill = kill.map(|kill| (kill, is_victim));
+        }
+    }
+}
+
+/// Whether the job of a victim gets another attempt without a retry.
+pub(super) fn starts_again(base: &Base, key: AttemptKey, kill: MemoryKill) -> bool {
+    let Some(record) = base.replica.records().get(key.job).map(|held| held.record()) else { return false };
+    let (spec, shape) = (record.spec(), Shape::of_job(&record));
+    let has_attempts_left = record.memory_kills().count() < spec.lost_limit as usize && !spec.terminal;
+    let is_wanted = record.stop.is_none() && !record.state().is_terminal() && !record.is_superseded(key.claim);
+    let mut others = base.cluster.view().values().filter(|member| member.info.node != base.cluster.id());
+    let may_fit =
+        !kill.was_alone() || others.any(|member| shape.fits(member) && has_more_room(&member.info, kill.room_bytes));
+    has_attempts_left && is_wanted && may_fit
+}
+
+/// Adds a kill to the outcome of an attempt. `is_forgiven` comes from [`starts_again`].
+pub(super) fn add_kill(
+    record: &mut Job,
+    claim: Dot,
+    outcome: &mut AttemptOutcome,
+    kill: MemoryKill,
+    is_forgiven: bool,
+) {
+    let is_final_code = matches!(outcome.exit, Some(Exit::Code(code)) if record.spec().no_retry_on.contains(&code));
+    if is_forgiven && outcome.phase == Phase::Failed && !is_final_code {
+        outcome.phase = Phase::Returned;
+        let why = if kill.was_alone() { "another node has more memory" } else { "other jobs ran beside it" };
+        outcome.reason = with_remark(&outcome.reason, &format!("{why}, so it starts again without using a retry"));
+    }
+    // A job with several tasks has returned itself.
+    if outcome.phase == Phase::Returned {
+        record.update_attempt(outcome.dot, claim, |later| later.memory_kill = Some(kill));
+    }
+}
+
+/// Tells the user of a job that has succeeded in the end how to avoid the lost time.
+pub(super) fn note_earlier_kills(record: &Job, outcome: &mut AttemptOutcome) {
+    if outcome.phase == Phase::Succeeded && record.memory_kills().next().is_some() {
+        let advice = if record.spec().memory.bytes == 0 { MEM_ADVICE } else { "" };
+        outcome.reason = with_remark(&outcome.reason, &format!("{STARTED_AGAIN}{advice}"));
+    }
+}
