@@ -26,7 +26,7 @@ use crate::http::patience::Patient;
 use crate::jobs::views::submitted_view;
 use crate::limits::turns::Work;
 use flockwork_model::dependency::{Condition, Dependency};
-use flockwork_model::features::{WORK_LEVEL, lowest_level_of_all};
+use flockwork_model::features::{AVOIDED_NODES_LEVEL, WORK_LEVEL, lowest_level_of_all};
 use flockwork_model::flow::Step;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
 use flockwork_model::job::JobState;
@@ -36,6 +36,7 @@ use flockwork_model::member::ClusterView;
 use flockwork_model::request::{ErrorCode, JobDraft, RequestError, Submitted};
 use flockwork_model::schedule::PLANNED_AT;
 use flockwork_model::shape::Shape;
+use flockwork_model::sharing::MAX_AVOIDED_NODES;
 use flockwork_model::spec::Spec;
 use flockwork_views::{BulkView, ErrorBody, OutcomeView, SubmittedView};
 
@@ -198,6 +199,7 @@ pub(super) async fn retry_draft(
         }));
     }
     let mut spec = with_key(Spec { key: None, hold: false, ..old.current_spec().into_owned() }, key(old.id))?;
+    spec.set_avoided_nodes(&[]);
     if old.kind() == Kind::Array {
         if let Some(same) = works.retry_with_key(&old, &spec).await? {
             spec.array.clone_from(&same.spec().array);
@@ -205,6 +207,11 @@ pub(super) async fn retry_draft(
             let work = works.with_tasks(&old, works.reach_of_executors).await?;
             if let Some((array, numbers)) = spec.array.as_mut().zip(work.to_retry(old.id)) {
                 **array = array.filtered(|number| numbers.contains(&number))?;
+            }
+            // An older member that is down could return as the owner, and would not start a job with this field.
+            if lowest_level_of_all(&app.handle().snapshot().view) >= AVOIDED_NODES_LEVEL {
+                let failing = work.failing_nodes();
+                spec.set_avoided_nodes(&failing[..failing.len().min(MAX_AVOIDED_NODES)]);
             }
         }
     }
