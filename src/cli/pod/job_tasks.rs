@@ -5,6 +5,9 @@
 //!
 //! The program regularly saves a checkpoint with the tasks that have ended. After a loss of the node, the next attempt runs
 //! only the others. After a failure, a retry runs only those that have failed.
+//!
+//! If the kernel kills a task for lack of memory, the program requeues its job, and the node then runs fewer such jobs. After
+//! `lost_limit` requeues, a killed task counts as failed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,11 +19,13 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
+use flockwork_io::machine::MemoryKills;
 use flockwork_model::array::{numbers_of, range_text, task_spec};
+use flockwork_model::encoding::is_default;
 use flockwork_model::spec::Spec;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use signal_hook::consts::SIGTERM;
+use signal_hook::consts::{SIGKILL, SIGTERM};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -59,6 +64,8 @@ struct Checkpoint {
     /// The exit codes of the tasks that have failed, by number.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     failed: BTreeMap<u32, u8>,
+    #[serde(skip_serializing_if = "is_default")]
+    memory_kills: u32,
 }
 
 /// The tasks that have ended.
@@ -67,6 +74,8 @@ struct EndedTasks {
     succeeded: BTreeSet<u32>,
     /// The exit codes, by number.
     failed: BTreeMap<u32, u8>,
+    /// How often the job has started again because a task was killed.
+    memory_kills: u32,
 }
 
 impl EndedTasks {
@@ -79,10 +88,10 @@ impl EndedTasks {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             Err(error) => return Err(wrong(error.to_string())),
         };
-        let Checkpoint { succeeded, failed } =
+        let Checkpoint { succeeded, failed, memory_kills } =
             serde_json::from_slice(&text).map_err(|error| wrong(error.to_string()))?;
         let succeeded = succeeded.as_deref().map(numbers_of).transpose().map_err(|invalid| wrong(invalid.message))?;
-        Ok(Self { succeeded: succeeded.unwrap_or_default().into_iter().collect(), failed })
+        Ok(Self { succeeded: succeeded.unwrap_or_default().into_iter().collect(), failed, memory_kills })
     }
 
     fn has(&self, number: u32) -> bool {
@@ -106,6 +115,7 @@ impl EndedTasks {
         Checkpoint {
             succeeded: Some(range_text(&succeeded)).filter(|range| !range.is_empty()),
             failed: self.failed.clone(),
+            memory_kills: self.memory_kills,
         }
     }
 }
@@ -217,6 +227,9 @@ pub(crate) fn run(api: PodApi) -> Outcome {
     });
     let reporting = Arc::clone(&reporter);
     let reporting = runtime.spawn(async move { reporting.run(sigterm, saved).await });
+    // With `--mem`, the job's own limit is the likely cause of a kill.
+    let kills = (spec.memory.bytes == 0).then(MemoryKills::around_this_process);
+    let mut was_killed = false;
     for (number, input) in tasks {
         if is_stopped() {
             break;
@@ -224,9 +237,17 @@ pub(crate) fn run(api: PodApi) -> Outcome {
         if reporter.ended().has(number) {
             continue;
         }
+        let may_requeue = reporter.ended().memory_kills < spec.lost_limit;
+        let count_kills = || kills.as_ref().filter(|_| may_requeue).and_then(MemoryKills::count);
+        let kills_before = count_kills();
         let code = match run_task(&spec, number, &input) {
             // The next attempt repeats this task.
             Ok(status) if !status.success() && is_stopped() => break,
+            Ok(status) if i32::from(code_of(status)) == SIGNAL_CODE + SIGKILL && count_kills() > kills_before => {
+                note(&format!("task {number} was killed for lack of memory, and will start again"));
+                was_killed = true;
+                break;
+            }
             Ok(status) => {
                 if !status.success() {
                     note(&format!("task {number} failed: {status}"));
@@ -247,6 +268,21 @@ pub(crate) fn run(api: PodApi) -> Outcome {
     reporter.finished.cancel();
     let mut ended = reporter.ended().clone();
     let failed = ended.failed.values().next().copied();
+    if was_killed {
+        ended.memory_kills += 1;
+        return runtime.block_on(async {
+            // The node accepts only one checkpoint at a time.
+            let _ = reporting.await;
+            reporter.save(&ended.checkpoint()).await?;
+            let mut sigterm = signal(SignalKind::terminate()).map_err(cannot)?;
+            reporter.api.send("requeue", Vec::new()).await?;
+            // An exit before the node's signal would count as a failure.
+            if !is_stopped() {
+                sigterm.recv().await;
+            }
+            Ok((SIGNAL_CODE + SIGTERM) as u8)
+        });
+    }
     if is_stopped() || failed.is_some() && spec.retries > 0 {
         if !is_stopped() {
             // A retry repeats these tasks.
