@@ -2,6 +2,7 @@
 //!
 //! - The notes come with answers and events that a command gets anyway. Each answer to a wait passes [`show`].
 //! - A note is printed when it first appears. At its end, the command says how many it has left out since.
+//! - Of the notes on the placement of an array, a command prints the first of each kind.
 //! - A missing directory is normal for a laptop. It is named once, and again only if a job fails or loses files.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,11 +12,12 @@ use flockwork_model::attempt::NOTE_PREFIX;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::notes::{CountedNote, NoteKind, Notes};
+use flockwork_model::placement_notes::OUT_OF_MEMORY;
 use flockwork_views::{JobView, short_id};
 use parking_lot::Mutex;
 
-use crate::compat::parallel::notes::adapt;
-use crate::output::render::{note, shortened};
+use crate::compat::parallel::notes::{adapt, without_missing_options};
+use crate::output::render::{note, printable, shortened};
 use crate::settings::state::StateFolder;
 
 static SHOWN: LazyLock<Mutex<ShownNotes>> = LazyLock::new(Mutex::default);
@@ -36,6 +38,8 @@ struct ShownNotes {
     /// The number of notes of each job, and of those that the printed lines count. Missing directories are left out.
     received: BTreeMap<Level, BTreeMap<ObjectId, u64>>,
     reported: u64,
+    /// The kinds of the placement notes that were printed.
+    placement_kinds: BTreeSet<String>,
 }
 
 impl ShownNotes {
@@ -44,6 +48,9 @@ impl ShownNotes {
             notes.iter().any(|counted| matches!(counted.kind(), NoteKind::DeletedFiles | NoteKind::NoMatch));
         let mut received = 0;
         for counted in notes {
+            if counted.kind() == NoteKind::StartedAgain && self.placement_kinds.contains(OUT_OF_MEMORY) {
+                continue;
+            }
             let is_directory = counted.kind() == NoteKind::MissingDirectory;
             let jobs = if is_directory { 0 } else { u64::from(counted.jobs()) };
             received += jobs;
@@ -66,7 +73,13 @@ impl ShownNotes {
 /// Shows the notes on the success of a job, or on the successes of its tasks or steps so far.
 pub(crate) fn show(job: &JobView) {
     let notes = if job.state == JobState::Succeeded && job.notes.is_none() { of_attempt(job) } else { of_parts(job) };
-    SHOWN.lock().show(level_of(job), job.id, &notes, job.state == JobState::Failed);
+    let mut shown = SHOWN.lock();
+    for placement in &job.placement_notes {
+        if shown.placement_kinds.insert(placement.kind.clone()) {
+            note(&format!("{}: {}", job.short_id(), printable(without_missing_options(&job.spec, &placement.text))));
+        }
+    }
+    shown.show(level_of(job), job.id, &notes, job.state == JobState::Failed);
 }
 
 /// Shows the notes of a job that the command knows only from the event of its success.

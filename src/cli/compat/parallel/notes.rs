@@ -1,7 +1,8 @@
 //! Adapts the nodes' notes to the tasks of `parallel`, which has other options than `submit`.
 
 use flockwork_model::file_layers::DELETED_FILES_HINT;
-use flockwork_model::notes::{CountedNote, NoteKind, OUT_OPTION};
+use flockwork_model::notes::{CountedNote, MEM_ADVICE, NoteKind, OUT_OPTION};
+use flockwork_model::placement_notes::MEM_ADVICE_START;
 use flockwork_model::spec::Spec;
 
 use super::specs::{ENTER_DIR, NUMBER_VARIABLE};
@@ -20,7 +21,17 @@ pub(crate) fn adapt(spec: &Spec, mut notes: Vec<CountedNote>) -> Vec<CountedNote
             note.text = format!("--return {rest}");
         } else if let Some(loss) = note.text.strip_suffix(DELETED_FILES_HINT) {
             note.text = format!("{loss}`--return FILE` keeps a file");
+        } else if let Some(fact) = note.text.strip_suffix(MEM_ADVICE) {
+            note.text = fact.to_owned();
         }
     }
     notes
+}
+
+/// Removes the advice to use `--mem` from a placement note about tasks of `parallel`.
+pub(crate) fn without_missing_options<'a>(spec: &Spec, text: &'a str) -> &'a str {
+    match text.split_once(MEM_ADVICE_START) {
+        Some((fact, _)) if spec.env.contains_key(NUMBER_VARIABLE) => fact,
+        Some(_) | None => text,
+    }
 }

@@ -15,7 +15,11 @@ const REFUSED: &[(&str, &str)] = &[
         "it needs Perl expressions; use a shell command such as `basename` or `sed`",
     ),
     (
-        "--load --memfree --memsuspend --noswap --limit --use-cpus-instead-of-cores --use-cores-instead-of-threads \
+        "--memfree --memsuspend --noswap",
+        "the cluster learns how many tasks fit: if a node runs out of memory, it takes fewer, and the killed tasks start again",
+    ),
+    (
+        "--load --limit --use-cpus-instead-of-cores --use-cores-instead-of-threads \
          --use-sockets-instead-of-threads",
         "the slots of each node limit its load; `flockwork submit --cpus N --mem SIZE` reserves more",
     ),
