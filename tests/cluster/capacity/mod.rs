@@ -1,7 +1,9 @@
 //! Tests where and when jobs run if they compete for nodes.
 
 mod gpus;
+mod memory;
 mod placement;
 mod queues;
 mod scheduling;
 mod sharing;
+mod unequal;

@@ -1,14 +1,12 @@
 //! Tests that a node comes before its jobs, for the CPUs, the disk and the OOM killer.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
 use std::process::Command;
 
 use rustix::process::{Pid, geteuid, getpriority_process};
-use tempfile::TempDir;
 
 use crate::cluster::Cluster;
+use crate::harness::small_machine::{SmallMachine, node_behind};
 use crate::processes::{long_sleep, wait_for_one};
 use crate::skip::skip;
 use crate::{eventually, seconds};
@@ -19,15 +17,6 @@ fn nice_of(process: u32) -> i32 {
 
 fn oom_score_of(process: u32) -> i32 {
     fs::read_to_string(format!("/proc/{process}/oom_score_adj")).unwrap().trim().parse().unwrap()
-}
-
-/// Starts a node with a shell command, to which the binary and its arguments are appended.
-async fn node_behind(prefix: &str) -> (Cluster, TempDir) {
-    let dir = TempDir::new().unwrap();
-    let script = dir.path().join("flockwork");
-    fs::write(&script, format!("#!/bin/sh\n{prefix} {} \"$@\"\n", env!("CARGO_BIN_EXE_flockwork"))).unwrap();
-    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
-    (Cluster::of_program(1, script.as_os_str(), "--slots 8").await, dir)
 }
 
 /// Starts a job that runs `script` beside a sleeping child, and returns that child.
@@ -95,37 +84,11 @@ async fn jobs_come_after_the_node_for_the_disk_and_the_oom_killer() {
     assert_eq!([node, child].map(|process| io_priorities(process).contains("best-effort: prio 0")), [true, false]);
 }
 
-/// A cgroup that stands for a machine with little memory.
-struct SmallMachine(PathBuf);
-
-impl SmallMachine {
-    fn new() -> Option<Self> {
-        let own = fs::read_to_string("/proc/self/cgroup").ok()?;
-        let (parent, limit, swap) = match own.lines().find_map(|line| line.split_once(":memory:")) {
-            Some((_, path)) => (format!("memory{path}"), "memory.limit_in_bytes", "memory.swappiness"),
-            None => (String::new(), "memory.max", "memory.swap.max"),
-        };
-        let machine = Self(format!("/sys/fs/cgroup/{parent}/small-machine-{}", std::process::id()).into());
-        fs::create_dir(&machine.0).ok()?;
-        // Only a cgroup with the controller has this file already.
-        fs::metadata(machine.0.join(limit)).ok()?;
-        fs::write(machine.0.join(limit), "600M").ok()?;
-        let _ = fs::write(machine.0.join(swap), "0");
-        Some(machine)
-    }
-}
-
-impl Drop for SmallMachine {
-    fn drop(&mut self) {
-        let _ = Command::new("find").arg(&self.0).args(["-type", "d", "-delete"]).output();
-    }
-}
-
 #[tokio::test]
 #[ignore = ".ci/long"]
 async fn job_of_many_small_processes_fails_for_lack_of_memory_and_its_node_stays() {
     let Some(machine) = SmallMachine::new() else { return skip("this test needs a cgroup with a limit of memory") };
-    let (mut cluster, _dir) = node_behind(&format!("echo $$ > {}/cgroup.procs; exec", machine.0.display())).await;
+    let (mut cluster, _dir) = machine.node("").await;
     // Like a pool of workers, the job exits with 1 when it has lost one.
     let script = "perl -e 'for (1..80) { fork or do { $x = 1; $x x= 1e7; sleep 100; exit } } wait; exit 1'";
     let job = cluster.ended(0, &cluster.shell(0, script).await).await;

@@ -10,5 +10,6 @@ pub mod lab;
 pub mod machines;
 pub mod processes;
 pub mod program;
+pub mod small_machine;
 pub mod ssh_hosts;
 pub mod terminal;
