@@ -3,7 +3,7 @@
 //! - The [`Snapshot`] from before the start is a file beside that directory. So it needs no memory while the job runs, and
 //!   outlasts a restart of the node.
 //! - A write can keep the size and the time of modification, but not the ctime. A new owner or hard link changes the ctime
-//!   too, so in that case the content decides.
+//!   too, so in that case the content decides. It always does in a tmpfs.
 //! - New environments and caches are not searched. Those that came with the inputs are.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,13 +11,15 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use super::access::{View, open_below};
-use super::outputs::{STAMP_TICK, Version, version_of};
+use super::access::{View, open_below, open_dir};
+use super::outputs::{STAMP_TICK, Version, is_in_memory, version_of};
 use super::search::{Links, Outputs, find_all};
+use super::strays;
 use super::work_dirs::WorkDir;
 use flockwork_io::private;
 use flockwork_model::blob::Blob;
@@ -26,7 +28,7 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::notes::SYNC_OPTION;
 use flockwork_model::stored::local_names::{is_cache, is_local_directory};
 
-const SNAPSHOT_FILE: &str = "snapshot.json";
+pub(super) const SNAPSHOT_FILE: &str = "snapshot.json";
 
 /// The working directory of a job before its start.
 #[derive(Debug, Serialize, Deserialize)]
@@ -36,6 +38,9 @@ pub(super) struct Snapshot {
     directories: BTreeSet<String>,
     /// The paths of read-only inputs, which are not searched.
     data: BTreeSet<String>,
+    /// When the snapshot was saved, by the clock of the file system.
+    #[serde(skip)]
+    taken_at: Option<SystemTime>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -63,7 +68,7 @@ impl Snapshot {
             files.insert(name, Input { version: version_of(&file), mode: file.mode(), content });
         }
         let directories = found.directories.into_iter().map(|(path, _)| path).collect();
-        let snapshot = Self { files, links: found.links.into_iter().collect(), directories, data };
+        let snapshot = Self { files, links: found.links.into_iter().collect(), directories, data, taken_at: None };
         let mut saved = private::file_options().create_new(true).write(true).open(work_dir.join(SNAPSHOT_FILE))?;
         saved.write_all(&serde_json::to_vec(&snapshot)?)?;
         std::thread::sleep(STAMP_TICK);
@@ -72,7 +77,8 @@ impl Snapshot {
 
     /// Blocks.
     pub(super) fn read(work_dir: &Path) -> io::Result<Self> {
-        Ok(serde_json::from_slice(&fs::read(work_dir.join(SNAPSHOT_FILE))?)?)
+        let path = work_dir.join(SNAPSHOT_FILE);
+        Ok(Self { taken_at: path.metadata()?.modified().ok(), ..serde_json::from_slice(&fs::read(&path)?)? })
     }
 
     /// Adds the changes in `dir` to the matches of `files_out`, and removes the unchanged matches. Blocks.
@@ -102,8 +108,12 @@ impl Snapshot {
                 "{SYNC_OPTION}did not keep {names}: to get an environment or cache back, name it with --out"
             ));
         }
+        outputs.notes.extend(strays::above(dir, view, stop));
+        outputs.notes.extend(self.taken_at.and_then(|start| strays::among_data(dir, &self.data, start, view, stop)));
         outputs.add(all);
-        outputs.files.retain(|(path, links)| !is_within(path, &self.data) && !self.has_file(dir, path, *links));
+        let has_true_times = !open_dir(dir).is_ok_and(is_in_memory);
+        let is_input = |path: &str, links| self.has_file(dir, path, links, has_true_times);
+        outputs.files.retain(|(path, links)| !is_within(path, &self.data) && !is_input(path, *links));
         outputs.links.retain(|(path, target)| !is_within(path, &self.data) && self.links.get(path) != Some(target));
         outputs.directories.retain(|(path, _)| !is_within(path, &self.data) && !self.directories.contains(path));
         Ok(())
@@ -123,7 +133,7 @@ impl Snapshot {
     }
 
     /// Whether the file is an input that the job has neither written nor touched.
-    fn has_file(&self, dir: &Path, path: &str, links: Links) -> bool {
+    fn has_file(&self, dir: &Path, path: &str, links: Links, has_true_times: bool) -> bool {
         let Some(input) = self.files.get(path) else { return false };
         let Ok(found) = dir.join(path).metadata() else { return false };
         let version = version_of(&found);
@@ -131,7 +141,7 @@ impl Snapshot {
             return false;
         }
         let has_fine_times = found.ctime_nsec() != 0;
-        version == input.version && has_fine_times
+        version == input.version && has_fine_times && has_true_times
             || open_below(dir, Path::new(path), links).and_then(id_of).is_ok_and(|id| Some(id) == input.content)
     }
 }

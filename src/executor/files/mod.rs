@@ -18,6 +18,7 @@ pub(super) mod progress;
 pub(super) mod removal;
 mod resolve;
 mod search;
+mod strays;
 mod unpacking;
 pub(super) mod unstored;
 mod unstored_reads;
@@ -245,7 +246,9 @@ async fn write_inputs(
         // `input_files` is set only here.
         let _ = pod.facts.input_files.set(inputs.written());
         if !spec.keeps_files() {
-            let _ = pod.facts.input_paths.set(std::mem::take(&mut *inputs.paths.lock()));
+            let paths = std::mem::take(&mut *inputs.paths.lock());
+            let stamped = tokio::task::spawn_blocking(|| paths.with_stamps()).await;
+            let _ = pod.facts.input_paths.set(stamped.unwrap_or_default());
         }
         let notes = std::mem::take(&mut *inputs.notes.lock());
         if let Some(note) = notes.into_iter().take(MAX_INPUT_NOTES).reduce(|all, note| format!("{all}; {note}")) {

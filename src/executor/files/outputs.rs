@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::{File, Metadata};
 use std::io::{self, Read, Seek};
+use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -112,7 +113,7 @@ impl Occasion {
 pub(crate) struct Stamp(u64, u64, i64, i64);
 
 impl Stamp {
-    fn of(file: &Metadata) -> Self {
+    pub(super) fn of(file: &Metadata) -> Self {
         Self(file.ino(), file.len(), file.mtime(), file.mtime_nsec())
     }
 }
@@ -122,6 +123,11 @@ pub(super) type Version = (Stamp, i64, i64);
 
 pub(super) fn version_of(file: &Metadata) -> Version {
     (Stamp::of(file), file.ctime(), file.ctime_nsec())
+}
+
+/// Whether a file is in a tmpfs, where a write through a memory map changes no time stamp.
+pub(super) fn is_in_memory(file: impl AsFd) -> bool {
+    rustix::fs::fstatfs(file).is_ok_and(|system| system.f_type == libc::TMPFS_MAGIC)
 }
 
 /// The last stored version of a file.
@@ -417,9 +423,7 @@ async fn store_file(
     let (opener, name) = (Opener::new(pod, dir), path.to_owned());
     let open = move || {
         let Some((file, found)) = opener.open(&name, links, input)? else { return Ok(Opened::NoOutput) };
-        // In a tmpfs, a write to a mapped file changes no time stamp.
-        let is_in_memory = || rustix::fs::fstatfs(&file).is_ok_and(|system| system.f_type == libc::TMPFS_MAGIC);
-        if known.and_then(|known| known.version) == Some(version_of(&found)) && (is_running || !is_in_memory()) {
+        if known.and_then(|known| known.version) == Some(version_of(&found)) && (is_running || !is_in_memory(&file)) {
             return Ok(Opened::Unchanged(file));
         }
         begin_read(file, is_running)

@@ -156,8 +156,10 @@ impl Outputs {
     }
 
     /// A link stays a link if its target is kept too, or does not exist. Otherwise its file is stored in its place.
-    fn add_link(&mut self, top: &OwnedFd, path: String, patterns: &RegexSet) {
-        let (target, flags) = (target_of(top, Path::new(&path)), OFlags::PATH | OFlags::CLOEXEC);
+    fn add_link(&mut self, dir: &Path, top: &OwnedFd, path: String, patterns: &RegexSet) {
+        let target = target_of(top, Path::new(&path));
+        let target = relative_target(dir, &path, &target).unwrap_or(target);
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
         let found = resolve::open(top, Path::new(&path), flags, Links::Follow.resolve()).and_then(rustix::fs::fstat);
         let is_kept = |destination: String| matches!(found, Err(Errno::NOENT)) || is_matched(&destination, patterns);
         if link_destination(&path, &target).is_some_and(is_kept) {
@@ -261,7 +263,7 @@ fn find(
                 let name = found.text_of(&path);
                 found.files.extend(name.map(|name| (name, links)));
             } else if kind == FileType::Symlink {
-                found.text_of(&path).into_iter().for_each(|name| found.add_link(&top, name, &automaton));
+                found.text_of(&path).into_iter().for_each(|name| found.add_link(dir, &top, name, &automaton));
             } else {
                 found.left_out.push(format!("`{}` (a pipe, socket or device)", path.display()));
             }
@@ -296,6 +298,14 @@ fn may_have_match(dir: &Path, pattern: &str) -> bool {
 
 fn is_matched(path: &str, patterns: &RegexSet) -> bool {
     Path::new(path).ancestors().any(|part| patterns.is_match(part.as_os_str().as_bytes()))
+}
+
+/// Spells an absolute `target` below `dir` relative to its `link`, so that it stays true in a copy of `dir`.
+fn relative_target(dir: &Path, link: &str, target: &str) -> Option<String> {
+    let target = Some(Path::new(target)).filter(|target| target.is_absolute())?;
+    let below = target.strip_prefix(dir).ok().or_else(|| target.strip_prefix(dir.canonicalize().ok()?).ok())?;
+    let below = below.to_str().filter(|below| !below.is_empty()).unwrap_or(".");
+    Some("../".repeat(link.matches('/').count()) + below)
 }
 
 /// Returns an empty text if the link cannot be read, or if another link leads to it.

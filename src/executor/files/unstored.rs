@@ -40,7 +40,7 @@ use flockwork_model::spec::Spec;
 use flockwork_model::time::Timestamp;
 
 /// Has the manifest in its first line, and a [`Stage`] in each further one. Appending a line seldom needs free space.
-const MANIFEST_FILE: &str = "unstored.jsonl";
+pub(super) const MANIFEST_FILE: &str = "unstored.jsonl";
 
 /// All that a later start of the node needs to store the files of a pod.
 #[derive(Debug, Serialize, Deserialize)]

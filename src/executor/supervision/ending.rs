@@ -214,11 +214,11 @@ fn collect_artifacts(
     (left, known)
 }
 
-/// The number of input files that are still in the work directory. Blocks.
+/// The number of input files that are still in the work directory, unchanged. Blocks.
 fn remaining_inputs(pod: &Pod) -> u64 {
     let Some(all) = pod.facts.input_files.get() else { return 0 };
     match (pod.facts.input_paths.get(), pod.work_dir_path()) {
-        (Some(paths), Some(work_dir)) => all.saturating_sub(paths.count_removed(&work_dir)),
+        (Some(paths), Some(work_dir)) => all.saturating_sub(paths.count_replaced(&work_dir)),
         _ => *all,
     }
 }
