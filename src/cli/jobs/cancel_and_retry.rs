@@ -28,6 +28,7 @@ use self::retry_inputs::RetryInputs;
 use self::retry_key::RetryKey;
 use self::retry_limits::RetryLimits;
 pub(crate) use self::retry_limits::retry_command;
+use super::fetch::sync::bring_back_retries;
 use super::flow_steps;
 use super::with_spinner;
 use crate::client::Client;
@@ -394,7 +395,11 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
         note(&format!("cannot save the job's id for `last`: {error}"));
     }
     if args.wait && !new.is_empty() {
-        code = code.max(super::wait_and_report(&client.persistent(), &new).await?);
+        let client = client.persistent();
+        code = code.max(super::wait_and_report(&client, &new).await?);
+        if samples.iter().any(|job| job.spec.later().sync) {
+            return bring_back_retries(&client, &new, code, args.inputs.sync).await;
+        }
     }
     Ok(code)
 }

@@ -30,7 +30,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use self::copying::{Copier, Wanted};
-pub(crate) use self::destination::is_temporary_name;
+pub(crate) use self::destination::{is_temporary_name, temporary_name};
 use self::selection::select;
 use self::staging::Staging;
 use self::version::Version;

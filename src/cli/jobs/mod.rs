@@ -361,6 +361,9 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
             OutputForm::Id => session.printer.line(&job.id.to_string())?,
         }
     }
+    if session.printer.is_for_people() {
+        fetch::sync::note_waiting_files(jobs.iter().map(|(job, _)| job));
+    }
     if unfinished > 0 {
         note(&format!("timeout: {unfinished} of {} jobs have not ended", jobs.len()));
         return Ok(exit::TIMED_OUT);

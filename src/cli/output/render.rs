@@ -289,7 +289,15 @@ pub(crate) fn wants_colour(is_terminal: bool) -> bool {
 }
 
 /// All progress bars and spinners. They are hidden while other text is printed.
-static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
+static BARS: LazyLock<MultiProgress> = LazyLock::new(|| {
+    // Under `make -j`, several commands share the terminal, and each would erase the wrong line.
+    let has_rivals = std::env::var("MAKEFLAGS").is_ok_and(|flags| flags.split(' ').any(|flag| flag.starts_with("-j")));
+    if has_rivals {
+        MultiProgress::with_draw_target(indicatif::ProgressDrawTarget::hidden())
+    } else {
+        MultiProgress::new()
+    }
+});
 
 /// Adds a progress bar to the terminal.
 pub(crate) fn add_bar(bar: ProgressBar) -> ProgressBar {

@@ -1,6 +1,7 @@
 //! Warns of valid values that people usually mean in another way, and says how they were read.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Once;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use flockwork_model::resources::Memory;
 use flockwork_model::spec::Spec;
 use parking_lot::Mutex;
 
+use crate::local::node_process::quoted;
 use crate::output::render::{note, shortened};
 
 /// The length of the unit `M` in a duration, in seconds.
@@ -43,6 +45,7 @@ pub(super) fn of_spec(spec: &Spec) {
     {
         warn(format!("the job has its copy of {} at another path: use relative paths with --sync", here.display()));
     }
+    of_paths_above(spec);
     of_bash_redirection(spec);
     let Some(array) = &spec.array else { return };
     let parts = array.range.iter().flat_map(|range| range.split(','));
@@ -51,6 +54,22 @@ pub(super) fn of_spec(spec: &Spec) {
     }
     of_shell_command(&spec.command, &array.lines);
     of_parallel_placeholders(spec);
+}
+
+/// Warns if a command with `--sync` names a local path above the directory that it gets.
+fn of_paths_above(spec: &Spec) {
+    let mut words = spec.command.iter().flat_map(|word| word.split([' ', '=', '<', '>', '"', '\'', ';']));
+    if spec.later().sync
+        && let Some(path) = words.find(|word| word.starts_with("../") && Path::new(word).exists())
+        && let Some(here) = std::env::current_dir().ok().as_deref().and_then(Path::file_name)
+    {
+        let words = [here.to_string_lossy().into_owned()].into_iter().chain(spec.command.iter().cloned());
+        let command = words.map(|word| quoted(&word)).collect::<Vec<_>>().join(" ");
+        warn(format!(
+            "--sync sends only the current directory, so the job lacks {path}: go to the directory above, and use the command \
+             `env -C {command}`"
+        ));
+    }
 }
 
 /// Warns of the placeholders of GNU parallel in an array. They stay text, because other programs use them too.

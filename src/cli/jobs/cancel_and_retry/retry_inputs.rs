@@ -27,6 +27,9 @@ pub(super) struct RetryInputs {
     /// Send the current directory as it is today, instead of the project of the old job
     #[arg(long)]
     project: bool,
+    /// For a job with --sync: send the current directory as it is today. With --wait, a conflict then fails the command
+    #[arg(long, conflicts_with = "project")]
+    pub(super) sync: bool,
     /// Send this file or directory as it is today, instead of the one that the old job got with --in, --data or
     /// --project. May be repeated
     #[arg(long = "in", value_name = "[NAME=]PATH")]
@@ -35,7 +38,7 @@ pub(super) struct RetryInputs {
 
 impl RetryInputs {
     pub(super) fn has_any(&self) -> bool {
-        self.project || !self.inputs.is_empty()
+        self.project || self.sync || !self.inputs.is_empty()
     }
 
     /// Stores the new files, and names them in the body of the request. Returns the messages for a successful retry.
@@ -45,6 +48,12 @@ impl RetryInputs {
         old: &[JobView],
         body: &mut Value,
     ) -> Result<Vec<String>, Failure> {
+        let is_synced = !old.is_empty() && old.iter().all(|job| job.spec.later().sync);
+        if self.sync && !is_synced {
+            return Err(Failure::usage("--sync is only for the retry of jobs that were submitted with --sync")
+                .with_hint("`retry --project` and `retry --in PATH` send today's files to other jobs"));
+        }
+        let kind = if is_synced { ProjectKind::Synced } else { ProjectKind::Plain };
         let mut replaced = BTreeSet::new();
         if self.has_any() {
             let tasks = match old {
@@ -52,16 +61,16 @@ impl RetryInputs {
                 _ => Vec::new(),
             };
             let inputs = LocalInputs::scan(Path::new(""), &self.inputs, &[], &tasks)?;
-            let project = self.project.then(|| scan_project(old, &inputs)).transpose()?;
+            let project = (self.project || self.sync).then(|| scan_project(kind, old, &inputs)).transpose()?;
             let mut files_in = inputs.store_with(Some(client), project.as_ref()).await?.files_in;
             replaced = files_in.keys().map(|name| plain_path(name)).collect();
-            if self.project {
+            if project.is_some() {
                 body["project"] = serde_json::to_value(files_in.remove(PROJECT))?;
             }
             body["files_in"] = serde_json::to_value(files_in)?;
         }
         let kept = old.iter().flat_map(input_names).filter(|name| !replaced.contains(&plain_path(name)));
-        let mut remarks: Vec<String> = remark_of_old_files(&kept.collect()).into_iter().collect();
+        let mut remarks: Vec<String> = remark_of_old_files(kind, &kept.collect()).into_iter().collect();
         if body["resume"] != true && has_checkpoint(client, old).await {
             remarks
                 .push("the retry starts from the beginning: `retry --resume` continues from the checkpoint".to_owned());
@@ -75,7 +84,7 @@ fn input_names(job: &JobView) -> impl Iterator<Item = &str> {
 }
 
 /// Lists the project without the paths at which the jobs have other inputs. These may be too large for a project.
-fn scan_project(old: &[JobView], new: &LocalInputs) -> Result<Project, Failure> {
+fn scan_project(kind: ProjectKind, old: &[JobView], new: &LocalInputs) -> Result<Project, Failure> {
     let mut taken_out = TakenOut { as_before: true, ..new.taken_out().clone() };
     for job in old {
         // One step of a flow may have an input that the other steps need from the project.
@@ -87,26 +96,22 @@ fn scan_project(old: &[JobView], new: &LocalInputs) -> Result<Project, Failure> 
             taken_out.inputs.extend(of_tasks.chain([name.to_owned()]).map(|name| plain_path(&name)));
         }
     }
-    let kind = if old.iter().all(|job| job.spec.later().sync) && !old.is_empty() {
-        ProjectKind::Synced
-    } else {
-        ProjectKind::Plain
-    };
     let project = Project::scan(kind, &taken_out)?;
     let patterns = old.iter().flat_map(|job| &job.spec.files_out);
     project.warn_of_outputs(patterns.map(String::as_str).collect::<BTreeSet<_>>());
     Ok(project)
 }
 
-fn remark_of_old_files(kept: &BTreeSet<&str>) -> Option<String> {
-    let shown = |name: &&str| if *name == PROJECT { "the project" } else { name }.to_owned();
+fn remark_of_old_files(kind: ProjectKind, kept: &BTreeSet<&str>) -> Option<String> {
+    let project = if kind == ProjectKind::Synced { "the directory" } else { "the project" };
+    let shown = |name: &&str| if *name == PROJECT { project } else { name }.to_owned();
     let (of_rows, plain): (Vec<&str>, Vec<&str>) = kept.iter().copied().partition(|name| name.contains(COLUMN_PREFIX));
     if plain.is_empty() && !of_rows.is_empty() {
         return Some("the retry uses the old copy of each task's files; a new submit sends today's".to_owned());
     }
     let names = listed(plain.iter().map(shown), plain.len())?;
     let names = if of_rows.is_empty() { names } else { format!("{names}, and of each task's files") };
-    let option = if kept.contains(PROJECT) { "--project" } else { "--in PATH" };
+    let option = if kept.contains(PROJECT) { kind.option() } else { "--in PATH" };
     Some(format!("the retry uses the old copy of {names}; `retry {option}` sends today's"))
 }
 

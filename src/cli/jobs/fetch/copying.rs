@@ -40,8 +40,8 @@ pub(super) struct Wanted<'a> {
     pub(super) modified: Option<SystemTime>,
 }
 
-/// Gives a whole file its name. The first argument is its path in the job.
-type Complete<'a> = dyn Fn(&str, Partial) -> io::Result<()> + 'a;
+/// Takes a whole file, or the reason why it cannot be created.
+type Complete<'a> = dyn Fn(&Wanted<'_>, io::Result<Partial>) -> Result<(), Failure> + 'a;
 
 pub(super) struct Copier<'a> {
     pub(super) client: &'a Client,
@@ -91,11 +91,18 @@ impl Copier<'_> {
             if let (Some(place), None, None) = (place, &equal, &pack) {
                 pack = Some(self.read_pack(wanted, place.pack, staging).await?);
             }
-            let (mut written, partial) =
-                self.destination.file(Path::new(path), self.all.mode_of(path, file)).map_err(failed)?;
+            let created = self.destination.file(Path::new(path), self.all.mode_of(path, file));
+            let (mut written, partial) = match (created, self.complete) {
+                (Err(error), Some(complete)) => {
+                    complete(wanted, Err(error))?;
+                    continue;
+                }
+                (created, _) => created.map_err(failed)?,
+            };
             if let Some(equal) = equal {
                 self.bar.inc(if pack.is_some() { 0 } else { file.size });
-                if can_stand_for(&equal, &written).map_err(failed)?
+                if self.complete.is_none()
+                    && can_stand_for(&equal, &written).map_err(failed)?
                     && equal.set_modified(modified.unwrap_or_else(SystemTime::now)).is_ok()
                 {
                     continue;
@@ -129,7 +136,7 @@ impl Copier<'_> {
             modified.map(|time| written.set_modified(time));
             flockwork_io::written::close(written).map_err(failed)?;
             match self.complete {
-                Some(complete) => complete(name, partial).map_err(failed)?,
+                Some(complete) => complete(wanted, Ok(partial))?,
                 None => partial.complete().map_err(failed)?,
             }
         }

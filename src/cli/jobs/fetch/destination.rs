@@ -99,11 +99,16 @@ impl<'a> Destination<'a> {
         Ok(())
     }
 
+    /// Keeps a whole file for `path` under its temporary name, without a descriptor: a million of them may wait.
+    pub(super) fn park(&self, mut partial: Partial, path: &Path) -> Parked<'_> {
+        Parked { destination: self, path: path.to_owned(), temporary: std::mem::take(&mut partial.temporary) }
+    }
+
     fn partial(&self, path: &Path) -> io::Result<Partial> {
         Ok(Partial {
             parent: self.directory(path.parent().unwrap_or(Path::new("")))?,
             name: path.file_name().unwrap_or_default().into(),
-            temporary: format!("{PARTIAL_PREFIX}{:032x}", rand::random::<u128>()),
+            temporary: temporary_name(),
         })
     }
 
@@ -121,6 +126,10 @@ fn set_mode(parent: &OwnedFd, name: &Path, mode: Option<u32>) {
     if let Some(mode) = mode {
         let _ = rustix::fs::chmodat(parent, name, Mode::from(mode), AtFlags::empty());
     }
+}
+
+pub(crate) fn temporary_name() -> String {
+    format!("{PARTIAL_PREFIX}{:032x}", rand::random::<u128>())
 }
 
 /// Whether this is the name of an unfinished download, or of a directory of such.
@@ -164,6 +173,29 @@ impl Drop for Partial {
     fn drop(&mut self) {
         // After `complete`, no file has this name.
         let _ = rustix::fs::unlinkat(&self.parent, &self.temporary, AtFlags::empty());
+    }
+}
+
+/// A [`Partial`] that waits for its turn. It is deleted if it is dropped.
+pub(super) struct Parked<'a> {
+    destination: &'a Destination<'a>,
+    path: PathBuf,
+    temporary: String,
+}
+
+impl Parked<'_> {
+    pub(super) fn take(&mut self) -> io::Result<Partial> {
+        let mut partial = self.destination.partial(&self.path)?;
+        partial.temporary = std::mem::take(&mut self.temporary);
+        Ok(partial)
+    }
+}
+
+impl Drop for Parked<'_> {
+    fn drop(&mut self) {
+        if !self.temporary.is_empty() {
+            drop(self.take());
+        }
     }
 }
 

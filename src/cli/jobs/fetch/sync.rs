@@ -6,6 +6,8 @@
 //!   a file such as `.envrc`.
 
 mod arrival;
+mod in_use;
+mod report;
 mod verdict;
 
 use std::collections::BTreeSet;
@@ -22,6 +24,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish};
 
 use self::arrival::Arrival;
+use self::in_use::OpenFiles;
+use self::report::Arrived;
 use super::named::Copied;
 use super::staging::Staging;
 use super::version::Version;
@@ -47,48 +51,7 @@ pub(crate) struct SyncedDir {
     ledger: Ledger,
     /// Whether this very command has sent the directory.
     has_sent_job: bool,
-}
-
-#[derive(Debug, Default)]
-struct Arrived {
-    /// The local paths that were written or touched.
-    paths: BTreeSet<String>,
-    /// The path of each conflict, and that of the job's version.
-    conflicts: BTreeSet<(String, String)>,
-    /// Whether the job of a conflict got nothing at that path.
-    has_unsent_conflict: bool,
-}
-
-impl Arrived {
-    fn add(&mut self, name: &str, path: String, was_sent: bool) {
-        if path != name {
-            self.has_unsent_conflict |= !was_sent;
-            self.conflicts.insert((name.to_owned(), path.clone()));
-        }
-        self.paths.insert(path);
-    }
-
-    fn merge(&mut self, other: Self) {
-        self.paths.extend(other.paths);
-        self.conflicts.extend(other.conflicts);
-        self.has_unsent_conflict |= other.has_unsent_conflict;
-    }
-
-    /// Fails unless all changes are in their places.
-    fn check(&self, losses: &Losses) -> Result<(), Failure> {
-        for (path, beside) in &self.conflicts {
-            note(&format!("conflict: `{path}` stays as it is here; the job's version is `{beside}`"));
-        }
-        losses.report("not copied")?;
-        let paths: BTreeSet<String> = self.conflicts.iter().map(|(path, _)| format!("`{path}`")).collect();
-        let Some(paths) = listed(paths.iter().cloned(), paths.len()) else { return Ok(()) };
-        let cause = match self.has_unsent_conflict {
-            true => "the job has not seen the local version, which is newer or was left out",
-            false => "you or another job changed the local version meanwhile",
-        };
-        Err(Failure::new(Kind::Failed, format!("not replaced: {paths}"))
-            .with_hint(format!("{cause}: compare both, and keep one")))
-    }
+    open_files: OpenFiles,
 }
 
 impl SyncedDir {
@@ -97,7 +60,7 @@ impl SyncedDir {
     }
 
     fn at(path: &Path) -> Self {
-        Self { path: path.to_owned(), ledger: Ledger::of(path), has_sent_job: false }
+        Self { path: path.to_owned(), ledger: Ledger::of(path), has_sent_job: false, open_files: OpenFiles::default() }
     }
 
     /// When this directory was listed for the job. `None` if another directory has sent it.
@@ -228,7 +191,7 @@ pub(crate) async fn bring_back(client: &Client, ids: &[ObjectId], ended: Option<
     let mut code = match waited {
         Ok(code) => code,
         // The files are the result, so `| head` must not end the command before they are here.
-        Err(_) if is_output_closed => exit::SUCCESS,
+        Err(_) if is_output_closed => ended.map_or(exit::SUCCESS, exit_code_for_shell),
         Err(failure) if ended.is_some() => {
             print_failure(&failure);
             failure.exit_code()
@@ -265,6 +228,34 @@ pub(crate) async fn bring_back(client: &Client, ids: &[ObjectId], ended: Option<
     }
     print_failure(&failure);
     Ok(code)
+}
+
+/// Ends a `retry` that has waited for its jobs with the exit `code`. Those that this directory has sent return their files.
+///
+/// Without `--sync`, the user has not asked for the files, so a failed copy does not change the exit code.
+pub(crate) async fn bring_back_retries(client: &Client, ids: &[ObjectId], code: u8, is_asked_for: bool) -> Outcome {
+    let local = SyncedDir::current();
+    let jobs = stream::iter(ids).map(|id| wait_once(client, *id, None)).buffered(MAX_PARALLEL_READS);
+    let jobs: Vec<JobView> = jobs.map_ok(|(job, _)| job).try_collect().await?;
+    let (ours, others): (Vec<_>, Vec<_>) = jobs.iter().partition(|job| local.sent_at(&job.spec).is_some());
+    note_waiting_files(others);
+    let ids: Vec<ObjectId> = ours.iter().map(|job| job.id).collect();
+    match bring_back(client, &ids, None, Ok(code)).await {
+        Err(Failure { message, hint, .. }) if !is_asked_for => {
+            warn([message].into_iter().chain(hint).collect::<Vec<_>>().join("; "));
+            Ok(code)
+        }
+        outcome => outcome,
+    }
+}
+
+/// Says how to get the changes of ended jobs with `--sync`, for a command that does not return them.
+pub(crate) fn note_waiting_files<'a>(jobs: impl IntoIterator<Item = &'a JobView>) {
+    let synced = jobs.into_iter().filter(|job| job.spec.later().sync && job.state.is_terminal() && !job.removed);
+    let ids: Vec<ObjectId> = synced.map(|job| job.id).collect();
+    if !ids.is_empty() {
+        note(&fetch_advice(&ids));
+    }
 }
 
 async fn copy_all(client: &Client, ids: &[ObjectId], ended: Option<&JobView>) -> Result<(), Failure> {

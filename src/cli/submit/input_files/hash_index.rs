@@ -20,9 +20,11 @@ use super::sources::{Packed, Source};
 const SETTLED_AGE: Duration = Duration::from_millis(50);
 const COARSE_SETTLED_AGE: Duration = Duration::from_secs(3);
 
+const EXFAT_TICK_NANOS: u32 = 10_000_000;
+
 /// Differs for each version of each file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct FileVersion {
+pub(crate) struct FileVersion {
     device: u64,
     inode: u64,
     size: u64,
@@ -31,7 +33,7 @@ pub(super) struct FileVersion {
 }
 
 impl FileVersion {
-    pub(super) fn of(file: &Metadata) -> Self {
+    pub(crate) fn of(file: &Metadata) -> Self {
         let time = |seconds: i64, nanos: i64| Duration::new(seconds.cast_unsigned(), nanos as u32);
         Self {
             device: file.dev(),
@@ -43,8 +45,10 @@ impl FileVersion {
     }
 
     fn is_settled_at(self, now: Duration) -> bool {
-        now.saturating_sub(self.changed)
-            >= if self.changed.subsec_nanos() == 0 { COARSE_SETTLED_AGE } else { SETTLED_AGE }
+        // sshfs and exFAT report their coarse mtime as the ctime, so `cp -p` can give another content the same times.
+        let lacks_ctime = self.changed == self.modified && self.changed.subsec_nanos().is_multiple_of(EXFAT_TICK_NANOS);
+        let age = if self.changed.subsec_nanos() == 0 { COARSE_SETTLED_AGE } else { SETTLED_AGE };
+        !lacks_ctime && now.saturating_sub(self.changed) >= age
     }
 }
 
@@ -91,6 +95,11 @@ impl HashIndex {
         }
         let is_settled = source.files().iter().all(|(_, file)| file.version.is_settled_at(self.opened_at));
         is_settled.then(|| blake3::hash(&bytes).to_hex()[..32].to_owned())
+    }
+
+    /// The file whose lock a command holds while it uploads the directory.
+    pub(super) fn upload_lock(&self) -> PathBuf {
+        self.file.with_extension("upload")
     }
 
     pub(super) fn save(&self) -> io::Result<()> {

@@ -5,6 +5,7 @@
 //! - `.flockworkignore` has the same syntax. It overrides `.gitignore`, [`CREDENTIALS`] and [`USUALLY_LOCAL`], and
 //!   brings back collected results.
 //! - `--sync` also sends what Git ignores, because data and build products are just that. [`PROBABLE_SECRETS`] stay.
+//! - The hidden entries of the home directory stay, because they have the logins and histories of all programs.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -35,6 +36,9 @@ const PROBABLE_SECRETS: &str = "\
     .env* *.pem *.pem.* *.key *.key.* *.p12 *.pfx *.jks *.keystore *.kdbx *.tfstate *.tfstate.* *.tfvars *.tfvars.* \
     *secret* *credential* *password* *api_key* *apikey* token .token *.token token.txt token.json";
 
+/// Further names that get a warning when they are sent. They do not stay, because scripts may rely on them.
+const FURTHER_SECRETS: &str = ".renviron **/.dvc/config.local kubeconfig *.kubeconfig *.curl";
+
 /// The files of desktops and editors. The model names the directories that each machine makes for itself.
 const USUALLY_LOCAL: &str = ".DS_Store .*.swp .~lock.*# ~$*";
 
@@ -46,6 +50,9 @@ pub(super) struct IgnoreRules {
     kind: ProjectKind,
     credentials: Gitignore,
     probable_secrets: Gitignore,
+    further_secrets: Gitignore,
+    /// The real path of the user's home directory, if it is in the project.
+    home: Option<PathBuf>,
     usually_local: Gitignore,
     of_git: Vec<Gitignore>,
     /// For each directory that is being read, the answer of Git that covers it.
@@ -91,6 +98,8 @@ impl IgnoreRules {
             kind,
             credentials,
             probable_secrets: rules_of(root, root, PROBABLE_SECRETS.split(' '))?,
+            further_secrets: rules_of(root, root, FURTHER_SECRETS.split(' '))?,
+            home: std::env::home_dir().and_then(|home| home.canonicalize().ok()).filter(|home| home.starts_with(root)),
             within_ignored: Vec::new(),
             usually_local,
             of_git,
@@ -140,6 +149,7 @@ impl IgnoreRules {
                 || self.credentials.matched(&path, is_dir).is_ignore()
                 || self.is_link_to(&self.credentials, &path, is_dir)
                 || self.is_collected(name)
+                || self.is_hidden_in_home(name)
                 || is_dir && is_local_directory(&path, Path::exists)
         };
         let follows_git = || match self.kind {
@@ -151,6 +161,18 @@ impl IgnoreRules {
         };
         self.always.contains(name)
             || verdict(&self.of_flockwork, &path, is_dir).unwrap_or_else(|| follows_git() || is_local())
+    }
+
+    pub(super) fn is_hidden_in_home(&self, name: &str) -> bool {
+        let is_hidden = name.rsplit('/').next().is_some_and(|name| name.starts_with('.'));
+        is_hidden && self.home.as_ref().is_some_and(|home| self.root.join(name).parent() == Some(home))
+    }
+
+    /// Whether the name suggests a secret, and `.flockworkignore` says nothing about it.
+    pub(super) fn is_supposed_secret(&self, name: &str, is_dir: bool) -> bool {
+        let is_further = || self.further_secrets.matched(self.root.join(name.to_lowercase()), is_dir).is_ignore();
+        (self.is_probable_secret(name, is_dir) || is_further())
+            && verdict(&self.of_flockwork, &self.root.join(name), is_dir).is_none()
     }
 
     /// Whether a path that is sent is the outermost one that Git ignores.
@@ -232,7 +254,13 @@ fn read(dir: &Path, name: &str) -> Result<Gitignore, Failure> {
             file.display()
         ));
     }
-    rules_of(dir, &file, String::from_utf8_lossy(&bytes).lines())
+    // For Git, a pattern that begins with `./` matches nothing. People who write it mean the file in this directory.
+    let anchored = |line: &str| match line.split_once("./") {
+        Some((sign @ ("" | "!"), path)) if name == ".flockworkignore" => format!("{sign}/{path}"),
+        Some(_) | None => line.to_owned(),
+    };
+    let lines: Vec<String> = String::from_utf8_lossy(&bytes).lines().map(anchored).collect();
+    rules_of(dir, &file, lines.iter().map(String::as_str))
 }
 
 fn rules_of<'a>(dir: &Path, file: &Path, lines: impl Iterator<Item = &'a str>) -> Result<Gitignore, Failure> {

@@ -14,6 +14,7 @@ mod places;
 mod project;
 mod python_project;
 mod scan;
+mod shared_upload;
 pub(crate) mod sources;
 mod task_inputs;
 mod turn;
@@ -37,6 +38,7 @@ use crate::client::Client;
 use crate::output::error::Failure;
 use crate::output::render::note;
 pub(crate) use deletions::Deletions;
+pub(crate) use hash_index::FileVersion;
 pub(crate) use ledger::{Fact, Ledger};
 pub(crate) use places::Task;
 use places::{Place, has_placeholder, path_below, places_of};
@@ -249,6 +251,7 @@ fn warn_of_entries(option: &str, listing: &Listing) {
     for (what, paths) in [
         ("leaves out pipes, sockets and devices", &listing.left_out),
         ("leaves out links to nothing, or to a directory above them", &listing.unfollowed),
+        ("leaves out the data directory of a node, because it has the node's private key", &listing.node_dirs),
         ("sends the targets of links that leave their directory", &listing.followed),
     ] {
         if let Some(paths) = listed(paths.iter().map(|path: &PathBuf| path.display().to_string()), paths.len()) {

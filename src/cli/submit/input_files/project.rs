@@ -10,7 +10,9 @@
 //!
 //! The project of `--sync` has the last two, because its command must find the directory as it is here.
 
+mod listing_time;
 mod synced;
+mod warnings;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,7 +62,7 @@ impl ProjectKind {
         if sync { Some(Self::Synced) } else { project.then_some(Self::Plain) }
     }
 
-    fn option(self) -> &'static str {
+    pub(crate) fn option(self) -> &'static str {
         match self {
             Self::Plain => "--project",
             Self::Synced => "--sync",
@@ -115,6 +117,7 @@ impl Project {
 
     fn scan_dir(root: &Path, kind: ProjectKind, options: &TakenOut) -> Result<Self, Failure> {
         let name_of = |path: &PathBuf| Some(real_path(path)?.strip_prefix(root).ok()?.to_str()?.to_owned());
+        let listed_at = if kind == ProjectKind::Synced { listing_time::now_in(root) } else { SystemTime::now() };
         let notes = Notes::of(root);
         let mut taken_out: BTreeSet<String> = options.local.iter().filter_map(name_of).collect();
         taken_out.extend(notes.iter().filter(|_| options.as_before).flat_map(Notes::taken_out));
@@ -146,7 +149,7 @@ impl Project {
         check_limits(&listing)?;
         listing.check_size()?;
         super::python_project::warn_of_missing_files(root, listing.has(".git/HEAD"));
-        Ok(Self { kind, options: options.clone(), listed_at: SystemTime::now(), listing, notes, taken_out })
+        Ok(Self { kind, options: options.clone(), listed_at, listing, notes, taken_out })
     }
 
     pub(crate) fn local_paths(&self) -> impl Iterator<Item = &Path> {
@@ -216,6 +219,7 @@ impl Project {
     /// Stores the files. Without a client, only computes their ids.
     pub(crate) async fn store(&self, client: Option<&Client>) -> Result<StoredProject, Failure> {
         warn_of_entries("--project", &self.listing);
+        self.warn_once(client.is_none());
         let (contents, new) = super::store_files(client, &[&self.listing])
             .await
             .map_err(|failure| of_option("--project", failure))?
@@ -235,7 +239,7 @@ impl Project {
     }
 
     fn note_left_out(&self) {
-        note_paths("left out of the project", self.listing.ignored.iter());
+        note_paths("left out of the project", self.listing.ignored.iter(), &BTreeSet::new());
         let collected = &self.listing.collected;
         if let Some(names) = listed(collected.iter().cloned(), collected.len()) {
             note(&format!(
@@ -245,12 +249,13 @@ impl Project {
     }
 }
 
-/// Names the outer paths first.
-fn note_paths<'a>(what: &str, paths: impl Iterator<Item = &'a String>) {
+/// Names the outer paths first. All `doubtful` ones are named, because the job may need them.
+fn note_paths<'a>(what: &str, paths: impl Iterator<Item = &'a String>, doubtful: &BTreeSet<String>) {
     let mut names: Vec<&str> = paths.map(String::as_str).collect();
-    names.sort_by_key(|name| (name.trim_end_matches('/').matches('/').count(), *name));
-    let more = names.len().saturating_sub(MAX_NAMED);
-    names.truncate(MAX_NAMED);
+    names.sort_by_key(|name| (!doubtful.contains(*name), name.trim_end_matches('/').matches('/').count(), *name));
+    let named = MAX_NAMED.max(names.partition_point(|name| doubtful.contains(*name)));
+    let more = names.len().saturating_sub(named);
+    names.truncate(named);
     if !names.is_empty() {
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         note(&format!("{what}: {}{more}", names.join(", ")));

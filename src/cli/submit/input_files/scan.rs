@@ -5,6 +5,7 @@
 //! - All limits are checked here, before the first byte is sent.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::fs::{self, Metadata};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -40,6 +41,8 @@ pub(super) struct Listing {
     pub(super) followed: Vec<PathBuf>,
     /// Links that leave the directory, and cannot be followed.
     pub(super) unfollowed: Vec<PathBuf>,
+    /// The data directories of nodes, which are never sent.
+    pub(super) node_dirs: Vec<PathBuf>,
     /// The number of followed links on the way to the entry that is being read.
     links_above: usize,
     /// The paths at which the job gets other inputs. They are not listed.
@@ -54,6 +57,11 @@ pub(super) struct Listing {
     pub(super) collected: BTreeSet<String>,
     /// The outermost paths that `--sync` sends although Git ignores them.
     pub(super) ignored_by_git: Vec<String>,
+    /// The paths of a project whose names suggest a secret: those that stay here, and those that are sent.
+    pub(super) kept_secrets: BTreeSet<String>,
+    pub(super) sent_secrets: BTreeSet<String>,
+    /// Whether hidden entries of the home directory are left out. They are not among `ignored`.
+    pub(super) has_home: bool,
     pub(super) index: Option<HashIndex>,
     /// Counts the entries of a project.
     pub(super) spinner: Option<ProgressBar>,
@@ -106,6 +114,14 @@ impl Listing {
         // The directory is closed before the next one is opened.
         let entries = fs::read_dir(path).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
         let entries: Vec<_> = entries.map_err(|error| unreadable(path, &error))?;
+        if is_directory_of_node(&entries) {
+            if above.is_empty() {
+                let message = format!("--in: {} is the data directory of a node, with its private key", path.display());
+                return Err(Failure::usage(message).with_hint("send another directory"));
+            }
+            self.node_dirs.push(path.to_owned());
+            return Ok(());
+        }
         self.rules.as_mut().map(|rules| rules.enter(name)).transpose()?;
         self.directories.insert(name.to_owned(), found.mode());
         above.push(identity(found));
@@ -136,7 +152,19 @@ impl Listing {
         let Some(rules) = &self.rules else { return false };
         let is_dir = path.is_dir();
         let is_ignored = rules.excludes(name, is_dir);
-        self.ignored.extend(is_ignored.then(|| format!("{name}{}", if is_dir { "/" } else { "" })));
+        if is_ignored && rules.is_hidden_in_home(name) {
+            self.has_home = true;
+            return true;
+        }
+        let shown = || format!("{name}{}", if is_dir { "/" } else { "" });
+        if rules.is_supposed_secret(name, is_dir) {
+            if is_ignored {
+                self.kept_secrets.insert(shown())
+            } else {
+                self.sent_secrets.insert(name.to_owned())
+            };
+        }
+        self.ignored.extend(is_ignored.then(shown));
         self.collected.extend((is_ignored && rules.is_collected(name)).then(|| name.to_owned()));
         self.ignored_by_git.extend((!is_ignored && rules.overrides_git(name, is_dir)).then(|| name.to_owned()));
         self.spinner.iter().for_each(|spinner| spinner.inc(1));
@@ -176,6 +204,15 @@ impl Listing {
     pub(super) fn local_paths(&self) -> impl Iterator<Item = &Path> {
         let listed = self.files.values().map(|file| &file.path).chain(&self.link_paths);
         listed.map(PathBuf::as_path).chain(self.collected.iter().map(Path::new))
+    }
+
+    /// The links of a project that work here, and lead into a path that is left out.
+    pub(super) fn links_to_ignored(&self) -> Vec<&String> {
+        let ignored: BTreeSet<String> = self.ignored.iter().map(|path| path.trim_end_matches('/').to_owned()).collect();
+        let is_cut = |(link, target): &(&String, &String)| {
+            link_destination(link, target).is_some_and(|path| is_within(&path, &ignored)) && Path::new(link).exists()
+        };
+        self.links.iter().filter(is_cut).map(|(link, _)| link).collect()
     }
 
     /// The number of files and links.
@@ -272,6 +309,12 @@ impl Listing {
 /// The device and inode, which are equal for all paths of one file.
 pub(super) fn identity(found: &Metadata) -> (u64, u64) {
     (found.dev(), found.ino())
+}
+
+/// A node with `--insecure` has no key, but its database has the secrets of all jobs.
+fn is_directory_of_node(entries: &[OsString]) -> bool {
+    let has = |name: &str| entries.iter().any(|entry| entry == name);
+    has("node.db") && (has("node-key") || has("blobs"))
 }
 
 fn joined(dir: &str, name: &str) -> String {

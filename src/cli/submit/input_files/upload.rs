@@ -21,6 +21,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 use super::hash_index::HashIndex;
+use super::shared_upload::{MIN_SHARED_BYTES, wait_for_turn};
 use super::sources::{Packed, Source, pieces_of};
 use super::turn::{Turn, Turns};
 use crate::client::Client;
@@ -90,6 +91,14 @@ pub(super) async fn upload(
     let unstored = match missing_pieces(client, positions.keys().copied()).await? {
         Some(missing) => {
             positions.retain(|piece, _| missing.contains(&piece.id));
+            let is_large = positions.keys().map(|piece| piece.size).sum::<u64>() >= MIN_SHARED_BYTES;
+            let (_lock, has_waited) = match index.filter(|_| is_large) {
+                Some(index) => wait_for_turn(&index.upload_lock()).await,
+                None => (None, false),
+            };
+            if has_waited && let Some(missing) = missing_pieces(client, positions.keys().copied()).await? {
+                positions.retain(|piece, _| missing.contains(&piece.id));
+            }
             positions.iter().for_each(|(piece, (at, _))| *new_bytes[*at].get_or_insert(0) += piece.size);
             let turn = turn.unwrap_or_else(|| Turns::new(MAX_PARALLEL_UPLOADS).take());
             send_pieces(client, sources, positions, turn).await?

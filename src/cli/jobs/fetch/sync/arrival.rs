@@ -1,25 +1,30 @@
 //! `Arrival` writes the changes of one job with `--sync` into the local directory.
 //!
-//! A download can take long, and other commands may write here meanwhile. So each file gets a second verdict just before it
-//! takes its name, under a lock of the directory.
+//! - A download can take long, and other commands may write here meanwhile. So each file gets a second verdict just before it
+//!   takes its name, under a lock of the directory.
+//! - Files take their names in the order in which the job wrote them, so a marker such as `step.done` never comes before its data.
+//! - A conflict or a refused name does not stop the later files. They get an old time, so that make repeats their step.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::io;
+use std::cell::{Cell, RefCell};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use flockwork_model::file::{FileRef, MODE_BITS, Tree, usual_mode};
 use flockwork_model::id::ObjectId;
 use flockwork_model::spec::{Driver, Spec};
 use indicatif::ProgressBar;
 
-use super::verdict::{Change, Entry, Verdict};
-use super::{Arrived, SyncedDir};
+use super::SyncedDir;
+use super::in_use::partners_of;
+use super::report::{Arrived, Cause};
+use super::verdict::{Change, Entry, Verdict, obstacle_above};
 use crate::client::Client;
 use crate::jobs::fetch::copying::{Copier, Wanted};
-use crate::jobs::fetch::destination::{Destination, Partial};
+use crate::jobs::fetch::destination::{Destination, Parked, Partial};
 use crate::jobs::fetch::staging::Staging;
 use crate::jobs::fetch::{FileList, Source, cannot_write};
 use crate::jobs::losses::Losses;
@@ -28,6 +33,23 @@ use crate::submit::input_files::{Deletions, Fact, PROJECT};
 
 /// File systems take their times from a clock that can be so far behind. The next local write must still be newer.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
+
+/// The time of the files that follow a missing one: 2 January 1980, which FAT and zip can still store.
+const OLD_TIME: Duration = Duration::from_secs(315_619_200);
+
+/// What happens to a file when its turn has come.
+enum Step<'a> {
+    /// It is here already, with this time of modification.
+    Touch(String, Option<SystemTime>),
+    Rename(Parked<'a>),
+    Refuse(io::Error),
+}
+
+/// The files that do not have their names yet.
+struct Turns<'a> {
+    names: VecDeque<&'a str>,
+    ready: HashMap<String, Step<'a>>,
+}
 
 pub(super) struct Arrival<'a> {
     local: &'a SyncedDir,
@@ -38,6 +60,10 @@ pub(super) struct Arrival<'a> {
     /// The time for a file with the rank 0. Each further rank adds a microsecond.
     oldest: SystemTime,
     is_sender: bool,
+    /// The databases and journals that would not fit their local partners.
+    misfits: BTreeSet<&'a str>,
+    /// Whether an earlier file is not in its place.
+    has_gap: Cell<bool>,
     arrived: RefCell<Arrived>,
 }
 
@@ -61,52 +87,139 @@ impl<'a> Arrival<'a> {
             destination,
             oldest,
             is_sender: sent_at.is_some(),
+            misfits: BTreeSet::new(),
+            has_gap: Cell::new(false),
             arrived: RefCell::default(),
         })
     }
 
     pub(super) async fn write(
-        self,
+        mut self,
         client: &Client,
         staging: Option<&Staging>,
         losses: &Losses,
         bar: &ProgressBar,
     ) -> Result<Arrived, Failure> {
-        let dir = &self.local.path;
         let tree = &self.list.contents.tree;
         self.add_to_ledger();
         self.note_deletions();
-        let mut downloads = Tree::default();
-        let mut wanted = Vec::new();
-        for (name, file) in &tree.files {
-            let failed = |error| cannot_write(&dir.join(name), &error);
-            match self.verdict(name).map_err(failed)? {
-                Verdict::Write(path) => {
-                    downloads.add_file(path.clone(), *file, tree.mode_of(name, *file));
+        self.misfits = self.find_misfits();
+        self.write_files(client, staging, losses, bar).await?;
+        for name in tree.attributes.directories.keys().chain(tree.attributes.links.keys()) {
+            self.write_link_or_directory(name).or_else(|error| self.refuse(name, &error))?;
+        }
+        self.destination.complete().map_err(|error| cannot_write(&self.local.path, &error))?;
+        Ok(self.arrived.into_inner())
+    }
+
+    async fn write_files(
+        &self,
+        client: &Client,
+        staging: Option<&Staging>,
+        losses: &Losses,
+        bar: &ProgressBar,
+    ) -> Result<(), Failure> {
+        let contents = &self.list.contents;
+        let mut files: Vec<(&String, &FileRef)> = contents.tree.files.iter().collect();
+        // Within one tick of the clock, the marker is the smaller file.
+        files.sort_by_cached_key(|(name, file)| (self.time_of(name), Reverse(file.size)));
+        let mut turns = Turns { names: VecDeque::new(), ready: HashMap::new() };
+        let (mut downloads, mut wanted) = (Tree::default(), Vec::new());
+        for (name, file) in files {
+            let step = match self.verdict(name) {
+                Ok(Verdict::Write(path)) => {
+                    downloads.add_file(path.clone(), *file, contents.tree.mode_of(name, *file));
                     wanted.push(Wanted {
                         source: self.source,
                         name: name.clone(),
                         path,
-                        place: self.list.contents.places.get(&file.id).copied(),
+                        place: contents.places.get(&file.id).copied(),
                         is_unstored: self.list.unstored.contains(name),
                         modified: Some(self.time_of(name)),
                     });
+                    turns.names.push_back(name);
                     continue;
                 }
-                Verdict::Touch(path) => self.touch(name, path).map_err(failed)?,
-                Verdict::Drop => {}
-            }
+                Ok(Verdict::Touch(path)) => Some(Step::Touch(path.clone(), self.modified(&path))),
+                Ok(Verdict::Drop) => None,
+                Err(error) => Some(Step::Refuse(error)),
+            };
             bar.inc(file.size);
+            if let Some(step) = step {
+                turns.names.push_back(name);
+                turns.ready.insert(name.clone(), step);
+            }
         }
-        let complete = |name: &str, partial| self.complete_file(name, partial);
-        let destination = &self.destination;
+        let turns = RefCell::new(turns);
+        let complete = |file: &Wanted<'_>, whole: io::Result<Partial>| {
+            let park = |partial| Step::Rename(self.destination.park(partial, Path::new(&file.path)));
+            turns.borrow_mut().ready.insert(file.name.clone(), whole.map_or_else(Step::Refuse, park));
+            self.take_turns(&mut turns.borrow_mut(), false)
+        };
+        let (destination, dir) = (&self.destination, &self.local.path);
         let copier = Copier { client, all: &downloads, destination, dir, bar, complete: Some(&complete) };
         copier.copy_available(wanted, staging, losses).await?;
-        for name in tree.attributes.directories.keys().chain(tree.attributes.links.keys()) {
-            self.write_link_or_directory(name).map_err(|error| cannot_write(&dir.join(name), &error))?;
+        self.take_turns(&mut turns.borrow_mut(), true)
+    }
+
+    /// Gives the files their names as far as they are ready. After the downloads, a file that is not ready is lost.
+    fn take_turns(&self, turns: &mut Turns<'_>, are_downloads_over: bool) -> Result<(), Failure> {
+        while let Some(&name) = turns.names.front() {
+            let done = match turns.ready.remove(name) {
+                None if !are_downloads_over => break,
+                None => {
+                    self.has_gap.set(true);
+                    Ok(())
+                }
+                // An edit since the verdict must stay newer than the job's files.
+                Some(Step::Touch(path, modified)) if self.modified(&path) != modified => Ok(()),
+                Some(Step::Touch(path, _)) => self.touch(name, path),
+                Some(Step::Rename(mut parked)) => parked.take().and_then(|partial| self.complete_file(name, partial)),
+                Some(Step::Refuse(error)) => Err(error),
+            };
+            done.or_else(|error| self.refuse(name, &error))?;
+            turns.names.pop_front();
         }
-        self.destination.complete().map_err(|error| cannot_write(dir, &error))?;
-        Ok(self.arrived.into_inner())
+        Ok(())
+    }
+
+    /// Notes that one path cannot be written. Fails if the disk is full, because then no later file should get its name.
+    fn refuse(&self, name: &str, error: &io::Error) -> Result<(), Failure> {
+        if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
+            return Err(cannot_write(&self.local.path.join(name), error));
+        }
+        self.has_gap.set(true);
+        self.arrived.borrow_mut().add_refusal(name, error.to_string());
+        Ok(())
+    }
+
+    fn modified(&self, path: &str) -> Option<SystemTime> {
+        self.local.path.join(path).symlink_metadata().ok()?.modified().ok()
+    }
+
+    /// Finds the changed files with a partner that will stay here, and differs from the one that the job has left.
+    fn find_misfits(&self) -> BTreeSet<&'a str> {
+        let FileList { contents, originals, .. } = self.list;
+        let stays_different = |partner: &String| {
+            let path = self.local.path.join(partner);
+            let found = path.symlink_metadata().ok().filter(|found| found.is_file() && found.len() > 0);
+            found.is_some_and(|found| match contents.tree.files.contains_key(partner) {
+                true => !matches!(self.verdict(partner), Ok(Verdict::Write(at) | Verdict::Touch(at)) if at == *partner),
+                // The job has deleted it, or has never seen this version.
+                false => {
+                    originals.files.contains_key(partner)
+                        || !self.is_sender
+                        || found.modified().is_ok_and(|time| time > self.oldest)
+                }
+            })
+        };
+        // Most new files are no journal, and need no look at the disk.
+        let has_partners = |name: &str, partners: &[String]| partners.len() == 1 || originals.files.contains_key(name);
+        let is_misfit = |name: &&str| {
+            let partners = partners_of(name);
+            has_partners(name, &partners) && partners.iter().any(stays_different)
+        };
+        contents.tree.files.keys().map(String::as_str).filter(is_misfit).collect()
     }
 
     /// Comes before the first write, because another command may list the directory at any time.
@@ -160,7 +273,13 @@ impl<'a> Arrival<'a> {
             left: left.unwrap_or(Entry::Directory),
         };
         let is_superseded = |content| self.local.ledger.has(&self.unfinished(name, content));
-        change.verdict(&self.local.path, &self.source.short_id, is_superseded)
+        let is_in_use = || self.misfits.contains(name) || self.is_open(name);
+        change.verdict(&self.local.path, &self.source.short_id, is_superseded, is_in_use)
+    }
+
+    fn is_open(&self, name: &str) -> bool {
+        let path = self.local.path.join(name);
+        path.symlink_metadata().is_ok_and(|found| found.is_file()) && self.local.open_files.has(&path)
     }
 
     fn complete_file(&self, name: &str, partial: Partial) -> io::Result<()> {
@@ -168,6 +287,9 @@ impl<'a> Arrival<'a> {
         match self.verdict(name)? {
             Verdict::Write(path) => {
                 self.destination.complete_at(partial, Path::new(&path), self.merged_mode(name, &path))?;
+                if self.has_gap.get() {
+                    return self.touch(name, path);
+                }
                 self.report(name, path);
                 Ok(())
             }
@@ -177,7 +299,10 @@ impl<'a> Arrival<'a> {
     }
 
     fn touch(&self, name: &str, path: String) -> io::Result<()> {
-        self.destination.touch(Path::new(&path), self.time_of(name), self.merged_mode(name, &path))?;
+        let is_after_gap = self.has_gap.get() && path == name;
+        let time = if is_after_gap { UNIX_EPOCH + OLD_TIME } else { self.time_of(name) };
+        self.destination.touch(Path::new(&path), time, self.merged_mode(name, &path))?;
+        self.arrived.borrow_mut().has_files_after_gap |= is_after_gap;
         self.report(name, path);
         Ok(())
     }
@@ -199,8 +324,20 @@ impl<'a> Arrival<'a> {
     }
 
     fn report(&self, name: &str, path: String) {
-        let was_sent = entry_in(&self.list.originals.files, &self.list.originals.links, name).is_some();
-        self.arrived.borrow_mut().add(name, path, was_sent);
+        if path == name {
+            self.arrived.borrow_mut().paths.insert(path);
+            return;
+        }
+        let link = obstacle_above(&self.local.path, name).filter(|above| self.local.path.join(above).is_symlink());
+        let cause = match link {
+            Some(link) => Cause::BehindLink(link.to_owned()),
+            None if self.is_open(name) => Cause::Open,
+            None if self.misfits.contains(name) => Cause::Journal,
+            None if entry_in(&self.list.originals.files, &self.list.originals.links, name).is_some() => Cause::Edited,
+            None => Cause::Unsent,
+        };
+        self.has_gap.set(true);
+        self.arrived.borrow_mut().add_conflict(name, path, cause);
     }
 
     fn time_of(&self, name: &str) -> SystemTime {

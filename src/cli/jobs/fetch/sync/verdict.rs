@@ -5,14 +5,14 @@
 //! | as it was when the job was sent | takes its place |
 //! | equal to the job's version | gives it a new time |
 //! | something else, and the job has only touched it | is dropped |
-//! | something else, or lies behind a file or link | goes beside it |
+//! | something else, is [in use](super::in_use), or lies behind a file or link | goes beside it |
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use flockwork_model::id::ObjectId;
 
-use crate::submit::input_files::reference_of;
+use crate::submit::input_files::{FileVersion, reference_of};
 
 /// The longest name of a file, in bytes.
 const MAX_NAME_BYTES: usize = 255;
@@ -23,7 +23,7 @@ pub(super) enum Entry {
     File(ObjectId),
     Link(String),
     Directory,
-    /// A pipe, a device, or a file that cannot be read.
+    /// A pipe, a device, or a file that cannot be read or is changing.
     Other,
 }
 
@@ -38,7 +38,10 @@ impl Entry {
         } else if found.is_symlink() {
             path.read_link()?.into_os_string().into_string().map_or(Self::Other, Self::Link)
         } else if found.is_file() {
-            reference_of(path).map_or(Self::Other, |file| Self::File(file.id))
+            // A large file takes seconds to read, and may be edited meanwhile.
+            let is_unchanged =
+                || path.symlink_metadata().is_ok_and(|now| FileVersion::of(&now) == FileVersion::of(&found));
+            reference_of(path).ok().filter(|_| is_unchanged()).map_or(Self::Other, |file| Self::File(file.id))
         } else {
             Self::Other
         }))
@@ -64,25 +67,29 @@ pub(super) enum Verdict {
 }
 
 impl Change<'_> {
-    /// `job` is a part of the name in a conflict. `is_superseded` knows further local contents that may be replaced.
+    /// `job` is a part of the name in a conflict. `is_superseded` knows further local contents that may be replaced, and
+    /// `is_in_use` whether a local program relies on what is at the path.
     pub(super) fn verdict(
         &self,
         dir: &Path,
         job: &str,
         is_superseded: impl Fn(ObjectId) -> bool,
+        is_in_use: impl FnOnce() -> bool,
     ) -> io::Result<Verdict> {
         let obstacle = obstacle_above(dir, self.path);
         if obstacle.is_none() {
             let path = self.path.to_owned();
-            match Entry::at(&dir.join(self.path))? {
-                None if self.was_here => {}
-                None => return Ok(Verdict::Write(path)),
+            let may_replace = match Entry::at(&dir.join(self.path))? {
+                None => !self.was_here,
                 Some(local) if local == self.left => return Ok(Verdict::Touch(path)),
                 // A directory can take the place of a file only if that is deleted.
-                Some(_) if self.left == Entry::Directory => {}
-                local if local == self.sent => return Ok(Verdict::Write(path)),
-                Some(Entry::File(content)) if is_superseded(content) => return Ok(Verdict::Write(path)),
-                Some(_) => {}
+                Some(_) if self.left == Entry::Directory => false,
+                local if local == self.sent => true,
+                Some(Entry::File(content)) => is_superseded(content),
+                Some(_) => false,
+            };
+            if may_replace && !is_in_use() {
+                return Ok(Verdict::Write(path));
             }
         }
         if self.sent.as_ref() == Some(&self.left) {
@@ -107,7 +114,7 @@ impl Change<'_> {
 }
 
 /// The file or link that stands where `path` needs a directory.
-fn obstacle_above<'a>(dir: &Path, path: &'a str) -> Option<&'a str> {
+pub(super) fn obstacle_above<'a>(dir: &Path, path: &'a str) -> Option<&'a str> {
     let mut parents = path.match_indices('/').map(|(at, _)| &path[..at]);
     parents.find(|parent| dir.join(parent).symlink_metadata().is_ok_and(|found| !found.is_dir()))
 }

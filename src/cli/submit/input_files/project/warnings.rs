@@ -1,0 +1,48 @@
+//! Warns of the entries of a project that deserve a second look. Each is named once, or people would stop reading.
+
+use std::path::Path;
+
+use flockwork_model::file::{TOP, listed};
+
+use super::{Listing, Project};
+use crate::output::render::note;
+use crate::submit::input_files::{Fact, Ledger};
+
+/// Stands for the hidden entries of the home directory in the ledger.
+const HIDDEN_IN_HOME: &str = "~/.*";
+
+impl Project {
+    /// A dry run names all entries, and remembers none.
+    pub(super) fn warn_once(&self, is_dry_run: bool) {
+        let Listing { sent_secrets, has_home, .. } = &self.listing;
+        let links = self.listing.links_to_ignored();
+        if sent_secrets.is_empty() && links.is_empty() && !has_home {
+            return;
+        }
+        let (ledger, option) = (Ledger::of(Path::new(TOP)), self.kind.option());
+        let is_new = |fact: Fact<'_>| {
+            let is_new = is_dry_run || !ledger.has(&fact);
+            ledger.add((!is_dry_run).then_some(fact));
+            is_new
+        };
+        if *has_home && is_new(Fact::LeftOut(HIDDEN_IN_HOME)) {
+            note(&format!(
+                "{option} leaves out the hidden entries of your home directory, unless .flockworkignore has `!NAME`"
+            ));
+        }
+        // Any of these could be a secret, so the list is never cut.
+        let secrets: Vec<&str> =
+            sent_secrets.iter().map(String::as_str).filter(|path| is_new(Fact::MayBeSent(path))).collect();
+        if !secrets.is_empty() {
+            let names = secrets.join(", ");
+            note(&format!("warning: {option} sends what may be secret, unless .flockworkignore names it: {names}"));
+        }
+        let links: Vec<&String> = links.into_iter().filter(|link| is_new(Fact::LeftOut(link))).collect();
+        if let Some(names) = listed(links.iter().copied().cloned(), links.len()) {
+            note(&format!(
+                "warning: {option} leaves out the targets of these links, so the job cannot read them: {names}; \
+                 `--data LINK` sends a target"
+            ));
+        }
+    }
+}
