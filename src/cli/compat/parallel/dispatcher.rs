@@ -313,6 +313,9 @@ impl Dispatcher<'_> {
         if self.is_stopped {
             return Ok(());
         }
+        if !earlier.is_empty() {
+            note(&format!("tasks that an earlier command has started, and that are only collected: {}", earlier.len()));
+        }
         for (input, earlier) in self.plan.inputs.take(earlier.len()).iter().zip(earlier) {
             let task = Rc::new(self.plan.builder.build(input, earlier.noted.slot)?);
             self.tell_cleanup(Event::Collected { array: earlier.array, task: task.number });

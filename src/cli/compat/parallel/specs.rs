@@ -2,7 +2,8 @@
 
 use std::path::Path;
 use std::rc::Rc;
-use std::time::Duration;
+use std::sync::Once;
+use std::time::{Duration, SystemTime};
 
 use flockwork_model::array::{Array, MAX_TASKS, range_text, with_literal_braces};
 use flockwork_model::spec::{Backoff, Driver, MAX_SPEC_BYTES, Spec, Stdin};
@@ -19,6 +20,7 @@ use crate::client::Client;
 use crate::output::error::Failure;
 use crate::submit::context::SubmitContext;
 use crate::submit::input_files::{LocalInputs, Project, SharedInputs, Stored};
+use crate::submit::warnings::warn;
 
 /// The waiting time before a failed task is tried again for the first time, and at most.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_secs(1)];
@@ -75,6 +77,8 @@ pub(super) struct Specs {
     pub(super) dir_check: DirCheck,
     /// The files that all tasks get.
     pub(super) stored: Stored,
+    /// When the directory of `--sync` had been sent.
+    synced_at: Option<SystemTime>,
 }
 
 impl Specs {
@@ -115,6 +119,7 @@ impl Specs {
             variables_hash,
             dir_check: DirCheck::default(),
             stored: Stored::default(),
+            synced_at: None,
         })
     }
 
@@ -150,6 +155,7 @@ impl Specs {
         self.stored = inputs.store_with(Some(client), project.as_ref()).await?;
         let Stored { files_in, data, .. } = self.stored.clone();
         self.template.update_later(|later| later.sync = args.sync);
+        self.synced_at = args.sync.then(SystemTime::now);
         (self.template.files_in, self.template.data, self.template.cwd) = (files_in, data, None);
         self.template.cwd_optional = false;
         if args.project_kind().is_some() {
@@ -165,7 +171,7 @@ impl Specs {
         fingerprints.add_common((&self.shell, self.variables_hash, &self.slot_variable, submitter_env));
         fingerprints.add_common((cwd, retries, timeout, names, self.template.later().sync));
         // A script on a shared disk is among no inputs.
-        fingerprints.add_common_files(program_of(command).filter(|program| program.contains('/')).map(Path::new));
+        fingerprints.add_common_files(command.iter().flat_map(|text| paths_in(text)));
     }
 
     /// Whether an option, the command or an exported function uses a variable with the slot.
@@ -197,8 +203,27 @@ impl Specs {
         Ok(chunks)
     }
 
+    /// All tasks get the directory as it was at the start, also those whose lines arrive much later from a pipe.
+    fn warn_of_late_files(&self, tasks: &[Rc<Task>]) {
+        static WARNING: Once = Once::new();
+        let Some(synced_at) = self.synced_at.filter(|_| !WARNING.is_completed()) else { return };
+        let is_late = |path: &&Path| {
+            let found = path.metadata().ok().filter(|found| path.is_relative() && found.is_file());
+            found.is_some_and(|found| found.modified().is_ok_and(|time| time > synced_at))
+        };
+        if let Some(path) = tasks.iter().flat_map(|task| paths_in(&task.command)).find(is_late) {
+            let advice = "--transfer sends the file of each task when its line arrives";
+            let text = format!(
+                "{} was written after --sync had sent the directory, so its task lacks that version",
+                path.display()
+            );
+            WARNING.call_once(|| warn(format!("{text}; {advice}")));
+        }
+    }
+
     /// Returns the spec of an array. A task with a slot must be the only one.
     pub(super) fn array(&self, tasks: &[Rc<Task>]) -> Spec {
+        self.warn_of_late_files(tasks);
         let numbers: Vec<u32> = tasks.iter().map(|task| task.number).collect();
         let lines = tasks.iter().map(|task| line_of(task)).collect();
         let array = Some(Box::new(Array { lines, ..Array::of_range(range_text(&numbers)) }));
@@ -251,6 +276,16 @@ fn program_of(command: &[String]) -> Option<&str> {
     command.first()?.split_whitespace().next()
 }
 
+/// The words of a shell line that may name its input files. The target of a redirection is none.
+fn paths_in(line: &str) -> impl Iterator<Item = &Path> {
+    let parts = line.split('>').enumerate();
+    let words = parts.flat_map(|(at, part)| {
+        let words = part.split([' ', '\t', '\n', '<', '=', ';', '&', '|', '(', ')', '"', '\'']);
+        words.filter(|word| !word.is_empty()).skip(at.min(1))
+    });
+    words.map(Path::new)
+}
+
 fn line_of(task: &Task) -> String {
     match &task.dir {
         // With `./`, no shell reads the directory as an option or searches it in `CDPATH`.
@@ -277,6 +312,7 @@ mod tests {
             variables_hash: 0,
             dir_check: DirCheck::default(),
             stored: Stored::default(),
+            synced_at: None,
         };
         let task = |number| Rc::new(Task { number, command: command.to_owned(), ..Task::default() });
         let tasks: Vec<_> = (1..=tasks).map(task).collect();
