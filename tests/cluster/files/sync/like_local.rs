@@ -117,7 +117,10 @@ async fn check(cluster: &Cluster, seed: u64) -> usize {
         |all: &Listing| all.iter().map(|(name, (entry, _))| (name.clone(), entry.clone())).collect::<Vec<_>>();
     assert_eq!(entries(&here), entries(&expected), "{context}");
     for (name, entry) in expected.iter().filter(|(_, entry)| content_of(Some(entry)).is_some()) {
-        let is_new = desk.path("here").join(name).metadata().unwrap().mtime() > OLD;
+        let time = desk.path("here").join(name).metadata().unwrap().mtime();
+        // The files that follow a conflict get a time that is even older.
+        assert!(time >= OLD || run.err.contains("may look complete"), "the time of {name:?}: {context}");
+        let is_new = time != OLD;
         // A file may have been moved onto one that is equal, also in its time.
         let may_be_replaced = context.contains(&format!("' './{name}'"));
         let has_changed = before.get(name) != Some(entry);

@@ -1,6 +1,9 @@
 //! Commands with `--sync`.
 
 mod like_local;
+mod losses;
+mod make;
+mod secrets;
 
 use std::fs;
 
@@ -33,7 +36,7 @@ async fn ignored_files_are_named_once_and_secrets_stay() {
     let files = "mkdir data empty; touch data/a data/TLS.KEY my-secret.txt secret.c secret.o test.pem .env notes";
     let rules = r"printf 'data/\n*.txt\n*.o\n' >.gitignore; echo notes >.flockworkignore";
     let run = desk.shell(&format!("{files}; {rules}; flockwork run --sync -- {LIST}")).await;
-    assert!(run.err.contains("leaves out: .env, my-secret.txt, notes, data/TLS.KEY"), "{run:?}");
+    assert!(run.err.contains("leaves out: .env, my-secret.txt, data/TLS.KEY, notes"), "{run:?}");
     assert!(run.err.contains("names it: data, secret.o"), "{run:?}");
     assert_eq!(
         run.success(),
@@ -78,21 +81,6 @@ async fn fetch_follows_the_same_rules_and_a_retry_replaces_the_files_of_its_fail
     assert_eq!(desk.shell("flockwork fetch last --to ../other").await.success(), "../other/a\n");
     assert_eq!(desk.shell("echo mine >a; flockwork fetch last").await.code, Some(1));
     assert_eq!(desk.shell("cat a a.*").await.success(), "mine\nwhole\n");
-}
-
-#[tokio::test]
-#[ignore = ".ci/run"]
-async fn line_of_a_recipe_does_not_get_what_an_earlier_one_has_deleted() {
-    let cluster = Cluster::of(1).await;
-    let desk = Desk::at(&cluster);
-    fs::write(
-        desk.path("Makefile"),
-        "all: part\n\trm -rf all link d\n\tmkdir d\n\tcat part >>all; ln -s all link; touch d/a\n",
-    )
-    .unwrap();
-    let make = "make -s SHELL=flockwork .SHELLFLAGS='run --sync -- sh -ec'; make -q; cat link";
-    assert_eq!(desk.shell(&format!("echo 1 >part; {make}; echo 2 >part; {make}")).await.success(), "1\n2\n");
-    assert_eq!(desk.shell("flockwork run --sync -- rm all; flockwork run --sync -- cat all").await.success(), "2\n");
 }
 
 #[tokio::test]

@@ -1,0 +1,119 @@
+//! No local data is damaged, and each result comes back or is named.
+
+use std::fs;
+
+use crate::cluster::Cluster;
+use crate::files::Desk;
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn database_is_not_replaced_beside_a_foreign_journal() {
+    let cluster = Cluster::of(1).await;
+    for (job, is_conflict) in [
+        ("echo new >db; rm db-wal", true),
+        (r#"echo new >db; echo mine >"$0/db-wal""#, true),
+        (r#"echo new >db; echo new >db-wal; echo mine >"$0/db-wal""#, true),
+        ("echo new >db; echo new >db-wal", false),
+        ("echo new >db", false),
+    ] {
+        let desk = Desk::at(&cluster);
+        let run = desk.shell(&format!("echo old | tee db >db-wal; flockwork run --sync -- sh -c '{job}' $PWD")).await;
+        assert_eq!((run.code, run.err.contains("journal")), (Some(is_conflict.into()), is_conflict), "{job}: {run:?}");
+        assert_eq!(fs::read_to_string(desk.path("db")).unwrap(), if is_conflict { "old\n" } else { "new\n" }, "{job}");
+    }
+    let desk = Desk::at(&cluster);
+    let job = r#"echo new >db-wal; echo mine >"$0/db""#;
+    let run = desk.shell(&format!("echo old >db; flockwork run --sync -- sh -c '{job}' $PWD")).await;
+    assert!(run.code == Some(1) && !desk.path("db-wal").exists(), "{run:?}");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn file_that_is_open_for_writing_stays() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let run = "flockwork run --sync -- sh -c 'echo job >>log; echo job >>read' >own || echo failed";
+    let run = desk.shell(&format!("touch read; exec 3>>log 4<read; {run}; echo later >&3; cat log log.* read")).await;
+    assert!(run.err.contains("has the file open"), "{run:?}");
+    assert_eq!(run.success(), "failed\nlater\njob\njob\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn files_after_a_conflict_or_a_refusal_arrive_with_an_old_time() {
+    let cluster = Cluster::of(1).await;
+    // Root may write everywhere, unless it gives up that right.
+    let limited = "$([ $(id -u) != 0 ] || echo setpriv --bounding-set=-dac_override)";
+    for (obstacle, message) in
+        [("chmod 555 d", "cannot write `d/data`"), ("rmdir d; ln -s .. d", "behind the link `d`")]
+    {
+        let desk = Desk::at(&cluster);
+        let job = "touch -d @2000000001 first; touch -d @2000000002 d/data; touch -d @2000000003 done";
+        let submit = format!("mkdir d; flockwork submit --sync -- sh -c '{job}'; flockwork wait last");
+        let run = desk.shell(&format!("{submit}; {obstacle}; {limited} flockwork fetch last")).await;
+        assert!(run.code == Some(1) && run.err.contains(message) && run.err.contains("may look complete"), "{run:?}");
+        assert!(run.err.contains("brings its files here"), "{run:?}");
+        assert_eq!(
+            desk.shell("find first done -mtime +1000; ls -A | grep -c ^.flockwork || true").await.success(),
+            "done\n0\n"
+        );
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn files_that_cannot_return_are_named() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let job =
+        r#"mkdir ../results d; touch ../results/model epoch; ln -s "$PWD/epoch" d/best; test -e ../input || true"#;
+    let run = desk
+        .shell(&format!("mkdir src; touch input; cd src; flockwork run --sync -- sh -c '{job}'; readlink d/best"))
+        .await;
+    assert!(run.err.contains("did not keep `../results/model`") && run.err.contains("`env -C src sh -c"), "{run:?}");
+    assert_eq!(run.success(), "../epoch\n");
+
+    let run = desk.shell("mkdir ref; touch ref/genome; flockwork run --sync --data ref -- touch ref/index").await;
+    // A node with root mounts the data read-only.
+    assert!(run.err.contains("Read-only") || run.err.contains("did not keep `ref/index`"), "{run:?}");
+    let run = desk.shell("echo a >input; flockwork run --in input -- sh -c 'echo b >>input'").await;
+    assert!(run.err.contains("1 file that it left"), "{run:?}");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn retry_returns_its_files_and_may_send_the_directory_again() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let script = r#"echo half >result; test -e "$1/repaired"; cat word >result"#;
+    fs::write(desk.path("job"), script).unwrap();
+    let failed = desk.shell("echo old >word; flockwork run --sync --name first -- sh -e job $HOME").await;
+    assert_eq!(failed.code, Some(1), "{failed:?}");
+    let elsewhere =
+        desk.shell("touch $HOME/repaired; mkdir ../other; cd ../other; flockwork retry first --wait; ls").await;
+    assert!(elsewhere.err.contains("`flockwork fetch --follow") && !elsewhere.out.contains("result"), "{elsewhere:?}");
+    let retried = desk.shell("echo new >word; flockwork retry last --wait >/dev/null; cat result").await;
+    assert!(retried.err.contains("`retry --sync` sends today's"), "{retried:?}");
+    assert_eq!(retried.success(), "old\n");
+    let conflict = desk.shell("echo mine >result; flockwork retry last --wait").await;
+    assert!(conflict.code == Some(0) && conflict.err.contains("warning: not replaced: `result`"), "{conflict:?}");
+    assert_eq!(desk.shell("flockwork retry last --sync --wait >/dev/null; cat result").await.success(), "new\n");
+    let refused = desk.shell("flockwork run -- true; flockwork retry last --sync").await;
+    assert!(refused.code == Some(2) && refused.err.contains("submitted with --sync"), "{refused:?}");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn closed_output_keeps_the_exit_code_and_a_late_input_is_named() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let job = "sh -c 'until test -e $0/closed; do sleep .1; done; exit 3' $HOME";
+    let closed = format!(
+        "{{ flockwork run --sync -o json -- {job} || echo $? >$HOME/code; }} | {{ exec <&-; touch $HOME/closed; }}"
+    );
+    assert_eq!(desk.shell(&format!("{closed}; cat $HOME/code")).await.success(), "3\n");
+
+    let lines = "echo x; until test -e x.out; do sleep .1; done; echo new >y; echo y";
+    let late = desk.shell(&format!("touch x y; {{ {lines}; }} | flockwork parallel --sync 'cp {{}} {{}}.out'")).await;
+    assert!(late.err.contains("warning: y was written after --sync"), "{late:?}");
+}

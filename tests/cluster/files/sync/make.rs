@@ -1,0 +1,36 @@
+//! make with `--sync`.
+
+use std::fs;
+
+use crate::cluster::Cluster;
+use crate::files::Desk;
+
+const MAKE: &str = concat!("make -s -j 4 -f Makefile -f ", env!("CARGO_MANIFEST_DIR"), "/examples/make/cluster.mk");
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn line_of_a_recipe_does_not_get_what_an_earlier_one_has_deleted() {
+    let cluster = Cluster::of(1).await;
+    for make in [MAKE, "make -s SHELL=flockwork .SHELLFLAGS='run --sync -- sh -ec'"] {
+        let desk = Desk::at(&cluster);
+        let makefile = "all: part\n\trm -rf all link d\n\tmkdir d\n\tcat part >>all; ln -s all link; touch d/a\n";
+        fs::write(desk.path("Makefile"), makefile).unwrap();
+        let make = format!("{make}; make -q; cat link");
+        assert_eq!(desk.shell(&format!("echo 1 >part; {make}; echo 2 >part; {make}")).await.success(), "1\n2\n");
+        let later = desk.shell("flockwork run --sync -- rm all; flockwork run --sync -- cat all").await;
+        assert_eq!(later.success(), "2\n");
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn recipes_keep_the_shell_and_the_variables_of_their_makefile() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let makefile = "SHELL := /bin/bash\n.SHELLFLAGS := -eu -o pipefail -c\n\
+                    all:\n\t$(SHELL) script\n\t$(MAKE) -C sub\nbroken:\n\tfalse | sort\n";
+    fs::write(desk.path("Makefile"), makefile).unwrap();
+    let files = r"mkdir sub; printf 'SEED = 1\nall:\n\techo $(SEED) >seed\n' >sub/Makefile; echo 'echo $FLOCKWORK_ATTEMPT >ran' >script";
+    assert_eq!(desk.shell(&format!("{files}; {MAKE} SEED=5 >/dev/null; cat ran sub/seed")).await.success(), "1\n5\n");
+    assert_eq!(desk.shell(&format!("{MAKE} broken")).await.code, Some(2));
+}
