@@ -19,17 +19,19 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The kernel takes further bytes only when much of its buffer has left, so the receiver notices a stall first.
 const WRITE_TIMEOUT: Duration = STALL_TIMEOUT.saturating_mul(3);
 const CHUNK_BYTES: usize = 64 << 10;
-const BLOCK_BYTES: usize = 256 << 10;
+pub(super) const BLOCK_BYTES: usize = 256 << 10;
 
-/// Returns the number of bytes on the wire.
+/// Returns the number of bytes on the wire. `count` gets the raw size of each block that has left.
 pub(super) async fn send(
     to: &mut (impl AsyncWrite + Unpin),
     mut bytes: Bytes,
     encoding: BlobEncoding,
+    count: impl Fn(usize),
 ) -> io::Result<usize> {
     let mut sent = 0;
     while !bytes.is_empty() {
-        let mut block = bytes.split_to(bytes.len().min(BLOCK_BYTES));
+        let size = bytes.len().min(BLOCK_BYTES);
+        let mut block = bytes.split_to(size);
         if encoding == BlobEncoding::Blocks {
             if compression::is_compressible(&block) {
                 block = spawn_blocking(move || compression::pack(&block).map_or(block, Bytes::from)).await?;
@@ -40,18 +42,20 @@ pub(super) async fn send(
             timeout(WRITE_TIMEOUT, to.write_all(chunk)).await??;
         }
         sent += block.len();
+        count(size);
     }
     timeout(WRITE_TIMEOUT, to.flush()).await??;
     Ok(sent)
 }
 
 /// Reads until `bytes` has this length, and returns the number of bytes on the wire. After an error, `bytes` has what
-/// has arrived.
+/// has arrived. So it has after the future is dropped. `count` gets the raw size of each block.
 pub(super) async fn receive(
     from: &mut (impl AsyncRead + Unpin),
     bytes: &mut Vec<u8>,
     length: usize,
     encoding: BlobEncoding,
+    count: impl Fn(usize),
 ) -> io::Result<usize> {
     let mut received = 0;
     bytes.reserve_exact(length - bytes.len());
@@ -67,6 +71,7 @@ pub(super) async fn receive(
             bytes.extend_from_slice(&receive_packed(from, wire_size, size).await?);
         }
         received += wire_size;
+        count(size);
     }
     Ok(received)
 }
@@ -98,7 +103,7 @@ mod tests {
 
     async fn encoded(bytes: &[u8]) -> Vec<u8> {
         let mut wire = Vec::new();
-        send(&mut wire, Bytes::copy_from_slice(bytes), BlobEncoding::Blocks).await.unwrap();
+        send(&mut wire, Bytes::copy_from_slice(bytes), BlobEncoding::Blocks, drop).await.unwrap();
         wire
     }
 
@@ -109,10 +114,10 @@ mod tests {
         let wire = encoded(&blob).await;
         assert!(wire.len() < blob.len() / 3);
         let mut bytes = Vec::new();
-        receive(&mut &wire[..wire.len() / 2], &mut bytes, blob.len(), BlobEncoding::Blocks).await.unwrap_err();
+        receive(&mut &wire[..wire.len() / 2], &mut bytes, blob.len(), BlobEncoding::Blocks, drop).await.unwrap_err();
         assert!(bytes.len() > 3 * BLOCK_BYTES);
         let rest = encoded(&blob[bytes.len()..]).await;
-        receive(&mut &rest[..], &mut bytes, blob.len(), BlobEncoding::Blocks).await.unwrap();
+        receive(&mut &rest[..], &mut bytes, blob.len(), BlobEncoding::Blocks, drop).await.unwrap();
         assert!(bytes == blob);
     }
 
@@ -123,7 +128,7 @@ mod tests {
         damaged[4] ^= 1;
         for (wire, length) in [(&wire[..], 9_999), (&wire, 10_001), (&damaged, 10_000), (&[255; 8], 10_000)] {
             let mut bytes = Vec::new();
-            let error = receive(&mut &wire[..], &mut bytes, length, BlobEncoding::Blocks).await.unwrap_err();
+            let error = receive(&mut &wire[..], &mut bytes, length, BlobEncoding::Blocks, drop).await.unwrap_err();
             assert_eq!((error.kind(), bytes.len()), (io::ErrorKind::InvalidData, 0));
         }
     }

@@ -8,6 +8,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout_at};
 
 use super::lines::MIN_BULK_BYTES;
+use super::progress::Progress;
 use super::{LineKind, Transfers};
 use flockwork_io::calls::PeerAddress;
 use flockwork_model::blob::BlobRef;
@@ -18,9 +19,6 @@ use flockwork_model::member::MemberState;
 /// How long a choice waits for the first load, and then for the others.
 const FIRST_LOAD_TIMEOUT: Duration = Duration::from_millis(500);
 const OTHER_LOADS_TIMEOUT: Duration = Duration::from_millis(20);
-
-/// A line that takes so many times as long as the best one has a slower link, and not only more load.
-const SLOW_FACTOR: u32 = 6;
 
 /// The least rank is the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,9 +54,9 @@ impl Transfers {
         let is_worth_asking = peers.len() > 1 && blob.size >= MIN_BULK_BYTES as u64;
         let loads = if is_worth_asking { self.quick_loads(&peers).await } else { BTreeMap::new() };
         let snapshot = self.handle.snapshot();
-        let best = peers.iter().filter_map(|(node, _)| self.line(*node, kind).time_for_piece()).min();
+        let link = if kind == LineKind::Store { &self.uplink } else { &self.downlink };
         let mut ranked = Vec::new();
-        for (node, addr) in peers {
+        for &(node, addr) in &peers {
             let line = self.line(node, kind);
             let is_alive = snapshot.view.get(&node).is_some_and(|member| member.state == MemberState::Alive);
             let load = loads.get(&node).copied().unwrap_or_default();
@@ -66,7 +64,7 @@ impl Transfers {
             let receiving = if kind == LineKind::Store { load.receiving } else { 0 };
             let rank = Rank {
                 is_impaired: !is_alive || line.has_failed() || self.transport.is_relayed(node),
-                is_slow: line.time_for_piece() > best.map(|best| best * SLOW_FACTOR),
+                is_slow: peers.iter().any(|(other, _)| link.speeds.lock().is_slow_beside(node, *other)),
                 is_late: is_worth_asking && !loads.contains_key(&node) && self.shares_links(node),
                 transfers: line.open.get().saturating_add(load.sending).saturating_add(receiving),
                 tie_break: rand::random(),
@@ -75,6 +73,25 @@ impl Transfers {
         }
         ranked.sort_unstable();
         ranked
+    }
+
+    /// Returns when a running transfer should continue with one of `others`, and with which.
+    pub(super) async fn until_quicker(
+        &self,
+        progress: &Progress<'_>,
+        others: &[PeerAddress],
+        blob: BlobRef,
+        kind: LineKind,
+    ) -> PeerAddress {
+        loop {
+            let quicker = progress.until_slow_beside(others).await;
+            for (rank, other) in self.rank(quicker, blob, kind).await {
+                // A read that left for a node without the blob would lose the bytes that are on their way.
+                if !rank.is_impaired && (kind == LineKind::Store || self.check(other, blob).await.unwrap_or(false)) {
+                    return other;
+                }
+            }
+        }
     }
 
     async fn quick_loads(&self, peers: &[PeerAddress]) -> BTreeMap<NodeId, LinkLoad> {

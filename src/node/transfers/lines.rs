@@ -1,4 +1,4 @@
-//! `Line` keeps a few connections to one node for the bytes of large blobs, and measures their speed.
+//! `Line` keeps a few connections to one node for the bytes of large blobs, and knows whether compression pays.
 
 use std::time::{Duration, Instant};
 
@@ -75,10 +75,6 @@ impl Line {
 
     pub(super) fn has_failed(&self) -> bool {
         self.pace.lock().has_failed
-    }
-
-    pub(super) fn time_for_piece(&self) -> Option<Duration> {
-        self.pace.lock().any
     }
 
     /// Whether the link may be faster than compression. If that is wrong, one uncompressed transfer shows it.

@@ -2,11 +2,13 @@
 //!
 //! Work never waits here. Repairs take turns, with the pauses of their [`RepairPace`].
 
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use super::speeds::Speeds;
 use flockwork_model::stored::RepairPace;
 
 /// The number of transfers that are open.
@@ -41,6 +43,8 @@ impl Drop for Counted<'_> {
 #[derive(Debug, Default)]
 pub(super) struct Link {
     pub(super) work: OpenCount,
+    pub(super) speeds: parking_lot::Mutex<Speeds>,
+    moved_bytes: AtomicUsize,
     /// When the last repair has ended, and how long its bytes have taken.
     last_repair: Mutex<Option<(Instant, Duration)>>,
 }
@@ -52,6 +56,15 @@ pub(super) enum Turn<'a> {
 }
 
 impl Link {
+    pub(super) fn count(&self, bytes: usize) {
+        self.moved_bytes.fetch_add(bytes, Relaxed);
+    }
+
+    /// The bytes of all transfers so far, before compression. The counter wraps around.
+    pub(super) fn moved_bytes(&self) -> usize {
+        self.moved_bytes.load(Relaxed)
+    }
+
     pub(super) async fn turn(&self, repair: Option<RepairPace>) -> Turn<'_> {
         let Some(pace) = repair else { return Turn::Work(self.work.begin()) };
         let last = self.last_repair.lock().await;

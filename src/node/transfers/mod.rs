@@ -1,21 +1,23 @@
 //! Moves large blobs between nodes, on connections of their own.
 //!
 //! - TCP adapts to the link, and no record or probe waits behind these bytes.
-//! - A transfer fails only without progress.
+//! - A transfer fails only without progress. It leaves a slow node for a quicker one at most once: see [`speeds`].
 //! - Small blobs, and those of older nodes, travel among the records: see [`blob_parts`](flockwork_io::blob_parts).
 
 mod blocks;
 mod choice;
 mod lines;
 mod link;
+mod progress;
 mod reads;
+mod speeds;
 mod stores;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -87,10 +89,12 @@ impl Transfers {
         }
     }
 
-    /// Closes unused connections. Call this every few seconds.
+    /// Closes unused connections, and forgets old speeds. Call this every few seconds.
     pub(crate) fn clean_up(&self) {
         self.lines.lock().retain(|_, line| line.close_idle() || Arc::strong_count(line) > 1);
         self.transits.lock().retain(|_, transit| transit.strong_count() > 0);
+        self.uplink.speeds.lock().forget_old(Instant::now());
+        self.downlink.speeds.lock().forget_old(Instant::now());
     }
 
     fn line(&self, node: NodeId, kind: LineKind) -> Arc<Line> {

@@ -1,6 +1,6 @@
 //! Reads blobs from other nodes, and answers their reads.
 //!
-//! - After a broken connection, a read continues where it was.
+//! - After a broken connection, a read continues where it was. So it does when it leaves a slow holder for a quicker one.
 //! - A node fetches a blob once, also if a job and its own replica need it at the same time.
 
 use std::io;
@@ -8,6 +8,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::progress::Progress;
 use super::{LineKind, Transfers, blocks, hashed, holding, not_in_reach};
 use flockwork_io::blob_parts;
 use flockwork_io::calls::{CallConnection, CallError, PeerAddress};
@@ -47,8 +48,8 @@ impl Transfers {
         if blob.size > MAX_SMALL_BLOB_BYTES {
             others = self.rank(others, blob, LineKind::Read).await.into_iter().map(|(_, peer)| peer).collect();
         }
-        for from in others {
-            if let BlobFetchResult::Found(found) = self.fetch(from, blob, None).await {
+        for &from in &others {
+            if let BlobFetchResult::Found(found) = self.fetch(from, &others, blob, None).await {
                 return Some(found);
             }
         }
@@ -72,7 +73,7 @@ impl Transfers {
             if !is_lost && !is_holder(member) {
                 break;
             }
-            match self.fetch((member.info.node, member.info.cluster_addr), piece, None).await {
+            match self.fetch((member.info.node, member.info.cluster_addr), &[], piece, None).await {
                 found @ BlobFetchResult::Found(_) => return found,
                 BlobFetchResult::Failed => is_lost = false,
                 BlobFetchResult::Absent => {}
@@ -87,7 +88,7 @@ impl Transfers {
             let is_intact = if self.takes_line(holder.0, blob) {
                 self.check(holder, blob).await.unwrap_or(false)
             } else {
-                matches!(self.fetch(holder, blob, None).await, BlobFetchResult::Found(_))
+                matches!(self.fetch(holder, &[], blob, None).await, BlobFetchResult::Found(_))
             };
             if is_intact {
                 return true;
@@ -96,7 +97,7 @@ impl Transfers {
         false
     }
 
-    async fn check(&self, holder: PeerAddress, blob: BlobRef) -> Result<bool, CallError> {
+    pub(super) async fn check(&self, holder: PeerAddress, blob: BlobRef) -> Result<bool, CallError> {
         let line = self.line(holder.0, LineKind::Read);
         let _turn = line.turns.acquire().await;
         let mut connection = self.connect(holder, line.take()).await?;
@@ -111,7 +112,9 @@ impl Transfers {
         let counted = is_awaited.then(|| self.copying.begin());
         // Until the blob is written, a job finds it here.
         let _transit = self.transit(blob);
-        match self.fetch(from, blob, repair).await {
+        // Such a job waits for this fetch, so the fetch must not stay with a slow node either.
+        let others = if is_awaited { self.replicas_of(blob) } else { Vec::new() };
+        match self.fetch(from, &others, blob, repair).await {
             BlobFetchResult::Found(found) => {
                 BlobFetchResult::Found(holding(counted, HUNG_DISK_TIMEOUT, self.reader.stage(found)).await)
             }
@@ -124,7 +127,14 @@ impl Transfers {
             && self.handle.snapshot().view.get(&node).is_none_or(|member| member.info.feature_level >= STORAGE_LEVEL)
     }
 
-    async fn fetch(&self, from: PeerAddress, blob: BlobRef, repair: Option<RepairPace>) -> BlobFetchResult {
+    /// If `from` is slow, one of `others` may send the rest.
+    async fn fetch(
+        &self,
+        from: PeerAddress,
+        others: &[PeerAddress],
+        blob: BlobRef,
+        repair: Option<RepairPace>,
+    ) -> BlobFetchResult {
         if !self.takes_line(from.0, blob) {
             return blob_parts::fetch(&self.caller, from, blob).await;
         }
@@ -132,7 +142,7 @@ impl Transfers {
         let transit = if repair.is_some() { Arc::default() } else { self.transit(blob) };
         let mut transit = transit.lock().await;
         if transit.whole.is_none() {
-            match self.read(from, blob, repair, &mut transit.bytes).await {
+            match self.read_or_leave(from, others, blob, repair, &mut transit.bytes).await {
                 Ok(true) => transit.whole = hashed(std::mem::take(&mut transit.bytes), blob).await.ok(),
                 Ok(false) => return BlobFetchResult::Absent,
                 Err(error) => debug!(node = %from.0, blob = %blob.id, %error, "a blob has not arrived"),
@@ -141,10 +151,36 @@ impl Transfers {
         transit.whole.clone().map_or(BlobFetchResult::Failed, BlobFetchResult::Found)
     }
 
-    /// Completes `bytes`. Returns `false` if the other node lacks the blob.
+    /// Completes `bytes`. Returns `false` if `from` lacks the blob.
+    async fn read_or_leave(
+        &self,
+        from: PeerAddress,
+        others: &[PeerAddress],
+        blob: BlobRef,
+        repair: Option<RepairPace>,
+        bytes: &mut Vec<u8>,
+    ) -> Result<bool, CallError> {
+        let me = self.handle.snapshot().node;
+        let mut others = others.to_vec();
+        others.retain(|(node, _)| *node != me && self.takes_line(*node, blob));
+        let mut holder = from;
+        loop {
+            let progress = Progress::new(&self.downlink, holder.0, blob.size as usize - bytes.len());
+            holder = tokio::select! {
+                read = self.read(holder, &progress, blob, repair, bytes) => match read {
+                    Ok(false) | Err(_) if holder != from => from,
+                    read => return read,
+                },
+                quicker = self.until_quicker(&progress, &others, blob, LineKind::Read) => quicker,
+            };
+            others.clear();
+        }
+    }
+
     async fn read(
         &self,
         from: PeerAddress,
+        progress: &Progress<'_>,
         blob: BlobRef,
         repair: Option<RepairPace>,
         bytes: &mut Vec<u8>,
@@ -163,7 +199,11 @@ impl Transfers {
                 let mut taken = None;
                 if connection.call(ReadBlob { blob, offset: offset as u64, encoding, repair }).await? {
                     let begun = Instant::now();
-                    let received = blocks::receive(connection.stream(), bytes, blob.size as usize, encoding).await?;
+                    progress.begin();
+                    let count = |bytes| progress.count(bytes);
+                    let received =
+                        blocks::receive(connection.stream(), bytes, blob.size as usize, encoding, count).await?;
+                    progress.end(received);
                     self.transport.count_blob(received, false);
                     line.note_transfer(bytes.len() - offset, received, begun.elapsed());
                     taken = Some(begun.elapsed());
@@ -197,7 +237,8 @@ impl Transfers {
         connection.send_answer(Ok(Answer::ReadBlob(found.is_some()))).await?;
         if let Some(found) = found {
             let begun = Instant::now();
-            let sent = blocks::send(connection.stream(), found.bytes().slice(offset as usize..), encoding).await?;
+            let rest = found.bytes().slice(offset as usize..);
+            let sent = blocks::send(connection.stream(), rest, encoding, |bytes| self.uplink.count(bytes)).await?;
             self.transport.count_blob(sent, true);
             turn.end(begun.elapsed());
         }

@@ -5,9 +5,11 @@
 //! 3. The first replica answers when enough copies exist, or when no further one makes progress.
 //!
 //! If a replica falls silent, the origin also tries the next one. The first receipt counts.
+//! If the link of a replica is slow, the origin stops sending, and begins again with a quicker replica.
 
+use std::collections::VecDeque;
 use std::io;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
@@ -15,6 +17,8 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::sleep;
 
+use super::lines::MIN_BULK_BYTES;
+use super::progress::Progress;
 use super::{LineKind, Transfers, blocks, hashed, holding};
 use flockwork_io::calls::{CallConnection, CallError, PeerAddress, output_of};
 use flockwork_io::log::debug;
@@ -35,6 +39,12 @@ const RECEIPT_TIMEOUT: Duration = PATIENCE.saturating_mul(4);
 /// The longest wait for replicas that make progress.
 const COPY_TIMEOUT: Duration = Duration::from_mins(15);
 
+/// How the try with one replica has ended, unless it has failed.
+enum Try {
+    Stored(Receipt),
+    Left { slow: PeerAddress, quicker: PeerAddress },
+}
+
 impl Transfers {
     /// Returns `None` if no replica has answered.
     pub(crate) async fn store(&self, piece: &Blob, request: &FileRequest) -> Option<Result<Receipt, RequestError>> {
@@ -43,38 +53,47 @@ impl Transfers {
             transit.whole = Some(piece.clone());
         }
         let me = self.handle.snapshot().node;
-        let replicas = self.replicas_in_order(piece.reference()).await;
-        let sent_at = vec![OnceLock::new(); replicas.len()];
+        let mut untried = VecDeque::from(self.replicas_in_order(piece.reference()).await);
         let mut tries = FuturesUnordered::new();
         let mut refusal = None;
-        let mut next = 0;
+        let mut may_leave = true;
         loop {
-            let at = next;
-            if let Some(&replica) = replicas.get(at) {
-                let sent_at = &sent_at[at];
+            let next = untried.pop_front();
+            let sent_at = Arc::new(OnceLock::new());
+            if let Some(replica) = next {
+                let sent_at = Arc::clone(&sent_at);
+                // This node is no way out, because each other replica would then fetch the piece over our link.
+                let others: Vec<_> = untried.iter().copied().filter(|(node, _)| may_leave && *node != me).collect();
                 tries.push(async move {
                     if replica.0 == me {
-                        self.store_here(piece.clone(), request).await.map_err(CallError::Refused)
+                        Ok(Try::Stored(self.store_here(piece.clone(), request).await?))
                     } else {
-                        self.store_there(replica, piece, request, sent_at).await
+                        self.store_there(replica, &others, piece, request, &sent_at).await
                     }
                 });
-                next += 1;
             }
-            let doubt = async { self.until_doubtful(replicas[at], piece.reference(), &sent_at[at]).await };
+            let doubt = async {
+                self.until_doubtful(next?, piece.reference(), &sent_at).await;
+                next
+            };
             tokio::select! {
                 stored = tries.next() => match stored {
                     None => return refusal,
-                    Some(Ok(receipt)) => return Some(Ok(receipt)),
+                    Some(Ok(Try::Stored(receipt))) => return Some(Ok(receipt)),
+                    Some(Ok(Try::Left { slow, quicker })) => {
+                        may_leave = false;
+                        untried.make_contiguous().sort_by_key(|replica| *replica != quicker);
+                        untried.push_back(slow);
+                    }
                     Some(Err(CallError::Refused(error))) if error.code == ErrorCode::Full => refusal = Some(Err(error)),
                     Some(Err(error)) => debug!(%error, "a replica has not taken a piece"),
                 },
-                () = doubt, if next < replicas.len() => self.line(replicas[at].0, LineKind::Store).note_failure(),
+                Some((node, _)) = doubt, if !untried.is_empty() => self.line(node, LineKind::Store).note_failure(),
             }
         }
     }
 
-    fn replicas_of(&self, piece: BlobRef) -> Vec<PeerAddress> {
+    pub(super) fn replicas_of(&self, piece: BlobRef) -> Vec<PeerAddress> {
         let snapshot = self.handle.snapshot();
         let partition = snapshot.placement.partition_of(FileContent::Piece(piece).id());
         let members = snapshot.placement.active_replicas(partition).iter().filter_map(|node| snapshot.view.get(node));
@@ -113,14 +132,15 @@ impl Transfers {
     async fn store_there(
         &self,
         to: PeerAddress,
+        others: &[PeerAddress],
         piece: &Blob,
         request: &FileRequest,
         sent_at: &OnceLock<Instant>,
-    ) -> Result<Receipt, CallError> {
+    ) -> Result<Try, CallError> {
         let line = self.line(to.0, LineKind::Store);
         let _counted = line.open.begin();
         let work = self.uplink.work.begin();
-        let _connection_turn = line.turns.acquire().await;
+        let progress = Progress::new(&self.uplink, to.0, piece.bytes().len());
         let sending = async {
             let mut connection = self.connect(to, line.take()).await?;
             let encoding = self.encoding_for(to, &line);
@@ -128,23 +148,41 @@ impl Transfers {
             connection
                 .send_call(StorePiece { piece: piece.reference(), usage: request.clone(), encoding }.into())
                 .await?;
-            let sent = blocks::send(connection.stream(), piece.bytes().clone(), encoding).await?;
+            progress.begin();
+            let count = |bytes| progress.count(bytes);
+            let sent = blocks::send(connection.stream(), piece.bytes().clone(), encoding, count).await?;
+            progress.end(sent);
             self.transport.count_blob(sent, true);
             line.note_transfer(piece.bytes().len(), sent, begun.elapsed());
             Ok::<_, CallError>(connection)
         };
-        let turn = self.store_turns.acquire().await;
-        let mut connection = holding(turn, PATIENCE, sending).await.inspect_err(|_| line.note_failure())?;
+        let sending_in_turn = async {
+            let connection_turn = line.turns.acquire().await;
+            let turn = self.store_turns.acquire().await;
+            (connection_turn, holding(turn, PATIENCE, sending).await)
+        };
+        let (_connection_turn, sent) = tokio::select! {
+            sent = sending_in_turn => sent,
+            quicker = self.until_quicker(&progress, others, piece.reference(), LineKind::Store) => {
+                return Ok(Try::Left { slow: to, quicker });
+            }
+        };
+        let mut connection = sent.inspect_err(|_| line.note_failure())?;
         drop(work);
         sent_at.get_or_init(Instant::now);
-        let stored = connection.receive_answer().await.and_then(output_of::<StorePiece>);
+        // The kernel takes a small piece at once, so only a late receipt shows that its link is slow.
+        let is_small = piece.bytes().len() < MIN_BULK_BYTES;
+        let stored = tokio::select! {
+            answer = connection.receive_answer() => answer.and_then(output_of::<StorePiece>),
+            never = progress.keep_measuring(), if is_small => match never {},
+        };
         if stored.is_err() {
             line.note_failure();
         }
         if matches!(stored, Ok(_) | Err(CallError::Refused(_))) {
             line.give_back(connection);
         }
-        stored
+        stored.map(Try::Stored)
     }
 
     async fn store_here(&self, piece: Blob, request: &FileRequest) -> Result<Receipt, RequestError> {
@@ -192,7 +230,9 @@ impl Transfers {
         let mut bytes = Vec::new();
         let work = self.downlink.work.begin();
         let size = piece.size.min(PIECE_BYTES as u64) as usize;
-        self.transport.count_blob(blocks::receive(connection.stream(), &mut bytes, size, encoding).await?, false);
+        let count = |bytes| self.downlink.count(bytes);
+        self.transport
+            .count_blob(blocks::receive(connection.stream(), &mut bytes, size, encoding, count).await?, false);
         drop(work);
         let piece = hashed(bytes, piece).await?;
         let storing = async { self.store_here(piece, &usage).await.map(Answer::StorePiece) };

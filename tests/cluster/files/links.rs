@@ -50,6 +50,54 @@ async fn no_needless_byte_crosses_the_network() {
     assert_eq!(there, lab.hosts.run(0, "cksum text").await.success());
 }
 
+/// The host behind a slow link, which needs over half a minute for one piece.
+const FAR: usize = HOSTS - 1;
+const FAR_RATE: &str = "1mbit";
+
+/// Runs a script on host 0, which must end before a whole piece has crossed the slow link.
+async fn assert_ends_without_far_host(lab: &Lab, script: &str) {
+    let crossed = async || -> u64 {
+        let count = lab.hosts.run(FAR, "awk '/eth0:/ { print $2 + $10 }' /proc/net/dev").await.success();
+        count.trim().parse().unwrap()
+    };
+    lab.hosts.machines.limit_link(FAR, FAR_RATE);
+    let before = crossed().await;
+    lab.hosts.run(0, script).await.success();
+    let bytes = crossed().await - before;
+    assert!(bytes < 4 << 20, "{bytes} bytes have crossed the slow link meanwhile");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn upload_does_not_wait_for_a_replica_behind_a_slow_link() {
+    let Some(lab) = Lab::start_all(Security::Encrypted).await else { return };
+    lab.hosts.run(0, &format!("head -c {PAYLOAD} /dev/urandom >noise")).await.success();
+    assert_ends_without_far_host(&lab, "flockwork submit --data noise --delay 1h -- true").await;
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn job_does_not_wait_for_a_holder_behind_a_slow_link() {
+    let Some(lab) = Lab::start_all(Security::Encrypted).await else { return };
+    lab.hosts.run(0, &format!("head -c {PAYLOAD} /dev/urandom >noise; cksum noise >sum")).await.success();
+    upload(&lab, "noise", PAYLOAD).await;
+    let read = |host| format!("flockwork run --require node=host{host} --data noise -- cksum noise | cmp - sum");
+    assert_ends_without_far_host(&lab, &[0, 1, 2].map(read).join(" && ")).await;
+}
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn origin_behind_a_slow_link_sends_each_piece_once() {
+    let Some(lab) = Lab::start_all(Security::Encrypted).await else { return };
+    let payload = 16 << 20;
+    lab.hosts.machines.limit_link(0, "8mbit");
+    lab.hosts.run(0, &format!("head -c {payload} /dev/urandom >noise")).await.success();
+    let before = sent(&lab).await[0];
+    lab.hosts.run(0, "flockwork submit --data noise --delay 1h -- true").await.success();
+    let bytes = sent(&lab).await[0] - before;
+    assert!(bytes < payload * 12 / 10, "{bytes}");
+}
+
 #[tokio::test]
 #[ignore = ".ci/run"]
 async fn upload_waits_for_replicas_with_slow_disks() {

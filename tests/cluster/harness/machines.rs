@@ -101,6 +101,13 @@ impl Machines {
         assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
+    /// Limits the link of a machine in both directions, to a rate such as `2mbit`.
+    pub fn limit_link(&self, machine: usize, rate: &str) {
+        let shape = format!("root tbf rate {rate} burst 32k latency 20ms");
+        self.shell(machine, &format!("tc qdisc replace dev eth0 {shape}"));
+        ip(&format!("netns exec {} tc qdisc replace dev m{machine} {shape}", self.network));
+    }
+
     pub fn disconnect(&self, machine: usize) {
         ip(&format!("-n {} link set m{machine} nomaster", self.bridge.name));
     }
