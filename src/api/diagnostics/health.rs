@@ -335,7 +335,7 @@ fn resources_text(text: &mut PrometheusText, snapshot: &Snapshot) {
         text.sample(name, &[("kind", "reserved")], reserved);
     }
     let cpu_load = f64::from(load.cpu_permille) / 1_000.0;
-    text.gauge("flockwork_cpu_load_ratio", "Load of all processors of the machine, from 0 to 1.", cpu_load);
+    text.gauge("flockwork_cpu_load_ratio", "Load of the processors on which the node may run, from 0 to 1.", cpu_load);
     text.gauge(
         "flockwork_disk_free_bytes",
         "Free space on the disk with the data of this node.",

@@ -21,7 +21,7 @@ use flockwork_model::time::Timestamp;
 /// The load of the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct MachineLoad {
-    /// The use of all processors since the previous sample, in thousandths.
+    /// The use of the processors that this process may run on, since the previous sample, in thousandths.
     pub cpu_permille: u16,
     /// Memory that is available without swapping, in bytes.
     pub memory_available_bytes: u64,
@@ -33,7 +33,8 @@ pub struct Machine {
     /// `/`, except in tests.
     root: PathBuf,
     disk: PathBuf,
-    processors: u64,
+    /// The numbers of the processors that this process may run on.
+    processors: Vec<usize>,
     groups: ControlGroups,
     before: Option<Usage>,
 }
@@ -91,7 +92,7 @@ struct Usage {
 impl Machine {
     /// Creates a measurement for this machine and for the disk that holds `disk`.
     pub fn new(disk: &Path) -> Self {
-        Self::under(Path::new("/"), disk)
+        Self::under(Path::new("/"), disk, allowed_processors())
     }
 
     /// A path on the disk that holds the data directory.
@@ -99,15 +100,9 @@ impl Machine {
         &self.disk
     }
 
-    fn under(root: &Path, disk: &Path) -> Self {
+    fn under(root: &Path, disk: &Path, processors: Vec<usize>) -> Self {
         let groups = ControlGroups::of_this_process(root);
-        let mut machine = Self {
-            root: root.to_owned(),
-            disk: disk.to_owned(),
-            processors: allowed_processors(),
-            groups,
-            before: None,
-        };
+        let mut machine = Self { root: root.to_owned(), disk: disk.to_owned(), processors, groups, before: None };
         machine.before = machine.usage();
         machine
     }
@@ -115,7 +110,7 @@ impl Machine {
     /// The resources that jobs can use. There is one slot for each processor, rounded up.
     pub fn capacity(&self) -> Resources {
         let granted = self.groups.cpu_quota_millis().unwrap_or(u64::MAX);
-        let millis = u32::try_from(granted.min(self.processors * 1_000)).unwrap_or(u32::MAX).max(1);
+        let millis = u32::try_from(granted.min(self.processors.len() as u64 * 1_000)).unwrap_or(u32::MAX).max(1);
         let memory = self.memory_total().min(self.groups.memory_limit());
         Resources {
             cpus: Cpus { millis },
@@ -138,7 +133,21 @@ impl Machine {
         };
         self.before = now.or(self.before);
         let free = self.meminfo("MemAvailable").or_else(|| self.meminfo("MemFree")).unwrap_or(0);
-        MachineLoad { cpu_permille, memory_available_bytes: free.min(self.groups.memory_available()) }
+        let available = free + self.shrinkable_zfs_cache(free).unwrap_or(0);
+        MachineLoad { cpu_permille, memory_available_bytes: available.min(self.groups.memory_available()) }
+    }
+
+    /// The cache of ZFS gives way to programs down to its minimum, but `MemAvailable` leaves it out.
+    fn shrinkable_zfs_cache(&self, free: u64) -> Option<u64> {
+        let text = fs::read_to_string(self.root.join("proc/spl/kstat/zfs/arcstats")).ok()?;
+        // Each line has a name, a type and a value.
+        let of = |name: &str| -> Option<u64> {
+            text.lines()
+                .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.split_whitespace().nth(1)?.parse().ok())
+        };
+        let shrinkable = of("size")?.saturating_sub(of("c_min")?);
+        // A container may see a `meminfo` of its own beside the cache of its whole host.
+        (shrinkable <= self.memory_total().saturating_sub(free)).then_some(shrinkable)
     }
 
     /// Free space for this process on the disk of the data directory, in bytes. 0 if it cannot be measured.
@@ -157,16 +166,32 @@ impl Machine {
         kibibytes.checked_mul(1 << 10)
     }
 
-    /// Reads the busy time and the total time of all processors since the machine started.
+    /// Reads the busy time and the total time of the allowed processors since the machine started.
     fn usage(&self) -> Option<Usage> {
         let text = fs::read_to_string(self.root.join("proc/stat")).ok()?;
-        let counters = text.lines().find_map(|line| line.strip_prefix("cpu "))?;
+        let lines = text.lines().filter_map(|line| line.strip_prefix("cpu")?.split_once(' '));
+        let is_allowed = |name: &str| name.parse().is_ok_and(|number| self.processors.binary_search(&number).is_ok());
+        let (own, others): (Vec<_>, Vec<_>) = lines.partition(|(name, _)| is_allowed(name));
+        // The line of the sum has no number. A container may list only that line, or number its processors anew.
+        let is_pinned = own.len() == self.processors.len() && others.len() > 1;
+        if !is_pinned {
+            return Usage::parse(others.iter().find(|(name, _)| name.is_empty())?.1);
+        }
+        own.iter().try_fold(Usage { busy: 0, total: 0 }, |sum, (_, counters)| {
+            let one = Usage::parse(counters)?;
+            Some(Usage { busy: sum.busy.saturating_add(one.busy), total: sum.total.saturating_add(one.total) })
+        })
+    }
+}
+
+impl Usage {
+    fn parse(counters: &str) -> Option<Self> {
         // The fields are user, nice, system, idle, iowait, irq, softirq and steal. The fields after them are included
         // in the first two.
         let times: Vec<u64> = counters.split_whitespace().take(8).map_while(|time| time.parse().ok()).collect();
         let total = times.iter().fold(0, |sum: u64, time| sum.saturating_add(*time));
         let idle = times.get(3)?.saturating_add(times.get(4).copied().unwrap_or(0));
-        Some(Usage { busy: total.saturating_sub(idle), total })
+        Some(Self { busy: total.saturating_sub(idle), total })
     }
 }
 
@@ -177,12 +202,12 @@ pub fn own_cpu_ms() -> u64 {
     ticks * 1_000 / rustix::param::clock_ticks_per_second()
 }
 
-/// The number of processors that this process may run on. The list in `/proc` would include those that are offline.
-fn allowed_processors() -> u64 {
+/// The processors that this process may run on, in ascending order. The list in `/proc` would include those that are offline.
+fn allowed_processors() -> Vec<usize> {
     match rustix::thread::sched_getaffinity(Some(rustix::process::getpid())) {
-        Ok(allowed) => allowed.count().into(),
+        Ok(allowed) => (0..rustix::thread::CpuSet::MAX_CPU).filter(|number| allowed.is_set(*number)).collect(),
         // The set of this call has room for 1,024 processors.
-        Err(_) => std::thread::available_parallelism().map_or(1, |count| count.get() as u64),
+        Err(_) => (0..std::thread::available_parallelism().map_or(1, |count| count.get())).collect(),
     }
 }
 
@@ -271,8 +296,8 @@ impl ControlGroups {
         self.memory.iter().filter_map(|level| memory_limit_of(level)).min().unwrap_or(u64::MAX)
     }
 
-    /// The memory that the limits leave. Page cache that was not used for a while does not count as used, because the
-    /// kernel frees it when memory is needed.
+    /// The memory that the limits leave. Page cache does not count as used, because the kernel frees it when memory is
+    /// needed. The files of a tmpfs are on neither of its two lists.
     fn memory_available(&self) -> u64 {
         let left = self.memory.iter().filter_map(|level| {
             // Version 1 writes a large number if there is no limit. In this case the usage is not read. Reading it is
@@ -281,11 +306,13 @@ impl ControlGroups {
             let used =
                 number_in(&level.join("memory.current")).or_else(|| number_in(&level.join("memory.usage_in_bytes")))?;
             let statistics = fs::read_to_string(level.join("memory.stat")).unwrap_or_default();
-            let of = |name: &str| {
+            let of = |name: &str| -> Option<u64> {
                 statistics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
             };
-            let idle_cache: u64 = of("total_inactive_file").or_else(|| of("inactive_file")).unwrap_or(0);
-            Some(limit.saturating_sub(used.saturating_sub(idle_cache)))
+            // In version 1, only the totals include the groups below.
+            let list = |name: &str| of(&format!("total_{name}")).or_else(|| of(name)).unwrap_or(0);
+            let cache = list("inactive_file").saturating_add(list("active_file"));
+            Some(limit.saturating_sub(used.saturating_sub(cache)))
         });
         left.min().unwrap_or(u64::MAX)
     }
@@ -460,7 +487,7 @@ mod tests {
     }
 
     fn watch(root: &tempfile::TempDir) -> Machine {
-        Machine { processors: 4, ..Machine::under(root.path(), root.path()) }
+        Machine::under(root.path(), root.path(), vec![0, 1, 2, 3])
     }
 
     #[test]
@@ -468,7 +495,7 @@ mod tests {
         let root = machine(&[("proc/self/status", "Cpus_allowed_list:\t0-4095\n")]);
         let online =
             fs::read_to_string("/proc/stat").unwrap().lines().filter(|line| line.starts_with("cpu")).count() - 1;
-        let slots = Machine::under(root.path(), root.path()).capacity().slots as usize;
+        let slots = Machine::under(root.path(), root.path(), allowed_processors()).capacity().slots as usize;
         assert!(slots >= std::thread::available_parallelism().unwrap().get() && slots <= online, "{slots}");
     }
 
@@ -533,6 +560,55 @@ mod tests {
             Resources { cpus: Cpus::whole(4), memory: Memory { bytes: GIB }, slots: 4, ..Resources::default() };
         assert_eq!(machine.capacity(), expected);
         assert_eq!(machine.sample().memory_available_bytes, GIB / 2);
+    }
+
+    #[test]
+    fn page_cache_below_a_limit_is_free_but_a_tmpfs_is_not() {
+        let version_2 = machine(&[
+            ("proc/self/cgroup", "0::/\n"),
+            ("proc/self/mountinfo", "31 23 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n"),
+            ("sys/fs/cgroup/memory.max", "1000\n"),
+            ("sys/fs/cgroup/memory.current", "900\n"),
+            ("sys/fs/cgroup/memory.stat", "anon 100\nfile 800\nshmem 200\ninactive_file 50\nactive_file 550\n"),
+        ]);
+        let statistics =
+            "inactive_file 1\nactive_file 2\ntotal_cache 800\ntotal_inactive_file 50\ntotal_active_file 550\n";
+        let version_1 = machine(&[
+            ("proc/self/cgroup", "4:memory:/\n"),
+            ("proc/self/mountinfo", "40 30 0:35 / /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory\n"),
+            ("sys/fs/cgroup/memory/memory.limit_in_bytes", "1000\n"),
+            ("sys/fs/cgroup/memory/memory.usage_in_bytes", "900\n"),
+            ("sys/fs/cgroup/memory/memory.stat", statistics),
+        ]);
+        assert_eq!([version_1, version_2].map(|root| watch(&root).sample().memory_available_bytes), [700, 700]);
+    }
+
+    #[test]
+    fn cache_of_zfs_is_free_down_to_its_minimum() {
+        let available = |size: u64| {
+            let statistics =
+                format!("name type data\nc 4 1\nc_min   4    {}\nsize   4    {size}\nhdr_size 4 1\n", GIB / 2);
+            watch(&machine(&[("proc/spl/kstat/zfs/arcstats", &statistics)])).sample().memory_available_bytes
+        };
+        assert_eq!(available(3 * GIB / 2), 7 * GIB);
+        assert_eq!(available(GIB / 4), 6 * GIB);
+        assert_eq!(available(50 * GIB), 6 * GIB, "this is the cache of a container's host");
+    }
+
+    #[test]
+    fn pinned_node_counts_only_the_load_of_its_processors() {
+        let load = |processors: &[usize], later: &str| {
+            let idle = later.replace("100", "0");
+            let root = machine(&[("proc/stat", &idle)]);
+            let mut machine = Machine::under(root.path(), root.path(), processors.to_vec());
+            write(&root, "proc/stat", later);
+            machine.sample().cpu_permille
+        };
+        let first_is_busy = "cpu  100 0 0 100\ncpu0 100 0 0 0\ncpu1 0 0 0 100\n";
+        assert_eq!([load(&[0], first_is_busy), load(&[1], first_is_busy)], [1_000, 0]);
+        assert_eq!(load(&[0, 1], first_is_busy), 500);
+        assert_eq!(load(&[1, 5], first_is_busy), 500, "a container has numbered its processors anew");
+        assert_eq!(load(&[1], "cpu  100 0 0 100\n"), 500);
     }
 
     #[test]
