@@ -1,6 +1,7 @@
 //! Asks `nvidia-smi` which GPUs have an error, and which are used heavily by processes outside of flockwork.
 //!
 //! - Heavy use is a quarter of the memory, or half of the time in two samples in a row. A desktop stays below that.
+//! - A GPU of which they hold less memory is only marked, so that jobs get the empty ones first.
 //! - The time counts only if the GPU has a process. Without persistence mode, `nvidia-smi` itself loads an idle GPU.
 //! - On a GPU that a job has, only the memory of processes counts that are neither below this node nor in a container.
 
@@ -67,6 +68,7 @@ impl GpuState {
             let is_busy = has_process && busy.parse().is_ok_and(|busy: u8| busy >= HEAVY_BUSY_PERCENT);
             self.were_busy |= u64::from(!is_taken && is_busy) << at;
             withheld.foreign |= u64::from(foreign > gpu.memory.unwrap_or_default().bytes / HEAVY_MEMORY_DIVISOR) << at;
+            withheld.partly_used |= u64::from(foreign > MAX_IDLE_MEMORY_BYTES) << at;
         }
         withheld.foreign |= were_busy & self.were_busy;
         withheld
@@ -120,7 +122,7 @@ mod tests {
         let (processes, taken) = (format!("GPU-d, {}, 19900", std::process::id()), ["2".to_owned()].into());
         assert_eq!(
             state.judge(lines, &processes, &taken),
-            WithheldGpus { foreign: 0b10, faulty: 0b110_0000, unchecked: 0 }
+            WithheldGpus { foreign: 0b10, faulty: 0b110_0000, unchecked: 0, partly_used: 0b1_0011 }
         );
         assert_eq!(state.judge(lines, &processes, &taken).foreign, 0b1_0010);
     }

@@ -4,6 +4,7 @@
 //!   one.
 //! - Parts are filled up: of the GPUs with enough free capacity, a job gets the one with the least. So whole GPUs stay
 //!   free for other jobs.
+//! - Of equally free GPUs, a job gets one of which no other program holds memory.
 //! - The position of a GPU in a [`GpuShares`] is its position in the list of the node's GPUs.
 
 use serde::{Deserialize, Serialize};
@@ -33,7 +34,7 @@ pub struct Gpu {
     pub memory: Option<Memory>,
 }
 
-/// The GPUs that a node does not give out. Each field has one bit for each position.
+/// The GPUs that a node does not give out, or only as the last ones. Each field has one bit for each position.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -44,6 +45,9 @@ pub struct WithheldGpus {
     pub faulty: u64,
     /// The driver has not yet told their state.
     pub unchecked: u64,
+    /// Processes outside of flockwork hold some of their memory. Only the node itself chooses GPUs, so this is not sent.
+    #[serde(skip)]
+    pub partly_used: u64,
 }
 
 impl WithheldGpus {
@@ -140,10 +144,19 @@ impl GpuShares {
     /// shares. A hold needs this: it keeps the GPUs that will probably be free first.
     #[must_use]
     pub fn choose(&self, need: &Self) -> Self {
+        self.choose_avoiding(need, 0)
+    }
+
+    /// Like [`choose`](Self::choose), but of equally free GPUs, those with a bit in `avoided` come last.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn choose_avoiding(&self, need: &Self, avoided: u64) -> Self {
         let mut chosen = vec![0; self.len().max(need.len())];
         for share in need.0.iter().copied().filter(|share| *share > 0) {
             let unused = || chosen.iter().enumerate().filter(|(_, used)| **used == 0).map(|(position, _)| position);
-            let fullest = unused().filter(|position| self.at(*position) >= share).min_by_key(|at| self.at(*at));
+            let fullest = unused()
+                .filter(|position| self.at(*position) >= share)
+                .min_by_key(|at| (self.at(*at), avoided >> at & 1));
             let best = fullest.or_else(|| unused().rev().max_by_key(|position| self.at(*position)));
             if let Some(place) = best.and_then(|position| chosen.get_mut(position)) {
                 *place = share;
@@ -226,6 +239,14 @@ mod tests {
             })
             .collect();
         assert_eq!((positions, free), (vec![0, 0, 1, 1, 2], shares(&[0, 0, 500])));
+    }
+
+    #[test]
+    fn avoided_gpu_comes_last_but_parts_still_fill_it_up() {
+        let free = GpuShares::whole(3);
+        assert_eq!(free.choose_avoiding(&needed(2_000), 0b001), shares(&[0, 1_000, 1_000]));
+        assert_eq!(free.choose_avoiding(&needed(2_000), 0b011), shares(&[1_000, 0, 1_000]));
+        assert_eq!(shares(&[500, 1_000]).choose_avoiding(&needed(500), 0b01), shares(&[500, 0]));
     }
 
     #[test]

@@ -28,6 +28,8 @@ pub struct Reservations {
     reserved: BTreeMap<ObjectId, (Resources, Moment)>,
     used: Resources,
     lag: Duration,
+    /// One bit for each GPU of which other programs hold memory.
+    pub(super) partly_used_gpus: u64,
 
     /// Whether an attempt has taken capacity since the last call of [`Reservations::take_activity`].
     was_taken: bool,
@@ -44,6 +46,7 @@ impl Reservations {
             reserved: BTreeMap::new(),
             used,
             lag: Duration::ZERO,
+            partly_used_gpus: 0,
             was_taken: false,
             sabotage: Sabotage::default(),
         }
@@ -71,7 +74,8 @@ impl Reservations {
         if let Some((reserved, _)) = self.reserved.remove(&job) {
             return Some(reserved);
         }
-        let chosen = room.fits(need).then(|| room.choose(need))?;
+        let gpus = room.fits(need).then(|| room.gpus.choose_avoiding(&need.gpus, self.partly_used_gpus))?;
+        let chosen = Resources { gpus, ..need.clone() };
         self.used = self.used.plus(&chosen);
         Some(chosen)
     }

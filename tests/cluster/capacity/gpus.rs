@@ -169,3 +169,15 @@ async fn jobs_get_no_busy_broken_or_small_gpu_even_while_the_driver_is_slow() {
     let script = format!("cd {}; {script}", programs.path().display());
     assert_eq!(crate::files::Desk::at(&cluster).shell(&script).await.success(), expected);
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn job_gets_an_empty_gpu_before_one_that_another_program_partly_uses() {
+    let nvidia_smi = r"case $1 in
+        *memory.total*) printf '0, GPU-a, NVIDIA L4, 24564 MiB\n1, GPU-b, NVIDIA L4, 24564 MiB\n';;
+        *utilization*) printf '0, GPU-a, 0, 5500\n1, GPU-b, 0, 0\n';;
+        esac";
+    let (cluster, _programs) = node_with(nvidia_smi).await;
+    let script = "for count in 1 2; do flockwork run --gpus $count -- printenv CUDA_VISIBLE_DEVICES; done";
+    assert_eq!(crate::files::Desk::at(&cluster).shell(script).await.success(), "1\n0,1\n");
+}

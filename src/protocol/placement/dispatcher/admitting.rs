@@ -59,7 +59,8 @@ impl Dispatcher {
     }
 
     /// Sets the GPUs that are not given out. The jobs that have them keep them.
-    pub(crate) fn withhold_gpus(&mut self, gpus: WithheldGpus) {
+    pub(crate) fn withhold_gpus(&mut self, mut gpus: WithheldGpus) {
+        self.reservations.partly_used_gpus = std::mem::take(&mut gpus.partly_used);
         self.scheduler.is_due |= std::mem::replace(&mut self.withheld_gpus, gpus) != gpus;
     }
 
