@@ -66,7 +66,7 @@ impl ShownNotes {
     }
 
     fn is_new_directory(&mut self, key: &str) -> bool {
-        self.directories.insert(key.to_owned()) && StateFolder::of_user().remember_missing_directory(key)
+        self.directories.insert(key.to_owned()) && StateFolder::of_user().remember_note(key)
     }
 }
 

@@ -34,10 +34,10 @@ const FOUNDED_CLUSTERS: &str = "founded-clusters.json";
 const LOGIN: &str = "login";
 /// An empty file. It is written whenever the addresses of the login were compared with the nodes.
 const LOGIN_CHECKED: &str = "login-checked";
-/// The notes about directories that nodes lack, as far as the user has seen them.
-const MISSING_DIRECTORIES: &str = "missing-directories.json";
+/// The notes that appear only once, as far as the user has seen them. Most are about directories that nodes lack.
+const SEEN_NOTES: &str = "missing-directories.json";
 /// So many of these notes are kept.
-const MAX_MISSING_DIRECTORIES: usize = 200;
+const MAX_SEEN_NOTES: usize = 200;
 
 /// Begins the name of a file with the key of a retry whose answer was lost.
 const UNANSWERED_RETRY: &str = "retry-";
@@ -141,17 +141,17 @@ impl StateFolder {
         })
     }
 
-    /// Remembers the note about a directory that nodes lack, and returns whether it is new to the user.
-    pub(crate) fn remember_missing_directory(&self, note: &str) -> bool {
-        let stored = self.path(MISSING_DIRECTORIES).and_then(|path| std::fs::read(path).ok());
+    /// Remembers a note that should appear only once, and returns whether it is new to the user.
+    pub(crate) fn remember_note(&self, note: &str) -> bool {
+        let stored = self.path(SEEN_NOTES).and_then(|path| std::fs::read(path).ok());
         let mut notes: Vec<String> = stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
         if notes.iter().any(|known| known == note) {
             return false;
         }
         notes.insert(0, note.to_owned());
-        notes.truncate(MAX_MISSING_DIRECTORIES);
+        notes.truncate(MAX_SEEN_NOTES);
         // After an error, the next command shows the note again.
-        let _ = self.write(MISSING_DIRECTORIES, &serde_json::to_vec(&notes).unwrap_or_default());
+        let _ = self.write(SEEN_NOTES, &serde_json::to_vec(&notes).unwrap_or_default());
         true
     }
 

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use crate::local::node_process::quoted;
 use crate::output::render::{note, shortened};
+use crate::settings::state::{StateFolder, enclosing_job};
 
 /// The length of the unit `M` in a duration, in seconds.
 const MONTH_SECONDS: u64 = 2_630_016;
@@ -47,6 +48,7 @@ pub(super) fn of_spec(spec: &Spec) {
     }
     of_paths_above(spec);
     of_bash_redirection(spec);
+    of_thread_count(spec);
     let Some(array) = &spec.array else { return };
     let parts = array.range.iter().flat_map(|range| range.split(','));
     if let Some((first, step)) = parts.filter(|part| !part.contains('-')).find_map(|part| part.split_once(':')) {
@@ -70,6 +72,27 @@ fn of_paths_above(spec: &Spec) {
              `env -C {command}`"
         ));
     }
+}
+
+/// Says that `OMP_NUM_THREADS` of this shell stays here. A profile may export it, so each value gets only one note.
+fn of_thread_count(spec: &Spec) {
+    const NAME: &str = "OMP_NUM_THREADS";
+    static NOTE: Once = Once::new();
+    let Some(threads) = std::env::var(NAME).ok().filter(|value| !value.is_empty()) else { return };
+    // Inside of a job, the node may have set the variable.
+    let is_from_node = enclosing_job().is_some();
+    let follows_from_cpus = threads == spec.cpus.millis.div_ceil(1_000).to_string();
+    // The variables, the command or a step may set it.
+    let is_in_spec = || serde_json::to_string(spec).is_ok_and(|json| json.contains(NAME));
+    if NOTE.is_completed() || is_from_node || follows_from_cpus || is_in_spec() {
+        return;
+    }
+    NOTE.call_once(|| {
+        let variable = format!("{NAME}={}", shortened(&threads, 40));
+        if StateFolder::of_user().remember_note(&variable) {
+            note(&format!("jobs do not get {variable} from this shell. To pass it, add `-e {NAME}` (shown once)"));
+        }
+    });
 }
 
 /// Warns of the placeholders of GNU parallel in an array. They stay text, because other programs use them too.

@@ -120,6 +120,24 @@ async fn parallel_warns_of_deleted_results_and_names_the_files_that_existed() {
 }
 
 #[tokio::test]
+#[ignore = ".ci/run"]
+async fn thread_count_that_stays_in_the_shell_gets_one_note() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    for (line, has_note) in [
+        ("OMP_NUM_THREADS=1 flockwork run -e OMP_NUM_THREADS true", false),
+        ("OMP_NUM_THREADS=1 flockwork run env OMP_NUM_THREADS=3 true", false),
+        ("OMP_NUM_THREADS=1 flockwork run --cpus 1 true", false),
+        ("OMP_NUM_THREADS=1 flockwork run true", true),
+        ("OMP_NUM_THREADS=1 flockwork run true", false),
+        ("OMP_NUM_THREADS=2 flockwork submit --array 1-2 true", true),
+    ] {
+        let said = said(&desk, line).await;
+        assert_eq!(said.contains("add `-e OMP_NUM_THREADS`"), has_note, "{line}: {said}");
+    }
+}
+
+#[tokio::test]
 #[ignore = ".ci/long"]
 async fn submit_warns_of_a_redirection_that_only_bash_has() {
     let cluster = Cluster::of(1).await;
