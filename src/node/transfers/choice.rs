@@ -11,6 +11,7 @@ use super::lines::MIN_BULK_BYTES;
 use super::progress::Progress;
 use super::{LineKind, Transfers};
 use flockwork_io::calls::PeerAddress;
+use flockwork_io::log::debug;
 use flockwork_model::blob::BlobRef;
 use flockwork_model::call::{LinkLoad, ReadLinkLoad};
 use flockwork_model::id::NodeId;
@@ -88,6 +89,7 @@ impl Transfers {
             for (rank, other) in self.rank(quicker, blob, kind).await {
                 // A read that left for a node without the blob would lose the bytes that are on their way.
                 if !rank.is_impaired && (kind == LineKind::Store || self.check(other, blob).await.unwrap_or(false)) {
+                    debug!(node = %other.0, blob = %blob.id, ?kind, "a transfer leaves a slow node for this one");
                     return other;
                 }
             }

@@ -52,18 +52,24 @@ impl Speeds {
 
     /// An unmeasured node is never slow, so that it gets measured.
     pub(super) fn is_slow_beside(&self, node: NodeId, other: NodeId) -> bool {
-        self.time_of(node) > Some(self.time_of(other).unwrap_or(ASSUMED_TIME) * SLOW_FACTOR)
+        // Mere load must not send all transfers to an unmeasured node, which may be the busy origin of the pieces.
+        let other_time = self.time_of(other).unwrap_or_else(|| self.guess_beside(node).max(CHECK_INTERVAL));
+        self.time_of(node) > Some(other_time * SLOW_FACTOR)
     }
 
     pub(super) fn should_leave_for(&self, check: Check, other: NodeId) -> bool {
-        // If all measured nodes are slow, our own link is the likely cause, and an unmeasured node is slow too.
-        let third_times = self.0.iter().filter(|(node, _)| **node != check.node).map(|(_, (time, _))| *time);
-        let expected = self.time_of(other).or(third_times.min()).unwrap_or(ASSUMED_TIME);
+        let expected = self.time_of(other).unwrap_or_else(|| self.guess_beside(check.node));
         let slow_time = expected * SLOW_FACTOR;
         // Progress counts in whole blocks, so a further one may be nearly done.
         let is_link_idle = time_for_piece(check.link_bytes + BLOCK_BYTES, CHECK_INTERVAL) > slow_time;
         let ends_soon = check.remaining_bytes <= check.link_bytes;
         self.time_of(check.node) > Some(slow_time) && is_link_idle && !ends_soon
+    }
+
+    /// The time of an unmeasured node. If all nodes apart from `judged` are slow, our own link is the likely cause.
+    fn guess_beside(&self, judged: NodeId) -> Duration {
+        let times = self.0.iter().filter(|(node, _)| **node != judged).map(|(_, (time, _))| *time);
+        times.min().unwrap_or(ASSUMED_TIME)
     }
 
     fn time_of(&self, node: NodeId) -> Option<Duration> {
@@ -140,6 +146,12 @@ mod tests {
     fn old_speeds_lure_no_transfer_after_our_link_has_become_slow() {
         assert!(!leaves(&[(FIRST, 100), (SECOND, 100), (THIRD, 100), (THIRD, 2), (FIRST, 2)], 2));
         assert!(leaves(&[(FIRST, 100), (SECOND, 100), (FIRST, 2)], 2), "one slow node proves nothing about our link");
+    }
+
+    #[test]
+    fn loaded_node_is_not_slow_beside_an_unmeasured_one() {
+        assert!(!measured(&[(FIRST, 10), (THIRD, 100)]).is_slow_beside(FIRST, SECOND));
+        assert!(!measured(&[(FIRST, 1), (THIRD, 2)]).is_slow_beside(FIRST, SECOND));
     }
 
     #[test]

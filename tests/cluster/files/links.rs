@@ -1,5 +1,7 @@
 //! Tests which bytes of a file cross the network, and what users hear about its copies.
 
+use futures_util::future::join_all;
+
 use super::Desk;
 use crate::cluster::Cluster;
 use crate::faults::disks::TinyDisk;
@@ -54,15 +56,21 @@ async fn no_needless_byte_crosses_the_network() {
 const FAR: usize = HOSTS - 1;
 const FAR_RATE: &str = "1mbit";
 
-/// Runs a script on host 0, which must end before a whole piece has crossed the slow link.
-async fn assert_ends_without_far_host(lab: &Lab, script: &str) {
+async fn run_on_near_hosts(lab: &Lab, script: &str) {
+    for ran in join_all((0..FAR).map(|host| lab.hosts.run(host, script))).await {
+        ran.success();
+    }
+}
+
+/// Slows the link down. Then `work` must end before a whole piece has crossed the slow link.
+async fn assert_ends_without_far_host(lab: &Lab, work: impl Future<Output = ()>) {
     let crossed = async || -> u64 {
         let count = lab.hosts.run(FAR, "awk '/eth0:/ { print $2 + $10 }' /proc/net/dev").await.success();
         count.trim().parse().unwrap()
     };
     lab.hosts.machines.limit_link(FAR, FAR_RATE);
     let before = crossed().await;
-    lab.hosts.run(0, script).await.success();
+    work.await;
     let bytes = crossed().await - before;
     assert!(bytes < 4 << 20, "{bytes} bytes have crossed the slow link meanwhile");
 }
@@ -71,8 +79,10 @@ async fn assert_ends_without_far_host(lab: &Lab, script: &str) {
 #[ignore = ".ci/run"]
 async fn upload_does_not_wait_for_a_replica_behind_a_slow_link() {
     let Some(lab) = Lab::start_all(Security::Encrypted).await else { return };
-    lab.hosts.run(0, &format!("head -c {PAYLOAD} /dev/urandom >noise")).await.success();
-    assert_ends_without_far_host(&lab, "flockwork submit --data noise --delay 1h -- true").await;
+    // Many pieces begin at once, because later ones avoid a host whose link is full of its own copies.
+    run_on_near_hosts(&lab, "for n in 1 2 3 4; do head -c 4M /dev/urandom >$n.noise; done").await;
+    let uploads = "ls *.noise | xargs -P4 -I% flockwork submit --data % --delay 1h -- true";
+    assert_ends_without_far_host(&lab, run_on_near_hosts(&lab, uploads)).await;
 }
 
 #[tokio::test]
@@ -82,7 +92,8 @@ async fn job_does_not_wait_for_a_holder_behind_a_slow_link() {
     lab.hosts.run(0, &format!("head -c {PAYLOAD} /dev/urandom >noise; cksum noise >sum")).await.success();
     upload(&lab, "noise", PAYLOAD).await;
     let read = |host| format!("flockwork run --require node=host{host} --data noise -- cksum noise | cmp - sum");
-    assert_ends_without_far_host(&lab, &[0, 1, 2].map(read).join(" && ")).await;
+    let script = [0, 1, 2].map(read).join(" && ");
+    assert_ends_without_far_host(&lab, async { drop(lab.hosts.run(0, &script).await.success()) }).await;
 }
 
 #[tokio::test]
