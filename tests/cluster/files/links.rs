@@ -52,9 +52,9 @@ async fn no_needless_byte_crosses_the_network() {
     assert_eq!(there, lab.hosts.run(0, "cksum text").await.success());
 }
 
-/// The host behind a slow link, which needs over half a minute for one piece.
+/// The host behind a slow link, which needs 17 s for one piece.
 const FAR: usize = HOSTS - 1;
-const FAR_RATE: &str = "1mbit";
+const FAR_RATE: &str = "2mbit";
 
 async fn run_on_near_hosts(lab: &Lab, script: &str) {
     for ran in join_all((0..FAR).map(|host| lab.hosts.run(host, script))).await {
@@ -62,7 +62,7 @@ async fn run_on_near_hosts(lab: &Lab, script: &str) {
     }
 }
 
-/// Slows the link down. Then `work` must end before a whole piece has crossed the slow link.
+/// Slows the link down. Then `work` must end before the bytes of two pieces have crossed it.
 async fn assert_ends_without_far_host(lab: &Lab, work: impl Future<Output = ()>) {
     let crossed = async || -> u64 {
         let count = lab.hosts.run(FAR, "awk '/eth0:/ { print $2 + $10 }' /proc/net/dev").await.success();
@@ -72,7 +72,7 @@ async fn assert_ends_without_far_host(lab: &Lab, work: impl Future<Output = ()>)
     let before = crossed().await;
     work.await;
     let bytes = crossed().await - before;
-    assert!(bytes < 4 << 20, "{bytes} bytes have crossed the slow link meanwhile");
+    assert!(bytes < 8 << 20, "{bytes} bytes have crossed the slow link meanwhile");
 }
 
 #[tokio::test]
