@@ -98,9 +98,10 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
             clearing.registry.report(PodEvent::OutOfMemory { key });
         }
         known.remark = lack_of_memory.or_else(|| ended.facts.remark.get().cloned());
-        if known.remark.is_none() && by_itself.is_some_and(|exit| exit != Exit::Code(0)) {
-            known.remark = clearing.cgroups.oom_kills.kills_since(kills);
-        }
+        known.remark = known.remark.or_else(|| match by_itself? {
+            Exit::Code(0) => clearing.cgroups.oom_kills.doubt_of_success(kills),
+            _ => clearing.cgroups.oom_kills.kills_since(kills),
+        });
         known.has_format_error = by_itself.is_some_and(|exit| processor::has_format_error(exit, &left.tails));
         known.killed_processes = ended.facts.killed_processes.get().cloned();
         known.displaced = ended.facts.displaced.get().cloned();

@@ -23,6 +23,8 @@ use flockwork_model::pod::{PodEnd, Shortage};
 
 /// Maximum age of the count that is used for a starting pod.
 const MAX_COUNT_AGE: Duration = Duration::from_secs(1);
+/// The same for a pod that has succeeded. Very short jobs then share one read.
+const MAX_COUNT_AGE_AT_SUCCESS: Duration = Duration::from_millis(50);
 /// For how long a kill can explain the end of a pod. A machine that swaps needs seconds to end a large process.
 const MAX_KILL_AGE: Duration = Duration::from_secs(20);
 /// The counter of a whole machine can rise without end.
@@ -44,6 +46,8 @@ struct UnexplainedKills {
     count: Option<(u64, Instant)>,
     /// The count that each kill has reached, and when the node noticed it. The oldest is first.
     kills: VecDeque<(u64, Instant)>,
+    /// The counts of the latest kills that have explained a pod.
+    explained: VecDeque<u64>,
 }
 
 impl UnexplainedKills {
@@ -58,9 +62,29 @@ impl UnexplainedKills {
     fn explain(&mut self, at_start: u64, was_killed: bool) -> bool {
         let Some(position) = self.kills.iter().position(|(number, _)| *number > at_start) else { return false };
         if was_killed {
+            self.note_explained(at_start);
             self.kills.remove(position);
         }
         true
+    }
+
+    /// Keeps one kill out of the notes of other pods.
+    fn note_explained(&mut self, at_start: u64) {
+        let mut numbers = self.kills.iter().map(|(number, _)| *number);
+        if let Some(number) = numbers.find(|number| *number > at_start && !self.explained.contains(number)) {
+            self.explained.push_front(number);
+            self.explained.truncate(MAX_UNEXPLAINED_KILLS);
+        }
+    }
+
+    /// The number of kills since a count that have not explained another pod.
+    fn open_since(&self, at_start: u64) -> u64 {
+        let all = self.count.map_or(0, |(count, _)| count.saturating_sub(at_start));
+        if all == 0 {
+            0
+        } else {
+            all.saturating_sub(self.explained.iter().filter(|number| **number > at_start).count() as u64)
+        }
     }
 }
 
@@ -72,7 +96,11 @@ impl MemoryWatch {
     /// Returns a count that is at most a second old. The node also calls this regularly, so that kills get their age. Blocks
     /// briefly.
     pub(crate) fn recent_count(&self) -> Option<u64> {
-        let known = self.state.lock().count.filter(|(_, at)| at.elapsed() < MAX_COUNT_AGE);
+        self.count_within(MAX_COUNT_AGE)
+    }
+
+    fn count_within(&self, age: Duration) -> Option<u64> {
+        let known = self.state.lock().count.filter(|(_, at)| at.elapsed() < age);
         known.map(|(count, _)| count).or_else(|| self.read_count())
     }
 
@@ -83,11 +111,23 @@ impl MemoryWatch {
         Some(count)
     }
 
-    /// Describes the kills since a pod started. A job that loses one of its processes can fail with any exit code. Blocks
-    /// briefly.
+    /// Describes the kills since a pod started, unless they have ended other pods. A job that loses one of its processes can
+    /// fail with any exit code. Blocks briefly.
     pub(crate) fn kills_since(&self, at_start: Option<u64>) -> Option<String> {
-        let (before, after) = (at_start?, self.read_count()?);
-        let victims = after.checked_sub(before).filter(|victims| *victims > 0)?;
+        self.read_count()?;
+        self.describe(at_start?)
+    }
+
+    /// The same for a pod that has succeeded, as `a | b` does although `a` was killed. A count of the whole machine says too
+    /// little for that. Blocks briefly.
+    pub(crate) fn doubt_of_success(&self, at_start: Option<u64>) -> Option<String> {
+        let at_start = at_start.filter(|_| self.kills.is_of_cgroup())?;
+        self.count_within(MAX_COUNT_AGE_AT_SUCCESS)?;
+        self.describe(at_start).map(|kills| format!("{kills}, so its result may be incomplete"))
+    }
+
+    fn describe(&self, at_start: u64) -> Option<String> {
+        let victims = Some(self.state.lock().open_since(at_start)).filter(|victims| *victims > 0)?;
         let processes = if victims == 1 { "process" } else { "processes" };
         let scope = self.kills.scope;
         Some(format!("the kernel killed {victims} {processes} {scope} to free memory while the job ran"))
@@ -118,6 +158,9 @@ pub(super) fn find_shortage(core: &Arc<Core>, pod: &Pod, end: &PodEnd) -> Option
     let at_start = pod.facts.memory_kills.get().copied();
     let kills = watch.kills_since(at_start);
     let is_recent = at_start.is_some_and(|at_start| watch.state.lock().explain(at_start, was_killed));
+    if let (Some(at_start), PodEnd::Stopped(_)) = (at_start, end) {
+        watch.state.lock().note_explained(at_start);
+    }
     let has_own_proof = pod.facts.out_of_memory.get().is_some();
     let had_killed_task = runs_tasks && *end == PodEnd::Exited(Exit::Code(CODE_OF_KILLED_CHILD));
     if let Some(kills) = kills
@@ -154,6 +197,7 @@ mod tests {
         assert!(!kills.explain(7, true), "this pod has started after the kills");
         assert_eq!([false, true, true, true].map(|was_killed| kills.explain(5, was_killed)), [true, true, true, false]);
         kills.handle_count(now, 8);
+        assert_eq!([5, 8].map(|at_start| kills.open_since(at_start)), [1, 0]);
         kills.handle_count(now + MAX_KILL_AGE, 8);
         assert!(!kills.explain(5, true));
     }

@@ -250,6 +250,10 @@ impl MemoryKills {
         }
     }
 
+    pub fn is_of_cgroup(&self) -> bool {
+        !self.file.ends_with("vmstat")
+    }
+
     /// The number of killed processes so far. `None` if the kernel does not report it.
     pub fn count(&self) -> Option<u64> {
         kills_in(&self.file)

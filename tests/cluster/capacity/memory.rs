@@ -108,3 +108,13 @@ async fn job_within_its_reservation_outlives_the_tasks_without_one() {
     reserved.finish().await;
     cluster.leave(0).await;
 }
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn success_despite_a_killed_process_gets_a_warning() {
+    let Some(machine) = SmallMachine::new() else { return skip(NEEDS_CGROUP) };
+    let (mut cluster, _dir) = machine.node("").await;
+    let run = cluster.flockwork(&[0], &["run", "--", "sh", "-c", &format!("{} | cat; sleep .1", hungry(900))]).await;
+    assert!(run.code == Some(0) && run.err.contains("its result may be incomplete"), "{run:?}");
+    cluster.leave(0).await;
+}
