@@ -245,10 +245,13 @@ impl FailingNodes {
         history.awaits_neighbours(now) && self.works_beside(group, node) || has_pause && self.is_bad(now, group, node)
     }
 
-    /// The nodes that are clearly the cause of the group's failures.
+    /// The nodes that are clearly the cause of the group's failures, because a job has succeeded elsewhere.
     pub(super) fn proven_nodes(&self, now: Moment, group: Group) -> impl Iterator<Item = NodeId> + '_ {
         let failing = self.failing.range((group, NodeId(0))..=(group, NodeId(u32::MAX))).map(|(_, node)| *node);
-        failing.filter(move |node| self.is_bad(now, group, *node) && self.is_cause(group, *node))
+        let has_success_beside = move |node| self.sound_beside(group, node).any(|other| other.has_succeeded);
+        failing.filter(move |node| {
+            self.is_bad(now, group, *node) && self.is_cause(group, *node) && has_success_beside(*node)
+        })
     }
 
     pub(super) fn forget_old(&mut self, now: Moment) {

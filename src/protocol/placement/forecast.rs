@@ -99,7 +99,16 @@ mod tests {
     }
 
     fn running(hours: Option<u32>, part: Resources) -> (Occupant, Resources) {
-        (Occupant { job: ObjectId(1), since: NOW, time: hours.map(|hours| HOUR * hours), is_preemptible: false }, part)
+        (
+            Occupant {
+                job: ObjectId(1),
+                since: NOW,
+                time: hours.map(|hours| HOUR * hours),
+                is_preemptible: false,
+                program: None,
+            },
+            part,
+        )
     }
 
     #[test]

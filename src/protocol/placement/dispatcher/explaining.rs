@@ -37,7 +37,9 @@ impl Dispatcher {
         let name = |node: NodeId| view.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone());
         let mut sentences = Vec::from_iter(Self::explain_preemption(record, name));
         sentences.extend(self.explain_choice(cx, record, name));
-        sentences.extend(self.placement_notes(cx, record.id).into_iter().map(|note| note.text));
+        let is_over = record.state().is_terminal();
+        let notes = if is_over { record.placement_notes().to_vec() } else { self.placement_notes(cx, record.id) };
+        sentences.extend(notes.into_iter().map(|note| note.text));
         let tasks = record.has_tasks().then(|| cx.records.open_tasks(record.id)).into_iter().flatten();
         let waiting = [record.id].into_iter().chain(tasks).find_map(|job| Some((job, self.scheduler.ticket_of(job)?)));
         let Some((job, ticket)) = waiting else { return sentences };
