@@ -4,6 +4,7 @@
 //! - A note is printed when it first appears. At its end, the command says how many it has left out since.
 //! - Of the notes on the placement of an array, a command prints the first of each kind.
 //! - A missing directory is normal for a laptop. It is named once, and again only if a job fails or loses files.
+//! - So is an environment that `--sync` leaves on the node. It is named once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -11,7 +12,7 @@ use std::sync::LazyLock;
 use flockwork_model::attempt::NOTE_PREFIX;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
-use flockwork_model::notes::{CountedNote, NoteKind, Notes};
+use flockwork_model::notes::{CountedNote, LEFT_ENVIRONMENT_HINT, NoteKind, Notes};
 use flockwork_model::placement_notes::OUT_OF_MEMORY;
 use flockwork_views::{JobView, short_id};
 use parking_lot::Mutex;
@@ -52,9 +53,11 @@ impl ShownNotes {
                 continue;
             }
             let is_directory = counted.kind() == NoteKind::MissingDirectory;
-            let jobs = if is_directory { 0 } else { u64::from(counted.jobs()) };
+            let is_usual = is_directory || counted.text.ends_with(LEFT_ENVIRONMENT_HINT);
+            let jobs = if is_usual { 0 } else { u64::from(counted.jobs()) };
             received += jobs;
-            let matters = !is_directory || self.is_new_directory(counted.key()) || has_failed || loses_files;
+            let matters =
+                !is_usual || self.is_new_directory(counted.key()) || is_directory && (has_failed || loses_files);
             if matters && self.printed.add(counted) {
                 self.reported += jobs;
                 note(&format!("warning: {}", line_of(counted)));

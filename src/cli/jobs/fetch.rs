@@ -128,6 +128,8 @@ struct Source {
     earlier_versions: &'static str,
     is_removed: bool,
     has_succeeded: bool,
+    /// The directory that it got. The tasks of a retry may have got a newer one than the others of their array.
+    project: Option<ObjectId>,
     /// Whether each list that was read after the end of the job has the same files.
     has_one_list: bool,
     version: Version,
@@ -147,6 +149,7 @@ impl Source {
             short_id: job.short_id(),
             is_removed: job.removed,
             has_succeeded: job.state == JobState::Succeeded,
+            project: job.spec.files_in.get(crate::submit::input_files::PROJECT).map(|project| project.id),
             has_one_list: job.state == JobState::Succeeded
                 && job.attempts.len() == 1
                 && job.checkpoint.is_none()

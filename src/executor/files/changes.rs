@@ -25,7 +25,7 @@ use flockwork_io::private;
 use flockwork_model::blob::Blob;
 use flockwork_model::file::{FileContent, PIECE_BYTES, is_within, listed};
 use flockwork_model::id::ObjectId;
-use flockwork_model::notes::SYNC_OPTION;
+use flockwork_model::notes::{LEFT_ENVIRONMENT_HINT, SYNC_OPTION};
 use flockwork_model::stored::local_names::{is_cache, is_local_directory};
 
 pub(super) const SNAPSHOT_FILE: &str = "snapshot.json";
@@ -104,9 +104,7 @@ impl Snapshot {
         let all = find_all(dir, view, &mut enters, stop)?;
         self.find_deleted(&all, outputs);
         if let Some(names) = listed(environments.iter().cloned(), environments.len()) {
-            outputs.notes.push(format!(
-                "{SYNC_OPTION}did not keep {names}: to get an environment or cache back, name it with --out"
-            ));
+            outputs.notes.push(format!("{SYNC_OPTION}did not keep {names}: {LEFT_ENVIRONMENT_HINT}"));
         }
         outputs.notes.extend(strays::above(dir, view, stop));
         outputs.notes.extend(self.taken_at.and_then(|start| strays::among_data(dir, &self.data, start, view, stop)));

@@ -23,6 +23,8 @@ pub const NO_MATCH: &str = " matched no file: ";
 pub const OUT_OPTION: &str = "--out ";
 /// Begins each note about the changes of a job with `sync`.
 pub const SYNC_OPTION: &str = "--sync ";
+/// Ends the note about a new environment or cache, which stays on the node.
+pub const LEFT_ENVIRONMENT_HINT: &str = "to get an environment or cache back, name it with --out";
 /// In the note about a missing directory, the name of the node follows.
 pub const ON_NODE: &str = " on node ";
 /// Begins the note of a job that has succeeded after a kill. The advice follows if the job has reserved no memory.

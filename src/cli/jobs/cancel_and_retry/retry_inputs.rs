@@ -15,8 +15,10 @@ use futures_util::future::join_all;
 use serde_json::Value;
 
 use crate::client::Client;
+use crate::jobs::fetch::sync::SyncedDir;
 use crate::output::error::{Failure, Kind};
 use crate::submit::input_files::{InputFile, LocalInputs, PROJECT, Project, ProjectKind, TakenOut, tasks_in};
+use crate::submit::warnings::warn;
 
 /// The number of old jobs, and of the tasks of an array, that the command looks at.
 const MAX_SAMPLES: usize = 32;
@@ -48,10 +50,13 @@ impl RetryInputs {
         old: &[JobView],
         body: &mut Value,
     ) -> Result<Vec<String>, Failure> {
-        let is_synced = !old.is_empty() && old.iter().all(|job| job.spec.later().sync);
+        let is_synced = old.iter().all(|job| job.spec.later().sync) && (self.sync || !old.is_empty());
         if self.sync && !is_synced {
             return Err(Failure::usage("--sync is only for the retry of jobs that were submitted with --sync")
                 .with_hint("`retry --project` and `retry --in PATH` send today's files to other jobs"));
+        }
+        if self.sync && old.first().is_some_and(|job| SyncedDir::current().sent_at(&job.spec).is_none()) {
+            warn("the retry gets the current directory, although the old job was sent from another one".to_owned());
         }
         let kind = if is_synced { ProjectKind::Synced } else { ProjectKind::Plain };
         let mut replaced = BTreeSet::new();

@@ -64,7 +64,7 @@ impl SyncedDir {
     }
 
     /// When this directory was listed for the job. `None` if another directory has sent it.
-    fn sent_at(&self, spec: &Spec) -> Option<SystemTime> {
+    pub(crate) fn sent_at(&self, spec: &Spec) -> Option<SystemTime> {
         self.ledger.time_of(&Fact::Sent(spec.files_in.get(PROJECT)?.id))
     }
 
@@ -93,6 +93,9 @@ impl SyncedDir {
             return Ok(Arrived::default());
         }
         let mut sources = sources_of(&mut Works::new(client), job, Version::at_end_of(job)).await?;
+        // A retry also stands for the tasks of its earlier runs, whose files the user may have edited since.
+        let is_earlier = |source: &Source| source.id.without_task_number() != job.id.of_task(0).without_task_number();
+        sources.retain(|source| !(job.is_array() && is_earlier(source) && self.ledger.has(&Fact::Returned(source.id))));
         // The command has printed the reason of a failure.
         sources.iter_mut().for_each(|source| source.note = None);
         let lists = lists_of(client, job, &sources, job.is_array(), None, losses).await?;

@@ -26,6 +26,8 @@ type Record = [[u8; 16]; 2];
 pub(crate) enum Fact<'a> {
     /// This directory has sent the project with this id. The time is that of its last listing.
     Sent(ObjectId),
+    /// The changes of this job or task have arrived here.
+    Returned(ObjectId),
     /// The user knows that this path goes to the cluster, or it came from there.
     MayBeSent(&'a str),
     /// The user knows that this path stays here.

@@ -21,6 +21,9 @@ async fn database_is_not_replaced_beside_a_foreign_journal() {
         assert_eq!((run.code, run.err.contains("journal")), (Some(is_conflict.into()), is_conflict), "{job}: {run:?}");
         assert_eq!(fs::read_to_string(desk.path("db")).unwrap(), if is_conflict { "old\n" } else { "new\n" }, "{job}");
     }
+    let persistent =
+        "touch db; truncate -s 512 db-journal; flockwork run --sync -- sh -c 'echo new >db; rm db-journal'";
+    Desk::at(&cluster).shell(persistent).await.success();
     let desk = Desk::at(&cluster);
     let job = r#"echo new >db-wal; echo mine >"$0/db""#;
     let run = desk.shell(&format!("echo old >db; flockwork run --sync -- sh -c '{job}' $PWD")).await;
@@ -100,6 +103,19 @@ async fn retry_returns_its_files_and_may_send_the_directory_again() {
     assert_eq!(desk.shell("flockwork retry last --sync --wait >/dev/null; cat result").await.success(), "new\n");
     let refused = desk.shell("flockwork run -- true; flockwork retry last --sync").await;
     assert!(refused.code == Some(2) && refused.err.contains("submitted with --sync"), "{refused:?}");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn retry_of_an_array_leaves_the_results_of_earlier_tasks_alone() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let submit = "flockwork submit --sync --wait --array 1-3 -- cp in{} out{} >/dev/null || true";
+    let retry = "flockwork retry last --sync --wait >/dev/null";
+    let run = desk.shell(&format!("touch in1 in3; {submit}; echo mine >out1; touch in2 in3; {retry}; cat out*")).await;
+    assert!(run.err.ends_with("returned out2\n"), "{run:?}");
+    assert_eq!(run.success(), "mine\n");
+    desk.shell("rm out3; flockwork fetch last out3; test in3 -nt out3").await.success();
 }
 
 #[tokio::test]

@@ -19,7 +19,7 @@ use flockwork_model::spec::{Driver, Spec};
 use indicatif::ProgressBar;
 
 use super::SyncedDir;
-use super::in_use::partners_of;
+use super::in_use::{is_void, partners_of};
 use super::report::{Arrived, Cause};
 use super::verdict::{Change, Entry, Verdict, obstacle_above};
 use crate::client::Client;
@@ -77,7 +77,7 @@ impl<'a> Arrival<'a> {
         let destination = Destination::open(&local.path, &list.contents.tree.attributes.directories)?;
         let ranks = list.contents.times.values().max().map_or(0, |rank| rank.unsigned_abs());
         // With the time of the listing, a source that was edited here meanwhile is newer than the job's product.
-        let sent_at = local.sent_at(spec);
+        let sent_at = source.project.map_or_else(|| local.sent_at(spec), |id| local.ledger.time_of(&Fact::Sent(id)));
         let oldest = sent_at.unwrap_or_else(|| SystemTime::now() - CLOCK_TICK - Duration::from_micros(ranks));
         Ok(Self {
             local,
@@ -109,6 +109,9 @@ impl<'a> Arrival<'a> {
             self.write_link_or_directory(name).or_else(|error| self.refuse(name, &error))?;
         }
         self.destination.complete().map_err(|error| cannot_write(&self.local.path, &error))?;
+        if self.source.has_succeeded && !self.has_gap.get() {
+            self.local.ledger.add([Fact::Returned(self.source.id)]);
+        }
         Ok(self.arrived.into_inner())
     }
 
@@ -202,7 +205,7 @@ impl<'a> Arrival<'a> {
         let FileList { contents, originals, .. } = self.list;
         let stays_different = |partner: &String| {
             let path = self.local.path.join(partner);
-            let found = path.symlink_metadata().ok().filter(|found| found.is_file() && found.len() > 0);
+            let found = path.symlink_metadata().ok().filter(|found| found.is_file() && !is_void(&path));
             found.is_some_and(|found| match contents.tree.files.contains_key(partner) {
                 true => !matches!(self.verdict(partner), Ok(Verdict::Write(at) | Verdict::Touch(at)) if at == *partner),
                 // The job has deleted it, or has never seen this version.

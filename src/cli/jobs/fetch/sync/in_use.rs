@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -53,4 +54,11 @@ pub(super) fn partners_of(name: &str) -> Vec<String> {
         Some(database) => vec![database.to_owned()],
         None => JOURNAL_ENDINGS.iter().map(|ending| format!("{name}{ending}")).collect(),
     }
+}
+
+/// Whether a journal is empty, or its header is zeroed. SQLite leaves it so after a commit, and then ignores it.
+pub(super) fn is_void(journal: &Path) -> bool {
+    let mut header = Vec::new();
+    fs::File::open(journal).and_then(|file| file.take(8).read_to_end(&mut header)).is_ok()
+        && header.iter().all(|byte| *byte == 0)
 }

@@ -93,9 +93,6 @@ impl Arrived {
         if self.has_files_after_gap {
             parts.push("the files that the job wrote later may look complete, so they got an old time".to_owned());
         }
-        let elsewhere =
-            || "the cluster keeps the files: `flockwork fetch ID --to DIR` writes them elsewhere".to_owned();
-        Err(Failure::new(Kind::Failed, parts.join("; "))
-            .with_hint(self.cause.as_ref().map_or_else(elsewhere, Cause::hint)))
+        Err(Failure { hint: self.cause.as_ref().map(Cause::hint), ..Failure::new(Kind::Failed, parts.join("; ")) })
     }
 }
