@@ -105,7 +105,7 @@ impl Machines {
     pub fn limit_link(&self, machine: usize, rate: &str) {
         let shape = format!("root tbf rate {rate} burst 32k latency 20ms");
         self.shell(machine, &format!("tc qdisc replace dev eth0 {shape}"));
-        ip(&format!("netns exec {} tc qdisc replace dev m{machine} {shape}", self.network));
+        ip(&format!("netns exec {} tc qdisc replace dev m{machine} {shape}", self.bridge.name));
     }
 
     pub fn disconnect(&self, machine: usize) {

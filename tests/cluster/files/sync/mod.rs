@@ -110,7 +110,7 @@ async fn cache_and_other_inputs_work_and_the_rest_is_refused() {
 async fn edit_before_a_late_fetch_stays_newer_and_a_deleted_file_stays_deleted() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
-    let submit = "touch edited kept gone; flockwork submit --sync -- sh -c 'touch product; echo 1 >gone'";
+    let submit = "touch edited kept gone; flockwork submit --sync -- sh -c 'touch -d -1sec product; echo 1 >gone'";
     let run = desk.shell(&format!("{submit}; flockwork wait last; rm gone; touch edited; flockwork fetch last")).await;
     assert!(run.code == Some(1) && run.err.contains("conflict: `gone`"), "{run:?}");
     desk.shell("test product -nt kept; test edited -nt product; test ! -e gone").await.success();

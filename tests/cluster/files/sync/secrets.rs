@@ -23,7 +23,8 @@ async fn hidden_entries_of_the_home_and_the_directory_of_a_node_stay() {
 async fn supposed_secrets_and_cut_links_are_named_once() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
-    let files = "mkdir .dvc .git; touch .Renviron .dvc/config.local aws.pem deploy.pem fw.curl kubeconfig .git/annexed";
+    let files =
+        "git init -q; mkdir .dvc; touch .Renviron .dvc/config.local aws.pem deploy.pem fw.curl kubeconfig .git/annexed";
     let rest = "ln -s .git/annexed big; echo ./deploy.pem >.flockworkignore";
     let run = desk.shell(&format!("{files}; {rest}; flockwork run --sync -- ls")).await;
     assert!(run.err.contains("names it: .Renviron, .dvc/config.local, aws.pem, fw.curl, kubeconfig\n"), "{run:?}");
