@@ -1,6 +1,6 @@
 //! The text below the options of every `--help`: examples first, then what else users need.
 //!
-//! - Every example can be pasted into a shell, with its comment. `tests/help.rs` runs all of them.
+//! - Every example can be pasted into a shell, with its comment. `tests/documentation/help.rs` runs all of them.
 //! - Examples and tables have at most 80 columns.
 //! - All other text is one line for each paragraph, because `clap` wraps it to the width of the terminal.
 

@@ -1,6 +1,6 @@
 //! The pages of `-h` show a new user the few commands and options that most work needs.
 //!
-//! `tests/help.rs` checks that each page fits 40 lines of 80 columns, and that `--help` has its examples and names.
+//! `tests/documentation/help.rs` checks that each page fits 40 lines of 80 columns, and that `--help` has its examples and names.
 
 use std::fmt::Write;
 

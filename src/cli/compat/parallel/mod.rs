@@ -10,7 +10,7 @@
 //! | report the ended tasks | `follower`, `report`, `joblog`, `results`, `halt` |
 //! | find the tasks of an interrupted command | `journal`, `fingerprint` |
 //!
-//! An option works as in GNU parallel, or is refused. `tests/parallel` compares both programs.
+//! An option works as in GNU parallel, or is refused. `tests/other_programs/parallel` compares both programs.
 
 mod blocks;
 mod defaults;
