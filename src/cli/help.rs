@@ -92,7 +92,8 @@ Examples:
   flockwork run --require disk=ssd -- ./index   # on nodes with --label disk=ssd
   flockwork run --each-node -- uname -r         # once on each node
   flockwork run --nodes 2 -- hostname           # one job on two nodes at once
-  flockwork run --in data.csv --out '*.bin' -- ./train  # without a shared disk
+  flockwork run --sync -- ./train               # without a shared disk
+  flockwork run --in data.csv --out '*.bin' -- ./train  # name the files instead
   flockwork run --dry-run -- echo hi            # print the spec, submit nothing
 
 Press Ctrl-C twice within a second to leave the job running.
@@ -106,6 +107,7 @@ Examples:
   flockwork submit --array 1-100%8 -- ./sim {}  # 100 tasks, 8 at once, one id
   ls *.wav | flockwork submit -a - -- flac {}   # one task for each line
   ls *.txt | flockwork submit -a - --stdin {} -- wc -w
+  ls *.wav | flockwork submit -a - --sync --wait -- flac {}
   ls *.wav | flockwork submit -a - --in {} --out '*.flac' -- flac {}
   flockwork submit -a urls.txt --name 'get {#}' --wait -- curl -sO {}
   printf 'lr,seed\\n1,7\\n' | flockwork submit --table - -- ./train {lr} {seed}

@@ -19,22 +19,23 @@ Examples:
 Usage: flockwork [OPTIONS] <COMMAND>
 
 Cluster:
-  up      Start a cluster on this machine; `down` stops it
-  node    Run a node; each machine of a cluster runs one
-  invite  Let another machine join
-  status  Show whether all is well, and what to repair
-  nodes   List the nodes
-  debug   Show whether the nodes have converged
+  up        Start a cluster on this machine; `down` stops it
+  add       Make machines nodes over SSH; --new-cluster for the first ones
+  node      Run a node; each machine of a cluster runs one
+  status    Show whether all is well, and what to repair
+  nodes     List the nodes
+  debug     Show whether the nodes have converged
 
 Jobs:
-  run     Run a command as a job, and show its output
-  submit  Submit one or many jobs, and print their ids
-  ps      List jobs
-  job     Show one job, and why it waits or has failed
-  logs    Show the output of jobs
-  fetch   Copy the files that a job has left
-  cancel  Cancel jobs
-  retry   Submit ended jobs again
+  run       Run a command as a job, and show its output
+  submit    Submit one or many jobs, and print their ids
+  parallel  Run a command for each of many inputs, as GNU parallel does
+  ps        List jobs
+  job       Show one job, and why it waits or has failed
+  logs      Show the output of jobs
+  fetch     Copy the files that a job has left
+  cancel    Cancel jobs
+  retry     Repeat what has failed
 
 Options:
       --addr <HOST:PORT>  The node to ask, if it is not on this machine
@@ -49,7 +50,7 @@ Submit one or many jobs, and print their ids
 Examples:
   flockwork submit -- ./nightly.sh              # print the id, do not wait
   flockwork submit --array 1-100%8 -- ./sim {}  # 100 tasks, 8 at once, one id
-  ls *.wav | flockwork submit -a - --in {} --out '*.flac' -- flac {}
+  ls *.wav | flockwork submit -a - --sync --wait -- flac {}
 
 Usage: flockwork submit [OPTIONS] -- <CMD>...
 
@@ -67,7 +68,7 @@ Run a command as a job, show its output, exit with its exit code
 Examples:
   flockwork run -- make test                    # Ctrl-C cancels the job
   flockwork run --cpus 2 --mem 1GiB -- ./train  # reserve resources
-  flockwork run --in data.csv --out '*.bin' -- ./train  # without a shared disk
+  flockwork run --sync -- ./train               # without a shared disk
 
 Usage: flockwork run [OPTIONS] -- <CMD>...
 
@@ -79,9 +80,7 @@ Nodes:
 const JOB: &str = "\
 Files, if the machines share no disk:
       --sync               Send this directory, and bring the changes back
-      --in <PATH>          Send a file or directory to the job
-      --project            Send the current directory
-      --out <PATTERN>      Keep these files; `flockwork fetch last` copies them
+      --data <PATH>        Send a large input that jobs only read
 
 Job:
       --name <NAME>        A name that other commands accept for the id
