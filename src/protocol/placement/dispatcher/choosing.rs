@@ -11,7 +11,7 @@
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::JobState;
 use flockwork_model::load::{Amounts, NodeLoad, Share};
-use flockwork_model::member::MemberState;
+use flockwork_model::member::{Member, MemberState};
 use flockwork_model::resources::Resources;
 use flockwork_model::stored::Disk;
 
@@ -339,7 +339,9 @@ fn rate(cx: &Context<'_>, node: NodeId, load: NodeLoad, need: Amounts) -> Candid
     let mut candidate = Candidate::new(node, load, need);
     let Some(member) = cx.view.get(&node) else { return candidate };
     let is_spared = node != cx.me.node && (member.state != MemberState::Alive || is_rented(&member.info, cx.census));
-    if is_spared || Disk::of(member).is_some_and(Disk::is_nearly_full) {
+    let is_full = |member: &Member| Disk::of(member).is_some_and(Disk::is_nearly_full);
+    // Nodes on one machine share their disk, which then says nothing about the choice.
+    if is_spared || is_full(member) && cx.view.values().any(|other| other.takes_work() && !is_full(other)) {
         candidate.load = candidate.load + Share::FULL;
     }
     candidate
