@@ -61,18 +61,20 @@ fn exceeds_parallel(peer: &Peer, job: ObjectId) -> bool {
     records.get(array).and_then(|held| held.record().parallel()).is_some_and(|most| ahead >= most as usize)
 }
 
-/// Whether the last three attempts of the task's array on `node` have failed, while one has succeeded elsewhere.
+/// Whether the last three attempts of the task's array on `node` have failed or were too large for it, while one works elsewhere.
 fn array_fails_only_on(peer: &Peer, task: ObjectId, node: NodeId) -> bool {
     let (mut here, mut works_elsewhere) = (Vec::new(), false);
     for (_, held) in
         peer.records().iter().filter(|(other, _)| other.without_task_number() == task.without_task_number())
     {
-        for attempt in
-            held.record().attempts.values().filter(|it| [Phase::Failed, Phase::Succeeded].contains(&it.phase()))
-        {
-            let (is_here, has_failed) = (attempt.claim.executor.node == node, attempt.phase() == Phase::Failed);
-            here.extend(is_here.then_some((attempt.outcome.at, has_failed)));
-            works_elsewhere |= !is_here && !has_failed;
+        for attempt in held.record().attempts.values() {
+            let was_too_large = attempt.later().memory_kill.is_some_and(|kill| kill.was_alone());
+            let has_failed = attempt.phase() == Phase::Failed || was_too_large;
+            if attempt.claim.executor.node != node {
+                works_elsewhere |= [Phase::Running, Phase::Succeeded].contains(&attempt.phase());
+            } else if has_failed || attempt.phase() == Phase::Succeeded {
+                here.push((attempt.outcome.at, has_failed));
+            }
         }
     }
     here.sort();
