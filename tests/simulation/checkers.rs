@@ -223,7 +223,7 @@ impl World {
             let has_to_wait = record.spec().on_partition == OnPartition::Pause
                 || self.up().into_iter().any(|node| self.holds_back(node, &record))
                 || peers().any(|peer| exceeds_parallel(peer, *job))
-                || record.spec().nodes.is_some_and(|nodes| self.nodes_free_for(&shape) < nodes as usize)
+                || record.spec().nodes.is_some_and(|nodes| self.nodes_free_for(&shape, &avoided) < nodes as usize)
                 || record.spec().queue.as_ref().is_some_and(|queue| {
                     peers().any(|peer| peer.records().queues().running(&queue.name, |_| true) > 0)
                 });

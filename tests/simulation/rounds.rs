@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flockwork_model::attempt::{Exit, Phase};
-use flockwork_model::id::{AttemptKey, Dot, ObjectId};
+use flockwork_model::id::{AttemptKey, Dot, NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::request::Request;
 use flockwork_model::round::RankPhase;
@@ -65,10 +65,10 @@ impl World {
         }
     }
 
-    /// The number of nodes that have free capacity for a job now.
-    pub fn nodes_free_for(&self, shape: &Shape) -> usize {
-        let is_free = |node: &usize| self.peer(*node).is_some_and(|it| it.membership().me().free().fits(&shape.need));
-        self.up().into_iter().filter(is_free).count()
+    /// The number of nodes that have free capacity for a job now, and that it does not avoid.
+    pub fn nodes_free_for(&self, shape: &Shape, avoided: &BTreeSet<NodeId>) -> usize {
+        let nodes = self.up().into_iter().filter_map(|node| self.peer(node)).map(|peer| peer.membership().me());
+        nodes.filter(|info| info.free().fits(&shape.need) && !avoided.contains(&info.node)).count()
     }
 
     fn ranks_of(&self, job: ObjectId, claim: Dot) -> impl Iterator<Item = (&Run, &RankRun)> {
