@@ -100,7 +100,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         known.remark = lack_of_memory.or_else(|| ended.facts.remark.get().cloned());
         known.remark = known.remark.or_else(|| match by_itself? {
             Exit::Code(0) => clearing.cgroups.oom_kills.doubt_of_success(kills),
-            _ => clearing.cgroups.oom_kills.kills_since(kills),
+            Exit::Code(_) | Exit::Signal(_) | Exit::TimedOut => clearing.cgroups.oom_kills.kills_since(kills),
         });
         known.has_format_error = by_itself.is_some_and(|exit| processor::has_format_error(exit, &left.tails));
         known.killed_processes = ended.facts.killed_processes.get().cloned();
