@@ -6,7 +6,7 @@
 //! See Mirrokni, Thorup and Zadimoghaddam, "Consistent Hashing with Bounded Loads", SODA 2018.
 
 use flockwork_model::id::NodeId;
-use flockwork_model::load::{Amounts, NodeLoad, Share};
+use flockwork_model::load::{Amounts, NodeLoad, OtherUse, Share};
 
 /// A larger job tolerates no greater difference of loads. It would suffer most beside other programs.
 pub(crate) const MAX_STEP: Share = Share(Share::FULL.0 / 4);
@@ -24,9 +24,10 @@ pub(crate) struct Candidate {
 
 impl Candidate {
     pub(crate) fn new(node: NodeId, figures: NodeLoad, need: Amounts) -> Self {
-        let load = figures.for_job(need);
-        let step = (figures.with(need).for_job(need) - load).clamp(Share(1), MAX_STEP);
-        Self { node, lacks_memory: figures.lacks_memory_for(need), load, step }
+        // The last measurement of an empty node may still have a job that has ended. It says nothing about the next one.
+        let reserved = NodeLoad { other: OtherUse::default(), ..figures };
+        let step = (reserved.with(need).for_job(need) - reserved.for_job(need)).clamp(Share(1), MAX_STEP);
+        Self { node, lacks_memory: figures.lacks_memory_for(need), load: figures.for_job(need), step }
     }
 
     /// The load with the job. A lower rating is better.
@@ -43,7 +44,6 @@ pub(crate) fn choose(proposed: &[Candidate]) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use flockwork_model::load::OtherUse;
     use flockwork_model::resources::{Memory, Resources};
 
     use super::*;
@@ -101,5 +101,14 @@ mod tests {
         let nodes = [node(4, 0, 900), node(4, 1_000, 0)];
         assert_eq!(counts(nodes, 4, 200), [0, 4]);
         assert_eq!(counts(nodes, 5, 200), [1, 4]);
+    }
+
+    #[test]
+    fn use_of_an_ended_job_does_not_count_against_its_empty_node() {
+        let [capacity, need] = [8, 1].map(|slots| Amounts::from(&Resources { slots, ..Resources::default() }));
+        let just_started = NodeLoad { capacity, reserved: need, ..NodeLoad::default() };
+        let other = OtherUse { excess_cpu_permille: 800, ..OtherUse::default() };
+        let just_ended = NodeLoad { capacity, other, ..NodeLoad::default() };
+        assert_eq!(choose(&[just_started, just_ended].map(|load| Candidate::new(NodeId(1), load, need))), Some(1));
     }
 }
