@@ -876,7 +876,11 @@ impl World {
             let member = peer.membership().view().get(&self.nodes[at].id);
             member.is_some_and(|member| member.is_live() && has_come(member) && !is_new(member))
         };
-        let is_in_reach = |at: &usize| *at == node || self.peer(node).is_some_and(|peer| reaches(peer, *at));
+        // The same holds after a freeze, of which the node's own view shows nothing.
+        let resumed_at = self.process(node).and_then(|process| process.resumed_at);
+        let has_just_woken = resumed_at.is_some_and(|at| self.now - at < POD_START_TIMEOUT);
+        let is_in_reach =
+            |at: &usize| *at == node || !has_just_woken && self.peer(node).is_some_and(|peer| reaches(peer, *at));
         let seal = self.seals.get(&job).and_then(|sealed| sealed.seal.clone());
         let knows = |peer: &Peer| peer.records().get(job).is_some_and(|held| held.record().seal == seal);
         let in_reach = self.up().into_iter().filter(is_in_reach).filter_map(|at| self.peer(at));

@@ -214,6 +214,7 @@ pub struct Process {
     pub gossip: Gossip,
     pub paused: bool,
     pub paused_at: Duration,
+    pub resumed_at: Option<Duration>,
     stalled: Vec<SimEvent>,
     timer: Option<Duration>,
     last_call: (Duration, u32),
@@ -1032,6 +1033,7 @@ impl World {
             peer,
             gossip: Gossip::new(contacts, spreading),
             paused: false,
+            resumed_at: None,
             paused_at: Duration::ZERO,
             stalled: Vec::new(),
             timer: None,
@@ -1120,6 +1122,7 @@ impl World {
             return;
         };
         process.paused = false;
+        process.resumed_at = Some(self.now);
         let paused_for = self.now - process.paused_at;
         let stalled = std::mem::take(&mut process.stalled);
         self.log_fault(|| format!("n{node} is resumed, and receives {} delayed events", stalled.len()));
