@@ -247,22 +247,20 @@ impl World {
     /// run the jobs of many. Jobs need not end sooner than the capacity allows. The limit depends only on the amount of
     /// work, so the checkers still find a job that no node runs.
     fn work_left(&self) -> Duration {
-        let mut open = BTreeMap::new();
-        for peer in self.up().into_iter().filter_map(|node| self.peer(node)) {
-            let records = peer.records();
-            let held = records.open().iter().filter_map(|job| records.get(*job));
-            open.extend(held.map(|held| held.record()).map(|record| (record.id, record)));
-        }
+        let peers = self.up().into_iter().filter_map(|node| self.peer(node));
+        let open: BTreeSet<ObjectId> = peers.flat_map(|peer| peer.records().open().iter().copied()).collect();
         let slots: u32 = self.up().into_iter().map(|node| self.nodes[node].slots).sum();
         let slots = slots.max(1);
-        let time_needed = |record: &Arc<Job>| {
+        let time_needed = |record: &Job| {
             let spec = record.spec();
             // In the worst case, all jobs with a limit are in one queue.
             let limits = [record.parallel(), spec.queue.as_ref().map(|queue| queue.limit)];
             slot_time_needed(spec) / limits.into_iter().flatten().fold(slots, u32::min).max(1)
         };
         let slowest = self.nodes.iter().map(|node| 1 + node.quirks.extra_time).max().unwrap_or(1);
-        open.values().map(time_needed).sum::<Duration>() * slowest
+        // One copy may lack an update that has lowered `parallel`.
+        let records = open.into_iter().filter_map(|job| self.merged(job));
+        records.map(|record| time_needed(&record)).sum::<Duration>() * slowest
     }
 
     fn is_at_rest(&self) -> bool {
