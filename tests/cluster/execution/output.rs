@@ -37,8 +37,7 @@ async fn short_output_is_in_order_on_every_node_and_leaves_no_file() {
     };
     let written = times(&cluster).await;
     let pauses: Vec<i64> = written.windows(2).map(|pair| pair[1].as_millisecond() - pair[0].as_millisecond()).collect();
-    // A line gets its time when the node reads it. The order above allows 50 ms for that.
-    assert!(pauses.iter().all(|pause| *pause >= 50), "the job slept 100 ms between these lines: {pauses:?}");
+    assert!(pauses.iter().all(|pause| *pause >= 90), "the job slept 100 ms between these lines: {pauses:?}");
     let since = ["logs", "--since", &written[1].to_string(), &id];
     assert_eq!(cluster.flockwork(&[1], &since).await.success(), "3\n5\n");
     cluster.kill(2).await;
