@@ -15,6 +15,7 @@ use tokio_util::io::StreamReader;
 
 use super::file_selection::{CheckpointContent, Selected, Selection, check_access};
 use super::leases::Lease;
+use super::monotonic_reads::read_files;
 use super::unstored::Unstored;
 use crate::app::App;
 use crate::http::compression;
@@ -151,8 +152,12 @@ pub(crate) async fn list(
     query.finish()?;
     let record = app.job(prefix).await?.record;
     super::flows::refuse_flow(&record, "files")?;
-    let Selected { contents, replaced, notes, unstored } = selection.explained_files_of(&app, &record).await?;
-    let originals = super::originals::of(&app, record.spec(), &contents.tree).await?;
+    let find = || async {
+        let selected = selection.explained_files_of(&app, &record).await?;
+        let originals = super::originals::of(&app, record.spec(), &selected.contents.tree).await?;
+        Ok((selected, originals))
+    };
+    let (Selected { contents, replaced, notes, unstored }, originals) = read_files(&app, &record, find).await?;
     let is_large = contents.needs_shards();
     // On a full disk the list still serves to read the files by their paths.
     let shows_places = is_large || headers.contains_key(PACKS_HEADER) || app.files().unpack(&contents).await.is_err();
@@ -206,13 +211,17 @@ pub(crate) async fn read(
     if is_unstored {
         return send_unstored(&app, &job, path, &headers).await;
     }
-    let contents = selection.files_of(&app, &job).await?.contents;
-    let file = contents.tree.files.get(&path).copied().filter(|_| !path.starts_with('/'));
-    let file = file.ok_or_else(|| ApiError::not_found(format!("the job left no file `{path}`")).with_field("path"))?;
-    match contents.places.get(&file.id) {
-        Some(place) if wants_pack => send(&app, place.pack, &headers).await,
-        place => send_from(&app, file, place.copied(), &headers).await,
-    }
+    let read = || async {
+        let contents = selection.files_of(&app, &job).await?.contents;
+        let file = contents.tree.files.get(&path).copied().filter(|_| !path.starts_with('/'));
+        let missing = || ApiError::not_found(format!("the job left no file `{path}`")).with_field("path");
+        let file = file.ok_or_else(missing)?;
+        match contents.places.get(&file.id) {
+            Some(place) if wants_pack => send(&app, place.pack, &headers).await,
+            place => send_from(&app, file, place.copied(), &headers).await,
+        }
+    };
+    read_files(&app, &job, read).await
 }
 
 /// Read the result of a job

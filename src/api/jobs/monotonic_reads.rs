@@ -19,8 +19,9 @@ use crate::http::errors::ApiError;
 use flockwork_model::file::listed;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
 use flockwork_model::job::Job;
-use flockwork_model::member::MemberState;
+use flockwork_model::member::{MemberState, majority_in_reach};
 use flockwork_model::part_time::full_time_members;
+use flockwork_model::phrases::NO_STORED_FILE;
 use flockwork_model::request::{EncodedJob, JobFilter, JobPage, JobSnapshot, ListCursor, Listed, Request, Response};
 use flockwork_views::{JobStage, SEEN_HEADER, SeenJobs, has_stored_steps, short_id};
 
@@ -183,6 +184,25 @@ pub(super) fn unread_result(app: &App, job: &Job, error: ApiError) -> ApiError {
         behind
     } else {
         error
+    }
+}
+
+/// Runs a read of the job's files. Their records have other replicas than the job's, so a node that returns from a network
+/// partition can know the job's end before it reaches them.
+pub(super) async fn read_files<T, F>(app: &App, job: &Job, read: impl Fn() -> F) -> Result<T, ApiError>
+where
+    F: Future<Output = Result<T, ApiError>>,
+{
+    match read().await {
+        Err(error) if error.view.message.starts_with(NO_STORED_FILE) && !seen_jobs().is_empty() => {
+            // On the larger side, commands report lost files at once.
+            if !majority_in_reach(&app.handle().snapshot().view) {
+                require_all_members(app, job.id)?;
+            }
+            // The partition may have healed since the first read.
+            read().await
+        }
+        outcome => outcome,
     }
 }
 

@@ -166,6 +166,12 @@ impl World {
         });
     }
 
+    /// Names a directory of files that is stored nowhere.
+    pub fn leave_missing_files(&self, job: ObjectId, claim: Dot) {
+        let files = flockwork::model::file::FileRef { id: ObjectId(9 << 120), size: 1, executable: false };
+        self.write(job, claim.actor.node, |record, dot, _| record.save_files(dot, claim, files));
+    }
+
     /// Reports the progress of an attempt, with a checkpoint and a result.
     pub fn report(&self, job: ObjectId, claim: Dot, progress: Progress, saved: &[u8], result: &[u8]) {
         let (saved, result) = (Blob::new(saved.to_vec()), Blob::new(result.to_vec()));

@@ -51,6 +51,21 @@ async fn older_record_is_refused_while_a_member_may_have_a_newer_one() {
 }
 
 #[tokio::test]
+async fn files_of_a_seen_job_are_not_called_lost_on_the_small_side() {
+    let world = world().await;
+    let id = world.submitted(json!({"command": ["true"], "files_out": ["a"]})).await;
+    let claim = world.start(id, A);
+    world.leave_missing_files(id, claim);
+    world.finish(id, claim, Phase::Succeeded, Some(Exit::Code(0)));
+    let seen = format!("succeeded={id}");
+    for path in [format!("/v1/jobs/{id}/files"), format!("/v1/jobs/{id}/files/a")] {
+        assert_eq!([world.get(&path).await.0, status(&world, &path, &seen).await], [404, 503], "{path}");
+    }
+    world.set_all_alive();
+    assert_eq!(status(&world, &format!("/v1/jobs/{id}/files"), &seen).await, 404);
+}
+
+#[tokio::test]
 async fn end_of_an_array_stands_for_the_ends_of_its_tasks() {
     let world = world().await;
     let array = world.submitted(json!({"command": ["true"], "array": {"range": "1"}})).await;
