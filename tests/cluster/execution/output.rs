@@ -11,8 +11,10 @@ use crate::{eventually, seconds};
 #[tokio::test]
 async fn short_output_is_in_order_on_every_node_and_leaves_no_file() {
     let mut cluster = Cluster::with(3, |place| format!("--slots 8 --label place={place}")).await;
-    let script = "for n in 1 3 5; do echo $n; sleep 0.05; echo $((n + 1)) >&2; sleep 0.05; done; sleep 1";
-    let id = cluster.submit(0, json!({"command": ["sh", "-c", script], "require": {"place": "2"}})).await;
+    let clock = tempfile::NamedTempFile::new().unwrap();
+    let script =
+        "for n in 1 3 5; do date +%s%3N >>$0; echo $n; sleep 0.05; echo $((n + 1)) >&2; sleep 0.05; done; sleep 1";
+    let id = cluster.submit(0, json!({"command": ["sh", "-c", script, clock.path()], "require": {"place": "2"}})).await;
     assert_eq!(cluster.ended(0, &id).await["state"], "succeeded");
     let logs = cluster.node(2).data_dir().join("pods").join(&id);
     eventually("its files are removed", seconds(20), async || {
@@ -36,8 +38,12 @@ async fn short_output_is_in_order_on_every_node_and_leaves_no_file() {
         times
     };
     let written = times(&cluster).await;
-    let pauses: Vec<i64> = written.windows(2).map(|pair| pair[1].as_millisecond() - pair[0].as_millisecond()).collect();
-    assert!(pauses.iter().all(|pause| *pause >= 90), "the job slept 100 ms between these lines: {pauses:?}");
+    // A busy node reads a line late, so its distance to the next one proves nothing. The job's own clock does.
+    let before: Vec<i64> = std::fs::read_to_string(clock.path()).unwrap().lines().flat_map(str::parse).collect();
+    for (at, time) in written.iter().map(|time| time.as_millisecond()).enumerate() {
+        let is_before_next = before.get(at + 1).is_none_or(|next| time < *next);
+        assert!(time + 1 >= before[at] && is_before_next, "{written:?}, and by the job's clock {before:?}");
+    }
     let since = ["logs", "--since", &written[1].to_string(), &id];
     assert_eq!(cluster.flockwork(&[1], &since).await.success(), "3\n5\n");
     cluster.kill(2).await;
