@@ -5,6 +5,7 @@
 //! - A write can keep the size and the time of modification, but not the ctime. A new owner or hard link changes the ctime
 //!   too, so in that case the content decides. It always does in a tmpfs.
 //! - New environments and caches are not searched. Those that came with the inputs are.
+//! - A directory of the inputs can become a cache, as `target` does if only a binary was in it. Its new files then stay too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -17,18 +18,20 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_below, open_dir};
+use super::accounting;
 use super::outputs::{STAMP_TICK, Version, is_in_memory, version_of};
 use super::search::{Links, Outputs, find_all};
-use super::strays;
 use super::work_dirs::WorkDir;
 use flockwork_io::private;
 use flockwork_model::blob::Blob;
-use flockwork_model::file::{FileContent, PIECE_BYTES, is_within, listed};
+use flockwork_model::file::{FileContent, PIECE_BYTES, is_within};
 use flockwork_model::id::ObjectId;
-use flockwork_model::notes::{LEFT_ENVIRONMENT_HINT, SYNC_OPTION};
 use flockwork_model::stored::local_names::{is_cache, is_local_directory};
 
 pub(super) const SNAPSHOT_FILE: &str = "snapshot.json";
+
+/// Cargo writes this file into `target`. It writes `CACHEDIR.TAG` only if it has created that directory itself.
+const CARGO_MARKER: &str = ".rustc_info.json";
 
 /// The working directory of a job before its start.
 #[derive(Debug, Serialize, Deserialize)]
@@ -90,24 +93,30 @@ impl Snapshot {
         stop: &CancellationToken,
     ) -> io::Result<()> {
         let mut environments = Vec::new();
+        let mut converted = BTreeSet::new();
         let mut enters = |path: &Path| {
             let name = path.to_string_lossy();
             if self.data.contains(&*name) {
                 return false;
             }
-            let is_left = !self.directories.contains(&*name) && is_local_directory(&dir.join(path), Path::exists);
+            let is_input = self.directories.contains(&*name);
+            let was_local = is_input && is_environment(path, |marker| self.has(&marker.to_string_lossy()));
+            let is_left = !was_local && is_environment(path, |marker| dir.join(marker).exists());
             if is_left && !is_cache(path) && !outputs.paths().any(|kept| Path::new(kept).starts_with(path)) {
-                environments.push(format!("`{name}`"));
+                environments.push(name.to_string());
             }
-            !is_left
+            if is_left && is_input {
+                converted.insert(name.to_string());
+            }
+            !is_left || is_input
         };
-        let all = find_all(dir, view, &mut enters, stop)?;
-        self.find_deleted(&all, outputs);
-        if let Some(names) = listed(environments.iter().cloned(), environments.len()) {
-            outputs.notes.push(format!("{SYNC_OPTION}did not keep {names}: {LEFT_ENVIRONMENT_HINT}"));
+        let mut all = find_all(dir, view, &mut enters, stop)?;
+        outputs.deleted = self.deleted_from(&all);
+        outputs.environments = environments;
+        if let Some(start) = self.taken_at {
+            outputs.among_data = accounting::among_data(dir, &self.data, start, view, stop);
         }
-        outputs.notes.extend(strays::above(dir, view, stop));
-        outputs.notes.extend(self.taken_at.and_then(|start| strays::among_data(dir, &self.data, start, view, stop)));
+        all.retain(|path| !is_within(path, &converted) || self.has(path));
         outputs.add(all);
         let has_true_times = !open_dir(dir).is_ok_and(is_in_memory);
         let is_input = |path: &str, links| self.has_file(dir, path, links, has_true_times);
@@ -117,17 +126,17 @@ impl Snapshot {
         Ok(())
     }
 
-    fn find_deleted(&self, now: &Outputs, outputs: &mut Outputs) {
+    fn has(&self, path: &str) -> bool {
+        self.files.contains_key(path) || self.links.contains_key(path) || self.directories.contains(path)
+    }
+
+    /// The inputs that are gone. The paths of directories end with `/`.
+    fn deleted_from(&self, now: &Outputs) -> Vec<String> {
         let present: BTreeSet<&String> = now.paths().collect();
         let before = self.files.keys().chain(self.links.keys()).chain(&self.directories);
         let gone: BTreeSet<&str> = before.filter(|path| !present.contains(path)).map(String::as_str).collect();
-        let outermost = gone.iter().filter(|path| !path.rsplit_once('/').is_some_and(|(dir, _)| gone.contains(dir)));
-        let names = listed(outermost.clone().map(|path| format!("`{path}`")), outermost.count());
-        outputs
-            .notes
-            .extend(names.map(|names| format!("{SYNC_OPTION}keeps your copy of what the job has deleted: {names}")));
         let ending_of = |path: &str| if self.directories.contains(path) { "/" } else { "" };
-        outputs.deleted = gone.into_iter().map(|path| format!("{path}{}", ending_of(path))).collect();
+        gone.into_iter().map(|path| format!("{path}{}", ending_of(path))).collect()
     }
 
     /// Whether the file is an input that the job has neither written nor touched.
@@ -142,6 +151,10 @@ impl Snapshot {
         version == input.version && has_fine_times && has_true_times
             || open_below(dir, Path::new(path), links).and_then(id_of).is_ok_and(|id| Some(id) == input.content)
     }
+}
+
+fn is_environment(dir: &Path, exists: impl Fn(&Path) -> bool) -> bool {
+    exists(&dir.join(CARGO_MARKER)) || is_local_directory(dir, exists)
 }
 
 fn id_of(file: File) -> io::Result<ObjectId> {

@@ -4,6 +4,7 @@
 //! - Output files are found by patterns below the job's working directory. No link leads the node out of that directory.
 
 mod access;
+pub(super) mod accounting;
 mod changes;
 mod data_trees;
 pub(super) mod download;
@@ -18,7 +19,6 @@ pub(super) mod progress;
 pub(super) mod removal;
 mod resolve;
 mod search;
-mod strays;
 mod unpacking;
 pub(super) mod unstored;
 mod unstored_reads;

@@ -23,7 +23,7 @@ use super::changes::Snapshot;
 use super::search::{EVERYTHING, Links, Outputs, find_outputs, find_with_fallback};
 use super::window::Window;
 use super::work_dirs::WorkDir;
-use super::{FileStore, MAX_PARALLEL_FILES};
+use super::{FileStore, MAX_PARALLEL_FILES, accounting};
 use crate::caches::files::outputs::OutputCacher;
 use crate::launch::temporary_dir;
 use crate::output::reader::log_reader;
@@ -220,10 +220,7 @@ impl Collected {
         occasion: Occasion,
         purpose: Purpose,
     ) -> Result<Self, NotStored> {
-        let unmatched =
-            found.note_of_unmatched().filter(|_| matches!(occasion, Occasion::AtEnd { expects_all: true, .. }));
-        let left_out = found.note_of_left_out();
-        let mut notes: Vec<String> = unmatched.into_iter().chain(left_out).chain(found.notes).collect();
+        let mut notes = accounting::notes_of_search(&found, occasion);
         match found.bad_name {
             Some(reason) if occasion != Occasion::WhileRunning => return Err(NotStored::lasting(reason)),
             reason => notes.extend(reason),

@@ -59,8 +59,10 @@ pub(super) struct Outputs {
     has_changes: bool,
     /// The inputs that such a job has deleted. The paths of directories end with `/`.
     pub(super) deleted: Vec<String>,
-    /// Notes for the user about these changes.
-    pub(super) notes: Vec<String>,
+    /// The environments that it has created, of which nothing is kept.
+    pub(super) environments: Vec<String>,
+    /// The files that it has created among its `data`.
+    pub(super) among_data: Vec<String>,
 }
 
 /// Whether links are followed when a file is opened. They never lead out of the working directory.
@@ -100,14 +102,17 @@ impl Outputs {
         named.chain(self.directories.iter().map(|(path, _)| path))
     }
 
+    pub(super) fn retain(&mut self, keeps: impl Fn(&String) -> bool) {
+        self.files.retain(|(path, _)| keeps(path));
+        self.links.retain(|(path, _)| keeps(path));
+        self.directories.retain(|(path, _)| keeps(path));
+    }
+
     /// Adds the result of [`find_all`]. Its links stay links, also where a pattern has followed them.
     pub(super) fn add(&mut self, all: Self) {
         let links: BTreeSet<String> = all.links.iter().map(|(path, _)| path.clone()).collect();
         let known: BTreeSet<&String> = all.paths().collect();
-        let is_further = |path: &String| !known.contains(path) && !is_within(path, &links);
-        self.files.retain(|(path, _)| is_further(path));
-        self.links.retain(|(path, _)| is_further(path));
-        self.directories.retain(|(path, _)| is_further(path));
+        self.retain(|path| !known.contains(path) && !is_within(path, &links));
         self.files.extend(all.files);
         self.links.extend(all.links);
         self.directories.extend(all.directories);

@@ -199,6 +199,12 @@ impl WorkDir {
     }
 }
 
+/// Whether a pool may have chosen this name: a number, or the twelve characters of [`WorkDirPool::take_unique`].
+pub(super) fn is_name_of_work_dir(name: &std::ffi::OsStr) -> bool {
+    let name = name.as_encoded_bytes();
+    name.iter().all(u8::is_ascii_digit) || data_encoding::BASE32_DNSSEC.decode(name).is_ok_and(|id| id.len() == 7)
+}
+
 pub(crate) type CarriedPool = (u64, Vec<PathBuf>);
 
 impl WorkDirPool {

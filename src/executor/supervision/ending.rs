@@ -16,9 +16,9 @@ use super::conclusion::Circumstances;
 use super::{oom_kills, storing};
 use crate::context::Core;
 use crate::drivers::foreign_files;
-use crate::files;
 use crate::files::unstored::{self, Stage};
 use crate::files::work_dirs::WorkDirPool;
+use crate::files::{self, accounting};
 use crate::launch::account;
 use crate::pod::Pod;
 use crate::processor;
@@ -85,10 +85,13 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         && !pod.session.has_sent_checkpoint();
     let clear = move || {
         let wrote_checkpoint = has_files && may_miss_checkpoint && ended.has_checkpoint_file();
-        let inputs = remaining_inputs(&ended);
+        let inputs = accounting::remaining_inputs(&ended);
+        let may_have_strays = has_files && works_in_own && by_itself.is_some();
+        let files_above = if may_have_strays { accounting::note_of_files_above(&ended) } else { None };
 
         let (left, mut known) = collect_artifacts(&clearing.work_dirs.private, &ended, key, has_files, keeps_directory);
         known.wrote_checkpoint = wrote_checkpoint;
+        known.unkept_files.extend(files_above);
         known.changed_data = changed_data;
         known.lost_checkpoint = ended.facts.lost_checkpoint.get().cloned();
         known.input_note = ended.facts.input_note.get().cloned();
@@ -121,7 +124,10 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
     let cleared = if has_files { tokio::task::spawn_blocking(clear).await.unwrap_or_default() } else { clear() };
     let (mut left, mut known) = cleared;
     match saved {
-        Ok(saved) => (left.files, known.unkept_files) = (saved.directory, saved.notes),
+        Ok(saved) => {
+            left.files = saved.directory;
+            known.unkept_files.extend(saved.notes);
+        }
         Err(reason) => known.lost_files = Some(reason),
     }
     let (end, remark) = known.conclude(end);
@@ -213,15 +219,6 @@ fn collect_artifacts(
     }
     known.lost_output = pod.log.loss();
     (left, known)
-}
-
-/// The number of input files that are still in the work directory, unchanged. Blocks.
-fn remaining_inputs(pod: &Pod) -> u64 {
-    let Some(all) = pod.facts.input_files.get() else { return 0 };
-    match (pod.facts.input_paths.get(), pod.work_dir_path()) {
-        (Some(paths), Some(work_dir)) => all.saturating_sub(paths.count_replaced(&work_dir)),
-        _ => *all,
-    }
 }
 
 /// Reads the job's result file, if there is one. The job can have created anything at this path. Therefore the function

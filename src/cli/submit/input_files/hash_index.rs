@@ -107,3 +107,20 @@ impl HashIndex {
         if *used == self.saved { Ok(()) } else { private::replace(&self.file, &serde_json::to_vec(&*used)?) }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_without_a_true_ctime_is_never_trusted() {
+        let is_trusted = |modified: Duration, changed: Duration| {
+            FileVersion { device: 1, inode: 1, size: 9, modified, changed }.is_settled_at(Duration::from_secs(9_000))
+        };
+        let second = Duration::from_secs(1_000);
+        let fine = second + Duration::from_nanos(123_456_789);
+        assert!(is_trusted(second, fine) && is_trusted(fine, fine));
+        assert!(!is_trusted(second, second), "sshfs");
+        assert!(!is_trusted(second + Duration::from_millis(10), second + Duration::from_millis(10)), "exFAT");
+    }
+}

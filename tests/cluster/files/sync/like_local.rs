@@ -1,6 +1,8 @@
 //! Runs random scripts with `--sync` and locally, and compares the two directories. `SYNC_SEEDS=300` tries more.
+//!
+//! Each difference from the local run must be named in the command's output, or be on the manual's list of what stays behind.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -132,6 +134,61 @@ async fn check(cluster: &Cluster, seed: u64) -> usize {
         "{run:?}: {context}"
     );
     conflicts
+}
+
+/// The places to which a job may write. `closed` becomes read-only here while the job runs, and `far` becomes a link.
+const PLACES: [&str; 9] = [".", "d", "..", "../results", "../../elsewhere", "ref", "closed", "far", "__pycache__"];
+
+/// Writes five files in a random order. A note lists no more than that.
+async fn check_places(cluster: &Cluster, seed: u64) -> Vec<&'static str> {
+    let random = &mut StdRng::seed_from_u64(seed);
+    let desk = Desk::at(cluster);
+    let places: Vec<&str> = (0..5).map(|_| pick(random, &PLACES)).collect();
+    let mut name_of = |(at, place)| format!("{place}/{}-{seed}-{at}", random.random_range(0..10));
+    let paths: Vec<String> = places.iter().enumerate().map(&mut name_of).collect();
+    let write =
+        |(at, (place, path))| format!("mkdir -p {place}; echo {at} >{path} && touch -d @200000000{at} {path}\n");
+    let job: String = places.iter().zip(&paths).enumerate().map(write).collect();
+    fs::write(desk.path("job"), format!("{job}true")).unwrap();
+    let prepare = "mkdir -p remote/src/d remote/src/ref remote/src/closed remote/src/far; touch remote/src/ref/genome";
+    desk.shell(&format!("{prepare}; cp -a remote local; cd local/src; sh ../../job")).await.success();
+    desk.shell("rm -rf elsewhere").await.success();
+
+    let obstacles = r#"chmod 555 "$0/closed"; rmdir "$0/far"; ln -s d "$0/far""#;
+    // Root may write everywhere, unless it gives up that right.
+    let limited = "$([ $(id -u) != 0 ] || echo setpriv --bounding-set=-dac_override)";
+    let command = format!(r#"flockwork run --sync --data ref -- sh -c '{obstacles}; sh "$0/../../job"' "$PWD""#);
+    let run = desk.shell(&format!("cd remote/src; {limited} {command}")).await;
+
+    let context = format!("seed {seed}: {run:?}\n{job}");
+    let mut times = Vec::new();
+    let mut has_gap = false;
+    for (at, (place, path)) in places.iter().zip(&paths).enumerate() {
+        let here = desk.path("remote/src").join(path);
+        if fs::read_to_string(&here).is_ok_and(|content| content == format!("{at}\n")) {
+            let modified = here.metadata().unwrap().modified().unwrap();
+            let is_old = here.metadata().unwrap().mtime() < OLD;
+            assert!(is_old == has_gap && (!is_old || run.err.contains("may look complete")), "{path}: {context}");
+            times.extend((!is_old).then_some(modified));
+        } else {
+            assert!(*place == "__pycache__" || run.err.contains(path.as_str()), "{path} is not named: {context}");
+            has_gap |= ["closed", "far"].contains(place);
+        }
+    }
+    assert!(times.is_sorted_by(|earlier, later| earlier < later), "{context}");
+    assert_eq!(run.code, Some(has_gap.into()), "{context}");
+    places
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn each_file_returns_in_its_order_or_is_named() {
+    let cluster = Cluster::of(1).await;
+    let mut tried = BTreeSet::new();
+    for seed in 0..std::env::var("SYNC_SEEDS").map_or(16, |seeds| seeds.parse().unwrap()) {
+        tried.extend(check_places(&cluster, seed).await);
+    }
+    assert_eq!(tried, BTreeSet::from(PLACES));
 }
 
 #[tokio::test]

@@ -133,3 +133,45 @@ async fn closed_output_keeps_the_exit_code_and_a_late_input_is_named() {
     let late = desk.shell(&format!("touch x y; {{ {lines}; }} | flockwork parallel --sync 'cp {{}} {{}}.out'")).await;
     assert!(late.err.contains("warning: y was written after --sync"), "{late:?}");
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn job_without_sync_names_its_files_above_the_directory() {
+    let cluster = Cluster::of(1).await;
+    for options in ["--own-dir", "--own-dir --out kept"] {
+        let run = format!("flockwork run {options} -- touch kept ../lost");
+        let run = Desk::at(&cluster).shell(&run).await;
+        assert!(run.code == Some(0) && run.err.contains("the node did not keep `../lost`"), "{run:?}");
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn named_product_in_a_cache_returns_alone_at_each_run() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    // Like Cargo, it tags only a directory that it has created.
+    let build = "mkdir target && touch target/CACHEDIR.TAG; cd target; touch .rustc_info.json junk; echo $1 >app";
+    fs::write(desk.path("build"), format!("exec 2>/dev/null; {build}")).unwrap();
+    let remote = |version| format!("flockwork run --sync --out target/app -- sh build {version}; cat target/app");
+    let run = desk.shell(&format!("{}; {}; ls -A target", remote(1), remote(2))).await;
+    assert!(!run.err.contains("warning"), "{run:?}");
+    assert_eq!(run.success(), "1\n2\napp\n");
+    let after_local_build = desk.shell(&format!("rm -r target; sh build 3; {}", remote(4))).await;
+    assert_eq!(after_local_build.success(), "4\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn resume_of_parallel_runs_a_task_again_after_its_script_has_changed() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    fs::write(desk.path("train.sh"), "touch begun; until [ -e go ]; do sleep .1; done; echo old").unwrap();
+    let parallel = |option| format!("flockwork parallel --joblog log {option} sh train.sh ::: 1");
+    let killed = format!(
+        "{} & until [ -e begun ] && flockwork job last >/dev/null; do sleep .1; done; kill -9 $!",
+        parallel("")
+    );
+    desk.shell(&format!("{killed}; touch go; flockwork wait last; echo echo new >train.sh")).await.success();
+    assert_eq!(desk.shell(&parallel("--resume")).await.success(), "new\n");
+}

@@ -4,6 +4,7 @@ use std::fs;
 
 use crate::cluster::Cluster;
 use crate::files::Desk;
+use crate::terminal::Terminal;
 
 const MAKE: &str = concat!("make -s -j 4 -f Makefile -f ", env!("CARGO_MANIFEST_DIR"), "/examples/make/cluster.mk");
 
@@ -33,4 +34,20 @@ async fn recipes_keep_the_shell_and_the_variables_of_their_makefile() {
     let files = r"mkdir sub; printf 'SEED = 1\nall:\n\techo $(SEED) >seed\n' >sub/Makefile; echo 'echo $FLOCKWORK_ATTEMPT >ran' >script";
     assert_eq!(desk.shell(&format!("{files}; {MAKE} SEED=5 >/dev/null; cat ran sub/seed")).await.success(), "1\n5\n");
     assert_eq!(desk.shell(&format!("{MAKE} broken")).await.code, Some(2));
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn commands_of_one_make_upload_once_and_leave_no_bars() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    fs::write(desk.path("Makefile"), "all: 1.out 2.out 3.out 4.out\n%.out:\n\tsleep 1; touch $@\n").unwrap();
+    desk.shell("head -c 3M /dev/urandom >input").await.success();
+    let mut terminal = Terminal::start(&desk, &format!("{MAKE}; echo built; read line"));
+    terminal.answers("", "built").await;
+    let screen = terminal.text();
+    assert!(!["B/s", "waiting for", "submitting", "█", "░"].iter().any(|bar| screen.contains(bar)), "{screen}");
+    let uploads = r#"flockwork_http_requests_total{method="POST",route="/v1/files",status="201"}"#;
+    let uploads = cluster.metric(0, uploads).await;
+    assert!((1.0..4.0).contains(&uploads), "{uploads}");
 }

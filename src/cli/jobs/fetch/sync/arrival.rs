@@ -16,6 +16,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use flockwork_model::file::{FileRef, MODE_BITS, Tree, usual_mode};
 use flockwork_model::id::ObjectId;
 use flockwork_model::spec::{Driver, Spec};
+use flockwork_model::stored::local_names::is_local_directory;
 use indicatif::ProgressBar;
 
 use super::SyncedDir;
@@ -269,15 +270,22 @@ impl<'a> Arrival<'a> {
         if self.deletions().is_some_and(|deletions| deletions.contains(name) && is_same_kind()) {
             return Ok(Verdict::Write(name.to_owned()));
         }
+        let is_old_product = sent.is_none() && self.is_in_cache(name) && self.modified(name) <= Some(self.oldest);
         let change = Change {
             path: name,
             was_here: self.is_sender && sent.is_some(),
             sent,
             left: left.unwrap_or(Entry::Directory),
         };
-        let is_superseded = |content| self.local.ledger.has(&self.unfinished(name, content));
+        let is_superseded = |content| is_old_product || self.local.ledger.has(&self.unfinished(name, content));
         let is_in_use = || self.misfits.contains(name) || self.is_open(name);
         change.verdict(&self.local.path, &self.source.short_id, is_superseded, is_in_use)
+    }
+
+    /// Whether the file is in a local environment or cache, such as `target`. It was not sent then, and `--out` has named it.
+    fn is_in_cache(&self, name: &str) -> bool {
+        let mut dirs = name.match_indices('/').map(|(at, _)| self.local.path.join(&name[..at]));
+        !self.spec.files_out.is_empty() && dirs.any(|dir| is_local_directory(&dir, Path::exists))
     }
 
     fn is_open(&self, name: &str) -> bool {

@@ -124,3 +124,31 @@ fn with_suffix(path: &str, suffix: &str) -> String {
     let end = path.floor_char_boundary(name_at + MAX_NAME_BYTES - suffix.len());
     format!("{}{suffix}", &path[..end])
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+
+    #[test]
+    fn file_that_is_edited_during_its_hash_equals_no_version() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().set_len(16 << 20).unwrap();
+        let is_done = AtomicBool::new(false);
+        let has_noticed = std::thread::scope(|scope| {
+            // The edits leave the content as it is, so only a second look at the file can notice them.
+            scope.spawn(|| {
+                while !is_done.load(Ordering::Relaxed) {
+                    file.as_file().write_all_at(&[0], 0).unwrap();
+                }
+            });
+            let has_noticed = (0..20).any(|_| Entry::at(file.path()).is_ok_and(|entry| entry == Some(Entry::Other)));
+            is_done.store(true, Ordering::Relaxed);
+            has_noticed
+        });
+        assert!(has_noticed);
+        assert!(matches!(Entry::at(file.path()), Ok(Some(Entry::File(_)))));
+    }
+}
