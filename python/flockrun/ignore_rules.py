@@ -6,6 +6,7 @@ The rules are those of `src/cli/submit/input_files/ignore_rules.rs`, and `docs/g
 from __future__ import annotations
 
 import os
+import re
 import warnings
 from collections.abc import Iterable, Sequence
 from pathlib import Path, PurePosixPath
@@ -20,6 +21,12 @@ CREDENTIALS = """
     .env .env.* *.env .envrc .git-credentials .netrc .npmrc .pgpass .pypirc
     id_dsa* id_ecdsa* id_ed25519* id_rsa* *.ppk
     .aws/ .azure/ .docker/ .gnupg/ .kube/ .ssh/""".split()
+
+# Names that get a warning when they are sent, in any case of their letters. Scripts may rely on them, so they do not stay.
+SUPPOSED_SECRETS = """
+    .env* *.pem *.pem.* *.key *.key.* *.p12 *.pfx *.jks *.keystore *.kdbx *.tfstate *.tfstate.* *.tfvars *.tfvars.*
+    *secret* *credential* *password* *api_key* *apikey* token .token *.token token.txt token.json
+    .renviron **/.dvc/config.local kubeconfig *.kubeconfig *.curl""".split()
 
 # Version control, installed packages, caches, and the lock files of editors.
 USUALLY_LOCAL = """
@@ -50,6 +57,8 @@ class IgnoreRules:
         self._collected = collected
         self._credentials = _rules_of(CREDENTIALS, root)
         self._usually_local = _rules_of(USUALLY_LOCAL, root) + self._credentials
+        self._supposed_secrets = _rules_of(SUPPOSED_SECRETS, root)
+        self._home = Path(os.path.realpath(os.path.expanduser("~")))
         self._of_flockwork: list[RuleFile] = []
         self._of_git: list[RuleFile] = []
         # For each directory that is being read, the answer of Git that covers it.
@@ -95,8 +104,18 @@ class IgnoreRules:
             or last_match(self._usually_local, path.name, is_dir)
             or self._is_link_to_credentials(path, is_dir)
             or self._is_collected(name)
+            or self.is_hidden_in_home(path)
             or (is_dir and any(os.path.exists(path / marker) for marker in MARKERS))
         )
+
+    def is_hidden_in_home(self, path: Path) -> bool:
+        """These entries have the logins and histories of all programs."""
+        return path.name.startswith(".") and path.parent == self._home
+
+    def is_supposed_secret(self, name: str, path: Path, is_dir: bool) -> bool:
+        """Whether the name suggests a secret, and `.flockworkignore` says nothing about it."""
+        is_matched = last_match(self._supposed_secrets, name.rstrip("~").lower(), is_dir)
+        return bool(is_matched) and _verdict(self._of_flockwork, path, is_dir) is None
 
     def _is_ignored_by_git(self, path: Path, is_dir: bool) -> bool:
         ignored = self._listed[-1]
@@ -151,7 +170,11 @@ def _read(directory: Path, name: str) -> RuleFile:
     if b"\0" in content:
         raise FlockworkError(f"project: {file} is not UTF-8\nhint: save it as UTF-8")
     text = content.decode(errors="replace").lstrip("\ufeff")
-    return RuleFile(directory, _rules_of(text.replace("\r\n", "\n").split("\n" if "\n" in text else "\r"), file))
+    lines = text.replace("\r\n", "\n").split("\n" if "\n" in text else "\r")
+    if name == ".flockworkignore":
+        # For Git, a pattern that begins with `./` matches nothing. People who write it mean the file in this directory.
+        lines = [re.sub(r"^(!?)\./", r"\1/", line) for line in lines]
+    return RuleFile(directory, _rules_of(lines, file))
 
 
 def _rules_of(lines: Iterable[str], file: Path) -> list[Rule]:

@@ -34,6 +34,9 @@ MAX_BYTES = 1 << 30
 MAX_DIRECTORIES = 1_000_000
 MAX_PATH_BYTES = 1_024
 MAX_BYTES_OF_ALL_PATHS = 256 << 20
+# These remarks name each entry only once for a directory, because they apply to ordinary projects.
+HIDDEN_IN_HOME = "leaves out the hidden entries of your home directory"
+SUPPOSED_SECRETS = "has what may be secret, unless .flockworkignore names it"
 # The listing ends after this many files. It continues beyond the limit to find the largest directories.
 MAX_COUNTED_FILES = 1_200_000
 
@@ -67,6 +70,8 @@ class Project:
             raise FlockworkError("project and files_in would both fill the working directory")
         if not self.root.is_dir():
             raise FlockworkError(f"project: {os.fspath(directory)} is not a directory")
+        if _is_directory_of_node(self.root):
+            raise FlockworkError(f"project: {self.root} is the data directory of a node, with its private key")
         # The state directory has the user's token.
         self._own = set(_identities([1, 2, system.state_folder()]))
         try:
@@ -78,7 +83,11 @@ class Project:
         if not is_data:
             self._warn_of_missing_files()
         for remark, names in self._remarks.items():
-            warnings.warn(f"the project {remark}: {_listed(names)}", stacklevel=1)
+            if remark not in (HIDDEN_IN_HOME, SUPPOSED_SECRETS):
+                warnings.warn(f"the project {remark}: {_listed(names)}", stacklevel=1)
+            elif new := _not_named_before(self.root, names):
+                # Any of these could be a secret, so the list is never cut.
+                warnings.warn(f"the project {remark}: {', '.join(new)}", stacklevel=1)
         _log.info("the project has %s", _amount(len(self.files), sum(file.size for file in self.files.values())))
         if self._ignored:
             _log.info("left out of the project: %s", ", ".join(sorted(self._ignored)))
@@ -160,6 +169,13 @@ class Project:
             found, is_dir = os.lstat(entry_path), os.path.isdir(entry_path)
             if _identity(found) in self._own or self._rules and self._rules.excludes(entry_name, entry_path, is_dir):
                 self._ignored.append(entry_name + "/" * is_dir)
+                if self._rules and self._rules.is_hidden_in_home(entry_path):
+                    self._remarks[HIDDEN_IN_HOME].append(entry_name)
+                continue
+            if self._rules and self._rules.is_supposed_secret(entry_name, entry_path, is_dir):
+                self._remarks[SUPPOSED_SECRETS].append(entry_name)
+            if is_dir and _is_directory_of_node(entry_path):
+                self._remarks["leaves out the data directory of a node, with its private key"].append(entry_name)
             elif stat.S_ISLNK(found.st_mode):
                 self._add_link(entry_name, entry_path, _joined(within, entry), above)
             else:
@@ -226,9 +242,28 @@ class Project:
             raise FlockworkError(f"the paths of the project have more than {MAX_BYTES_OF_ALL_PATHS >> 20} MiB{hint}")
 
 
+def _is_directory_of_node(path: Path) -> bool:
+    return os.path.exists(path / "node.db") and any(os.path.exists(path / name) for name in ["node-key", "blobs"])
+
+
 def _notes(root: Path, suffix: str) -> Path | None:
     folder = system.state_folder()
     return folder and folder / "projects" / (blake3(os.fsencode(root)).hexdigest()[:32] + suffix)
+
+
+def _not_named_before(root: Path, names: list[str]) -> list[str]:
+    """Returns the names of which no warning about this project has spoken, and remembers them."""
+    notes, known = _notes(root, ".named"), []
+    if notes is None:
+        return names
+    with contextlib.suppress(OSError, ValueError):
+        known = json.loads(notes.read_bytes())
+    new = sorted(set(names) - set(known))
+    if new:
+        with contextlib.suppress(OSError):
+            notes.parents[1].mkdir(mode=0o700, parents=True, exist_ok=True)
+            system.write_private(notes, json.dumps(known + new).encode())
+    return new
 
 
 def _stamp_of(path: Path) -> list[int]:

@@ -36,6 +36,8 @@ PROJECTS = {
         **dict.fromkeys(["a.log", "keep.log", "top", "sub/top", "sub/a.log", "build/x", "a.pem", "trailing", "#a"], ""),
         **dict.fromkeys([".env", "notes/a", "sub/data/a", "data/a", "{open"], ""),
     },
+    "dot and slash": {".flockworkignore": "./a.pem\n*.txt\n!./b.txt\n", "a.pem": "", "d/a.pem": "", "b.txt": ""},
+    "node": {"a": "", "n/node.db": "", "n/node-key": "s"},
     "old line ends": {".flockworkignore": "a\rb\r", "a": "", "b": "", "c": ""},
     "repository above": {
         **{"../.git/info/exclude": "mine\n", "../.gitignore": "/project/a\nb\n", ".gitignore": "!sub/b\n"},
@@ -109,10 +111,23 @@ def names_in(path: str, constant: str) -> list[str]:
 def test_lists_of_names_are_those_of_the_program() -> None:
     rules, model = "cli/submit/input_files/ignore_rules.rs", "model/stored/local_names.rs"
     assert names_in(rules, "CREDENTIALS") == ignore_rules.CREDENTIALS
+    assert names_in(rules, "PROBABLE_SECRETS") + names_in(rules, "FURTHER_SECRETS") == ignore_rules.SUPPOSED_SECRETS
     assert names_in("model/file.rs", "MARKERS") == ignore_rules.MARKERS
     directories = [f"{name}/" for name in names_in(model, "ENVIRONMENTS") + names_in(model, "CACHES")]
     local = names_in(model, "VERSION_CONTROL") + directories + names_in(rules, "USUALLY_LOCAL")
     assert local == ignore_rules.USUALLY_LOCAL
+
+
+def test_hidden_entries_of_the_home_stay_and_secrets_are_named_once(tmp_path, monkeypatch):
+    home = create(tmp_path / "home", {".bash_history": "s", ".config/token": "s", "aws.pem": "s", "d/.hidden": ""})
+    monkeypatch.setenv("HOME", str(home))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    with pytest.warns(UserWarning, match="the project") as caught:
+        assert sorted(Project(home).files) == ["aws.pem", "d/.hidden"]
+    assert [str(warning.message).rpartition(": ")[2] for warning in caught] == [".bash_history, .config", "aws.pem"]
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        Project(home)
 
 
 def test_other_inputs_replace_their_paths(client: Client, tmp_path: Path) -> None:
