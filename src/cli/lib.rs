@@ -481,7 +481,12 @@ fn dispatch(cli: Cli, matches: &ArgMatches, node_commands: NodeCommands) -> Outc
             } else {
                 tokio::runtime::Builder::new_current_thread()
             };
-            let outcome = block_on(runtime, perform(&session, &command, matches, &sources, node_commands));
+            let performing = async {
+                let code = perform(&session, &command, matches, &sources, node_commands).await?;
+                client::notes::show_withheld(&session).await;
+                Ok(code)
+            };
+            let outcome = block_on(runtime, performing.boxed_local());
             let printed = session.end_json_array();
             outcome.and_then(|code| Ok(printed.map(|()| code)?))
         }

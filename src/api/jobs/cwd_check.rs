@@ -1,4 +1,4 @@
-//! Refuses a job whose working directory no node has, if its client asks for that check.
+//! Refuses the submit or the read of a job whose working directory no node has, if its client asks for that check.
 //!
 //! A job that needs its directory moves on to a node that has it. So a client may give up that need only if all nodes lack it.
 
@@ -6,10 +6,13 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use flockwork_model::array::{differs_between_tasks, fill_text};
+use flockwork_model::call::LacksDirectory;
+use flockwork_model::roster::Role;
 use flockwork_model::spec::Spec;
 use flockwork_views::CHECK_CWD_HEADER;
 
 use crate::app::App;
+use crate::auth::requester::Requester;
 use crate::http::errors::ApiError;
 
 /// How long the check may delay a submit. After that time, the job is accepted.
@@ -27,7 +30,9 @@ pub(super) async fn check(app: &App, headers: &HeaderMap, spec: &Spec) -> Result
         Some(_) => fill_text(cwd, "", ""),
         None => cwd.clone(),
     };
-    if tokio::time::timeout(CHECK_TIMEOUT, app.handle().calls()?.all_lack_directory(&path)).await == Ok(true) {
+    let is_restricted = Requester::current().role() != Some(Role::Admin);
+    let question = LacksDirectory { path: path.clone(), is_restricted };
+    if tokio::time::timeout(CHECK_TIMEOUT, app.handle().calls()?.all_lack_directory(question)).await == Ok(true) {
         return Err(ApiError::conflict(format!("no live node has the directory {path}"))
             .with_field(CHECK_CWD_HEADER)
             .with_hint("set cwd_optional, and leave out this header"));

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::OptionFuture;
 use serde::Serialize;
@@ -348,14 +348,17 @@ fn cannot_write(error: impl Display) -> ApiError {
 ///
 /// The answer has the state of the job and its reason, all attempts, and the result.
 #[utoipa::path(get, path = "/v1/jobs/{id}", tag = "jobs", operation_id = "get_job", security(("token" = ["read"])),
-    params(("id" = String, Path, description = "ID of the job, or its first digits")),
+    params(("id" = String, Path, description = "ID of the job, or its first digits"),
+        ("Flockwork-Check-Cwd" = Option<String>, Header, description = "`true`: the answer is 409 if each live node says that it lacks the job's `cwd`")),
     responses((status = 200, body = JobView)))]
 pub(crate) async fn read(
     Patient(app): Patient,
     JobPath(prefix): JobPath,
     _: NoQuery,
+    headers: HeaderMap,
 ) -> Result<Json<JobView>, ApiError> {
     let answer = app.job(prefix).await?;
+    Box::pin(super::cwd_check::check(&app, &headers, answer.record.spec())).await?;
     // The client may know a flow only through one of its steps.
     if answer.record.is_flow() && !answer.record.state().is_terminal() {
         monotonic_reads::check_all(&app).await?;

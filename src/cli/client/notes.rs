@@ -3,8 +3,9 @@
 //! - The notes come with answers and events that a command gets anyway. Each answer to a wait passes [`show`].
 //! - A note is printed when it first appears. At its end, the command says how many it has left out since.
 //! - Of the notes on the placement of an array, a command prints the first of each kind.
-//! - A missing directory is normal for a laptop. It is named once, and again only if a job fails or loses files.
-//! - So is an environment that `--sync` leaves on the node. It is named once.
+//! - A missing directory is normal for a laptop. It is named once, and again only if a job fails or loses files, or if
+//!   some node has the directory.
+//! - An environment that `--sync` leaves on the node is normal too, and is named once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -14,11 +15,12 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::notes::{CountedNote, LEFT_ENVIRONMENT_HINT, NoteKind, Notes};
 use flockwork_model::placement_notes::OUT_OF_MEMORY;
-use flockwork_views::{JobView, short_id};
+use flockwork_views::{CHECK_CWD_HEADER, JobView, short_id};
 use parking_lot::Mutex;
 
 use crate::compat::parallel::notes::{adapt, without_missing_options};
 use crate::output::render::{note, printable, shortened};
+use crate::session::Session;
 use crate::settings::state::StateFolder;
 
 static SHOWN: LazyLock<Mutex<ShownNotes>> = LazyLock::new(Mutex::default);
@@ -39,6 +41,8 @@ struct ShownNotes {
     /// The number of notes of each job, and of those that the printed lines count. Missing directories are left out.
     received: BTreeMap<Level, BTreeMap<ObjectId, u64>>,
     reported: u64,
+    /// For each missing directory that the user has heard of before, a note that was not printed.
+    withheld: BTreeMap<String, CountedNote>,
     /// The kinds of the placement notes that were printed.
     placement_kinds: BTreeSet<String>,
 }
@@ -61,6 +65,8 @@ impl ShownNotes {
             if matters && self.printed.add(counted) {
                 self.reported += jobs;
                 note(&format!("warning: {}", line_of(counted)));
+            } else if is_directory && !matters {
+                self.withheld.insert(counted.key().to_owned(), counted.clone());
             }
         }
         if received > 0 {
@@ -98,6 +104,19 @@ pub(crate) fn show_missing_directory(job: &JobView) {
         counted.text = counted.text.trim_start_matches(NOTE_PREFIX).to_owned();
     }
     SHOWN.lock().show(level_of(job), job.id, &notes, true);
+}
+
+/// Prints the withheld notes on directories that some node has. The jobs may have run on the wrong node then.
+pub(crate) async fn show_withheld(session: &Session) {
+    let withheld = std::mem::take(&mut SHOWN.lock().withheld);
+    for counted in withheld.into_values() {
+        let Ok(client) = session.client() else { return };
+        let answer = client.job_checking_cwd(&counted.job).await;
+        let is_nowhere = answer.is_err_and(|refusal| refusal.field.as_deref() == Some(CHECK_CWD_HEADER));
+        if !is_nowhere && SHOWN.lock().printed.add(&counted) {
+            note(&format!("warning: {}", line_of(&counted)));
+        }
+    }
 }
 
 /// Says how many notes the command has left out.

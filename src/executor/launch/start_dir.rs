@@ -11,6 +11,7 @@ use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::account::may_execute;
@@ -97,10 +98,22 @@ impl DirError {
     }
 }
 
-/// Whether no job can start in `dir` on this machine. Blocks.
-pub fn lacks_directory(dir: &Path) -> bool {
+/// Whether no job can start in `dir` on this machine. For a user who `is_restricted`, each directory within a private one
+/// counts as missing. Blocks.
+pub fn lacks_directory(dir: &Path, is_restricted: bool) -> bool {
+    let is_root = rustix::process::geteuid().is_root();
+    // Without root, jobs have the rights of the node, and can look for themselves.
+    if is_restricted && is_root && dir.ancestors().skip(1).any(is_private) {
+        return true;
+    }
     // A network file system can refuse root, and still admit the user of a job.
-    check(dir).is_err_and(|error| error != DirError::Forbidden || !rustix::process::geteuid().is_root())
+    check(dir).is_err_and(|error| error != DirError::Forbidden || !is_root)
+}
+
+/// Whether other users may not pass through this directory, or through one on the way to which its links lead.
+fn is_private(dir: &Path) -> bool {
+    let is_closed = |dir: &Path| fs::metadata(dir).is_ok_and(|found| found.mode() & 0o001 == 0);
+    dir.canonicalize().is_ok_and(|real| real.ancestors().any(is_closed))
 }
 
 fn check(dir: &Path) -> Result<(), DirError> {

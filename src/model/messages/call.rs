@@ -194,6 +194,9 @@ pub struct ReadLinkLoad {}
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LacksDirectory {
     pub path: String,
+    /// The asking user is no administrator, so the answer must not show what a private directory contains.
+    #[serde(default)]
+    pub is_restricted: bool,
 }
 
 /// The open transfers of a node for which work waits.

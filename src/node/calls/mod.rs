@@ -111,8 +111,8 @@ impl Calls {
     }
 
     /// Whether each live member says that it lacks a directory. If this node has the directory, it asks no other.
-    pub async fn all_lack_directory(&self, path: &str) -> bool {
-        if !self.server.lacks_directory(path.to_owned()).await {
+    pub async fn all_lack_directory(&self, question: LacksDirectory) -> bool {
+        if !self.server.lacks_directory(question.clone()).await {
             return false;
         }
         let snapshot = Arc::clone(&self.snapshots.borrow());
@@ -124,7 +124,7 @@ impl Calls {
             if member.info.feature_level < CWD_CHECK_LEVEL {
                 return false;
             }
-            answers.push(self.call_member(&member.info, LacksDirectory { path: path.to_owned() }));
+            answers.push(self.call_member(&member.info, question.clone()));
         }
         while let Some(answer) = answers.next().await {
             if !matches!(answer, Ok(true)) {

@@ -105,7 +105,7 @@ impl CallServer {
                     Answer::EndWorkers(())
                 }
                 Call::ExchangeUsage(theirs) => Answer::ExchangeUsage(self.usage.answer(&theirs)?),
-                Call::LacksDirectory(wanted) => Answer::LacksDirectory(self.lacks_directory(wanted.path).await),
+                Call::LacksDirectory(wanted) => Answer::LacksDirectory(self.lacks_directory(wanted).await),
                 Call::Restart(order) => Answer::Restart(self.pass_order(order).await?),
                 Call::ReadMerges(_) => return Err(RequestError::new(ErrorCode::Internal, "this call needs a link")),
                 Call::ReadBlob(_) | Call::StorePiece(_) | Call::OpenTunnel(_) => {
@@ -160,11 +160,11 @@ impl CallServer {
             .await
     }
 
-    pub(super) async fn lacks_directory(&self, path: String) -> bool {
+    pub(super) async fn lacks_directory(&self, question: flockwork_model::call::LacksDirectory) -> bool {
         let Ok(place) = Arc::clone(&self.places.directory_checks).try_acquire_owned() else { return false };
         let checking = tokio::task::spawn_blocking(move || {
             let _place = place;
-            flockwork_executor::lacks_directory(path.as_ref())
+            flockwork_executor::lacks_directory(question.path.as_ref(), question.is_restricted)
         });
         checking.await.unwrap_or(false)
     }

@@ -107,6 +107,27 @@ async fn status_of(cluster: &Cluster, node: usize, token: &Token, method: &str, 
 
 #[tokio::test]
 #[ignore = ".ci/run"]
+async fn check_of_a_directory_shows_nothing_within_a_private_one() {
+    if !rustix::process::geteuid().is_root() {
+        return crate::skip::skip("only the jobs of a node with root have other rights than the node");
+    }
+    let cluster = Cluster::of(1).await;
+    let private = tempfile::tempdir().unwrap();
+    std::fs::set_permissions(private.path(), std::os::unix::fs::PermissionsExt::from_mode(0o700)).unwrap();
+    std::fs::create_dir(private.path().join("present")).unwrap();
+    let token = create_token(&cluster, "alice", "submit").await;
+    let client = crate::cluster::http_client().tls_backend_preconfigured(client_config(token.cluster).unwrap());
+    let client = client.build().unwrap();
+    for name in ["present", "missing"] {
+        let submit = client.post(cluster.node(0).url("/v1/jobs").replace("http://", "https://"));
+        let submit = submit.bearer_auth(token.to_header()).header("Flockwork-Check-Cwd", "true");
+        let spec = serde_json::json!({"command": ["true"], "cwd": private.path().join(name)});
+        assert_eq!(submit.json(&spec).send().await.unwrap().status(), 409, "{name}");
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
 async fn each_role_can_use_exactly_its_routes() {
     let cluster = Cluster::of(1).await;
     let document = serde_json::to_value(flockwork::api::openapi()).unwrap();

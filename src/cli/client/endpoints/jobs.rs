@@ -41,6 +41,11 @@ impl Client {
         self.call(Request::get(format!("/v1/jobs/{job}")))
     }
 
+    /// Like [`job`](Self::job), but refused if no node has the job's directory.
+    pub(in crate::client) fn job_checking_cwd(&self, job: impl Display) -> Call<'_, JobView> {
+        self.call(Request::get(format!("/v1/jobs/{job}")).header(CHECK_CWD_HEADER, true))
+    }
+
     /// One long poll: the node answers at the end of the job, or after `timeout`.
     pub(in crate::client) fn poll_job(&self, job: ObjectId, timeout: Duration) -> Call<'_, JobView> {
         self.call(Request::get(format!("/v1/jobs/{job}/wait")).query("timeout", timeout.as_secs_f64()))
