@@ -1,6 +1,6 @@
 //! Finds the jobs that an argument stands for: an id or its beginning, a group, a name, or `last`. `.N` selects a task of each.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flockwork_model::array::group::{first_number, is_group_id};
 use flockwork_model::file::listed;
@@ -13,9 +13,10 @@ use crate::client::Client;
 use crate::client::job_list::note_missing_jobs;
 use crate::client::work::Works;
 use crate::cluster::debug::cluster::split_reason;
+use crate::cluster::nodes::members;
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind};
-use crate::output::render::{joined, note, printable};
+use crate::output::render::{note, printable};
 use crate::session::Session;
 use crate::settings::os_user::user;
 use crate::settings::state::{Growth, ListPart};
@@ -228,7 +229,7 @@ async fn find_group(client: &Client, id: &str) -> Result<Option<Named>, Failure>
     });
     let missing =
         with_spinner("finding the arrays", listing).await.map_err(|failure| failure.if_node_lacks(&["group"]))?;
-    check_complete(&missing)?;
+    check_complete(client, &missing, parts.iter().map(|part| part.id.to_string()).collect()).await?;
     if parts.len() < planned {
         note(&format!(
             "warning: {id} has only {} of its {planned} arrays: the others were not submitted, or have expired",
@@ -246,7 +247,7 @@ fn part_of(array: &JobView) -> ListPart {
 
 /// Returns the meaning of a name, after it has reported the doubts.
 async fn find_name(client: &Client, name: &str, intent: Intent, for_task: bool) -> Result<Option<Named>, Failure> {
-    let candidates = candidates_of(client, name, intent).await?;
+    let candidates = candidates_of(client, name, intent, None).await?;
     let wants_all_rows = for_task && intent == Intent::Change || matches!(intent, Intent::Results | Intent::Keep);
     let whole = pick(candidates.clone(), &user(), true);
     let Some(pick) = pick(candidates, &user(), wants_all_rows) else { return Ok(None) };
@@ -266,7 +267,13 @@ async fn find_name(client: &Client, name: &str, intent: Intent, for_task: bool) 
     }
 }
 
-async fn candidates_of(client: &Client, name: &str, intent: Intent) -> Result<Vec<Candidate>, Failure> {
+/// `by_id` is the job whose id begins with `name`. A refusal names it.
+async fn candidates_of(
+    client: &Client,
+    name: &str,
+    intent: Intent,
+    by_id: Option<&JobView>,
+) -> Result<Vec<Candidate>, Failure> {
     let (mine, prefix) = (client.jobs().mine(true).needing_all(intent == Intent::Remove), format!("{name}/"));
     let (mut jobs, mut steps) = (Vec::new(), Vec::new());
     let of_jobs = mine.clone().named(Some(name)).exact(true).for_each(|job| {
@@ -284,7 +291,8 @@ async fn candidates_of(client: &Client, name: &str, intent: Intent) -> Result<Ve
     let missing = with_spinner("finding the job", async { tokio::try_join!(of_jobs, of_steps) }).await?;
     let missing = if missing.0.is_empty() { missing.1 } else { missing.0 };
     if intent.changes() {
-        check_complete(&missing)?;
+        let by_name = jobs.iter().chain(&steps).map(|candidate| shown(&candidate.target));
+        check_complete(client, &missing, by_name.chain(by_id.map(JobView::short_id)).collect()).await?;
     }
     note_missing_jobs(&missing);
     for step in &mut steps {
@@ -353,10 +361,10 @@ fn report_doubts(
 
 /// Refuses the beginning of an id that is also the name of a job.
 async fn refuse_if_name(client: &Client, id: &str, name: &str) -> Result<(), Failure> {
-    let Some(Pick { target, .. }) = pick(candidates_of(client, name, Intent::Remove).await?, &user(), false) else {
-        return Ok(());
-    };
-    let job = client.job(id).await?.short_id();
+    let job = client.job(id).await?;
+    let candidates = candidates_of(client, name, Intent::Remove, Some(&job)).await?;
+    let Some(Pick { target, .. }) = pick(candidates, &user(), false) else { return Ok(()) };
+    let job = job.short_id();
     Err(needs_id(format!("`{name}` is the name of job {}, and begins the id of job {job}", shown(&target))))
 }
 
@@ -371,10 +379,23 @@ fn shown(target: &Target) -> String {
     }
 }
 
-fn check_complete(missing: &[NodeId]) -> Result<(), Failure> {
+/// Refuses a name if the `missing` nodes may have further jobs with it. `found` are the ids of the others.
+async fn check_complete(client: &Client, missing: &[NodeId], found: BTreeSet<String>) -> Result<(), Failure> {
     if missing.is_empty() {
         return Ok(());
     }
-    let message = format!("no node answered for the jobs of {}", joined(missing));
-    Err(Failure::new(Kind::Unreachable, message).with_hint("wait until these nodes are back, or use the id of a job"))
+    let members = members(client).await.unwrap_or_default();
+    let name_of = |node: &NodeId| match members.iter().find(|member| member.id == *node) {
+        Some(member) => printable(&member.name).into_owned(),
+        None => node.to_string(),
+    };
+    let names: Vec<String> = missing.iter().map(name_of).collect();
+    let message = format!("no node answered for the jobs of {}, which may have this name too", names.join(", "));
+    let ids = listed(found.iter().cloned(), found.len()).map(|ids| format!(" ({ids})")).unwrap_or_default();
+    let hint = format!(
+        "use the whole id of the job{ids}, or wait until these nodes are back. If a node will not return, run \
+         `flockwork forget {}`",
+        names[0]
+    );
+    Err(Failure::new(Kind::Unreachable, message).with_hint(hint))
 }

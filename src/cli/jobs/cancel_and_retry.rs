@@ -41,6 +41,7 @@ use crate::output::json_array::JsonArrayOption;
 use crate::output::question;
 use crate::output::render::{OutputForm, Printer, add_bar, note};
 use crate::session::Session;
+use crate::submit::input_files::leases::with_short_lease;
 
 /// The maximum number of jobs in one request.
 const MAX_JOBS_PER_REQUEST: usize = 1_000;
@@ -275,7 +276,7 @@ async fn with_failed_run(client: &Client, job: Option<&JobView>, failure: Failur
 }
 
 pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
-    let client = session.client()?;
+    let client = with_short_lease(session.client()?);
     let (mut ids, mut group) = (Vec::new(), None);
     for text in &args.jobs {
         match session.find(&client, text, Intent::Change).await? {

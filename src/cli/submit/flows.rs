@@ -4,6 +4,7 @@
 
 use std::io::IsTerminal;
 use std::path::Path;
+use std::time::SystemTime;
 
 use flockwork_model::flow::fits_one_flow;
 use flockwork_model::id::ObjectId;
@@ -13,9 +14,11 @@ use flockwork_views::short_id;
 use serde_json::Value;
 
 use super::args::{SubmitArgs, file_defaults, schedule, with_limits};
+use super::earlier_specs::job_with_key;
 use super::file_defaults::FileDefaults;
 use super::flow_file::Flow;
 use super::input_files::hook_scripts;
+use super::input_files::leases::{are_whole, with_short_lease};
 use super::job_options::check;
 use super::lines::with_names_of_columns;
 use super::replace::Replaced;
@@ -44,11 +47,17 @@ async fn read(
     let (name, defaults) = (text::name_of(file), defaults.for_steps());
     // A pipe, such as that of `<(...)`, has no directory of its own.
     let directory = Path::new(file).parent().filter(|_| Path::new(file).is_file()).unwrap_or(Path::new(""));
-    let mut flow = Flow::read(name, text, directory, &defaults).map_err(with_names_of_columns)?;
-    flow.hooks = args.options.hooks.or(&flow.hooks);
-    defaults.check_effect(name, &flow.specs())?;
-    flow.store_inputs(client, directory, &args.options).await.map_err(with_names_of_columns)?;
-    Ok(flow)
+    let read_once = async || {
+        let mut flow = Flow::read(name, text, directory, &defaults).map_err(with_names_of_columns)?;
+        flow.hooks = args.options.hooks.or(&flow.hooks);
+        defaults.check_effect(name, &flow.specs())?;
+        flow.store_inputs(client, directory, &args.options).await.map_err(with_names_of_columns)?;
+        Ok::<_, Failure>(flow)
+    };
+    let since = SystemTime::now();
+    let flow = read_once().await?;
+    let files = flow.steps()?.into_iter().flat_map(|step| step.spec.files_in.into_values()).collect();
+    if are_whole(client, files, since).await? { Ok(flow) } else { read_once().await }
 }
 
 /// Returns the spec of the flow as a whole. `options` is the spec that the options describe.
@@ -80,8 +89,18 @@ pub(super) async fn schedule_of(
         return Err(Failure::usage("--files-from is not allowed with a schedule, because the other job expires"));
     }
     let (key, after) = (options.key.take(), std::mem::take(&mut options.after));
-    let client = (!args.dry_run).then(|| session.client()).transpose()?;
-    let flow = read(client.as_ref(), args, (file, text), FileDefaults::new(&options, args.tasks_per_job)?).await?;
+    let client = (!args.dry_run).then(|| session.client().map(with_short_lease)).transpose()?;
+    let mut flow = read(client.as_ref(), args, (file, text), FileDefaults::new(&options, args.tasks_per_job)?).await?;
+    if let (Some(client), Some(key)) = (&client, &key)
+        && let Ok(Some(stored)) = job_with_key(client, key, None).await
+        && flow.restore_earlier_commands(&stored.spec)
+    {
+        let id = stored.short_id();
+        note(&format!(
+            "an earlier version has submitted the schedule {id}, and has quoted its placeholders in another way. \
+             To renew it, repeat this command with `--replace {id}` instead of --key"
+        ));
+    }
     let mut spec = Spec { key, after, schedule: schedule(args).map(Box::new), ..whole(session, &flow, &options)? };
     if spec.steps.is_empty() || !fits(&spec) {
         let message = format!("{}: a scheduled flow has 1 to 2,000 steps, and at most 1 MiB", text::name_of(file));
@@ -107,7 +126,7 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
         }
         return dry_run(session, &flow.specs());
     }
-    let client = session.client()?.persistent();
+    let client = with_short_lease(session.client()?.persistent());
     let mut flow = read(Some(&client), args, (file, text), defaults).await?;
     flow.restore_earlier_specs(&client, args).await?;
     flow.check_sizes()?;

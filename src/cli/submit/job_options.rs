@@ -27,6 +27,7 @@ use serde_json::Value;
 use super::context::SubmitContext;
 use super::earlier_specs::{EarlierField, restore_without_scripts};
 use super::hooks::Hooks;
+use super::input_files::leases::with_short_lease;
 use super::input_files::{self, InputFile, LocalInputs, Project, ProjectKind, TakenOut, Task};
 use crate::client::Client;
 use crate::client::work::Works;
@@ -358,7 +359,7 @@ impl JobOptions {
         if let Some(project) = &project {
             project.warn_of_outputs(self.files_out.iter().map(String::as_str));
         }
-        let client = if is_dry_run { None } else { Some(session.client()?) };
+        let client = if is_dry_run { None } else { Some(with_short_lease(session.client()?)) };
         self.stored = inputs.store_with(client.as_ref(), project.as_ref()).await?;
         Ok(())
     }

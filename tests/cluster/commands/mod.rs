@@ -3,6 +3,7 @@
 mod clients;
 mod console;
 mod finding;
+mod missing_parts;
 mod notes;
 pub mod options;
 mod round_trips;

@@ -109,6 +109,18 @@ async fn rm_frees_what_no_other_job_uses() {
 
 #[tokio::test]
 #[ignore = ".ci/long"]
+async fn rm_frees_the_inputs_that_a_command_has_sent() {
+    let cluster = Cluster::of(1).await;
+    let new_input = "head -c 1M /dev/urandom >in; flockwork";
+    for command in ["run --in in -- true", "run --sync -- true", "parallel --transferfile {} true ::: in"] {
+        shell(&cluster, &format!("{new_input} {command}; flockwork wait last; flockwork rm last")).await;
+    }
+    assert!(!pieces(&cluster, 0).is_empty());
+    wait_for_pieces(&cluster, 0).await;
+}
+
+#[tokio::test]
+#[ignore = ".ci/long"]
 async fn refused_save_frees_its_pieces_and_keeps_those_of_the_last_checkpoint() {
     let saves = [("", "state"), ("", "state/w"), ("--out state", "/dev/null")].map(async |(out, checkpoint)| {
         let (mut cluster, here) = (Cluster::of(1).await, tempfile::tempdir().unwrap());

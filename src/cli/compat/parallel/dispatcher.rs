@@ -22,7 +22,6 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::files::cleanup::{self, Event};
 use super::files::columns;
-use super::files::leases::is_whole;
 use super::files::returns::Returns;
 use super::follower::{EndedTask, Follower, News};
 use super::halt::{HaltRule, Tally};
@@ -44,6 +43,7 @@ use crate::session::Session;
 use crate::settings::state::Growth;
 use crate::submit::ctrl_c::CtrlC;
 use crate::submit::input_files::LocalInputs;
+use crate::submit::input_files::leases::is_whole;
 use crate::submit::job_options::check;
 use crate::submit::long_lists::GrowingList;
 
@@ -250,9 +250,9 @@ impl Plan {
         let shared = spec.files_in.clone();
         if let Some(block) = block {
             let since = SystemTime::now();
-            let spare = self.cleans_up.then(|| block.clone());
+            let spare = block.clone();
             self.specs.add_block(&self.uploader, spec, block).await?;
-            if let (Some(spare), Some(file)) = (spare, spec.files_in.get(BLOCK_FILE))
+            if let Some(file) = spec.files_in.get(BLOCK_FILE)
                 && !is_whole(&self.uploader, *file, since).await?
             {
                 client.store_bytes(spare).await?;

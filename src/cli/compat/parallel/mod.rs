@@ -46,7 +46,6 @@ use flockwork_model::wire::Stream;
 use self::blocks::Blocks;
 pub(crate) use self::defaults::with_defaults;
 use self::dispatcher::{Pace, Plan};
-use self::files::leases::SHORT_LEASE;
 use self::input::{Groups, TaskInput, Words};
 use self::journal::Journal;
 pub(crate) use self::options::ParallelArgs;
@@ -63,6 +62,7 @@ use crate::jobs::logs::write_now;
 use crate::output::error::{Failure, Outcome, exit};
 use crate::output::render::note;
 use crate::session::Session;
+use crate::submit::input_files::leases::with_short_lease;
 
 pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome {
     args.check()?;
@@ -84,10 +84,11 @@ pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome 
     let mut specs = Specs::new(args, &words.command, builder.has_dirs())?;
     let client = session.client()?.persistent();
     let cleans_up = args.files.cleans_up();
-    let uploader =
-        Arc::new(session.client()?.beside(&client).persistent().with_lease(cleans_up.then_some(SHORT_LEASE)));
-    // The next command usually needs the project and its data again.
-    let keeps_shared = args.project_kind().is_some() || !args.data.is_empty();
+    let uploader = Arc::new(with_short_lease(session.client()?.beside(&client).persistent()));
+    // The next command usually needs the project and its data again, so `--cleanup` spares them.
+    let is_project = args.project_kind().is_some() || !args.data.is_empty();
+    // The first line of a stream can come long after a short lease has ended.
+    let keeps_shared = if cleans_up { is_project } else { is_stream || args.input.pipe };
     let shared_since = (cleans_up && !keeps_shared).then(SystemTime::now);
     let of_shared = if keeps_shared { &client } else { &*uploader };
     let mut fingerprints = journal.fingerprints();
@@ -127,7 +128,8 @@ pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome 
     // This request chooses the node. Beside the first upload, each of them could choose another one.
     let watcher = Watcher::with_events(&client).await;
     if builder.paths.has_transfers() {
-        inputs = files::uploads::start(inputs, Arc::clone(&uploader), Arc::clone(&builder), shared, args.input.pipe);
+        let client = Arc::clone(&uploader);
+        inputs = files::uploads::start(inputs, client, Arc::clone(&builder), shared, args.input.pipe, cleans_up);
     }
     let plan =
         Plan { inputs, known_tasks, last_task, builder, specs, pace, cleans_up, uploader, shared_since, journal };

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use flockwork_model::dependency::Condition;
 use flockwork_model::flow;
 use flockwork_model::id::ObjectId;
-use flockwork_model::spec::MAX_SPEC_BYTES;
+use flockwork_model::spec::{MAX_SPEC_BYTES, Spec};
 use inputs::{Inputs, Store};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -180,6 +180,20 @@ impl Flow {
             }
         }
         args.options.restore_earlier_inputs(client, self.steps.iter_mut().map(|step| &mut step.spec)).await
+    }
+
+    /// Gives the steps the commands that an earlier version has stored in a `schedule`. Returns whether any differed.
+    pub(super) fn restore_earlier_commands(&mut self, schedule: &Spec) -> bool {
+        let mut has_changed = false;
+        for step in &mut self.steps {
+            let Some(stored) = schedule.steps.iter().find(|stored| stored.name == step.name) else { continue };
+            let command = &stored.spec.command;
+            if step.earlier_commands.contains(command) && step.spec["command"] != json!(command) {
+                step.spec["command"] = json!(command);
+                has_changed = true;
+            }
+        }
+        has_changed
     }
 
     /// Returns the specs for `--dry-run`. In them, `after` has the names of steps instead of ids.

@@ -9,6 +9,7 @@ mod git;
 mod hash_index;
 pub(super) mod hook_scripts;
 mod ignore_rules;
+pub(crate) mod leases;
 mod ledger;
 mod places;
 mod project;
@@ -24,6 +25,7 @@ mod written;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::time::SystemTime;
 
 use flockwork_model::array::Array;
 use flockwork_model::file::{
@@ -35,7 +37,7 @@ use flockwork_model::stored::MAX_JOB_PATHS;
 use self::directory::{send_tree, store_files};
 use super::job_options::check;
 use crate::client::Client;
-use crate::output::error::Failure;
+use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 pub(crate) use deletions::Deletions;
 pub(crate) use hash_index::FileVersion;
@@ -184,15 +186,15 @@ impl LocalInputs {
     }
 
     /// Stores the files. Without a client, nothing is stored, and the result is the same.
-    pub(crate) async fn store(self, client: Option<&Client>) -> Result<Stored, Failure> {
+    pub(crate) async fn store(&self, client: Option<&Client>) -> Result<Stored, Failure> {
         for (key, _, listing) in &self.listings {
             warn_of_entries(if self.data.contains(key) { "--data" } else { "--in" }, listing);
         }
         let uploaded =
             store_files(client, &self.listings.iter().map(|(.., listing)| listing).collect::<Vec<_>>()).await?;
-        let mut stored = Stored { data: self.data, ..Stored::default() };
-        for ((name, form, listing), (mut contents, _)) in self.listings.into_iter().zip(uploaded) {
-            if stored.data.contains(&name) {
+        let mut stored = Stored { data: self.data.clone(), ..Stored::default() };
+        for ((name, form, listing), (mut contents, _)) in self.listings.iter().zip(uploaded) {
+            if stored.data.contains(name) {
                 contents.times.clear();
             }
             let tree = &contents.tree;
@@ -203,27 +205,40 @@ impl LocalInputs {
                 .filter(|(path, _)| !listing.files[*path].is_behind_link);
             let own_files: BTreeMap<String, FileRef> = own_files.map(|(path, file)| (path.clone(), *file)).collect();
             let plain = match own_files.values().next() {
-                Some(file) if form == Form::File => *file,
+                Some(file) if *form == Form::File => *file,
                 _ => FileContent::Directory(own_files).reference(),
             };
             stored.without_attributes.insert(name.clone(), plain);
             // Only a directory has modes, so a private file is stored in one. The job finds it there by its fixed name.
-            let is_private = || tree.paths_that_need_attributes().next().is_some() && !has_placeholder(&name);
+            let is_private = || tree.paths_that_need_attributes().next().is_some() && !has_placeholder(name);
             let file = match tree.files.values().next() {
-                Some(file) if form == Form::File && !is_private() => *file,
-                _ => send_tree(client, contents, form == Form::PerTask && !listing.directories.is_empty()).await?,
+                Some(file) if *form == Form::File && !is_private() => *file,
+                _ => send_tree(client, contents, *form == Form::PerTask && !listing.directories.is_empty()).await?,
             };
-            stored.files_in.insert(name, file);
+            stored.files_in.insert(name.clone(), file);
         }
         Ok(stored)
     }
 
-    /// Stores the files, and the project beside them.
+    /// Stores the files, and the project beside them. Repeats that if the removal of a job has freed a part meanwhile.
     pub(crate) async fn store_with(
-        self,
+        &self,
         client: Option<&Client>,
         project: Option<&Project>,
     ) -> Result<Stored, Failure> {
+        let since = SystemTime::now();
+        let stored = self.store_once(client, project).await?;
+        if leases::are_whole(client, stored.files_in.values().copied().collect(), since).await? {
+            return Ok(stored);
+        }
+        if self.listings.iter().any(|(.., listing)| listing.files.values().any(|file| file.is_pipe)) {
+            let message = "a job with the same files was removed during the upload, and a pipe cannot be read twice";
+            return Err(Failure::new(Kind::Refused, message).with_hint("try again"));
+        }
+        self.store_once(client, project).await
+    }
+
+    async fn store_once(&self, client: Option<&Client>, project: Option<&Project>) -> Result<Stored, Failure> {
         let mut stored = self.store(client).await?;
         if let Some(project) = project {
             stored.files_in.insert(PROJECT.to_owned(), project.store_whole(client).await?);

@@ -7,12 +7,11 @@
 //! | store these groups in their order, while earlier tasks run | `uploads` |
 //! | name the files in the lines of an array | `columns` |
 //! | copy the files of each ended task | `returns` |
-//! | remove the tasks that have arrived, and let further inputs wait for their space | `cleanup`, `leases`, `space` |
+//! | remove the tasks that have arrived, and let further inputs wait for their space | `cleanup`, `space` |
 
 mod batch;
 pub(super) mod cleanup;
 pub(super) mod columns;
-pub(super) mod leases;
 pub(super) mod paths;
 pub(super) mod returns;
 mod space;

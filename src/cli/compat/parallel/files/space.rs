@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::batch::BATCH_BYTES;
-use super::leases::SHORT_LEASE;
 use crate::client::Client;
 use crate::output::error::Failure;
 use crate::output::render::note;
+use crate::submit::input_files::leases::SHORT_LEASE;
 
 /// Beside its stored input, a task needs a copy in its directory, a result there, and the stored result.
 const ROOM_PER_INPUT_BYTE: u64 = 3;

@@ -15,7 +15,6 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::batch::{BATCH_BYTES, Batch, BatchedTask};
-use super::leases::is_whole;
 use super::paths::FilePath;
 use super::space::{ROOM_LAG, Share, Space};
 use crate::client::Client;
@@ -23,6 +22,7 @@ use crate::compat::parallel::input::TaskInput;
 use crate::compat::parallel::queue::{InputQueue, InputSender};
 use crate::compat::parallel::task::TaskBuilder;
 use crate::output::error::{Failure, Kind};
+use crate::submit::input_files::leases::is_whole;
 use crate::submit::input_files::{SharedInputs, TaskInputs, Turn, Turns};
 
 /// How many pieces are on their way. With more, the first tasks start later. With fewer, the link idles while nodes sync.
@@ -105,11 +105,12 @@ pub(in crate::compat::parallel) fn start(
     builder: Arc<TaskBuilder>,
     shared: SharedInputs,
     has_blocks: bool,
+    cleans_up: bool,
 ) -> InputQueue {
     let (stored, queue) = InputQueue::channel(has_blocks);
     let (started, uploads) = mpsc::channel(WINDOW_BATCHES);
     let window = Arc::new(Semaphore::new(WINDOW_BYTES as usize));
-    let space = client.lease().map(|_| Arc::default());
+    let space = cleans_up.then(Arc::default);
     let mut uploader = Uploader { client, space, builder, shared, window, turns: Turns::new(SENT_PIECES), started };
     let listing = on_thread(async move || {
         let mut batch = Batch::new(&uploader.shared);
