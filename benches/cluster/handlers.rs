@@ -16,7 +16,7 @@ use flockwork::node::options::NodeOptions;
 use tempfile::TempDir;
 
 use crate::limits;
-use crate::peers::{Dask, Nats};
+use crate::peers::Dask;
 use crate::table::Table;
 
 /// Jobs in a round.
@@ -31,20 +31,17 @@ const SLOTS: u32 = 64;
 /// Measures handler jobs on one node from their submit until their ends are synced.
 ///
 /// The limit for comparison is a log that is synced for 64 writers, because each job writes at least three records:
-/// submitted and claimed, running, and ended. NATS and Dask run the same number of tasks in turn, without waiting for a
-/// disk.
+/// submitted and claimed, running, and ended. Dask runs empty tasks in turn, without waiting for a disk.
 pub fn throughput(rounds: usize, table: &mut Table) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-    let (mut rates, mut limit, mut nats, mut dask) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut rates, mut limit, mut dask) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..rounds {
         rates.push(runtime.block_on(round())?);
         limit.push(limits::synced_log(64, 2.0)?);
-        nats.extend(table.unless_skipped("NATS", Nats::start().and_then(|server| server.work(JOBS))));
         dask.extend(table.unless_skipped("Dask", Dask::start().and_then(|mut cluster| cluster.rate(TASKS))));
     }
     table.rates("no-op handlers, 1 durable node", &rates, "a synced log's records, 64 writers", &limit);
     let flockwork = "flockwork's handlers, synced";
-    table.rates_of_peer("no-op messages, NATS (file store, not synced), 2 workers", &nats, flockwork, &rates);
     table.rates_of_peer("no-op tasks, Dask (in memory), 2 workers", &dask, flockwork, &rates);
     Ok(())
 }

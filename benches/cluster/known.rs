@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::charts::{Chart, Line};
 use crate::nodes::{Nodes, eventually, expect};
-use crate::peers::{Beanstalkd, HyperQueue};
+use crate::peers::HyperQueue;
 use crate::submits::waiting;
 use crate::table::{Spread, Table};
 
@@ -48,21 +48,17 @@ enum JobKind {
 
 /// Measures memory per stored job, and the time until a node with these jobs is ready.
 pub fn jobs(rounds: usize, count: usize, table: &mut Table) -> anyhow::Result<()> {
-    // beanstalkd syncs each job by itself, so it gets fewer.
-    let of_peers = [
-        ("beanstalkd", Beanstalkd::start().and_then(|server| server.memory_of_a_job(count.div_ceil(50)))),
-        ("HyperQueue", HyperQueue::start().and_then(|server| server.memory_of_a_task(count))),
-    ];
-    let of_peers = of_peers.map(|(name, bytes)| Some(format!("{name} {:.0}", table.unless_skipped(name, bytes)?)));
-    let others = &of_peers.into_iter().flatten().collect::<Vec<_>>().join(", ");
+    let task_bytes = HyperQueue::start().and_then(|server| server.memory_of_a_task(count));
+    let task_bytes = table.unless_skipped("HyperQueue", task_bytes);
+    let beside = task_bytes.map(|bytes| format!("HyperQueue {bytes:.0}")).unwrap_or_default();
     for (which, kind) in [("waiting", JobKind::Waiting), ("ended", JobKind::Ended)] {
         let costs = measure_jobs(rounds, count, kind)?;
         if let Some(bytes) = costs.bytes_as_they_came {
             let what = format!("memory for each of {count} jobs known, {which}, as they came");
-            table.add_row(&what, format!("{bytes:.0} bytes"), others);
+            table.add_row(&what, format!("{bytes:.0} bytes"), &beside);
         }
         let what = format!("memory for each of {count} jobs known, {which}, after a start");
-        table.add_row(&what, format!("{} bytes", Spread::of(&costs.bytes_after_a_start, 0)), others);
+        table.add_row(&what, format!("{} bytes", Spread::of(&costs.bytes_after_a_start, 0)), &beside);
         let what = format!("open a store of {count} jobs, {which}, until ready");
         table.add_row(&what, format!("{} s", Spread::of(&costs.open_after, 2)), format!("{rounds} starts"));
     }

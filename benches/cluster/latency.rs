@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::limits::Disks;
 use crate::nodes::{Nodes, WAIT_TIMEOUT, expect};
-use crate::peers::{Beanstalkd, Dask, Nats};
+use crate::peers::Dask;
 use crate::table::{Spread, Table, p50_p99_ms};
 
 /// Number of submits in a round.
@@ -46,14 +46,9 @@ fn idle_with(replicas: usize, rounds: usize, table: &mut Table) -> anyhow::Resul
     let starts_seen = executions_of(&shell)?;
     let script = format!("printf x >{}", pipe.display());
     let job = json!({"command": [&shell, "-c", script]});
-    // Each submit alternates with the same syncs without flockwork, with the same process started directly, and with
-    // one job in each of the other systems.
+    // Each submit alternates with the same syncs without flockwork, and with the same process started directly.
     let (disks, mut syncs) = (Disks::new(replicas)?, Vec::new());
     let (mut direct_starts, mut direct_acts) = (Vec::new(), Vec::new());
-    let (beanstalkd, mut puts) = (table.unless_skipped("beanstalkd", Beanstalkd::start()), Vec::new());
-    let mut putter = beanstalkd.as_ref().and_then(|server| table.unless_skipped("beanstalkd", server.connect()));
-    let (nats, mut publishes) = (table.unless_skipped("NATS", Nats::start()), Vec::new());
-    let mut publisher = nats.as_ref().and_then(|server| table.unless_skipped("NATS", server.connect()));
     let mut tasks = Vec::new();
     for _ in 0..rounds {
         for at in 0..SUBMITS {
@@ -73,14 +68,6 @@ fn idle_with(replicas: usize, rounds: usize, table: &mut Table) -> anyhow::Resul
             direct_acts.push((acts_seen.recv_timeout(WAIT_TIMEOUT)? - begun).as_secs_f64());
             process.wait()?;
             thread::sleep(IDLE_DELAY);
-            if let Some(connection) = &mut putter {
-                puts.extend(table.unless_skipped("beanstalkd", connection.put()));
-                thread::sleep(IDLE_DELAY);
-            }
-            if let Some(connection) = &mut publisher {
-                publishes.extend(table.unless_skipped("NATS", connection.publish()));
-                thread::sleep(IDLE_DELAY);
-            }
         }
         // Dask has its own rounds, because its processes use CPU time even when they are idle.
         tasks.extend(table.unless_skipped("Dask", starts_in_dask()).into_iter().flatten());
@@ -97,8 +84,6 @@ fn idle_with(replicas: usize, rounds: usize, table: &mut Table) -> anyhow::Resul
     add_row("the same process's start, started directly, in turn with", &direct_starts, "its part of the row above");
     add_row("submit to the process's first act,", &acts, "until a shell has begun, and written a byte");
     add_row("the same process's first act, started directly, in turn with", &direct_acts, "its part of the row above");
-    add_row("a put to beanstalkd, in turn with", &puts, "one copy, synced");
-    add_row("a publish to NATS, in turn with", &publishes, "one copy, file store, not synced");
     add_row("submit to the task's start in Dask, in turn with", &tasks, "in memory, without a separate process");
     Ok(())
 }

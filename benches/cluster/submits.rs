@@ -11,7 +11,6 @@ use crate::charts::{Chart, Line};
 use crate::http::{Connection, submission};
 use crate::limits;
 use crate::nodes::{Nodes, expect};
-use crate::peers::{Beanstalkd, Nats};
 use crate::table::Table;
 
 const CONNECTIONS: usize = 64;
@@ -28,14 +27,10 @@ pub fn waiting() -> Value {
 
 /// Measures requests with 1 and with 1,000 jobs, on one node and on three.
 pub fn rates(rounds: usize, table: &mut Table) -> anyhow::Result<()> {
-    let (mut log, mut beanstalkd, mut nats) = (Vec::new(), Vec::new(), Vec::new());
+    let mut log = Vec::new();
     let (mut single, mut single_of_three, mut bulk, mut bulk_of_three) = (vec![], vec![], vec![], vec![]);
     for _ in 0..rounds {
         log.push(limits::synced_log(CONNECTIONS, 2.0)?);
-        let puts = Beanstalkd::start().and_then(|server| server.rate(CONNECTIONS, 2.0));
-        beanstalkd.extend(table.unless_skipped("beanstalkd", puts));
-        let publishes = Nats::start().and_then(|server| server.rate(CONNECTIONS, 2.0));
-        nats.extend(table.unless_skipped("NATS", publishes));
         // New nodes for each round, so that none is slowed by what earlier rounds left.
         let one = Nodes::start(1, "--replicas 1")?;
         single.push(rate(&one, CONNECTIONS, 1)?);
@@ -50,8 +45,6 @@ pub fn rates(rounds: usize, table: &mut Table) -> anyhow::Result<()> {
     table.rates("durable submits, R=3, 64 connections, 1 job each", &single_of_three, limit, &log);
     table.rates("durable submits, R=1, 1,000 jobs a request", &bulk, limit, &log);
     table.rates("durable submits, R=3, 1,000 jobs a request", &bulk_of_three, limit, &log);
-    table.rates_of_peer("durable puts, beanstalkd, 64 connections", &beanstalkd, limit, &log);
-    table.rates_of_peer("publishes, NATS (file store, not synced), 64 connections", &nats, limit, &log);
     Ok(())
 }
 

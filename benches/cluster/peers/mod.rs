@@ -2,37 +2,26 @@
 //!
 //! - Each system is started for its measurement, and ends when its value is dropped. All listen on loopback only, except
 //!   for HyperQueue, which always listens on all addresses.
-//! - Small clients speak the system's own protocol, so that the client costs little.
 //! - If a system is not installed, starting it returns an error. [`Table::unless_skipped`] prints it and skips the
 //!   system.
 //!
 //! [`Table::unless_skipped`]: crate::table::Table::unless_skipped
 
-mod beanstalkd;
 mod dask;
 mod hyperqueue;
-mod nats;
 mod xargs;
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::{Child, Command};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
-use std::time::Instant;
 
 use anyhow::{anyhow, ensure};
 
 use crate::nodes::eventually;
 
-pub use beanstalkd::Beanstalkd;
 pub use dask::Dask;
 pub use hyperqueue::HyperQueue;
-pub use nats::Nats;
 pub use xargs::xargs;
-
-/// The content of a job in these systems: as long as the command would be.
-const JOB: &[u8] = b"/bin/true";
 
 /// A running server. Dropping it kills the process.
 struct Server(Child);
@@ -69,27 +58,4 @@ fn spawn(command: &mut Command) -> anyhow::Result<Child> {
 /// Returns a loopback address with a free port.
 fn free_addr() -> anyhow::Result<SocketAddr> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
-}
-
-/// Calls `act` repeatedly over several connections at once. Returns the calls per second.
-fn rate<C>(
-    connections: usize,
-    seconds: f64,
-    connect: impl Fn() -> anyhow::Result<C> + Sync,
-    act: impl Fn(&mut C) -> anyhow::Result<f64> + Sync,
-) -> anyhow::Result<f64> {
-    let (acts, begun) = (AtomicUsize::new(0), Instant::now());
-    thread::scope(|scope| {
-        let client = || {
-            let mut connection = connect()?;
-            while begun.elapsed().as_secs_f64() < seconds {
-                act(&mut connection)?;
-                acts.fetch_add(1, Ordering::Relaxed);
-            }
-            anyhow::Ok(())
-        };
-        let clients: Vec<_> = (0..connections).map(|_| scope.spawn(client)).collect();
-        clients.into_iter().try_for_each(|client| client.join().expect("no client thread panics"))
-    })?;
-    Ok(acts.load(Ordering::Relaxed) as f64 / begun.elapsed().as_secs_f64())
 }
