@@ -1,6 +1,6 @@
 // Lists what a person should look at. This browser remembers the dismissed entries while their problem stays the same.
 import { html, useEffect, useState } from "./vendor/preact-htm.js";
-import { NO_TOKEN, count, moment } from "./format.js";
+import { count, moment } from "./format.js";
 import { Command, JobLink } from "./parts.js";
 
 const STORAGE_KEY = "dismissed";
@@ -41,9 +41,9 @@ function useDismissed() {
   return [dismissed, replace];
 }
 
-/** The jobs of an entry, each with its user and its time. */
+/** The jobs of an entry, each with its time, and with its user if it was submitted with a token. */
 const Examples = ({ entry: { kind, examples, count: total } }) => html`<div class="examples">
-  ${examples.map((job) => html`<p key=${job.id}><${JobLink} id=${job.id}>${job.title}<//> by <b>${job.submitted_by ?? NO_TOKEN}</b>
+  ${examples.map((job) => html`<p key=${job.id}><${JobLink} id=${job.id}>${job.title}<//>${job.submitted_by && html` by <b>${job.submitted_by}</b>`}
     ${kind === "no_fitting_node" ? ", submitted at " : " at "}<time datetime=${job.at}>${moment(job.at)}</time></p>`)}
   ${total > examples.length && html`<p>and ${count(total - examples.length)} more</p>`}</div>`;
 

@@ -19,6 +19,13 @@ function rowsOf(replicas) {
   return [...Map.groupBy(copies, (copy) => JSON.stringify([copy.relation, copy.record?.state, clockText(copy)])).values()];
 }
 
+/** The states appear only if the copies differ, because the page begins with the state of the job. @param {{ rows: object[][] }} properties */
+const Table = ({ rows }) => html`
+  <table><thead><tr><th>nodes</th><th>copy</th>${rows.length > 1 && html`<th>state</th>`}<th>vector clock</th></tr></thead>
+    <tbody>${rows.map(([copy, ...alike]) => html`
+      <tr key=${copy.node}><td>${[copy, ...alike].map(({ name }) => name).join(", ")}</td><td><${Badge} state=${copy.relation} /></td>
+        ${rows.length > 1 && html`<td>${copy.record?.state}</td>`}<td>${clockText(copy)}</td></tr>`)}</tbody></table>`;
+
 /** Two concurrent copies and their merge. A value that the merge has replaced is faint. @param {{ merge: object }} properties */
 const Merge = ({ merge: { at, receiver, sender, rows } }) => html`
   <div class="merge-trace"><p>${receiver.name} merged two concurrent copies at ${moment(at)}</p>
@@ -32,9 +39,6 @@ export function Copies({ id }) {
   const copies = useRepeated(() => ask(`/debug/jobs/${id}`), 5_000, id);
   return html`<${Panel} title="Copies"><${Loaded} from=${copies}>${({ verdict, replicas, merges }) => html`
     ${verdict.state !== "converged" && html`<p class="notice">${verdict.state}: ${verdict.reason}</p>`}
-    <table><thead><tr><th>nodes</th><th>copy</th><th>state</th><th>vector clock</th></tr></thead>
-      <tbody>${rowsOf(replicas).map(([copy, ...alike]) => html`
-        <tr key=${copy.node}><td>${[copy, ...alike].map(({ name }) => name).join(", ")}</td><td><${Badge} state=${copy.relation} /></td>
-          <td>${copy.record?.state}</td><td>${clockText(copy)}</td></tr>`)}</tbody></table>
+    <${Table} rows=${rowsOf(replicas)} />
     ${merges.map((merge) => html`<${Merge} merge=${merge} />`)}`}<//><//>`;
 }

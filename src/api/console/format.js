@@ -16,7 +16,7 @@ export const NO_TOKEN = "(no token)";
 
 const pad = (number) => String(number).padStart(2, "0");
 
-/** Returns the time of day, as 16:29:02. @param {string | number | null} time */
+/** Returns the time of day, as 16:29:02, for an axis. Texts use `moment`. @param {string | number | null} time */
 export function clock(time) {
   if (time === null || time === undefined) return "";
   const date = new Date(time);
@@ -30,6 +30,11 @@ export function moment(time) {
   const isToday = date.toDateString() === new Date(nodeNow()).toDateString();
   return isToday ? clock(time) : `${date.getFullYear()}-${pad(date.getMonth() + 1)}-${pad(date.getDate())} ${clock(time)}`;
 }
+
+const UTC_TIME = /\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z\b/g;
+
+/** Writes the times in a sentence of the node as `moment` does. @param {string} text @returns {string} */
+export const withMoments = (text) => text.replace(UTC_TIME, (time) => (Number.isNaN(Date.parse(time)) ? time : moment(time)));
 
 /** Returns a duration with one or two units: 0.4 s, 12 s, 3 min 5 s, 2 h 10 min. @param {number} ms */
 export function span(ms) {

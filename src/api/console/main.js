@@ -9,7 +9,7 @@
 // - `vendor/` has Preact with htm, uPlot and dagre. There is no build step.
 import { html, render, useEffect, useRef, useState } from "./vendor/preact-htm.js";
 import { connection, start, useConnectionLost, useData } from "./api.js";
-import { clock, noteNodeTime } from "./format.js";
+import { moment, noteNodeTime } from "./format.js";
 import { KeyList, listenToKeys } from "./keys.js";
 import { Confirm } from "./parts.js";
 import { noteViewer } from "./viewer.js";
@@ -51,7 +51,7 @@ const TONES = { converged: "good", converging: "warn", split: "bad", stuck: "bad
 function headline(summary, isLost) {
   if (isLost) {
     const node = summary?.node.name ?? "the node";
-    return { tone: "bad", sentence: `No answer from ${node} since ${clock(connection.lastAnswer)}. This is the state of that time.` };
+    return { tone: "bad", sentence: `No answer from ${node} since ${moment(connection.lastAnswer)}. This is the state of that time.` };
   }
   if (!summary) return { tone: "quiet", sentence: "Asking the node…" };
   const [sentence, ...details] = summary.headline;

@@ -1,6 +1,6 @@
 // Small components that several views use.
 import { html, useEffect, useRef, useState } from "./vendor/preact-htm.js";
-import { clock, shortId, size } from "./format.js";
+import { count, moment, shortId, size } from "./format.js";
 
 // Colour is never the only sign, so each state also has its own symbol.
 export const SYMBOLS = {
@@ -19,6 +19,17 @@ export const TONES = {
 /** Shows the state of a job, an attempt or a node. */
 export const Badge = ({ state }) =>
   html`<span class="badge" data-tone=${TONES[state] ?? "quiet"}><span aria-hidden="true">${SYMBOLS[state] ?? "•"}</span> ${state}</span>`;
+
+/**
+ * The line below the title of a job. If the reason names the state, only the symbol of the state precedes it.
+ * @param {{ state: string, reason: string, children?: any }} props `children` are shown in place of the reason.
+ */
+export function StateLine({ state, reason, children = reason }) {
+  // Further on, other states can belong to some tasks only, as in `3 of 4 tasks succeeded, 1 failed`.
+  const namesState = state === "succeeded" ? reason.includes(state) : reason.startsWith(state);
+  const symbol = html`<span class="badge" data-tone=${TONES[state]} role="img" aria-label=${state}>${SYMBOLS[state]}</span>`;
+  return html`<p class="reason" data-state=${state}>${namesState ? symbol : html`<${Badge} state=${state} />${reason && ":"}`} ${children}</p>`;
+}
 
 /** Shows an error answer, with the advice of the node. */
 export const Problem = ({ error }) =>
@@ -49,16 +60,16 @@ export function TaskBar({ tasks }) {
   const total = Math.max(parts.reduce((sum, part) => sum + part.number, tasks.pending), 1);
   let x = 0;
   return html`<svg class="tasks" viewBox="0 0 100 10" preserveAspectRatio="none" aria-hidden="true">
-    <rect class="room" width="100" height="10" />
+    <rect class="room" width="100" height="10"><title>${count(tasks.pending)} waiting</title></rect>
     ${parts.map(({ state, number }) => {
-      const rect = html`<g class="bar" data-phase=${state} key=${state}><rect x=${x} width=${(number / total) * 100} height="10" /></g>`;
+      const rect = html`<g class="bar" data-phase=${state} key=${state}><rect x=${x} width=${(number / total) * 100} height="10" /><title>${count(number)} ${state}</title></g>`;
       x += (number / total) * 100;
       return rect;
     })}</svg>`;
 }
 
 export const checkpointText = ({ saved_at: savedAt, size: length, attempt }) =>
-  `${size(length)}, saved at ${clock(savedAt)} by attempt ${attempt}`;
+  `${size(length)}, saved at ${moment(savedAt)} by attempt ${attempt}`;
 
 /** Shows a command with a button that copies it. */
 export function Command({ text }) {

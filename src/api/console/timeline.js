@@ -3,7 +3,7 @@
 // - Each node has a lane, each attempt a bar. An arc leads from an attempt to the one that replaced it.
 // - Stripes in a lane mark the time in which the node was down. In the hatched part of a bar, another attempt of its job
 //   ran too.
-// - Labels give way to arcs.
+// - Labels give way to arcs, and to hatching if there is room. A plain background keeps stripes and hatching out of them.
 // - If there are too many attempts, the node sends their number over time instead, and the lanes show that.
 //
 // `layOut` computes all positions. The components only draw them.
@@ -149,15 +149,18 @@ const hasCrossOutside = (bar) => bar.attempt.phase === "failed" && bar.width < 1
 
 /** Places the title of a bar within the bar, or else behind it, in the gap between arcs that shows most of it. Returns nothing if none fits. */
 function labelOf(bar, crossed) {
-  const { attempt: { title, phase }, x, width, room } = bar;
+  const { attempt: { title, phase }, x, width, room, overlaps } = bar;
   const behind = x + width + (hasCrossOutside(bar) ? 13 : 5);
   const places = {
     inside: [x + 5, x + width - (phase === "failed" ? 15 : 5)],
     outside: [behind, Math.min(x + room - 7, behind + MAX_LABEL_WIDTH)],
   };
   for (const [place, range] of Object.entries(places)) {
+    // The parts without hatching come first, so they win if they show as much of the title.
+    const unhatched = freeParts(range, [...crossed, ...overlaps.map(([start, end]) => [start - 5, end + 5])]);
+    const candidates = place === "inside" && overlaps.length ? [...unhatched, ...freeParts(range, crossed)] : freeParts(range, crossed);
     // A title further away would seem to belong to no bar.
-    const parts = freeParts(range, crossed).filter(([start]) => place === "inside" || start - behind < MAX_LABEL_DISTANCE);
+    const parts = candidates.filter(([start]) => place === "inside" || start - behind < MAX_LABEL_DISTANCE);
     const labels = parts.map(([start, end]) => ({ place, x: start, text: fitted(title, end - start, BAR_FONT) }));
     const [longest] = labels.sort((a, b) => b.text.length - a.text.length);
     if (longest?.text) return longest;
@@ -255,7 +258,13 @@ const Legend = ({ dense }) => dense
   ? html`<span>${"area: running attempts"}</span> <span><b data-tone="bad">✕</b> failed attempts</span> <span><i class="swatch down"></i> node was down</span>`
   : html`<span><i class="swatch running"></i> running</span> <span><i class="swatch succeeded"></i> succeeded</span>
     <span><i class="swatch failed"></i> ✕ failed</span> <span><i class="swatch lost"></i> lost, an arc leads to the next attempt</span>
+    <span><i class="swatch stopped"></i> stopped, or returned by its node</span>
     <span><i class="swatch twice"></i> ran twice</span> <span><i class="swatch down"></i> node was down</span>`;
+
+/** A text on a plain background. `y` is its baseline. @param {{ kind: string, x: number, y: number, text: string }} props */
+const Label = ({ kind, x, y, text }) => html`
+  <rect class="backing" data-for=${kind} x=${x - 3} y=${y - 10} width=${widthOf(text, BAR_FONT) + 6} height="13" rx="2" />
+  <text class=${kind} x=${x} y=${y}>${text}</text>`;
 
 function Drawing({ plan, names, onPoint }) {
   const { left, width, height, lanes, bars, arcs, ticks: times } = plan;
@@ -299,7 +308,7 @@ function Drawing({ plan, names, onPoint }) {
           isReachable=${bar === reachable} onFocus=${() => setCurrent(keyOf(bar))} />`)}
       </g>
       ${lanes.flatMap((lane) => lane.labels.map((label) =>
-        html`<text class="down-text" x=${label.x} y=${lane.y + lane.height - 5}>${label.text}</text>`))}
+        html`<${Label} kind="down-text" x=${label.x} y=${lane.y + lane.height - 5} text=${label.text} />`))}
       ${arcs.map((arc) => html`<g class="arc" key=${`${arc.job}${arc.path}`}><path d=${arc.path} /><path class="head" d=${`M${arc.x} ${arc.y}l-6 -3.5v7z`} /></g>`)}
     </svg>`;
 }
@@ -314,7 +323,7 @@ function Bar({ bar, id, text, isReachable, onPoint, onFocus }) {
       <rect x=${x} y=${y} width=${width} height=${height} rx="2.5" />
       ${overlaps.map(([start, end]) => html`<rect class="overlap" x=${start} y=${y} width=${Math.max(end - start, 2)} height=${height} fill="url(#twice)" />`)}
       ${phase === "failed" && html`<path class=${isCrossOutside ? "cross outside" : "cross"} d=${`M${isCrossOutside ? x + width + 3 : x + width - 10} ${y + height / 2 - 3}l6 6m0 -6l-6 6`} />`}
-      ${label && html`<text class=${label.place} x=${label.x} y=${y + 12}>${label.text}</text>`}
+      ${label && html`<${Label} kind=${label.place} x=${label.x} y=${y + 12} text=${label.text} />`}
     </a>`;
 }
 

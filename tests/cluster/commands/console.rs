@@ -160,6 +160,13 @@ const UNCROSSED_LABELS: &str = r"(() => {
 const HATCHED_SHARES: &str = r"[...document.querySelectorAll('.bar')].map((bar) =>
     Math.round(100 * (bar.querySelector('[fill*=twice]')?.getBBox().width ?? 0) / bar.firstChild.getBBox().width))";
 
+/// An expression for the number of labels of the timeline that stand directly on stripes or hatching.
+const HATCHED_LABELS: &str = r"[...document.querySelectorAll('.bar text, .down-text')].filter((label) => {
+    const box = label.getBoundingClientRect();
+    const below = document.elementsFromPoint(box.x + box.width / 2, box.y + box.height / 2);
+    return below.find((shape) => shape.tagName === 'rect').matches('.overlap, .down');
+}).length";
+
 #[tokio::test]
 #[ignore = ".ci/long"]
 async fn timeline_keeps_labels_clear_of_arcs_and_hatches_only_the_overlap() {
@@ -173,6 +180,10 @@ async fn timeline_keeps_labels_clear_of_arcs_and_hatches_only_the_overlap() {
     let labels = browser.evaluate(UNCROSSED_LABELS).await;
     assert_eq!(labels.as_array().unwrap().len(), 4, "{labels}");
     assert_eq!(browser.evaluate(HATCHED_SHARES).await, json!([33, 0, 50]));
+    assert_eq!(browser.evaluate(HATCHED_LABELS).await, 0);
+    let legend = "getComputedStyle(document.querySelector('.legend .stopped')).backgroundColor";
+    let bar = "getComputedStyle(document.querySelector('[data-phase=stopped] rect')).fill";
+    assert_eq!(browser.evaluate(&format!("{legend} === {bar}")).await, true);
     browser.check_messages();
 }
 
@@ -211,6 +222,8 @@ async fn console_fits_on_a_phone_and_keeps_the_focus() {
     browser.open(&cluster.node(1).url(&format!("/#/jobs/{plot}"))).await;
     let holders = texts_of("[aria-label=Copies] td:first-child");
     browser.wait_for(&format!("{holders} === 'node-0, node-1, node-2'")).await;
+    let states = texts_of("p.reason, .attempts");
+    assert_eq!(browser.evaluate(&format!("{states}.match(/succeeded/g).length")).await, 1);
 
     // The list is rendered again for each new job. The focused row stays the same.
     browser.open(&cluster.node(1).url("/#/jobs")).await;
@@ -243,6 +256,7 @@ async fn console_shows_the_next_runs_of_a_schedule_and_what_a_job_waits_for() {
     let schedule = cluster.submit(0, schedule).await;
     browser.open(&cluster.node(0).url(&format!("/#/jobs/{schedule}"))).await;
     browser.wait_for_text("next runs").await;
+    browser.wait_for("/begins at [0-9 :-]+(;|$)/.test(document.querySelector('p.reason').innerText)").await;
     browser.wait_for_text("Pause").await;
     browser
         .evaluate("[...document.querySelectorAll('button')].find((button) => button.innerText === 'Pause').click()")
@@ -342,6 +356,7 @@ async fn dismissed_failure_stays_away_until_another_job_fails() {
     cluster.ended(0, &cluster.shell(0, "exit 3").await).await;
     browser.open(&cluster.node(0).url("/")).await;
     browser.wait_for_text("failed: exit code 3").await;
+    assert_eq!(browser.evaluate("document.body.innerText.includes('(no token)')").await, false);
     browser.evaluate("document.querySelector('[data-kind=failed] button').click()").await;
     browser.wait_for_text("Nothing needs your attention.").await;
     browser.open(&cluster.node(0).url("/")).await;
@@ -497,7 +512,7 @@ async fn downloaded(path: &Path) -> String {
 
 /// A task with the learning rate `$1`. The best one fails until the file `$2` exists. Its picture is 3 pixels wide.
 const TRAIN: &str = r#"
-case $1 in 0.001) loss=10.50 ;; 0.01) test -e "$2" || exit 3; loss=2e-2 ;; 0.1) loss=9 ;; *) loss=NaN ;; esac
+case $1 in 0.001) loss=10.50 ;; 0.01) test -e "$2" || exit 3; loss=2e-2 ;; 0.1) loss=9.87654321 ;; *) loss=NaN ;; esac
 echo '{"test": {"loss": '$loss'}, "lr": '$1', "7": [1, 2], "note": "=<b>\"x\"</b>"}' > result.json
 echo iVBORw0KGgoAAAANSUhEUgAAAAMAAAABCAAAAAA+i0toAAAADElEQVR4nGNgYGAAAAAEAAH2FzhVAAAAAElFTkSuQmCC | base64 -d > "lr-$1.png"
 echo '<script>localStorage.ran = 1</script>' > report.html
@@ -536,6 +551,7 @@ async fn sweep_page_merges_a_retry_and_leads_to_the_picture_of_the_best_task() {
     assert_eq!(browser.evaluate("document.body.innerText.includes('#column')").await, false);
     assert_eq!(browser.evaluate("document.querySelector('[name=xscale]').checked").await, true);
 
+    assert_eq!(browser.evaluate(&texts_of(r#".sheet [title="9.87654321"]"#)).await, "9.87654");
     click(&mut browser, "#save:enabled").await;
     let saved = downloaded(&desk.path().join(format!("results-{}.csv", &sweep[..8]))).await;
     assert_eq!(saved, cluster.flockwork(&[0], &["results", sweep.as_str()]).await.success());

@@ -6,6 +6,9 @@
 
 /** Deeper objects stay JSON in their cells. */
 const MAX_DEPTH = 8;
+const SHOWN_DIGITS = 6;
+/** A number with fewer than seven decimals may be a version, a coordinate or an id, such as 2301.12345. */
+const LONG_FRACTION = /^[+-]?\d*\.\d{7,}(e[+-]?\d+)?$/i;
 const STRING_OR_PUNCTUATION = /"[^"\\]*(?:\\.[^"\\]*)*"|[{}[\]:,]/g;
 const STRING_OR_NON_FINITE = /"[^"\\]*(?:\\[^][^"\\]*)*"?|NaN|-?Infinity/g;
 
@@ -69,4 +72,15 @@ export const resultCells = (text) => cellsOf("result", readJson(text) ?? JSON.st
 export function numberIn(text) {
   const number = /^[+-]?(\d+([.,]\d*)?|[.,]\d+)(e[+-]?\d+)?$/i.test(text) ? Number(text.replace(",", ".")) : NaN;
   return Number.isFinite(number) ? number : NaN;
+}
+
+/** Rounds a long fraction for display, and returns any other cell unchanged. @param {string} text @returns {string} */
+export function rounded(text) {
+  const number = numberIn(text);
+  // A number beyond the range of a double, such as a tiny p-value, is read as NaN or 0.
+  if (!LONG_FRACTION.test(text) || Number.isNaN(number) || number === 0) return text;
+  const short = number.toPrecision(SHOWN_DIGITS);
+  // 0.30000000000000004 becomes 0.3. But 0.99999998 becomes 1.00000, whose zeros show that it was rounded.
+  const lostOnlyNoise = Number(short) === Number(number.toPrecision(15));
+  return lostOnlyNoise ? String(Number(short)) : short;
 }

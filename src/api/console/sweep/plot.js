@@ -2,7 +2,7 @@
 import { html, useMemo } from "../vendor/preact-htm.js";
 import { counted } from "../format.js";
 import { Panel } from "../parts.js";
-import { numberIn } from "./cells.js";
+import { numberIn, rounded } from "./cells.js";
 import { coloursOf, scaleOf } from "./scales.js";
 import { Scatter } from "./scatter.js";
 
@@ -64,7 +64,7 @@ export function Plot({ tasks, rows, columns, filters, change }) {
       label=${`${y.name} against ${x.name}, ${counted(points.length, "task")}`} />` : html`<div class="scatter">No matching task has these values.</div>`}
     <p class="legend">
       ${legend.length > 0 && html`<b>${colour.name.slice(0, 30)}</b>`}
-      ${legend.map((text) => html`<span><span class="swatch" style=${{ background: colourOf(text) }}></span> ${text.slice(0, 30)}</span>`)}
+      ${legend.map((text) => html`<span title=${text.slice(0, 200)}><span class="swatch" style=${{ background: colourOf(text) }}></span> ${rounded(text).slice(0, 30)}</span>`)}
       ${marked && html`<span>◯ first row of the table</span>`}
       ${points.length < rows.length && html`<span>${counted(rows.length - points.length, "task")} without a point</span>`}
     </p><//>`;

@@ -2,6 +2,7 @@
 import { html } from "../vendor/preact-htm.js";
 import { count, counted } from "../format.js";
 import { Badge, JobLink, Progress } from "../parts.js";
+import { rounded } from "./cells.js";
 
 /** @typedef {import("./array.js").Task} Task */
 /** @typedef {import("./sheet.js").Column} Column */
@@ -16,8 +17,9 @@ function Row({ task, columns, isRetry }) {
   const cell = ({ name, kind, text }) => {
     if (name === "task" && job) return html`<td><${JobLink} id=${job.id}>${task.number}<//></td>`;
     if (name === "state") return html`<td>${state ? html`<${Badge} state=${state} />` : "…"}</td>`;
-    const shown = text(task).slice(0, MAX_CELL_CHARACTERS);
-    return html`<td data-kind=${kind} title=${shown.length > 20 ? shown : ""}>${shown}</td>`;
+    const exact = text(task).slice(0, MAX_CELL_CHARACTERS);
+    const shown = rounded(text(task)).slice(0, MAX_CELL_CHARACTERS);
+    return html`<td data-kind=${kind} title=${shown !== exact || exact.length > 20 ? exact : ""}>${shown}</td>`;
   };
   const notes = [isRetry && "retried", job?.reused_from && "reused", state === "running" && job.node && `on ${job.node.name}`, state !== "succeeded" && outcome?.reason];
   const note = notes.filter(Boolean).join(", ");

@@ -4,8 +4,8 @@ import { ask, refresh, urlOf, useData } from "../api.js";
 import { Copies } from "../copies.js";
 import { Files } from "../files.js";
 import { scriptOf } from "../flow/script.js";
-import { asTyped, clock, counted, moment, nameOf, nodeNow, shellWord, size, span } from "../format.js";
-import { Badge, checkpointText, Command, Confirm, JobLink, Loaded, Panel, Problem, Progress, TaskBar, useTicks, useWidth } from "../parts.js";
+import { asTyped, counted, moment, nameOf, nodeNow, shellWord, size, span } from "../format.js";
+import { Badge, checkpointText, Command, Confirm, JobLink, Loaded, Panel, Problem, Progress, StateLine, TaskBar, useTicks, useWidth } from "../parts.js";
 import { Reason, useAwaitedNames, withNames } from "../reason.js";
 import { inputCells } from "../sweep/cells.js";
 import { UseOfAttempt } from "../use.js";
@@ -28,6 +28,7 @@ function Attempts({ job }) {
   const until = Math.max(from + 1_000, isOpen ? nodeNow() : Date.parse(job.ended_at ?? job.submitted_at));
   const x = (time) => ((Math.min(Math.max(time, from), until) - from) / (until - from)) * Math.max(width - 2, 0);
   const nameOf = (node) => job.attempts.find((attempt) => attempt.node === node)?.node_name ?? node;
+  const repeatsState = job.attempts.length === 1 && job.attempts[0].phase === job.state;
   return html`<ol class="attempts" ref=${box}>
     ${job.attempts_omitted && html`<li class="quiet">${counted(job.attempts_omitted, "older attempt")}</li>`}
     ${job.attempts.map((attempt, at) => {
@@ -36,8 +37,8 @@ function Attempts({ job }) {
       const end = attempt.ended_at ? Date.parse(attempt.ended_at) : until;
       const waitedFrom = at === 0 ? from : Date.parse(job.attempts[at - 1].ended_at ?? attempt.claimed_at);
       return html`<li key=${`${attempt.number}${attempt.node}${attempt.claimed_at}`}>
-        <p><b>${attempt.number}</b> on ${(attempt.ranks ?? [attempt]).map((rank) => rank.node_name).join(", ")} <${Badge} state=${attempt.phase} />
-          <span class="quiet">${clock(start)}${attempt.ended_at && ` to ${clock(end)}`}, ${span(end - start)}${attempt.usage?.cpu_ms !== undefined && attempt.usage?.cpu_ms !== null && `, ${span(attempt.usage.cpu_ms)} of CPU time`}${attempt.usage?.peak_memory_bytes && `, ${size(attempt.usage.peak_memory_bytes)} of memory`}</span></p>
+        <p><b>${attempt.number}</b> on ${(attempt.ranks ?? [attempt]).map((rank) => rank.node_name).join(", ")} ${!repeatsState && html`<${Badge} state=${attempt.phase} />`}
+          <span class="quiet">${moment(start)}${attempt.ended_at && ` to ${moment(end)}`}, ${span(end - start)}${attempt.usage?.cpu_ms !== undefined && attempt.usage?.cpu_ms !== null && `, ${span(attempt.usage.cpu_ms)} of CPU time`}${attempt.usage?.peak_memory_bytes && `, ${size(attempt.usage.peak_memory_bytes)} of memory`}</span></p>
         <svg width=${width} height="14" aria-hidden="true">
           <rect class="waited" x=${x(waitedFrom) + 0.5} y="3.5" width=${Math.max(x(Math.min(start, claimed)) - x(waitedFrom), 0)} height="7" rx="2" />
           <g class="bar" data-phase=${attempt.phase}><rect x=${x(start)} y="1" width=${Math.max(x(end) - x(start), 2)} height="12" rx="2.5" /></g>
@@ -187,13 +188,13 @@ export function Job({ id, filters }) {
       <p class="path"><a href="#/jobs">Jobs</a> / ${data.flow && html`<a href=${`#/jobs/${data.flow}`}>flow ${data.flow.slice(0, 8)}</a> / `}${array && html`<a href=${`#/jobs/${array}`}>${array.slice(0, 8)}</a> / task `}<code>${array ? data.number : data.id}</code></p>
       ${isSweep(data) ? html`<${SweepView} job=${{ ...data, reason: withNames(data.reason, names) }} title=${title} filters=${filters}>${explanation}<//>` : html`
         <div class="title"><h1>${title}</h1>${mayChangeJobOf(spec.submitted_by) && html`<${Actions} job=${data} />`}</div>
-        <p class="reason" data-state=${data.state}><${Badge} state=${data.state} /> <${Reason} job=${data} names=${names} /></p>
+        <${StateLine} state=${data.state} reason=${data.reason}><${Reason} job=${data} names=${names} /><//>
         ${tasks ? html`<${TaskBar} tasks=${tasks} />` : html`<${Progress} progress=${data.progress} />`}
         ${array && spec.env?.FLOCKWORK_INPUT && html`<${Input} line=${spec.env.FLOCKWORK_INPUT} />`}
         ${data.steps ? html`<${FlowGraph} flow=${data} />` : explanation}
         ${tasks && !data.steps && html`<${Tasks} array=${data.id} title=${spec.schedule ? "Runs" : "Tasks"} filters=${filters} />`}`}
       ${(spec.files_out || spec.sync) && data.attempts.length > 0 && !data.removed && ENDED.includes(data.state) && html`<${Files} job=${data} />`}
-      ${data.attempts.length > 0 && html`<${Panel} title="Attempts"><${Attempts} job=${data} /><//>
+      ${data.attempts.length > 0 && html`<${Panel} title="Attempts" aside=${html`<span class="legend"><span><i class="swatch waited"></i> waited</span></span>`}><${Attempts} job=${data} /><//>
         ${data.attempts.filter((attempt) => attempt.phase === "running" && !spec.handler).map((attempt) =>
           html`<${UseOfAttempt} key=${`${attempt.number}${attempt.node}`} job=${data} attempt=${attempt} />`)}
         <${Log} id=${data.id} name=${nameOf(data)} />`}
@@ -206,7 +207,7 @@ export function Job({ id, filters }) {
         ${data.retry_of && html`<dt>retry of</dt><dd><${JobLink} id=${data.retry_of} /></dd>`}
         ${data.hook_of && html`<dt>hook of</dt><dd><${JobLink} id=${data.hook_of} /></dd>`}
         ${data.hooks?.map((hook) => html`<dt>hook</dt><dd><${JobLink} id=${hook} /></dd>`)}
-        ${data.kept_until && html`<dt>kept until</dt><dd>${new Date(data.kept_until).toLocaleString([], { dateStyle: "medium", timeStyle: "short" })}</dd>`}
+        ${data.kept_until && html`<dt>kept until</dt><dd>${moment(data.kept_until)}</dd>`}
         ${data.checkpoint && html`<dt>checkpoint</dt><dd>${checkpointText(data.checkpoint)}</dd>`}
         <${Result} job=${data} />
         ${data.replicas && html`<dt>stored</dt><dd>on ${data.replicas.agree} of ${counted(data.replicas.of, "node")} in reach${data.final ? "; its state is final" : ""}</dd>`}

@@ -36,7 +36,7 @@ function JobRow({ job, names, isSelected, onSelect }) {
       <td class="title"><${JobLink} id=${id}>${title.slice(0, 120) || nameOf(job)}<//><code class="quiet">${nameOf(job)}${job.submitted_by && ` · by ${job.submitted_by}`}${job.input && ` · ${job.input.slice(0, 120)}`}</code></td>
       <td class="reason"><span title=${reason}>${reason}</span>${tasks ? html`<${TaskBar} tasks=${tasks} />` : html`<${Progress} progress=${progress} />`}</td>
       <td class="node">${node?.name}${node && job.nodes > 1 ? ` +${job.nodes - 1}` : ""}</td>
-      <td class="time" title=${moment(job.submitted_at)}>${ago(job.submitted_at)}</td>
+      <td class="time" title=${ago(job.submitted_at)}>${moment(job.submitted_at)}</td>
       <td class="time">${job.started_at ? span(end - Date.parse(job.started_at)) : ""}</td>
     </tr>`;
 }

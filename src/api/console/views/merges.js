@@ -1,7 +1,7 @@
 // The view of merges. After a network partition, it shows which jobs ran on both sides, and for how long.
 import { html } from "../vendor/preact-htm.js";
 import { useData } from "../api.js";
-import { ago, clock, count, counted, moment, nodeNow, span } from "../format.js";
+import { ago, count, counted, moment, nodeNow, span } from "../format.js";
 import { Badge, Command, JobLink, Loaded, Panel, useWidth } from "../parts.js";
 
 const MAX_PAIRS = 200;
@@ -20,7 +20,7 @@ function Pair({ job, pair, width }) {
   const x = (time) => ((time - begin) / (end - begin)) * (width - 2) + 1;
   const isDrawable = runs.every((run) => Number.isFinite(run.start));
   return html`<li data-row tabindex="-1">
-    <div><${JobLink} id=${job.id}>${job.title.slice(0, 80)}<//> <${Badge} state=${job.state} /><p class="quiet">${from ? ago(from) : ""}</p></div>
+    <div><${JobLink} id=${job.id}>${job.title.slice(0, 80)}<//> <${Badge} state=${job.state} /><p class="quiet" title=${from && ago(from)}>${moment(from)}</p></div>
     <div>${isDrawable && width > 0 && html`<svg width=${width} height="40" aria-hidden="true">
         ${runs.map((run, at) => html`<g class="bar" data-phase=${run.phase} key=${at}><rect x=${x(run.start)} y=${at * 21 + 1} width=${Math.max(x(run.end) - x(run.start), 2)} height="17" rx="2.5" />
           <text class="inside" x=${x(run.start) + 5} y=${at * 21 + 13}>${`${run.number} on ${run.name}`.slice(0, Math.max(0, Math.floor((x(run.end) - x(run.start) - 8) / 6.2)))}</text></g>`)}
@@ -56,10 +56,10 @@ export function Merges() {
           <p class="quiet">It is not known whether the first attempt had ended when the second began.</p>
           <ul class="possible">${possible.slice(0, MAX_PAIRS).map((job) => html`<li key=${job.id}><${JobLink} id=${job.id}>${job.title.slice(0, 80)}<//> <span class="quiet">${describeRuns(job.overlaps[0])}</span></li>`)}</ul><//>`}
         ${queues.length > 0 && html`<${Panel} title="Queues in which too many jobs ran"><ul class="possible">${queues.map((excess) => html`
-          <li key=${excess.queue}><b>${excess.queue}</b> ${excess.running} jobs ran at once, and ${excess.limit} may <span class="quiet">from ${moment(excess.from)}${excess.until && ` to ${clock(excess.until)}`}</span></li>`)}</ul><//>`}
+          <li key=${excess.queue}><b>${excess.queue}</b> ${excess.running} jobs ran at once, and ${excess.limit} may <span class="quiet">from ${moment(excess.from)}${excess.until && ` to ${moment(excess.until)}`}</span></li>`)}</ul><//>`}
         <${Panel} title="Nodes that were down">${absences.length ? html`<table><thead><tr><th>node</th><th>from</th><th>until</th><th>for</th><th>reason</th></tr></thead>
           <tbody>${absences.toReversed().map((absence) => html`<tr key=${`${absence.node}${absence.from}`}><td>${absence.name}</td><td>${moment(absence.from)}</td>
-            <td>${absence.until ? clock(absence.until) : html`<${Badge} state="down" />`}</td><td>${span((absence.until ? Date.parse(absence.until) : nodeNow()) - Date.parse(absence.from))}</td>
+            <td>${absence.until ? moment(absence.until) : html`<${Badge} state="down" />`}</td><td>${span((absence.until ? Date.parse(absence.until) : nodeNow()) - Date.parse(absence.from))}</td>
             <td class="reason">${absence.reason}</td></tr>`)}</tbody></table>` : html`<p class="quiet">No node was down, as far as this node remembers.</p>`}<//>`;
     }}<//>`;
 }

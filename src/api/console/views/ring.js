@@ -1,7 +1,7 @@
 // The view of the ring. It shows which node decides for which part of all job ids.
 import { html, useMemo, useState } from "../vendor/preact-htm.js";
 import { useData } from "../api.js";
-import { byName, clock, count, counted, nodeNow, span } from "../format.js";
+import { byName, count, counted, moment, nodeNow, span } from "../format.js";
 import { Loaded, Panel } from "../parts.js";
 
 // A ring with more partitions draws this many arcs, each with the owner of most of its partitions.
@@ -61,11 +61,11 @@ function Lookup({ partitions, nameOf, id, onInput }) {
 const Moves = ({ moving, missing_copies: missing, misplaced_copies: misplaced, partitions }) => html`<ul class="moves">
   <li>${partitions.in_sync === partitions.total ? `All ${count(partitions.total)} partitions of this node are equal to the other copies.`
     : `${count(partitions.total - partitions.in_sync)} of ${count(partitions.total)} partitions of this node are being compared or copied.`}</li>
-  ${moving && html`<li>${counted(moving.records_left || moving.waiting_to_be_sent, "job record")} of ${count(moving.records)} still to move since ${clock(moving.since)}${
+  ${moving && html`<li>${counted(moving.records_left || moving.waiting_to_be_sent, "job record")} of ${count(moving.records)} still to move since ${moment(moving.since)}${
     moving.records_per_second > 0 && moving.records_left > 0 ? `, about ${span((moving.records_left / moving.records_per_second) * 1000)} left` : ""}.</li>`}
   ${!moving && misplaced > 0 && html`<li>${counted(misplaced, "job record")} to hand to other nodes.</li>`}
   ${missing.objects > 0 && html`<li>${counted(missing.objects, "job record")} ${missing.objects === 1 ? "has" : "have"} too few copies, because a node is down. ${
-    missing.copied_from === null ? "No other node can take a copy." : Date.parse(missing.copied_from) > nodeNow() ? `Other nodes begin to copy them at ${clock(missing.copied_from)}, unless it returns.` : "They are being copied."}</li>`}</ul>`;
+    missing.copied_from === null ? "No other node can take a copy." : Date.parse(missing.copied_from) > nodeNow() ? `Other nodes begin to copy them at ${moment(missing.copied_from)}, unless it returns.` : "They are being copied."}</li>`}</ul>`;
 
 export function Ring() {
   const ring = useData("/debug/ring", 15_000);

@@ -3,7 +3,7 @@ import { html, useEffect, useMemo, useState } from "../vendor/preact-htm.js";
 import { ask, refresh } from "../api.js";
 import { asTyped, count, counted, shortId } from "../format.js";
 import { hasEnded } from "../lists.js";
-import { Badge, Confirm, Panel, Problem, TaskBar } from "../parts.js";
+import { Confirm, Panel, Problem, StateLine, TaskBar } from "../parts.js";
 import { lacksOutcome, useSweep } from "../sweep/loading.js";
 import { NO_RESULT } from "../sweep/outcome.js";
 import { Plot } from "../sweep/plot.js";
@@ -59,7 +59,7 @@ function Summary({ job, sweep, tasks }) {
     refresh();
   };
   return html`
-    <p class="reason" data-state=${state}><${Badge} state=${state} /> ${asTyped(reason)}</p>
+    <${StateLine} state=${state} reason=${asTyped(reason)} />
     ${counts && html`<${TaskBar} tasks=${counts} />`}
     ${sweep.first.group && html`<p class="lead">This page shows the group <code>${sweep.first.group}</code> as one sweep. It has ${counted(sweep.arrays.size + sweep.omittedArrays, "array")}.</p>`}
     ${sweep.omittedArrays > 0 && html`<p class="notice">To save memory, the page leaves out ${counted(sweep.omittedArrays, "array")}. <button type="button" class="link" onClick=${readAll}>Read all</button></p>`}

@@ -15,7 +15,6 @@ const [LEFT, TOP, BOTTOM, HEIGHT] = [60, 10, 250, 272];
 const DATE_WIDTH = 80;
 
 const dateOf = (time) => new Date(time).toISOString().slice(0, 10);
-const dayLabel = new Intl.DateTimeFormat("en", { weekday: "short", month: "short", day: "numeric", timeZone: "UTC" }).format;
 const sum = (rows, field) => rows.reduce((total, row) => total + row[field], 0);
 const unitOf = (seconds) => (seconds >= 3600 ? [3600, "h"] : seconds >= 60 ? [60, "min"] : [1, "s"]);
 const amount = (seconds, [length, name] = unitOf(seconds)) => `${count(+(seconds / length).toFixed(1))} ${name}`;
@@ -52,7 +51,7 @@ function Chart({ users, first, days, measure }) {
     <svg width=${width} height=${HEIGHT} role="img" aria-label=${`The ${MEASURES.get(measure)} by user and day. The tables have the figures.`}>
       ${ticks.map(({ value, text }) => html`<line class="tick" x1=${LEFT} x2=${LEFT + days * pitch} y1=${y(value)} y2=${y(value)} />
         <text x=${LEFT - 6} y=${y(value) + 4} text-anchor="end">${text}</text>`)}
-      ${totals.map((_, at) => hasLabel(at) && html`<text x=${LEFT + (at + 0.5) * pitch} y=${HEIGHT - 6} text-anchor="middle">${dayLabel(first + at * DAY_MS)}</text>`)}
+      ${totals.map((_, at) => hasLabel(at) && html`<text x=${LEFT + (at + 0.5) * pitch} y=${HEIGHT - 6} text-anchor="middle">${dateOf(first + at * DAY_MS)}</text>`)}
       ${parts.map(({ user, row, at, top }) => html`<rect data-colour=${user.colour} x=${LEFT + (at + 0.15) * pitch} width=${pitch * 0.7}
         y=${y(top)} height=${BOTTOM - y(row[measure])}><title>${user.name}, ${dateOf(row.day)}: ${amount(row[measure])}</title></rect>`)}
     </svg>`}</div>`;
