@@ -1,9 +1,11 @@
 """Records the files that the code of a Snakefile reads or lists, because each node runs that code again."""
 
+import inspect
 import os
 import sys
 from collections import defaultdict
 from collections.abc import Mapping
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
@@ -27,17 +29,31 @@ class Recorder:
 
     def __init__(self) -> None:
         self._accesses: defaultdict[tuple[int, Scope], set[Access]] = defaultdict(set)
+        # The Python code into which Snakemake has translated each Snakefile.
+        self.snakefiles: set[bytes] = set()
 
     def start(self) -> None:
         # Python calls a hook for each `id()`, and a plain function costs less than a method.
         def hook(event: str, args: tuple[Any, ...]) -> None:
             if event in {"open", "os.scandir", "os.listdir"} and not isinstance(args[0], int):
                 self._record(args[0] or ".", is_listing=event != "open")
+            elif event == "compile" and (caller := sys._getframe().f_back):
+                if caller.f_code.co_name == "include" and "checkpoints" in caller.f_globals:
+                    self.snakefiles.add(args[0])
 
         sys.addaudithook(hook)
 
     def accesses(self, workflow: object, scope: Scope) -> list[Access]:
         return list(self._accesses.get((id(workflow), scope), ()))
+
+    def loaded_modules(self, workflow: object) -> set[str]:
+        """Returns the top-level modules that the Snakefile has loaded, also through a library such as pandas."""
+        scopes = [scope for owner, scope in list(self._accesses) if owner == id(workflow)]
+        read = {str(access.path) for scope in scopes for access in self.accesses(workflow, scope)}
+        # `getattr` would load a lazy module.
+        specs = (inspect.getattr_static(module, "__spec__", None) for module in list(sys.modules.values()))
+        files = (spec for spec in specs if isinstance(spec, ModuleSpec))
+        return {spec.name.partition(".")[0] for spec in files if spec.origin in read or spec.cached in read}
 
     def readers(self, workflow: object, path: Path) -> set[Scope]:
         """Returns the scopes that have read the file, or something within the directory."""

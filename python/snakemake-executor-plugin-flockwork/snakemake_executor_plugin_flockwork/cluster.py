@@ -60,10 +60,12 @@ class Cluster:
         task = asyncio.create_task(self._run(plan, outcome))
         self._runs.add(task)
         try:
+            plan.create_markers()
             await task
         except (FlockworkError, OSError) as error:
             outcome.errors.append(str(error))
         finally:
+            plan.remove_markers()
             self._runs.remove(task)
         if outcome.job_id:
             self.awaited_logs.pop(outcome.job_id, None)

@@ -4,23 +4,24 @@ import asyncio
 import os
 import shlex
 from collections.abc import AsyncIterator
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
 from snakemake_interface_common.exceptions import WorkflowError
 from snakemake_interface_executor_plugins.executors.base import SubmittedJobInfo
 from snakemake_interface_executor_plugins.executors.remote import RemoteExecutor
-from snakemake_interface_executor_plugins.settings import DeploymentMethod
 
 from . import software
 from ._flockrun.background import event_loop, run
 from ._flockrun.client import AsyncClient
 from ._flockrun.errors import FlockworkError
 from ._flockrun.project import _listed
+from .accesses import RECORDER
 from .cluster import CANCEL_SECONDS, Cluster, Outcome
 from .plan import Plan, plan_of, updated_outputs
 from .resources import members_of, most_cpus
-from .runner import incompatibility
+from .runner import INTERNALS, has_internal
 from .sources import Sources, local_files
 from .temporary import TemporaryFiles
 from .unsent import UnsentFiles
@@ -36,16 +37,19 @@ class Executor(RemoteExecutor):  # type: ignore[misc]
         self._max_cpus = 0.0
         self._rules_with_lost_files: set[str] = set()
         self._rules_with_unsent_files: set[str] = set()
-        if why := incompatibility():
-            raise WorkflowError(why)
-        if not self.workflow.storage_settings.notemp:
+        if self.workflow.workflow_settings.cache is not None:
+            raise WorkflowError("flockwork refuses --cache, because the nodes lack this machine's cache: leave it out")
+        self._has_conda = self._deploys_with("conda")
+        self._warn_of_missing_internals()
+        can_keep_files = has_internal("dag:DAG.handle_temp") and has_internal("dag:DAG.is_needed_tempfile")
+        if can_keep_files and not self.workflow.storage_settings.notemp:
             TemporaryFiles(self.dag).install()
         if self.workflow.remote_execution_settings.immediate_submit:
             raise WorkflowError("flockwork refuses --immediate-submit, because Snakemake must stay to fetch the files")
         remote_rules = [rule for rule in self.workflow.rules if not self.workflow.is_local(rule)]
-        if rules := [rule.name for rule in remote_rules if rule.container_img]:
+        if rules := [rule.name for rule in remote_rules if getattr(rule, "container_img", None)]:
             refusal = f"flockwork does not provide the `container:` of these rules: {_listed(rules)}"
-            if DeploymentMethod.APPTAINER in self.workflow.deployment_settings.deployment_method:
+            if self._deploys_with("apptainer"):
                 raise WorkflowError(f"{refusal}; use `--sdm conda`, or install their tools on the nodes")
             self.logger.warning(refusal)
 
@@ -106,6 +110,16 @@ class Executor(RemoteExecutor):  # type: ignore[misc]
         run(self._client.close())
         super().shutdown()
 
+    def _deploys_with(self, name: str) -> bool:
+        methods = self.workflow.deployment_settings.deployment_method
+        return any(getattr(method, "name", method).lower() == name for method in methods)
+
+    def _warn_of_missing_internals(self) -> None:
+        for name, loss in INTERNALS.items():
+            if not has_internal(name) and (self._has_conda or "conda" not in name):
+                lack = f"Snakemake {metadata.version('snakemake')} lacks the internal `snakemake.{name}`"
+                self.logger.warning(f"flockwork: {lack}, so {loss}. Update the plugin, or install `snakemake==9.27.*`.")
+
     def _connect(self) -> Cluster:
         """Runs at the first job, so that the sources include the files of `onstart`."""
         try:
@@ -114,11 +128,11 @@ class Executor(RemoteExecutor):  # type: ignore[misc]
         except FlockworkError as error:
             raise WorkflowError(f"flockwork: {error}") from None
         self._max_cpus = most_cpus(nodes)
-        has_conda = DeploymentMethod.CONDA in self.workflow.deployment_settings.deployment_method
-        rules = [rule for rule in self.workflow.rules if rule.script and not (has_conda and rule.conda_env)]
+        rules = [rule for rule in self.workflow.rules if rule.script and not (self._has_conda and rule.conda_env)]
         code = sources.snakefiles | local_files(rule.basedir.join(str(rule.script)) for rule in rules)
-        packages = software.requirements(software.imported_modules(code, sources.required | sources.undeclared))
-        command = software.start_command(packages, self.workflow.remote_execution_settings.precommand)
+        imported = software.imported_modules(code, sources.required | sources.undeclared)
+        precommand = self.workflow.remote_execution_settings.precommand
+        command = software.start_command(imported, RECORDER.loaded_modules(self.workflow), precommand)
         cluster = Cluster(self._client, sources, command)
         self.logger.info(f"flockwork: `flockwork ps --name '{cluster.prefix}*'` lists the jobs")
         return cluster

@@ -8,15 +8,19 @@
 
 import json
 import logging
+import numbers
 import os
 import pkgutil
+import re
 import shlex
 import shutil
 import stat
+import string
 import sys
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypedDict
 
@@ -31,18 +35,22 @@ JOB_DIRECTORY = Path(__file__).resolve().parents[1]
 # The target of a placeholder is `NUMBER.SIZE` in this directory.
 UNSENT = JOB_DIRECTORY / "not-an-input-of-this-rule"
 
-# The plugin replaces or observes these methods. They are no part of Snakemake's interface for plugins.
-INTERNALS = (
-    "snakemake.dag:DAG.collect_potential_dependencies",
-    "snakemake.dag:DAG.create_conda_envs",
-    "snakemake.dag:DAG.handle_temp",
-    "snakemake.dag:DAG.is_needed_tempfile",
-    "snakemake.executors.local:Executor.get_python_executable",
-    "snakemake.jobs:Job.prepare",
-    "snakemake.rules:Rule.apply_input_function",
-    "snakemake.workflow:Workflow.execute",
-    "snakemake.workflow:Workflow.workdir",
-)
+# The plugin replaces or observes these methods. They are no part of Snakemake's interface for plugins, so a later
+# version may lack one. Each text says what the user loses then.
+INTERNALS = {
+    "dag:DAG.collect_potential_dependencies": "jobs after a checkpoint may fail",
+    "dag:DAG.create_conda_envs": "jobs that build one conda environment at the same time may fail",
+    "dag:DAG.handle_temp": "a checkpoint's `temp()` output may be removed too early",
+    "dag:DAG.is_needed_tempfile": "a checkpoint's `temp()` output may be removed too early",
+    "executors.local:Executor.get_python_executable": "a `run:` within a group may fail",
+    "jobs:Job.prepare": "the nodes do not check the parameters and the absolute outputs of a rule",
+    "rules:Rule.apply_input_function": "all jobs get the files that input functions read before the first job",
+    "workflow:Workflow.execute": "jobs after a checkpoint may fail",
+    "workflow:Workflow.workdir": "an absolute `workdir:` does not work",
+}
+# The fields of `shell:` that do not come from a variable of the Snakefile.
+JOB_FIELDS = "input output params wildcards threads resources log rule jobid bench_iteration".split()
+MAX_SHOWN_CHARACTERS = 200
 CLOSING_ERRORS = "Exiting because a job execution failed", "At least one job did not complete successfully"
 
 # The size of each file, or `None` for a directory.
@@ -58,7 +66,10 @@ class Manifest(TypedDict):
     products: list[str]
     inputs: list[str]
     absolute_inputs: list[str]
-    input_counts: dict[str, list[int]]
+    # The results of `values_of` for each job, by `key_of`.
+    values: dict[str, dict[str, str]]
+    # For each absolute output, a file that exists on its disk while the job runs.
+    markers: dict[str, str]
     checkpoint_outputs: list[str]
     placeholders: Placeholders
 
@@ -124,16 +135,92 @@ def placeholders_as_files() -> Iterator[None]:
         os.stat = true_stat
 
 
-def incompatibility() -> str | None:
-    """Says why the plugin cannot work with the installed Snakemake."""
-    from snakemake import __version__
+def has_internal(name: str) -> bool:
+    try:
+        pkgutil.resolve_name(f"snakemake.{name}")
+    except (ImportError, AttributeError):
+        return False
+    return True
 
-    for name in INTERNALS:
-        try:
-            pkgutil.resolve_name(name)
-        except (ImportError, AttributeError):
-            advice = "update the plugin, or install `snakemake==9.27.*`"
-            return f"the flockwork plugin needs the internal `{name}`, which Snakemake {__version__} lacks: {advice}"
+
+def replaces(name: str) -> Callable[[Callable[..., Any]], None]:
+    """Replaces a method if Snakemake has it. The decorated function gets the original as its first argument."""
+
+    def install(function: Callable[..., Any]) -> None:
+        if has_internal(name):
+            owner, _, method = f"snakemake.{name}".rpartition(".")
+            original = pkgutil.resolve_name(f"snakemake.{name}")
+            setattr(pkgutil.resolve_name(owner), method, lambda *args, **options: function(original, *args, **options))
+
+    return install
+
+
+def key_of(job: Any) -> str:
+    return json.dumps([job.name, job.wildcards_dict], sort_keys=True, default=str)
+
+
+def param_labels(job: Any) -> list[str]:
+    names = list(job.params.keys())
+    return [f"params.{name}" for name in [*range(len(job.params) - len(names)), *names]]
+
+
+def values_of(job: Any) -> dict[str, str]:
+    """Returns the command of a job, its inputs and parameters, and the variables that the command uses."""
+    rule = job.rule
+    variables = rule.run_func.__globals__
+    values = dict(zip(param_labels(job), job.params, strict=True))
+    values["command"] = rule.shellcmd or rule.script or rule.notebook or rule.wrapper
+    values["input"] = ["copy" if file.is_storage or file.flags.get("sourcecache_entry") else file for file in job.input]
+    values["len(input)"] = len(job.input)  # also counts if the names are volatile
+    with suppress(ValueError):  # Snakemake reports the wrong braces
+        for _, field, _, _ in string.Formatter().parse(rule.shellcmd or ""):
+            if field and re.split(r"\W", field)[0] not in JOB_FIELDS:
+                with suppress(LookupError, AttributeError, TypeError):
+                    values[f"{{{field}}}"] = string.Formatter().get_field(field, (), variables)[0]
+    if job.is_run:
+        # A list or a dictionary may be a cache, which has more entries on the user's machine.
+        names = [name for name in rule.run_func.__code__.co_names if isinstance(variables.get(name), str | int | float)]
+        values.update((f"{{{name}}}", variables[name]) for name in names)
+    return {label: text_of(value) for label, value in values.items()}
+
+
+def text_of(value: object) -> str:
+    if isinstance(value, Mapping):
+        return " ".join(f"{text_of(key)}={text_of(entry)}" for key, entry in value.items())
+    if isinstance(value, list | tuple | set | frozenset):
+        return " ".join(map(text_of, value))
+    # The text of another object can contain its address, or depend on the terminal.
+    return str(value) if isinstance(value, str | Path | numbers.Number | None) else "<object>"
+
+
+def difference(job: Any, manifest: Manifest) -> str | None:
+    """Says why the job would compute another result here than on the user's machine."""
+    values = values_of(job)
+    for label, expected in manifest["values"].get(key_of(job), {}).items():
+        found = values.get(label, "").replace(str(mirrored("/")), "")
+        # Sets and the entries of a directory have another order on each machine.
+        if sorted(re.findall(r"\w+|\S", found)) != sorted(re.findall(r"\w+|\S", expected)):
+            start = max(0, len(os.path.commonprefix([found, expected])) - MAX_SHOWN_CHARACTERS // 2)
+            shown = slice(start, start + MAX_SHOWN_CHARACTERS)
+            return (
+                f"rule {job.name}: `{label}` is {expected[shown]!r} on your machine, but {found[shown]!r} on the node. "
+                "The Snakefile probably tests for a file or an environment variable that the node lacks. "
+                "Add the file to the rule's `input:` or the variable to `envvars:`, or pass the value with --config."
+            )
+    return None
+
+
+def unshared_output(job: Any, manifest: Manifest) -> str | None:
+    """Says which output would stay on this node. An output below `workflow.basedir` has another path here."""
+    deadline = time.monotonic() + job.dag.workflow.execution_settings.latency_wait
+    for file in map(str, job.products()):
+        while file in manifest["markers"] and not os.path.exists(manifest["markers"][file]):
+            if time.monotonic() > deadline:
+                return (
+                    f"rule {job.name}: the output {file} would stay on the node, because its path is absolute, and "
+                    "the node does not share that disk. Use a relative path, or one from `workflow.basedir`."
+                )
+            time.sleep(0.1)
     return None
 
 
@@ -149,6 +236,8 @@ def shorten_messages() -> None:
         if logger.isEnabledFor(logging.DEBUG) or not origin.is_relative_to(package):
             return True
         record.msg = str(record.msg).replace(str(mirrored("/")), "")
+        if "in checked_prepare" in record.msg:
+            record.msg = record.msg.partition('\n  File "')[0]  # the traceback of the runner's own refusal
         if record.levelno < logging.WARNING:
             return origin.is_relative_to(package / "deployment")  # conda can take minutes
         is_summary = getattr(record, "event", None) in ("job_error", "group_error")
@@ -161,53 +250,44 @@ def adapt_snakemake(manifest: Manifest) -> None:
     """Changes the steps of Snakemake that expect the user's disk, and have no option."""
     import fcntl
 
-    from snakemake.dag import DAG
     from snakemake.exceptions import WorkflowError
-    from snakemake.executors.local import Executor
-    from snakemake.jobs import Job
-    from snakemake.workflow import Workflow
 
-    workdir = Workflow.workdir
-    execute = Workflow.execute
-    prepare = Job.prepare
-    create_conda_envs = DAG.create_conda_envs
-    dependencies = DAG.collect_potential_dependencies
     inputs = {*manifest["inputs"], *(str(mirrored(name)) for name in manifest["inputs"] if os.path.isabs(name))}
 
-    def mirrored_workdir(workflow: Any, path: str) -> None:
+    @replaces("workflow:Workflow.workdir")
+    def mirrored_workdir(workdir: Any, workflow: Any, path: str) -> None:
         is_outside = os.path.isabs(path) and not Path(path).is_relative_to(JOB_DIRECTORY)
         workdir(workflow, mirrored(manifest["working_directory"]) if is_outside else path)
 
-    def execute_after_checkpoints(workflow: Any, *args: Any, **options: Any) -> Any:
+    @replaces("workflow:Workflow.execute")
+    def execute_after_checkpoints(execute: Any, workflow: Any, *args: Any, **options: Any) -> Any:
         workflow.checkpoints.created_output.update(manifest["checkpoint_outputs"])
         return execute(workflow, *args, **options)
 
-    def dependencies_within_group(dag: Any, job: Any, known_producers: dict[str, Any]) -> Any:
+    @replaces("dag:DAG.collect_potential_dependencies")
+    def dependencies_within_group(dependencies: Any, dag: Any, job: Any, known_producers: dict[str, Any]) -> Any:
         # With checkpoints, Snakemake would evaluate all earlier rules, whose files are not here.
         known_producers.update((file, None) for file in job.input if str(file) in inputs)
         return dependencies(dag, job, known_producers)
 
-    async def checked_prepare(job: Any) -> None:
-        # Otherwise a merge could succeed with a part of the samples.
-        if len(job.input) not in manifest["input_counts"].get(job.name, [len(job.input)]):
-            cause = "the Snakefile depends on a variable or a file that the node lacks"
-            raise WorkflowError(f"rule {job.name} has other inputs on the node, because {cause}: {list(job.input)}")
+    @replaces("jobs:Job.prepare")
+    async def checked_prepare(prepare: Any, job: Any) -> None:
+        if why := unshared_output(job, manifest) or difference(job, manifest):
+            raise WorkflowError(why)
         await prepare(job)
 
-    def create_conda_envs_in_turn(dag: Any, *args: Any, **options: Any) -> None:
+    @replaces("dag:DAG.create_conda_envs")
+    def create_conda_envs_in_turn(create_conda_envs: Any, dag: Any, *args: Any, **options: Any) -> None:
         # Snakemake deletes an environment that another job has not finished yet.
         if dag.conda_envs:
             with open(Path(os.environ["FLOCKWORK_CACHE_DIR"], "snakemake-conda.lock"), "w") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)
                 create_conda_envs(dag, *args, **options)
 
-    Workflow.workdir = mirrored_workdir
-    Workflow.execute = execute_after_checkpoints
-    Job.prepare = checked_prepare
-    DAG.collect_potential_dependencies = dependencies_within_group
-    DAG.create_conda_envs = create_conda_envs_in_turn
-    # A `run:` in a group starts a further Snakemake, which needs the same changes.
-    Executor.get_python_executable = lambda _: shlex.join([sys.executable, "-P", __file__])
+    @replaces("executors.local:Executor.get_python_executable")
+    def this_runner(*_: Any) -> str:
+        # A `run:` in a group starts a further Snakemake, which needs the same changes.
+        return shlex.join([sys.executable, "-P", __file__])
 
 
 def export(source: Path, target: Path, product: Path) -> None:
@@ -251,8 +331,6 @@ def export_products(manifest: Manifest, given: dict[Path, os.stat_result]) -> No
 def run_snakemake(manifest: Manifest, arguments: list[str]) -> None:
     from snakemake import cli
 
-    if why := incompatibility():
-        sys.exit(why)
     adapt_snakemake(manifest)
     shorten_messages()
     with placeholders_as_files():

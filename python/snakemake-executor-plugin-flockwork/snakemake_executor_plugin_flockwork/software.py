@@ -40,7 +40,10 @@ def _is_published(package: metadata.Distribution) -> bool:
     return not package.read_text("direct_url.json") or (package.read_text("INSTALLER") or "").strip() == "conda"
 
 
-def start_command(packages: list[str], precommand: str | None) -> list[str]:
+def start_command(imported: set[str], loaded: set[str], precommand: str | None) -> list[str]:
+    """A job also starts without the packages of `loaded`, because a library may only have tried to import them."""
+    packages = requirements(imported)
+    indirect = " ".join(package for package in requirements(loaded) if package not in packages)
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
-    digest = hashlib.sha256(" ".join([python, *packages]).encode()).hexdigest()[:16]
-    return ["bash", "plugin/start.sh", precommand or "", sys.executable, python, digest, *packages]
+    digest = hashlib.sha256(" ".join([python, indirect, *packages]).encode()).hexdigest()[:16]
+    return ["bash", "plugin/start.sh", precommand or "", sys.executable, python, digest, indirect, *packages]

@@ -10,6 +10,7 @@ from typing import Any
 from ._flockrun.project import _listed
 from .accesses import RECORDER, Scope
 from .transfers import Listing
+from .volatile import VolatileValues
 
 # The limits for files that the workflow neither declares nor reads while parsing. Each job gets a copy of them.
 MAX_FILE_BYTES = 1 << 20
@@ -41,6 +42,10 @@ class Sources:
         read, self.placeholders = self.accessed(None)
         self.required = read | self.snakefiles | local_files(workflow.overwrite_configfiles or ())
         self.required |= local_files(self.travelling(workflow.configfiles))
+        modules = (path for path in read if path.suffix == ".py")
+        self.volatile = VolatileValues(RECORDER.snakefiles, modules, workflow.globals)
+        if not RECORDER.snakefiles:
+            logger.warning("flockwork: with this Snakemake, the nodes cannot check the parameters of a rule")
 
         products = {absolute(file) for job in workflow.dag.jobs for file in job.products()}
         inputs = set(self.travelling(file for job in workflow.dag.jobs for file in job.input))

@@ -1,19 +1,33 @@
 #!/usr/bin/env bash
 # Finds or installs Snakemake on a node, and starts runner.py. software.py gives the arguments.
 readonly precommand=$1 submitter_python=$2 python_version=$3 environment=$FLOCKWORK_CACHE_DIR/snakemake/$4
-readonly packages=("${@:5}") runner=$PWD/plugin/runner.py
+readonly packages=("${@:6}") runner=$PWD/plugin/runner.py
+read -ra indirect <<<"$5"
 set --
 eval "$precommand" || exit
 
+# The node's PATH comes first, so that `python` in a rule is the node's own, with its packages.
 start_with() {
-    PATH=${1%/*}:$PATH exec "$1" -P "$runner"
+    PATH=$PATH:${1%/*} exec "$1" -P "$runner"
+}
+
+add() {
+    "$uv" pip install --quiet --compile-bytecode --python "$environment" "${packages[@]}" "$@"
+}
+
+# A package that only a library has loaded may be missing from the index, and the workflow may not need it.
+add_available() {
+    add || return
+    for package in "${indirect[@]}"; do
+        add "$package" || true
+    done
 }
 
 install() {
     [[ ! -e $environment/complete ]] || return 0
     rm -rf "$environment" &&
         "$uv" venv --quiet --no-project --python "$python_version" "$environment" &&
-        "$uv" pip install --quiet --compile-bytecode --python "$environment" "${packages[@]}" &&
+        { add "${indirect[@]}" || add_available; } &&
         sync --file-system "$environment" && touch "$environment/complete"
 }
 
@@ -24,15 +38,22 @@ if snakemake=$(command -v snakemake) && snakemake=$(realpath "$snakemake") && [[
     own_python=${snakemake%/*}/python
 fi
 has_packages='import sys, importlib.metadata as m
-sys.exit(any(m.version(name).split("+")[0] != version for name, version in (p.split("==") for p in sys.argv[1:])))'
-for python in "$submitter_python" "$own_python"; do
-    if "$python" -c "$has_packages" "${packages[@]}" 2>/dev/null; then
-        start_with "$python"
-    fi
-done
+wanted = (package.partition("==") for package in sys.argv[1:])
+sys.exit(any(version not in ("", m.version(name).split("+")[0]) for name, _, version in wanted))'
+start_if_installed() {
+    for python in "$submitter_python" "$own_python"; do
+        if "$python" -c "$has_packages" "$@" 2>/dev/null; then
+            start_with "$python"
+        fi
+    done
+}
 
+start_if_installed "${packages[@]}" "${indirect[@]%%==*}"
 if uv=$(PATH=$PATH:$HOME/.local/bin command -v uv); then
     mkdir -p "${environment%/*}" && (flock 9 && install) 9>"$environment.lock" && start_with "$environment/bin/python"
+fi
+start_if_installed "${packages[@]}"
+if [[ -n $uv ]]; then
     echo "uv on node $FLOCKWORK_NODE cannot install ${packages[*]}" >&2
     exit 1
 fi

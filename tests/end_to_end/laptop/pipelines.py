@@ -16,6 +16,8 @@ from lab import USER_ID, Machine, lab, obstacle
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 PLUGIN = "snakemake-executor-plugin-flockwork"
+DEPENDENCIES = (REPOSITORY / "python" / PLUGIN / "pyproject.toml").read_text()
+OLDEST = "snakemake==" + re.search(r'"snakemake>=([\d.]+)', DEPENDENCIES)[1]
 LOCAL = "~/venv/bin/snakemake --cores 2"
 REMOTE = "~/venv/bin/snakemake --executor flockwork --jobs 3"
 SINGLE = f"{REMOTE} --snakefile ~/snakefiles/single_rules.smk"
@@ -29,6 +31,7 @@ def download(tools: Path) -> None:
     pip = [tools / "venv/bin/pip", "--quiet", "--disable-pip-version-check", "--python", "/usr/bin/python3"]
     packages = [REPOSITORY / "python" / PLUGIN, "pytest", "hatchling"]
     subprocess.run([*pip, "wheel", "--wheel-dir", tools / "wheels", *packages], check=True)
+    subprocess.run([*pip, "wheel", "--wheel-dir", tools / "wheels", OLDEST], check=True)
     subprocess.run([*pip, "install", "--root-user-action=ignore", "--target", tools / "uv", "uv"], check=True)
     subprocess.run(["git", "clone", "--quiet", "--bare", "--no-hardlinks", REPOSITORY, tools / "git"], check=True)
     subprocess.run(["chown", "-hR", str(USER_ID), tools], check=True)
@@ -97,8 +100,76 @@ def failures(laptop: Machine, _: Hosts) -> None:
     assert laptop.run("cd failures; test ! -e broken; cat broken.log precious").stdout == "noted\nold\n"
     assert "resource `gpu_model`" in laptop.run(f"cd failures; {SINGLE} model", expect=1).stderr
     assert "image; use `--sdm conda`" in laptop.run(f"cd failures; {SINGLE} image --sdm apptainer", expect=1).stderr
-    log = laptop.run(f"cd failures; {SINGLE} image --config later_snakemake=1", expect=1).stderr
-    assert "needs the internal `snakemake.jobs:Job.prepare`, which Snakemake 9." in log, log
+    log = laptop.run(f"cd failures; SNAKEMAKE_OUTPUT_CACHE=. {SINGLE} image --cache", expect=1).stderr
+    assert "flockwork refuses --cache" in log and "Traceback" not in log, log
+
+
+def later_snakemake(laptop: Machine, _: Hosts) -> None:
+    """Python removes two methods at each start, here and on the node."""
+    laptop.run("mkdir -p later_snakemake/site")
+    (laptop.home / "later_snakemake/site/sitecustomize.py").write_text(
+        "import contextlib\n"
+        "with contextlib.suppress(ImportError):\n"
+        "    import snakemake.api, snakemake.dag, snakemake.workflow\n"
+        "    del snakemake.dag.DAG.create_conda_envs, snakemake.workflow.Workflow.workdir\n"
+    )
+    precommand = "'export PYTHONPATH=$PWD/root/home/ana/later_snakemake/site'"
+    log = laptop.run(f"cd later_snakemake; PYTHONPATH=site {SINGLE} methods --precommand {precommand}").stderr
+    assert laptop.run("cat later_snakemake/methods").stdout == "False\n", log
+    assert re.findall(r"lacks the internal `(\S+)`", log) == ["snakemake.workflow:Workflow.workdir"], log
+
+
+def same_values(laptop: Machine, _: Hosts) -> None:
+    remote = f"{REMOTE} --cores 9999"
+    laptop.run("""mkdir same_values; cd same_values; cp ../snakefiles/values.smk Snakefile
+        mkdir .resources data; touch .resources/adapters ../linked short long data/{a..h}; ln -s ../linked link
+        printf 'import os\ndef token(): return os.urandom(8).hex()' >helpers.py""")
+    laptop.run(f"cd same_values; {remote} natural inherited second; test -e natural -a -e inherited -a -e second")
+    labels = {
+        "parameter": "params.mode",
+        "number": "params.0",
+        "variable": "{MODE}",
+        "key": "{config[mode]}",
+        "command": "command",
+        "body": "{MODE}",
+        "choice": "input",
+        "merge": "len(input)",
+        "environment": "params.0",
+    }
+    for rule, label in labels.items():
+        log = laptop.run(f"cd same_values; COLOR=red {remote} {rule}", expect=1).stderr
+        assert re.search(rf"rule {rule}: `{re.escape(label)}` is '.+' on your machine, but '.+' on the node", log), log
+        assert "runner.py" not in log and not (laptop.home / "same_values" / rule).exists(), log
+    laptop.run(f"cd same_values; COLOR=red {remote} environment --envvars COLOR; grep red environment")
+
+
+def absolute_outputs(laptop: Machine, hosts: Hosts) -> None:
+    laptop.run("mkdir absolute_outputs; cd absolute_outputs; cp ../snakefiles/absolute.smk Snakefile")
+    for directory in "/home/ana/absolute_outputs/results", "/home/ana/elsewhere":
+        log = laptop.run(f"cd absolute_outputs; {REMOTE} -w 1 --config outdir={directory}", expect=1).stderr
+        assert f"the output {directory}/count would stay on the node, because its path is absolute" in log, log
+        assert not any((host.root / directory[1:] / "count").exists() for host in hosts.values())
+    assert laptop.run(f"cd absolute_outputs; {REMOTE} >&2; cat results/count").stdout == "42\n"
+    # A node on the laptop shares its disk.
+    assert laptop.run(f"""cd absolute_outputs; export XDG_CONFIG_HOME=$PWD/.own XDG_STATE_HOME=$PWD/.own
+        export FLOCKWORK_ADDR=127.0.0.1:7070; flockwork node --data-dir .own/node --docker off &>.log &
+        trap "kill $!; wait" EXIT; until flockwork nodes | grep -q serving; do kill -0 $!; sleep 0.2; done
+        {REMOTE} --config outdir=/home/ana/elsewhere >&2; cat ~/elsewhere/count""").stdout == "42\n"
+    assert not list(laptop.home.glob(".flockwork-*")) + list(laptop.home.glob("absolute_outputs/**/.flockwork-*"))
+
+
+def packages(laptop: Machine, hosts: Hosts) -> None:
+    """Only the Python of the hosts has `lab_library`. The index has `iniconfig`, and lacks `unpublished`."""
+    site = "$(python3 -m site --user-site)"
+    for host in hosts.values():
+        host.run(f"mkdir -p {site}; echo 'answer = 42' >{site}/lab_library.py")
+    laptop.run("""cd venv/lib/*/site-packages; touch unpublished.py; mkdir -p unpublished-1.dist-info
+        printf 'Name: unpublished\\nVersion: 1\\n' >unpublished-1.dist-info/METADATA
+        echo unpublished.py,, >unpublished-1.dist-info/RECORD""")
+    laptop.run("mkdir packages; cd packages; cp ../snakefiles/packages.smk Snakefile")
+    log = laptop.run(f"cd packages; {REMOTE}", timeout=900).stderr
+    assert laptop.run("cat packages/answer").stdout == "42 iniconfig\n"
+    assert "unpublished==1" in str(jobs_of(laptop, log)["answer"]["spec"]["command"])
 
 
 def interrupt(laptop: Machine, _: Hosts) -> None:
@@ -146,6 +217,18 @@ def example(laptop: Machine, hosts: Hosts) -> None:
     laptop.run(f"cp -r example local; cd local; rm -r results; {LOCAL}; diff -r results ../example/results")
 
 
+def oldest(laptop: Machine, hosts: Hosts) -> None:
+    """Repeats the cases with the oldest Snakemake that the plugin accepts."""
+    laptop.run(f"uv pip install -p venv --compile-bytecode {OLDEST}")
+    for case in CASES:
+        laptop.run(f"rm -rf {case.__name__} here there linked elsewhere")
+        case(laptop, hosts)
+    laptop.run("uv pip install -p venv --compile-bytecode --upgrade-package snakemake snakemake")
+
+
+CASES = base, files, temporary, failures, later_snakemake, same_values, absolute_outputs, packages, interrupt, traffic
+
+
 def main() -> None:
     if why := obstacle():
         print(f"skipped: {why}")
@@ -158,7 +241,7 @@ def main() -> None:
         download(tools)
         with lab(sys.argv[1], tools=[tools]) as (laptop, hosts):
             install(laptop, hosts, tools)
-            for case in (base, files, temporary, failures, interrupt, traffic, example):
+            for case in (*CASES, oldest, example):
                 if len(sys.argv) == 2 or case.__name__ in sys.argv[2:]:
                     case(laptop, hosts)
                     print(f"{case.__name__}: passed", flush=True)

@@ -5,8 +5,6 @@ import threading
 glob_wildcards("data/{name}")
 if workflow.remote_exec:
     threading.Thread(target=threading.Event().wait).start()
-if "later_snakemake" in config:
-    del sys.modules["snakemake.jobs"].Job.prepare
 
 
 rule broken:
@@ -32,6 +30,12 @@ rule model:
 rule image:
     container: "docker://debian"
     shell: "true"
+
+
+rule methods:
+    output: "methods"
+    run:
+        print(hasattr(sys.modules["snakemake.dag"].DAG, "create_conda_envs"), file=open(output[0], "w"))
 
 
 rule endless:
