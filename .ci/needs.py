@@ -125,6 +125,8 @@ LONG_NEEDS = {
     " tests/other_programs/podman_and_nginx/",
     "nginx": "src/api/http/ src/api/auth/ docs/operations/console tests/other_programs/podman_and_nginx/",
     "sync": "src/executor/files/ src/cli/submit/input_files/ src/cli/jobs/fetch tests/end_to_end/laptop/",
+    "long-work": "src/executor/files/checkpoint_path/ src/cli/cluster/ src/cli/jobs/traces"
+    " src/protocol/placement/restarts tests/end_to_end/laptop/",
     "guides": "src/cli/add/ src/cli/submit/input_files/ src/cli/jobs/fetch tests/end_to_end/laptop/"
     " docs/guide/from-a-laptop docs/guide/several-machines docs/guide/test-suites",
     "recipes": "python/flockrun/ src/cli/compat/slurm/ tests/end_to_end/laptop/ docs/use-from/workflow-tools",

@@ -689,7 +689,7 @@ def _body(command: Sequence[str], spec: SpecArgs) -> dict[str, Any]:
         body.setdefault("submitter_env", {name: os.environ[name] for name in names if os.environ.get(name)})
         if "cwd" in body:
             body["cwd"] = os.path.abspath(body["cwd"])
-        elif not body.keys() & {"files_in", "files_from"} and not _is_in_job_directory():
+        elif not body.keys() & {"files_in", "files_from", "checkpoint"} and not _is_in_job_directory():
             body |= {"cwd": os.getcwd(), "cwd_optional": True}
     return body
 

@@ -66,6 +66,7 @@ class SpecArgs(TypedDict, total=False):
     files_in: Mapping[str, Mapping[str, Any]]
     files_from: Mapping[str, str]
     sync: bool
+    checkpoint: str
     files_out: Sequence[str]
     halt: str
     keep_output: str

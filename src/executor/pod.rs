@@ -24,6 +24,7 @@ use super::ranks::PodRank;
 use super::sandbox::Sandbox;
 use super::supervision::activity::Activity;
 use super::tunnels::entrance::Entrance;
+use crate::files::checkpoint_path::CheckpointPath;
 use crate::pod_api::PodSession;
 use flockwork_io::clock::BootTime;
 use flockwork_model::attempt::Usage;
@@ -62,6 +63,7 @@ pub(super) struct Pod {
     pub(super) entrance: Entrance,
     pub(super) rank: Option<Box<PodRank>>,
     pub(super) outputs: PodOutputs,
+    pub(super) checkpoint_path: CheckpointPath,
     /// How long the pod has fetched inputs. A pod that no idle worker accepts fetches twice.
     pub(super) fetching_ms: Mutex<Option<u64>>,
     pub(super) supervised: Supervised,
@@ -135,6 +137,7 @@ impl Pod {
             entrance: Entrance::new(Arc::clone(&start.submission)),
             rank,
             outputs: PodOutputs::default(),
+            checkpoint_path: CheckpointPath::default(),
             fetching_ms: Mutex::default(),
             supervised: Supervised::default(),
             checkpoints: Mutex::default(),

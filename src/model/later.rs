@@ -77,6 +77,10 @@ pub struct LaterSpec {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub avoided_nodes: Vec<NodeId>,
+    /// A file or directory in which the program saves its state, relative to the job's own directory. The node stores it as
+    /// the checkpoint whenever the program has finished writing it, and the next attempt finds it at the same path.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<String>,
 }
 
 /// The later fields of a [`Submission`]. An older node does not act on a job that has one.
@@ -195,4 +199,12 @@ pub struct LaterAttempt {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_straggler: bool,
+    /// The number of changes of this field, and why the node cannot save the path of the spec's `checkpoint` at present.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unsaved_checkpoint: Option<(u64, Option<String>)>,
+    /// For a task of a step: its flow, to whose trace the attempt belongs.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub flow: Option<ObjectId>,
 }

@@ -204,6 +204,10 @@ impl Now {
 pub mod duration {
     use super::{Deserialize, Deserializer, Duration, Serialize, Serializer, de, fmt};
 
+    /// September 2001. As a period, so many seconds would be over 30 years, so a user who writes more means a Unix time.
+    #[doc(hidden)]
+    pub const MIN_UNIX_SECONDS: f64 = 1e9;
+
     /// Writes `duration`.
     pub fn serialize<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() {

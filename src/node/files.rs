@@ -82,6 +82,8 @@ pub struct ClusterFiles {
     outlasts_absence: bool,
     /// Until then, a read waits for a file that is not found, but may exist.
     awaits_files_until: Option<Timestamp>,
+    /// Pieces that the caller knows to be stored. They are not sent again.
+    known_pieces: Arc<BTreeSet<ObjectId>>,
 }
 
 impl ClusterFiles {
@@ -99,6 +101,7 @@ impl ClusterFiles {
             lacks_copies: Arc::default(),
             outlasts_absence: false,
             awaits_files_until: None,
+            known_pieces: Arc::default(),
         }
     }
 
@@ -158,6 +161,10 @@ impl ClusterFiles {
 
     /// After the first piece, a disk that is behind for a moment must not make the whole file begin again.
     async fn store_piece(&self, piece: Blob, is_patient: bool) -> Result<FileRef, RequestError> {
+        let reference = FileContent::Piece(piece.reference()).reference();
+        if self.known_pieces.contains(&reference.id) {
+            return Ok(reference);
+        }
         let store = || self.store_part(FileContent::Piece(piece.reference()), Some(piece.clone()));
         for _ in 0..if is_patient { PIECE_RETRIES } else { 0 } {
             match store().await {
@@ -488,6 +495,13 @@ impl FileStore for ClusterFiles {
 
     fn store(&self, content: FileReader) -> BoxFuture<'_, Result<FileRef, RequestError>> {
         Box::pin(Self::store(self, content))
+    }
+
+    fn store_changes(&self, content: FileReader, earlier: FileRef) -> BoxFuture<'_, Result<FileRef, RequestError>> {
+        Box::pin(async move {
+            let parts = self.content(earlier).await.map(|(content, _)| content.parts().map(|part| part.id).collect());
+            Self { known_pieces: Arc::new(parts.unwrap_or_default()), ..self.clone() }.store(content).await
+        })
     }
 
     fn store_directory(&self, files: BTreeMap<String, FileRef>) -> BoxFuture<'_, Result<FileRef, RequestError>> {

@@ -100,7 +100,7 @@ pub(crate) enum Command {
     /// Read the state of each member, with the reasons.
     Members(ReplySender<Box<MembershipReport>>),
     /// Note that a client has asked how many nodes the jobs need.
-    NoteScalingRequest,
+    NoteScalingRequest { min_nodes: u32 },
 }
 
 /// Sends requests to a node in the same process.
@@ -661,8 +661,8 @@ impl Handle {
 
     /// Tells placement that an autoscaler may be watching. A busy node drops this; the autoscaler will ask again.
     #[doc(hidden)]
-    pub fn note_scaling_request(&self) {
-        _ = self.commands.try_send(Command::NoteScalingRequest);
+    pub fn note_scaling_request(&self, min_nodes: u32) {
+        _ = self.commands.try_send(Command::NoteScalingRequest { min_nodes });
     }
 
     /// Reads the state of each member, with the reasons.

@@ -458,7 +458,7 @@ impl NodeLoop {
                 self.peer.set_open(now, is_open);
                 send_reply(answer, Ok(()));
             }
-            Command::NoteScalingRequest => self.peer.handle_scaling_request(now),
+            Command::NoteScalingRequest { min_nodes } => self.peer.handle_scaling_request(now, min_nodes),
             Command::Forget(node, answer) => send_reply(answer, self.peer.forget(now, node)),
             Command::Invite(valid_for, answer) => {
                 self.change_roster(answer, move |transport| transport.invite(valid_for));

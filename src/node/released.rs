@@ -63,7 +63,7 @@ impl handle::Command {
             Self::SetSecret(first, second, answer) => Command::SetSecret(first, second, answer),
             Self::Snapshot(answer) => Command::Snapshot(answer),
             Self::Members(answer) => Command::Members(answer),
-            Self::NoteScalingRequest | Self::ReadMerges(..) => return None,
+            Self::NoteScalingRequest { .. } | Self::ReadMerges(..) => return None,
         })
     }
 }

@@ -24,13 +24,19 @@ const DEFAULT_IDLE: Duration = Duration::from_secs(600);
 /// While a program asks regularly, jobs fill the nodes that stay before those that could be removed.
 #[utoipa::path(get, path = "/v1/autoscale", tag = "nodes", operation_id = "get_autoscale", security(("token" = ["read"])),
     params(("idle" = Option<String>, Query, description = "How long a node must have been idle until it can be removed. The default is 10 minutes", example = "10m"),
-        ("without_gpus" = Option<bool>, Query, description = "New nodes have no GPUs, so jobs that need GPUs do not count")),
+        ("without_gpus" = Option<bool>, Query, description = "New nodes have no GPUs, so jobs that need GPUs do not count"),
+        ("min" = Option<u32>, Query, description = "The number of nodes that the program always keeps. These share the jobs evenly"),
+        ("preview" = Option<bool>, Query, description = "The program only looks, so the request does not change where jobs run")),
     responses((status = 200, body = AutoscaleView)))]
 pub(crate) async fn autoscale(State(app): State<App>, mut query: Query) -> Result<Json<AutoscaleView>, ApiError> {
     let idle = query.take("idle", duration::parse)?.unwrap_or(DEFAULT_IDLE);
     let without_gpus = query.take_flag("without_gpus")?;
+    let min_nodes = query.take("min", |text| text.parse().map_err(|_| format!("`{text}` is invalid: use a number")))?;
+    let is_preview = query.take_flag("preview")?;
     query.finish()?;
-    app.handle().note_scaling_request();
+    if !is_preview {
+        app.handle().note_scaling_request(min_nodes.unwrap_or(0));
+    }
     let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
     let ScalingPlan { nodes, joining, needed, has_majority, reason, removable } =
         snapshot.plan_scaling(idle, !without_gpus);

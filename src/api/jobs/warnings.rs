@@ -1,6 +1,7 @@
 //! Decides which waits of a job need a person, for the field `warning` that every client shows.
 //!
 //! These waits are: no live node fits, the job is paused, or its queue is paused. All others end by themselves.
+//! A running job has a warning if the path of its `checkpoint` cannot be saved.
 
 use std::time::Duration;
 
@@ -16,6 +17,11 @@ use crate::app::App;
 pub(crate) const QUEUE_OWNER_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn of_job(app: &App, record: &Job) -> Option<String> {
+    if record.spec().later().checkpoint.is_some()
+        && let Some(warning) = of_checkpoint(app, record).await
+    {
+        return Some(warning);
+    }
     let snapshot = app.handle().snapshot();
     let obstacle = match pending_reason(record, &snapshot.view, snapshot.now.wall, None) {
         Some(reason) => {
@@ -30,6 +36,16 @@ pub(super) async fn of_job(app: &App, record: &Job) -> Option<String> {
         return obstacle;
     }
     of_queue(app, record.id, &queue_of(record.spec())?).await
+}
+
+/// The tasks of an array run one program, so the first one stands for all.
+async fn of_checkpoint(app: &App, record: &Job) -> Option<String> {
+    let unsaved = |job: &Job| job.current_attempt()?.1.later().unsaved_checkpoint.clone()?.1;
+    let Some(array) = record.spec().array.as_ref().filter(|_| record.state() == JobState::Running) else {
+        return unsaved(record);
+    };
+    let first = record.id.of_task(*array.numbers().ok()?.first()?);
+    unsaved(&app.job_as_found(first.into()).await.ok()?.record)
 }
 
 /// Returns the queue in which a job can wait. The record of a queue's setting never runs.

@@ -31,6 +31,9 @@ pub(super) const MAX_ENTRIES: usize = 20;
 /// Most jobs that one entry names.
 const MAX_EXAMPLES: usize = 5;
 
+/// A younger service that fails its check is probably still starting.
+const SERVICE_START_TIME: Duration = Duration::from_secs(20);
+
 /// Clocks that differ by more than this are listed.
 const MAX_CLOCK_DIFFERENCE_MS: u64 = 5_000;
 
@@ -42,6 +45,7 @@ pub(crate) fn list(
     queues: &[QueueStatus],
 ) -> (Vec<AttentionView>, usize) {
     let (mut of_jobs, mut entries) = (of_jobs(jobs), of_nodes(snapshot, assessment));
+    entries.extend(of_services(jobs, snapshot));
     entries.extend(queues.iter().filter(|queue| queue.limit == 0 && queue.set_by.is_some()).map(of_paused_queue));
     let omitted = (entries.len() + of_jobs.len()).saturating_sub(MAX_ENTRIES);
     // The failures of a week must not hide a node that is down.
@@ -136,6 +140,30 @@ fn last_runs(jobs: &Jobs, arrays: &BTreeMap<ObjectId, &IndexedJob>) -> BTreeSet<
         }
     }
     last.into_values().map(|(_, run)| run).collect()
+}
+
+/// Names the services that fail their checks, except for those that have only just started.
+fn of_services(jobs: &Jobs, snapshot: &Snapshot) -> Vec<AttentionView> {
+    let mut entries = Vec::new();
+    for member in snapshot.view.values().filter(|member| member.is_live()) {
+        for service in member.info.services.iter().filter(|service| !service.is_healthy) {
+            let Some(job) = jobs.iter().find(|job| job.id == service.job) else { continue };
+            let started_at = job.attempts.iter().map(|attempt| attempt.started_at).max();
+            if started_at.is_some_and(|start| snapshot.now.wall.since(start) >= SERVICE_START_TIME) {
+                entries.push(AttentionView {
+                    kind: Word::Known(AttentionKind::Warning),
+                    text: format!("The service {} on {} runs, but fails its check.", service.name, member.info.name),
+                    count: Some(1),
+                    job: Some(job.id),
+                    examples: Vec::new(),
+                    array: None,
+                    node: None,
+                    command: format!("flockwork logs {}", job.short_id()),
+                });
+            }
+        }
+    }
+    entries
 }
 
 fn of_paused_queue(queue: &QueueStatus) -> AttentionView {

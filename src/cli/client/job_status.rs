@@ -13,6 +13,9 @@ use crate::output::render::{note, printable};
 /// How often `run` reads the state and progress of the job. Nodes forward progress once a second.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Without a spinner, only a warning about the checkpoint can be new, and that takes a minute to appear.
+const CHECKPOINT_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
+
 /// The number of steps of the progress bar.
 const PROGRESS_PARTS: u64 = 1_000;
 
@@ -45,6 +48,14 @@ pub(crate) async fn show_status(
                 spinner.set_message(format!("{id} is pending: {} (more: `flockwork explain {id}`)", explained.reason));
                 shown_reason = Some(explained.reason);
             }
+            continue;
+        }
+        let has_checkpoint_path = job.spec.later().checkpoint.is_some();
+        if has_checkpoint_path {
+            job_warnings::show(&job);
+        }
+        if bar.is_none() && has_checkpoint_path {
+            tokio::time::sleep(CHECKPOINT_POLL_INTERVAL).await;
             continue;
         }
         // A node can still return an attempt that has not started.

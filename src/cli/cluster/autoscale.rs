@@ -16,7 +16,7 @@ use flockwork_views::{AutoscaleView, NodeView};
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use super::nodes::members;
+use super::nodes::{client_for_drain, members};
 use crate::client::Client;
 use crate::local::signals::Interrupts;
 use crate::output::error::{Failure, Kind, Outcome, exit};
@@ -172,7 +172,7 @@ pub(crate) async fn autoscale(session: &Session, args: &AutoscaleArgs) -> Outcom
 }
 
 async fn show(session: &Session, args: &AutoscaleArgs) -> Outcome {
-    let answer = session.client()?.autoscale(args.idle, true).raw().await?;
+    let answer = session.client()?.autoscale(args.idle, true, None).await?;
     let plan = answer.read()?;
     let printer = session.printer;
     match printer.form {
@@ -213,7 +213,7 @@ struct HookProvider<'a> {
 
 impl HookProvider<'_> {
     async fn act(&mut self) -> Result<(), Failure> {
-        let plan = self.client.autoscale(self.idle, true).await?;
+        let plan = self.client.autoscale(self.idle, true, Some(self.rule.min)).await?.read()?;
         let step = self.rule.next_step(Instant::now(), &plan);
         if let ScalingStep::GrowTo(target) = step {
             return self.hook.call(&[target.to_string()], &plan.reason).await.map(drop);
@@ -225,8 +225,7 @@ impl HookProvider<'_> {
         self.forget_stopped(&nodes).await?;
         let is_new = |node: &NodeView| !self.stopped.contains_key(&node.id);
         let Some(node) = next_removal(&plan, &nodes, step == ScalingStep::Shrink, is_new) else { return Ok(()) };
-        let itself = self.session.client_of(std::slice::from_ref(&node.addresses.http))?;
-        if !drain(&itself, node).await? {
+        if !drain(&client_for_drain(self.session, node).await?, node).await? {
             return Ok(());
         }
         // This node no longer counts as soon as it drains, but `plan` may be older.

@@ -330,12 +330,17 @@ pub(crate) async fn forget(session: &Session, args: &ForgetArgs) -> Outcome {
 
 /// Returns the node that `text` names, and a client that reaches it. Older nodes accept `drain` only for themselves.
 async fn find(session: &Session, text: &str) -> Result<(NodeView, Client), Failure> {
+    let node = named(&session.client()?, text).await?;
+    let client = client_for_drain(session, &node).await?;
+    Ok((node, client))
+}
+
+/// Returns a client through which `node` can be drained: the usual one, unless its node is too old to pass that on.
+pub(super) async fn client_for_drain(session: &Session, node: &NodeView) -> Result<Client, Failure> {
     let client = session.client()?;
-    let node = named(&client, text).await?;
     let asked = client.drain_progress(node.id).await;
     let is_refused = !node.path.is_indirect && asked.is_err_and(|failure| failure.kind == Kind::Refused);
-    let client = if is_refused { session.client_of(std::slice::from_ref(&node.addresses.http))? } else { client };
-    Ok((node, client))
+    if is_refused { session.client_of(std::slice::from_ref(&node.addresses.http)) } else { Ok(client) }
 }
 
 /// Returns the node at the first address of `--addr`, and a client of that node only. The client uses this address, which

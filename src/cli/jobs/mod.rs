@@ -53,6 +53,7 @@ use crate::output::job::{exit_code_for_shell, gap_in_resumed_files, shortfall_of
 use crate::output::render::joined;
 use crate::submit::failure_summary::Failures;
 use crate::submit::sigterm::OnSigterm;
+use crate::submit::warnings::{SERVICE_ADVICE, is_service_without_retries};
 
 /// The arguments of commands about one job.
 #[derive(Debug, Clone, Args)]
@@ -180,6 +181,9 @@ fn print_job(session: &Session, job: &JobView, raw: &Value, uses: &[(&str, Strin
     let representative = job.representative_attempt().map(|attempt| attempt.number);
     let result_of = job.result_attempt.filter(|number| Some(*number) != representative);
     let input = job.input().filter(|input| input.parse().ok() != job.number);
+    let is_lost_service = is_service_without_retries(&job.spec) && job.state == JobState::Failed;
+    // The warning of a pending job is its reason.
+    let is_running = job.state == JobState::Running && job.spec.later().checkpoint.is_some();
     let pairs = [
         ("id", job.shown_id()),
         ("tasks", tasks.unwrap_or_default().to_owned()),
@@ -203,9 +207,11 @@ fn print_job(session: &Session, job: &JobView, raw: &Value, uses: &[(&str, Strin
         ("checkpoint", checkpoint.unwrap_or_default()),
         ("result", printable(&result).into_owned()),
         ("result of", result_of.map(|number| format!("attempt {number}")).unwrap_or_default()),
+        ("warning", printable(job.warning.as_deref().filter(|_| is_running).unwrap_or_default()).into_owned()),
         ("warning", gap_in_resumed_files(job).unwrap_or_default().to_owned()),
         ("kept until", time(job.kept_until)),
         ("removed", if job.removed { "its files, logs and checkpoints".to_owned() } else { String::new() }),
+        ("advice", if is_lost_service { SERVICE_ADVICE.to_owned() } else { String::new() }),
         ("try", retry_command(job, &job.short_id()).unwrap_or_default()),
         ("replicas", replicas),
     ];
@@ -418,6 +424,9 @@ pub(crate) async fn with_spinner<T>(message: &'static str, work: impl IntoFuture
 pub(crate) fn suggest_retry(job: &JobView) {
     if let Some(command) = retry_command(job, &job.short_id()) {
         note(&format!("try: {command}"));
+    }
+    if is_service_without_retries(&job.spec) && job.state == JobState::Failed {
+        note(SERVICE_ADVICE);
     }
 }
 

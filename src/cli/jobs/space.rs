@@ -108,7 +108,7 @@ pub(crate) async fn rm(session: &Session, args: &RmArgs) -> Outcome {
             OutputForm::Id => printer.line(&id.to_string())?,
             OutputForm::Table | OutputForm::Wide => {
                 let inputs = (input_bytes > 0)
-                    .then(|| format!("; its {} of inputs go a day after their last upload", size(input_bytes)));
+                    .then(|| format!("; its {} of inputs go too, unless other jobs use them", size(input_bytes)));
                 let shown = if name.contains('.') { name.clone() } else { short_id(id) };
                 printer.message(&format!(
                     "{shown}: removed {} of outputs{}",

@@ -68,7 +68,7 @@ impl ElasticCluster<'_> {
         let addresses: Vec<String> = self.nodes.iter().map(|node| node.announcement.http_addr.clone()).collect();
         // The nodes answer their own user without a token. A token of `flockwork login` may belong to another cluster.
         let client = Client::new(&addresses, None)?.with_guessed_addresses();
-        let plan = client.autoscale(self.idle, self.has_gpus_for_all).await?;
+        let plan = client.autoscale(self.idle, self.has_gpus_for_all, Some(0)).await?.read()?;
         let step = rule.next_step(Instant::now(), &plan);
         if let ScalingStep::GrowTo(target) = step {
             let missing = target.saturating_sub(plan.nodes + plan.joining + ended.len());

@@ -71,7 +71,7 @@ pub(crate) enum PodCommand {
 
 /// The address and the token for reports to the job's node.
 #[derive(Debug)]
-pub(super) struct PodApi {
+pub(crate) struct PodApi {
     url: String,
     token: String,
     /// Created with the first report.
@@ -80,7 +80,7 @@ pub(super) struct PodApi {
 
 impl PodApi {
     /// Reads the environment that the node set for this job.
-    pub(super) fn of_this_job() -> Result<Self, Failure> {
+    pub(crate) fn of_this_job() -> Result<Self, Failure> {
         let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         match (variable("FLOCKWORK_POD_URL"), variable("FLOCKWORK_POD_TOKEN")) {
             (Some(url), Some(token)) => Ok(Self { url, token, client: OnceLock::new() }),
@@ -95,7 +95,7 @@ impl PodApi {
     ///
     /// # Errors
     /// The node does not answer, or refuses the report.
-    pub(super) async fn send(&self, kind: &str, body: Vec<u8>) -> Result<Answer, Failure> {
+    pub(crate) async fn send(&self, kind: &str, body: Vec<u8>) -> Result<Answer, Failure> {
         self.answer_to(self.request(kind)?.timeout(ANSWER_TIMEOUT).body(body)).await
     }
 
@@ -152,7 +152,7 @@ pub(super) struct ChangedTimeLimit {
 /// The used fields of the node's answer.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Answer {
+pub(crate) struct Answer {
     pub(super) time_limit: Option<ChangedTimeLimit>,
     stored: Option<u32>,
     wanted: Option<u32>,

@@ -106,6 +106,10 @@ pub(crate) struct JobOptions {
     /// Keep the files that match this pattern, such as 'plots/*.png'; `flockwork fetch` copies them. May be repeated
     #[arg(long = "out", value_name = "PATTERN")]
     files_out: Vec<String>,
+    /// The file or directory in which the program saves its state. The cluster keeps a copy whenever the program has
+    /// finished writing it, and the next attempt finds it at the same path. The job starts in a directory of its own
+    #[arg(long, value_name = "PATH", conflicts_with = "cwd")]
+    checkpoint: Option<String>,
     /// Do not run a job or task if an equal one has succeeded and is still kept, and take its output, files and result
     #[arg(long)]
     pub(crate) cache: bool,
@@ -305,7 +309,15 @@ impl JobOptions {
         });
         let sources = self.files_from.iter_mut().map(|(name, _)| name);
         let inputs = self.inputs.iter_mut().chain(&mut self.data).map(InputFile::text_mut);
-        single.into_iter().flatten().chain(pairs).chain(check).chain(sources).chain(inputs).chain(&mut self.files_out)
+        single
+            .into_iter()
+            .flatten()
+            .chain(pairs)
+            .chain(check)
+            .chain(sources)
+            .chain(inputs)
+            .chain(&mut self.files_out)
+            .chain(&mut self.checkpoint)
     }
 
     /// Names a file that describes the jobs, such as a table. A change of it must not change the project.
@@ -344,7 +356,8 @@ impl JobOptions {
         tasks: &[Task],
         project: Option<ProjectKind>,
     ) -> Result<(), Failure> {
-        let has_files = !self.inputs.is_empty() || !self.data.is_empty() || project.is_some();
+        let has_files =
+            !self.inputs.is_empty() || !self.data.is_empty() || project.is_some() || self.checkpoint.is_some();
         let scripts = self.hooks.or(&session.hooks).scripts();
         if !has_files && (scripts.is_empty() || !self.own_dir && self.files_from.is_empty()) {
             return Ok(());
@@ -409,7 +422,8 @@ impl JobOptions {
         };
         let env = self.env.iter().cloned().collect();
         let mut context = SubmitContext::read(driver, self.cwd.as_deref(), &env)?;
-        if self.own_dir || !(self.stored.files_in.is_empty() && self.files_from.is_empty()) && self.cwd.is_none() {
+        let has_own_dir = self.own_dir || self.checkpoint.is_some();
+        if has_own_dir || !(self.stored.files_in.is_empty() && self.files_from.is_empty()) && self.cwd.is_none() {
             (context.cwd, context.cwd_optional) = (None, false);
         }
         if self.project || self.sync {
@@ -479,6 +493,7 @@ impl JobOptions {
             later.gpu_memory = self.gpu_mem;
             later.source_groups.clone_from(&self.source_groups);
             later.sync = self.sync;
+            later.checkpoint = self.checkpoint.as_deref().map(flockwork_model::file::plain_path);
         });
         Ok(spec)
     }

@@ -3,7 +3,7 @@
 //! A coordinator of this version refuses them itself. An older one sees no new field, and accepts the array.
 
 use flockwork_model::array::{has_newer_placeholders, has_path_parts};
-use flockwork_model::features::SYNC_LEVEL;
+use flockwork_model::features::{CHECKPOINT_PATH_LEVEL, SYNC_LEVEL};
 use flockwork_model::spec::Spec;
 use flockwork_views::NodeView;
 use serde_json::Value;
@@ -47,13 +47,15 @@ pub(super) async fn check_placeholders(client: &Client, specs: &[Value]) -> Resu
     Ok(())
 }
 
-/// An older node refuses `sync` as an unknown field. Returns a refusal that says what to do.
+/// An older node refuses `sync` and `checkpoint` as unknown fields. Returns a refusal that says what to do.
 pub(super) async fn explain_refusal(client: &Client, spec: &Value, refusal: Failure) -> Failure {
-    if spec["sync"] != true || !matches!(refusal.kind, Kind::Usage | Kind::Refused) {
+    let has_checkpoint = spec["checkpoint"].is_string();
+    if !has_checkpoint && spec["sync"] != true || !matches!(refusal.kind, Kind::Usage | Kind::Refused) {
         return refusal;
     }
+    let (level, option) = if has_checkpoint { (CHECKPOINT_PATH_LEVEL, "--checkpoint") } else { (SYNC_LEVEL, "--sync") };
     let mut nodes = members(client).await.into_iter().flatten();
-    nodes.find(|node| node.is_live() && node.feature_level < SYNC_LEVEL).map_or(refusal, |old| too_old(&old, "--sync"))
+    nodes.find(|node| node.is_live() && node.feature_level < level).map_or(refusal, |old| too_old(&old, option))
 }
 
 fn too_old(node: &NodeView, feature: &str) -> Failure {

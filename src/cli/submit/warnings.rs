@@ -19,6 +19,13 @@ use crate::settings::state::{StateFolder, enclosing_job};
 /// The length of the unit `M` in a duration, in seconds.
 const MONTH_SECONDS: u64 = 2_630_016;
 
+pub(crate) const SERVICE_ADVICE: &str =
+    "one crash ends this service for good. To keep it running, submit it with --retries 1000000 --lost-limit 1000000";
+
+pub(crate) fn is_service_without_retries(spec: &Spec) -> bool {
+    !spec.serve.is_empty() && spec.retries == 0 && !spec.terminal
+}
+
 /// Warns of the values of a spec.
 pub(super) fn of_spec(spec: &Spec) {
     of_memory("memory", spec.memory);
@@ -45,6 +52,9 @@ pub(super) fn of_spec(spec: &Spec) {
         && spec.command.iter().any(|word| word.contains(&format!("{}/", here.display())))
     {
         warn(format!("the job has its copy of {} at another path: use relative paths with --sync", here.display()));
+    }
+    if is_service_without_retries(spec) {
+        warn(SERVICE_ADVICE.to_owned());
     }
     of_paths_above(spec);
     of_bash_redirection(spec);

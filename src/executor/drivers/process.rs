@@ -270,6 +270,7 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         PodDeadlines::new(core.config.stop_grace, &pod.stop, &pod.session, spec).since(pod.activity.begin());
     let mut given_up = std::pin::pin!(wait_for_killed(pod, group, UNKILLABLE_TIMEOUT));
     let mut is_killed = false;
+    let mut sigterm_handlers = None;
     pod.entrance.open(Inside::Process(group));
     let samples = &pod.supervised.samples;
     let mut sampling = std::pin::pin!(samples.keep_sampling(pod, group));
@@ -281,6 +282,9 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
             step = deadlines.next_step() => match step {
                 StopStep::AskToEnd => {
                     pod.supervised.end(&core.gate).await;
+                    if spec.later().checkpoint.is_some() {
+                        sigterm_handlers = Box::pin(processes.count_if_all_handle_sigterm()).await;
+                    }
                     Box::pin(processes.terminate(pod.rank.is_some())).await;
                 }
                 StopStep::Kill => {
@@ -310,6 +314,7 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
             }
         }
     }
+    pod.checkpoint_path.handle_exit();
     pod.supervised.end(&core.gate).await;
     // In a sequence, a success can be much older than the node's signal.
     let is_old = |exit: Exit| spawned.is_idle_worker || spawned.has_exited && exit == Exit::Code(0);
@@ -381,6 +386,9 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         let killed = killing.await.unwrap_or_default();
         let given_up = tokio::time::timeout(KILLED_OUTPUT_TIMEOUT, &mut outputs).await.is_err();
         debug!(job = %start.key.job, killed, given_up, "a pod's output was held open after its end");
+    }
+    if let Some(processes) = sigterm_handlers {
+        pod.checkpoint_path.handle_end_after_sigterm(processes, exit);
     }
     let is_killed = exit == Exit::Signal(Signal::KILL.as_raw());
     if spec.on_partition == OnPartition::Pause

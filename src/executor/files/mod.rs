@@ -6,6 +6,7 @@
 mod access;
 pub(super) mod accounting;
 mod changes;
+pub(super) mod checkpoint_path;
 mod data_trees;
 pub(super) mod download;
 pub(super) mod input_paths;
@@ -85,6 +86,13 @@ pub trait FileStore: Debug + Send + Sync {
 
     /// Stores a file.
     fn store(&self, content: FileReader) -> BoxFuture<'_, Result<FileRef, RequestError>>;
+
+    /// Stores a new version of a file, except for the pieces that the `earlier` one has. The caller must
+    /// [`hold`](Self::hold) the result.
+    #[doc(hidden)]
+    fn store_changes(&self, content: FileReader, _earlier: FileRef) -> BoxFuture<'_, Result<FileRef, RequestError>> {
+        self.store(content)
+    }
 
     /// Stores a directory of stored files.
     fn store_directory(&self, files: BTreeMap<String, FileRef>) -> BoxFuture<'_, Result<FileRef, RequestError>>;
@@ -216,6 +224,9 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
     if fetched.is_ok() && spec.has_input_files() {
         pod.outputs.note_inputs(work_dir.own(), spec).await;
     }
+    // This follows the notes on the inputs, so that the restored files count as the job's own.
+    let restores = fetched.is_ok() && start.stored_checkpoint.is_some() && pod.facts.lost_checkpoint.get().is_none();
+    let fetched = if restores { checkpoint_path::restore(pod, &work_dir).await } else { fetched };
     *pod.fetching_ms.lock().get_or_insert(0) += begun.elapsed().as_millis() as u64;
     if let Err(end) = fetched {
         pod.keep_work_dir(work_dir);

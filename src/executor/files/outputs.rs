@@ -34,7 +34,7 @@ use flockwork_model::blob::MAX_RESULT_BYTES;
 use flockwork_model::file::{DELETED_FILE, FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, listed, output_file};
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::Spec;
-use flockwork_model::stored::{Contents, Packing, Purpose, Save};
+use flockwork_model::stored::{Contents, Packing, Purpose, Save, SaveKind};
 use flockwork_model::time::Timestamp;
 use flockwork_model::tunnel::StoredFiles;
 use flockwork_model::wire::Stream;
@@ -197,7 +197,14 @@ impl Collected {
         purpose: Purpose,
     ) -> Result<Self, NotStored> {
         let mut all: Option<Self> = None;
-        for (dir, found) in search(pod).await? {
+        for (dir, mut found) in search(pod).await? {
+            // The checkpoint itself has this path.
+            if let (Some(path), Purpose::Save(Save { series: (_, SaveKind::Files), .. })) =
+                (&pod.spec().later().checkpoint, purpose)
+                && occasion == Occasion::WhileRunning
+            {
+                found.retain(|name| !Path::new(name).starts_with(path));
+            }
             let mut part = Self::of_dir(store, pod, &dir, found, occasion, purpose).await?;
             if let Some(earlier) = all {
                 part.contents.overlay(&earlier.contents);
@@ -492,7 +499,7 @@ fn has_changed() -> io::Error {
     io::Error::other("it changed while it was read")
 }
 
-fn time_until_settled(file: &Metadata) -> Duration {
+pub(super) fn time_until_settled(file: &Metadata) -> Duration {
     let changed_at = Timestamp((file.ctime() * 1_000 + file.ctime_nsec() / 1_000_000).max(0).cast_unsigned());
     (changed_at + if file.ctime_nsec() == 0 { COARSE_STAMP_TICK } else { STAMP_TICK }).since(clock::wall())
 }

@@ -96,6 +96,11 @@ impl Outputs {
         listed(self.left_out.iter().cloned(), self.left_out.len()).map(|paths| format!("{option}did not keep {paths}"))
     }
 
+    /// Describes an entry that cannot be kept, if there is any.
+    pub(super) fn first_loss(&self) -> Option<&String> {
+        self.left_out.first().or(self.bad_name.as_ref())
+    }
+
     /// The paths of the files, links and directories.
     pub(super) fn paths(&self) -> impl Iterator<Item = &String> {
         let named = self.files.iter().map(|(path, _)| path).chain(self.links.iter().map(|(path, _)| path));

@@ -112,6 +112,8 @@ impl CarriedPod {
             rank: _,
             checkpoints: _,
             is_recovered: _,
+            // The next start of the node saves the path anew.
+            checkpoint_path: _,
         } = pod;
         let PodFacts {
             memory_kills,

@@ -124,7 +124,7 @@ pub(super) fn spawn(
     let mut mounts = None;
     if let Some(account) = &account {
         pod.sandbox.set_user(account.rights.clone());
-        if spec.has_input_files() {
+        if spec.has_input_files() || spec.later().checkpoint.is_some() {
             // The owner of shared data could change it for all jobs.
             owned.extend(paths_below(&own).into_iter().filter(|path| spec.data.is_empty() || !is_shared(path)));
         }
@@ -564,7 +564,7 @@ pub(super) fn job_variables(
     let traceparent = (!start.submission.spec.env.contains_key("TRACEPARENT")).then(|| {
         let trace = task.map_or(start.key.job, |task| task.array);
         let span = Span::of_attempt(trace, task.map(|task| task.number), start.number, core.node_name());
-        ("TRACEPARENT", span.to_string().into())
+        ("TRACEPARENT", span.in_flow(start.submission.flow).to_string().into())
     });
     let exchange = places.result.parent();
     let of_rank = start.rank.as_ref().zip(exchange).map(|(rank, exchange)| ranks::variables::fixed(rank, exchange));

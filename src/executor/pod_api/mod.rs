@@ -276,6 +276,8 @@ impl PodApi {
             rank: OnceLock::new(),
             entered_other_rank: OnceLock::new(),
             checkpoint_hook: OnceLock::new(),
+            has_checkpoint_path: OnceLock::new(),
+            has_own_reports: OnceLock::new(),
             saves: saves::Saves::default(),
             stopping: CancellationToken::new(),
             grace_use: Mutex::default(),
@@ -329,6 +331,10 @@ pub(crate) struct PodSession {
     pub(crate) entered_other_rank: OnceLock<()>,
     /// Set before the start, if the job has `files_out`.
     pub(crate) checkpoint_hook: OnceLock<CheckpointHook>,
+    /// Set before the start, if the node saves the checkpoints of the pod.
+    pub(crate) has_checkpoint_path: OnceLock<()>,
+    /// Set by the first request of the pod.
+    has_own_reports: OnceLock<()>,
     pub(crate) saves: saves::Saves,
     /// Cancelled when the grace period of the pod begins.
     pub(crate) stopping: CancellationToken,
@@ -414,6 +420,14 @@ impl PodSession {
     /// Handles a heartbeat.
     pub(crate) fn heartbeat(&self) -> Result<(), ReportError> {
         self.record_activity().map(drop)
+    }
+
+    /// Counts a passed check of the pod's services as a heartbeat, unless the pod sends reports itself.
+    pub(crate) fn handle_passed_check(&self) {
+        if self.has_own_reports.get().is_none() {
+            // A pod that has ended needs no heartbeat.
+            let _ = self.heartbeat();
+        }
     }
 
     /// Handles the request to end this attempt and to begin the job again.
@@ -789,6 +803,12 @@ async fn handle_request(shared: &Shared, request: Request) -> Result<Response, E
     }
     let session = session_of(shared, &request)?;
     let kind = kind_of(&request)?;
+    session.has_own_reports.get_or_init(|| ());
+    let is_checkpoint = matches!(kind, Kind::Checkpoint | Kind::CheckpointFile | Kind::CheckpointDirectory);
+    if is_checkpoint && session.has_checkpoint_path.get().is_some() {
+        let message = "this job has --checkpoint, so its node saves that path: write the state there instead";
+        return Err(ErrorResponse::invalid("kind", message));
+    }
     match kind {
         Kind::Heartbeat | Kind::Progress | Kind::Requeue => {
             execute(&session, kind, read_body(&session, kind, request).await?).await

@@ -166,6 +166,22 @@ impl PodSession {
         self.save_stored(StoredCheckpoint { content, is_directory: true }).await
     }
 
+    /// Saves the checkpoint whose files `store` writes. The error is for people.
+    pub(crate) async fn save_for_pod<F>(&self, store: impl FnOnce(Arc<dyn FileStore>) -> F) -> Result<(), String>
+    where
+        F: Future<Output = Result<StoredCheckpoint, RequestError>>,
+    {
+        let saving = async {
+            let save = self.saves.open(self.key);
+            let files = self.shared.uploads.store(save.purpose())?;
+            let stored = store(Arc::clone(&files)).await.inspect_err(|_| save.abandon_unless(|| false))?;
+            self.check_copies(&*files);
+            self.save_stored(stored).await
+        };
+        let saved = self.revoked.run_until_cancelled(saving).await.unwrap_or_else(|| Err(ReportError::Stale.into()));
+        saved.map(drop).map_err(|error| error.message)
+    }
+
     async fn save_stored(&self, stored: StoredCheckpoint) -> Result<Receipt, ErrorResponse> {
         let report = |answer, serial| PodReport::StoredCheckpoint { answer, serial, at: clock::wall(), stored };
         // A directory may name files of the checkpoint before it.

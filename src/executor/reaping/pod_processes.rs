@@ -50,6 +50,18 @@ impl PodProcesses {
         signal_all(others, SIGNALS).await;
     }
 
+    /// Returns the number of processes, unless SIGTERM would end one of them at once.
+    pub(crate) async fn count_if_all_handle_sigterm(&mut self) -> Option<usize> {
+        let handles_sigterm = |process: &Process| {
+            let status = flockwork_io::procfs::read(process.id, "status").unwrap_or_default();
+            let masks = status.lines().filter_map(|line| line.strip_prefix("SigCgt:").or(line.strip_prefix("SigIgn:")));
+            let handled = masks.flat_map(|mask| u64::from_str_radix(mask.trim(), 16)).fold(0, |all, mask| all | mask);
+            handled >> (Signal::TERM.as_raw() - 1) & 1 == 1
+        };
+        let all = self.find().await;
+        (!all.is_empty() && all.iter().all(handles_sigterm)).then_some(all.len())
+    }
+
     /// Kills all processes, and returns their names.
     pub(crate) async fn kill(&mut self) -> Vec<String> {
         signal_all(self.find().await, &[Signal::KILL]).await

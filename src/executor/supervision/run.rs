@@ -59,6 +59,14 @@ pub(crate) async fn run_pod(
                 None => running.await,
             }
         };
+        let running = async {
+            match &spec.later().checkpoint {
+                Some(path) => {
+                    Box::pin(files::checkpoint_path::save_beside(&core, &pod, key, path, Box::pin(running))).await
+                }
+                None => running.await,
+            }
+        };
         let report = |report: PodReport| {
             pod.session.report_start();
             core.registry.report(PodEvent::Reported { key, report });

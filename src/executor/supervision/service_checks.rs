@@ -56,6 +56,10 @@ pub(crate) async fn keep_checking(
         });
         let instances = join_all(checks).await;
         let are_healthy = instances.iter().all(|instance| instance.is_healthy);
+        // A hung program still has its port open, so only an answer over HTTP shows that it works.
+        if are_healthy && services.iter().any(|service| service.check != Check::Tcp) {
+            pod.session.handle_passed_check();
+        }
         interval = if are_healthy { CHECK_INTERVAL } else { CHECK_INTERVAL.min(interval * 5 / 4) };
         if instances != reported {
             report(PodReport::Services(instances.clone()));

@@ -36,7 +36,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(4);
 /// The state that all pods share while they store their files.
 #[derive(Debug, Default)]
 pub(crate) struct Storing {
-    first_tries: TaskTracker,
+    pub(crate) first_tries: TaskTracker,
     /// Cancelled when the node begins to leave. No pod gives up then, because the next start tries again.
     pub(super) leaving: CancellationToken,
     /// Cancelled when the node can store nothing any more.

@@ -18,6 +18,7 @@ pub mod priority;
 pub mod private;
 pub mod process_handle;
 pub mod procfs;
+pub mod read_lease;
 pub mod routes;
 pub mod socket_user;
 pub mod written;

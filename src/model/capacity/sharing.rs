@@ -220,6 +220,9 @@ pub struct Sharing {
     /// Whether an autoscaler asks this node how many nodes the jobs need.
     #[serde(skip_serializing_if = "is_default")]
     pub has_autoscaler: bool,
+    /// The number of nodes that this autoscaler keeps.
+    #[serde(skip_serializing_if = "is_default")]
+    pub min_nodes: u32,
     /// The disk of the data directory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk: Option<Disk>,

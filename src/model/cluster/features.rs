@@ -36,6 +36,10 @@ pub const CWD_CHECK_LEVEL: u16 = 6;
 #[doc(hidden)]
 pub const SYNC_LEVEL: u16 = 6;
 
+/// The lowest feature level of nodes that save the path in the field `checkpoint` of a spec.
+#[doc(hidden)]
+pub const CHECKPOINT_PATH_LEVEL: u16 = 7;
+
 /// The lowest feature level of nodes that know the field `avoided_nodes` of a spec.
 #[doc(hidden)]
 pub const AVOIDED_NODES_LEVEL: u16 = 7;

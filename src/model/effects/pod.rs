@@ -98,6 +98,8 @@ pub enum PodEvent {
     MachineOutOfMemory { key: AttemptKey, shortage: Shortage },
     /// The processes have ended, and their files cannot be stored yet. The reason is for people.
     StoringDelayed { key: AttemptKey, reason: String },
+    /// The path of the spec's `checkpoint` has not been saved for a while. `None` means that it is saved again.
+    CheckpointUnsaved { key: AttemptKey, reason: Option<String> },
     /// The executor no longer tries to store the files, and keeps their directory.
     StoringGivenUp { key: AttemptKey },
     /// The executor stores the files of a pod from before its restart, and will report the end of that pod. If the pod

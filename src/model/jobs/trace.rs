@@ -10,7 +10,7 @@ use crate::id::ObjectId;
 /// A place in a trace, as the standard *W3C Trace Context* defines it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
-    /// The id of the trace: that of the job, or of the array to which a task belongs.
+    /// The id of the trace: that of the job, or of the array or flow to which it belongs.
     pub trace: ObjectId,
     /// The id of the span.
     pub id: u64,
@@ -26,6 +26,13 @@ impl Span {
     /// The span of one attempt, on the node with this name.
     pub fn of_attempt(trace: ObjectId, task: Option<u32>, number: u32, node_name: &str) -> Self {
         Self::new(trace, task, number, node_name)
+    }
+
+    /// The same span within the trace of a flow, if its job belongs to one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_flow(self, flow: Option<ObjectId>) -> Self {
+        Self { trace: flow.unwrap_or(self.trace), ..self }
     }
 
     fn new(trace: ObjectId, task: Option<u32>, attempt: u32, node_name: &str) -> Self {

@@ -17,7 +17,8 @@ pub struct Census {
     slots: Slots,
     /// Ordered by their loads.
     with_free_slot: BTreeSet<(Share, NodeId)>,
-    with_autoscaler: BTreeSet<NodeId>,
+    /// The members that an autoscaler asks, each with the number of nodes that it keeps.
+    with_autoscaler: BTreeMap<NodeId, u32>,
     with_backlog: BTreeSet<NodeId>,
     /// The most slots, CPUs and memory that any member has.
     largest: Amounts,
@@ -57,18 +58,16 @@ impl Census {
         if slots.used < slots.all {
             self.with_free_slot.insert((share, node));
         }
-        let has_autoscaler = load.sharing.as_ref().is_some_and(|sharing| sharing.has_autoscaler);
         self.slots =
             Slots { used: self.slots.used - before.used + slots.used, all: self.slots.all - before.all + slots.all };
-        for (nodes, belongs) in [
-            (&mut self.with_autoscaler, member.is_live() && has_autoscaler),
-            (&mut self.with_backlog, member.is_live() && load.backlog > 0),
-        ] {
-            if belongs {
-                nodes.insert(node)
-            } else {
-                nodes.remove(&node)
-            };
+        match load.sharing.as_ref().filter(|sharing| member.is_live() && sharing.has_autoscaler) {
+            Some(sharing) => self.with_autoscaler.insert(node, sharing.min_nodes),
+            None => self.with_autoscaler.remove(&node),
+        };
+        if member.is_live() && load.backlog > 0 {
+            self.with_backlog.insert(node);
+        } else {
+            self.with_backlog.remove(&node);
         }
     }
 
@@ -95,9 +94,9 @@ impl Census {
         NodeLoad { capacity: self.largest, reserved: need, ..NodeLoad::default() }.for_job(need)
     }
 
-    /// Whether an autoscaler watches the cluster.
-    pub(crate) fn is_autoscaled(&self) -> bool {
-        !self.with_autoscaler.is_empty()
+    /// The number of nodes that stay, if an autoscaler watches the cluster.
+    pub(crate) fn autoscaled_min_nodes(&self) -> Option<u32> {
+        self.with_autoscaler.values().copied().max()
     }
 
     /// The live members on which jobs wait.

@@ -28,6 +28,7 @@ use flockwork_model::time::Moment;
 
 use crate::absences::Absences;
 use crate::old_copies::HoldBack;
+use crate::placement::restarts::failures_in_a_row;
 
 /// The reason for which an executor ends an exclusive job on the small side of a network partition.
 pub(crate) const NO_MAJORITY: &str = "a majority of the members was out of reach";
@@ -208,7 +209,7 @@ pub fn due_at(record: &Job, context: &OwnerContext<'_>) -> Moment {
     let spec = record.spec();
     let start = context.known_since + spec.delay.unwrap_or_default();
     let pause = match last_attempt(record, |_| true).map(|attempt| attempt.outcome.phase) {
-        Some(Phase::Failed) => jittered(spec.backoff.wait_after(record.failures()), record),
+        Some(Phase::Failed) => jittered(spec.backoff.wait_after(failures_in_a_row(record)), record),
         Some(Phase::Returned) => pause_after_returns(record),
         Some(Phase::Claimed | Phase::Running | Phase::Lost | Phase::Stopped | Phase::Succeeded) | None => {
             Duration::ZERO

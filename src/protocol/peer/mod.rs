@@ -291,9 +291,9 @@ impl Peer {
         self.base.dispatch(self.runner.pods(), now, |dispatcher, cx| dispatcher.handle_measurement(cx, others, pods));
     }
 
-    /// Notes that a client has asked how many nodes the jobs need.
-    pub fn handle_scaling_request(&mut self, now: Now) {
-        self.base.dispatcher.handle_scaling_request(now.moment);
+    /// Notes that a client has asked how many nodes the jobs need. It keeps at least `min_nodes`.
+    pub fn handle_scaling_request(&mut self, now: Now, min_nodes: u32) {
+        self.base.dispatcher.handle_scaling_request(now.moment, min_nodes);
     }
 
     /// Changes the name of this node, and tells the other members at once.

@@ -14,6 +14,7 @@ mod own_use;
 pub mod preemption;
 mod rented;
 pub mod reservations;
+pub(crate) mod restarts;
 pub mod scheduler;
 pub mod shares;
 mod short_jobs;

@@ -80,6 +80,14 @@ impl Reservations {
         Some(chosen)
     }
 
+    /// Reserves the capacity that a job has just released for its next attempt, which is due at `due`.
+    pub(super) fn keep(&mut self, due: Moment, job: ObjectId, capacity: Resources) {
+        if !self.is_reserved(job) && self.idle().fits(&capacity) {
+            self.used = self.used.plus(&capacity);
+            self.reserved.insert(job, (capacity, due + RESERVATION_TIMEOUT));
+        }
+    }
+
     pub fn is_reserved(&self, job: ObjectId) -> bool {
         self.reserved.contains_key(&job)
     }

@@ -1,5 +1,6 @@
 //! Tests stored files: the inputs of jobs, and what jobs leave.
 
+mod checkpoint_path;
 mod checkpoints;
 mod cleanup;
 mod compression;

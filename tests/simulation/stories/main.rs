@@ -18,6 +18,7 @@ mod jobs;
 mod lasting_faults;
 mod ledger;
 mod locality;
+mod long_work;
 mod members;
 mod on_partition;
 mod outages;

@@ -232,7 +232,7 @@ fn trickle_of_jobs_leaves_rented_nodes_idle() {
         for second in 0..40 {
             if has_autoscaler {
                 let now = world.local_now(0);
-                world.call(0, |peer| peer.handle_scaling_request(now));
+                world.call(0, |peer| peer.handle_scaling_request(now, 0));
             }
             if second == 10 {
                 world.submit(0, array(100, Some(4), work(1_500, 0)));
@@ -245,6 +245,18 @@ fn trickle_of_jobs_leaves_rented_nodes_idle() {
         world.submit(0, array(40, None, work(HOUR_MS, 0)));
         assert_eq!(running(&mut world), [8; 5], "they still take what the others cannot");
     }
+}
+
+#[test]
+fn nodes_that_an_autoscaler_keeps_share_the_work() {
+    let mut world = cluster_of(options(1, 3));
+    for _ in 0..10 {
+        let now = world.local_now(0);
+        world.call(0, |peer| peer.handle_scaling_request(now, 3));
+        world.run_for(SECOND);
+    }
+    world.submit(0, array(6, None, work(HOUR_MS, 0)));
+    assert_eq!(running(&mut world), [2; 3]);
 }
 
 #[test]

@@ -11,8 +11,9 @@ use flockwork_views::{
 use serde_json::{Value, json};
 
 use crate::client::RetrySafety::{Freely, OnlyIfUnsent};
-use crate::client::call::Call;
+use crate::client::call::{Call, RawAnswer};
 use crate::client::{Client, Request};
+use crate::output::error::Failure;
 
 impl Client {
     pub(crate) fn nodes(&self) -> Call<'_, NodesView> {
@@ -45,9 +46,22 @@ impl Client {
     }
 
     /// A node counts as removable after it has been `idle` for so long.
-    pub(crate) fn autoscale(&self, idle: Duration, new_nodes_have_gpus: bool) -> Call<'_, AutoscaleView> {
+    /// `min_nodes` is the number of nodes that the caller keeps, or `None` if it only looks.
+    pub(crate) async fn autoscale(
+        &self,
+        idle: Duration,
+        new_nodes_have_gpus: bool,
+        min_nodes: Option<usize>,
+    ) -> Result<RawAnswer<AutoscaleView>, Failure> {
         let request = Request::get("/v1/autoscale").query("idle", humantime::format_duration(idle));
-        self.call(request.flag("without_gpus", !new_nodes_have_gpus))
+        let request = request.flag("without_gpus", !new_nodes_have_gpus);
+        match self.call(request.clone().optional("min", min_nodes).flag("preview", min_nodes.is_none())).raw().await {
+            // Nodes up to 0.7.0 know neither parameter.
+            Err(refusal) if matches!(refusal.field.as_deref(), Some("min" | "preview")) => {
+                self.call(request).raw().await
+            }
+            answer => answer,
+        }
     }
 
     pub(crate) fn summary(&self) -> Call<'_, SummaryView> {

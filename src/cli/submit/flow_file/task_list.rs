@@ -11,7 +11,7 @@ use crate::submit::lines::{array_of, numbered, read_rows};
 use crate::submit::warnings::warn;
 
 /// The fields of a step in which a placeholder is replaced.
-const TEMPLATE_FIELDS: [&str; 13] = [
+const TEMPLATE_FIELDS: [&str; 14] = [
     "run",
     "command",
     "name",
@@ -25,6 +25,7 @@ const TEMPLATE_FIELDS: [&str; 13] = [
     "files_in",
     "data",
     "files_out",
+    "checkpoint",
 ];
 
 /// Replaces `table` or `arg_file` by `array`, and returns the path of that file.

@@ -170,6 +170,7 @@ classify! {
     user               0      YES      YES      YES      YES      YES      NO       YES;
     [later]
     avoided_nodes      0      NO       NO       NO       YES      YES      YES      YES;
+    checkpoint         7      YES      YES      NO       YES      NO       NO       NO;
     gpu_memory         3      YES      YES      NO       YES      YES      YES      YES;
     hook_scripts       4      NO       NO       NO       YES      YES      NO       YES;
     renews_cache       4      NO       NO       NO       YES      YES      YES      YES;

@@ -23,6 +23,28 @@ const MAX_FILES: usize = 1_000;
 const MAX_STOP_GRACE: Duration = Duration::from_secs(3_600);
 
 impl Spec {
+    fn validate_checkpoint(&self, path: &str) -> Result<(), InvalidField> {
+        let wrong = |message: &str| Err(InvalidField::new("checkpoint", message));
+        if path == TOP {
+            return wrong("must name a file or a directory within the working directory, and not all of it");
+        }
+        check_path("checkpoint", path)?;
+        if self.cwd.is_some() {
+            return wrong("must be absent with cwd: the path lies in a directory that belongs to the job alone");
+        }
+        if self.driver == Driver::Handler {
+            return wrong("must be absent with \"driver\": \"handler\", which sends its checkpoints itself");
+        }
+        if self.array.as_ref().is_some_and(|array| array.tasks_per_job.is_some()) {
+            return wrong("must be absent with tasks_per_job, whose checkpoint counts the finished tasks");
+        }
+        let (path, data) = (std::path::Path::new(path), self.data.iter().map(std::path::Path::new));
+        if data.into_iter().any(|data| path.starts_with(data) || data.starts_with(path)) {
+            return wrong("must not overlap with data, which is read-only");
+        }
+        Ok(())
+    }
+
     /// Checks everything that can be checked without knowing the cluster.
     ///
     /// # Errors
@@ -270,6 +292,9 @@ impl Spec {
         }
         if self.has_input_files() && self.cwd.is_some() {
             return wrong("files_in", "must be absent with cwd: the job finds its files in a directory of its own");
+        }
+        if let Some(path) = &self.later().checkpoint {
+            self.validate_checkpoint(path)?;
         }
         if self.later().sync && self.schedule.is_some() {
             return wrong("sync", "must be absent in a schedule, because each run would get today's files");

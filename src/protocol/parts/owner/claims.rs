@@ -128,6 +128,8 @@ pub(super) fn write_claim(
         });
     let shares_cpus = base.cluster.may_write_later_fields()
         && base.dispatcher.should_share_cpus(&base.placement_context(pods, now), record);
+    let array = record.submission.task_of.filter(|_| base.cluster.may_write_later_fields());
+    let flow = array.and_then(|task| base.replica.records().get(task.array)?.record().submission.flow);
     base.dispatch(pods, now, |dispatcher, cx| dispatcher.handle_claim(cx, record, executor.node));
     base.counters.claimed += 1;
     let is_cut_off =
@@ -139,6 +141,9 @@ pub(super) fn write_claim(
         }
         if shares_cpus {
             record.update_attempt(dot, dot, |later| later.shares_cpus = true);
+        }
+        if flow.is_some() {
+            record.update_attempt(dot, dot, |later| later.flow = flow);
         }
         if is_cut_off {
             record.note_cut_off(dot, dot);

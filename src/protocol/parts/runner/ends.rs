@@ -130,6 +130,7 @@ impl Runner {
         if pod.is_some_and(|pod| !pod.services.is_empty()) {
             base.cluster.gossip_at_once();
         }
+        let capacity = base.dispatcher.reservations().capacity_of(key.claim).cloned();
         base.dispatcher.release_capacity(key.claim);
         if base.cluster.has_bug(Bug::IgnoreLateReports)
             && base.replica.records().get(key.job).is_some_and(|held| held.record().is_superseded(key.claim))
@@ -142,6 +143,10 @@ impl Runner {
                 self.report_lost_in_restart(base, now, key, left);
             }
             None => self.handle_end(base, now, key, ending, left),
+        }
+        let is_service = capacity.as_ref().is_some_and(|capacity| !capacity.ports.is_empty());
+        if is_service && let Some((held, capacity)) = base.replica.records().get(key.job).zip(capacity) {
+            base.dispatcher.keep_place(now.moment, base.cluster.id(), &held.record(), capacity);
         }
         self.note_end_of_task(base, now, key);
         base.agenda.reconsider(key.job);

@@ -1,5 +1,6 @@
 //! `Runner` starts, stops and reports the attempts of which this node is the executor.
 
+mod checkpoint_notes;
 mod early_claims;
 mod ends;
 mod kept_work;
@@ -63,6 +64,7 @@ impl Runner {
                     let continues = self.pods.get(key.claim).and_then(|pod| pod.continues);
                     let continues = continues.filter(|_| base.cluster.may_write_later_fields());
                     base.replica.write(&base.cluster, now, key.job, |record, dot| {
+                        let remark = ends::with_remark(&remark, &checkpoint_notes::advice(record, key.claim));
                         record.start_with_note(dot, key.claim, at, remark);
                         if continues.is_some() && record.spec().keeps_files() {
                             record.update_attempt(dot, key.claim, |later| later.continues = continues);
@@ -84,6 +86,7 @@ impl Runner {
                 }
             }
             PodEvent::StoringDelayed { key, reason } => self.announce_stop(base, now, key, &reason),
+            PodEvent::CheckpointUnsaved { key, reason } => checkpoint_notes::note_unsaved(base, now, key, reason),
             PodEvent::StoringGivenUp { key } => note_unstored_files(base, now, key),
             PodEvent::FewCopies { key } => note_few_copies(base, now, key),
             PodEvent::Saved { key, save } => announce_save(base, key, save),

@@ -196,6 +196,10 @@ impl Runner {
                 add_kill(record, key.claim, &mut outcome, kill, is_forgiven);
             }
             note_earlier_kills(record, &mut outcome);
+            if outcome.phase == Phase::Succeeded {
+                outcome.reason =
+                    super::ends::with_remark(&outcome.reason, &super::checkpoint_notes::advice(record, key.claim));
+            }
             if cause.is_some() {
                 record.update_attempt(dot, key.claim, |later| later.cause = cause);
             }

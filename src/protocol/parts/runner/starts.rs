@@ -219,6 +219,9 @@ impl Runner {
             let threads = base.dispatcher.threads_for(&base.placement_context(&self.pods, now), record);
             Arc::make_mut(&mut submission).update_later(|later| later.threads = Some(threads));
         }
+        if let Some(flow) = attempt.later().flow {
+            Arc::make_mut(&mut submission).flow = Some(flow);
+        }
         let start = PodStart {
             key,
             number: attempt.claim.number,

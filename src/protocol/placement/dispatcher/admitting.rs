@@ -26,7 +26,7 @@ use flockwork_model::gpu::WithheldGpus;
 
 use super::holding::is_older;
 use super::pulling::{Fit, suits};
-use crate::placement::order;
+use crate::placement::{order, restarts};
 
 /// A job that needs no hold gets a bid when it has been first for this long, in a small cluster. Its user then learns its latest
 /// start. With a lower value, all nodes would gossip for each task of an array.
@@ -75,7 +75,8 @@ impl Dispatcher {
         ticket: Option<&Ticket>,
     ) -> bool {
         self.update_forecast(cx);
-        let competes = !self.has_place(job) && self.room(cx, Some(job), ticket).fits(need);
+        let has_right = self.has_place(job) || self.reservations.is_reserved(job);
+        let competes = !has_right && self.room(cx, Some(job), ticket).fits(need);
         if competes && ticket.is_some_and(|ticket| self.knows_better_job(cx, from, ticket, Fit::Now)) {
             (self.has_yielded, self.scheduler.is_due) = (true, true);
             return false;
@@ -127,6 +128,15 @@ impl Dispatcher {
 
     pub(crate) fn release_capacity(&mut self, claim: Dot) {
         self.scheduler.is_due |= self.reservations.release(claim);
+    }
+
+    /// Keeps the released `capacity` of a service that has crashed, if it will [start again](restarts) on this node.
+    pub(crate) fn keep_place(&mut self, now: Moment, me: NodeId, record: &Job, capacity: Resources) {
+        if let Some((node, backoff)) = restarts::place_of(record)
+            && node == me
+        {
+            self.reservations.keep(now + backoff, record.id, capacity);
+        }
     }
 
     /// Handles the start of a pod.

@@ -338,7 +338,8 @@ impl Dispatcher {
 fn rate(cx: &Context<'_>, node: NodeId, load: NodeLoad, need: Amounts) -> Candidate {
     let mut candidate = Candidate::new(node, load, need);
     let Some(member) = cx.view.get(&node) else { return candidate };
-    let is_spared = node != cx.me.node && (member.state != MemberState::Alive || is_rented(&member.info, cx.census));
+    let is_spared =
+        node != cx.me.node && (member.state != MemberState::Alive || is_rented(&member.info, cx.view, cx.census));
     let is_full = |member: &Member| Disk::of(member).is_some_and(Disk::is_nearly_full);
     // Nodes on one machine share their disk, which then says nothing about the choice.
     if is_spared || is_full(member) && cx.view.values().any(|other| other.takes_work() && !is_full(other)) {

@@ -132,7 +132,7 @@ impl Dispatcher {
         };
         let role = if candidate.node == cx.me.node { "its owner " } else { "" };
         let mut text = format!("{subject} went to {role}{}, {why}", name(candidate.node));
-        let is_spared = |member: &Member| member.info.node != cx.me.node && is_rented(&member.info, cx.census);
+        let is_spared = |member: &Member| member.info.node != cx.me.node && is_rented(&member.info, cx.view, cx.census);
         if matches!(reason, Reason::Load { .. }) && load > Share::ZERO && cx.view.values().any(is_spared) {
             text.push_str("; nodes that are removed when idle count as full");
         }

@@ -55,6 +55,7 @@ use crate::placement::own_use::OwnUse;
 use crate::placement::preemption::PreemptionRequests;
 use crate::placement::rented::ScalingRequests;
 use crate::placement::reservations::Reservations;
+use crate::placement::restarts::Restarts;
 use crate::placement::scheduler::Scheduler;
 use crate::placement::shares::Shares;
 use crate::placement::short_jobs::ShortJobs;
@@ -130,6 +131,7 @@ pub(crate) struct Dispatcher {
     /// When a pod of this node last ended.
     last_end: Moment,
     scaling_requests: ScalingRequests,
+    restarts: Restarts,
     gpu_failures: Streak,
     holds: Holds,
     bid: Option<Bid>,
@@ -172,6 +174,7 @@ impl Dispatcher {
             memory_gates: MemoryGates::default(),
             last_end: now.moment,
             scaling_requests: ScalingRequests::default(),
+            restarts: Restarts::default(),
             gpu_failures: Streak::default(),
             holds: Holds::default(),
             bid: None,
@@ -297,6 +300,7 @@ impl Dispatcher {
         self.update_forecast(cx);
         self.announce_fit(cx);
         self.offer_hooks(cx);
+        self.offer_restarts(cx);
         self.offer_holders(cx);
         let may_run_here = self.fill_in_order(cx);
         self.offer_in_order(cx, may_run_here);

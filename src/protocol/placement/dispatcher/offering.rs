@@ -7,6 +7,7 @@ use crate::early_claims::group_of;
 use flockwork_model::bid::Bid;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::Job;
+use flockwork_model::member::MemberState;
 use flockwork_model::queue::Queue;
 use flockwork_model::resources::Resources;
 use flockwork_model::sharing::Ticket;
@@ -21,11 +22,13 @@ use crate::placement::scheduler::Answer;
 impl Dispatcher {
     /// See [`Scheduler::enqueue`](crate::placement::scheduler::Scheduler::enqueue).
     pub(crate) fn enqueue(&mut self, record: &Job, waiting_since: Timestamp, due_since: Moment) {
+        self.restarts.handle_due(record);
         self.scheduler.enqueue(record, waiting_since, due_since);
     }
 
     /// Removes a job that no longer waits, and frees the capacity that nodes have for it.
     pub(crate) fn remove(&mut self, cx: &Context<'_>, job: ObjectId) {
+        self.restarts.remove(job);
         for node in self.scheduler.remove(job) {
             self.send(cx, node, Message::CancelOffer { job });
         }
@@ -35,6 +38,7 @@ impl Dispatcher {
     /// Removes a job that this node no longer owns. Its leases stay, so that the next owner can renew them.
     pub(crate) fn forget(&mut self, me: NodeId, job: ObjectId) {
         self.hold_requests.remove(&job);
+        self.restarts.remove(job);
         self.forget_producer(job);
         self.arrays.remove(&super::arrays::key_of(job));
         for node in self.scheduler.forget(job) {
@@ -57,6 +61,7 @@ impl Dispatcher {
         } else if let Some(array) = self.arrays.get_mut(&record.id.without_task_number()) {
             array.times.handle_claim(cx.now.moment, record.id, node);
         }
+        self.restarts.remove(record.id);
         self.choices.handle_claim(record.id);
         self.scheduler.handle_claim(cx.now.moment, record, node);
         self.end_hold_request(cx, record.id);
@@ -83,6 +88,17 @@ impl Dispatcher {
             self.scheduler.end_turn_of(hook);
             if !self.offer(cx, hook, nodes) {
                 break;
+            }
+        }
+    }
+
+    /// Offers each crashed service to its node, which looks full because it keeps the service's capacity.
+    pub(super) fn offer_restarts(&mut self, cx: &Context<'_>) {
+        while let Some((job, node)) = self.restarts.poll_offer(|job| !cx.changed.contains(&job)) {
+            let is_alive =
+                cx.view.get(&node).is_some_and(|member| member.state == MemberState::Alive && member.takes_work());
+            if is_alive && let Some(chosen) = self.chosen(cx, job, node, Reason::Hold) {
+                self.offer(cx, job, chosen);
             }
         }
     }

@@ -41,8 +41,8 @@ impl Dispatcher {
         self.disk = self.disk.filter(|known| !known.differs_from(disk)).or(Some(disk));
     }
 
-    pub(crate) fn handle_scaling_request(&mut self, now: Moment) {
-        self.scaling_requests.handle_request(now);
+    pub(crate) fn handle_scaling_request(&mut self, now: Moment, min_nodes: u32) {
+        self.scaling_requests.handle_request(now, min_nodes);
     }
 
     /// Reads what a member has gossiped about its waiting and its preemptible jobs.
@@ -159,7 +159,8 @@ impl Dispatcher {
         sharing.memory_gates = self.gates_to_report(cx);
         sharing.other_use =
             self.other_use.poll_gossip(cx.now.moment, scale.pace(UPDATE_INTERVAL), cx.me.capacity.memory.bytes);
-        sharing.has_autoscaler = self.scaling_requests.has_autoscaler(cx.now.moment);
+        let min_nodes = self.scaling_requests.min_nodes(cx.now.moment);
+        (sharing.has_autoscaler, sharing.min_nodes) = (min_nodes.is_some(), min_nodes.unwrap_or(0));
         sharing.fails_gpu_jobs = self.gpu_failures.is_long(cx.now.moment);
         (sharing.bid, sharing.widest, sharing.withheld_gpus) =
             (self.bid, self.scheduler.widest(cx.view), self.withheld_gpus);
