@@ -176,7 +176,8 @@ def interrupt(laptop: Machine, _: Hosts) -> None:
     log = laptop.run(f"""mkdir interrupt; cd interrupt
         env --default-signal=INT {SINGLE} endless greedy 2>log &
         until grep -qs 'no live node can run' log; do kill -0 $!; sleep 0.2; done
-        until flockwork logs $(flockwork ps --name '*-endless' -o id) | grep sleeping; do kill -0 $!; sleep 0.2; done
+        name=$(grep -om 1 'smk-[0-9a-f]*-' log)endless
+        until flockwork logs $(flockwork ps --name $name -o id) | grep sleeping; do kill -0 $!; sleep 0.2; done
         kill -INT $!; wait; cat log""").stdout
     assert laptop.run("cd interrupt; cat endless*", expect=None).stdout == "begun\n", log
     for job in jobs_of(laptop, log).values():
