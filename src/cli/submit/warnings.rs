@@ -56,6 +56,9 @@ pub(super) fn of_spec(spec: &Spec) {
     if is_service_without_retries(spec) {
         warn(SERVICE_ADVICE.to_owned());
     }
+    if let Some(path) = spec.later().checkpoint.as_ref().filter(|path| path.contains(['*', '?', '~', '$'])) {
+        warn(format!("--checkpoint takes `{path}` literally; for several files, name their directory"));
+    }
     of_paths_above(spec);
     of_bash_redirection(spec);
     of_thread_count(spec);

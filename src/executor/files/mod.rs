@@ -227,6 +227,7 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
     // This follows the notes on the inputs, so that the restored files count as the job's own.
     let restores = fetched.is_ok() && start.stored_checkpoint.is_some() && pod.facts.lost_checkpoint.get().is_none();
     let fetched = if restores { checkpoint_path::restore(pod, &work_dir).await } else { fetched };
+    checkpoint_path::note_first_version(pod, &work_dir).await;
     *pod.fetching_ms.lock().get_or_insert(0) += begun.elapsed().as_millis() as u64;
     if let Err(end) = fetched {
         pod.keep_work_dir(work_dir);

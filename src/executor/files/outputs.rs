@@ -116,6 +116,10 @@ impl Stamp {
     pub(super) fn of(file: &Metadata) -> Self {
         Self(file.ino(), file.len(), file.mtime(), file.mtime_nsec())
     }
+
+    pub(super) fn size(&self) -> u64 {
+        self.1
+    }
 }
 
 /// A [`Stamp`] with the time of the last change, which no process can set back.
@@ -201,7 +205,7 @@ impl Collected {
             // The checkpoint itself has this path.
             if let (Some(path), Purpose::Save(Save { series: (_, SaveKind::Files), .. })) =
                 (&pod.spec().later().checkpoint, purpose)
-                && occasion == Occasion::WhileRunning
+                && (occasion == Occasion::WhileRunning || pod.checkpoint_path.is_withheld())
             {
                 found.retain(|name| !Path::new(name).starts_with(path));
             }

@@ -88,6 +88,20 @@ signal.pause()";
 }
 
 #[tokio::test]
+#[ignore = ".ci/run"]
+async fn torn_file_replaces_neither_the_checkpoint_nor_the_local_one() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let script = "echo 'second version' >state; await_save; sh -c 'printf thi >state; kill -9 $$'; sleep 3; exit 1";
+    submit(&desk, script);
+    let run = "flockwork run --sync -e PATH -e ADDRESS=$FLOCKWORK_ADDR --checkpoint state -- sh job";
+    let ran = desk.shell(&format!("echo 'first version' >state; {run}")).await;
+    assert!(ran.code == Some(1) && ran.err.contains("`state` may be torn"), "{ran:?}");
+    let both = desk.shell("flockwork fetch last --checkpoint >&2; cat state checkpoint").await;
+    assert_eq!(both.success(), "first version\nsecond version\n");
+}
+
+#[tokio::test]
 async fn path_must_belong_to_the_job_alone() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);

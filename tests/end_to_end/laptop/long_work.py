@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs work of days on separate hosts: `tests/end_to_end/laptop/long_work.py BINARY [CHECK...]`.
 
-- `pytorch` and `gromacs` run real programs with `--checkpoint`, whose hosts lose power twice. They need Debian's packages.
+- `pytorch` and `gromacs` run real programs with `--checkpoint`, whose hosts lose power twice.
 - `service`, `traces` and `autoscaler` use these features as the manual shows.
 - `operations` runs the other commands of the manual's pages on operations, on a member and on the laptop.
 """
@@ -146,7 +146,8 @@ def service(laptop: Machine, _: Hosts) -> None:
 def traces(laptop: Machine, hosts: Hosts) -> None:
     (laptop.home / "server.py").write_text(SERVER)
     (laptop.home / "flow.toml").write_text(
-        "[steps.first]\nrun = 'echo $TRACEPARENT'\narray = {range = '1-2'}\n[steps.last]\nrun = 'true'\nafter = ['first']"
+        "[steps.first]\nrun = 'echo $TRACEPARENT'\narray = {range = '1-2'}\n"
+        "[steps.last]\nrun = 'true'\nafter = ['first']"
     )
     (laptop.home / "spans").touch()
     laptop.own_files()
@@ -202,7 +203,7 @@ def autoscaler(laptop: Machine, hosts: Hosts) -> None:
             rented[name].kill()
             running.remove(name)
         assert live_nodes(laptop) == ["a", "b", "c"]
-        wait_until("both are forgotten", lambda: "down" not in laptop.run("flockwork nodes").stdout)
+        wait_until("both are forgotten", lambda: len(laptop.run("flockwork nodes -o id").stdout.split()) == 3)
         hosts["a"].run(stop)
         for host in rented.values():
             host.boot()
@@ -213,7 +214,8 @@ def autoscaler(laptop: Machine, hosts: Hosts) -> None:
 OPERATIONS = """
 flockwork run --own-dir --out f -- touch f
 flockwork status; flockwork nodes -o wide; flockwork df; flockwork usage; flockwork merges; flockwork version
-flockwork debug last; flockwork explain last; flockwork ps --all; flockwork autoscale; timeout 2 flockwork events || (($? == 124))
+flockwork debug last; flockwork explain last; flockwork ps --all; flockwork autoscale
+timeout 2 flockwork events || (($? == 124))
 flockwork export jobs.backup; flockwork import jobs.backup; rm jobs.backup; flockwork rm last
 flockwork queue set db --limit 5; flockwork invite
 flockwork token create "for-$HOSTNAME"; flockwork token ls; flockwork token revoke "for-$HOSTNAME"

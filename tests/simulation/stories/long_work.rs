@@ -44,7 +44,10 @@ fn service_that_keeps_crashing_gives_up_its_place() {
 fn job_with_files_that_repeats_much_work_hears_of_checkpoint() {
     for (minutes, is_advised) in [(9, false), (11, true)] {
         let mut world = cluster_of(Options::new(1, 1));
-        let job = world.submit(0, Spec { files_out: vec!["model".into()], retries: 1, ..work(minutes * 60_000, 1) });
+        let mut spec = Spec { files_out: vec!["model".into()], retries: 1, ..work(minutes * 60_000, 1) };
+        // This program sends no checkpoints.
+        spec.command[0] = "sleep".into();
+        let job = world.submit(0, spec);
         world.run_for(Duration::from_mins(2 * minutes));
         let notes = world.wait_for(job, JobState::Succeeded).notes();
         assert_eq!(notes.iter().any(|note| note.text.contains("--checkpoint")), is_advised, "{notes:?}");

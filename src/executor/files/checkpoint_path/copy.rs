@@ -38,7 +38,7 @@ pub(super) enum Obstacle {
     Open(String),
     Changing,
     Other(String),
-    /// The last obstacle has not been tried again.
+    /// The version only has to wait, or the last obstacle has not been tried again.
     Known,
 }
 
@@ -51,7 +51,9 @@ impl Obstacle {
         match self {
             Self::Missing => format!("`{path}` has not appeared in its directory"),
             Self::Open(file) => format!("`{file}` is always open for writing"),
-            Self::Changing | Self::Known => format!("`{path}` keeps changing"),
+            Self::Changing | Self::Known => {
+                format!("`{path}` keeps changing: it must rest for some seconds after a save")
+            }
             Self::Other(why) => format!("`{path}` cannot be saved: {why}"),
         }
     }
@@ -75,6 +77,11 @@ pub(super) struct Version {
 impl Version {
     pub(super) fn is_directory(&self) -> bool {
         !self.files.contains_key("")
+    }
+
+    pub(super) fn is_much_smaller_than(&self, other: &Self) -> bool {
+        let [own, other] = [self, other].map(|version| version.files.values().map(Stamp::size).sum::<u64>());
+        own < other - other / 10
     }
 }
 
@@ -101,7 +108,7 @@ impl Place {
         Self { work_dir, path: path.to_owned(), rights: pod.sandbox.rights().cloned(), view: View::of(pod), opener }
     }
 
-    async fn as_job<T: Send + 'static>(
+    async fn with_job_rights<T: Send + 'static>(
         self,
         action: impl FnOnce(&Self) -> Result<T, Obstacle> + Send + 'static,
     ) -> Result<T, Obstacle> {
@@ -110,12 +117,12 @@ impl Place {
     }
 
     pub(super) async fn look(self) -> Result<Version, Obstacle> {
-        self.as_job(Self::list).await
+        self.with_job_rights(Self::list).await
     }
 
     /// Returns the version if none of its files is open for writing.
     pub(super) async fn check_closed(self, version: Version) -> Result<Version, Obstacle> {
-        self.as_job(move |place| {
+        self.with_job_rights(move |place| {
             for name in version.files.keys() {
                 place.lease(name, &place.open(name)?)?;
             }
@@ -137,7 +144,7 @@ impl Place {
             fs::remove_file(path).map(|()| file)
         };
         let bytes = with_rights_of(None, create).await?;
-        self.as_job(move |place| {
+        self.with_job_rights(move |place| {
             let is_directory = version.is_directory();
             let mut parts = Vec::new();
             for (name, stamp) in &mut version.files {
@@ -208,6 +215,17 @@ impl Place {
         };
         let mut version = Version::default();
         if !found.is_dir() {
+            // SQLite can repair a database only with the file beside it.
+            let is_in_use = |side: &&str| {
+                let side = own.join(format!("{}{side}", self.path)).symlink_metadata();
+                side.is_ok_and(|side| side.len() > 0)
+            };
+            if let Some(side) = ["-journal", "-wal"].into_iter().find(is_in_use) {
+                return Err(Obstacle::Other(format!(
+                    "`{}{side}` belongs to it: name a directory with both",
+                    self.path
+                )));
+            }
             version.files.insert(String::new(), Stamp::of(&found));
             return Ok(version);
         }

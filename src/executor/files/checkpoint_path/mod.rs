@@ -5,6 +5,7 @@
 //! - No process had a part of it open for writing, and nothing changed while it was copied.
 //! - A directory has stayed the same for [`QUIET_TIME`], because programs write its files one after the other.
 //! - The program has outlived the version by [`SURVIVAL_TIME`]. A killed writer also closes its file, and takes the job along.
+//! - A version that is much smaller than the last one needs [`DOUBT_TIME`] or a successor, because a job can outlive its writer.
 //!
 //! After the node's SIGTERM, a new version counts only if every process has handled the signal and exited by itself.
 
@@ -21,15 +22,16 @@ use tokio_util::sync::CancellationToken;
 use self::copy::{LocalCopy, Obstacle, Place, StoredFiles, Version};
 use crate::context::Core;
 use crate::pod::Pod;
-use flockwork_model::attempt::Exit;
+use flockwork_model::attempt::{Exit, NOTE_PREFIX};
 use flockwork_model::id::AttemptKey;
 use flockwork_model::pod::{PodEnd, PodEvent};
 
-pub(super) use restore::restore;
+pub(super) use restore::{note_first_version, restore};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 const QUIET_TIME: Duration = Duration::from_secs(3);
 const SURVIVAL_TIME: Duration = Duration::from_secs(1);
+const DOUBT_TIME: Duration = Duration::from_secs(30);
 
 /// After a look or a save, the node pauses so many times as long as that has taken.
 const PAUSE_FACTOR: u32 = 15;
@@ -46,9 +48,15 @@ pub(crate) struct CheckpointPath {
     restored: OnceLock<Version>,
     exited: CancellationToken,
     has_ended_in_order: OnceLock<()>,
+    is_withheld: OnceLock<()>,
 }
 
 impl CheckpointPath {
+    /// Whether the pod has left a version that does not count. As an output, it would replace the user's good one.
+    pub(crate) fn is_withheld(&self) -> bool {
+        self.is_withheld.get().is_some()
+    }
+
     /// Handles the end of the pod's first process.
     pub(crate) fn handle_exit(&self) {
         self.exited.cancel();
@@ -109,6 +117,8 @@ struct State {
     unsent: Option<LocalCopy>,
     /// The last version of a directory, and since when it has stayed so.
     seen: Option<(Version, Instant)>,
+    /// The last version that was too small, and since when it has been there.
+    doubted: Option<(Version, Instant)>,
     paused_until: Option<Instant>,
     /// A write has spoiled the last copy, so the next one lets writers wait.
     blocks_writers: bool,
@@ -174,7 +184,24 @@ impl Saver<'_> {
                 return Err(Obstacle::Changing);
             }
         }
-        self.place()?.check_closed(version).await.map(Some)
+        let version = self.place()?.check_closed(version).await?;
+        if self.is_in_doubt(&version) { Err(Obstacle::Known) } else { Ok(Some(version)) }
+    }
+
+    /// A program whose state has really shrunk soon writes another version that is no smaller.
+    fn is_in_doubt(&mut self, version: &Version) -> bool {
+        let doubted = self.state.doubted.take();
+        let last = self.state.finished.as_ref().or(self.saved());
+        if !last.is_some_and(|last| version.is_much_smaller_than(last)) {
+            return false;
+        }
+        let since = match doubted {
+            Some((same, since)) if same == *version => since,
+            Some((earlier, _)) if !version.is_much_smaller_than(&earlier) => return false,
+            Some(_) | None => Instant::now(),
+        };
+        self.state.doubted = Some((version.clone(), since));
+        since.elapsed() < DOUBT_TIME
     }
 
     async fn save(&mut self, version: Version) -> Result<(), Obstacle> {
@@ -222,16 +249,28 @@ impl Saver<'_> {
         let risks_good_one = self.state.was_writing_at_signal && self.saved().is_some();
         let is_orderly = pod.checkpoint_path.has_ended_in_order.get().is_some() && !was_killed && !risks_good_one;
         let Ok(place) = self.place() else { return };
-        if let Ok(version) = place.clone().look().await
-            && (is_orderly || Some(&version) == self.state.finished.as_ref())
-            && Some(&version) != self.saved()
-            && self.state.unsent.as_ref().is_none_or(|copy| *copy.version() != version)
+        let new = place.clone().look().await.ok().filter(|version| Some(version) != self.saved());
+        let new = new.filter(|version| self.state.unsent.as_ref().is_none_or(|copy| copy.version() != version));
+        let counts = is_orderly || new == self.state.finished;
+        if let Some(version) = new.clone().filter(|_| counts)
             && let Ok(copy) = place.copy(version, self.state.files.clone(), false).await
         {
             self.state.unsent = Some(copy);
         }
         if let Err(obstacle) = self.send().await {
-            pod.note(format!("its last checkpoint is not saved: {}", obstacle.describe(self.path)));
+            pod.note(format!("{NOTE_PREFIX}its last checkpoint is not saved: {}", obstacle.describe(self.path)));
+        } else if new.is_some() && !counts {
+            let kept = if self.saved().is_some() { ", so the one before stays the checkpoint" } else { "" };
+            let cause = match pod.session.stopping.is_cancelled() {
+                true => {
+                    "the signal has hit a write, or has killed a process such as a shell: start the program with `exec`"
+                }
+                false => "the job has ended right after it",
+            };
+            pod.note(format!("{NOTE_PREFIX}the last version of `{}` may be torn{kept} ({cause})", self.path));
+            if self.saved().is_some() {
+                pod.checkpoint_path.is_withheld.get_or_init(|| ());
+            }
         }
         // The other files of the pod are finished only if it has ended in order.
         pod.session.grace_use.lock().saved_checkpoint &= is_orderly;

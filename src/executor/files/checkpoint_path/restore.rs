@@ -17,11 +17,16 @@ pub(in crate::files) async fn restore(pod: &Pod, work_dir: &WorkDir) -> Result<(
     let Some(path) = &pod.spec().later().checkpoint else { return Ok(()) };
     let (fetched, own, name) = (work_dir.checkpoint_file(), work_dir.own(), path.clone());
     let moved = with_rights_of(None, move || move_below(&fetched, &own, Path::new(&name))).await;
-    moved.map_err(|error| could_not_start(126, format!("the checkpoint cannot be put at `{path}`: {error}")))?;
-    if let Ok(version) = Place::within(pod, work_dir.path().to_owned(), path).look().await {
+    moved.map_err(|error| could_not_start(126, format!("the checkpoint cannot be put at `{path}`: {error}")))
+}
+
+/// The version with which a pod starts needs no save: the next attempt gets the same checkpoint or input.
+pub(in crate::files) async fn note_first_version(pod: &Pod, work_dir: &WorkDir) {
+    if let Some(path) = &pod.spec().later().checkpoint
+        && let Ok(version) = Place::within(pod, work_dir.path().to_owned(), path).look().await
+    {
         pod.checkpoint_path.restored.get_or_init(|| version);
     }
-    Ok(())
 }
 
 /// No process of the job runs yet, so the entries stay as they were seen. Blocks.
