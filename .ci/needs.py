@@ -106,7 +106,7 @@ LONG_NEEDS = {
     "cluster-FOLDER layers": "src/ tests/cluster/harness/ tests/common/ Cargo.lock",
     "docs": "src/",
     # The helpers in tests/common.
-    "new-cluster sync guides recipes snakemake": "tests/common/host_files",
+    "new-cluster manage sync long-work guides recipes snakemake": "tests/common/host_files",
     "projects python package": "tests/common/laptop_and_nodes",
     "sbatch slurm slurm-more parallel projects everyday": "tests/common/local_cluster",
     "spreading": "src/protocol/placement/ src/model/capacity/ src/io/os/ tests/stress/spreading",
@@ -121,6 +121,7 @@ LONG_NEEDS = {
     " tests/platforms/systemd/",
     "new-cluster": "src/cli/add/ src/cli/access/ src/cli/node/addresses/ tests/end_to_end/laptop/"
     " docs/guide/from-a-laptop",
+    "manage": "src/cli/add/ src/cli/access/ src/cli/client/ tests/end_to_end/laptop/",
     "podman": "src/executor/drivers/container src/executor/drivers/docker src/executor/drivers/podman"
     " tests/other_programs/podman_and_nginx/",
     "nginx": "src/api/http/ src/api/auth/ docs/operations/console tests/other_programs/podman_and_nginx/",

@@ -22,7 +22,7 @@ CREDENTIALS = """
     id_dsa* id_ecdsa* id_ed25519* id_rsa* *.ppk
     .aws/ .azure/ .docker/ .gnupg/ .kube/ .ssh/""".split()
 
-# Names that get a warning when they are sent, in any case of their letters. Scripts may rely on them, so they do not stay.
+# Names that get a warning when they are sent, in any case of their letters. Scripts may rely on them.
 SUPPOSED_SECRETS = """
     .env* *.pem *.pem.* *.key *.key.* *.p12 *.pfx *.jks *.keystore *.kdbx *.tfstate *.tfstate.* *.tfvars *.tfvars.*
     *secret* *credential* *password* *api_key* *apikey* token .token *.token token.txt token.json

@@ -4,7 +4,7 @@ use clap::Command;
 
 /// The headings with their commands. A test checks that each visible command is here once.
 const GROUPS: [(&str, &[&str]); 9] = [
-    ("Start", &["up", "down", "demo", "node", "add"]),
+    ("Start and stop", &["up", "down", "demo", "node", "add", "uninstall"]),
     ("Run jobs", &["run", "submit", "parallel", "slurm", "pod"]),
     ("Look at jobs", &["ps", "top", "job", "logs", "wait", "fetch", "results", "explain", "services", "usage"]),
     ("Enter jobs", &["exec", "port-forward"]),
@@ -13,6 +13,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
         "Operate",
         &[
             "status",
+            "console",
             "nodes",
             "df",
             "impact",

@@ -342,7 +342,21 @@ Examples:
 
 Each host gets this program, joins the cluster, and runs its node as a service that survives logout and reboot. Jobs there run as USER.
 
-It is safe to repeat the command: a node that runs is never restarted. The exit code is 0 only if the cluster sees the nodes of all hosts alive.";
+It is safe to repeat the command: it ends no job. The exit code is 0 only if the cluster sees the nodes of all hosts alive.";
+
+pub(crate) const UNINSTALL: &str = "\
+Examples:
+  flockwork uninstall ana@d                     # the cluster stays
+  flockwork uninstall --purge ana@a ana@b ana@c # all hosts, with their data
+
+Each node first finishes its jobs and hands its data to the others. If you name all hosts, the command says what would be lost, and asks. It is safe to repeat the command.";
+
+pub(crate) const CONSOLE: &str = "\
+Examples:
+  flockwork console
+  BROWSER=firefox flockwork console
+
+The console has the rights of your login, and works while this command runs. Its address contains a secret, so keep it to yourself.";
 
 pub(crate) const INVITE: &str = "\
 Examples:
@@ -399,6 +413,7 @@ Jobs that the cluster still has stay as they are, so you can repeat an import. S
 
 pub(crate) const LOGIN: &str = "\
 Examples:
+  flockwork login --ssh ana@a               # ana runs a node on a
   echo fwt_m2q9...@10.0.0.1:7070 | flockwork login  # as `token create` says
   flockwork run -- hostname
   flockwork logout                          # use the nodes of this machine

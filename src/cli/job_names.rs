@@ -21,6 +21,7 @@ use crate::session::Session;
 use crate::settings::os_user::user;
 use crate::settings::state::{Growth, ListPart};
 use crate::submit::long_lists::planned_arrays;
+use crate::submit::warnings::warn;
 
 /// Commands print ids with so many digits. Such a text is never a name, which saves a request for each id of a script.
 const PRINTED_DIGITS: [usize; 2] = [12, 32];
@@ -162,6 +163,16 @@ impl Session {
 
     async fn find_last(&self, client: &Client) -> Result<Named, Failure> {
         let id = self.state.last()?;
+        // All terminals of a user share `last`.
+        if let Some((there, here)) = self.state.directory_of_last(id).zip(std::env::current_dir().ok())
+            && there != here
+        {
+            warn(format!(
+                "`last` is {}, which was submitted from another directory: {}",
+                short_id(id),
+                there.display()
+            ));
+        }
         let Some(stored) = self.state.list_ending_with(id) else { return Ok(Named::Job(id.to_string())) };
         if let [newest] = stored[..]
             && newest.growth.is_some()

@@ -247,6 +247,12 @@ enum ClusterCommand {
     /// Make other machines nodes of the cluster, over SSH
     #[command(after_help = help::ADD)]
     Add(add::command::AddArgs),
+    /// Undo `add`: drain the nodes of hosts, and remove flockwork there
+    #[command(after_help = help::UNINSTALL)]
+    Uninstall(add::uninstall::UninstallArgs),
+    /// Open the web console in the browser, until Ctrl-C
+    #[command(after_help = help::CONSOLE)]
+    Console,
     /// Let another machine join the cluster
     #[command(after_help = help::INVITE)]
     Invite(invites::InviteArgs),
@@ -592,6 +598,8 @@ fn perform<'a>(
         ClusterCommand::Export(args) => backup::export(session, args).boxed_local(),
         ClusterCommand::Import(args) => backup::import(session, args).boxed_local(),
         ClusterCommand::Add(args) => add::command::add(session, args).boxed_local(),
+        ClusterCommand::Uninstall(args) => add::uninstall::uninstall(session, args).boxed_local(),
+        ClusterCommand::Console => access::console::console(session).boxed_local(),
         ClusterCommand::Invite(args) => invites::invite(session, args).boxed_local(),
         ClusterCommand::Revoke(args) => invites::revoke(session, args).boxed_local(),
         ClusterCommand::Token(command) => login::token(session, command).boxed_local(),

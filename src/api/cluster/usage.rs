@@ -5,11 +5,10 @@ use axum::extract::State;
 use crate::app::App;
 use crate::cluster::tokens::time_of_cluster;
 use crate::http::errors::ApiError;
-use crate::http::input::Query;
+use crate::http::input::{Query, since_as_period};
 use crate::http::json::Json;
 use flockwork_model::daily_usage::{USAGE_LEVEL, USAGE_RETENTION, day_of};
 use flockwork_model::features::lowest_level_of_all;
-use flockwork_model::time::duration;
 use flockwork_protocol::usage::UsageTotals;
 use flockwork_views::{DailyUsageView, UsageHistoryView};
 
@@ -21,7 +20,7 @@ use flockwork_views::{DailyUsageView, UsageHistoryView};
     params(("since" = Option<String>, Query, description = "Only the days that this much of the past touches, such as `30days`")),
     responses((status = 200, body = UsageHistoryView)))]
 pub(crate) async fn history(State(app): State<App>, mut query: Query) -> Result<Json<UsageHistoryView>, ApiError> {
-    let period = query.take("since", duration::parse)?.unwrap_or(USAGE_RETENTION);
+    let period = query.take("since", since_as_period)?.unwrap_or(USAGE_RETENTION);
     query.finish()?;
     let (pages, missing) = app.in_time(flockwork_node::usage::collect(app.handle())).await?;
     let totals = tokio::task::spawn_blocking(move || UsageTotals::of(&pages)).await;

@@ -6,7 +6,7 @@
 import { useEffect, useState } from "./vendor/preact-htm.js";
 
 const MIN_INTERVAL_MS = 1_000;
-const RECONNECT_DELAY_MS = 2_000;
+export const RECONNECT_DELAY_MS = 2_000;
 
 /** Returns the URL of a route, relative to the page: a proxy may serve the node below a path. @param {string} path */
 export const urlOf = (path) => `.${path}`;

@@ -9,11 +9,13 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::{FromRequestParts, RawPathParams};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri, header};
+use flockwork_model::time::duration;
 use futures_util::{StreamExt, TryStreamExt};
 use serde::de::{DeserializeOwned, Deserializer, IgnoredAny, SeqAccess, Visitor};
 use serde_json::error::Category;
@@ -510,6 +512,15 @@ impl<'de> serde::Deserialize<'de> for Documents<'de> {
 
         deserializer.deserialize_seq(Elements).map(Self)
     }
+}
+
+/// Reads the parameter `since`: a period, or a Unix time.
+pub(crate) fn since_as_period(text: &str) -> Result<Duration, String> {
+    let (period, now) = (duration::parse(text)?, Duration::from_millis(flockwork_io::clock::wall().unix_ms()));
+    // The clock of the client may be ahead. A much larger number is meant to include everything.
+    let is_time = text.parse::<f64>().is_ok_and(|seconds| seconds >= duration::MIN_UNIX_SECONDS)
+        && period < now + Duration::from_hours(24);
+    Ok(if is_time { now.saturating_sub(period) } else { period })
 }
 
 #[cfg(test)]

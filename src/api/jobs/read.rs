@@ -22,7 +22,7 @@ use crate::app::App;
 use crate::auth::requester::Requester;
 use crate::cluster::nodes::find_node;
 use crate::http::errors::ApiError;
-use crate::http::input::{JobPath, NoQuery, Query};
+use crate::http::input::{JobPath, NoQuery, Query, since_as_period};
 use crate::http::json::Json;
 use crate::http::patience::Patient;
 use crate::jobs::views::{
@@ -112,7 +112,7 @@ struct WrittenJobs {
         ("fields" = Option<String>, Query, description = "`short` returns only the most important fields of each job. `row` also leaves out the reason, and is the fastest. `usage` adds to `row` what each attempt has used"),
         ("mine" = Option<bool>, Query, description = "`true`: only jobs that were submitted with a token of the same name as that of this request, or likewise without a token"),
         ("user" = Option<String>, Query, description = "Only jobs that were submitted with a token of this name. `(no token)` selects those without a token"),
-        ("since" = Option<String>, Query, description = "Only jobs that have ended within this much of the past, such as `12h` or a number of seconds, and jobs that have not ended"),
+        ("since" = Option<String>, Query, description = "Only jobs that have ended within this much of the past, such as `12h` or a number of seconds, or since this Unix time, and jobs that have not ended"),
         ("array" = Option<String>, Query, description = "Only the tasks of this array (its ID, or the first digits), in the order of their numbers, or the runs of this schedule, the last one first, or the steps of this flow. Other lists have no tasks, except for `overlapped`, and for `node` with `state=running`"),
         ("group" = Option<String>, Query, description = "Only the arrays of this group, which hold one long list"),
         ("queue" = Option<String>, Query, description = "Only jobs in the queue with this name"),
@@ -129,7 +129,7 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
     let has_index_of_retries = array.is_none() && lowest_level_of_all(&snapshot.view) >= WORK_LEVEL;
     let is_mine = query.take_flag("mine")?;
     let selection = JobSelection {
-        since: query.take("since", duration::parse)?.map(|period| flockwork_io::clock::wall() - period),
+        since: query.take("since", since_as_period)?.map(|period| flockwork_io::clock::wall() - period),
         user: query.take("user", |text| match text.len() {
             1..=MAX_PATTERN_BYTES => Ok(text.to_owned()),
             _ => Err(format!("must have 1 to {MAX_PATTERN_BYTES} bytes")),

@@ -17,6 +17,7 @@ use flockwork_model::time::duration;
 use flockwork_views::{TokenView, TokensView};
 use serde_json::json;
 
+use crate::add::{ssh, ssh_login};
 use crate::client::Client;
 use crate::client::job_list::JOBS_PATH;
 use crate::cluster::nodes::members;
@@ -31,14 +32,18 @@ use crate::settings::login::{Login, TOKEN_VARIABLE};
 pub(crate) struct LoginArgs {
     /// The text that `flockwork token create` has printed [default: read from standard input]
     token: Option<String>,
+    /// Get a token over SSH from a machine on which your user runs a node
+    #[arg(long, value_name = "USER@HOST", conflicts_with = "token", value_parser = ssh::destination)]
+    ssh: Option<String>,
 }
 
 pub(crate) async fn login(session: &Session, args: &LoginArgs) -> Outcome {
-    let text = match &args.token {
-        Some(text) if text != "-" => text.clone(),
-        _ => crate::settings::text::read("-", crate::settings::text::SMALL)?.text()?,
+    let parse = |text: &str| text.parse::<Token>().map_err(|error| Failure::usage(format!("{error}")));
+    let mut token = match (&args.ssh, &args.token) {
+        (Some(host), _) => Box::pin(ssh_login::token_of(session, host)).await?,
+        (None, Some(text)) if text != "-" => parse(text)?,
+        (None, _) => parse(&crate::settings::text::read("-", crate::settings::text::SMALL)?.text()?)?,
     };
-    let mut token: Token = text.parse().map_err(|error| Failure::usage(format!("{error}")))?;
     if token.addresses.is_empty() {
         token.addresses.clone_from(&session.addresses.value);
     }
@@ -77,7 +82,7 @@ pub(crate) fn announce(session: &Session, token: &Token) {
 pub(crate) fn logout(session: &Session) -> Outcome {
     let removed = session.state.remove_login();
     removed.map_err(|error| Failure::internal(format!("cannot remove the token: {error}")))?;
-    note("logged out; commands use the nodes of this machine again");
+    note("logged out");
     Ok(exit::SUCCESS)
 }
 

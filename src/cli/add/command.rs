@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use flockwork_views::{ClusterSettingsView, InviteView};
+use flockwork_views::{ClusterSettingsView, InviteView, NodeView};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 
 use super::host::Host;
-use super::messages::{InstallRequest, RunningNode, ServiceKind};
+use super::messages::{InstallRequest, Request, RunningNode, ServiceKind};
 use super::program::HostFacts;
 use super::ssh::{self, Connection, Prompts};
 use super::{new_cluster, node_options, program_files};
@@ -39,6 +39,8 @@ pub(super) const MAX_INSTALLS: usize = 8;
 const INVITE_VALIDITY: Duration = Duration::from_mins(10);
 /// How long the cluster may take to see a node that is ready.
 const ALIVE_TIMEOUT: Duration = Duration::from_mins(1);
+/// How long a node that runs already may take to find the others by itself.
+const REJOIN_DELAY: Duration = Duration::from_secs(10);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// `flockwork add`.
@@ -62,6 +64,10 @@ pub(crate) struct AddArgs {
 }
 
 impl AddArgs {
+    pub(super) fn destinations<'a>(&'a self, hosts: &'a [String]) -> Vec<Destination<'a>> {
+        hosts.iter().map(|host| (host.as_str(), self.ssh_options.as_slice())).collect()
+    }
+
     /// Returns the request for one host, without an invite.
     pub(super) fn request_for(&self, host: &str) -> InstallRequest {
         InstallRequest {
@@ -103,6 +109,7 @@ async fn add_all(session: &Session, args: &AddArgs) -> Outcome {
         .with_hint("add the others afterwards, without this option"));
     }
     let programs = program_files::read(&args.program)?;
+    session.state.remember_ssh_options(&args.hosts, &args.ssh_options);
     let mut report = Report { printer: session.printer, hosts: &args.hosts, results: BTreeMap::new(), added: 0 };
     if args.new_cluster {
         if let Err(failure) = new_cluster::found(session, args, &programs, &mut report).await {
@@ -119,7 +126,7 @@ async fn add_all(session: &Session, args: &AddArgs) -> Outcome {
         node
     };
     for hosts in args.hosts.chunks(MAX_CONNECTIONS) {
-        let mut logins: Vec<_> = hosts.iter().zip(log_in(hosts, &args.ssh_options).await).collect();
+        let mut logins: Vec<_> = hosts.iter().zip(log_in(&args.destinations(hosts)).await).collect();
         // Failures are reported at once.
         logins.sort_by_key(|(_, login)| login.is_ok());
         let installs = stream::iter(logins).map(async |(host, login)| (host, add_host(host, login).await));
@@ -169,31 +176,42 @@ impl Report<'_> {
     }
 }
 
-/// Connects to all hosts at once. Hosts that need an answer of the user get a second try, one after the other.
-pub(super) async fn log_in(hosts: &[String], options: &[String]) -> Vec<Result<(Connection, HostFacts), Failure>> {
+/// A host, and the options of `ssh` for it.
+pub(super) type Destination<'a> = (&'a str, &'a [String]);
+
+/// Connects to all hosts at once. Hosts that may need an answer of the user follow, one after the other.
+pub(super) async fn log_in(hosts: &[Destination<'_>]) -> Vec<Result<(Connection, HostFacts), Failure>> {
     let can_prompt = ssh::can_prompt();
-    if let [host] = hosts {
+    if let [(host, options)] = hosts {
         note(&format!("connecting to {host}"));
         let prompts = if can_prompt { Prompts::Allowed } else { Prompts::Forbidden };
         return vec![Connection::open(host, options, prompts).await];
     }
     note(&format!("connecting to {} hosts", hosts.len()));
     let turns = Semaphore::new(MAX_PENDING_LOGINS);
-    let mut logins = join_all(hosts.iter().map(async |host| {
+    let silent_logins = join_all(hosts.iter().map(async |(host, options)| {
         let _turn = turns.acquire().await;
-        for pause in LOGIN_PAUSES {
-            match Connection::open(host, options, Prompts::Forbidden).await {
-                Err(failure) if ssh::was_dropped(&failure) => tokio::time::sleep(pause).await,
-                login => return login,
+        if can_prompt && ssh::has_proxy(host, options).await {
+            return None;
+        }
+        let mut pauses = LOGIN_PAUSES.into_iter();
+        loop {
+            match (Connection::open(host, options, Prompts::Forbidden).await, pauses.next()) {
+                (Err(failure), Some(pause)) if ssh::was_dropped(&failure) => tokio::time::sleep(pause).await,
+                (Err(failure), _) if can_prompt && ssh::needs_prompt(&failure) => return None,
+                (login, _) => return Some(login),
             }
         }
-        Connection::open(host, options, Prompts::Forbidden).await
     }))
     .await;
-    for (host, login) in hosts.iter().zip(&mut logins) {
-        if can_prompt && login.as_ref().is_err_and(ssh::needs_prompt) {
-            *login = Connection::open(host, options, Prompts::Allowed).await;
-        }
+    let mut logins = Vec::new();
+    for ((host, options), silent) in hosts.iter().zip(silent_logins) {
+        logins.push(if let Some(login) = silent {
+            login
+        } else {
+            note(&format!("connecting to {host}"));
+            Connection::open(host, options, Prompts::Allowed).await
+        });
     }
     logins
 }
@@ -299,8 +317,17 @@ impl Cluster {
             set_elsewhere: node_options::parse(&self.options).into_keys().collect(),
             ..request
         };
-        let node = host.install(request).await?;
-        self.wait_until_alive(&node).await?;
+        let mut node = host.install(request).await?;
+        // If all hosts have new addresses, only the new invite leads the node to the others.
+        if node.was_running
+            && self.wait_until_alive(&node, REJOIN_DELAY).await.is_err()
+            && let Err(failure) = host.perform(&Request::Restart, "cannot restart the node").await
+        {
+            node.warnings.push(format!("the node could not restart with the cluster's addresses: {failure}"));
+        }
+        if self.wait_until_alive(&node, ALIVE_TIMEOUT).await?.state == "draining" {
+            node.warnings.push(format!("the node drains, so it takes no jobs until `flockwork undrain {}`", node.name));
+        }
         Ok(node)
     }
 
@@ -312,13 +339,13 @@ impl Cluster {
         Ok(newest.1.clone())
     }
 
-    async fn wait_until_alive(&self, node: &RunningNode) -> Result<(), Failure> {
-        let deadline = Instant::now() + ALIVE_TIMEOUT;
+    async fn wait_until_alive(&self, node: &RunningNode, limit: Duration) -> Result<NodeView, Failure> {
+        let deadline = Instant::now() + limit;
         loop {
-            let member = members(&self.client).await?.into_iter().find(|member| member.id.to_string() == node.node);
-            let seen = match member.as_ref().map(|member| member.state.as_str()) {
-                Some("alive" | "draining") => return Ok(()),
-                Some(state) => format!("sees it as {state}"),
+            let seen = match members(&self.client).await?.into_iter().find(|member| member.id.to_string() == node.node)
+            {
+                Some(member) if matches!(member.state.as_str(), "alive" | "draining") => return Ok(member),
+                Some(member) => format!("sees it as {}", member.state),
                 None => "does not see it".to_owned(),
             };
             if Instant::now() >= deadline {

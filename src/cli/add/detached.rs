@@ -112,7 +112,15 @@ pub(super) fn remove_from_crontab(files: &ServiceFiles) -> Result<(), String> {
     let lines = table.split_inclusive(|byte| *byte == b'\n');
     let rest: Vec<u8> =
         lines.filter(|present| present.trim_ascii_end() != line.as_bytes()).flatten().copied().collect();
-    if rest == table { Ok(()) } else { run_with_input("crontab", &["-"], &rest).map(drop) }
+    if rest == table {
+        return Ok(());
+    }
+    run_with_input("crontab", &["-"], &rest)?;
+    if rest.is_empty() {
+        // An empty table does no harm if it stays.
+        let _ = run_with_input("crontab", &["-r"], b"");
+    }
+    Ok(())
 }
 
 fn crontab_line(files: &ServiceFiles) -> String {

@@ -3,14 +3,18 @@
 use std::io::IsTerminal;
 
 use flockwork_model::invite::Token;
+use futures_util::{StreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
-use super::command::POLL_INTERVAL;
-use super::messages::{InstallAnswer, InstallRequest, Request, RunningNode, Survey};
+use super::command::{MAX_INSTALLS, POLL_INTERVAL, log_in};
+use super::messages::{InstallAnswer, InstallRequest, Installation, Request, RunningNode, Survey};
 use super::program::{HostFacts, Program};
+use super::program_files;
 use super::ssh::Connection;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::{add_bar, note};
+use crate::session::Session;
+use crate::settings::os_user;
 
 /// A host whose installer waits for requests.
 pub(super) struct Host {
@@ -37,6 +41,21 @@ impl Host {
         Ok(Self { name: name.to_owned(), connection })
     }
 
+    /// Connects to hosts that may have flockwork already. One on which this program cannot run uses its own.
+    pub(super) async fn open_all(session: &Session, names: &[String]) -> Result<Vec<Result<Self, Failure>>, Failure> {
+        let (programs, options) = (program_files::read(&[])?, session.state.ssh_options());
+        let options_of = |name: &String| options.get(name).map(Vec::as_slice).unwrap_or_default();
+        let logins = log_in(&Vec::from_iter(names.iter().map(|name| (name.as_str(), options_of(name))))).await;
+        let hosts = stream::iter(names.iter().zip(logins)).map(async |(name, login)| match login {
+            Ok((mut connection, facts)) if facts.has_program() && facts.choose(&programs).is_err() => {
+                connection.provide(None, &facts, &ProgressBar::hidden()).await?;
+                Ok(Self { name: name.clone(), connection })
+            }
+            login => Self::prepare(name, login, &programs).await,
+        });
+        Ok(hosts.buffered(MAX_INSTALLS).collect().await)
+    }
+
     /// Shows the step and its time until the result is dropped.
     pub(super) fn show_step(&self, step: &str) -> ProgressBar {
         show_step(&self.name, step, "{elapsed}")
@@ -61,7 +80,20 @@ impl Host {
         if let InstallAnswer::Running(node) = answer { Ok(node) } else { Err(failure_in(answer)) }
     }
 
-    pub(super) async fn admin_token(&mut self, name: String) -> Result<Token, Failure> {
+    pub(super) async fn inspect(&mut self) -> Result<Installation, Failure> {
+        let answer = self.connection.ask(&Request::Inspect, "cannot inspect the host").await?;
+        if let InstallAnswer::Installation(found) = answer { Ok(found) } else { Err(failure_in(answer)) }
+    }
+
+    /// Returns the host's sentences for the user. `step` begins the text of a failure of the connection.
+    pub(super) async fn perform(&mut self, request: &Request, step: &str) -> Result<Vec<String>, Failure> {
+        let answer = self.connection.ask(request, step).await?;
+        if let InstallAnswer::Done(notes) = answer { Ok(notes) } else { Err(failure_in(answer)) }
+    }
+
+    /// The token has the name of this machine's user.
+    pub(super) async fn admin_token(&mut self) -> Result<Token, Failure> {
+        let name = os_user::user().replace(|c: char| !c.is_ascii_graphic() || c == '/', "_");
         let answer = self.connection.ask(&Request::Token { name }, "cannot create a token").await?;
         let InstallAnswer::Token(text) = answer else { return Err(failure_in(answer)) };
         text.parse().map_err(|error| Failure::internal(format!("the answer of the host: {error}")))
@@ -76,6 +108,10 @@ fn failure_in(answer: InstallAnswer) -> Failure {
     let InstallAnswer::Failed { message, hint } = answer else {
         return Failure::internal("the host has answered another request");
     };
+    if message.contains("did not match any variant") {
+        return Failure::new(Kind::Failed, "the host's flockwork is too old for this")
+            .with_hint("run `flockwork add --program FILE` for it, with a binary of this version");
+    }
     Failure { hint, ..Failure::new(Kind::Failed, message) }
 }
 

@@ -19,16 +19,18 @@ use flockwork_io::binary;
 use flockwork_io::private;
 use serde_json::Value;
 
+use super::footprint::Footprint;
 use super::launcher::{parse_invite, with_settings};
 use super::messages::{InstallAnswer, InstallRequest, MARKER, Request, RunningNode, ServiceKind, Survey};
 use super::node_options::MergedOptions;
 use super::service_files::{ServiceFiles, ServiceSettings, cannot_write};
 use super::systemd::{self, Systemd};
-use super::{detached, host_addresses, membership, node_options, tools};
+use super::{detached, host_addresses, membership, node_options, own_node, tools, uninstaller};
 use crate::local::node_process::Announcement;
 use crate::node::remembered;
 use crate::output::error::{Failure, Kind, exit};
 use crate::output::render::now;
+use crate::session::Session;
 
 /// How long a node may take to become ready.
 const READY_TIMEOUT: Duration = Duration::from_mins(2);
@@ -37,10 +39,10 @@ const JOURNAL_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Answers the requests on standard input, and returns the exit code for the last one.
-pub(super) fn install() -> u8 {
+pub(super) fn install(session: &dyn Fn() -> Result<Session, Failure>) -> u8 {
     let mut code = exit::FAILED;
     for line in std::io::stdin().lock().lines().map_while(Result::ok) {
-        let answer = answer(&line);
+        let answer = answer(&line, session);
         code = if answer.is_ok() { exit::SUCCESS } else { exit::FAILED };
         let answer = answer.unwrap_or_else(|Failure { message, hint, .. }| InstallAnswer::Failed { message, hint });
         if writeln!(std::io::stdout(), "{MARKER}{}", serde_json::to_string(&answer).unwrap_or_default()).is_err() {
@@ -50,18 +52,23 @@ pub(super) fn install() -> u8 {
     code
 }
 
-fn answer(line: &str) -> Result<InstallAnswer, Failure> {
+fn answer(line: &str, session: &dyn Fn() -> Result<Session, Failure>) -> Result<InstallAnswer, Failure> {
     let request = serde_json::from_str(line)
         .map_err(|error| Failure::usage(format!("standard input has no request of `flockwork add`: {error}")))?;
+    let done = |()| InstallAnswer::Done(Vec::new());
     match request {
         Request::Survey { options } => survey(options).map(InstallAnswer::Survey),
-        Request::Token { name } => membership::admin_token(&ServiceFiles::of_user()?, &name).map(InstallAnswer::Token),
+        Request::Token { name } => own_node::admin_token(&name, session).map(InstallAnswer::Token),
+        Request::Restart => own_node::restart().map(done),
+        Request::Inspect => uninstaller::inspect().map(InstallAnswer::Installation),
+        Request::Stop { release, purge } => uninstaller::stop(release, purge).map(done),
+        Request::Remove { caller } => uninstaller::remove(caller).map(InstallAnswer::Done),
         Request::Install(request) => start_node(request).map(InstallAnswer::Running),
     }
 }
 
 /// Changes nothing on the host.
-fn survey(options: Vec<String>) -> Result<Survey, Failure> {
+pub(super) fn survey(options: Vec<String>) -> Result<Survey, Failure> {
     let files = ServiceFiles::of_user()?;
     let earlier = files.read_settings()?;
     let (mut settings, _) =
@@ -78,7 +85,9 @@ fn own_program() -> Result<PathBuf, Failure> {
 }
 
 pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure> {
+    let footprint = Footprint::before_install(&ServiceFiles::of_user()?);
     let files = ServiceFiles::create()?;
+    footprint.iter().try_for_each(|footprint| footprint.store(&files))?;
     // Two names of one host can be added at once.
     let lock_path = files.install_lock();
     let lock = private::file_options().append(true).create(true).open(&lock_path);
@@ -96,8 +105,10 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
             .zip(parse_invite(&settings.invite)?)
             .is_some_and(|(old, new)| old.cluster != new.cluster)
     {
-        return Err(failed("a node of another cluster runs there")
-            .with_hint(format!("drain it, stop it with `{}`, and repeat the command", service.stop_command())));
+        return Err(failed("a node of another cluster runs there").with_hint(format!(
+            "remove it with `flockwork uninstall --purge`, or drain it and stop it with `{}`; then repeat the command",
+            service.stop_command()
+        )));
     }
     let own_program = own_program()?;
     if was_running && earlier.as_ref().is_some_and(|earlier| earlier.invite.is_empty()) {
@@ -110,6 +121,9 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
     {
         host_addresses::choose(&mut settings, &shown, &hosts)?;
     }
+    if let Some(dir) = shown["data_dir"]["value"].as_str() {
+        Footprint::note_data_dir(&files, &files.home.join(dir))?;
+    }
     let inherited: Vec<String> = serde_json::from_value(shown["inherit_env"]["value"].take())?;
     settings.variables = of_login.into_iter().filter(|(name, _)| inherited.contains(name)).collect();
     settings.variables.extend(gpu_choice);
@@ -118,6 +132,8 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
         systemd.write_unit()?;
     }
     files.write_settings(Some(&settings))?;
+    // Only a host that was uninstalled has this file.
+    let _ = fs::remove_file(files.departure());
 
     let begun_unix_ms = now().unix_ms();
     let started = if was_running { Ok(()) } else { service.start() };
@@ -140,7 +156,7 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
         }
     };
     let at_boot = service.start_at_boot();
-    let Some(Announcement { node, name, http_addr, .. }) = announcement else {
+    let Some(Announcement { node, name, http_addr, cluster_addr, .. }) = announcement else {
         let time = humantime::format_duration(READY_TIMEOUT);
         let dropped = dropped_options.map(|warning| format!("; {warning}")).unwrap_or_default();
         return Err(failed(format!("the node is not ready after {time}, and keeps trying{dropped}"))
@@ -149,7 +165,7 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
 
     let mut warnings = Vec::new();
     if let Err(reason) = &at_boot {
-        warnings.push(format!("the node will not start after a reboot: {reason}"));
+        warnings.push(format!("the node will not start after a reboot, unless you repeat this command then: {reason}"));
     }
     let all_options = |settings: &ServiceSettings| {
         node_options::parse(&node_options::with_defaults(&settings.defaults, &settings.options))
@@ -178,7 +194,12 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
         survives_reboot: at_boot.is_ok(),
         warnings,
         http: http_addr.parse().ok(),
+        cluster: cluster_addr.parse().ok(),
     })
+}
+
+pub(super) fn is_service_running(files: &ServiceFiles) -> bool {
+    detached::is_running(files) || Systemd::find(files).is_some_and(Systemd::is_running)
 }
 
 /// Stops the node of this machine for good. Other machines with the same home directory keep theirs.
@@ -233,7 +254,14 @@ fn new_settings(
     let InstallRequest { invite, cluster_options, options, set_elsewhere, command, .. } = request;
     let merged = MergedOptions::of(earlier.map_or(&[], |earlier| &earlier.options), &options, &set_elsewhere);
     let variables = login_shell::variables();
-    let path = login_shell::path(&variables, &files.program(), &files.home);
+    let own_path = std::env::var("PATH").ok();
+    // `node --install` runs in the user's shell. A repeated `add` must not change the programs that jobs find.
+    let first = match earlier {
+        _ if command.is_none() => own_path.as_ref(),
+        Some(earlier) => Some(&earlier.path),
+        None => None,
+    };
+    let path = login_shell::path([first, variables.get("PATH"), own_path.as_ref()], &files.program(), &files.home);
     let is_of_host = |option: &&String| option.starts_with("--data-dir=") || option.starts_with("--http=");
     let of_host: Vec<String> = match earlier {
         Some(earlier) => earlier.defaults.iter().filter(is_of_host).cloned().collect(),

@@ -9,21 +9,30 @@ use super::tools;
 pub(super) fn variables() -> BTreeMap<String, String> {
     let shell = std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned());
     // The first call separates the variables from what the start files print.
-    let printed =
-        tools::run("timeout", &["--signal=KILL", "10", &shell, "-l", "-c", "env -i -0 _=; env -0"]).unwrap_or_default();
+    const PRINT: &str = "env -i -0 _=; env -0";
+    // The C shells take `-l` only alone.
+    let (options, input) = if shell.ends_with("csh") { (&[][..], PRINT) } else { (&["-c", PRINT][..], "") };
+    let words = [&["--signal=KILL", "10", &shell, "-l"], options].concat();
+    let printed = tools::run_with_input("timeout", &words, format!("{input}\n").trim_start().as_bytes());
+    let printed = String::from_utf8_lossy(&printed.unwrap_or_default()).into_owned();
     let of_login = printed.split('\0').skip(1).filter_map(|entry| entry.split_once('='));
     let own = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     own.chain(of_login.map(|(name, value)| (name.to_owned(), value.to_owned()))).collect()
 }
 
-/// Returns the `PATH` of this process, and then the further directories of a login. Jobs call `flockwork`, too.
-pub(super) fn path(variables: &BTreeMap<String, String>, program: &Path, home: &Path) -> String {
-    let own = std::env::var("PATH").unwrap_or_else(|_| "/usr/local/bin:/usr/bin:/bin".to_owned());
-    let (mut dirs, tools): (Vec<&str>, _) = (own.split(':').collect(), home.join(".local/bin"));
-    if let Some(dir) = program.parent().and_then(Path::to_str).filter(|dir| !dirs.contains(dir)) {
-        dirs.insert(0, dir);
+/// Joins several values of `PATH` in their order. Jobs call `flockwork` too, and must find `program` then.
+pub(super) fn path(values: [Option<&String>; 3], program: &Path, home: &Path) -> String {
+    let (tools, own_dir) = (home.join(".local/bin"), program.parent().and_then(Path::to_str));
+    let mut given: Vec<&str> = values.into_iter().flatten().flat_map(|path| path.split(':')).collect();
+    if given.is_empty() {
+        given = vec!["/usr/local/bin", "/usr/bin", "/bin"];
     }
-    for dir in variables.get("PATH").into_iter().flat_map(|path| path.split(':')).chain(tools.to_str()) {
+    if !given.iter().any(|dir| Some(*dir) == own_dir) {
+        let other_program = given.iter().position(|dir| Path::new(dir).join("flockwork").exists());
+        given.splice(other_program.map_or(given.len()..given.len(), |at| at..at), own_dir);
+    }
+    let mut dirs = Vec::new();
+    for dir in given.into_iter().chain(tools.to_str()) {
         if dir.starts_with('/') && !dirs.contains(&dir) {
             dirs.push(dir);
         }

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 
 use flockwork_model::id::KeyId;
 use serde::{Deserialize, Serialize};
@@ -16,9 +17,24 @@ pub(super) const MARKER: &str = "flockwork-add: ";
 #[serde(rename_all = "snake_case")]
 pub(super) enum Request {
     /// Asks for the [`Survey`] of a node with these options.
-    Survey { options: Vec<String> },
+    Survey {
+        options: Vec<String>,
+    },
     /// Asks the running node for a token with the role `admin`.
-    Token { name: String },
+    Token {
+        name: String,
+    },
+    /// Lets the running node restart with its stored settings, and keep its jobs.
+    Restart,
+    /// These are the steps of the [`uninstaller`](super::uninstaller).
+    Inspect,
+    Stop {
+        release: Option<Release>,
+        purge: bool,
+    },
+    Remove {
+        caller: Option<FileIdentity>,
+    },
     #[serde(untagged)]
     Install(InstallRequest),
 }
@@ -49,7 +65,41 @@ pub(super) enum InstallAnswer {
     Running(RunningNode),
     Survey(Survey),
     Token(String),
-    Failed { message: String, hint: Option<String> },
+    Installation(Installation),
+    /// Has sentences for the user.
+    Done(Vec<String>),
+    Failed {
+        message: String,
+        hint: Option<String>,
+    },
+}
+
+/// The number of an inode, and the time of its last change.
+pub(super) type FileIdentity = (u64, i64, i64);
+
+/// What `flockwork add` has left on a host.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Installation {
+    pub(super) is_installed: bool,
+    pub(super) has_service: bool,
+    /// The id of the service's node, if that is ready.
+    pub(super) running_node: Option<String>,
+    /// The cluster address of a node that has stopped.
+    pub(super) last_address: Option<SocketAddr>,
+    pub(super) host_name: Option<String>,
+    /// `None` if there are no data.
+    pub(super) data_dir: Option<PathBuf>,
+    /// The result of an earlier uninstall.
+    pub(super) release: Option<Release>,
+}
+
+/// Why the data of a node may be deleted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Release {
+    Drained,
+    /// No other node has them, so the user must agree.
+    ClusterEnded,
 }
 
 /// The state of a host before `--new-cluster` changes it.
@@ -84,6 +134,9 @@ pub(super) struct RunningNode {
     /// The address that the node announces for clients.
     #[serde(default)]
     pub(super) http: Option<SocketAddr>,
+    /// The address that it announces for other nodes.
+    #[serde(default)]
+    pub(super) cluster: Option<SocketAddr>,
 }
 
 /// The kind of service that keeps a node running.

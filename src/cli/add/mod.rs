@@ -1,4 +1,4 @@
-//! `flockwork add` makes other machines nodes of the cluster, over SSH.
+//! `flockwork add` makes other machines nodes of the cluster, over SSH. `uninstall` and `login --ssh` use the same connection.
 //!
 //! ```text
 //! this machine                         the host, over one connection
@@ -8,11 +8,12 @@
 //! ```
 //!
 //! - Invites and tokens travel on standard input and output, and are in no command line.
-//! - A node that runs is never stopped or restarted, so a repeated command ends no job.
+//! - A repeated command ends no job. It restarts a running node only if that has lost its cluster, and then keeps its jobs.
 //! - A host counts as added only when the cluster sees its node alive.
 
 pub(super) mod command;
 mod detached;
+mod footprint;
 mod host;
 mod host_addresses;
 pub(super) mod installer;
@@ -23,14 +24,18 @@ mod messages;
 mod new_cluster;
 mod node_options;
 pub(super) mod own_machine;
+mod own_node;
 pub(super) mod program;
 mod program_files;
 mod reload;
 mod repeat;
 mod service_files;
-mod ssh;
+pub(super) mod ssh;
+pub(super) mod ssh_login;
 mod systemd;
 mod tools;
+pub(super) mod uninstall;
+mod uninstaller;
 
 use clap::Subcommand;
 use futures_util::FutureExt;
@@ -60,11 +65,11 @@ pub(crate) enum AddedNodeCommand {
 
 pub(crate) fn added_node(
     command: AddedNodeCommand,
-    session: impl FnOnce() -> Result<Session, Failure>,
+    session: impl Fn() -> Result<Session, Failure>,
     plan: impl FnOnce(&NodeFlags) -> Result<NodePlan, Failure>,
 ) -> Outcome {
     match command {
-        AddedNodeCommand::Install => Ok(installer::install()),
+        AddedNodeCommand::Install => Ok(installer::install(&session)),
         AddedNodeCommand::Run => Err(launcher::become_node(&ServiceFiles::of_user()?)),
         AddedNodeCommand::Reload(flags) => {
             let reload = reload::reload(session()?, || plan(&flags)).boxed_local();

@@ -5,32 +5,27 @@
 //! - The founding invite never ends, so no machine keeps it: the first host gets an ordinary invite afterwards.
 //! - The login names the addresses at which nodes have accepted the token from this machine.
 
-use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
+use std::net::IpAddr;
 
 use flockwork_io::keys::found_cluster;
+use flockwork_io::node_options::DEFAULT_CLUSTER_PORT;
 use flockwork_model::id::KeyId;
 use flockwork_model::invite::Token;
 use futures_util::{FutureExt, StreamExt, stream};
-use tokio::time::Instant;
 
-use super::command::{AddArgs, Cluster, MAX_INSTALLS, POLL_INTERVAL, Report, log_in};
+use super::command::{AddArgs, Cluster, MAX_INSTALLS, Report, log_in};
 use super::host::Host;
 use super::messages::{InstallRequest, Membership, RunningNode, Survey};
 use super::program::Program;
 use super::repeat::{self, NamedHosts};
-use super::ssh;
+use super::ssh_login::find_address;
 use crate::access::login::{self, client_with};
 use crate::client::known_nodes::MAX_ADDRESSES;
 use crate::output::error::{Failure, Kind};
 use crate::output::question;
 use crate::output::render::note;
 use crate::session::Session;
-use crate::settings::os_user;
 use crate::settings::state::FoundedCluster;
-
-/// How long a node that is alive may take to learn the token.
-const TOKEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A host that has answered, and has no result yet.
 struct Candidate {
@@ -79,6 +74,7 @@ pub(super) async fn found(
     token.addresses = founding.add_all(candidates, &cluster, &token, report).boxed_local().await?;
     login::store(session, &token)?;
     login::announce(session, &token);
+    note("`flockwork console` shows the cluster in your browser");
     Ok(())
 }
 
@@ -88,7 +84,7 @@ async fn survey_all(args: &AddArgs, programs: &[Program], report: &mut Report<'_
         let mut host = Host::prepare(name, login, programs).await?;
         Ok(Candidate { survey: host.survey(&args.node_options).await?, host, started: None })
     };
-    let logins = args.hosts.iter().zip(log_in(&args.hosts, &args.ssh_options).await);
+    let logins = args.hosts.iter().zip(log_in(&args.destinations(&args.hosts)).await);
     let mut surveys =
         stream::iter(logins).map(async |(name, login)| (name, survey(name, login).await)).buffered(MAX_INSTALLS);
     let mut candidates = Vec::new();
@@ -112,21 +108,19 @@ fn refuse_other_clusters(
         candidates.extract_if(.., |found| !allowed.contains(&Some(found.survey.membership))).collect();
     for Candidate { host, survey, .. } in &refused {
         let failure = Failure::new(Kind::Failed, "the host belongs to another cluster").with_hint(format!(
-            "leave it out. To free it, drain and stop its node (a service: `flockwork node --uninstall`), and remove {}",
-            survey.data_dir
+            "`flockwork login --ssh {0}` logs in to that cluster. To free the host, run `flockwork uninstall --purge {0}`, \
+             or stop its node and remove {1}",
+            host.name, survey.data_dir
         ));
         report.add(&host.name, &Err(failure))?;
     }
     match refused.first() {
-        Some(Candidate { host, .. }) if continued.is_none() => Err(Failure::new(
-            Kind::Failed,
-            "no cluster was founded, and no host was changed",
-        )
-        .with_hint(format!(
-            "to use the existing cluster, log in with a token from `flockwork token create NAME --role admin` on {}, \
-                 and add hosts without --new-cluster",
-            host.name
-        ))),
+        Some(Candidate { host, .. }) if continued.is_none() => {
+            Err(Failure::new(Kind::Failed, "no cluster was founded, and no host was changed").with_hint(format!(
+                "to use the existing cluster, run `flockwork login --ssh {}`, and add hosts without --new-cluster",
+                host.name
+            )))
+        }
         Some(_) | None => Ok(()),
     }
 }
@@ -228,8 +222,7 @@ impl Founding<'_> {
         if let Some(token) = if_administrator(stored).await {
             return Ok(token);
         }
-        let name = os_user::user().replace(|c: char| !c.is_ascii_graphic() || c == '/', "_");
-        let token = host.admin_token(name).await?;
+        let token = host.admin_token().await?;
         Ok(Token { addresses: vec![self.reach(&host.name, node, &token).await?], ..token })
     }
 
@@ -273,34 +266,17 @@ impl Founding<'_> {
         Ok(addresses)
     }
 
-    /// Returns an address at which the node accepts the token: its own, or else the one that `ssh` dials, as behind NAT.
+    /// Returns an address at which the node accepts the token.
     async fn reach(&self, host: &str, node: &RunningNode, token: &Token) -> Result<String, Failure> {
         let http = node.http.ok_or_else(|| Failure::internal("the node has no address for clients"))?;
-        let port = http.port();
-        let mut addresses = Vec::new();
-        if !http.ip().is_loopback() && !http.ip().is_unspecified() {
-            addresses.push(http.to_string());
-        }
-        if let Some(name) = ssh::host_name(host, &self.args.ssh_options).await {
-            addresses.push(
-                name.parse().map_or_else(|_| format!("{name}:{port}"), |ip| SocketAddr::new(ip, port).to_string()),
-            );
-        }
-        addresses.dedup();
-        let mut reasons = Vec::new();
-        for address in addresses {
-            match wait_until_accepted(&Token { addresses: vec![address.clone()], ..token.clone() }).await {
-                Ok(()) => return Ok(address),
-                Err(failure) => reasons.push(failure.message),
-            }
-        }
-        Err(Failure::new(
-            Kind::Failed,
-            format!("the node runs, but this machine cannot reach its port {port}: {}", reasons.join("; ")),
-        )
-        .with_hint(format!(
-            "open TCP port {port} in the firewall of the host. Commands do not pass a jump host of SSH"
-        )))
+        let other_port = node.cluster.map_or(DEFAULT_CLUSTER_PORT, |address| address.port());
+        find_address((host, &self.args.ssh_options), http, token).await.map_err(|failure| {
+            failure.with_hint(format!(
+                "open TCP port {} in the firewall of each host, and for the other nodes TCP and UDP port {other_port}. \
+                 Commands do not pass a jump host of SSH",
+                http.port()
+            ))
+        })
     }
 }
 
@@ -308,17 +284,4 @@ impl Founding<'_> {
 async fn if_administrator(token: Option<&Token>) -> Option<Token> {
     client_with(token?).ok()?.tokens().await.ok()?;
     token.cloned()
-}
-
-async fn wait_until_accepted(token: &Token) -> Result<(), Failure> {
-    let client = client_with(token)?;
-    let deadline = Instant::now() + TOKEN_TIMEOUT;
-    loop {
-        match client.tokens().await {
-            Err(failure) if failure.kind == Kind::Refused && Instant::now() < deadline => {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            answer => return answer.map(drop),
-        }
-    }
 }

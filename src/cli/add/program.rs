@@ -98,6 +98,10 @@ impl HostFacts {
         Err(Failure::new(Kind::Failed, message).with_hint(self.build_hint()))
     }
 
+    pub(super) fn has_program(&self) -> bool {
+        !self.sha256.is_empty()
+    }
+
     /// Whether the host is known to have neither glibc 2.`minor` nor a newer one.
     fn lacks_glibc(&self, minor: u32) -> bool {
         self.libc == "musl"

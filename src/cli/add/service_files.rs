@@ -22,6 +22,11 @@ pub(super) const USER_PROGRAM: &str = ".local/bin/flockwork";
 
 /// The directory with the default data directory, below the home directory.
 const DATA_FOLDER: &str = ".local/share/flockwork";
+const ROOT_DATA_DIR: &str = "/var/lib/flockwork";
+
+const INSTALL_LOCK: &str = "install.lock";
+const DEPARTURE: &str = "departure.json";
+const FOOTPRINT: &str = "before-add.json";
 
 /// How the service starts its node. It has no `Debug`, because the invite is secret until it ends.
 #[derive(Serialize, Deserialize)]
@@ -80,9 +85,8 @@ impl ServiceFiles {
     /// Returns the option for the data directory of root. Jobs of other users cannot pass through root's home directory.
     /// A node that root has started by hand keeps its directory.
     pub(super) fn data_dir_option(&self) -> Option<String> {
-        const DIR: &str = "/var/lib/flockwork";
-        let has_earlier_node = !Path::new(DIR).exists() && self.home.join(DATA_FOLDER).join("node").exists();
-        (self.is_root && !has_earlier_node).then(|| format!("--data-dir={DIR}"))
+        let has_earlier_node = !Path::new(ROOT_DATA_DIR).exists() && self.home.join(DATA_FOLDER).join("node").exists();
+        (self.is_root && !has_earlier_node).then(|| format!("--data-dir={ROOT_DATA_DIR}"))
     }
 
     /// The standard output of the node's newest start. It has a line of JSON when the node is ready.
@@ -106,7 +110,59 @@ impl ServiceFiles {
 
     /// The file that the installer locks.
     pub(super) fn install_lock(&self) -> PathBuf {
-        self.dir.join("install.lock")
+        self.dir.join(INSTALL_LOCK)
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The note of an uninstall that has not deleted the data.
+    pub(super) fn departure(&self) -> PathBuf {
+        self.dir.join(DEPARTURE)
+    }
+
+    /// See [`footprint`](super::footprint).
+    pub(super) fn footprint(&self) -> PathBuf {
+        if self.is_root { self.dir.join(FOOTPRINT) } else { self.home.join(DATA_FOLDER).join(FOOTPRINT) }
+    }
+
+    /// An empty file that says that the installer has let the user linger.
+    pub(super) fn lingering_mark(&self) -> PathBuf {
+        self.dir.join("lingering")
+    }
+
+    /// Whether an install has begun on this machine, and no uninstall has finished since.
+    pub(super) fn is_installed(&self) -> bool {
+        self.install_lock().exists()
+    }
+
+    /// Whether that is true of another machine with this home directory.
+    pub(super) fn is_installed_elsewhere(&self) -> bool {
+        let dirs = shared_home::all_paths(&self.home.join(DATA_FOLDER), "service");
+        !self.is_root && dirs.iter().any(|dir| *dir != self.dir && dir.join(INSTALL_LOCK).exists())
+    }
+
+    /// Whether another machine with this home directory has a node that was not uninstalled, such as one started by hand.
+    pub(super) fn has_other_nodes(&self) -> bool {
+        let folder = self.home.join(DATA_FOLDER);
+        let names = shared_home::all_paths(&folder, "node")
+            .into_iter()
+            .filter_map(|dir| dir.file_name()?.to_str().map(str::to_owned));
+        let mut services = names.map(|name| folder.join(name.replacen("node", "service", 1)));
+        !self.is_root && services.any(|dir| dir != self.dir && !dir.join(DEPARTURE).exists())
+    }
+
+    /// Whether only the node has files in this directory.
+    pub(super) fn is_default_data_dir(&self, dir: &Path) -> bool {
+        dir == Path::new(ROOT_DATA_DIR) || dir == shared_home::own_path(&self.home.join(DATA_FOLDER), "node")
+    }
+
+    /// Removes the directory of the service if it is empty, and then the one around it, if no machine has files there.
+    pub(super) fn remove_if_unused(&self) {
+        if std::fs::remove_dir(&self.dir).is_ok() && !self.is_root {
+            shared_home::remove_if_unused(&self.home.join(DATA_FOLDER), FOOTPRINT);
+        }
     }
 
     /// Whether a machine with this home directory has a service. All of them share the unit of the user.

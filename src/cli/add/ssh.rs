@@ -29,9 +29,11 @@ program=$dir/flockwork;
 libc=$(getconf GNU_LIBC_VERSION 2>/dev/null) || { ls /lib/ld-musl-* >/dev/null 2>&1 && libc=musl; };
 say "$(uname -s),$(uname -m),$libc,$({ sha256sum <"$program"; } 2>/dev/null)";
 read -r size || exit;
+new=; [ -d "$dir" ] || new=$dir; [ -d "${dir%/*}" ] || new=${dir%/*};
 if [ "$size" -gt 0 ]; then
     (umask 022; mkdir -p "$dir") && program=$(mktemp "$dir/.flockwork.XXXXXX") || exit;
-    remove() { rm -f "$program"; }; trap remove EXIT; trap exit HUP PIPE TERM;
+    remove() { rm -f "$program"; [ -z "$new" ] || rmdir "$dir" "$new" 2>/dev/null; };
+    trap remove EXIT; trap exit HUP PIPE TERM;
     say receiving;
     head -c "$size" >"$program" && [ $(wc -c <"$program") -eq "$size" ] && chmod 755 "$program" || exit;
     say received;
@@ -39,12 +41,19 @@ fi;
 version=$("$program" --version) || exit;
 case $version in flockwork*) ;; *) echo "it is not flockwork" >&2; exit 1;; esac;
 say runs;
-"$program" added-node install
+FLOCKWORK_NEW_DIR=$new "$program" added-node install
 "#;
 
 /// The options of `ssh` after those of `--ssh-option`. `ssh` uses the first value of each.
-const SSH_OPTIONS: [&str; 5] =
-    ["ConnectTimeout=30", "ServerAliveInterval=15", "ClearAllForwardings=yes", "ForwardAgent=no", "ForwardX11=no"];
+const SSH_OPTIONS: [&str; 6] = [
+    "ConnectTimeout=30",
+    "ServerAliveInterval=15",
+    "ClearAllForwardings=yes",
+    "ForwardAgent=no",
+    "ForwardX11=no",
+    // A quiet `ssh` would not say that it needs a password.
+    "LogLevel=INFO",
+];
 
 /// How long a host may be silent. This covers a password prompt, and the installer's wait for the node.
 const SILENCE_TIMEOUT: Duration = Duration::from_mins(5);
@@ -56,7 +65,9 @@ const COPY_CHUNK_BYTES: usize = 256 * 1024;
 const ERROR_LINES: usize = 3;
 
 /// Checks a destination for `ssh`. It may reach a shell through the `ProxyCommand` of the user's configuration.
-pub(super) fn destination(text: &str) -> Result<String, String> {
+pub(crate) fn destination(text: &str) -> Result<String, String> {
+    // `$(cat hosts.txt)` keeps a part of the line endings of Windows, and the mark at the start of such a file.
+    let text = text.trim_matches(['\r', '\u{feff}']);
     let rest = text.strip_prefix("ssh://").unwrap_or(text);
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-:%[]".contains(c);
     let is_name = |part: &str| !part.is_empty() && !part.starts_with('-') && part.chars().all(is_allowed);
@@ -71,13 +82,25 @@ pub(super) fn destination(text: &str) -> Result<String, String> {
 
 /// Returns the name or address that `ssh` dials for a destination, which may be an alias.
 pub(super) async fn host_name(host: &str, options: &[String]) -> Option<String> {
+    setting(host, options, &["hostname"]).await
+}
+
+/// Whether another program makes the connection. `BatchMode` does not keep that program from asking the user.
+pub(super) async fn has_proxy(host: &str, options: &[String]) -> bool {
+    setting(host, options, &["proxyjump", "proxycommand"]).await.is_some()
+}
+
+/// Returns the value of the first of these settings that `ssh` has for a destination.
+async fn setting(host: &str, options: &[String], names: &[&str]) -> Option<String> {
     let mut command = Command::new("ssh");
     for option in options {
         command.args(["-o", option]);
     }
     command.args(["-G", "--", host]).stdin(Stdio::null()).kill_on_drop(true);
     let settings = timeout(EXIT_TIMEOUT, command.output()).await.ok()?.ok()?.stdout;
-    String::from_utf8_lossy(&settings).lines().find_map(|line| line.strip_prefix("hostname ")).map(str::to_owned)
+    let settings = String::from_utf8_lossy(&settings);
+    let mut pairs = settings.lines().filter_map(|line| line.split_once(' '));
+    pairs.find(|(name, _)| names.contains(name)).map(|(_, value)| value.to_owned())
 }
 
 /// Whether `ssh` may ask the user for a password, or about an unknown host key.

@@ -38,7 +38,10 @@ impl<'a> Systemd<'a> {
         let user = user_id();
         self.0.is_root
             || run("loginctl", &["show-user", &user, "--property=Linger"]).is_ok_and(|line| line == "Linger=yes")
-            || run("loginctl", &["--no-ask-password", "enable-linger", &user]).is_ok()
+            || run("loginctl", &["--no-ask-password", "enable-linger", &user])
+                // Without the mark, an uninstall only leaves lingering on.
+                .inspect(|_| drop(private::write(&self.0.lingering_mark(), "")))
+                .is_ok()
     }
 
     /// Refuses a machine on which a package or a person has installed a unit with the same name.
@@ -133,6 +136,10 @@ impl<'a> Systemd<'a> {
         let dir = if self.0.is_root { "/etc/systemd/system".into() } else { self.0.home.join(".config/systemd/user") };
         dir.join(UNIT_NAME)
     }
+}
+
+pub(super) fn disable_lingering() -> Result<(), String> {
+    run("loginctl", &["--no-ask-password", "disable-linger", &user_id()]).map(drop)
 }
 
 /// Keeps needrestart from restarting the system unit after an update of a library. It leaves the units of users alone.

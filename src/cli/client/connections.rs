@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use flockwork_model::id::KeyId;
 use parking_lot::Mutex;
 
-use super::Client;
+use super::{Client, Pools};
 use crate::settings::login::Login;
 
 /// The pools of open connections, by the cluster whose certificates they trust.
 #[derive(Debug, Default)]
-pub(crate) struct Connections(Mutex<BTreeMap<Option<KeyId>, reqwest::Client>>);
+pub(crate) struct Connections(Mutex<BTreeMap<Option<KeyId>, Pools>>);
 
 impl Connections {
     /// Returns the same client with the shared pool. `login` is that of the client.

@@ -10,7 +10,7 @@ use futures_util::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::{CONNECT_TIMEOUT, Client, STALL_TIMEOUT};
+use super::{CONNECT_TIMEOUT, Client, STALL_TIMEOUT, crowding};
 
 /// The signs of life of the nodes, by their base URLs.
 #[derive(Debug, Default)]
@@ -35,7 +35,7 @@ impl Client {
     /// Returns when the node has been asked whether it is alive, and has answered no request since then.
     pub(super) async fn until_stalled(&self, base: &str) {
         loop {
-            sleep(STALL_TIMEOUT).await;
+            sleep(crowding::limit_for(base, STALL_TIMEOUT)).await;
             let Question { asked_at, is_alive } = self.recent_question(base);
             if !is_alive.await && self.liveness.answered_at.lock().get(base).is_none_or(|at| *at < asked_at) {
                 return;
@@ -51,7 +51,8 @@ impl Client {
     }
 
     pub(super) fn is_alive(&self, base: &str) -> BoxFuture<'static, bool> {
-        let asking = self.http.get(format!("{base}/livez")).timeout(CONNECT_TIMEOUT).send();
+        let asking = self.pool_for(base).get(format!("{base}/livez"));
+        let asking = asking.timeout(crowding::limit_for(base, CONNECT_TIMEOUT)).send();
         asking.map(|asked| asked.is_ok_and(|answer| answer.status().is_success())).boxed()
     }
 }

@@ -16,6 +16,7 @@
 pub(super) mod call;
 pub(super) mod compression;
 pub(super) mod connections;
+mod crowding;
 pub(super) mod endpoints;
 pub(super) mod events;
 pub(super) mod job_list;
@@ -26,6 +27,7 @@ mod liveness;
 pub(crate) mod notes;
 pub(crate) mod outage;
 mod race;
+mod relay;
 mod request;
 mod reserved_port;
 pub(super) mod seen;
@@ -38,8 +40,8 @@ pub(super) mod work;
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -99,6 +101,15 @@ const NO_FREE_PORT: &str = "this machine has no free port or no address for the 
 const TIMED_OUT: &str = "no answer in time";
 const STALLED: &str = "it no longer answers";
 
+const NO_HTTPS: &str = "it does not use https; for a node with --insecure, write http://HOST:PORT";
+
+/// The pools of connections. Each has a fixed time limit for new ones.
+#[derive(Debug, Clone)]
+struct Pools {
+    usual: reqwest::Client,
+    for_slow_nodes: Arc<OnceLock<Option<reqwest::Client>>>,
+}
+
 fn http_builder(tls: rustls::ClientConfig) -> reqwest::ClientBuilder {
     // The proxy settings of the environment are for the web, not for this cluster.
     reqwest::Client::builder()
@@ -113,7 +124,7 @@ fn http_builder(tls: rustls::ClientConfig) -> reqwest::ClientBuilder {
 /// Sends requests to one of several nodes.
 #[derive(Debug)]
 pub(crate) struct Client {
-    http: reqwest::Client,
+    http: Pools,
     tls: rustls::ClientConfig,
     /// `http://host:port` or `https://host:port`, at least one.
     bases: Vec<String>,
@@ -169,7 +180,7 @@ impl Client {
         let authorization = authorization.transpose().map_err(|error: header::InvalidHeaderValue| internal(&error))?;
         let http = http_builder(tls.clone()).build().map_err(|error| internal(&error))?;
         Ok(Self {
-            http,
+            http: Pools { usual: http, for_slow_nodes: Arc::default() },
             tls,
             bases,
             authorization,
@@ -232,6 +243,13 @@ impl Client {
     pub(crate) async fn has_live_node(&self) -> bool {
         let answers: FuturesUnordered<_> = self.bases.iter().map(|base| self.is_alive(base)).collect();
         answers.any(std::future::ready).await
+    }
+
+    fn pool_for(&self, base: &str) -> &reqwest::Client {
+        let build =
+            || http_builder(self.tls.clone()).connect_timeout(CONNECT_TIMEOUT * crowding::PATIENCE_FACTOR).build().ok();
+        let patient = crowding::is_slow(base).then(|| self.http.for_slow_nodes.get_or_init(build).as_ref());
+        patient.flatten().unwrap_or(&self.http.usual)
     }
 
     /// The future is boxed, because it is large and nearly every future of a command contains it.
@@ -300,7 +318,7 @@ impl Client {
         let mut notice = outage::Notice::default();
         // The time that counts against the limit.
         let mut waited = Duration::ZERO;
-        let mut is_broken_upload = false;
+        let (mut is_broken_upload, mut may_have_arrived) = (false, false);
         let mut may_reconnect = self.bases.len() > 1;
         loop {
             let tried_at = Instant::now();
@@ -313,6 +331,7 @@ impl Client {
                 self.try_next(request, proven.take(), &mut untried, &mut errors, &attempt).await
             {
                 let base = &self.bases[at];
+                may_have_arrived |= matches!(outcome, Err(AddressError::Lost(_)));
                 match outcome {
                     Ok(answer) => {
                         outage::handle_answer(base);
@@ -340,6 +359,9 @@ impl Client {
                     Err(error) => errors.push((base.as_str(), error)),
                 }
             }
+            if Box::pin(crowding::learns_from(&errors)).await {
+                continue;
+            }
             let had_contact = outage::has_any_answered(&self.bases);
             let is_refused = errors.iter().any(|(_, error)| matches!(error, AddressError::Busy(..)));
             is_broken_upload |= request.is_upload && !is_refused;
@@ -364,7 +386,8 @@ impl Client {
             } else {
                 Some(self.limit_after(&errors, patience))
             };
-            let hint = had_contact.then(|| request.advice_after_outage());
+            let hint = request.advice_if_lost.as_deref().filter(|_| may_have_arrived);
+            let hint = hint.or_else(|| had_contact.then(|| request.advice_after_outage()));
             let failure = no_answer_failure(errors, self.stored_login.is_some(), hint);
             // Until a node has noticed a network partition, it can take all of the limit to refuse one submit.
             if limit.is_some_and(|limit| waited > limit) && !(is_first_try && is_refused) {
@@ -395,7 +418,7 @@ impl Client {
         request: &Request,
         within: Option<Duration>,
     ) -> Result<reqwest::Response, AddressError> {
-        let sent = self.send_with(&self.http, base, request, within).await;
+        let sent = self.send_with(self.pool_for(base), base, request, within).await;
         if matches!(&sent, Err(AddressError::Unsent(why)) if why == NO_FREE_PORT)
             && let Some((_, address)) = base.split_once("://")
             && let Ok(Ok(socket)) = tokio::time::timeout(CONNECT_TIMEOUT, reserved_port::connect(address)).await
@@ -418,7 +441,7 @@ impl Client {
         }
         let mut builder = http
             .request(request.method.clone(), format!("{base}{}", request.path))
-            .header(header::ACCEPT, request.accept);
+            .header(header::ACCEPT, &*request.accept);
         if let Some(authorization) = self.authorization.as_ref().filter(|_| base.starts_with("https://")) {
             builder = builder.header(header::AUTHORIZATION, authorization);
         }
@@ -462,10 +485,12 @@ impl Client {
             sent = builder.send() => sent,
             () = self.until_stalled(base), if can_switch => return Err(AddressError::Lost(STALLED.to_owned())),
         };
-        let response = sent.map_err(|error| {
-            let why = root_cause(&error);
-            if error.is_connect() || error.is_builder() { AddressError::Unsent(why) } else { AddressError::Lost(why) }
-        })?;
+        let response = match sent.map_err(|error| (error.is_connect() || error.is_builder(), root_cause(&error))) {
+            Ok(response) => response,
+            Err((_, why)) if why == NO_HTTPS => return Err(crowding::explain_plain_answer(address_in(base), why).await),
+            Err((true, why)) => return Err(AddressError::Unsent(why)),
+            Err((false, why)) => return Err(AddressError::Lost(why)),
+        };
         self.links.handle_response(base, &response);
         self.liveness.handle_response(base);
         let status = response.status();
@@ -482,7 +507,7 @@ impl Client {
     /// Returns the certificate of the first node, which uses HTTPS.
     pub(crate) async fn certificate(&self) -> Result<Vec<u8>, String> {
         let base = self.bases.first().ok_or("there is no address")?;
-        let asked = self.http.get(format!("{base}/livez")).timeout(CONNECT_TIMEOUT).send().await;
+        let asked = self.pool_for(base).get(format!("{base}/livez")).timeout(CONNECT_TIMEOUT).send().await;
         let answer = asked.map_err(|error| root_cause(&error))?;
         let certificate = answer.extensions().get::<TlsInfo>().and_then(TlsInfo::peer_certificate);
         certificate.map(<[u8]>::to_vec).ok_or_else(|| "it does not use https".to_owned())
@@ -642,7 +667,8 @@ fn no_answer_failure(errors: Vec<(&str, AddressError)>, is_logged_in: bool, advi
     {
         "if that is a node, ask its user to run `flockwork token create NAME`, and log in with `flockwork login TOKEN`"
     } else {
-        "start a cluster with `flockwork up`, or name a node with --addr HOST:PORT or FLOCKWORK_ADDR"
+        "start a cluster with `flockwork up` (here) or `flockwork add --new-cluster HOST...`, or use one with \
+         `flockwork login --ssh HOST` or --addr HOST:PORT"
     })
 }
 
@@ -661,7 +687,7 @@ fn root_cause(error: &reqwest::Error) -> String {
     }
     let text = cause.to_string();
     if text.contains("InvalidContentType") {
-        return "it does not use https; for a node with --insecure, write http://HOST:PORT".to_owned();
+        return NO_HTTPS.to_owned();
     }
     text.trim_start_matches("unexpected error: ").split(" (os error").next().unwrap_or_default().to_lowercase()
 }

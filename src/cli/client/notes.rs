@@ -8,9 +8,9 @@
 //! - An environment that `--sync` leaves on the node is normal too, and is named once.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::LazyLock;
+use std::sync::{LazyLock, Once};
 
-use flockwork_model::attempt::NOTE_PREFIX;
+use flockwork_model::attempt::{EMPTY_DIRECTORY_NOTE, NOTE_PREFIX};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::notes::{CountedNote, LEFT_ENVIRONMENT_HINT, NoteKind, Notes};
@@ -19,6 +19,8 @@ use flockwork_views::{CHECK_CWD_HEADER, JobView, short_id};
 use parking_lot::Mutex;
 
 use crate::compat::parallel::notes::{adapt, without_missing_options};
+use crate::output::error::exit;
+use crate::output::job::exit_code_for_shell;
 use crate::output::render::{note, printable, shortened};
 use crate::session::Session;
 use crate::settings::state::StateFolder;
@@ -104,6 +106,21 @@ pub(crate) fn show_missing_directory(job: &JobView) {
         counted.text = counted.text.trim_start_matches(NOTE_PREFIX).to_owned();
     }
     SHOWN.lock().show(level_of(job), job.id, &notes, true);
+    suggest_sync(job);
+}
+
+/// Names the option that a job has probably lacked, if it has failed by itself in an empty directory.
+pub(crate) fn suggest_sync(job: &JobView) {
+    static HINT: Once = Once::new();
+    // `--sync` sends no installed program.
+    let program = job.spec.command.first().filter(|program| !program.contains('/'));
+    let lacks_program =
+        exit_code_for_shell(job) == 127 && program.is_some_and(|it| job.reason.contains(&format!("`{it}`")));
+    let is_other_failure =
+        job.state != JobState::Failed || exit_code_for_shell(job) == exit::TIMED_OUT || lacks_program;
+    if job.reason.contains(EMPTY_DIRECTORY_NOTE) && !is_other_failure {
+        HINT.call_once(|| note("hint: --sync sends this directory with the job, and brings its results back"));
+    }
 }
 
 /// Prints the withheld notes on directories that some node has. The jobs may have run on the wrong node then.

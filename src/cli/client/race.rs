@@ -12,9 +12,11 @@ use futures_util::future::{Fuse, FusedFuture};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use super::{AddressError, CONNECT_TIMEOUT, Client, NO_FREE_PORT, Request, RetrySafety, root_cause};
+use super::{
+    AddressError, CONNECT_TIMEOUT, Client, NO_FREE_PORT, NO_HTTPS, Request, RetrySafety, crowding, root_cause,
+};
 
 /// How long the first address is tried alone.
 const HEAD_START: Duration = Duration::from_millis(200);
@@ -48,7 +50,7 @@ impl Client {
         if sends_early {
             sending = start(first);
             // The answer needs the time of a connection, and that of the node's work.
-            outcome = timeout(2 * HEAD_START, &mut sending).await.ok();
+            outcome = timeout(2 * self.head_start(first), &mut sending).await.ok();
         }
         let mut race = Race { winner: Some(first), failed: Vec::new() };
         if outcome.is_none() {
@@ -80,6 +82,10 @@ impl Client {
         Some((winner, sending.await))
     }
 
+    fn head_start(&self, at: usize) -> Duration {
+        if crowding::is_slow(&self.bases[at]) { crowding::SLOW_ANSWER * 2 } else { HEAD_START }
+    }
+
     /// Returns the first of `candidates` that accepts a connection. A single candidate wins without one.
     async fn race(&self, candidates: &[usize]) -> Race {
         let (first, others) = match candidates {
@@ -90,7 +96,7 @@ impl Client {
         let mut running = FuturesUnordered::new();
         running.push(connect(first));
         let mut race = Race::default();
-        let mut ended = timeout(HEAD_START, running.next()).await.ok().flatten();
+        let mut ended = timeout(self.head_start(first), running.next()).await.ok().flatten();
         running.extend(others.iter().map(|at| connect(*at)));
         loop {
             match ended {
@@ -109,13 +115,19 @@ impl Client {
     async fn connect(&self, base: &str) -> Result<(), String> {
         let Some(address) = base.strip_prefix("http://") else {
             // The handshake proves that a node of the cluster answers. The request then uses the same connection.
-            return match self.http.get(format!("{base}/livez")).timeout(CONNECT_TIMEOUT * 2).send().await {
+            let (begun, limit) = (Instant::now(), crowding::limit_for(base, CONNECT_TIMEOUT * 2));
+            return match self.pool_for(base).get(format!("{base}/livez")).timeout(limit).send().await {
                 Ok(answer) => {
+                    if begun.elapsed() > crowding::SLOW_ANSWER {
+                        crowding::handle_slow_answer();
+                    }
                     let _ = answer.bytes().await;
                     Ok(())
                 }
-                Err(error) if error.is_connect() && root_cause(&error) != NO_FREE_PORT => Err(root_cause(&error)),
-                // The request has more patience, and a reserved port.
+                Err(error) if error.is_connect() && ![NO_FREE_PORT, NO_HTTPS].contains(&&*root_cause(&error)) => {
+                    Err(root_cause(&error))
+                }
+                // The request has more patience and a reserved port, and explains a refusal.
                 Err(_) => Ok(()),
             };
         };

@@ -1,5 +1,6 @@
 //! Describes one HTTP request, so that the client can send it to one node after the other.
 
+use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -38,17 +39,19 @@ pub(super) struct Request {
     pub(super) is_upload: bool,
     /// Whether the response is JSON that can be long. A node on another machine may then compress it.
     pub(super) has_long_answer: bool,
-    pub(super) accept: &'static str,
+    pub(super) accept: Cow<'static, str>,
     pub(super) answer_within: Duration,
     /// Whether the node may wait for slow replicas.
     pub(super) is_patient: bool,
     pub(super) repeat: RetrySafety,
+    /// The hint if the request may have been carried out, although no node has answered.
+    pub(super) advice_if_lost: Option<String>,
     /// The ids in the field `jobs` of the body.
     jobs_in_body: Vec<String>,
 }
 
 impl Request {
-    fn new(method: Method, path: String, repeat: RetrySafety) -> Self {
+    pub(super) fn new(method: Method, path: String, repeat: RetrySafety) -> Self {
         Self {
             method,
             path,
@@ -59,10 +62,11 @@ impl Request {
             moves_file: false,
             is_upload: false,
             has_long_answer: false,
-            accept: "application/json",
+            accept: "application/json".into(),
             answer_within: ANSWER_TIMEOUT,
             is_patient: false,
             repeat,
+            advice_if_lost: None,
             jobs_in_body: Vec::new(),
         }
     }
@@ -150,7 +154,7 @@ impl Request {
     }
 
     pub(super) fn accept(self, accept: &'static str) -> Self {
-        Self { accept, ..self }
+        Self { accept: accept.into(), ..self }
     }
 
     /// Adds this idempotency key, so that the request can safely be sent again.

@@ -213,7 +213,19 @@ pub(crate) async fn newer_retry_text(client: &Client, job: &JobView) -> Option<S
     if !job.state.is_terminal() || !job.steps.is_empty() {
         return None;
     }
-    let work = tokio::time::timeout(NOTE_TIMEOUT, Works::new(client).members(job, Reach::Retries)).await.ok()?.ok()?;
+    let mut works = Works::new(client);
+    if let Some((array, number)) = job.array.zip(job.number) {
+        let read_row = async { works.row(&client.job(array).await.ok()?, number).await.ok()? };
+        if let Ok(Some(row)) = tokio::time::timeout(NOTE_TIMEOUT, read_row).await
+            && let newest = row.newest()
+            && newest.job != job.id
+        {
+            let (whole, state) = (newest.shown_id(), newest.state.as_str());
+            let id = whole.split_once('.').map_or_else(|| short_id(&whole), |(id, task)| short_id(id) + "." + task);
+            return Some(format!("{} has a newer retry: {id} ({state})", job.short_id()));
+        }
+    }
+    let work = tokio::time::timeout(NOTE_TIMEOUT, works.members(job, Reach::Retries)).await.ok()?.ok()?;
     let retry = work.newer_retry(job.id)?;
     // The state of an array says little about one of its tasks.
     let whole = if matches!(retry.parts, Parts::Tasks(_)) && !job.is_array() { "the whole array: " } else { "" };

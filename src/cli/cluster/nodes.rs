@@ -16,6 +16,7 @@ use flockwork_model::time::duration;
 use flockwork_views::{DrainView, GpuView, NodeView, NodesView};
 use serde_json::Value;
 
+pub(crate) use self::impact::unstored_files;
 use crate::client::Client;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::list::{Entry, List, state_hash, watch};
@@ -254,7 +255,7 @@ pub(crate) async fn drain(session: &Session, args: &DrainArgs) -> Outcome {
         }
         OutputForm::Table | OutputForm::Wide => {
             let report = itself.impact(node.id).await;
-            let unstored = report.ok().and_then(|report| impact::unstored_files(&report));
+            let unstored = report.ok().and_then(|report| unstored_files(&report));
             let data = unstored.map_or("and other nodes have its data".to_owned(), |files| format!("but {files}"));
             session.printer.message(&format!("{name} has drained: no job runs there, {data}"))?;
         }
@@ -267,7 +268,11 @@ pub(crate) async fn drain(session: &Session, args: &DrainArgs) -> Outcome {
 /// Whether a member may take the data of a draining node. Without an answer, that stays possible.
 async fn has_successor(client: &Client) -> bool {
     let Ok(nodes) = members(client).await else { return true };
-    nodes.iter().any(|node| node.is_live() && !node.part_time && node.status != Status::Draining)
+    nodes.iter().any(can_take_data)
+}
+
+pub(crate) fn can_take_data(node: &NodeView) -> bool {
+    node.is_live() && !node.part_time && node.status != Status::Draining
 }
 
 pub(crate) async fn undrain(session: &Session, args: &NodeNameArgs) -> Outcome {
@@ -336,7 +341,7 @@ async fn find(session: &Session, text: &str) -> Result<(NodeView, Client), Failu
 }
 
 /// Returns a client through which `node` can be drained: the usual one, unless its node is too old to pass that on.
-pub(super) async fn client_for_drain(session: &Session, node: &NodeView) -> Result<Client, Failure> {
+pub(crate) async fn client_for_drain(session: &Session, node: &NodeView) -> Result<Client, Failure> {
     let client = session.client()?;
     let asked = client.drain_progress(node.id).await;
     let is_refused = !node.path.is_indirect && asked.is_err_and(|failure| failure.kind == Kind::Refused);

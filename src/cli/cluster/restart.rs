@@ -206,6 +206,16 @@ async fn restart_all(
     Ok(())
 }
 
+/// Restarts the only node of this client, whatever the state of the other members.
+pub(crate) async fn restart_answering_node(client: &Client) -> Result<(), Failure> {
+    let (id, all) = (client.membership().await?.node, members(client).await?);
+    let node = among(&all, &id.to_string())?;
+    let checked = send(client, node, &RestartOrder::default()).await?;
+    restart_one(client, node, &RestartOrder { generation: Some(checked.generation), ..RestartOrder::default() })
+        .await?;
+    Ok(())
+}
+
 /// Repeats the order until the node has restarted, and is in its cluster again.
 async fn restart_one(client: &Client, node: &NodeView, order: &RestartOrder) -> Result<RestartState, Failure> {
     let (mut named, mut pause) = (Vec::new(), POLL_INTERVALS.0);

@@ -45,9 +45,10 @@ const OPTIONS: &[(&[&str], &[&str], &str)] = &[
     (RUN, &["-c", "--cpus-per-task"], "`--cpus N` reserves processors"),
     (RUN, &["--time"], "`--timeout TIME` limits each attempt"),
     (RUN, &["--gres", "-G"], "`--gpus N` reserves GPUs, and `--resource NAME=N` other devices"),
+    (RUN, &["--node", "--nodelist"], "`--require node=NAME` chooses a node"),
     (
         RUN,
-        &["--node", "--nodelist", "--constraint", "-C", "--partition", "--node-selector"],
+        &["--constraint", "-C", "--partition", "--node-selector"],
         "`--require NAME=VALUE` selects nodes that were started with `--label NAME=VALUE`",
     ),
     (RUN, &["--dependency", "--depends-on"], "`--after ID` starts the job after another one has succeeded"),

@@ -24,6 +24,7 @@ pub(crate) use self::reader::{LogEnd, LogReader};
 use super::since::Since;
 use crate::client::job_list::note_missing_jobs;
 use crate::client::job_status::show_status;
+use crate::client::work::note_newer_retry;
 use crate::client::{Client, notes};
 use crate::job_names::Intent;
 use crate::output::error::{Failure, Outcome, exit};
@@ -89,6 +90,7 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
             }
         }
         let warning = partial_output_warning(&job);
+        let failed = matches!(job.state, JobState::Failed | JobState::Cancelled).then(|| job.clone());
         let shown = match job.tasks {
             _ if job.is_schedule() => logs_of_runs(session, args, &client, id).await?,
             _ if !job.steps.is_empty() => logs_of_steps(session, args, &client, id, "").await?,
@@ -99,6 +101,9 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
             && !args.follow
         {
             note(&warning);
+        }
+        if let Some(failed) = failed {
+            Box::pin(note_newer_retry(&client, &failed)).await;
         }
         code = match shown {
             exit::SUCCESS => code,

@@ -37,6 +37,8 @@ const MAX_RESERVED_ENTRIES: usize = 1 << 18;
 /// The jobs behind a cut table are counted up to this number.
 const MAX_COUNTED_JOBS: usize = 1_000;
 
+const DEFAULT_LIMIT: usize = 50;
+
 /// `flockwork ps`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct PsArgs {
@@ -74,7 +76,7 @@ pub(crate) struct PsArgs {
     #[arg(long, value_name = "TIME", value_parser = Since::parse)]
     since: Option<Since>,
     /// List at most this many jobs, newest first
-    #[arg(short = 'n', long, value_name = "N", default_value_t = 50, conflicts_with = "all")]
+    #[arg(short = 'n', long, value_name = "N", default_value_t = DEFAULT_LIMIT, conflicts_with = "all")]
     limit: usize,
     /// List all jobs
     #[arg(short, long)]
@@ -131,8 +133,9 @@ pub(crate) async fn ps(session: &Session, args: &PsArgs) -> Outcome {
         return watch(&client, form, async || Ok(list(&client, args, &arrays, form).await?.0)).await;
     }
     let printer = Printer::new(form);
-    // One more entry shows whether a table is cut.
-    let limit = args.limit.saturating_add(usize::from(printer.is_for_people() && args.limit > 0));
+    // One more entry shows whether the list is cut. A script that asks for a few ids wants no note.
+    let notes_cut = printer.is_for_people() || form == OutputForm::Id && args.limit == DEFAULT_LIMIT;
+    let limit = args.limit.saturating_add(usize::from(notes_cut && args.limit > 0));
     let (mut jobs, missing) = list(&client, &PsArgs { limit, ..args.clone() }, &arrays, form).await?;
     let is_cut = !args.all && jobs.entries.len() > args.limit;
     let shown = is_cut.then(|| {

@@ -9,9 +9,6 @@ use jiff::tz::TimeZone;
 use crate::output::render::{local_date_and_time, now, span};
 use crate::submit::warnings::{of_written_duration, warn};
 
-/// September 2001. As a period, so many seconds would be over 30 years.
-const MIN_UNIX_SECONDS: f64 = 1e9;
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Since {
     /// The start moves with the time, as in `ps --watch`.
@@ -31,6 +28,10 @@ impl Since {
                     "--since {text} means the last {}; for a time of day, leave out the seconds",
                     span(period)
                 ));
+            }
+            Self::Period(period) if text.contains('.') && time_of_day(&text.replace('.', ":")).is_some() => {
+                let time = text.replace('.', ":");
+                warn(format!("--since {text} means the last {}; for a time of day, write {time}", span(period)));
             }
             Self::Period(period) => of_written_duration("since", text, period),
             Self::Time(time) if time > now => {
@@ -65,7 +66,7 @@ impl Since {
 fn unix_time(text: &str, now: Timestamp) -> Option<Timestamp> {
     let seconds: f64 = text.parse().ok()?;
     let time = Timestamp((seconds * 1_000.0) as u64);
-    (seconds >= MIN_UNIX_SECONDS && time <= now).then_some(time)
+    (seconds >= duration::MIN_UNIX_SECONDS && time <= now).then_some(time)
 }
 
 fn calendar_time(text: &str, now: Timestamp, zone: &TimeZone) -> Option<Timestamp> {

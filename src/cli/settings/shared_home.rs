@@ -88,6 +88,16 @@ pub(crate) fn claim(folder: &Path) -> io::Result<()> {
     }
 }
 
+/// Removes a folder that has nothing but the claim and the file `note`.
+pub(crate) fn remove_if_unused(folder: &Path, note: &str) {
+    let mut entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    if entries.all(|entry| entry.file_name() == OWNER_FILE || entry.file_name() == note) {
+        // These files do no harm if they stay.
+        let _ = [OWNER_FILE, note].map(|name| std::fs::remove_file(folder.join(name)));
+        let _ = std::fs::remove_dir(folder);
+    }
+}
+
 /// Returns the paths that `name` has in `folder` for all machines.
 pub(crate) fn all_paths(folder: &Path, name: &str) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();

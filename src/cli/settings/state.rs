@@ -10,6 +10,7 @@
 //! - `flockwork up` locks the file of its cluster while it runs. Without that lock, the file is out of date. A process
 //!   id alone could belong to another program by now.
 
+use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -26,11 +27,16 @@ use super::shared_home;
 use crate::output::error::{Failure, Kind};
 
 const LAST_JOB: &str = "last";
+/// The id of the newest job, and then the directory from which it was submitted.
+const LAST_DIRECTORY: &str = "last-directory";
 const LAST_LIST: &str = "last-list.json";
 const LOCAL_CLUSTER: &str = "local-cluster.json";
 const CLUSTER_LOG: &str = "local-cluster.log";
 const INVITE: &str = "invite";
 const FOUNDED_CLUSTERS: &str = "founded-clusters.json";
+const SSH_OPTIONS: &str = "ssh-options.json";
+/// An empty file. It is written whenever a node has answered slowly.
+const SLOW_NODES: &str = "slow-nodes";
 const LOGIN: &str = "login";
 /// An empty file. It is written whenever the addresses of the login were compared with the nodes.
 const LOGIN_CHECKED: &str = "login-checked";
@@ -129,7 +135,15 @@ impl StateFolder {
         if self.of_caller().0.is_some_and(|folder| !folder.exists()) {
             self.forget_old_jobs();
         }
+        let directory = std::env::current_dir().unwrap_or_default();
+        self.of_caller().write(LAST_DIRECTORY, format!("{job}{}", directory.display()).as_bytes())?;
         self.of_caller().write(LAST_JOB, job.to_string().as_bytes())
+    }
+
+    /// Returns the directory from which the newest job was submitted, if that is `job`.
+    pub(crate) fn directory_of_last(&self, job: ObjectId) -> Option<PathBuf> {
+        let text = std::fs::read_to_string(self.of_caller().path(LAST_DIRECTORY)?).ok()?;
+        text.strip_prefix(&job.to_string()).filter(|directory| !directory.is_empty()).map(PathBuf::from)
     }
 
     /// Returns the newest submitted job.
@@ -208,6 +222,22 @@ impl StateFolder {
         self.write(FOUNDED_CLUSTERS, &serde_json::to_vec_pretty(clusters)?)
     }
 
+    /// Lets other commands reach these hosts as `flockwork add` did.
+    pub(crate) fn remember_ssh_options(&self, hosts: &[String], options: &[String]) {
+        if !options.is_empty() {
+            let mut all = self.ssh_options();
+            all.extend(hosts.iter().map(|host| (host.clone(), options.to_vec())));
+            // Without the file, these commands need the options in `~/.ssh/config`.
+            let _ = self.write(SSH_OPTIONS, &serde_json::to_vec_pretty(&all).unwrap_or_default());
+        }
+    }
+
+    /// Returns the values of `--ssh-option`, by host.
+    pub(crate) fn ssh_options(&self) -> BTreeMap<String, Vec<String>> {
+        let stored = self.path(SSH_OPTIONS).and_then(|path| std::fs::read(path).ok());
+        stored.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+    }
+
     /// Returns the token that `flockwork login` has stored, with the addresses of nodes. A damaged file counts as none.
     pub(crate) fn login(&self) -> Option<Token> {
         std::fs::read_to_string(self.path(LOGIN)?).ok()?.parse().ok()
@@ -232,7 +262,20 @@ impl StateFolder {
 
     /// Returns the time since [`renew_login`](Self::renew_login). `None` for a new login.
     pub(crate) fn age_of_login_addresses(&self) -> Option<Duration> {
-        std::fs::metadata(self.path(LOGIN_CHECKED)?).ok()?.modified().ok()?.elapsed().ok()
+        self.age(LOGIN_CHECKED)
+    }
+
+    pub(crate) fn remember_slow_nodes(&self) {
+        // Without the file, each command finds that out itself.
+        let _ = self.write(SLOW_NODES, &[]);
+    }
+
+    pub(crate) fn time_since_slow_nodes(&self) -> Option<Duration> {
+        self.age(SLOW_NODES)
+    }
+
+    fn age(&self, name: &str) -> Option<Duration> {
+        std::fs::metadata(self.path(name)?).ok()?.modified().ok()?.elapsed().ok()
     }
 
     /// Removes the stored token. It is no error if there is none.
@@ -272,6 +315,12 @@ impl StateFolder {
         let path = self.claim(CLUSTER_LOG)?;
         let file = private::file_options().create(true).write(true).truncate(true).open(&path)?;
         Ok((path, file))
+    }
+
+    /// Writes a web page that only this user can read, and returns its path.
+    pub(crate) fn write_page(&self, html: &str) -> io::Result<PathBuf> {
+        let path = self.create()?.join(format!("console-{:016x}.html", rand::random::<u64>()));
+        private::write(&path, html).map(|()| path)
     }
 
     /// Returns the path for a journal of `flockwork parallel`, and deletes those that were unused for a long time.

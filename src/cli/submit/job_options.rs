@@ -365,7 +365,8 @@ impl JobOptions {
         let here = Path::new("");
         let mut inputs = LocalInputs::scan(here, &self.inputs, &self.data, tasks)?;
         self.taken_out.add(inputs.taken_out());
-        let project = project.map(|kind| Project::scan(kind, &self.taken_out)).transpose()?;
+        let mut project = project.map(|kind| Project::scan(kind, &self.taken_out)).transpose()?;
+        project.iter_mut().for_each(|project| project.is_cached = self.cache);
         for program in program.filter(|_| has_files).into_iter().chain(scripts.iter().map(String::as_str)) {
             inputs.add_program(here, program, project.as_ref())?;
         }

@@ -29,6 +29,7 @@ pub(super) fn report_end(job: &JobView) -> u8 {
             _ if reason.starts_with(state) => format!("{} {reason}", job.id),
             _ => format!("{} {state}: {reason}", job.id),
         });
+        notes::suggest_sync(job);
         crate::jobs::suggest_retry(job);
     } else if job.reused_from.is_some() {
         note(&format!("{} did not run: {}", job.short_id(), notes::plain_reason(job)));

@@ -69,7 +69,7 @@ impl Circumstances {
             1 => Some("1 file that it left in its own directory was deleted".to_owned()),
             files => Some(format!("{files} files that it left in its own directory were deleted")),
         };
-        let remarks = [
+        let causes = [
             self.remark,
             self.changed_data.then(|| changed.to_owned()),
             self.lost_checkpoint.map(|why| format!("started from the beginning: the checkpoint cannot be read: {why}")),
@@ -77,6 +77,8 @@ impl Circumstances {
             self.lost_output,
             self.lost_result.map(|why| format!("its result is lost: {why}")),
             self.lost_files,
+        ];
+        let notes = [
             self.input_note,
             self.has_format_error.then(|| format!("{prefix}{}", processor::advice())),
             displaced,
@@ -84,7 +86,14 @@ impl Circumstances {
             deleted.map(|what| format!("{what}: {DELETED_FILES_HINT}")),
             self.wrote_checkpoint.then(|| unsaved.to_owned()),
         ];
-        (end, remarks.into_iter().flatten().chain(self.unkept_files).collect::<Vec<_>>().join(SEPARATOR))
+        let mut remarks: Vec<String> = causes.into_iter().flatten().collect();
+        let has_cause = !remarks.is_empty();
+        remarks.extend(notes.into_iter().flatten().chain(self.unkept_files));
+        // Readers take the first remark for the cause of a failure, unless it has the prefix.
+        if let Some(first) = remarks.first_mut().filter(|first| !has_cause && !first.starts_with(prefix)) {
+            first.insert_str(0, prefix);
+        }
+        (end, remarks.join(SEPARATOR))
     }
 }
 
@@ -119,6 +128,13 @@ mod tests {
         let read_only = || Circumstances { read_only: Some("/here".to_owned()), ..Circumstances::default() };
         assert_eq!(read_only().conclude(DONE).1, "");
         assert_eq!(read_only().conclude(FAILED).1, "the user of the job may not write to /here");
+    }
+
+    #[test]
+    fn note_is_never_the_cause_of_a_failure() {
+        let noted = || Circumstances { unkept_files: vec!["it left `.venv`".to_owned()], ..Circumstances::default() };
+        assert_eq!(noted().conclude(DONE).1, "it left `.venv`");
+        assert_eq!(noted().conclude(FAILED).1, "note: it left `.venv`");
     }
 
     #[test]

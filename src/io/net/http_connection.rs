@@ -22,7 +22,7 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 /// Answers one request.
-pub(crate) type Handler = dyn Fn(Request) -> BoxFuture<'static, Result<Response, Infallible>> + Send + Sync;
+pub type Handler = dyn Fn(Request) -> BoxFuture<'static, Result<Response, Infallible>> + Send + Sync;
 
 /// The limits for the headers of each request.
 #[derive(Debug, Clone, Copy)]

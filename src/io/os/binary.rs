@@ -63,17 +63,23 @@ pub fn install(new: &Path, installed: &Path) -> io::Result<()> {
     let _ = fs::remove_file(&link);
     renamed?;
     let dir = installed.parent().unwrap_or(installed);
-    remove_old_versions(dir);
+    remove_old_versions(dir, KEPT_VERSIONS);
     File::open(dir)?.sync_all()
 }
 
-fn remove_old_versions(dir: &Path) {
+/// Removes the installed file, and the versions beside it. Blocks.
+pub fn uninstall(installed: &Path) -> io::Result<()> {
+    remove_old_versions(installed.parent().unwrap_or(installed), 0);
+    fs::remove_file(installed)
+}
+
+fn remove_old_versions(dir: &Path, kept: usize) {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let versions = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(VERSION_PREFIX));
     let changed_at = |entry: &fs::DirEntry| entry.metadata().ok().map(|found| (found.ctime(), found.ctime_nsec()));
     let mut versions: Vec<_> = versions.map(|entry| (changed_at(&entry), entry.path())).collect();
     versions.sort_unstable();
-    for (_, path) in versions.iter().rev().skip(KEPT_VERSIONS) {
+    for (_, path) in versions.iter().rev().skip(kept) {
         // The next call tries again.
         let _ = fs::remove_file(path);
     }

@@ -10,4 +10,5 @@ mod round_trips;
 mod screens;
 mod task_names;
 pub mod top;
+mod true_causes;
 mod tunnels;

@@ -118,6 +118,11 @@ class Machine:
         batch = ["nsenter", "-n", f"-t{self._pid}", "ip", "-batch", "-"]
         subprocess.run(batch, input="\n".join(commands), text=True, check=True)
 
+    @property
+    def network(self) -> str:
+        """The path of the machine's network namespace."""
+        return f"/proc/{self._pid}/ns/net"
+
     def own_files(self) -> None:
         """Gives `ana` the files that the test has written below `home`, so that her commands can change them."""
         subprocess.run(["chown", "-hR", "--from=0", f"{USER_ID}:{USER_ID}", self.home], check=True)

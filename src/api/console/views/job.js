@@ -1,6 +1,6 @@
 // The view of one job. It says why the job failed, or why it waits.
 import { html, useEffect, useMemo, useRef, useState } from "../vendor/preact-htm.js";
-import { ask, refresh, urlOf, useData } from "../api.js";
+import { RECONNECT_DELAY_MS, ask, refresh, urlOf, useData } from "../api.js";
 import { Copies } from "../copies.js";
 import { Files } from "../files.js";
 import { scriptOf } from "../flow/script.js";
@@ -67,8 +67,9 @@ function useLog(id) {
     const reading = new AbortController();
     const read = async () => {
       const answer = await fetch(urlOf(`/v1/jobs/${id}/logs?follow&attempt=all`), { signal: reading.signal });
-      if (!answer.ok) throw new Error((await answer.json()).error.message);
+      if (!answer.ok) throw Object.assign(new Error((await answer.json()).error.message), { isFinal: answer.status < 500 });
       const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+      setLog({ text: "", isCut: false, error: null, isOver: false });
       for (let part = await reader.read(); !part.done; part = await reader.read()) {
         const { value } = part;
         setLog((old) => {
@@ -78,7 +79,13 @@ function useLog(id) {
       }
       setLog((old) => ({ ...old, isOver: true }));
     };
-    read().catch((error) => reading.signal.aborted || setLog((old) => ({ ...old, error })));
+    // The node may return, or a proxy may find another one.
+    const keepReading = () => read().catch((error) => {
+      if (reading.signal.aborted) return;
+      setLog((old) => ({ ...old, error }));
+      if (!error.isFinal) setTimeout(keepReading, RECONNECT_DELAY_MS);
+    });
+    keepReading();
     return () => reading.abort();
   }, [id]);
   return log;

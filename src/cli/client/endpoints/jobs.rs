@@ -7,7 +7,7 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::work::names::{JOB_HEADER, OS_USER_HEADER};
 use flockwork_views::{
     BulkView, CHECK_CWD_HEADER, CancelledView, ExplanationView, JobView, QueuesView, ServicesView, SharesView,
-    SubmittedView, TopView, UsageHistoryView,
+    SubmittedView, TopView, UsageHistoryView, short_id,
 };
 use reqwest::header::HeaderValue;
 use serde_json::{Value, json};
@@ -129,8 +129,20 @@ impl Client {
     }
 }
 
+/// The key and the queue of a job decide the digits of its id that commands print.
+fn advice_if_lost(body: &Value) -> String {
+    let Some(key) = body["key"].as_str() else {
+        return "some jobs may exist: see `flockwork ps`. With --key, a repeated submit creates none twice".to_owned();
+    };
+    let id = ObjectId::from_key(blake3::hash(key.as_bytes()).as_bytes(), &[0; 32]);
+    let queue = body["queue"]["name"].as_str().or(body["queue"].as_str());
+    let id = short_id(queue.map_or(id, |name| id.in_queue(name)));
+    format!("the job may exist: see `flockwork job {id}`. With `--key {key}`, a repeated submit creates no second one")
+}
+
 fn submit_request(body: &Value) -> Request {
     let mut request = Request::post("/v1/jobs", Freely).json(body).patient();
+    request.advice_if_lost = Some(advice_if_lost(body));
     let user = os_user::user();
     if HeaderValue::from_str(&user).is_ok() {
         request = request.header(OS_USER_HEADER, user);

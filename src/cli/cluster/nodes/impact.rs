@@ -9,7 +9,7 @@ use flockwork_views::ImpactView;
 use crate::output::render::{Printer, Tone, printable, shortened, span};
 
 /// Names the jobs whose files are only on the node. No drain moves these.
-pub(super) fn unstored_files(report: &ImpactView) -> Option<String> {
+pub(crate) fn unstored_files(report: &ImpactView) -> Option<String> {
     let jobs = listed(report.jobs.unstored.iter().map(ToString::to_string), report.jobs.unstored.len())?;
     Some(format!("only it has the files of {jobs}; `flockwork fetch ID --running` copies them"))
 }

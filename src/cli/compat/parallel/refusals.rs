@@ -5,8 +5,12 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 /// The options, separated by spaces, and the reason. GNU parallel also accepts long names without their inner dashes.
 const REFUSED: &[(&str, &str)] = &[
     (
-        "-S --sshlogin --sshloginfile --slf --ssh --ssh-delay -M --controlmaster --filter-hosts --filter-host --onall \
-         --nonall --hostgroups --hostgroup --hostgrp --hgrp --ctrl-c --no-ctrl-c",
+        "-S --sshlogin --sshloginfile --slf",
+        "the nodes of the cluster run the tasks, without ssh; leave out -j too, which here counts the tasks of all nodes",
+    ),
+    ("--onall --nonall", "`flockwork run --each-node -- CMD` runs a command once on each node"),
+    (
+        "--ssh --ssh-delay -M --controlmaster --filter-hosts --filter-host --hostgroups --hostgroup --hostgrp --hgrp --ctrl-c --no-ctrl-c",
         "the nodes of the cluster run the tasks, without ssh",
     ),
     ("--rsync-opts", "files travel through the cluster, without rsync"),

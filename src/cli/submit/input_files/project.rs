@@ -29,7 +29,7 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use super::deletions::Deletions;
 use super::hash_index::HashIndex;
 use super::ignore_rules::IgnoreRules;
-use super::ledger::Ledger;
+use super::ledger::{Fact, Ledger};
 use super::scan::{Listing, MAX_COUNTED_FILES};
 use super::sources::LocalFile;
 use super::written::{Notes, real_path, redirected_to, state_dir};
@@ -46,6 +46,9 @@ const MAX_PROJECT_BYTES: u64 = 1 << 30;
 
 /// The number of left-out paths that the message names.
 const MAX_NAMED: usize = 12;
+
+/// Stands for the files that flockwork has written, in the ledger.
+const FETCHED: &str = "/fetched";
 
 /// How often a project is listed if its files keep changing or disappearing during the upload.
 const MAX_SCANS: usize = 5;
@@ -100,6 +103,8 @@ pub(crate) struct Project {
     listing: Listing,
     notes: Option<Notes>,
     taken_out: BTreeSet<String>,
+    /// Whether a job with this project has `--cache`.
+    pub(crate) is_cached: bool,
 }
 
 impl Project {
@@ -149,7 +154,7 @@ impl Project {
         check_limits(&listing)?;
         listing.check_size()?;
         super::python_project::warn_of_missing_files(root, listing.has(".git/HEAD"));
-        Ok(Self { kind, options: options.clone(), listed_at, listing, notes, taken_out })
+        Ok(Self { kind, options: options.clone(), listed_at, listing, notes, taken_out, is_cached: false })
     }
 
     pub(crate) fn local_paths(&self) -> impl Iterator<Item = &Path> {
@@ -198,7 +203,7 @@ impl Project {
                     if project.listing.files.values().any(LocalFile::has_changed) => {}
                 stored => return stored,
             }
-            newer = Some(Self::scan(self.kind, &self.options)?);
+            newer = Some(Self { is_cached: self.is_cached, ..Self::scan(self.kind, &self.options)? });
         }
         newer.as_ref().unwrap_or(self).store_once(client).await
     }
@@ -231,17 +236,42 @@ impl Project {
         };
         let bytes = contents.tree.files.values().map(|file| file.size).sum();
         note(&format!("the project has {}{sent}", amount_text(contents.tree.files.len(), bytes)));
-        self.note_left_out();
+        self.note_left_out(client.is_none());
         if client.is_some() {
+            self.note_changes(&contents.tree.files);
             self.note_submit();
         }
         Ok(StoredProject { contents, variants: BTreeMap::new() })
     }
 
-    fn note_left_out(&self) {
-        note_paths("left out of the project", self.listing.ignored.iter(), &BTreeSet::new());
-        let collected = &self.listing.collected;
-        if let Some(names) = listed(collected.iter().cloned(), collected.len()) {
+    /// Says why `--cache` reuses nothing. A saved plot is enough for that.
+    fn note_changes(&self, files: &BTreeMap<String, FileRef>) {
+        let earlier = self.notes.as_ref().filter(|_| self.is_cached).and_then(|notes| notes.replace_cached(files));
+        let Some(earlier) = earlier else { return };
+        let differs = |name: &&String| files.get(*name) != earlier.get(*name);
+        let changed: BTreeSet<&String> = files.keys().chain(earlier.keys()).filter(differs).collect();
+        if let Some(names) = listed(changed.iter().copied().cloned(), changed.len()) {
+            note(&format!(
+                "--cache cannot reuse the last submit from here, because these files differ: {names}; name those that \
+                 the jobs do not read in .flockworkignore"
+            ));
+        }
+    }
+
+    /// Names each path only once. A dry run names all.
+    fn note_left_out(&self, is_dry_run: bool) {
+        let (ledger, Listing { ignored, collected, .. }) = (Ledger::of(Path::new(TOP)), &self.listing);
+        let is_new = |path: &&String| is_dry_run || !ledger.has(&Fact::LeftOut(path));
+        if let Some(paths) = path_list(ignored.iter().filter(is_new), &BTreeSet::new()) {
+            note(&format!("left out of the project: {paths}"));
+        }
+        // Each fetch writes other names.
+        let has_said = !is_dry_run && ledger.has(&Fact::LeftOut(FETCHED));
+        if !is_dry_run {
+            let paths = ignored.iter().map(String::as_str).chain((!collected.is_empty()).then_some(FETCHED));
+            ledger.add(paths.map(Fact::LeftOut));
+        }
+        if let Some(names) = listed(collected.iter().cloned(), collected.len()).filter(|_| !has_said) {
             note(&format!(
                 "left out because `fetch` or `results` wrote them: {names}; `!NAME` in .flockworkignore sends one"
             ));
@@ -250,16 +280,14 @@ impl Project {
 }
 
 /// Names the outer paths first. All `doubtful` ones are named, because the job may need them.
-fn note_paths<'a>(what: &str, paths: impl Iterator<Item = &'a String>, doubtful: &BTreeSet<String>) {
+fn path_list<'a>(paths: impl Iterator<Item = &'a String>, doubtful: &BTreeSet<String>) -> Option<String> {
     let mut names: Vec<&str> = paths.map(String::as_str).collect();
     names.sort_by_key(|name| (!doubtful.contains(*name), name.trim_end_matches('/').matches('/').count(), *name));
     let named = MAX_NAMED.max(names.partition_point(|name| doubtful.contains(*name)));
     let more = names.len().saturating_sub(named);
     names.truncate(named);
-    if !names.is_empty() {
-        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        note(&format!("{what}: {}{more}", names.join(", ")));
-    }
+    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+    (!names.is_empty()).then(|| format!("{}{more}", names.join(", ")))
 }
 
 fn listing_spinner() -> ProgressBar {

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 
 use flockwork_io::locked_file::LockedFile;
 use flockwork_io::private::{self, Access};
+use flockwork_model::file::FileRef;
 
 use crate::settings::state::user_folder;
 
@@ -62,6 +63,16 @@ impl Notes {
     pub(super) fn note_submit(&self, taken_out: &BTreeSet<String>) -> io::Result<()> {
         let (file, json) = (self.file("sent")?, serde_json::to_vec(taken_out)?);
         if fs::read(&file).is_ok_and(|saved| saved == json) { Ok(()) } else { private::replace(&file, &json) }
+    }
+
+    /// Notes the files of a submit with `--cache`, and returns those of the one before.
+    pub(super) fn replace_cached(&self, files: &BTreeMap<String, FileRef>) -> Option<BTreeMap<String, FileRef>> {
+        let (path, json) = (self.file("cached").ok()?, serde_json::to_vec(files).ok()?);
+        let earlier = fs::read(&path).unwrap_or_default();
+        if earlier != json {
+            private::replace(&path, &json).ok()?;
+        }
+        serde_json::from_slice(&earlier).ok()
     }
 
     /// The files that are still as flockwork wrote them.

@@ -152,6 +152,24 @@ uninstall_both() {
     ls /srv/node/options.json /home/ana/node/options.json
 }
 
+# root is the laptop, and adds the machine as each of the users.
+add_and_uninstall() {
+    local user
+    unset FLOCKWORK_ADDR
+    ip address add 10.9.0.1/32 dev lo
+    files() {
+        find /home/ana /etc/systemd /etc/needrestart /usr/local/bin /var/lib/systemd/linger /var/lib/flockwork* 2>&1 | sort
+    }
+    for user in ana root; do
+        before=$(files || true)
+        /opt/in/new add --new-cluster "$user@127.0.0.1" -- --listen 10.9.0.1:7071 --partitions 16 | grep systemd
+        /opt/in/new run --own-dir --out made -- touch made
+        /opt/in/new uninstall --purge --yes "$user@127.0.0.1"
+        diff <(echo "$before") <(files)
+        [[ -z $(pgrep flockwork) ]]
+    done
+}
+
 # The unit of the packages, with a binary that stands still during a restart for longer than the watchdog allows.
 reload_package_slowly() {
     unset FLOCKWORK_ADDR

@@ -24,7 +24,9 @@ impl Cause {
     fn hint(&self) -> String {
         let cause = match self {
             Self::Edited => "you or another job changed the local version meanwhile",
-            Self::Unsent => "the job has not seen the local version, which is newer or was left out",
+            Self::Unsent => {
+                "the job has not seen the local version, which was left out, or which you or another task wrote later"
+            }
             Self::BehindLink(link) => {
                 return format!(
                     "`{link}` is a link, and --sync writes through none: move the job's files there yourself"

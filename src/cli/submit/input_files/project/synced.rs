@@ -5,7 +5,7 @@ use std::path::Path;
 
 use flockwork_model::file::{FileRef, TOP};
 
-use super::{HashIndex, Listing, MAX_NAMED, Project, note_paths};
+use super::{HashIndex, Listing, MAX_NAMED, Project, path_list};
 use crate::client::Client;
 use crate::output::error::Failure;
 use crate::output::render::note;
@@ -19,11 +19,9 @@ impl Project {
         let ledger = Ledger::of(Path::new(TOP));
         let is_new = |fact: Fact<'_>| client.is_none() || !ledger.has(&fact);
         warn_of_entries("--sync", &self.listing);
-        note_paths(
-            "unless .flockworkignore has `!NAME`, --sync leaves out",
-            ignored.iter().filter(|path| is_new(Fact::LeftOut(path))),
-            kept_secrets,
-        );
+        if let Some(paths) = path_list(ignored.iter().filter(|path| is_new(Fact::LeftOut(path))), kept_secrets) {
+            note(&format!("--sync leaves out: {paths} (`!NAME` in .flockworkignore sends one)"));
+        }
         note_ignored_by_git(ignored_by_git.iter().filter(|path| is_new(Fact::MayBeSent(path))));
         if client.is_some() {
             ledger.add(ignored.iter().map(|path| Fact::LeftOut(path)));
