@@ -84,7 +84,7 @@ pub(super) struct Installation {
     pub(super) has_service: bool,
     /// The id of the service's node, if that is ready.
     pub(super) running_node: Option<String>,
-    /// The cluster address of a node that has stopped.
+    /// The node's address for other nodes.
     pub(super) last_address: Option<SocketAddr>,
     pub(super) host_name: Option<String>,
     /// `None` if there are no data.

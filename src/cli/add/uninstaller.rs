@@ -6,6 +6,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io;
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -23,6 +24,8 @@ use crate::output::error::{Failure, Kind};
 #[derive(Debug, Serialize, Deserialize)]
 struct Departure {
     data_dir: PathBuf,
+    /// A read of the database would look like a new use of the directory.
+    address: Option<SocketAddr>,
     release: Option<Release>,
 }
 
@@ -50,12 +53,17 @@ pub(super) fn inspect() -> Result<Installation, Failure> {
         None if files.is_installed() => Some(files.home.join(installer::survey(Vec::new())?.data_dir)),
         None => None,
     };
-    let is_running = has_service && installer::is_service_running(&files);
+    let running = files.read_announcement().filter(|_| has_service && installer::is_service_running(&files));
+    let last_address = match (&running, &departure) {
+        (Some(node), _) => node.cluster_addr.parse().ok(),
+        (None, Some(departure)) => departure.address,
+        (None, None) => data_dir.as_ref().and_then(|dir| LastAddresses::read(dir)?.own),
+    };
     Ok(Installation {
         is_installed: files.is_installed(),
         has_service,
-        running_node: files.read_announcement().filter(|_| is_running).map(|node| node.node),
-        last_address: data_dir.as_ref().filter(|_| !is_running).and_then(|dir| LastAddresses::read(dir)?.own),
+        running_node: running.map(|node| node.node),
+        last_address,
         host_name: machine::hostname(),
         data_dir: data_dir.filter(|dir| dir.exists()),
         release: departure.and_then(|departure| departure.release),
@@ -64,7 +72,7 @@ pub(super) fn inspect() -> Result<Installation, Failure> {
 
 pub(super) fn stop(release: Option<Release>, purge: bool) -> Result<(), Failure> {
     let (files, found) = (ServiceFiles::of_user()?, inspect()?);
-    let departure = found.data_dir.map(|data_dir| Departure { data_dir, release });
+    let departure = found.data_dir.map(|data_dir| Departure { data_dir, address: found.last_address, release });
     // If the command breaks off after the next step, no setting names the directory.
     departure.iter().try_for_each(|departure| departure.store(&files))?;
     match installer::remove_service() {

@@ -46,9 +46,12 @@ open("weights", "w").write(str(model.weight.tolist()))
 WATER = """
 printf '#include "oplsaa.ff/forcefield.itp"\\n#include "oplsaa.ff/spc.itp"\\n' >topol.top
 printf '[ system ]\\nwater\\n[ molecules ]\\n' >>topol.top
-printf 'nsteps = 12000\\ndt = 0.002\\nrcoulomb = 0.8\\nrvdw = 0.8\\n' >grompp.mdp
+printf 'rcoulomb = 0.8\\nrvdw = 0.8\\ncoulombtype = reaction-field\\n' | tee relax.mdp >grompp.mdp
+printf 'integrator = steep\\nnsteps = 300\\n' >>relax.mdp
+printf 'integrator = sd\\nnsteps = 30000\\ndt = 0.002\\ntc-grps = system\\ntau-t = 1\\nref-t = 300\\n' >>grompp.mdp
 gmx -quiet solvate -box 2.3 2.3 2.3 -o conf.gro -p topol.top
-gmx -quiet grompp -maxwarn 5
+gmx -quiet grompp -maxwarn 5 -f relax.mdp -o relax && gmx -quiet mdrun -nt 1 -deffnm relax
+gmx -quiet grompp -maxwarn 5 -c relax.gro
 """
 MDRUN = "gmx -quiet mdrun -nt 1 -reprod -cpi state.cpt -cpt 0.02 -noappend"
 
