@@ -122,6 +122,7 @@ struct State {
     paused_until: Option<Instant>,
     /// A write has spoiled the last copy, so the next one lets writers wait.
     blocks_writers: bool,
+    has_failed_save: bool,
     was_writing_at_signal: bool,
     obstructed_since: Option<Instant>,
     warning: Option<String>,
@@ -211,9 +212,9 @@ impl Saver<'_> {
                 sleep(SURVIVAL_TIME).await;
                 self.state.finished = Some(version);
             }
-            // The last save may have failed.
-            return if self.state.obstructed_since.is_some() { Err(Obstacle::Known) } else { Ok(()) };
+            return if self.state.has_failed_save { Err(Obstacle::Known) } else { Ok(()) };
         }
+        self.state.has_failed_save = true;
         let copied = self.place()?.copy(version, self.state.files.clone(), self.state.blocks_writers).await;
         let mut work = begun.elapsed();
         self.state.paused_until = Some(Instant::now() + work * PAUSE_FACTOR);
@@ -224,6 +225,7 @@ impl Saver<'_> {
         self.state.unsent = Some(copy);
         let begun = Instant::now();
         let sent = self.send().await;
+        self.state.has_failed_save = sent.is_err();
         work += begun.elapsed();
         self.state.paused_until = Some(Instant::now() + MIN_SAVE_PAUSE.max(work * PAUSE_FACTOR));
         sent
