@@ -6,11 +6,11 @@
 use std::fs::{self, File, TryLockError};
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flockwork_io::locked_file::LockedFile;
 use flockwork_io::private;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use super::service_files::{SYSTEM_PROGRAM, ServiceFiles, USER_PROGRAM, cannot_write};
 use super::tools::run_with_input;
@@ -18,6 +18,7 @@ use crate::local::signals::Interrupts;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 
 const RESTART_DELAY: Duration = Duration::from_secs(2);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A larger log moves to `node.log.1`, and replaces the one before.
 const MAX_LOG_BYTES: u64 = 16 << 20;
 const LOG_CHECK_INTERVAL: Duration = Duration::from_mins(1);
@@ -42,6 +43,11 @@ pub(super) fn stop(files: &ServiceFiles) -> std::io::Result<()> {
     {
         kill_process(pid, Signal::TERM)?;
         File::open(files.pid_file())?.lock_shared()?;
+        // The lock ends just before the process does. A first process that reaps no children leaves it for ever.
+        let deadline = Instant::now() + EXIT_TIMEOUT;
+        while test_kill_process(pid).is_ok() && Instant::now() < deadline {
+            std::thread::sleep(EXIT_TIMEOUT / 100);
+        }
     }
     Ok(())
 }
@@ -112,15 +118,15 @@ pub(super) fn remove_from_crontab(files: &ServiceFiles) -> Result<(), String> {
     let lines = table.split_inclusive(|byte| *byte == b'\n');
     let rest: Vec<u8> =
         lines.filter(|present| present.trim_ascii_end() != line.as_bytes()).flatten().copied().collect();
-    if rest == table {
-        return Ok(());
-    }
-    run_with_input("crontab", &["-"], &rest)?;
-    if rest.is_empty() {
-        // An empty table does no harm if it stays.
+    if rest == table { Ok(()) } else { run_with_input("crontab", &["-"], &rest).map(drop) }
+}
+
+/// Removes the table that is left if the line of [`start_at_boot`] was its only one.
+pub(super) fn remove_empty_crontab() {
+    if run_with_input("crontab", &["-l"], b"").is_ok_and(|table| table.is_empty()) {
+        // It does no harm if it stays.
         let _ = run_with_input("crontab", &["-r"], b"");
     }
-    Ok(())
 }
 
 fn crontab_line(files: &ServiceFiles) -> String {

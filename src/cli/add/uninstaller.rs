@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::footprint::Footprint;
 use super::messages::{FileIdentity, Installation, Release};
 use super::service_files::{ServiceFiles, cannot_write};
-use super::{installer, systemd, tools};
+use super::{detached, installer, systemd, tools};
 use crate::output::error::{Failure, Kind};
 
 /// What a later command must know about a node whose settings are gone.
@@ -123,6 +123,9 @@ pub(super) fn remove(caller: Option<FileIdentity>) -> Result<Vec<String>, Failur
             Some(reason) => kept.push(format!("{} stays, because {reason}", program.display())),
             None => binary::uninstall(&program).map_err(cannot_write(&program))?,
         }
+    }
+    if files.is_installed() {
+        detached::remove_empty_crontab();
     }
     if files.lingering_mark().exists() {
         kept.extend(systemd::disable_lingering().err().map(|why| format!("lingering stays on: {why}")));
