@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flockwork_model::attempt::{Attempt, Phase};
+use flockwork_model::bid::{Bid, Outlook};
 use flockwork_model::blob::BlobId;
 use flockwork_model::id::{Dot, NodeId, ObjectId, Partition};
 use flockwork_model::job::{Job, JobState, Seal, Submission};
@@ -19,6 +20,7 @@ use flockwork_model::member::{ClusterView, Member, MemberState, Status};
 use flockwork_model::part_time::{PART_TIME_WEIGHT, full_time_members};
 use flockwork_model::request::Receipt;
 use flockwork_model::shape::Shape;
+use flockwork_model::sharing::Ticket;
 use flockwork_model::spec::OnPartition;
 use flockwork_model::verdict::ClusterState;
 use flockwork_protocol::effect::Commit;
@@ -214,7 +216,11 @@ impl World {
                 let reason = pending_reason(&record, view, wall, None)?;
                 let fits =
                     view.get(&info.node).is_some_and(|member| shape.fits(member)) && !avoided.contains(&info.node);
-                let is_free = info.capacity.minus(&info.load.used).fits(&shape.need);
+                // A hold that preempts, as for the ranks of a job, admits no preemptible job.
+                let preempts = |bid: Bid| bid.holder.is_some() && bid.outlook == Outlook::Now;
+                let is_kept_out = Ticket::of(&record, i64::MAX).lane.preemptible
+                    && view.get(&info.node).and_then(Bid::of).is_some_and(preempts);
+                let is_free = info.capacity.minus(&info.load.used).fits(&shape.need) && !is_kept_out;
                 let is_due = matches!(reason.waiting_for, WaitingFor::Resources | WaitingFor::Queue);
                 let is_paused = || peers().any(|holder| array_fails_only_on(holder, *job, info.node));
                 (is_due && fits && is_free && !is_paused() && !self.may_leave_out(&record, info)).then_some(())
