@@ -185,7 +185,7 @@ async fn resume_collects_ended_and_running_tasks_and_repeats_a_changed_one() {
 async fn inputs_are_freed_unless_another_upload_has_the_same_bytes() {
     let cluster = Cluster::of(1).await;
     let script = r"for name in base own before after; do head -c 1M /dev/urandom >$name; done
-        upload() { flockwork rm $(flockwork submit --wait --in $1 -- true); }
+        upload() { curl -fsH Content-Type:application/octet-stream --data-binary @$1 $FLOCKWORK_ADDR/v1/files; }
         upload before; flockwork parallel --bf base --trc {}.o 'cat base {} >{}.o' ::: own before after; upload after";
     Desk::at(&cluster).shell(script).await.success();
     wait_for_pieces(&cluster, 2).await;

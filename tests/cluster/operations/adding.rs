@@ -73,7 +73,9 @@ async fn each_host_gets_its_result_over_one_connection() {
     assert!(results[2]["error"].as_str().unwrap().contains("10.78.0.12"), "{results:#?}");
 
     let calls = hosts.ssh_calls();
-    assert!(calls.len() == 3 && !calls.concat().contains("fwi_"), "{calls:?}");
+    // `ssh -G` only prints the settings for a host.
+    let connections = calls.iter().filter(|call| !call.contains("-G -- ")).count();
+    assert!(connections == 3 && !calls.concat().contains("fwi_"), "{calls:?}");
     let arguments = hosts.ssh("root@h0", "cat /proc/[0-9]*/cmdline").await.out;
     assert!(arguments.contains("--slots") && !arguments.contains("fwi_"), "{arguments}");
     let users =
