@@ -47,6 +47,7 @@ flockwork() {
       command flockwork \"${words[@]}\" --help >/dev/null ;;
     upgrade\\ *|port-forward\\ *|up\\ *|down\\ *|demo\\ *|events\\ *|traces\\ *|login\\ *|curl-config\\ *|*--watch*|autoscale*--hook*)
       command flockwork \"$@\" --help >/dev/null ;;
+    uninstall\\ *|console\\ *) command flockwork \"$@\" --help >/dev/null ;;
     node\\ *) shift; command flockwork config show \"$@\" >/dev/null ;;
     *) command flockwork \"$@\" ;;
   esac
