@@ -19,7 +19,7 @@ use super::host::Host;
 use super::messages::{InstallRequest, Request, RunningNode, ServiceKind};
 use super::program::HostFacts;
 use super::ssh::{self, Connection, Prompts};
-use super::{new_cluster, node_options, program_files};
+use super::{new_cluster, node_options, program_files, until_ctrl_c};
 use crate::client::Client;
 use crate::cluster::nodes::members;
 use crate::local::node_process::quoted;
@@ -87,13 +87,7 @@ impl AddArgs {
 }
 
 pub(crate) async fn add(session: &Session, args: &AddArgs) -> Outcome {
-    tokio::select! {
-        outcome = add_all(session, args) => outcome,
-        _ = tokio::signal::ctrl_c() => {
-            note("Ctrl-C: nodes that have started stay; repeat the command to finish");
-            Ok(exit::CANCELLED)
-        }
-    }
+    until_ctrl_c(add_all(session, args), "nodes that have started stay; repeat the command to finish").await
 }
 
 async fn add_all(session: &Session, args: &AddArgs) -> Outcome {
@@ -326,7 +320,10 @@ impl Cluster {
             node.warnings.push(format!("the node could not restart with the cluster's addresses: {failure}"));
         }
         if self.wait_until_alive(&node, ALIVE_TIMEOUT).await?.state == "draining" {
-            node.warnings.push(format!("the node drains, so it takes no jobs until `flockwork undrain {}`", node.name));
+            node.warnings.push(format!(
+                "the node is draining, so it takes no jobs until you run `flockwork undrain {}`",
+                node.name
+            ));
         }
         Ok(node)
     }
@@ -350,8 +347,9 @@ impl Cluster {
             };
             if Instant::now() >= deadline {
                 let message = format!("the node {} runs there, but the cluster {seen}", node.name);
-                return Err(Failure::new(Kind::Failed, message)
-                    .with_hint("the node keeps trying; `flockwork status` on the host shows what it observes"));
+                return Err(Failure::new(Kind::Failed, message).with_hint(
+                    "the node keeps trying to join; `flockwork status` on the host shows what is in the way",
+                ));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -58,7 +58,9 @@ impl Footprint {
         // The directories of data that an uninstall has kept are still ours.
         let mut paths = read(files).unwrap_or_else(|| dirs(files).into_iter().filter(was_there).collect());
         paths.retain(|path| *path != files.program());
-        paths.extend(files.program().exists().then(|| files.program()));
+        if files.program().exists() {
+            paths.push(files.program());
+        }
         Some(Self(paths))
     }
 

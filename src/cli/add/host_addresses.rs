@@ -52,8 +52,9 @@ fn own_ip_among(hosts: &[IpAddr]) -> Result<IpAddr, Failure> {
     let sources: Vec<IpAddr> = others.filter_map(|ip| own_ip_towards(SocketAddr::new(*ip, 1))).collect();
     let rank = |ip: &IpAddr| (sources.iter().filter(|source| *source == ip).count(), Some(*ip) == own);
     sources.iter().copied().max_by_key(rank).or(own).or_else(main_ip).ok_or_else(|| {
-        Failure::new(Kind::Failed, "neither SSH nor a default route shows the address of the host")
-            .with_hint("found the cluster on this host alone, with `-- --listen ADDRESS:7071`, and then add the others")
+        Failure::new(Kind::Failed, "neither SSH nor a default route shows the address of the host").with_hint(
+            "start the cluster with only this host and `-- --listen ADDRESS:7071`, and then add the other hosts",
+        )
     })
 }
 

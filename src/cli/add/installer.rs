@@ -165,7 +165,8 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
 
     let mut warnings = Vec::new();
     if let Err(reason) = &at_boot {
-        warnings.push(format!("the node will not start after a reboot, unless you repeat this command then: {reason}"));
+        warnings
+            .push(format!("the node will not start after a reboot, so repeat this command after each one: {reason}"));
     }
     let all_options = |settings: &ServiceSettings| {
         node_options::parse(&node_options::with_defaults(&settings.defaults, &settings.options))
@@ -175,8 +176,8 @@ pub(super) fn start_node(request: InstallRequest) -> Result<RunningNode, Failure
         if was_running && is_new {
             let stop = service.stop_command();
             warnings.push(format!(
-                "the node uses the new {what} from its next start: `flockwork restart {name}` keeps its jobs. If it \
-                 refuses, run `{stop}` on its machine, and repeat this command"
+                "the node still runs with the old {what}. To switch, run `flockwork restart {name}`, which keeps its \
+                 jobs. If that command fails, run `{stop}` on the host, and then repeat this one"
             ));
         }
     }
@@ -220,8 +221,8 @@ pub(super) fn remove_service() -> Result<(), Failure> {
     match systemd {
         Some(systemd) => systemd.control("stop").map_err(failed)?,
         None if files.read_announcement().is_some_and(|node| systemd::is_in_unit(node.pid)) => {
-            return Err(failed("the node runs on, because this command cannot reach its unit of systemd")
-                .with_hint("repeat the command in a login of this user, for example over SSH"));
+            return Err(failed("the node is still running, because this command cannot reach its systemd unit")
+                .with_hint("log in as this user, for example over SSH, and repeat the command"));
         }
         None => {}
     }
@@ -441,7 +442,7 @@ impl<'a> Service<'a> {
 
 fn ends_at_logout() -> Failure {
     let user = std::env::var("USER").unwrap_or_else(|_| "USER".to_owned());
-    failed("the node would end at the logout, because the host does not let this user's processes stay")
+    failed("the node would end at the logout, because this host then stops all processes of the user")
         .with_hint(format!("run `sudo loginctl enable-linger {user}` there, or add the host as root"))
 }
 

@@ -43,7 +43,8 @@ use futures_util::FutureExt;
 use self::service_files::ServiceFiles;
 use super::node::options::NodePlan;
 use super::node::settings::NodeFlags;
-use super::output::error::{Failure, Outcome};
+use super::output::error::{Failure, Outcome, exit};
+use super::output::render::note;
 use super::session::Session;
 
 /// The commands that run on a host of `flockwork add`. Services on such hosts contain these names, so they must stay.
@@ -79,6 +80,17 @@ pub(crate) fn added_node(
             let files = ServiceFiles::of_user()?;
             let supervisor = detached::supervise(&files, first_start).boxed_local();
             super::block_on(tokio::runtime::Builder::new_current_thread(), supervisor)
+        }
+    }
+}
+
+/// Runs a command that changes hosts. If the user interrupts it, `advice` says what remains, and how to go on.
+async fn until_ctrl_c(command: impl Future<Output = Outcome>, advice: &str) -> Outcome {
+    tokio::select! {
+        outcome = command => outcome,
+        _ = tokio::signal::ctrl_c() => {
+            note(&format!("Ctrl-C: {advice}"));
+            Ok(exit::CANCELLED)
         }
     }
 }

@@ -63,7 +63,7 @@ pub(super) async fn found(
         Founding { session, args, ssh_ips: candidates.iter().filter_map(|found| found.survey.ssh_ip).collect() };
     let id = match continued {
         Some(id) => {
-            note(&format!("continuing cluster {}, which an earlier command has founded", id.short()));
+            note(&format!("continuing cluster {}, which an earlier command has started", id.short()));
             id
         }
         None => founding.start_first_node(&mut candidates, report).boxed_local().await?,
@@ -139,7 +139,7 @@ async fn ask_to_replace(other: &Token) -> Result<(), Failure> {
     // Ctrl-C must end the command while it waits for the answer.
     match tokio::task::spawn_blocking(|| question::confirm("Replace that login?")).await {
         Ok(Ok(true)) => Ok(()),
-        Ok(_) | Err(_) => Err(Failure::new(Kind::Failed, "the login stays, and no host was changed")),
+        Ok(_) | Err(_) => Err(Failure::new(Kind::Failed, "your login and the hosts are unchanged")),
     }
 }
 
@@ -208,7 +208,7 @@ impl Founding<'_> {
             Kind::Failed,
             format!("no node of cluster {} is in reach, so the other hosts cannot join", id.short()),
         )
-        .with_hint("repeat the command when a failed host works, or leave those hosts out to found another cluster"))
+        .with_hint("repair a failed host and repeat the command, or leave those hosts out to start another cluster"))
     }
 
     async fn token_from(&self, member: &mut Candidate, stored: Option<&Token>) -> Result<Token, Failure> {
@@ -273,7 +273,7 @@ impl Founding<'_> {
         find_address((host, &self.args.ssh_options), http, token).await.map_err(|failure| {
             failure.with_hint(format!(
                 "open TCP port {} in the firewall of each host, and for the other nodes TCP and UDP port {other_port}. \
-                 Commands do not pass a jump host of SSH",
+                 flockwork connects to the hosts directly, and cannot use your SSH jump host",
                 http.port()
             ))
         })

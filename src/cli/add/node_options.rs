@@ -30,7 +30,7 @@ pub(super) fn check(options: &[String], hosts: usize) -> Result<(), Failure> {
         let text = console::strip_ansi_codes(&text);
         let reason = text.lines().next().unwrap_or_default().trim_start_matches("error: ");
         Failure::usage(format!("after `--`: {reason}"))
-            .with_hint("hosts stand before `--`, and the settings of `flockwork node --help` after it")
+            .with_hint("write the hosts before `--`, and the options of `flockwork node` after it")
     })
 }
 

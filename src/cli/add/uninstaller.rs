@@ -20,7 +20,7 @@ use super::service_files::{ServiceFiles, cannot_write};
 use super::{detached, installer, systemd, tools};
 use crate::output::error::{Failure, Kind};
 
-/// What a later command must know about a node whose settings are gone.
+/// The facts that a later command needs about a node whose settings are gone.
 #[derive(Debug, Serialize, Deserialize)]
 struct Departure {
     data_dir: PathBuf,

@@ -31,7 +31,7 @@ pub(super) struct Speeds(BTreeMap<NodeId, (Duration, Instant)>);
 pub(super) struct Check {
     pub(super) node: NodeId,
     pub(super) remaining_bytes: usize,
-    /// What all transfers in this direction have moved within the interval.
+    /// The bytes that all transfers in this direction have moved within the interval.
     pub(super) link_bytes: usize,
 }
 

@@ -102,7 +102,7 @@ async fn repeating_ends_no_job_and_cron_brings_the_node_back() {
     let name = first["name"].as_str().unwrap();
     assert_eq!(same, format!("ana@h0: already runs as {name} (background process and crontab)\n"));
     let changed = added(&hosts, &["ana@h0", "--", "--label", "host=b"]).await;
-    assert!(changed["warnings"][0].as_str().unwrap().contains("new options from its next start"), "{changed}");
+    assert!(changed["warnings"][0].as_str().unwrap().contains("still runs with the old options"), "{changed}");
     let line = "flockwork add ana@h0 -- --label=host=b '--only-when=test ";
     assert!(changed["warnings"][1].as_str().unwrap().contains(line), "{changed}");
     assert_fails(&hosts.flockwork(&["add", "ana@h0", "--", "--slots", "0"]).await, 1, &["slots"]);

@@ -85,7 +85,9 @@ pub(super) async fn drain(session: &Session, node: &NodeView) -> Result<(), Fail
         sleep(POLL_INTERVAL * 3).await;
     }
     match unstored_files(&client.impact(node.id).await?) {
-        Some(files) => Err(Failure::new(Kind::Failed, files).with_hint("`flockwork rm ID` gives them up")),
+        Some(files) => {
+            Err(Failure::new(Kind::Failed, files).with_hint("if you do not need them, run `flockwork rm ID`"))
+        }
         None => Ok(()),
     }
 }

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use super::command::POLL_INTERVAL;
 use super::host::Host;
 use super::messages::{InstallRequest, Installation, Release, Request};
-use super::{ssh, uninstaller};
+use super::{ssh, uninstaller, until_ctrl_c};
 use crate::access::login;
 use crate::client::Client;
 use crate::cluster::nodes::members;
@@ -56,13 +56,8 @@ struct Target {
 }
 
 pub(crate) async fn uninstall(session: &Session, args: &UninstallArgs) -> Outcome {
-    tokio::select! {
-        outcome = uninstall_all(session, args) => outcome,
-        _ = tokio::signal::ctrl_c() => {
-            note("Ctrl-C: repeat the command to finish. A node that drains goes on until `flockwork undrain NODE`");
-            Ok(exit::CANCELLED)
-        }
-    }
+    let advice = "repeat the command to finish. A drain goes on until you run `flockwork undrain NODE`";
+    until_ctrl_c(uninstall_all(session, args), advice).await
 }
 
 async fn uninstall_all(session: &Session, args: &UninstallArgs) -> Outcome {
@@ -121,7 +116,9 @@ async fn inspect_all(session: &Session, args: &UninstallArgs) -> Result<Vec<Targ
     };
     let mut names = Vec::new();
     for name in &args.hosts {
-        names.extend((!names.contains(name)).then(|| name.clone()));
+        if !names.contains(name) {
+            names.push(name.clone());
+        }
     }
     let inspected = join_all(Host::open_all(session, &names).await?.into_iter().map(inspect)).await;
     let mut targets = Vec::new();
@@ -134,7 +131,7 @@ async fn inspect_all(session: &Session, args: &UninstallArgs) -> Result<Vec<Targ
         }
     }
     if targets.len() < names.len() {
-        return Err(Failure::new(Kind::Failed, "no host was changed, because not all have answered")
+        return Err(Failure::new(Kind::Failed, "no host was changed, because some hosts did not answer")
             .with_hint("if a machine is gone for good, leave it out, and run `flockwork forget NODE` for its node"));
     }
     Ok(targets)

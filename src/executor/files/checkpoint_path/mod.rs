@@ -41,7 +41,7 @@ const MIN_SAVE_PAUSE: Duration = Duration::from_secs(1);
 /// The user hears of an obstacle that has lasted this long.
 const WARNING_DELAY: Duration = Duration::from_secs(60);
 
-/// What the driver of a pod tells the [`Saver`].
+/// The news from the driver of a pod for the [`Saver`].
 #[derive(Debug, Default)]
 pub(crate) struct CheckpointPath {
     /// The version with which the pod has started.

@@ -82,7 +82,7 @@ impl ArrayNotes {
 }
 
 impl Dispatcher {
-    /// What this owner knows about an array now.
+    /// Returns the notes that this owner has about an array now.
     pub(crate) fn placement_notes(&self, cx: &Context<'_>, array: ObjectId) -> Vec<PlacementNote> {
         let Some(array) = self.arrays.get(&key_of(array)) else { return Vec::new() };
         let has_reservation = || cx.records.get(array.id).is_some_and(|held| held.record().spec().memory.bytes > 0);
