@@ -35,8 +35,8 @@ MAX_DIRECTORIES = 1_000_000
 MAX_PATH_BYTES = 1_024
 MAX_BYTES_OF_ALL_PATHS = 256 << 20
 # These remarks name each entry only once for a directory, because they apply to ordinary projects.
-HIDDEN_IN_HOME = "leaves out the hidden entries of your home directory"
-SUPPOSED_SECRETS = "has what may be secret, unless .flockworkignore names it"
+HIDDEN_IN_HOME = "leaves out the hidden files of your home directory"
+SUPPOSED_SECRETS = "has files that may be secret (to leave one out, add it to .flockworkignore)"
 # The listing ends after this many files. It continues beyond the limit to find the largest directories.
 MAX_COUNTED_FILES = 1_200_000
 

@@ -238,7 +238,8 @@ fn check_token(app: &App, connection: Connection, token: &str) -> Result<Permiss
         return Err(ApiError::unauthorized("this token was sent without encryption: others may have read it")
             .with_hint("use https://, and replace the token"));
     }
-    let hint = "an administrator can make a new one with `flockwork token create NAME`";
+    let hint = "an administrator can make a new one with `flockwork token create NAME`. If you have added the hosts \
+                yourself, run `flockwork login --ssh HOST`";
     let token: Token = token.parse().map_err(|error: flockwork_model::invite::ParseTokenError| {
         ApiError::unauthorized(error.to_string()).with_hint(hint)
     })?;

@@ -77,6 +77,18 @@ fn withheld_gpus(node: &NodeView) -> impl Iterator<Item = String> {
     node.gpus.iter().filter(|_| node.is_live()).filter_map(sentence)
 }
 
+/// A node keeps the state `draining` after its drain, which looks as if the drain were stuck.
+fn describe_idle_drain(node: &NodeView) -> Option<String> {
+    if node.state != "draining" || node.slots.used > 0 {
+        return None;
+    }
+    let name = printable(&node.name);
+    Some(format!(
+        "{name} runs no more jobs, and stays `draining` until it stops or you run `flockwork undrain {name}`. \
+         `flockwork drain {name}` says whether it has handed off its data"
+    ))
+}
+
 /// The named resources of the node, each with the number in use: `license=1/3`.
 fn named_resources(node: &NodeView) -> String {
     let used = |name| node.load.used.resources.get(name).copied().unwrap_or(0);
@@ -108,6 +120,7 @@ pub(crate) async fn nodes(session: &Session, args: NodesArgs) -> Outcome {
     let expected = nodes.iter().map(|(node, _)| node).filter(|node| !node.has_left());
     let failures: Vec<String> = expected.filter_map(|node| path::failure(&node.path, &node.name)).collect();
     let withheld: Vec<String> = nodes.iter().flat_map(|(node, _)| withheld_gpus(node)).collect();
+    let idle_drains: Vec<String> = nodes.iter().filter_map(|(node, _)| describe_idle_drain(node)).collect();
     table(printer, nodes).print(printer)?;
     if form == OutputForm::Wide {
         failures.iter().try_for_each(|failure| printer.line(failure))?;
@@ -116,6 +129,9 @@ pub(crate) async fn nodes(session: &Session, args: NodesArgs) -> Outcome {
     }
     if printer.is_for_people() {
         warnings.iter().chain(&withheld).for_each(|warning| note(&format!("warning: {}", printable(warning))));
+        for sentence in &idle_drains {
+            note(sentence);
+        }
     }
     Ok(exit::SUCCESS)
 }

@@ -386,9 +386,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
         note(&format!("the new flow is {0}: `flockwork wait {0}` waits for it", short_id(flow)));
     }
     if retried_before > 0 {
-        note(&format!(
-            "jobs that were retried before and are not retried again: {retried_before} (name their ids to do so)"
-        ));
+        note(&format!("skipped jobs that already have a retry: {retried_before}. To retry them again, name their ids"));
     }
     if let Some(newest) = newest
         && let Err(error) = session.state.remember_last(newest)

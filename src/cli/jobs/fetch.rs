@@ -303,7 +303,9 @@ async fn copy(fetch: Fetch<'_>, job: &JobView, sources: &[Source], to: &Path) ->
             .map_err(|path| Failure::internal(format!("two tasks have different files `{path}`")))?;
     }
     if let Some(links) = listed(contested.iter().cloned(), contested.len()) {
-        note(&format!("warning: left out links that differ between tasks; fetch one task for them: {links}"));
+        note(&format!(
+            "warning: skipped links that differ between the tasks: {links}. To get them, fetch a single task"
+        ));
     }
     if all.entries() == 0 {
         return Ok(None);

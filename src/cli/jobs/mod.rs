@@ -1,4 +1,4 @@
-//! Commands that show jobs or wait for them: `job`, `wait`, `where` and `explain`.
+//! Commands that show jobs or wait for them: `job` and `wait`.
 //!
 //! Any node answers for the whole cluster, so these commands need not know where a job is stored.
 
@@ -11,6 +11,7 @@ mod last_output;
 pub(super) mod logs;
 mod losses;
 pub(super) mod ps;
+pub(super) mod questions;
 pub(super) mod queue;
 pub(super) mod results;
 pub(super) mod services;
@@ -43,10 +44,8 @@ use super::client::task_names::with_task_names;
 use super::client::work::newer_retry_text;
 use super::output::error::{Failure, Outcome, exit};
 use super::output::json_array::JsonArrayOption;
-use super::output::json_tables;
 use super::output::render::{OutputForm, Printer, Tone, note, now, printable, shortened, span_between};
 use super::session::Session;
-use crate::client::call::Call;
 use crate::client::waiting::wait_for;
 use crate::job_names::{Intent, full_id};
 use crate::output::job::{exit_code_for_shell, gap_in_resumed_files, shortfall_of_copies, with_other_nodes};
@@ -446,48 +445,4 @@ async fn wait_with_status(
         never = show_status(client, only, None, None), if job.tasks.is_none() => match never {},
         jobs = waiting => jobs,
     }
-}
-
-pub(crate) async fn locate(session: &Session, args: &JobArgs) -> Outcome {
-    show_answer(session, &args.job, |client, id| client.locate(id)).await
-}
-
-pub(crate) async fn explain(session: &Session, args: &JobArgs) -> Outcome {
-    show_answer(session, &args.job, |client, id| client.explain(id)).await
-}
-
-/// Prints the answer of a node to a question about a job.
-async fn show_answer<T>(session: &Session, job: &str, ask: for<'a> fn(&'a Client, &str) -> Call<'a, T>) -> Outcome {
-    let client = session.client()?;
-    let id = session.find_one(&client, job, Intent::Read).await?;
-    let mut answer = ask(&client, &id).raw().await?;
-    match session.printer.form {
-        OutputForm::Table | OutputForm::Wide => {
-            // This release sends some fields under their old name, too.
-            if let Some(fields) = answer.body.as_object_mut() {
-                for (old, new) in
-                    [("home", "preference_list"), ("acting", "active_replicas"), ("gateway", "coordinator")]
-                {
-                    if fields.contains_key(new) {
-                        fields.remove(old);
-                    }
-                }
-            }
-            if let Ok(job) = client.job(&id).await
-                && answer.body.is_object()
-            {
-                answer.body["id"] = job.shown_id().into();
-                if let Some(Value::String(reason)) = answer.body.get_mut("reason") {
-                    *reason = with_task_names(&client, &job, reason).await;
-                }
-            }
-            session.printer.line(&json_tables::format_answer(session.printer, &answer.body))?;
-        }
-        OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,
-        OutputForm::Id => {
-            let id = answer.body.get("id").and_then(Value::as_str).unwrap_or(&id);
-            session.printer.line(id)?;
-        }
-    }
-    Ok(exit::SUCCESS)
 }

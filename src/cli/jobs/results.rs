@@ -109,7 +109,7 @@ pub(super) async fn counted_jobs(
     let tasks = tasks_of(works, array, true).await?;
     let retried: Vec<String> = tasks.iter().filter(|task| task.is_retry).map(|task| task.number.to_string()).collect();
     if let Some(numbers) = listed(retried.iter().cloned(), retried.len()) {
-        note(&format!("the files of these tasks come from retries: {numbers}"));
+        note(&format!("these tasks were retried, so you get the files of their newest run: {numbers}"));
     }
     let failed: Vec<&Task> = tasks.iter().filter(|task| task.state == JobState::Failed).collect();
     if let Some(numbers) = listed(failed.iter().map(|task| task.number.to_string()), failed.len()) {
@@ -131,7 +131,7 @@ fn note_gaps(tasks: &[Task], found: &[Found]) {
     }
     let numbers = |tasks: Vec<&Task>| listed(tasks.iter().map(|task| task.number.to_string()), tasks.len());
     if let Some(numbers) = numbers(tasks.iter().filter(|task| task.is_retry).collect()) {
-        note(&format!("the rows of these tasks come from retries: {numbers}"));
+        note(&format!("these tasks were retried, so you get the rows of their newest run: {numbers}"));
     }
     let succeeded = || tasks.iter().zip(found).filter(|(task, _)| task.state == JobState::Succeeded);
     let mut reasons = Vec::new();

@@ -23,6 +23,7 @@ use super::signals::Interrupts;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{OutputForm, Printer, note};
 use crate::session::Session;
+use crate::settings::config::Source;
 use crate::settings::state::LocalCluster;
 use crate::submit::job_options::named_resource;
 
@@ -85,6 +86,11 @@ pub(crate) async fn up(session: &Session, args: &UpArgs) -> Outcome {
         return Err(Failure::usage(message).with_hint("`--nodes` sets how many nodes start at once"));
     }
     refuse_second_cluster(session)?;
+    if session.addresses.source == Source::Login && !args.in_background {
+        note(
+            "warning: you are logged in to another cluster, so your commands go there until you run `flockwork logout`",
+        );
+    }
     if args.detach {
         return background_cluster::start(session, args).await;
     }

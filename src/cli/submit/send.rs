@@ -50,11 +50,17 @@ impl SubmittedJob {
 
     /// Returns a sentence that says on how many nodes the job is stored.
     pub(super) fn durability(&self) -> String {
-        let sign = if self.is_below_durability { "warning: " } else { "" };
         let Ok(job) = accepted(&self.answer) else { return "the job is not stored".to_owned() };
         let (id, ReceiptView { stored, wanted, replicas }) = (short_id(job.id), &job.receipt);
         let nodes = if *stored == 1 { "node" } else { "nodes" };
-        format!("{sign}{id} is stored on {stored} {nodes} ({}), requested: {wanted}", joined(replicas))
+        let receipt = format!("{id} is stored on {stored} {nodes} ({}), requested: {wanted}", joined(replicas));
+        if !self.is_below_durability {
+            return receipt;
+        }
+        format!(
+            "warning: {receipt}. The job is accepted, so do not submit it again. It gets further copies when more \
+             nodes answer; `flockwork nodes` shows which are missing"
+        )
     }
 }
 

@@ -138,10 +138,10 @@ pub fn pending_reason(
     let is_gated =
         |member: &Member| Program::of(record).and_then(|program| GateRoom::on(&member.info, program)) == Some(0);
     let sentence = if free_nodes > 0 && view.values().filter(|member| is_free(member)).all(is_gated) {
-        "waits for memory: the nodes with a free slot have run out of it with such jobs, and run fewer of them"
+        "waits for memory: the nodes with a free slot ran out of memory with such jobs, so they run fewer at once"
             .to_owned()
     } else if !unsuitable.is_empty() && has_other_node {
-        "waits for free resources on a node that has not failed to run it yet".to_owned()
+        "waits for free resources on a node on which it has not failed yet".to_owned()
     } else if let Some(member) = view.values().find(|member| is_free(member)) {
         format!("waits for free resources: {} has last reported enough, but has not taken the job", member.info.name)
     } else {

@@ -6,6 +6,7 @@
 use crate::pending_reason::{PendingReason, obstacle_of_tasks};
 use flockwork_model::array::TaskCounts;
 use flockwork_model::attempt::{Attempt, Exit, NOTE_PREFIX, Phase};
+use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::NodeId;
 use flockwork_model::job::{Job, JobState, StopKind};
 use flockwork_model::member::ClusterView;
@@ -156,7 +157,7 @@ fn failed(record: &Job, representative: Option<&Attempt>, names: Names<'_>) -> S
     let spec = record.spec();
     let verdict = match last.outcome.exit {
         Some(Exit::Code(code)) if last.outcome.phase == Phase::Failed && spec.no_retry_on.contains(&code) => {
-            "`no_retry_on` rules out a retry after this code".to_owned()
+            "it is not retried, because `no_retry_on` names this exit code".to_owned()
         }
         _ if spec.terminal => "a job with a terminal is never started again".to_owned(),
         _ if record.losses() > spec.lost_limit => {
@@ -192,7 +193,12 @@ pub fn with_reason(what: &str, reason: &str) -> String {
 }
 
 fn retries_used(record: &Job) -> String {
+    // "Attempt 3" of a job without retries needs an explanation.
+    let has_earlier = record.attempts.len() > 1;
+    let never_started = record.attempts.values().all(|attempt| attempt.end_cause() == Some(EndCause::NotStarted));
     match record.spec().retries {
+        0 if has_earlier && never_started => "the earlier attempts could not start either".to_owned(),
+        0 if has_earlier => "no retries were asked for; the earlier attempts did not count as failures".to_owned(),
         0 => "no retries were asked for".to_owned(),
         retries => format!("{} of {retries} retries used", record.failures().saturating_sub(1).min(retries)),
     }

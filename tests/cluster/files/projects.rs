@@ -69,7 +69,7 @@ async fn fetched_file_can_be_brought_back() {
     desk.shell(&format!("{train}; flockwork fetch last")).await.success();
     let list = format!("flockwork run --project -- {LIST}");
     let run = desk.shell(&list).await;
-    assert!(run.err.contains("wrote them: model.txt, runs/a; `!NAME` in .flockworkignore"), "{run:?}");
+    assert!(run.err.contains("wrote them: model.txt, runs/a (to send one, add `!NAME` to"), "{run:?}");
     assert_eq!(run.success(), "./.flockworkignore\n");
     write(&desk, &[(".flockworkignore", "!model.txt\n!runs/")]);
     assert_eq!(desk.shell(&list).await.success(), "./.flockworkignore ./model.txt ./runs/a\n");

@@ -164,7 +164,7 @@ fn job_takes_a_node_that_has_its_memory_and_starts_anyway_if_none_has() {
     assert_eq!(running(&mut world), [4, 0]);
     let job = world.submit(0, with_memory(8, work(HOUR_MS, 0)));
     assert_eq!(running(&mut world), [4, 1]);
-    assert!(world.explanation(job).ends_with("warning: other programs left no node with room 8GiB of memory"));
+    assert!(world.explanation(job).ends_with("had 8GiB free, because other programs were using the memory"));
 }
 
 /// Other programs leave n0 the memory for one task of 8 GiB, and n1 for none.

@@ -29,13 +29,33 @@ pub(super) fn print_impact(printer: Printer, report: &ImpactView) -> io::Result<
         format!("no other node can run them: {}", named.join(", "))
     };
     let mut rows = vec![
-        row("running jobs", jobs.running, "start again on other nodes", Tone::Plain),
+        row("running jobs", jobs.running, "would start again on other nodes", Tone::Plain),
         row("jobs stuck", jobs.stuck, &stuck, bad(jobs.stuck)),
-        row("partitions owned", u64::from(partitions.owned), "other nodes become the owners", Tone::Plain),
-        row("partitions stored", u64::from(partitions.kept), "other nodes get copies", Tone::Plain),
+        row(
+            "partitions owned",
+            u64::from(partitions.owned),
+            "groups of jobs that other nodes would then schedule",
+            Tone::Plain,
+        ),
+        row(
+            "partitions stored",
+            u64::from(partitions.kept),
+            "groups of jobs that other nodes would then store",
+            Tone::Plain,
+        ),
         row("job records stored", records.kept, "of which:", Tone::Plain),
-        row("  below majority", records.below_majority, "too few copies on other nodes", bad(records.below_majority)),
-        row("  only there", records.only_here, "no other copy is known", bad(records.only_here)),
+        row(
+            "  below majority",
+            records.below_majority,
+            "would have too few copies on other nodes",
+            bad(records.below_majority),
+        ),
+        row(
+            "  only there",
+            records.only_here,
+            "would be out of reach, for lack of another copy",
+            bad(records.only_here),
+        ),
     ];
     if report.warning.is_some() {
         let then = printer.paint("no live node can count them", Tone::Bad);

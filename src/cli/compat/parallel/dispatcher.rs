@@ -141,7 +141,7 @@ pub(super) async fn run<'a>(
         }
     };
     if matches!(outcome, Ok(exit::CANCELLED)) && journal.is_kept() {
-        note("the same command with --resume continues with the tasks that the joblog lacks");
+        note("to run the remaining tasks, repeat the command with --resume");
     }
     outcome
 }
@@ -314,7 +314,10 @@ impl Dispatcher<'_> {
             return Ok(());
         }
         if !earlier.is_empty() {
-            note(&format!("tasks that an earlier command has started, and that are only collected: {}", earlier.len()));
+            note(&format!(
+                "tasks that the earlier command has started, and that need not run again: {}",
+                earlier.len()
+            ));
         }
         for (input, earlier) in self.plan.inputs.take(earlier.len()).iter().zip(earlier) {
             let task = Rc::new(self.plan.builder.build(input, earlier.noted.slot)?);

@@ -282,7 +282,9 @@ async fn collectable_of(
 }
 
 fn warn_of(error: &io::Error) {
-    warn(format!("cannot note the submitted tasks, so --resume would run the unreported ones again: {error}"));
+    warn(format!(
+        "cannot record the submitted tasks, so --resume would repeat all that are not in the joblog: {error}"
+    ));
 }
 
 /// Gives each input its fingerprint, and the collectable task that has the same one.
@@ -299,7 +301,7 @@ pub(super) fn match_earlier(
         match collectable.get(&input.number) {
             Some(task) if task.noted.fingerprint == input.fingerprint => input.earlier = Some(*task),
             Some(_) => {
-                NOTICE.call_once(|| note("unreported tasks whose command, files or variables have changed run again"));
+                NOTICE.call_once(|| note("some tasks of the earlier command run again, because their command, files or variables have changed"));
             }
             None => {}
         }

@@ -53,7 +53,7 @@ impl RetryInputs {
         let is_synced = old.iter().all(|job| job.spec.later().sync) && (self.sync || !old.is_empty());
         if self.sync && !is_synced {
             return Err(Failure::usage("--sync is only for the retry of jobs that were submitted with --sync")
-                .with_hint("`retry --project` and `retry --in PATH` send today's files to other jobs"));
+                .with_hint("for other jobs, send the current files with `retry --project` or `retry --in PATH`"));
         }
         if self.sync && old.first().is_some_and(|job| SyncedDir::current().sent_at(&job.spec).is_none()) {
             warn("the retry gets the current directory, although the old job was sent from another one".to_owned());
@@ -112,12 +112,14 @@ fn remark_of_old_files(kind: ProjectKind, kept: &BTreeSet<&str>) -> Option<Strin
     let shown = |name: &&str| if *name == PROJECT { project } else { name }.to_owned();
     let (of_rows, plain): (Vec<&str>, Vec<&str>) = kept.iter().copied().partition(|name| name.contains(COLUMN_PREFIX));
     if plain.is_empty() && !of_rows.is_empty() {
-        return Some("the retry uses the old copy of each task's files; a new submit sends today's".to_owned());
+        return Some(
+            "the retry uses the old copy of each task's files; to send the current files, submit again".to_owned(),
+        );
     }
     let names = listed(plain.iter().map(shown), plain.len())?;
     let names = if of_rows.is_empty() { names } else { format!("{names}, and of each task's files") };
     let option = if kept.contains(PROJECT) { kind.option() } else { "--in PATH" };
-    Some(format!("the retry uses the old copy of {names}; `retry {option}` sends today's"))
+    Some(format!("the retry uses the old copy of {names}; to send the current files, use `retry {option}`"))
 }
 
 /// Whether one of the jobs, or of the first failed or cancelled tasks of the first array, has saved a checkpoint.

@@ -36,7 +36,7 @@ pub(super) fn select(patterns: &[String], trees: &mut [Tree]) -> Result<(), Fail
     }
     if hidden > 0 {
         let files = if hidden == 1 { "file" } else { "files" };
-        note(&format!("left out {hidden} hidden {files}: to copy them, name their directory, or `.*`"));
+        note(&format!("left out {hidden} hidden {files}: to copy them, name their directory, or add the pattern `.*`"));
     }
     if let Some(links) = listed(dangling.iter().cloned(), dangling.len()) {
         note(&format!("warning: the targets of these links are not among the copied files: {links}"));

@@ -172,7 +172,10 @@ impl Staging {
         self.is_kept =
             files.any(|file| file.file_name() != MARKER && file.metadata().is_ok_and(|found| found.len() > 0));
         if self.is_kept {
-            note(&format!("the same command continues with the downloads in {}", self.dir.display()));
+            note(&format!(
+                "the downloads so far stay in {}, and the same command continues from there",
+                self.dir.display()
+            ));
         }
     }
 }

@@ -35,7 +35,10 @@ impl IgnoredPaths {
             Err(error) if error.kind() == ErrorKind::NotFound => return None,
             Err(error) => error.to_string(),
         };
-        note(&format!("warning: Git cannot list {}, so only the patterns in .gitignore count: {why}", dir.display()));
+        note(&format!(
+            "warning: Git cannot list {}, so flockwork tells what Git ignores from .gitignore alone: {why}",
+            dir.display()
+        ));
         None
     }
 

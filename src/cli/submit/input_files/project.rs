@@ -273,7 +273,7 @@ impl Project {
         }
         if let Some(names) = listed(collected.iter().cloned(), collected.len()).filter(|_| !has_said) {
             note(&format!(
-                "left out because `fetch` or `results` wrote them: {names}; `!NAME` in .flockworkignore sends one"
+                "left out because `fetch` or `results` wrote them: {names} (to send one, add `!NAME` to .flockworkignore)"
             ));
         }
     }

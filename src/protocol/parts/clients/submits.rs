@@ -165,10 +165,12 @@ impl Clients {
             if let Some((other, _)) = base.replica.records().with_prefix(JobIdPrefix { low, high, task: None }).next() {
                 let refusal = RequestError {
                     field: Some("key".into()),
-                    hint: Some(format!("`flockwork job {other}` shows the job; use another key for another spec")),
+                    hint: Some(format!(
+                        "`flockwork job {other}` shows that job; to submit this one too, choose another key"
+                    )),
                     ..RequestError::new(
                         ErrorCode::Conflict,
-                        format!("the key was used for another spec, by job {other}"),
+                        format!("the key was used for a different command or different options, by job {other}"),
                     )
                 };
                 return refused(refusal);

@@ -134,11 +134,13 @@ impl Dispatcher {
         let mut text = format!("{subject} went to {role}{}, {why}", name(candidate.node));
         let is_spared = |member: &Member| member.info.node != cx.me.node && is_rented(&member.info, cx.view, cx.census);
         if matches!(reason, Reason::Load { .. }) && load > Share::ZERO && cx.view.values().any(is_spared) {
-            text.push_str("; nodes that are removed when idle count as full");
+            text.push_str("; nodes of the autoscaler come last, so that they can become idle");
         }
         if candidate.lacks_memory {
             let memory = record.spec().memory.rounded();
-            text.push_str(&format!("; warning: other programs left no node with room {memory} of memory"));
+            text.push_str(&format!(
+                "; warning: no available node had {memory} free, because other programs were using the memory"
+            ));
         }
         Some(text)
     }

@@ -48,7 +48,7 @@ async fn ignored_files_are_named_once_and_secrets_stay() {
 
     let unsent = desk.shell("flockwork run --sync -- sh -c 'echo job >notes'").await;
     assert!(unsent.code == Some(1) && unsent.err.contains("version is `notes.flockwork-"), "{unsent:?}");
-    assert!(unsent.err.contains("the job has not seen the local version"), "{unsent:?}");
+    assert!(unsent.err.contains("the job never saw your version"), "{unsent:?}");
     assert_eq!(desk.shell("cat notes notes.*").await.success(), "job\n");
     let doubtful = desk.shell(r"printf '\351' >.flockworkignore; flockwork run --sync --dry-run -- cat $PWD/a").await;
     assert!(doubtful.err.contains("is not UTF-8") && doubtful.err.contains("use relative paths"), "{doubtful:?}");

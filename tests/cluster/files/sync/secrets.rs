@@ -12,7 +12,7 @@ async fn hidden_entries_of_the_home_and_the_directory_of_a_node_stay() {
     let files = "mkdir .config code node; touch .config/token .history .wanted code/.rc node/node.db node/node-key";
     let rules = r"printf '!.wanted\n!node\n' >.flockworkignore";
     let run = desk.shell(&format!("{files}; {rules}; HOME=$PWD flockwork run --sync -- {LIST}")).await;
-    assert!(run.err.contains("hidden entries of your home") && run.err.contains("directory of a node"), "{run:?}");
+    assert!(run.err.contains("hidden files of your home") && run.err.contains("directory of a node"), "{run:?}");
     assert_eq!(run.success(), "./.wanted ./code ./code/.rc\n");
     let within = desk.shell("cd node; flockwork run --sync -- true").await;
     assert!(within.code == Some(2) && within.err.contains("data directory of a node"), "{within:?}");

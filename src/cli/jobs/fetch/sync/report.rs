@@ -25,14 +25,16 @@ impl Cause {
         let cause = match self {
             Self::Edited => "you or another job changed the local version meanwhile",
             Self::Unsent => {
-                "the job has not seen the local version, which was left out, or which you or another task wrote later"
+                "the job never saw your version: --sync did not send it, or you or another task wrote it later"
             }
             Self::BehindLink(link) => {
                 return format!(
-                    "`{link}` is a link, and --sync writes through none: move the job's files there yourself"
+                    "`{link}` is a link, and --sync never writes through links: move the job's files there yourself"
                 );
             }
-            Self::Journal => "the job's database would not fit the journal that is here. Close the database",
+            Self::Journal => {
+                "your database has a journal file, which would corrupt the job's version. Close the database"
+            }
             Self::Open => "a local program has the file open, and would lose what it writes. End that program",
         };
         format!("{cause}{} compare both, and keep one", if *self >= Self::Journal { "," } else { ":" })
@@ -93,7 +95,7 @@ impl Arrived {
             return Ok(());
         }
         if self.has_files_after_gap {
-            parts.push("the files that the job wrote later may look complete, so they got an old time".to_owned());
+            parts.push("the files that the job wrote later got an old modification time, so that tools such as make do not take the work as done".to_owned());
         }
         Err(Failure { hint: self.cause.as_ref().map(Cause::hint), ..Failure::new(Kind::Failed, parts.join("; ")) })
     }

@@ -20,7 +20,7 @@ impl Project {
         let is_new = |fact: Fact<'_>| client.is_none() || !ledger.has(&fact);
         warn_of_entries("--sync", &self.listing);
         if let Some(paths) = path_list(ignored.iter().filter(|path| is_new(Fact::LeftOut(path))), kept_secrets) {
-            note(&format!("--sync leaves out: {paths} (`!NAME` in .flockworkignore sends one)"));
+            note(&format!("--sync leaves out: {paths} (to send one, add `!NAME` to .flockworkignore)"));
         }
         note_ignored_by_git(ignored_by_git.iter().filter(|path| is_new(Fact::MayBeSent(path))));
         if client.is_some() {
@@ -54,6 +54,9 @@ fn note_ignored_by_git<'a>(paths: impl Iterator<Item = &'a String>) {
         }
     }
     if !names.is_empty() {
-        note(&format!("--sync also sends what Git ignores, unless .flockworkignore names it: {}", names.join(", ")));
+        note(&format!(
+            "--sync also sends files that Git ignores: {} (to leave one out, add it to .flockworkignore)",
+            names.join(", ")
+        ));
     }
 }

@@ -27,7 +27,7 @@ impl Project {
         };
         if *has_home && is_new(Fact::LeftOut(HIDDEN_IN_HOME)) {
             note(&format!(
-                "{option} leaves out the hidden entries of your home directory, unless .flockworkignore has `!NAME`"
+                "{option} leaves out the hidden files of your home directory (to send one, add `!NAME` to .flockworkignore)"
             ));
         }
         // Any of these could be a secret, so the list is never cut.
@@ -35,13 +35,15 @@ impl Project {
             sent_secrets.iter().map(String::as_str).filter(|path| is_new(Fact::MayBeSent(path))).collect();
         if !secrets.is_empty() {
             let names = secrets.join(", ");
-            note(&format!("warning: {option} sends what may be secret, unless .flockworkignore names it: {names}"));
+            note(&format!(
+                "warning: {option} sends files that may be secret: {names} (to leave one out, add it to .flockworkignore)"
+            ));
         }
         let links: Vec<&String> = links.into_iter().filter(|link| is_new(Fact::LeftOut(link))).collect();
         if let Some(names) = listed(links.iter().copied().cloned(), links.len()) {
             note(&format!(
                 "warning: {option} leaves out the targets of these links, so the job cannot read them: {names}; \
-                 `--data LINK` sends a target"
+                 to send a target, add `--data LINK`"
             ));
         }
     }
