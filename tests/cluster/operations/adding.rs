@@ -340,7 +340,7 @@ async fn invalid_arguments_are_usage_errors() {
         (&["b", "b"], "named twice"),
         (&["b", "--", "--slot", "4"], "--slot"),
         (&["b", "--", "--slots", "many"], "whole number"),
-        (&["b", "--", "c"], "hosts stand before"),
+        (&["b", "--", "c"], "write the hosts before"),
         (&["b", "--", "--join", "-"], "--join"),
         (&["b", "--", "--insecure"], "--insecure"),
         (&["b", "c", "--", "--name=x"], "same name"),

@@ -121,7 +121,7 @@ async fn check(cluster: &Cluster, seed: u64) -> usize {
     for (name, entry) in expected.iter().filter(|(_, entry)| content_of(Some(entry)).is_some()) {
         let time = desk.path("here").join(name).metadata().unwrap().mtime();
         // The files that follow a conflict get a time that is even older.
-        assert!(time >= OLD || run.err.contains("may look complete"), "the time of {name:?}: {context}");
+        assert!(time >= OLD || run.err.contains("got an old modification time"), "the time of {name:?}: {context}");
         let is_new = time != OLD;
         // A file may have been moved onto one that is equal, also in its time.
         let may_be_replaced = context.contains(&format!("' './{name}'"));
@@ -168,7 +168,7 @@ async fn check_places(cluster: &Cluster, seed: u64) -> Vec<&'static str> {
         if fs::read_to_string(&here).is_ok_and(|content| content == format!("{at}\n")) {
             let modified = here.metadata().unwrap().modified().unwrap();
             let is_old = here.metadata().unwrap().mtime() < OLD;
-            assert!(is_old == has_gap && (!is_old || run.err.contains("may look complete")), "{path}: {context}");
+            assert!(is_old == has_gap && (!is_old || run.err.contains("got an old modification time")), "{path}: {context}");
             times.extend((!is_old).then_some(modified));
         } else {
             assert!(*place == "__pycache__" || run.err.contains(path.as_str()), "{path} is not named: {context}");
