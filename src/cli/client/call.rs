@@ -43,6 +43,12 @@ impl<T> Call<'_, T> {
         Self { request: self.request.patient(), ..self }
     }
 
+    /// Says that no later request names the jobs of the answer. Remembering them would double the work of a long list.
+    pub(crate) fn only_printed(mut self) -> Self {
+        self.request.is_only_printed = true;
+        self
+    }
+
     /// Adds an idempotency key.
     pub(crate) fn with_key(self, key: &str) -> Self {
         Self { request: self.request.with_key(key), ..self }

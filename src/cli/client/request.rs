@@ -43,6 +43,8 @@ pub(super) struct Request {
     pub(super) answer_within: Duration,
     /// Whether the node may wait for slow replicas.
     pub(super) is_patient: bool,
+    /// Whether the command only prints the jobs of the answer, and never asks about them again.
+    pub(super) is_only_printed: bool,
     pub(super) repeat: RetrySafety,
     /// The hint if the request may have been carried out, although no node has answered.
     pub(super) advice_if_lost: Option<String>,
@@ -65,6 +67,7 @@ impl Request {
             accept: "application/json".into(),
             answer_within: ANSWER_TIMEOUT,
             is_patient: false,
+            is_only_printed: false,
             repeat,
             advice_if_lost: None,
             jobs_in_body: Vec::new(),

@@ -46,7 +46,7 @@ pub(crate) struct Seen {
 
 impl Seen {
     pub(super) fn handle_answer(&mut self, request: &Request, body: &[u8]) {
-        if !request.path.starts_with(JOBS_PATH) || request.path.ends_with("/files") {
+        if request.is_only_printed || !request.path.starts_with(JOBS_PATH) || request.path.ends_with("/files") {
             return;
         }
         self.handle_jobs(body);
@@ -180,6 +180,15 @@ mod tests {
             assert_eq!(header_after(&answers, &request), format!("ended={JOB}"), "{request:?}");
         }
         assert_eq!(header_after(&answers, &Request::get("/v1/jobs/abce")), "");
+    }
+
+    #[test]
+    fn list_that_is_only_printed_is_not_remembered() {
+        let mut list = Request::get(JOBS_PATH);
+        list.is_only_printed = true;
+        let mut seen = Seen::default();
+        seen.handle_answer(&list, json!({"jobs": [{"id": JOB, "state": "failed"}]}).to_string().as_bytes());
+        assert!(seen.header_for(&Request::get(format!("/v1/jobs/{JOB}"))).is_none());
     }
 
     #[test]

@@ -283,9 +283,9 @@ async fn read_entries(
         let sends_filters = !is_old_node.get();
         let (list, limit) = if sends_filters { (&selected, count.min(page_size)) } else { (&list, page_size) };
         let body = if is_short {
-            list.clone().rows().page(limit, cursor).bytes().await
+            list.clone().rows().page(limit, cursor).only_printed().bytes().await
         } else {
-            list.page(limit, cursor).bytes().await
+            list.page(limit, cursor).only_printed().bytes().await
         };
         if !sends_filters
             || !body.as_ref().is_err_and(|failure| matches!(failure.field.as_deref(), Some("since" | "user")))

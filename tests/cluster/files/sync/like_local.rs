@@ -168,7 +168,10 @@ async fn check_places(cluster: &Cluster, seed: u64) -> Vec<&'static str> {
         if fs::read_to_string(&here).is_ok_and(|content| content == format!("{at}\n")) {
             let modified = here.metadata().unwrap().modified().unwrap();
             let is_old = here.metadata().unwrap().mtime() < OLD;
-            assert!(is_old == has_gap && (!is_old || run.err.contains("got an old modification time")), "{path}: {context}");
+            assert!(
+                is_old == has_gap && (!is_old || run.err.contains("got an old modification time")),
+                "{path}: {context}"
+            );
             times.extend((!is_old).then_some(modified));
         } else {
             assert!(*place == "__pycache__" || run.err.contains(path.as_str()), "{path} is not named: {context}");

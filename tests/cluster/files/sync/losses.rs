@@ -54,7 +54,10 @@ async fn files_after_a_conflict_or_a_refusal_arrive_with_an_old_time() {
         let job = "touch -d @2000000001 first; touch -d @2000000002 d/data; touch -d @2000000003 done";
         let submit = format!("mkdir d; flockwork submit --sync -- sh -c '{job}'; flockwork wait last");
         let run = desk.shell(&format!("{submit}; {obstacle}; {limited} flockwork fetch last")).await;
-        assert!(run.code == Some(1) && run.err.contains(message) && run.err.contains("got an old modification time"), "{run:?}");
+        assert!(
+            run.code == Some(1) && run.err.contains(message) && run.err.contains("got an old modification time"),
+            "{run:?}"
+        );
         assert!(run.err.contains("brings its files here"), "{run:?}");
         assert_eq!(
             desk.shell("find first done -mtime +1000; ls -A | grep -c ^.flockwork || true").await.success(),
