@@ -99,7 +99,7 @@ async fn retry_returns_its_files_and_may_send_the_directory_again() {
         desk.shell("touch $HOME/repaired; mkdir ../other; cd ../other; flockwork retry first --wait; ls").await;
     assert!(elsewhere.err.contains("`flockwork fetch --follow") && !elsewhere.out.contains("result"), "{elsewhere:?}");
     let retried = desk.shell("echo new >word; flockwork retry last --wait >/dev/null; cat result").await;
-    assert!(retried.err.contains("`retry --sync` sends today's"), "{retried:?}");
+    assert!(retried.err.contains("to send the current files, use `retry --sync`"), "{retried:?}");
     assert_eq!(retried.success(), "old\n");
     let conflict = desk.shell("echo mine >result; flockwork retry last --wait").await;
     assert!(conflict.code == Some(0) && conflict.err.contains("warning: not replaced: `result`"), "{conflict:?}");

@@ -38,7 +38,7 @@ async fn ignored_files_are_named_once_and_secrets_stay() {
     let rules = r"printf 'data/\n*.txt\n*.o\n' >.gitignore; echo notes >.flockworkignore";
     let run = desk.shell(&format!("{files}; {rules}; flockwork run --sync -- {LIST}")).await;
     assert!(run.err.contains("leaves out: .env, my-secret.txt, data/TLS.KEY, notes"), "{run:?}");
-    assert!(run.err.contains("names it: data, secret.o"), "{run:?}");
+    assert!(run.err.contains("that Git ignores: data, secret.o ("), "{run:?}");
     assert_eq!(
         run.success(),
         "./.flockworkignore ./.gitignore ./data ./data/a ./empty ./secret.c ./secret.o ./test.pem\n"

@@ -27,7 +27,7 @@ async fn supposed_secrets_and_cut_links_are_named_once() {
         "git init -q; mkdir .dvc; touch .Renviron .dvc/config.local aws.pem deploy.pem fw.curl kubeconfig .git/annexed";
     let rest = "ln -s .git/annexed big; echo ./deploy.pem >.flockworkignore";
     let run = desk.shell(&format!("{files}; {rest}; flockwork run --sync -- ls")).await;
-    assert!(run.err.contains("names it: .Renviron, .dvc/config.local, aws.pem, fw.curl, kubeconfig\n"), "{run:?}");
+    assert!(run.err.contains("secret: .Renviron, .dvc/config.local, aws.pem, fw.curl, kubeconfig ("), "{run:?}");
     assert!(run.err.contains("cannot read them: big;"), "{run:?}");
     assert_eq!(run.success(), "aws.pem\nbig\nfw.curl\nkubeconfig\n");
     assert_eq!(desk.shell("flockwork run --sync -- true").await.err, "");
