@@ -78,8 +78,10 @@ def check_cpu_load(hosts, group):
     is_full = re.compile(r"^n2 .* (9\d|100)% of", re.M)
     wait_until("`top` shows that the job fills its host", lambda: is_full.search(hosts.run("flockwork top --once")))
     nodes = json.loads(hosts.run(f"flockwork explain {busy} -o json"))["nodes"]
-    loads = {node["name"]: node["load_percent"] for node in nodes}
-    expect("a job that takes all CPUs counts as one slot", loads, {"n1": 0, "n2": 13, "n3": 0})
+    others = {node["name"]: node["others_percent"] for node in nodes}
+    expect("a job that takes all CPUs is no other program", others, {"n1": 0, "n2": 0, "n3": 0})
+    loaded = {node["name"]: 50 < node["load_percent"] <= 100 for node in nodes if node["load_percent"] > 0}
+    expect("its CPUs count once in the load of its node", loaded, {"n2": True})
     hosts.run(f"flockwork cancel {busy}")
 
 
