@@ -10,8 +10,16 @@ use crate::app::App;
 use flockwork_model::timeouts::{MAX_REPLICA_WAIT, WAIT_HEADER};
 
 /// The operations whose handlers use [`Patient`].
-pub(super) const OPERATIONS: [&str; 7] =
-    ["submit_jobs", "retry_job", "retry_many", "get_job", "store_file", "store_directory", "join_pieces"];
+pub(super) const OPERATIONS: [&str; 8] = [
+    "submit_jobs",
+    "retry_job",
+    "retry_many",
+    "get_job",
+    "store_file",
+    "store_directory",
+    "join_pieces",
+    "renew_lease",
+];
 
 pub(super) const DESCRIPTION: &str =
     "How many seconds the node may wait for replicas that are slow but alive. More than 60 count as 60";

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use axum::extract::{FromRequestParts, State};
+use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 
@@ -12,6 +12,7 @@ use crate::app::App;
 use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery};
 use crate::http::json::Json;
+use crate::http::patience::Patient;
 use crate::limits::turns::Work;
 use flockwork_executor::FileStore;
 use flockwork_model::file::FileRef;
@@ -70,7 +71,7 @@ impl FromRequestParts<App> for Lease {
         (status = 404, description = "The file or one of its parts is not stored", body = ErrorBody),
     ))]
 pub(crate) async fn renew(
-    State(app): State<App>,
+    Patient(app): Patient,
     JobPath(prefix): JobPath,
     lease: Lease,
     _: NoQuery,

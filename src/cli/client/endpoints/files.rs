@@ -61,7 +61,7 @@ impl Client {
     }
 
     pub(crate) fn renew_lease(&self, file: ObjectId) -> Call<'_, FileRef> {
-        self.call(self.upload_request(&format!("/v1/files/{file}/lease")))
+        self.call(self.upload_request(&format!("/v1/files/{file}/lease"))).patient()
     }
 
     pub(crate) fn store_bytes(&self, bytes: Vec<u8>) -> Call<'_, FileRef> {
