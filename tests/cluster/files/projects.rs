@@ -204,11 +204,14 @@ async fn retry_sends_todays_files_only_if_asked() {
         (run.err.clone(), run.success())
     };
     let (notes, output) = retry("").await;
-    assert!(notes.contains("the old copy of the project, big; `retry --project`"), "{notes}");
+    assert!(
+        notes.contains("the old copy of the project, big; to send the current files, use `retry --project`"),
+        "{notes}"
+    );
     assert!(notes.contains("starts from the beginning: `retry --resume`"), "{notes}");
     assert_eq!(output, "old\n");
     let (notes, output) = retry("--project").await;
-    assert!(notes.contains("the old copy of big; `retry --in PATH`"), "{notes}");
+    assert!(notes.contains("the old copy of big; to send the current files, use `retry --in PATH`"), "{notes}");
     assert_eq!(output, "old\n1\n");
     write(&desk, &[("lib", "2\n"), ("job.sh", "false")]);
     assert_eq!(retry("--in big --in lib").await.1, "new\n2\n");
