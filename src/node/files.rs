@@ -309,10 +309,13 @@ impl ClusterFiles {
 
     async fn hold_all(&self, file: FileRef, purpose: Purpose) -> Result<bool, RequestError> {
         let (mut level, mut has_copies) = (BTreeSet::from([file]), true);
+        let patience = self.handle.patience();
         for depth in 0..MAX_DEPTH {
             let hold = |file| async move {
-                let (record, holders) = self.record(file).await?;
-                let is_copied = self.add_use(&record, holders, purpose).await?;
+                // Each part may wait as long as in its upload. One limit for all would fail large files on slow disks.
+                let files = Self { handle: self.handle.with_patience(patience), ..self.clone() };
+                let (record, holders) = files.record(file).await?;
+                let is_copied = files.add_use(&record, holders, purpose).await?;
                 Ok::<_, RequestError>((is_copied, self.places_in(&record).await, record))
             };
             let mut held = stream::iter(std::mem::take(&mut level)).map(hold).buffer_unordered(MAX_PARALLEL_LOOKUPS);

@@ -78,13 +78,13 @@ pub(crate) async fn renew(
 ) -> Result<Json<FileRef>, ApiError> {
     let _slot = app.long_slot()?;
     let _turn = app.turn(Work::BulkRequest).await;
-    let files = app.files();
+    let (files, patience) = (app.files(), app.handle().patience());
     let renewal = async {
         let (content, _) = files.content(FileRef { id: prefix.low, size: 0, executable: false }).await?;
         let file = content.reference();
         files.hold(file, lease.purpose()).await?;
         // Many parts can take longer than the lease. They stay as long as the file that refers to them.
-        files.promise(file, lease.min_time_left(), lease.purpose()).await?;
+        app.with_patience(patience).files().promise(file, lease.min_time_left(), lease.purpose()).await?;
         Ok::<_, ApiError>(Json(file))
     };
     renewal.await.map_err(|error| if error.status == StatusCode::NOT_FOUND { error.with_field("id") } else { error })

@@ -45,6 +45,26 @@ async fn lone_node_waits_for_its_disk_only_on_request() {
     }
 }
 
+/// A node renews 32 parts at a time, so these take longer than the minute for which it waits for one write.
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn lease_of_a_large_directory_is_renewed_on_a_slow_disk() {
+    let Some(mut lab) = Lab::connect(Security::Encrypted).await else { return };
+    lab.start(0).await;
+    lab.says("").await;
+    let store = r#"for n in $(seq 500); do
+            printf '"%s": %s\n' $n "$(curl -fsS 127.0.0.1:7070/v1/files -H 'Content-Type: application/octet-stream' -d $n)"
+        done | paste -sd , | sed 's/.*/{"files": {&}}/' |
+        curl -sS 127.0.0.1:7070/v1/directories -H 'Content-Type: application/json' -d @-"#;
+    let stored = lab.hosts.run(0, store).await.success();
+    let directory: serde_json::Value = serde_json::from_str(&stored).unwrap();
+    let id = directory["id"].as_str().expect(&stored);
+    lab.delay_syncs(0, 5);
+    let renew = format!("curl -sS -X POST 127.0.0.1:7070/v1/files/{id}/lease -H 'Flockwork-Wait: 60'");
+    let renewed = lab.hosts.run(0, &renew).await.success();
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&renewed).unwrap(), directory);
+}
+
 #[tokio::test]
 #[ignore = ".ci/long"]
 async fn status_names_a_disk_whose_writes_take_four_seconds() {
