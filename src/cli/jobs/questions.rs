@@ -9,13 +9,14 @@ use crate::client::task_names::with_task_names;
 use crate::job_names::Intent;
 use crate::output::error::{Outcome, exit};
 use crate::output::json_tables;
-use crate::output::render::OutputForm;
+use crate::output::render::{OutputForm, write_stderr};
 use crate::session::Session;
 
-/// Follows the table of nodes in `explain`.
+/// Follows the table of nodes in `explain`. It goes to standard error, because scripts may read that table to its end.
 const FIT_LEGEND: &str = "
 FITS: the node could run the job if it were idle. FREE: it has room now.
-LOAD: how full the node is, of which OTHERS is caused by other programs.";
+LOAD: how full the node is, of which OTHERS is caused by other programs.
+";
 
 pub(crate) async fn locate(session: &Session, args: &JobArgs) -> Outcome {
     show_answer(session, &args.job, |client, id| client.locate(id)).await
@@ -53,7 +54,7 @@ async fn show_answer<T>(session: &Session, job: &str, ask: for<'a> fn(&'a Client
             describe_fields(&mut answer.body);
             session.printer.line(&json_tables::format_answer(session.printer, &answer.body))?;
             if answer.body["nodes"][0].get("fits").is_some() {
-                session.printer.message(FIT_LEGEND)?;
+                write_stderr(FIT_LEGEND);
             }
         }
         OutputForm::Json | OutputForm::Jsonl => session.printer.json(&answer.body)?,

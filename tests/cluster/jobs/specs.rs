@@ -122,8 +122,10 @@ async fn job_that_fits_no_node_is_explained_and_times_out(cluster: &Cluster) {
             assert!(node["fits"] == false && text(&node["obstacle"]).contains("the moon"), "{explanation}");
         }
     }
-    let explained = cluster.flockwork(&[1], &["explain", &id]).await.success();
-    assert!(explained.contains("the moon"), "{explained}");
+    let explained = cluster.flockwork(&[1], &["explain", &id]).await;
+    assert!(explained.err.contains("FITS: "), "{explained:?}");
+    let table = explained.success();
+    assert!(table.lines().last().is_some_and(|row| row.contains("the moon")), "{table}");
     let job = cluster.ended(2, &id).await;
     assert_eq!((&job["state"], &job["timed_out"]), (&json!("failed"), &json!(true)), "{job}");
     assert!(text(&job["reason"]).contains("queue_timeout"), "{job}");
