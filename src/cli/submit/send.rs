@@ -58,8 +58,8 @@ impl SubmittedJob {
             return receipt;
         }
         format!(
-            "warning: {receipt}. The job is accepted, so do not submit it again. It gets further copies when more \
-             nodes answer; `flockwork nodes` shows which are missing"
+            "warning: {receipt}. The job is accepted, so do not submit it again. Other nodes are out of reach or \
+             cannot write, and get their copies once they can; `flockwork status` shows what is wrong"
         )
     }
 }

@@ -28,8 +28,9 @@ pub(super) fn print_impact(printer: Printer, report: &ImpactView) -> io::Result<
         let named: Vec<String> = jobs.stuck_jobs.iter().map(|id| format!("{:.8}", id.to_string())).collect();
         format!("no other node can run them: {}", named.join(", "))
     };
+    let running = if jobs.stuck == 0 { "would start again on other nodes" } else { "would be interrupted" };
     let mut rows = vec![
-        row("running jobs", jobs.running, "would start again on other nodes", Tone::Plain),
+        row("running jobs", jobs.running, running, Tone::Plain),
         row("jobs stuck", jobs.stuck, &stuck, bad(jobs.stuck)),
         row(
             "partitions owned",
