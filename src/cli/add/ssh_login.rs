@@ -37,7 +37,8 @@ pub(crate) async fn token_of(session: &Session, name: &str) -> Result<Token, Fai
                 .with_hint(format!("it serves only its own machine: start it with `--http ADDRESS:{}`", own.port())));
         }
         Err(failure) => {
-            let hint = "open that TCP port in the firewall of the host. flockwork connects to the hosts directly, and cannot use your SSH jump host";
+            let hint = "open that TCP port in the firewall of the host. flockwork connects to the hosts directly, and \
+                        cannot use your SSH jump host";
             return Err(failure.with_hint(hint));
         }
     }

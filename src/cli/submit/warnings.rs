@@ -81,8 +81,8 @@ fn of_paths_above(spec: &Spec) {
         let words = [here.to_string_lossy().into_owned()].into_iter().chain(spec.command.iter().cloned());
         let command = words.map(|word| quoted(&word)).collect::<Vec<_>>().join(" ");
         warn(format!(
-            "--sync sends only the current directory, so the job lacks {path}: go to the directory above, and use the command \
-             `env -C {command}`"
+            "--sync sends only the current directory, so the job lacks {path}: go to the directory above, and use \
+             the command `env -C {command}`"
         ));
     }
 }

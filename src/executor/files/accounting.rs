@@ -64,7 +64,8 @@ pub(super) fn notes_of_search(found: &Outputs, occasion: Occasion) -> Vec<String
         notes.push(format!("{SYNC_OPTION}did not keep {names}: {LEFT_ENVIRONMENT_HINT}"));
     }
     if let Some(names) = quoted(found.among_data.iter()) {
-        let cure = "because a directory of --data is only for reading: let the job write elsewhere, or send that directory with --in";
+        let cure = "because a directory of --data is only for reading: let the job write elsewhere, or send that \
+                    directory with --in";
         notes.push(format!("{SYNC_OPTION}did not keep {names}, {cure}"));
     }
     notes

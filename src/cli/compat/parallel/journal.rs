@@ -301,7 +301,9 @@ pub(super) fn match_earlier(
         match collectable.get(&input.number) {
             Some(task) if task.noted.fingerprint == input.fingerprint => input.earlier = Some(*task),
             Some(_) => {
-                NOTICE.call_once(|| note("some tasks of the earlier command run again, because their command, files or variables have changed"));
+                let text = "some tasks of the earlier command run again, because their command, files or variables \
+                            have changed";
+                NOTICE.call_once(|| note(text));
             }
             None => {}
         }

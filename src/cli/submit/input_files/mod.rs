@@ -105,7 +105,8 @@ impl Stored {
         if tasks > 1 && (files > MANY_FILES || bytes > MANY_BYTES) {
             let amount = project::amount_text(files, bytes);
             note(&format!(
-                "warning: --sync copies the directory for each of {tasks} tasks, {amount} in all; use {remedy} to give each task only its own file, or --data for files that they only read"
+                "warning: --sync copies the directory for each of {tasks} tasks, {amount} in all; use {remedy} to \
+                 give each task only its own file, or --data for files that they only read"
             ));
         }
     }

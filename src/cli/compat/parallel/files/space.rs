@@ -91,7 +91,9 @@ impl Share {
         }
         // If no node answers, the upload says so.
         while self.expects_room() && self.space.room(client).await.is_ok_and(|room| room < self.needed_room()) {
-            NOTICE.call_once(|| note("the nodes are short of disk space, so further inputs wait until tasks have ended: see `flockwork df`"));
+            let text = "the nodes are short of disk space, so further inputs wait until tasks have ended: \
+                        see `flockwork df`";
+            NOTICE.call_once(|| note(text));
             sleep(POLL_INTERVAL).await;
         }
     }

@@ -95,7 +95,9 @@ impl Arrived {
             return Ok(());
         }
         if self.has_files_after_gap {
-            parts.push("the files that the job wrote later got an old modification time, so that tools such as make do not take the work as done".to_owned());
+            let text = "the files that the job wrote later got an old modification time, so that tools such as make \
+                        do not take the work as done";
+            parts.push(text.to_owned());
         }
         Err(Failure { hint: self.cause.as_ref().map(Cause::hint), ..Failure::new(Kind::Failed, parts.join("; ")) })
     }
