@@ -1,8 +1,10 @@
 """CPython's own tests of executors, if this Python has them (Debian: `libpython3-testsuite`)."""
 
 import importlib
+import time
 import unittest
 from types import ModuleType
+from unittest import mock
 
 import pytest
 
@@ -37,3 +39,18 @@ class TestShutdown(module_with("test_shutdown").ExecutorShutdownTest, ExecutorCa
     test_interpreter_shutdown = None
     test_submit_after_interpreter_shutdown = None
     test_hang_gh83386 = None
+
+    def test_cancel_futures(self):
+        """CPython expects that a call runs by the time of the shutdown. Our executor starts calls in the background."""
+        submit, futures = self.executor.submit, []
+
+        def submit_and_await_first_start(*args):
+            futures.append(submit(*args))
+            deadline = time.monotonic() + 60
+            while not (futures[0].running() or futures[0].done()):
+                assert time.monotonic() < deadline, "the first call has not started"
+                time.sleep(0.01)
+            return futures[-1]
+
+        with mock.patch.object(self.executor, "submit", submit_and_await_first_start):
+            super().test_cancel_futures()
