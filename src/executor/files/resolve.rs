@@ -1,4 +1,5 @@
-//! Opens a path that a job controls, by `openat2` or, before Linux 5.6, by a walk with the same rules.
+//! Opens a path that a job controls, by `openat2`. If that call is missing (before Linux 5.6) or gives up, a walk with
+//! the same rules takes its place.
 //!
 //! The walk holds against a job that changes its directories meanwhile:
 //!
@@ -30,6 +31,9 @@ pub(super) fn open(dir: impl AsFd, path: &Path, flags: OFlags, rules: ResolveFla
     match rustix::fs::openat2(&dir, path, flags, Mode::empty(), rules | ResolveFlags::NO_MAGICLINKS) {
         // Old container runtimes answer unknown calls with EPERM. If the file is the cause, the walk gets that error too.
         Err(Errno::NOSYS | Errno::PERM) => walk(dir.as_fd(), path, flags, rules),
+        // The kernel gives up at `..` if anything on the machine is renamed or mounted meanwhile, for example by another job.
+        // The walk minds only the directories of this path.
+        Err(Errno::AGAIN) => walk(dir.as_fd(), path, flags, rules),
         opened => opened,
     }
 }
@@ -173,13 +177,29 @@ mod tests {
             for flags in [OFlags::RDONLY, OFlags::DIRECTORY, OFlags::PATH, OFlags::PATH | OFlags::NOFOLLOW] {
                 let flags = flags | OFlags::CLOEXEC;
                 for path in paths.iter().map(Path::new) {
-                    // Any rename on the machine can make the kernel ask for another try.
-                    let mut tries = std::iter::repeat_with(|| inode(open(&top, path, flags, rules)));
-                    let expected = tries.find(|opened| *opened != Err(Errno::AGAIN)).unwrap();
+                    let expected = inode(open(&top, path, flags, rules));
                     assert_eq!(inode(walk(top.as_fd(), path, flags, rules)), expected, "{path:?} {flags:?} {rules:?}");
                 }
             }
         }
+    }
+
+    #[test]
+    fn link_through_a_parent_opens_while_other_files_are_renamed() {
+        let (outer, top) = tree();
+        let [one, other] = ["one", "other"].map(|name| outer.path().join(name));
+        fs::write(&one, "").unwrap();
+        let reader = std::thread::spawn(move || {
+            for _ in 0..20_000 {
+                let file = open(&top, Path::new("dir/file"), OFlags::CLOEXEC, ResolveFlags::BENEATH).unwrap();
+                assert_eq!(std::io::read_to_string(File::from(file)).unwrap(), "inside");
+            }
+        });
+        while !reader.is_finished() {
+            fs::rename(&one, &other).unwrap();
+            fs::rename(&other, &one).unwrap();
+        }
+        reader.join().unwrap();
     }
 
     #[test]
