@@ -91,7 +91,9 @@ def one_of_three(laptop: Machine, hosts: Hosts) -> None:
     wait_until("tasks have ended", lambda: job(laptop)["tasks"]["succeeded"] >= 6)
     done = laptop.run("flockwork uninstall ana@a")
     assert "key" in done.stdout and ".local/share/flockwork/node" in done.stdout, done
-    assert len(laptop.run("flockwork nodes -o id").stdout.split()) == 2
+    assert live_nodes(laptop) == ["b", "c"]
+    # `uninstall` tells one node to forget a, and the other one learns it by gossip.
+    wait_until("a is forgotten", lambda: len(laptop.run("flockwork nodes -o id").stdout.split()) == 2, seconds=30)
     hosts["a"].run("test -e .local/share/flockwork/node/node-key -a ! -e .local/bin/flockwork")
     assert "deleted" in laptop.run("flockwork uninstall --purge ana@a").stdout
     hosts["a"].run("test ! -e .local")
