@@ -10,7 +10,7 @@ use crate::request::{ErrorCode, RequestError};
 use crate::spec::{ISOLATED_USER, Spec};
 
 /// The feature level of this program. Version 0.1.0 gossips none, which counts as 0.
-pub const FEATURE_LEVEL: u16 = 7;
+pub const FEATURE_LEVEL: u16 = 8;
 
 /// The lowest feature level of nodes that keep the fields of a record which they do not know.
 #[doc(hidden)]
