@@ -164,7 +164,7 @@ def long_steps_for(path: str) -> set[str]:
     # A file with tests needs the steps that their tiers name.
     if path.endswith(".rs") and not path.startswith("tests/simulation/") and Path(path).is_file():
         for step in re.findall(r'#\[ignore = "\.ci/long ?(.*?)"', Path(path).read_text()):
-            needed.add(step.replace("VERSION", "PREVIOUS") or long_step_of(Path(path)))
+            needed.add(step or long_step_of(Path(path)))
     return needed
 
 
@@ -172,8 +172,7 @@ def advice(commit: str | None) -> str:
     since, paths = changes(commit)
     if paths is None:
         return f"the Git history lacks {since}, so the changes may need all steps: bash .ci/long"
-    release = last_release().name
-    steps = {step.replace("PREVIOUS", release) for path in paths for step in long_steps_for(path)}
+    steps = {step for path in paths for step in long_steps_for(path)}
     if "cluster-FOLDER" in steps:
         steps.remove("cluster-FOLDER")
         steps.update(map(long_step_of, files_with(r'#\[ignore = "\.ci/long"', CLUSTER)))

@@ -94,11 +94,11 @@ RUN_NEEDS = {
 }
 
 # Steps of .ci/long, and the beginnings of the paths that call for them. Every row that fits counts, because these steps
-# come on top of .ci/run. PREVIOUS stands for the last release, and FOLDER for each folder of tests/cluster.
+# come on top of .ci/run. FOLDER stands for each folder of tests/cluster.
 LONG_NEEDS = {
     "stories simulate sabotage days": "src/model/ src/protocol/ tests/simulation/ .cargo/",
     # Messages and stored data.
-    "history from-PREVIOUS versions": "src/model/ src/protocol/ src/io/net/ src/io/store src/api/ src/cli/client/"
+    "history versions": "src/model/ src/protocol/ src/io/net/ src/io/store src/api/ src/cli/client/"
     " tests/releases/ tests/cluster/compat/upgrades Cargo.lock",
     "fuzz": "src/model/ src/io/net/ src/api/ tests/stress/fuzz/",
     "chaos": "src/model/ src/protocol/ src/io/ src/node/ src/cli/client/ src/cli/jobs/fetch tests/stress/chaos/",

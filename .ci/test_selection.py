@@ -78,7 +78,7 @@ class Selection(unittest.TestCase):
     def test_changes_count_from_the_upstream_or_else_from_the_release(self) -> None:
         self.write("python/new.py", "")
         self.shell(f"{COMMIT} && git clone -q . target/full && git clone -q --depth 1 file://$PWD target/shallow")
-        since_release = "release 0.10.0 also need: bash .ci/long from-0.10.0 history python versions\n"
+        since_release = "release 0.10.0 also need: bash .ci/long history python versions\n"
         self.assertIn(since_release, self.shell("needed_steps.py"))
         self.assertIn(since_release, self.shell("cd target/full && needed_steps.py"))
         self.assertIn("all steps", self.shell("cd target/shallow && needed_steps.py"))
@@ -142,7 +142,7 @@ class Table(unittest.TestCase):
         return set(re.findall(r"^ *(?:beside )?step ([\w-]+) ", (CI / script).read_text(), re.M))
 
     def test_it_has_each_step(self) -> None:
-        self.assertEqual(set(" ".join(LONG_NEEDS).split()), {"from-PREVIOUS", "cluster-FOLDER", *self.steps_of("long")})
+        self.assertEqual(set(" ".join(LONG_NEEDS).split()), {"cluster-FOLDER", *self.steps_of("long")})
         # needed_steps.py adds the first ones by rule, and `laws` runs with everything.
         named = {"build", "test", "features", "fmt", "clippy", "tiers", "lint", "laws"}
         named.update(*(needs.steps.split() for needs in RUN_NEEDS.values()))

@@ -26,8 +26,7 @@ TIERS = (
     ".ci/run",  # its step `features`
     ".ci/run faults",
     ".ci/long",  # its steps `cluster-FOLDER` and `layers`, or `stories` for the simulator
-    ".ci/long from-VERSION",  # once with each earlier release
-    ".ci/long versions",  # needs one particular release
+    ".ci/long versions",  # needs the binary of an earlier release
     ".ci/long training",
     ".ci/long old-kernel",
     HELPER,  # no test: another test starts it

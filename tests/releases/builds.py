@@ -30,24 +30,6 @@ class Build:
         return self.dir / "venv"
 
 
-@dataclass(frozen=True)
-class Crate:
-    """A library of the workspace."""
-
-    name: str
-    manifest: Path
-    root_file: Path
-    features: list[str]
-
-
-@dataclass(frozen=True)
-class Compiled:
-    """The libraries of a workspace, and the options with which rustc finds them and their dependencies."""
-
-    crates: list[Crate]
-    options: list[str]
-
-
 def versions() -> list[str]:
     """Returns all recorded releases, the oldest first."""
     names = [path.parent.name for path in HERE.glob("*/commit")]
@@ -65,36 +47,31 @@ def checkout() -> Build:
     """Builds this checkout. The program is copied, because other builds may replace it."""
     build = Build(ROOT, TARGET / "releases/checkout")
     build.dir.mkdir(parents=True, exist_ok=True)
-    compiled(build)
+    rustc_options()
     build.program.unlink(missing_ok=True)
     shutil.copy(TARGET / "debug/flockwork", build.program)
     subprocess.run([HERE / "venv.sh", build.venv, ROOT, build.program], check=True, timeout=BUILD_TIMEOUT_SECONDS)
     return build
 
 
-def cargo(build: Build, command: str, *arguments: str) -> str:
-    """Runs cargo for a source tree, and returns its output. All trees share their dependencies, as in `build.sh`."""
-    variables = {"CARGO_BUILD_BUILD_DIR": str(TARGET), "CARGO_TARGET_DIR": str(build.dir / "target")}
-    return subprocess.check_output(
-        ["cargo", command, "--locked", "--manifest-path", build.source / "Cargo.toml", *arguments],
-        env=os.environ if build.source == ROOT else os.environ | variables,
-        cwd=ROOT,
-        text=True,
-        timeout=BUILD_TIMEOUT_SECONDS,
-    )
+def cargo(command: str, *arguments: str) -> str:
+    """Runs cargo for this checkout, and returns its output."""
+    line = ["cargo", command, "--locked", *arguments]
+    return subprocess.check_output(line, cwd=ROOT, text=True, timeout=BUILD_TIMEOUT_SECONDS)
 
 
 @cache
-def compiled(build: Build) -> Compiled:
-    """Builds the program and the libraries. After `cargo test`, nothing is left to build.
+def rustc_options() -> list[str]:
+    """Builds the program and the libraries, and returns the options with which rustc finds the libraries.
 
-    With an example among the targets and no `--package`, cargo selects the same features as for the tests.
+    After `cargo test`, nothing is left to build: with an example among the targets and no `--package`, cargo selects
+    the same features as for the tests.
     """
-    log = cargo(build, "build", "--bin=flockwork", "--example=embedded", "--message-format=json-render-diagnostics")
+    log = cargo("build", "--bin=flockwork", "--example=embedded", "--message-format=json-render-diagnostics")
     artifacts = [line for line in map(json.loads, log.splitlines()) if line["reason"] == "compiler-artifact"]
     libraries = [artifact for artifact in artifacts if {"lib", "rlib", "proc-macro"} & {*artifact["target"]["kind"]}]
     host = subprocess.check_output(["rustc", "--print=host-tuple"], text=True).strip()
-    metadata = json.loads(cargo(build, "metadata", "--format-version=1", f"--filter-platform={host}"))
+    metadata = json.loads(cargo("metadata", "--format-version=1", f"--filter-platform={host}"))
     members = metadata["workspace_members"]
     nodes = [node for node in metadata["resolve"]["nodes"] if node["id"] in members]
     packages = {dependency["name"]: dependency["pkg"] for node in nodes for dependency in node["deps"]}
@@ -111,9 +88,4 @@ def compiled(build: Build) -> Compiled:
             files[name] = copies[0]
     dirs = sorted({Path(library["filenames"][0]).parent for library in libraries})
     options = [f"--extern={name}={file}" for name, file in files.items()] + [f"-Ldependency={dir}" for dir in dirs]
-    crates = [
-        Crate(own["target"]["name"], Path(own["manifest_path"]), Path(own["target"]["src_path"]), own["features"])
-        for own in libraries
-        if own["package_id"] in members
-    ]
-    return Compiled(crates, ["--edition=2024", *options])
+    return ["--edition=2024", *options]

@@ -1,7 +1,7 @@
-//! Tests that this version can read stores and frames of earlier versions.
+//! Tests that this version can read the stores of earlier versions.
 //!
 //! Each `.db` file of `tests/releases/data` is the database of a node as an earlier version left it. `make-store`
-//! there created it. `frames-0.1.0.bin` contains one frame of each kind as version 0.1.0 sent it, each after its length.
+//! there created it.
 //! `data-VERSION.tar.gz` is a whole data directory, from `tests/releases/record.py`.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it cannot do")]
 
@@ -15,7 +15,6 @@ use flockwork::model::id::NodeId;
 use flockwork::model::job::{Job, JobState};
 use flockwork::model::packed::PackedRecord;
 use flockwork::model::time::Timestamp;
-use flockwork::model::wire::{Frame, Message};
 
 /// The expected content of a file in `tests/releases/data`.
 struct ExpectedStore {
@@ -103,24 +102,4 @@ fn records_of_each_release_are_understood_and_written_back_unchanged() {
             assert_eq!(written.escape_ascii().to_string(), stored.escape_ascii().to_string(), "{archive:?}");
         }
     }
-}
-
-/// If this fails for a new field, the field needs `#[serde(default)]`: nodes of version 0.1.0 do not send it.
-#[test]
-fn frames_of_version_0_1_0_can_be_read() {
-    let mut rest = &include_bytes!("data/frames-0.1.0.bin")[..];
-    let mut count = 0;
-    while let Some((length, after)) = rest.split_first_chunk() {
-        let (encoded, next) = after.split_at(u32::from_be_bytes(*length) as usize);
-        let frame = Frame::read(encoded).unwrap();
-        if let Frame::Message(Message::Push { .. }) = frame {
-            assert_eq!(
-                rmp_serde::to_vec_named(&frame).unwrap(),
-                encoded,
-                "equal records have equal versions everywhere"
-            );
-        }
-        (rest, count) = (next, count + 1);
-    }
-    assert_eq!(count, 46);
 }

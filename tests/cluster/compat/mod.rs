@@ -1,7 +1,7 @@
 //! Tests scripts and nodes of earlier releases, and the commands of Slurm and GNU parallel.
 
+mod mixed_cluster;
 mod old_behaviour;
-mod older_nodes;
 mod parallel;
 mod recipes;
 pub mod slurm;

@@ -1,7 +1,6 @@
-//! Tests of clusters in which nodes of an earlier release and of this version run together.
+//! Tests the upgrade from the previous release, and the commands and Python packages of both versions during it.
 //!
-//! `tests/releases/build.sh` builds each release from the history when a test needs it first. A test of the step `versions`
-//! needs the release in its name. `.ci/long` runs the others with each release since 0.2.0.
+//! `tests/releases/build.sh` builds that release from the history when a test needs it first.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -12,16 +11,13 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-use crate::access::peer_input::{Peer, assert_quarantined, invalid_record};
 use crate::cluster::{Cluster, JOB_TIMEOUT, text};
+use crate::eventually;
 use crate::files::Desk;
 use crate::program::{CommandResult, Running, program_at};
-use crate::{eventually, seconds};
 
-/// The release that users upgrade from. `.ci/long` repeats the tests with older ones.
-fn previous() -> String {
-    std::env::var("PREVIOUS_RELEASE").unwrap_or_else(|_| "0.7.0".to_owned())
-}
+/// The only release whose nodes work with those of this version.
+pub const PREVIOUS: &str = "0.8.0";
 
 const SECRET: &str = "set before the upgrade";
 
@@ -54,7 +50,7 @@ struct Submitted {
 impl OldClient {
     fn of(cluster: &Cluster) -> Self {
         let addresses: Vec<&str> = cluster.live().into_iter().map(|node| cluster.node(node).http_addr()).collect();
-        Self { release: release(&previous()), addresses: addresses.join(","), home: TempDir::new().unwrap() }
+        Self { release: release(PREVIOUS), addresses: addresses.join(","), home: TempDir::new().unwrap() }
     }
 
     /// Runs a program of the release. An empty token means none.
@@ -140,10 +136,10 @@ impl OldClient {
 
 /// `UPGRADED_NODES=30` makes the cluster a large one. Two processors carry so many nodes only with `--release`.
 #[tokio::test]
-#[ignore = ".ci/long from-VERSION"]
+#[ignore = ".ci/long versions"]
 async fn rolling_upgrade_of_a_secure_cluster_under_load_loses_nothing() {
     let nodes = std::env::var("UPGRADED_NODES").map_or(3, |nodes| nodes.parse().unwrap());
-    let mut cluster = Cluster::of_program(nodes, &program_of(&previous()), "--slots 8").await;
+    let mut cluster = Cluster::of_program(nodes, &program_of(PREVIOUS), "--slots 8").await;
     let client = OldClient::of(&cluster);
     let token = client.prepare().await;
     let revoked = client.create_token("bob").await;
@@ -203,7 +199,7 @@ async fn rolling_upgrade_of_a_secure_cluster_under_load_loses_nothing() {
 }
 
 #[tokio::test]
-#[ignore = ".ci/long from-VERSION"]
+#[ignore = ".ci/long versions"]
 async fn command_and_python_package_of_the_previous_release_work_with_new_nodes() {
     const PROGRAM: &str = "
 import flockrun
@@ -222,7 +218,7 @@ with flockrun.Client() as client, flockrun.Executor(client) as executor:
     job.cancel('enough')
     print(job.wait().state, [job.name for job in client.jobs(name='slow')], len(client.nodes()))
 ";
-    release(&previous());
+    release(PREVIOUS);
     let cluster = Cluster::of(2).await;
     let client = OldClient::of(&cluster);
     let token = client.prepare().await;
@@ -241,7 +237,7 @@ with flockrun.Client() as client, flockrun.Executor(client) as executor:
 }
 
 #[tokio::test]
-#[ignore = ".ci/long from-VERSION"]
+#[ignore = ".ci/long versions"]
 async fn command_works_with_nodes_of_the_previous_release() {
     const SCRIPT: &str = r#"
         f() { "$0" "$@"; }
@@ -264,15 +260,13 @@ async fn command_works_with_nodes_of_the_previous_release() {
             'ps --all -o wide' invite; do f $line >&2; done
         for name in sinfo sacct; do ln -s "$0" $name; ./$name >&2; done
         f debug | grep -q 'seen by'
-        if [ "$1" != 0.2.0 ]; then f top --once >&2; f usage >&2; fi
-        case $1 in 0.[23].0) ;; *) f df >&2 ;; esac
-        if [ "$1" = 0.2.0 ]; then f submit --array 1 --cwd 's{}' true 2>&1 | grep -q 'runs 0.2.0, which does not support'; fi
+        f top --once >&2; f usage >&2; f df >&2
     "#;
-    let cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 8").await;
+    let cluster = Cluster::of_program(2, &program_of(PREVIOUS), "--slots 8").await;
     let home = TempDir::new().unwrap();
     let mut shell = program_at("sh".as_ref(), home.path());
     shell.current_dir(home.path()).env("FLOCKWORK_ADDR", cluster.node(0).http_addr());
-    let arguments = ["-exc", SCRIPT, env!("CARGO_BIN_EXE_flockwork"), &previous()];
+    let arguments = ["-exc", SCRIPT, env!("CARGO_BIN_EXE_flockwork")];
     let printed = Running::start(shell, arguments).finish().await.success();
     let expected = "run file 1 2 file flow p q cancelled queue secret ";
     assert_eq!(printed.replace('\n', " "), expected);
@@ -280,48 +274,8 @@ async fn command_works_with_nodes_of_the_previous_release() {
 
 #[tokio::test]
 #[ignore = ".ci/long versions"]
-async fn large_checkpoint_is_refused_while_a_node_of_version_0_2_0_is_a_member() {
-    let mut cluster = Cluster::of_program(2, &program_of("0.2.0"), "--slots 8").await;
-    cluster.leave(0).await;
-    cluster.use_program(0, None);
-    cluster.add_settings(0, &["--label", "new=yes"]);
-    cluster.restart(&[0]).await;
-    cluster.agree().await;
-    let script =
-        "mkdir d; flockwork pod checkpoint d 2>&1; head -c 99000000 /dev/zero | flockwork pod checkpoint - 2>&1
-                  echo small | flockwork pod checkpoint -";
-    let id = cluster.submit(0, json!({"command": ["sh", "-c", script], "require": {"new": "yes"}})).await;
-    assert_eq!(cluster.ended(0, &id).await["checkpoint"]["size"], 6);
-    let output = cluster.output(0, &id).await;
-    assert_eq!(output.matches("node-1 runs 0.2.0, which does not support large checkpoints").count(), 2, "{output}");
-}
-
-#[tokio::test]
-#[ignore = ".ci/long versions"]
-async fn live_files_resume_and_ttl_are_refused_while_a_node_of_version_0_3_0_is_a_member() {
-    let mut cluster = Cluster::of_program(2, &program_of("0.3.0"), "--slots 8").await;
-    cluster.leave(0).await;
-    cluster.use_program(0, None);
-    cluster.restart(&[0]).await;
-    cluster.agree().await;
-    let command = ["sh", "-c", "echo 1 | flockwork pod checkpoint -; sleep 600"];
-    let id = cluster.submit(0, json!({"command": command, "files_out": ["x"], "require": {"node": "node-1"}})).await;
-    cluster.job_where(0, &id, |job| job["checkpoint"].is_object()).await;
-    for request in [["fetch", &id, "--running"], ["retry", &id, "--resume"], ["update", &id, "--ttl=9d"]] {
-        for via in [0, 1] {
-            let result = cluster.flockwork(&[via], &request).await;
-            assert!(result.err.contains("upgrade it first"), "{result:?}");
-        }
-        cluster.cancel(0, &id, "enough").await;
-        cluster.ended(0, &id).await;
-    }
-    assert_eq!(cluster.list(0, 10, "").await.len(), 1);
-}
-
-#[tokio::test]
-#[ignore = ".ci/long from-VERSION"]
 async fn mixed_cluster_runs_jobs_in_both_directions_and_makes_the_changes_that_all_nodes_know() {
-    let mut cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 1").await;
+    let mut cluster = Cluster::of_program(2, &program_of(PREVIOUS), "--slots 1").await;
     cluster.leave(0).await;
     cluster.use_program(0, None);
     cluster.restart(&[0]).await;
@@ -333,23 +287,12 @@ async fn mixed_cluster_runs_jobs_in_both_directions_and_makes_the_changes_that_a
     assert!(cluster.all_ended(1, &ids).await.iter().all(|job| job["state"] == "succeeded"));
     let id = cluster.submit(0, json!({"command": ["true"], "delay": "1h"})).await;
     for change in [&["update", &id, "--priority", "1"][..], &["pause", &id]] {
-        let result = cluster.flockwork(&[0], change).await;
-        if previous() == "0.2.0" {
-            assert!(
-                result.code != Some(0) && result.err.contains("node-1 runs 0.2.0, which does not support"),
-                "{result:?}"
-            );
-        } else {
-            result.success();
-        }
+        cluster.flockwork(&[0], change).await.success();
     }
 }
 
-/// Version 0.1.0 knows no encryption.
-const INSECURE: &str = "--slots 8 --insecure";
-
 #[tokio::test]
-#[ignore = ".ci/long from-VERSION"]
+#[ignore = ".ci/long versions"]
 async fn key_finds_the_job_that_the_previous_release_created() {
     let cluster = Cluster::of(1).await;
     let old = OldClient::of(&cluster);
@@ -364,9 +307,7 @@ async fn key_finds_the_job_that_the_previous_release_created() {
     };
     let new = env!("CARGO_BIN_EXE_flockwork");
     let long = TempDir::new().unwrap();
-    // Only version 0.2.0 accepts a rule that counts tasks for a list of several arrays.
-    let failures = if previous() == "0.2.0" { 2 } else { 1 };
-    let long = format!("{} --halt now,fail={failures} true", crate::commands::options::long_list(long.path()));
+    let long = format!("{} --halt now,fail=1 true", crate::commands::options::long_list(long.path()));
     let with_braces = ["-a files --cwd {} true", "--array 1 --cwd a{} true", "--array 1 --cwd s{} true", &long];
     let others = ["--in d true", "--in own true", "-a files --in {} true", "-a blank true", "-f flow.toml --in d"];
     for options in others.into_iter().chain(with_braces) {
@@ -379,113 +320,8 @@ async fn key_finds_the_job_that_the_previous_release_created() {
 
 #[tokio::test]
 #[ignore = ".ci/long versions"]
-async fn record_that_hangs_version_0_1_0_is_quarantined() {
-    let old = program_of("0.1.0");
-    let mut cluster = Cluster::of_program(1, &old, INSECURE).await;
-    let mut peer = Peer::connect(cluster.node(0)).await;
-    let record = invalid_record(&peer);
-    assert!(peer.push(&record).await.is_some(), "version 0.1.0 must store the record");
-    cluster.kill(0).await;
-    cluster.use_program(0, None);
-    cluster.restart(&[0]).await;
-    assert_quarantined(&cluster, &record).await;
-    let id = cluster.shell(0, "echo I serve").await;
-    assert_eq!(cluster.ended(0, &id).await["state"], "succeeded");
-}
-
-#[tokio::test]
-#[ignore = ".ci/long versions"]
-async fn rolling_upgrade_from_version_0_1_0_under_load_loses_no_job() {
-    let old = program_of("0.1.0");
-    let mut cluster = Cluster::of_program(3, &old, INSECURE).await;
-    let spec = json!({"command": ["sleep", "1"], "lost_limit": 0});
-    let mut ids = Vec::new();
-    for upgraded in 0..3 {
-        ids.extend(cluster.submit_all((upgraded + 1) % 3, &vec![spec.clone(); 20], false).await);
-        cluster.leave(upgraded).await;
-        cluster.use_program(upgraded, None);
-        cluster.restart(&[upgraded]).await;
-        cluster.agree().await;
-    }
-    for job in cluster.all_ended(0, &ids).await {
-        assert_eq!(job["state"], "succeeded", "{job}");
-    }
-}
-
-#[tokio::test]
-#[ignore = ".ci/long versions"]
-async fn rolling_upgrade_from_version_0_1_0() {
-    let old = program_of("0.1.0");
-    let mut cluster = Cluster::of_program(3, &old, INSECURE).await;
-    // `flockwork run` sends these fields. Nodes of version 0.1.0 know neither `cwd_optional` nor `submitter_env`.
-    let hints = json!({"cwd_optional": true, "submitter_env": {"PATH": "/opt/ana/bin:/usr/bin:/bin"}, "cwd": "/tmp"});
-    let mut spec = hints.clone();
-    spec["command"] = json!(["echo", "hi"]);
-    let mut ids = vec![cluster.submit(0, json!({"command": ["echo", "old"]})).await];
-    let data = cluster.node(0).data_dir();
-    let backup = data.with_extension("backup");
-    for upgraded in 0..3 {
-        cluster.leave(upgraded).await;
-        if upgraded == 0 {
-            assert!(std::process::Command::new("cp").arg("-a").args([&data, &backup]).status().unwrap().success());
-        }
-        cluster.use_program(upgraded, None);
-        cluster.restart(&[upgraded]).await;
-        cluster.agree().await;
-        ids.push(cluster.submit(2, json!({"command": ["echo", "last"]})).await);
-        ids.push(cluster.submit(upgraded, spec.clone()).await);
-        for (at, id) in ids.iter().enumerate() {
-            let job = cluster.ended(at % 3, id).await;
-            assert_eq!(job["state"], "succeeded", "{job}");
-        }
-        let submitted = &cluster.job(0, ids.last().unwrap()).await["spec"];
-        for (name, value) in hints.as_object().unwrap() {
-            let expected = if upgraded < 2 { &json!(null) } else { value };
-            assert_eq!(&submitted[name], expected, "{name} after {upgraded}");
-        }
-        cluster.converge().await;
-    }
-
-    // With this many jobs, the old node almost always owns some of them.
-    let with_hints = cluster.submit_all(1, &vec![spec; 12], false).await;
-    cluster.all_ended(1, &with_hints).await;
-
-    // A node of version 0.1.0 returns. It drops the fields that it does not know, and its copies must not replace
-    // others. It cannot open the newer schema, so it gets its backup.
-    cluster.leave(0).await;
-    std::fs::remove_dir_all(&data).unwrap();
-    std::fs::rename(&backup, &data).unwrap();
-    cluster.use_program(0, Some(&old));
-    cluster.restart(&[0]).await;
-    cluster.agree().await;
-    eventually("the new nodes have all that was submitted", seconds(30), async || {
-        for id in &ids {
-            let job = cluster.job(1, id).await;
-            if job["state"] != "succeeded" {
-                return Err(job.to_string());
-            }
-        }
-        Ok(())
-    })
-    .await;
-    let compared = cluster.metric(1, "flockwork_comparisons_total").await;
-    eventually("the copies have been compared", seconds(30), async || {
-        let now = cluster.metric(1, "flockwork_comparisons_total").await;
-        if now >= compared + 5.0 { Ok(()) } else { Err(now.to_string()) }
-    })
-    .await;
-    // The old node would answer for the jobs that it owns.
-    cluster.leave(0).await;
-    cluster.agree().await;
-    for job in cluster.all_ended(1, &with_hints).await {
-        assert_eq!(job["spec"]["cwd_optional"], true, "{job}");
-    }
-}
-
-#[tokio::test]
-#[ignore = ".ci/long from-VERSION"]
 async fn old_and_new_nodes_hold_capacity_for_each_other() {
-    let mut cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 4").await;
+    let mut cluster = Cluster::of_program(2, &program_of(PREVIOUS), "--slots 4").await;
     cluster.leave(0).await;
     cluster.use_program(0, None);
     cluster.restart(&[0]).await;
@@ -514,9 +350,9 @@ async fn old_and_new_nodes_hold_capacity_for_each_other() {
 }
 
 #[tokio::test]
-#[ignore = ".ci/long from-VERSION"]
-async fn mixed_cluster_exchanges_large_files_and_refuses_their_removal() {
-    let mut cluster = Cluster::of_program(2, &program_of(&previous()), "--slots 8").await;
+#[ignore = ".ci/long versions"]
+async fn mixed_cluster_exchanges_large_files() {
+    let mut cluster = Cluster::of_program(2, &program_of(PREVIOUS), "--slots 8").await;
     let round_trip = |node: usize, last: u32| {
         format!("mkdir d; seq {last} > d/a; touch d/b
         flockwork submit --wait --in d --out o --require node=node-{node} -- sh -c 'tac d/a > o'; flockwork fetch last >&2; tac o | cmp - d/a")
@@ -529,20 +365,16 @@ async fn mixed_cluster_exchanges_large_files_and_refuses_their_removal() {
     for node in [0, 1] {
         Desk::at(&cluster).shell(&round_trip(node, 1_000_000 + node as u32)).await.success();
     }
-    if matches!(previous().as_str(), "0.2.0" | "0.3.0") {
-        assert!(cluster.flockwork(&[0], &["rm", old.trim()]).await.err.contains("upgrade it first"));
-    }
     cluster.kill(1).await;
     assert_eq!(Desk::at(&cluster).shell(&format!("flockwork fetch {old} wc -l < o")).await.success(), "o\n900000\n");
 }
 
-/// Version 0.4.0 is the first that hands its pods over to another binary.
 #[tokio::test]
 #[ignore = ".ci/long versions"]
-async fn job_runs_on_through_an_upgrade_from_version_0_4_0() {
+async fn job_runs_on_through_an_upgrade() {
     let dir = TempDir::new().unwrap();
     let (installed, go) = (dir.path().join("flockwork"), dir.path().join("go"));
-    assert!(Command::new("cp").arg(program_of("0.4.0")).arg(&installed).status().unwrap().success());
+    assert!(Command::new("cp").arg(program_of(PREVIOUS)).arg(&installed).status().unwrap().success());
     let cluster = Cluster::of_program(1, installed.as_os_str(), "--slots 8").await;
     let script = "echo before; echo 1 | flockwork pod checkpoint -; until test -e $0; do sleep 0.1; done; echo after";
     let id = cluster.submit(0, json!({"command": ["sh", "-c", script, go]})).await;

@@ -5,7 +5,6 @@
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::compat::upgrades::program_of;
 use crate::machines::Machines;
 use crate::processes::signal;
 use crate::program::{CommandResult, Running};
@@ -260,20 +259,4 @@ async fn first_node_follows_a_new_address_and_keeps_its_job() {
     let mut client = network.machines.at_home(2, "host2", env!("CARGO_BIN_EXE_flockwork").as_ref());
     client.env("FLOCKWORK_TOKEN", token.trim());
     Running::start(client, ["--addr", "10.77.0.8:7070", "nodes"]).finish().await.success();
-}
-
-#[tokio::test]
-#[ignore = ".ci/long versions"]
-async fn node_of_version_0_2_0_works_with_a_machine_that_accepts_no_connection() {
-    let Some(mut network) = Network::connect(3) else { return };
-    network.filter(2, "input", "iifname eth0 meta l4proto udp drop; iifname eth0 ct state new drop");
-    network.found_with(&[2]).await;
-    let invite = network.run(0, "invite -o id").await.success();
-    let options = ["node", "-o", "json", "--name", "host1", "--label", "place=1", "--join", invite.trim()];
-    let mut old = Running::start(network.machines.at_home(1, "host1", &program_of("0.2.0")), options);
-    old.line().await;
-    network.nodes.push((1, old));
-    network.agree().await;
-    network.run_job(1, 2).await;
-    network.run_job(2, 1).await;
 }

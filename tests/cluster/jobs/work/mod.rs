@@ -21,13 +21,10 @@ use std::ops::Range;
 use futures_util::{StreamExt, stream};
 
 use self::terminal::{Terminal, has_second_user};
-use crate::compat::upgrades::program_of;
+use crate::compat::upgrades::{PREVIOUS, program_of};
 
 /// A sequence with a real node mostly waits.
 const PARALLEL_SEQUENCES: usize = 8;
-
-/// The release whose faults [`Correction`] lists.
-const PREVIOUS_RELEASE: &str = "0.7.0";
 
 /// A rule that the previous release breaks. Nothing else excuses a different response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -174,8 +171,8 @@ async fn commands_agree_with_the_model() {
 
 #[tokio::test]
 #[ignore = ".ci/long versions"]
-async fn version_0_7_differs_only_where_it_was_wrong() {
-    let binary = std::env::var_os("WORK_BINARY").unwrap_or_else(|| program_of(PREVIOUS_RELEASE));
+async fn previous_release_differs_only_where_it_was_wrong() {
+    let binary = std::env::var_os("WORK_BINARY").unwrap_or_else(|| program_of(PREVIOUS));
     crate::harness::admission::admit(2);
     let previous = Terminal::start(binary).await;
     let present = Terminal::start(env!("CARGO_BIN_EXE_flockwork").into()).await;

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::examples::output_of;
 use crate::cluster::{Cluster, send_request};
-use crate::compat::upgrades::program_of;
+use crate::compat::upgrades::{PREVIOUS, program_of};
 use crate::files::Desk;
 
 #[tokio::test]
@@ -171,8 +171,8 @@ async fn name_means_the_newest_job_or_warns() {
 
 #[tokio::test]
 #[ignore = ".ci/long versions"]
-async fn keys_and_cached_results_of_version_0_5_are_found() {
-    let previous = program_of("0.5.0");
+async fn keys_and_cached_results_of_the_previous_release_are_found() {
+    let previous = program_of(PREVIOUS);
     let mut cluster = Cluster::of_program(1, &previous, "").await;
     let dir = tempfile::tempdir().unwrap();
     let script = r#"export HOME=$PWD TMPDIR=$PWD; touch a; : > ran
@@ -185,5 +185,5 @@ async fn keys_and_cached_results_of_version_0_5_are_found() {
     cluster.leave(0).await;
     cluster.use_program(0, None);
     cluster.restart(&[0]).await;
-    assert_eq!(Desk::at(&cluster).shell(&with("flockwork")).await.success(), "waiter\n");
+    assert_eq!(Desk::at(&cluster).shell(&with("flockwork")).await.success(), "");
 }

@@ -1,4 +1,4 @@
-//! Tests each request and call that `model/older_nodes` translates, in both directions, with a real node of version 0.4.0.
+//! Tests the requests between a node of this version and a node of the previous release, in both directions.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,7 +7,7 @@ use reqwest::Method;
 use serde_json::json;
 use tempfile::TempDir;
 
-use super::upgrades::program_of;
+use super::upgrades::{PREVIOUS, program_of};
 use crate::cluster::{Cluster, text};
 use crate::files::Desk;
 use crate::files::space::wait_for_pieces;
@@ -47,8 +47,8 @@ async fn ended_job_of(cluster: &Cluster, owner: usize) -> String {
 
 #[tokio::test]
 #[ignore = ".ci/long versions"]
-async fn jobs_are_kept_and_removed_together_with_version_0_4_0() {
-    let cluster = mixed_cluster(program_of("0.4.0"), "--slots 8").await;
+async fn jobs_are_kept_and_removed_together_with_the_previous_release() {
+    let cluster = mixed_cluster(program_of(PREVIOUS), "--slots 8").await;
     for (via, owner) in DIRECTIONS {
         let id = ended_job_of(&cluster, owner).await;
         wait_for_pieces(&cluster, 1).await;
@@ -64,8 +64,8 @@ async fn jobs_are_kept_and_removed_together_with_version_0_4_0() {
 
 #[tokio::test]
 #[ignore = ".ci/long versions"]
-async fn files_with_one_copy_travel_to_and_from_version_0_4_0() {
-    let cluster = mixed_cluster(program_of("0.4.0"), "--slots 8 --replicas 1").await;
+async fn files_with_one_copy_travel_to_and_from_the_previous_release() {
+    let cluster = mixed_cluster(program_of(PREVIOUS), "--slots 8 --replicas 1").await;
     for (via, executor) in DIRECTIONS {
         // Both nodes own some of the small and of the large files. The second run only adds uses.
         let script = format!(
@@ -79,10 +79,10 @@ async fn files_with_one_copy_travel_to_and_from_version_0_4_0() {
 
 #[tokio::test]
 #[ignore = ".ci/long versions"]
-async fn running_jobs_are_reached_and_outlast_restarts_together_with_version_0_4_0() {
+async fn running_jobs_are_reached_and_outlast_restarts_together_with_the_previous_release() {
     let dir = TempDir::new().unwrap();
     let installed = dir.path().join("flockwork");
-    assert!(Command::new("cp").arg(program_of("0.4.0")).arg(&installed).status().unwrap().success());
+    assert!(Command::new("cp").arg(program_of(PREVIOUS)).arg(&installed).status().unwrap().success());
     let cluster = mixed_cluster(&installed, "--slots 8").await;
     let mut jobs = Vec::new();
     for (via, executor) in DIRECTIONS {
