@@ -5,16 +5,19 @@
 //! `data-VERSION.tar.gz` is a whole data directory, from `tests/releases/record.py`.
 #![allow(clippy::unwrap_used, reason = "a test stops at what it cannot do")]
 
+mod pinned_ids;
+
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::path::Path;
 use std::process::Command;
 
-use flockwork::io::store::Store;
-use flockwork::model::attempt::{Exit, Phase};
-use flockwork::model::id::NodeId;
-use flockwork::model::job::{Job, JobState};
-use flockwork::model::packed::PackedRecord;
-use flockwork::model::time::Timestamp;
+use flockwork_io::store::Store;
+use flockwork_model::attempt::{Exit, Phase};
+use flockwork_model::id::NodeId;
+use flockwork_model::job::{Job, JobState};
+use flockwork_model::packed::PackedRecord;
+use flockwork_model::time::Timestamp;
 
 /// The expected content of a file in `tests/releases/data`.
 struct ExpectedStore {
@@ -75,6 +78,13 @@ fn assert_store_can_be_read(expected: &ExpectedStore) {
     }
 }
 
+/// Returns a field that this version does not know. It can lie in any inner struct, and the debug text shows all of them.
+fn unknown_field(value: &impl Debug) -> Option<String> {
+    let text = format!("{value:?}");
+    let (_, rest) = text.split_once("UnknownFields(Some({\"")?;
+    rest.split('"').next().map(str::to_owned)
+}
+
 /// A field with a new name is unknown to this version, or it is written with other bytes. Old and new nodes would then
 /// disagree about the record.
 #[test]
@@ -94,10 +104,7 @@ fn records_of_each_release_are_understood_and_written_back_unchanged() {
         assert!(values.len() > 20, "{archive:?} has {} records", values.len());
         for stored in values.iter().map(|value| &value[HEADER_BYTES..]) {
             let record: Job = rmp_serde::from_slice(stored).unwrap_or_else(|error| panic!("{archive:?}: {error}"));
-            // Unknown fields can lie in any struct of a record. Its debug text shows all of them.
-            let text = format!("{record:?}");
-            let unknown = text.split("UnknownFields(Some({\"").nth(1).and_then(|rest| rest.split('"').next());
-            assert_eq!(unknown, None, "{archive:?} has a stored field that this version does not know");
+            assert_eq!(unknown_field(&record), None, "{archive:?} has a stored field that this version does not know");
             let written = rmp_serde::to_vec_named(&record).unwrap();
             assert_eq!(written.escape_ascii().to_string(), stored.escape_ascii().to_string(), "{archive:?}");
         }
