@@ -16,26 +16,26 @@ use std::time::Duration;
 
 use divan::counter::{BytesCount, ItemsCount};
 use divan::{Bencher, black_box};
-use flockwork::model::attempt::{AttemptOutcome, Exit, Phase};
-use flockwork::model::config::{Config, Profile};
-use flockwork::model::features::FEATURE_LEVEL;
-use flockwork::model::id::{Actor, Dot, Generation, Incarnation, NodeId, ObjectId, Partition};
-use flockwork::model::job::{Job, Submission};
-use flockwork::model::member::{
+use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
+use flockwork_model::config::{Config, Profile};
+use flockwork_model::features::FEATURE_LEVEL;
+use flockwork_model::id::{Actor, Dot, Generation, Incarnation, NodeId, ObjectId, Partition};
+use flockwork_model::job::{Job, Submission};
+use flockwork_model::member::{
     ClusterView, Fingerprint, Load, Member, MemberState, NodeInfo, PartitionSet, Status, WIRE_VERSION,
 };
-use flockwork::model::packed::{PackedRecord, Packer};
-use flockwork::model::request::{JobDraft, JobFilter};
-use flockwork::model::resources::{Cpus, Memory, Resources};
-use flockwork::model::ring::Placement;
-use flockwork::model::spec::Spec;
-use flockwork::model::time::{Moment, Now, Timestamp};
-use flockwork::model::wire::{Frame, Message};
-use flockwork::protocol::client_requests::RequestId;
-use flockwork::protocol::effect::{Commit, Effect, PodArtifacts, PodEnd, PodEvent};
-use flockwork::protocol::peer::{Peer, PeerStart};
-use flockwork::protocol::previous_run::PreviousRunOutcomes;
-use flockwork::protocol::records::Records;
+use flockwork_model::packed::{PackedRecord, Packer};
+use flockwork_model::previous_run::PreviousRunOutcomes;
+use flockwork_model::request::{JobDraft, JobFilter};
+use flockwork_model::resources::{Cpus, Memory, Resources};
+use flockwork_model::ring::Placement;
+use flockwork_model::spec::Spec;
+use flockwork_model::time::{Moment, Now, Timestamp};
+use flockwork_model::wire::{Frame, Message};
+use flockwork_protocol::client_requests::RequestId;
+use flockwork_protocol::effect::{Commit, Effect, PodArtifacts, PodEnd, PodEvent};
+use flockwork_protocol::peer::{Peer, PeerStart};
+use flockwork_protocol::records::Records;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -131,7 +131,7 @@ fn config() -> Config {
     let capacity =
         Resources { cpus: Cpus::whole(64), memory: Memory { bytes: 1 << 40 }, slots: 64, ..Resources::default() };
     let config = Config::new(Profile::Local, capacity);
-    let cluster = flockwork::model::member::ClusterSettings { replicas: 1, ..config.cluster.clone() };
+    let cluster = flockwork_model::member::ClusterSettings { replicas: 1, ..config.cluster.clone() };
     Config { cluster, ..config }
 }
 
@@ -215,7 +215,14 @@ mod codec {
     fn push() -> Frame {
         let mut rng = rng();
         let records = (0..256).map(|number| Arc::new(ended(random_id(&mut rng), number))).collect();
-        Frame::Message(Message::Push { seq: 1, records, blobs: Vec::new(), lacking: Vec::new(), known_for: Vec::new() })
+        Frame::Message(Message::Push {
+            seq: 1,
+            records,
+            blobs: Vec::new(),
+            lacking: Vec::new(),
+            known_for: Vec::new(),
+            awaited: Vec::new(),
+        })
     }
 
     #[divan::bench]
@@ -341,7 +348,9 @@ mod peer {
                         | Effect::Gossip { .. }
                         | Effect::ExchangeGossip { .. }
                         | Effect::StopPod(_)
-                        | Effect::KeepRankFiles(_)
+                        | Effect::StopFetch(_)
+                        | Effect::IgnoreGossip { .. }
+                        | Effect::VerifyBlobs { .. }
                         | Effect::ReleaseRank { .. }
                         | Effect::SetPodTimeout { .. }
                         | Effect::RevokePodAccess(_)

@@ -40,43 +40,57 @@
 //! The default `GuardProgram` has no leases: if this program freezes, its jobs with [`OnPartition::Pause`] can run twice.
 //! The page "Use it from Rust" of the manual shows how to get them.
 //!
-//! # Modules
+//! # What is stable
 //!
-//! Most programs need only the names at the top of this crate. The modules are layers, and each uses only earlier ones:
+//! Later versions add fields, so end a literal of a [`Spec`] with `..Spec::default()`, and begin the options of a node with
+//! `NodeOptions::new`. The inner crates, such as `flockwork-model`, change freely.
 //!
-//! | module | content |
-//! |---|---|
-//! | [`model`] | the values: ids, specs, records, settings and messages |
-//! | [`protocol`] | the decisions of a node, as state machines without IO |
-//! | `io` | sockets, disks, clocks and processes |
-//! | `node` | the loop that connects `protocol` and `io` |
-//! | `api` | the HTTP API and the web console, which a program can serve for its node |
-//!
-//! The last three need the feature `node`, which is on by default. Modules that are hidden from this documentation
-//! are public only for tests and benchmarks. Each layer is a crate such as `flockwork-model`; only the paths of this crate
-//! are stable.
+//! Without the feature `node`, which is on by default, the crate has only values such as [`Spec`] and [`Job`].
 
-mod exports;
-mod released;
-
-#[cfg(feature = "node")]
-pub use crate::exports::{api, io, node};
-pub use crate::exports::{model, protocol};
-
-#[doc(inline)]
-pub use crate::model::{
+pub use flockwork_model::{
     config::{Config, Profile},
-    id::ObjectId,
+    id::{Fence, NodeId, ObjectId},
     invite::Invite,
     job::{Job, JobState},
-    request::{ErrorCode, JobDraft, RequestError},
+    request::{ErrorCode, JobDraft, RequestError, Submitted},
     spec::{Driver, OnPartition, Spec},
+    wire::{LogChunk, LogRequest, Stream},
 };
+pub use flockwork_protocol::snapshot::Snapshot;
 #[cfg(feature = "node")]
-#[doc(inline)]
-pub use crate::{
-    io::executor::{GuardProgram, HandlerContext, HandlerError, Handlers},
-    io::keys::found_cluster,
-    io::machine::Machine,
-    node::{Node, NodeBuilder, StartError, WaitError, handle::Handle, options::NodeOptions},
+pub use {
+    flockwork_executor::{GuardProgram, HandlerContext, HandlerError, Handlers, LogWriter, ReportError, Reporter},
+    flockwork_io::{keys::found_cluster, machine::Machine, node_options::NodeOptions},
+    flockwork_node::{Node, NodeBuilder, StartError, Stopped, WaitError, handle::Handle},
 };
+
+/// The types of the fields of a [`Spec`].
+pub mod spec {
+    pub use flockwork_model::{
+        array::Array,
+        dependency::Dependency,
+        file::FileRef,
+        flow::Step,
+        queue::Queue,
+        resources::{Cpus, Gpus, Memory},
+        roster::Role,
+        schedule::Schedule,
+        service::Service,
+        spec::{Backoff, Durability, Limit, Pull, Stdin},
+    };
+}
+
+/// Serves the HTTP API, the metrics and the web console of one node.
+#[cfg(feature = "node")]
+pub mod api {
+    pub use flockwork_api::{ApiConfig, serve};
+}
+
+/// The processes of a node.
+#[cfg(feature = "node")]
+pub mod io {
+    /// The guard, for a program that is its own [`GuardProgram`](crate::GuardProgram).
+    pub mod executor {
+        pub use flockwork_executor::guard_main;
+    }
+}

@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use anyhow::ensure;
-use flockwork::io::executor::{GuardProgram, HandlerContext, Handlers};
-use flockwork::model::config::{Config, Profile};
-use flockwork::model::member::ClusterSettings;
-use flockwork::model::request::JobDraft;
-use flockwork::model::resources::{Cpus, Memory, Resources};
-use flockwork::model::spec::{Driver, Spec};
-use flockwork::node::Node;
-use flockwork::node::options::NodeOptions;
+use flockwork_executor::{GuardProgram, HandlerContext, Handlers};
+use flockwork_io::node_options::NodeOptions;
+use flockwork_model::config::{Config, Profile};
+use flockwork_model::member::ClusterSettings;
+use flockwork_model::request::JobDraft;
+use flockwork_model::resources::{Cpus, Memory, Resources};
+use flockwork_model::spec::{Driver, Spec};
+use flockwork_node::Node;
 use tempfile::TempDir;
 
 use crate::limits;

@@ -5,13 +5,13 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use flockwork::io::store::Store;
-use flockwork::model::attempt::{AttemptOutcome, Exit, Phase};
-use flockwork::model::id::{Actor, Dot, ObjectId};
-use flockwork::model::job::{Job, Seal, Submission};
-use flockwork::model::spec::Spec;
-use flockwork::model::time::Timestamp;
-use flockwork::protocol::effect::Commit;
+use flockwork_io::store::Store;
+use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
+use flockwork_model::id::{Actor, Dot, ObjectId};
+use flockwork_model::job::{Job, Seal, Submission};
+use flockwork_model::spec::Spec;
+use flockwork_model::time::Timestamp;
+use flockwork_protocol::effect::Commit;
 use serde_json::json;
 
 use crate::charts::{Chart, Line};

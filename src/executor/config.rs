@@ -8,9 +8,10 @@ use std::time::Duration;
 use super::drivers::handler::Handlers;
 use super::reaping::guard::GuardProgram;
 use flockwork_io::credentials::Credentials;
-pub use flockwork_io::node_options::DEFAULT_CACHE_LIMIT_BYTES;
+use flockwork_io::node_options::{DEFAULT_CACHE_LIMIT_BYTES, DEFAULT_STORE_TIMEOUT};
 use flockwork_io::store::BlobReader;
 use flockwork_model::id::Generation;
+use flockwork_model::resources::Memory;
 
 /// Settings of an executor.
 #[derive(Debug, Clone)]
@@ -35,6 +36,12 @@ pub struct ExecutorConfig {
     pub stop_grace: Duration,
     /// How many pods can run at the same time.
     pub slots: u32,
+    /// The memory that the node offers to jobs, which idle workers share. Zero means all of the machine.
+    pub offered_memory: Memory,
+    /// How long the executor tries to store the files of an ended attempt.
+    pub store_timeout: Duration,
+    /// Further variables of this process that all jobs get, unless they set them.
+    pub inherited_env: Vec<String>,
     /// Functions that jobs with the driver `handler` can run.
     pub handlers: Handlers,
     /// Program that ends the pods if this process is killed.
@@ -62,6 +69,9 @@ impl ExecutorConfig {
             cache_limit_bytes: DEFAULT_CACHE_LIMIT_BYTES,
             stop_grace: flockwork_model::sharing::DEFAULT_STOP_GRACE,
             slots: 1,
+            offered_memory: Memory::default(),
+            store_timeout: DEFAULT_STORE_TIMEOUT,
+            inherited_env: Vec::new(),
             handlers: Handlers::new(),
             guard: GuardProgram::default(),
             blobs: None,

@@ -56,7 +56,6 @@ use crate::pod_api::PodApi;
 use flockwork_io::inherited;
 use flockwork_io::log::{debug, info, warn};
 use flockwork_io::machine::{Machine, OwnGroups};
-use flockwork_io::node_options::LaterOptions;
 use flockwork_io::private::{self, Access};
 use flockwork_io::procfs::{self, ListedProcess};
 use flockwork_model::id::{AttemptKey, ObjectId};
@@ -66,7 +65,6 @@ use flockwork_model::pod::{PodEnd, PodStart};
 #[derive(Debug)]
 pub(super) struct Core {
     pub(super) config: ExecutorConfig,
-    pub(super) options: LaterOptions,
     pub(super) layout: Layout,
     pub(super) origin: NodeRunMarker,
     /// Whether no executor has run in this directory before.
@@ -197,7 +195,7 @@ impl Core {
     /// Prepares the directory and the control groups, and starts the guard and the pod API. After a restart, it continues
     /// with the `earlier` parts, and starts no guard yet.
     pub(super) fn start(start: ExecutorStart, earlier: Option<(&Places, Endpoint)>) -> io::Result<Self> {
-        let ExecutorStart { config, options, offered_memory, events, tracker } = start;
+        let ExecutorStart { config, events, tracker } = start;
         let runtime = Handle::try_current().map_err(io::Error::other)?;
         inherited::close_on_exec();
         private::create_dir(&config.dir, Access::Passage)?;
@@ -245,13 +243,13 @@ impl Core {
                 dev_null: fs::File::open("/dev/null")?,
                 inherited_environment: inherited_environment(),
                 login_variables: OnceLock::new(),
-                chosen_environment: chosen_environment(&options.inherited_env),
+                chosen_environment: chosen_environment(&config.inherited_env),
                 names: NameService::new(runtime.clone(), Arc::clone(&children)),
                 permits: Semaphore::new(MAX_PARALLEL_SPAWNS),
             },
             work_dirs: Arc::new(WorkDirPools::new(&layout, &origin)),
             caches: Caches::open(&config, &layout, origin.start),
-            workers: Workers::new(Machine::new(&layout.dir), offered_memory),
+            workers: Workers::new(Machine::new(&layout.dir), config.offered_memory),
             storing: Storing::default(),
             files: OnceLock::new(),
             cluster: OnceLock::new(),
@@ -277,7 +275,6 @@ impl Core {
                 unstored_jobs: Mutex::default(),
             },
             config,
-            options,
             layout,
             origin,
             is_first_start,

@@ -58,7 +58,6 @@ mod processor;
 mod ranks;
 mod reaping;
 mod registry;
-mod released;
 mod sandbox;
 mod start;
 mod supervision;
@@ -73,7 +72,7 @@ use tokio::time::Instant;
 
 pub use self::launch::start_dir::lacks_directory;
 pub use cluster_access::ClusterAccess;
-pub use config::{DEFAULT_CACHE_LIMIT_BYTES, ExecutorConfig};
+pub use config::ExecutorConfig;
 pub use drivers::docker::remove_containers_of;
 pub use drivers::handler::{HandlerContext, HandlerError, Handlers, LogWriter, Reporter};
 pub use drivers::job_tasks::TASKS_ARGUMENT;
@@ -121,7 +120,13 @@ pub struct Executor {
 }
 
 impl Executor {
-    fn start_anew(start: ExecutorStart) -> io::Result<Self> {
+    /// Starts an executor, its guard and its pod API, within a Tokio runtime. A node uses [`PreparedExecutor`], which
+    /// also connects the executor with the cluster.
+    ///
+    /// # Errors
+    /// The directory cannot be used, or the guard program cannot be started. If only `awk` for the default guard is
+    /// missing, the executor logs a warning and runs without a guard.
+    pub fn start(start: ExecutorStart) -> io::Result<Self> {
         let executor = Self::of(Core::start(start, None)?);
         executor.start_background_tasks();
         Ok(executor)

@@ -10,17 +10,12 @@ use tokio_util::task::TaskTracker;
 use crate::{Adoption, ClusterAccess, Executor, ExecutorConfig, FileStore, PodEvents};
 use flockwork_io::handover::{Descriptors, Record};
 use flockwork_io::log::warn;
-use flockwork_io::node_options::LaterOptions;
 use flockwork_model::previous_run::PreviousRunOutcomes;
-use flockwork_model::resources::Memory;
 
 /// All that an executor needs from its node, beside the ways to the cluster.
 #[derive(Debug)]
 pub struct ExecutorStart {
     pub config: ExecutorConfig,
-    pub options: LaterOptions,
-    /// The memory that the node offers to jobs, which idle workers share. Zero means all of the machine.
-    pub offered_memory: Memory,
     pub events: PodEvents,
     pub tracker: TaskTracker,
 }
@@ -44,7 +39,7 @@ impl PreparedExecutor {
                 let (executor, adoption) = Executor::start_after(start, frozen).await?;
                 (executor, Some(adoption))
             }
-            None => (Executor::start_anew(start)?, None),
+            None => (Executor::start(start)?, None),
         };
         let leftovers = if adoption.is_some() { Vec::new() } else { executor.reap_leftovers().await };
         for key in &leftovers {

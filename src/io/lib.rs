@@ -7,7 +7,6 @@ pub mod log;
 mod net;
 pub mod node_options;
 mod os;
-pub mod released;
 mod security;
 pub mod store;
 pub mod tasks;

@@ -26,7 +26,13 @@ pub const DEFAULT_LOG_LIMIT_BYTES: u64 = 64 << 20;
 /// The default of [`NodeOptions::cache_limit_bytes`]: 20 GiB.
 pub const DEFAULT_CACHE_LIMIT_BYTES: u64 = 20 << 30;
 
-/// The options with which a node starts.
+/// The default of [`NodeOptions::store_timeout`].
+pub const DEFAULT_STORE_TIMEOUT: Duration = Duration::from_mins(30);
+
+/// The default of [`NodeOptions::max_ttl`].
+pub const DEFAULT_MAX_TTL: Duration = Duration::from_hours(24);
+
+/// The options with which a node starts. Later versions add fields, so begin with [`new`](Self::new).
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeOptions {
     /// The name of the node, unique in the cluster. By default, a new node has the name of its host, followed by its
@@ -64,31 +70,17 @@ pub struct NodeOptions {
     pub faults: Faults,
     /// If false, the node takes no jobs until `Handle::set_open` allows it.
     pub starts_open: bool,
-}
-
-/// The options that are newer than version 0.3.0. Programs may list all fields of [`NodeOptions`], so it cannot grow.
-///
-/// All layers pass this struct on as a whole. The methods of `NodeBuilder` explain the options.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LaterOptions {
+    /// How long the node tries to store the files of an ended attempt, which keeps its capacity meanwhile. Afterwards the
+    /// attempt fails, and its files stay on this node.
     pub store_timeout: Duration,
+    /// The longest `ttl` of the role `submit`, unless the retention is longer.
     pub max_ttl: Duration,
+    /// If true, jobs also get the GPUs that other processes use heavily, or for which the driver reports an error.
     pub ignores_gpu_state: bool,
+    /// Further variables of this process that all jobs get, unless they set them.
     pub inherited_env: Vec<String>,
     /// Whether the first start of a secure node waits until a seed answers, instead of founding a cluster.
     pub waits_for_seed: bool,
-}
-
-impl Default for LaterOptions {
-    fn default() -> Self {
-        Self {
-            store_timeout: Duration::from_mins(30),
-            max_ttl: Duration::from_hours(24),
-            ignores_gpu_state: false,
-            inherited_env: Vec::new(),
-            waits_for_seed: false,
-        }
-    }
 }
 
 impl NodeOptions {
@@ -110,6 +102,11 @@ impl NodeOptions {
             docker: None,
             faults: Faults::disarmed(),
             starts_open: true,
+            store_timeout: DEFAULT_STORE_TIMEOUT,
+            max_ttl: DEFAULT_MAX_TTL,
+            ignores_gpu_state: false,
+            inherited_env: Vec::new(),
+            waits_for_seed: false,
         }
     }
 

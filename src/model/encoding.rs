@@ -180,7 +180,7 @@ const LONG_TEXT_BYTES: usize = 1 << 10;
 const MAX_DEPTH: usize = 64;
 
 /// Decodes MessagePack that another node has sent.
-pub(crate) fn read_untrusted<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, rmp_serde::decode::Error> {
+pub fn read_untrusted<'de, T: Deserialize<'de>>(bytes: &'de [u8]) -> Result<T, rmp_serde::decode::Error> {
     let mut reader = rmp_serde::Deserializer::from_read_ref(bytes);
     reader.set_max_depth(MAX_DEPTH);
     T::deserialize(&mut reader)

@@ -320,10 +320,6 @@ pub struct AttemptKey {
     pub claim: Dot,
 }
 
-// The names of version 0.1.0.
-#[deprecated(since = "0.2.0", note = "use `ObjectId`")]
-pub type JobId = ObjectId;
-
 #[cfg(test)]
 mod tests {
     use super::*;

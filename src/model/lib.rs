@@ -6,7 +6,6 @@
 pub mod blob;
 mod capacity;
 mod cluster;
-mod deprecated;
 mod effects;
 pub mod encoding;
 pub mod file;
@@ -15,19 +14,13 @@ mod invalid_field;
 mod jobs;
 pub mod later;
 mod messages;
-pub mod older_nodes;
-pub mod released;
 pub mod stored;
 mod stream;
 pub mod time;
 pub mod unknown;
 mod version;
 
-#[expect(deprecated, reason = "exports the old name")]
-pub use self::deprecated::record;
-
 pub use self::capacity::{activity, daily_usage, sharing};
-#[doc(hidden)]
 pub use self::capacity::{bid, crowding, load};
 pub use self::capacity::{gpu, ports, resources, shape};
 pub use self::cluster::{config, features, invite, member, part_time, ring, roster, scale};

@@ -1,12 +1,10 @@
 //! Collects everything with which a node starts.
 
-use std::time::Duration;
-
 use tokio::sync::{mpsc, watch};
 
 use crate::restarts::{Inheritance, Order};
 use flockwork_executor::{GuardProgram, Handlers};
-use flockwork_io::node_options::{LaterOptions, NodeOptions};
+use flockwork_io::node_options::NodeOptions;
 
 use crate::{Node, StartError};
 
@@ -17,7 +15,6 @@ pub struct NodeBuilder {
     pub(crate) options: NodeOptions,
     pub(crate) handlers: Handlers,
     pub(crate) guard: GuardProgram,
-    pub(crate) later: LaterOptions,
     pub(crate) restart_orders: Option<mpsc::Sender<Order>>,
     pub(crate) inheritance: Option<Inheritance>,
     pub(crate) wait_cause: watch::Sender<String>,
@@ -29,7 +26,6 @@ impl NodeBuilder {
             options,
             handlers: Handlers::new(),
             guard: GuardProgram::default(),
-            later: LaterOptions::default(),
             restart_orders: None,
             inheritance: None,
             wait_cause: watch::Sender::default(),
@@ -44,33 +40,6 @@ impl NodeBuilder {
     /// Sets the program that ends the pods if this process is killed. The default guard has no leases.
     pub fn guard(self, guard: GuardProgram) -> Self {
         Self { guard, ..self }
-    }
-
-    /// Sets how long the node tries to store the files of an ended attempt. The default is 30 minutes. The attempt keeps its
-    /// capacity meanwhile. Afterwards it fails, and its files stay on this node.
-    pub fn store_timeout(self, store_timeout: Duration) -> Self {
-        Self { later: LaterOptions { store_timeout, ..self.later }, ..self }
-    }
-
-    /// Gives out also the GPUs that other processes use heavily, or for which the driver reports an error.
-    pub fn ignore_gpu_state(self, ignores_gpu_state: bool) -> Self {
-        Self { later: LaterOptions { ignores_gpu_state, ..self.later }, ..self }
-    }
-
-    /// Raises the longest `ttl` of the role `submit`. By default that is the retention, and at least a day.
-    pub fn max_ttl(self, max_ttl: Duration) -> Self {
-        Self { later: LaterOptions { max_ttl, ..self.later }, ..self }
-    }
-
-    /// Names further variables of this process that all jobs get, unless they set them.
-    pub fn inherit_env(self, inherited_env: Vec<String>) -> Self {
-        Self { later: LaterOptions { inherited_env, ..self.later }, ..self }
-    }
-
-    /// Replaces the options that the four methods above set.
-    #[doc(hidden)]
-    pub fn later_options(self, later: LaterOptions) -> Self {
-        Self { later, ..self }
     }
 
     /// Passes orders to restart on to the program. With an `inheritance`, this start is the result of one.

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 
 use super::calls::Calls;
-use super::released::CommandSender;
 use crate::transfers::{Transfers, not_in_reach};
 use flockwork_model::activity::NodeActivity;
 use flockwork_model::blob::{Blob, BlobFetchResult, BlobRef};
@@ -62,7 +61,7 @@ pub type ReplySender<T> = oneshot::Sender<Result<T, RequestError>>;
 
 /// A request to the node's loop. The duration in `Submit` and `Ask` is the [patience](Handle::patience).
 #[derive(Debug)]
-pub(crate) enum Command {
+pub enum Command {
     /// Submit jobs. The answer is [`Response::Submitted`], with one outcome for each job in the same order.
     Submit(Vec<JobDraft>, Duration, ReplySender<Response>),
     /// Store a part of a file. The answer is that of a submit with one job.
@@ -106,7 +105,7 @@ pub(crate) enum Command {
 /// Sends requests to a node in the same process.
 #[derive(Debug, Clone)]
 pub struct Handle {
-    commands: CommandSender,
+    commands: mpsc::Sender<Command>,
     snapshots: watch::Receiver<Arc<Snapshot>>,
     events: broadcast::Sender<(NodeId, Event)>,
     list_slots: Arc<Semaphore>,
@@ -126,8 +125,8 @@ impl Handle {
     /// - `commands` carries the requests to the loop.
     /// - `snapshots` has the latest snapshot, which the loop renews regularly.
     /// - `events` carries all events of the cluster, each with the node that sent it.
-    pub(crate) fn with_channels(
-        commands: CommandSender,
+    pub fn new(
+        commands: mpsc::Sender<Command>,
         snapshots: watch::Receiver<Arc<Snapshot>>,
         events: broadcast::Sender<(NodeId, Event)>,
     ) -> Self {
@@ -707,11 +706,11 @@ impl Handle {
     async fn send<T>(&self, command: impl FnOnce(ReplySender<T>) -> Command) -> Result<T, RequestError> {
         let (answer, answered) = oneshot::channel();
         self.commands.try_send(command(answer)).map_err(|error| match error {
-            mpsc::error::TrySendError::Full(()) => {
+            mpsc::error::TrySendError::Full(_) => {
                 RequestError::new(ErrorCode::SlowDown, "this node already handles the maximum number of requests")
                     .with_hint("try again in a second, or ask another node")
             }
-            mpsc::error::TrySendError::Closed(()) => shutting_down(),
+            mpsc::error::TrySendError::Closed(_) => shutting_down(),
         })?;
         answered.await.unwrap_or_else(|_| Err(shutting_down()))
     }

@@ -23,7 +23,6 @@ mod logs;
 mod naming;
 mod node_loop;
 mod publisher;
-pub mod released;
 mod reminders;
 pub mod restarts;
 mod results;
@@ -160,12 +159,12 @@ impl Node {
         remove_containers_of(&pods, docker).await
     }
 
-    /// Prepares the start of a node. Options that are newer than version 0.3.0 are methods of the builder.
+    /// Prepares the start of a node.
     pub fn builder(options: NodeOptions) -> NodeBuilder {
         NodeBuilder::new(options)
     }
 
-    /// Starts a node, with defaults for the other options of its [builder](Self::builder).
+    /// Starts a node.
     ///
     /// - `handlers` are the functions for jobs with the driver `handler`.
     /// - `guard` is the program that ends the pods if this process is killed.

@@ -96,7 +96,7 @@ async fn run(session: &Session, plan: &NodePlan, args: &NodeArgs) -> Outcome {
         inherited.map(|(it, files)| Inheritance { node: it.node, files, may_move: it.purpose == Purpose::Move });
     let (cause_to, cause) = watch::channel(format!("waiting for a seed: calling {}", options.seeds.join(", ")));
     let builder = Node::builder(options).guard(GuardProgram::ThisProgram).report_waiting(cause_to);
-    let starting = builder.restartable(orders_to, inheritance).later_options(plan.later_options()).start();
+    let starting = builder.restartable(orders_to, inheritance).start();
     let started = tokio::select! {
         started = starting => started,
         never = flockwork_api::answer_while_waiting(&listeners, cause), if plan.waits_for_seed() => match never {},

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use flockwork::model::id::ObjectId;
+use flockwork_model::id::ObjectId;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 

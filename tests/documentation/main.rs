@@ -397,7 +397,7 @@ fn check_route(openapi: &Value, method: &str, target: &str) -> Result<(), String
 
 #[test]
 fn every_request_has_a_route() {
-    let openapi = serde_json::to_value(flockwork::api::openapi()).unwrap();
+    let openapi = serde_json::to_value(flockwork_api::openapi()).unwrap();
     let (mut count, mut errors) = (0, Vec::new());
     for page in pages() {
         let mut requests = Vec::new();

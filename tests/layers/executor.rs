@@ -4,6 +4,7 @@
     clippy::disallowed_methods,
     reason = "tests panic on unexpected values, and may read the clock"
 )]
+#![expect(clippy::wildcard_enum_match_arm, reason = "a test waits for a few kinds of events")]
 
 #[path = "../common/skip.rs"]
 mod skip;
@@ -17,14 +18,16 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use flockwork::io::executor::{Executor, ExecutorConfig, GuardProgram, HandlerError, Handlers, guard_main};
-use flockwork::model::attempt::Exit;
-use flockwork::model::id::{Actor, AttemptKey, Dot, Fence, Generation, NodeId, ObjectId};
-use flockwork::model::job::Submission;
-use flockwork::model::spec::{Driver, Limit, Spec, Stdin};
-use flockwork::model::time::Timestamp;
-use flockwork::model::wire::{LogRequest, Stream};
-use flockwork::protocol::effect::{PodEnd, PodEvent, PodStart};
+use flockwork_executor::{
+    Executor, ExecutorConfig, ExecutorStart, GuardProgram, HandlerError, Handlers, PodEvents, guard_main,
+};
+use flockwork_model::attempt::Exit;
+use flockwork_model::id::{Actor, AttemptKey, Dot, Fence, Generation, NodeId, ObjectId};
+use flockwork_model::job::Submission;
+use flockwork_model::spec::{Driver, Limit, Spec, Stdin};
+use flockwork_model::time::Timestamp;
+use flockwork_model::wire::{LogRequest, Stream};
+use flockwork_protocol::effect::{PodEnd, PodEvent, PodStart};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::process::{Pid, PidfdFlags, Signal};
 use tempfile::TempDir;
@@ -56,9 +59,9 @@ impl TestExecutor {
         let mut config = ExecutorConfig::new(dir.path(), "a-node");
         config.stop_grace = Duration::from_millis(300);
         change(&mut config);
-        let (sender, events) = mpsc::unbounded_channel();
+        let (sender, events) = PodEvents::channel();
         let tracker = TaskTracker::new();
-        let executor = Executor::start(config, sender, tracker.clone()).unwrap();
+        let executor = Executor::start(ExecutorStart { config, events: sender, tracker: tracker.clone() }).unwrap();
         Self { executor, events, tracker, dir, run_count: 0 }
     }
 
@@ -539,6 +542,7 @@ async fn two_hundred_parallel_pods_are_each_reported_once() {
                 assert_eq!(end, PodEnd::Exited(Exit::Code((key.job.0 % 7) as i32)));
                 assert_eq!(test.log(key, Stream::Stdout).await, (0, format!("{}\n", key.job.0).into_bytes()));
             }
+            _ => {}
         }
     }
     test.close().await;
@@ -627,9 +631,9 @@ fn run_in_role() {
     let dir = std::path::PathBuf::from(std::env::var("FLOCKWORK_TEST_DIR").unwrap());
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     runtime.block_on(async {
-        let (sender, _events) = mpsc::unbounded_channel();
+        let (sender, _events) = PodEvents::channel();
         let config = ExecutorConfig { guard, ..ExecutorConfig::new(&dir, "doomed") };
-        let executor = Executor::start(config, sender, TaskTracker::new()).unwrap();
+        let executor = Executor::start(ExecutorStart { config, events: sender, tracker: TaskTracker::new() }).unwrap();
         // A pod with a process in its group and a daemon in another session.
         let script = "setsid sh -c 'echo $$; exec sleep 1000' & echo $$; exec sleep 1000";
         let start = pod(1, sh(script));
@@ -749,16 +753,18 @@ async fn next_start_ends_pods_that_the_guard_left() {
     }
     assert!(!dir.path().join("tmp").exists());
     // The attempt's log can still be read.
-    let (sender, _events) = mpsc::unbounded_channel();
-    let executor = Executor::start(ExecutorConfig::new(dir.path(), "next"), sender, TaskTracker::new()).unwrap();
+    let (sender, _events) = PodEvents::channel();
+    let config = ExecutorConfig::new(dir.path(), "next");
+    let executor = Executor::start(ExecutorStart { config, events: sender, tracker: TaskTracker::new() }).unwrap();
     let chunk = executor.read_log(request(pod(1, sh("")).key, Stream::Stdout, 0)).await.unwrap();
     assert_eq!((chunk.end, chunk.bytes.iter().filter(|byte| **byte == b'\n').count()), (true, 2));
 }
 
 /// Starts a node in the directory of a killed one. Returns for how many pods it found leftovers.
 async fn count_leftovers_in(dir: &Path) -> usize {
-    let (sender, _events) = mpsc::unbounded_channel();
-    let executor = Executor::start(ExecutorConfig::new(dir, "next"), sender, TaskTracker::new()).unwrap();
+    let (sender, _events) = PodEvents::channel();
+    let config = ExecutorConfig::new(dir, "next");
+    let executor = Executor::start(ExecutorStart { config, events: sender, tracker: TaskTracker::new() }).unwrap();
     let found = executor.reap_leftovers().await;
     assert!(executor.reap_leftovers().await.is_empty());
     executor.shut_down().await;
@@ -799,7 +805,7 @@ async fn pods_of_a_sequence_run_in_turn_and_keep_their_own_output() {
                     unreported -= 1;
                 }
                 PodEvent::Postponed { .. } => unreported -= 1,
-                PodEvent::Started { .. } | PodEvent::Reported { .. } => {}
+                _ => {}
             }
         }
     }

@@ -4,6 +4,7 @@
     clippy::disallowed_methods,
     reason = "tests panic on unexpected values, and may read the clock"
 )]
+#![expect(clippy::wildcard_enum_match_arm, reason = "a test waits for a few kinds of events")]
 
 #[path = "../common/skip.rs"]
 mod skip;
@@ -11,17 +12,17 @@ mod skip;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flockwork::io::executor::{Executor, ExecutorConfig, Handlers, ReportError};
-use flockwork::io::store::Store;
-use flockwork::model::attempt::Exit;
-use flockwork::model::blob::Blob;
-use flockwork::model::id::{Actor, AttemptKey, Dot, Fence, Generation, NodeId, ObjectId};
-use flockwork::model::job::Submission;
-use flockwork::model::request::Receipt;
-use flockwork::model::spec::{Driver, Spec};
-use flockwork::model::time::Timestamp;
-use flockwork::model::wire::{LogRequest, Stream};
-use flockwork::protocol::effect::{Commit, PodArtifacts, PodEnd, PodEvent, PodReport, PodStart, Rejected};
+use flockwork_executor::{Executor, ExecutorConfig, ExecutorStart, Handlers, PodEvents, ReportError};
+use flockwork_io::store::Store;
+use flockwork_model::attempt::Exit;
+use flockwork_model::blob::Blob;
+use flockwork_model::id::{Actor, AttemptKey, Dot, Fence, Generation, NodeId, ObjectId};
+use flockwork_model::job::Submission;
+use flockwork_model::request::Receipt;
+use flockwork_model::spec::{Driver, Spec};
+use flockwork_model::time::Timestamp;
+use flockwork_model::wire::{LogRequest, Stream};
+use flockwork_protocol::effect::{Commit, PodArtifacts, PodEnd, PodEvent, PodReport, PodStart, Rejected};
 use reqwest::StatusCode;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -76,8 +77,8 @@ impl TestExecutor {
         let mut config = ExecutorConfig::new(dir.path().join("pods"), "a-node");
         config.stop_grace = Duration::from_millis(300);
         change(&mut config);
-        let (sender, events) = mpsc::unbounded_channel();
-        let executor = Executor::start(config, sender, TaskTracker::new()).unwrap();
+        let (sender, events) = PodEvents::channel();
+        let executor = Executor::start(ExecutorStart { config, events: sender, tracker: TaskTracker::new() }).unwrap();
         let http = reqwest::Client::builder().no_proxy().timeout(TEST_TIMEOUT).build().unwrap();
         Self { executor, events, http, _dir: dir }
     }
@@ -139,14 +140,13 @@ impl TestExecutor {
         loop {
             match self.next_event().await {
                 // On a slow machine, a log tail may be reported in between.
-                PodEvent::Started { .. }
-                | PodEvent::Postponed { .. }
-                | PodEvent::Reported { report: PodReport::Output { .. }, .. } => {}
+                PodEvent::Reported { report: PodReport::Output { .. }, .. } => {}
                 PodEvent::Reported { key, report } => {
                     assert_eq!(key, KEY);
                     return report;
                 }
                 PodEvent::Ended { end, .. } => panic!("the pod ended without a report: {end:?}"),
+                _ => {}
             }
         }
     }
@@ -230,7 +230,6 @@ async fn result_log_tails_and_progress_are_reported_with_the_end() {
     let mut last_report = None;
     let (end, left) = loop {
         match test.next_event().await {
-            PodEvent::Started { .. } | PodEvent::Postponed { .. } => {}
             PodEvent::Reported { report: PodReport::Progress(progress), .. } => last_report = Some(progress),
             PodEvent::Reported { report: PodReport::Result { answer, blob, .. }, .. } => {
                 assert_eq!(blob, Blob::new("told\n"));
@@ -238,6 +237,7 @@ async fn result_log_tails_and_progress_are_reported_with_the_end() {
             }
             PodEvent::Reported { report, .. } => panic!("{report:?}"),
             PodEvent::Ended { end, left, .. } => break (end, *left),
+            _ => {}
         }
     };
     assert_eq!(end, PodEnd::Exited(Exit::Code(3)));
@@ -376,7 +376,7 @@ async fn heartbeat_timeout_does_not_run_while_a_checkpoint_is_stored() {
             match test.next_event().await {
                 PodEvent::Reported { report: PodReport::Checkpoint { answer, .. }, .. } => break Some(answer),
                 PodEvent::Ended { .. } => break None,
-                PodEvent::Started { .. } | PodEvent::Postponed { .. } | PodEvent::Reported { .. } => {}
+                _ => {}
             }
         };
         let Some(answer) = answer else { continue };
@@ -458,9 +458,9 @@ async fn new_output_is_reported_while_the_pod_runs_and_only_once() {
     test.start(script("seq 100000; sleep 600"), None);
     let received = loop {
         match test.next_event().await {
-            PodEvent::Started { .. } | PodEvent::Postponed { .. } => {}
             PodEvent::Reported { report, .. } => break report,
             PodEvent::Ended { end, .. } => panic!("{end:?}"),
+            _ => {}
         }
     };
     let PodReport::Output { tails, .. } = received else { panic!("{received:?}") };
@@ -472,9 +472,9 @@ async fn new_output_is_reported_while_the_pod_runs_and_only_once() {
     let mut reports = 0;
     while reports < 2 {
         match test.next_event().await {
-            PodEvent::Started { .. } | PodEvent::Postponed { .. } => {}
             PodEvent::Reported { key: WITNESS, .. } => reports += 1,
             event @ (PodEvent::Reported { .. } | PodEvent::Ended { .. }) => panic!("{event:?}"),
+            _ => {}
         }
     }
     for key in [KEY, WITNESS] {

@@ -7,9 +7,9 @@ use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use flockwork::model::id::{Generation, NodeId, ObjectId};
-use flockwork::model::member::WIRE_VERSION;
 use flockwork_io::transport::{GossipFrame, Incoming, LinkEvent, LinkState, LinkStatus, Transport, TransportConfig};
+use flockwork_model::id::{Generation, NodeId, ObjectId};
+use flockwork_model::member::WIRE_VERSION;
 use flockwork_model::wire::{Frame, Hello, Message};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

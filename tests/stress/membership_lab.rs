@@ -28,10 +28,10 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::{Parser, Subcommand};
-use flockwork::model::member::MemberState;
-use flockwork::protocol::membership::Rules;
-use flockwork::protocol::membership::simulation::{HostId, Network, Process, World};
-use flockwork::protocol::membership::soak::soak;
+use flockwork_model::member::MemberState;
+use flockwork_protocol::membership::Rules;
+use flockwork_protocol::membership::simulation::{HostId, Network, Process, World};
+use flockwork_protocol::membership::soak::soak;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

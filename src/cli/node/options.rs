@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
 use clap::{ArgMatches, Args, FromArgMatches};
-use flockwork_io::node_options::{LaterOptions, NodeOptions};
+use flockwork_io::node_options::NodeOptions;
 use flockwork_io::telemetry::LogFormat;
 use flockwork_model::config::Config;
 use flockwork_model::gpu::Gpu;
@@ -314,6 +314,11 @@ impl NodePlan {
             docker: docker_socket(&self.settings.docker)?,
             faults: flockwork_io::faults::Faults::disarmed(),
             starts_open: self.settings.only_when.value.is_none(),
+            store_timeout: self.settings.store_timeout.value,
+            max_ttl: self.settings.max_ttl.value,
+            ignores_gpu_state: self.settings.ignore_gpu_state.value,
+            inherited_env: self.settings.inherit_env.value.clone(),
+            waits_for_seed: self.waits_for_seed(),
         })
     }
 
@@ -321,11 +326,6 @@ impl NodePlan {
     pub(crate) fn entries(&self) -> Vec<(&'static str, Option<serde_json::Value>, Source)> {
         let [listen, http] = [&self.listen, &self.http].map(|setting| setting.clone().map(|addr| addr.to_string()));
         NodeSettings { listen, http, ..self.settings.clone() }.into_entries()
-    }
-
-    /// Returns the options that [`options`](Self::options) cannot hold.
-    pub fn later_options(&self) -> LaterOptions {
-        self.settings.later_options(self.waits_for_seed())
     }
 }
 

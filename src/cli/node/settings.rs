@@ -13,7 +13,8 @@ use crate::settings::config::{Setting, Source, Sources};
 use crate::submit::job_options::{key_value, named_resource};
 use flockwork_io::gpus::GpuList;
 use flockwork_io::node_options::{
-    DEFAULT_CACHE_LIMIT_BYTES, DEFAULT_CLUSTER_PORT, DEFAULT_HTTP_PORT, DEFAULT_LOG_LIMIT_BYTES, LaterOptions,
+    DEFAULT_CACHE_LIMIT_BYTES, DEFAULT_CLUSTER_PORT, DEFAULT_HTTP_PORT, DEFAULT_LOG_LIMIT_BYTES, DEFAULT_MAX_TTL,
+    DEFAULT_STORE_TIMEOUT,
 };
 use flockwork_model::config::{DEFAULT_RETENTION, Profile};
 use flockwork_model::resources::{Cpus, Memory};
@@ -158,10 +159,10 @@ node_options! {
     retention: Option<Duration> => Duration as "duration" = DEFAULT_RETENTION;
     /// Longest --ttl that the role submit may ask for; --retention is always allowed [default: 1day]
     #[arg(long, value_name = "TIME", env = "FLOCKWORK_MAX_TTL", value_parser = duration::parse)]
-    max_ttl: Option<Duration> => Duration as "duration" = LaterOptions::default().max_ttl;
+    max_ttl: Option<Duration> => Duration as "duration" = DEFAULT_MAX_TTL;
     /// How long to try to store the files of an ended attempt; then it fails, and they stay on this node [default: 30m]
     #[arg(long, value_name = "TIME", env = "FLOCKWORK_STORE_TIMEOUT", value_parser = duration::parse)]
-    store_timeout: Option<Duration> => Duration as "duration" = LaterOptions::default().store_timeout;
+    store_timeout: Option<Duration> => Duration as "duration" = DEFAULT_STORE_TIMEOUT;
     /// How much of each output stream of an attempt is kept [default: 64MiB]
     #[arg(long, value_name = "SIZE", env = "FLOCKWORK_LOG_LIMIT")]
     log_limit: Option<Memory> => Memory = Memory { bytes: DEFAULT_LOG_LIMIT_BYTES };
@@ -179,18 +180,6 @@ node_options! {
     /// Answer everyone who can reach the node, and encrypt nothing. All nodes of a cluster need the same setting
     #[arg(long, env = "FLOCKWORK_INSECURE", value_parser = FalseyValueParser::new())]
     insecure: bool => bool = false;
-}
-
-impl NodeSettings {
-    pub(super) fn later_options(&self, waits_for_seed: bool) -> LaterOptions {
-        LaterOptions {
-            store_timeout: self.store_timeout.value,
-            max_ttl: self.max_ttl.value,
-            ignores_gpu_state: self.ignore_gpu_state.value,
-            inherited_env: self.inherit_env.value.clone(),
-            waits_for_seed,
-        }
-    }
 }
 
 /// `in_table` is the value in the settings file, or else the default.

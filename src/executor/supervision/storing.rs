@@ -99,7 +99,7 @@ pub(super) async fn store_files(
         core.registry.report(PodEvent::StoringDelayed { key, reason: why });
     }
     let (failed_at, mut pause) = (Instant::now(), MIN_PAUSE);
-    let timeout = core.options.store_timeout;
+    let timeout = core.config.store_timeout;
     let is_awaited = || pod.stop.is_cancelled() || matches!(end, PodEnd::Stopped(_) | PodEnd::KilledByGuard);
     let has_time = || failed_at.elapsed() < if is_awaited() { timeout.min(STOPPED_TIMEOUT) } else { timeout };
     while !error.is_lasting && (has_time() || storing.leaving.is_cancelled()) {

@@ -9,8 +9,37 @@ use super::member::{ClusterView, MemberState, NodeInfo};
 use crate::request::{ErrorCode, RequestError};
 use crate::spec::{ISOLATED_USER, Spec};
 
-/// The feature level of this program. Version 0.1.0 gossips none, which counts as 0.
+/// The feature level of this program.
 pub const FEATURE_LEVEL: u16 = 8;
+
+/// The lowest feature level of a member: that of [`MIN_VERSION`].
+pub const MIN_FEATURE_LEVEL: u16 = 7;
+
+/// The oldest release with which this program works.
+pub const MIN_VERSION: &str = "0.8.0";
+
+/// Whether `version` is before [`MIN_VERSION`]. A text that is no version is not.
+pub fn is_too_old(version: &str) -> bool {
+    fn major_and_minor(version: &str) -> Option<(u32, u32)> {
+        let mut numbers = version.split('.');
+        Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+    }
+    major_and_minor(version).is_some_and(|release| Some(release) < major_and_minor(MIN_VERSION))
+}
+
+/// Explains why this program refuses a node or a command, and how to go on. `who` is such as "node b".
+pub fn explain_too_old(who: &str, version: &str) -> String {
+    let own = env!("CARGO_PKG_VERSION");
+    format!(
+        "{who} runs {version}, and {own} works only with {MIN_VERSION} or later. Run `flockwork upgrade` of \
+         {MIN_VERSION} first, or stop all nodes and start them with {own}."
+    )
+}
+
+/// Returns the [explanation](explain_too_old) if this node is too old to be a member.
+pub fn refusal_of_old_node(info: &NodeInfo) -> Option<String> {
+    (info.feature_level < MIN_FEATURE_LEVEL).then(|| explain_too_old(&format!("node {}", info.name), &info.version))
+}
 
 /// The lowest feature level of nodes that keep the fields of a record which they do not know.
 #[doc(hidden)]

@@ -449,12 +449,6 @@ pub fn majority_in_reach(view: &ClusterView) -> bool {
     members.clone().filter(|member| member.state == MemberState::Alive).count() * 2 > members.count()
 }
 
-// The names of version 0.1.0.
-#[deprecated(since = "0.2.0", note = "use `NodeInfo`")]
-pub type Facts = NodeInfo;
-#[deprecated(since = "0.2.0", note = "use `ClusterView`")]
-pub type View = ClusterView;
-
 #[cfg(test)]
 mod tests {
     use super::*;

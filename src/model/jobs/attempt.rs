@@ -416,7 +416,3 @@ pub struct Overlap {
     /// started, or may never have started.
     pub certain: bool,
 }
-
-// The names of version 0.1.0.
-#[deprecated(since = "0.2.0", note = "use `AttemptOutcome`")]
-pub type Fate = AttemptOutcome;

@@ -880,24 +880,6 @@ impl From<InvalidField> for RequestError {
     }
 }
 
-// The names of version 0.1.0.
-#[deprecated(since = "0.2.0", note = "use `ErrorCode`")]
-pub type Code = ErrorCode;
-#[deprecated(since = "0.2.0", note = "use `ListCursor`")]
-pub type Cursor = ListCursor;
-#[deprecated(since = "0.2.0", note = "use `NodeImpact`")]
-pub type Dependents = NodeImpact;
-#[deprecated(since = "0.2.0", note = "use `JobDraft`")]
-pub type Draft = JobDraft;
-#[deprecated(since = "0.2.0", note = "use `JobFilter`")]
-pub type Filter = JobFilter;
-#[deprecated(since = "0.2.0", note = "use `JobSnapshot`")]
-pub type JobAnswer = JobSnapshot;
-#[deprecated(since = "0.2.0", note = "use `JobToCreate`")]
-pub type NewJob = JobToCreate;
-#[deprecated(since = "0.2.0", note = "use `RequestError`")]
-pub type Refusal = RequestError;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -18,7 +18,6 @@ use crate::blob::Blob;
 use crate::id::{Dot, Generation, Incarnation, KeyId, NodeId, ObjectId, Partition};
 use crate::job::{Job, Version};
 use crate::member::{AbsentMembers, Load};
-use crate::older_nodes;
 use crate::resources::Resources;
 use crate::roster::Statement;
 use crate::sharing::{Head, MAX_HEADS, Ticket};
@@ -147,17 +146,17 @@ pub enum UnknownFrame {
 }
 
 impl Frame {
-    /// Encodes the frame for a node with this feature level. If the level is unknown, pass 0.
-    pub fn to_vec(&self, feature_level: u16) -> Result<Vec<u8>, rmp_serde::encode::Error> {
-        older_nodes::write_frame(self, feature_level)
+    /// Encodes the frame.
+    pub fn to_vec(&self) -> Result<Vec<u8>, rmp_serde::encode::Error> {
+        crate::encoding::to_vec(self)
     }
 
-    /// Reads a frame, also that of an older node.
+    /// Reads a frame.
     ///
     /// # Errors
     /// The bytes are no frame, or the frame comes from a newer version.
     pub fn read(bytes: &[u8]) -> Result<Self, UnreadableFrame> {
-        older_nodes::read_frame(bytes)
+        read_untrusted(bytes)
             .map_err(|error| UnreadableFrame { reason: error.to_string(), kind: UnknownFrame::read(bytes) })
     }
 }
@@ -686,8 +685,6 @@ mod tests {
         assert_eq!(kind(&newer(&["Message", "Response"], 8)), Some(UnknownFrame::Response(8)));
         let call = serde_json::json!({"Call": {"id": 9, "call": {"Teleport": 1}}});
         assert_eq!(kind(&written(&call)), Some(UnknownFrame::Call(9)));
-        let released = crate::released::Frame::read(&newer(&["LogRequest"], 9)).unwrap_err().kind;
-        assert_eq!(released, Some(crate::released::UnknownFrame::LogRequest(9)));
         assert_eq!(kind(&newer(&["Message", "Teleport"], 1)), Some(UnknownFrame::Other));
         assert_eq!(kind(&newer(&["Letter"], 1)), Some(UnknownFrame::Other));
         assert_eq!(kind(b"garbage"), None);

@@ -17,7 +17,7 @@ use flockwork_io::tunnel::MAX_CONTENT_BYTES;
 use flockwork_model::activity::NodeActivity;
 use flockwork_model::call::{Arguments, EndWorkers, LacksDirectory, ReadActivity, StoreLiveFiles};
 use flockwork_model::features::{
-    ABANDONED_SAVES_LEVEL, CWD_CHECK_LEVEL, FEATURE_LEVEL, RESTART_LEVEL, SAVED_WORK_LEVEL, TUNNELS_LEVEL,
+    ABANDONED_SAVES_LEVEL, CWD_CHECK_LEVEL, RESTART_LEVEL, SAVED_WORK_LEVEL, TUNNELS_LEVEL,
 };
 use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::member::NodeInfo;
@@ -79,7 +79,7 @@ impl Calls {
             let mut connection = if node == self.me {
                 let (near, far) = tokio::io::duplex(2 * MAX_CONTENT_BYTES);
                 tokio::spawn(self.server.serve(Box::new(far)));
-                CallConnection::new(Box::new(near), FEATURE_LEVEL)
+                CallConnection::new(Box::new(near))
             } else {
                 self.caller.connect((node, info.cluster_addr)).await?
             };

@@ -17,7 +17,6 @@ use flockwork_io::log::debug;
 use flockwork_io::transport::TunnelServer;
 use flockwork_io::tunnel::Tunnel;
 use flockwork_model::call::{Answer, Call};
-use flockwork_model::features::FEATURE_LEVEL;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::restart::{RestartOrder, RestartState};
 use flockwork_model::wire::{LogChunk, LogRequest};
@@ -185,7 +184,7 @@ impl TunnelServer for CallServer {
     fn serve(&self, stream: Box<dyn Stream>) -> BoxFuture<'static, ()> {
         let server = self.clone();
         Box::pin(async move {
-            if let Err(error) = server.answer_all(CallConnection::new(stream, FEATURE_LEVEL)).await {
+            if let Err(error) = server.answer_all(CallConnection::new(stream)).await {
                 debug!(%error, "a call was not answered");
             }
         })

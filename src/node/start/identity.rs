@@ -44,7 +44,7 @@ impl Identity {
         if start.inheritance.is_none() {
             identity.refuse_duplicate().await?;
         }
-        joining::join(&identity.transport, &options.seeds, start.later.waits_for_seed, &start.wait_cause).await?;
+        joining::join(&identity.transport, &options.seeds, options.waits_for_seed, &start.wait_cause).await?;
         if stored.last_cluster_addr.is_none() && options.advertise.is_none() {
             identity.set_reach(address::check_local_seeds(&identity.transport, &options.seeds).await);
         }

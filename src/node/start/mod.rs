@@ -24,7 +24,7 @@ use crate::restarts::{Inheritance, Order};
 use crate::{Node, NodeBuilder, StartError, Stopped};
 use flockwork_io::clock::Clock;
 use flockwork_io::log::warn;
-use flockwork_io::node_options::{LaterOptions, NodeOptions};
+use flockwork_io::node_options::NodeOptions;
 use flockwork_model::member::NodeInfo;
 use flockwork_protocol::peer::{Peer, PeerStart};
 
@@ -34,7 +34,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The options and services that all steps share.
 struct Start {
     options: NodeOptions,
-    later: LaterOptions,
     restart_orders: Option<mpsc::Sender<Order>>,
     inheritance: Option<Inheritance>,
     wait_cause: watch::Sender<String>,
@@ -48,11 +47,11 @@ struct Start {
 #[inline(never)]
 pub(crate) fn start(builder: NodeBuilder) -> BoxFuture<'static, Result<Node, StartError>> {
     Box::pin(async move {
-        let NodeBuilder { options, later, handlers, guard, restart_orders, inheritance, wait_cause } = builder;
+        let NodeBuilder { options, handlers, guard, restart_orders, inheritance, wait_cause } = builder;
         options.validate()?;
         let clock = Clock::with_faults(options.faults.clone());
         let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
-        let start = Start { options, later, restart_orders, inheritance, wait_cause, clock, tracker, stop };
+        let start = Start { options, restart_orders, inheritance, wait_cause, clock, tracker, stop };
 
         let sockets = Sockets::bind(&start).await?;
         let mut data = DataDir::open(&start).await?;
@@ -82,7 +81,7 @@ fn load_peer(start: &Start, data: &mut DataDir, pods: &Pods, node_info: NodeInfo
     let now = start.clock.now();
     let mut peer = Peer::new(now, stored);
     peer.set_open(now, start.options.starts_open);
-    peer.allow_ttl(start.later.max_ttl);
+    peer.allow_ttl(start.options.max_ttl);
     if let Some(inheritance) = &start.inheritance {
         peer.adopt(now, inheritance.node.peer.clone());
     }

@@ -57,6 +57,9 @@ impl Pods {
                 log_limit_bytes: options.log_limit_bytes,
                 cache_limit_bytes: options.cache_limit_bytes,
                 slots: config.capacity.slots,
+                offered_memory: config.capacity.memory,
+                store_timeout: options.store_timeout,
+                inherited_env: options.inherited_env.clone(),
                 handlers,
                 guard,
                 generation: inheritance.map_or(identity.transport.hello.generation, |old| old.node.peer.pods_since),
@@ -67,8 +70,6 @@ impl Pods {
                 credentials: identity.transport.credentials.clone(),
                 ..ExecutorConfig::new(options.data_dir.join(PODS_DIR), identity.naming.name().get())
             },
-            options: start.later.clone(),
-            offered_memory: config.capacity.memory,
             events: events_to,
             tracker: start.tracker.clone(),
         };

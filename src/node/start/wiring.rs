@@ -11,7 +11,6 @@ use crate::calls::{CallServer, Calls};
 use crate::files::ClusterFiles;
 use crate::handle::{Command, Handle};
 use crate::node_loop::{Inputs, IoServices, NodeLoop, Outputs};
-use crate::released::CommandSender;
 use crate::restarts::Restarts;
 use crate::transfers::Transfers;
 use crate::usage::{UsageStore, save_regularly};
@@ -59,11 +58,7 @@ impl Front {
             events: broadcast::Sender::new(MAX_EVENT_LAG),
         };
         let (commands_to, commands) = mpsc::channel(MAX_WAITING_COMMANDS);
-        let mut handle = Handle::with_channels(
-            CommandSender::Loop(commands_to),
-            outputs.snapshots.subscribe(),
-            outputs.events.clone(),
-        );
+        let mut handle = Handle::new(commands_to, outputs.snapshots.subscribe(), outputs.events.clone());
         let faults = start.options.faults.clone();
         let transfers = Arc::new(Transfers::new(handle.clone(), transport.clone(), faults, blobs, caller.clone()));
         // The executor makes calls through the handle, and also answers calls.
@@ -103,7 +98,7 @@ pub(super) async fn run(
     if let Some(adoption) = pods.adoption {
         executor.adopt(adoption).await.map_err(StartError::Executor)?;
     }
-    let gpu_state = pods.config.gpus.as_deref().filter(|_| !start.later.ignores_gpu_state).and_then(GpuState::of);
+    let gpu_state = pods.config.gpus.as_deref().filter(|_| !start.options.ignores_gpu_state).and_then(GpuState::of);
     let withheld_gpus = gpu_watch::start(gpu_state, executor.clone(), &start.tracker).await;
     peer.withhold_gpus(*withheld_gpus.borrow());
     for key in executor.recover_pods().await {

@@ -10,15 +10,15 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use flockwork::model::attempt::Phase;
-use flockwork::model::id::{Actor, Dot, Generation, JobIdPrefix, NodeId, ObjectId};
-use flockwork::model::job::{Job, Submission};
-use flockwork::model::member::WIRE_VERSION;
-use flockwork::model::request::{Request, Response};
-use flockwork::model::spec::Spec;
-use flockwork::model::time::Timestamp;
-use flockwork::model::unknown::UnknownFields;
-use flockwork::model::wire::{Frame, Hello, Message};
+use flockwork_model::attempt::Phase;
+use flockwork_model::id::{Actor, Dot, Generation, JobIdPrefix, NodeId, ObjectId};
+use flockwork_model::job::{Job, Submission};
+use flockwork_model::member::WIRE_VERSION;
+use flockwork_model::request::{Request, Response};
+use flockwork_model::spec::Spec;
+use flockwork_model::time::Timestamp;
+use flockwork_model::unknown::UnknownFields;
+use flockwork_model::wire::{Frame, Hello, Message};
 use serde::Serialize;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -89,9 +89,16 @@ impl Peer {
     }
 
     /// Pushes a record. Returns the version that the node stored, or `None` if it refused the record.
-    pub async fn push(&mut self, record: &Job) -> Option<flockwork::model::job::Version> {
+    pub async fn push(&mut self, record: &Job) -> Option<flockwork_model::job::Version> {
         let (seq, records) = (record.id.0 as u64, vec![Arc::new(record.clone())]);
-        let push = Message::Push { seq, records, blobs: Vec::new(), lacking: Vec::new(), known_for: Vec::new() };
+        let push = Message::Push {
+            seq,
+            records,
+            blobs: Vec::new(),
+            lacking: Vec::new(),
+            known_for: Vec::new(),
+            awaited: Vec::new(),
+        };
         self.send(&Frame::Message(push)).await;
         self.next(|message| match message {
             Message::Stored { seq: answered, versions } if answered == seq => Some(versions[0]),
@@ -189,6 +196,7 @@ async fn frame_cannot_use_much_more_memory_than_its_size() {
         blobs: Vec::new(),
         lacking: Vec::new(),
         known_for: Vec::new(),
+        awaited: Vec::new(),
     };
     let frame = rmp_serde::to_vec_named(&Frame::Message(push)).unwrap();
     // Replace the command's only argument by 30 million empty ones, of one byte each.

@@ -6,11 +6,11 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use flockwork::io::https::client_config;
-use flockwork::model::id::KeyId;
-use flockwork::model::invite::Token;
-use flockwork::model::roster::Role;
-use flockwork::model::wire::Hello;
+use flockwork_io::https::client_config;
+use flockwork_model::id::KeyId;
+use flockwork_model::invite::Token;
+use flockwork_model::roster::Role;
+use flockwork_model::wire::Hello;
 use landlock::{CompatLevel, Compatible, RulesetAttr};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -130,7 +130,7 @@ async fn check_of_a_directory_shows_nothing_within_a_private_one() {
 #[ignore = ".ci/run"]
 async fn each_role_can_use_exactly_its_routes() {
     let cluster = Cluster::of(1).await;
-    let document = serde_json::to_value(flockwork::api::openapi()).unwrap();
+    let document = serde_json::to_value(flockwork_api::openapi()).unwrap();
     for role in Role::ALL {
         let token = create_token(&cluster, &format!("a-{role}"), role.name()).await;
         for (route, methods) in document["paths"].as_object().unwrap() {
@@ -612,9 +612,9 @@ async fn unencrypted_connections_get_no_answer() {
     let mut stream = TcpStream::connect(cluster.node(0).cluster_addr()).await.unwrap();
     let hello = Hello {
         cluster: "stories".to_owned(),
-        wire_version: flockwork::model::member::WIRE_VERSION,
-        node: flockwork::model::id::NodeId(77),
-        generation: flockwork::model::id::Generation(1),
+        wire_version: flockwork_model::member::WIRE_VERSION,
+        node: flockwork_model::id::NodeId(77),
+        generation: flockwork_model::id::Generation(1),
         cluster_addr: stream.local_addr().unwrap(),
     };
     let hello = rmp_serde::to_vec_named(&hello).unwrap();

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use flockwork::io::machine::OwnGroups;
+use flockwork_io::machine::OwnGroups;
 use serde_json::{Value, json};
 
 use crate::cluster::Cluster;

@@ -1,6 +1,6 @@
 //! Tests of job output: its order, its storage, and what is reported if some of it is lost.
 
-use flockwork::io::crash_points::CrashPoint;
+use flockwork_io::crash_points::CrashPoint;
 use reqwest::Method;
 use serde_json::json;
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use flockwork::io::crash_points::CrashPoint;
+use flockwork_io::crash_points::CrashPoint;
 use serde_json::json;
 
 use crate::cluster::Cluster;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 
-use flockwork::model::export::{Entry, Reader, Writer};
+use flockwork_model::export::{Entry, Reader, Writer};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tempfile::TempDir;

@@ -1,6 +1,6 @@
 //! Tests that the answer to an invalid request has the right status and names the error.
 
-use flockwork::api::ApiConfig;
+use flockwork_api::ApiConfig;
 use reqwest::{Method, RequestBuilder};
 use serde_json::{Value, json};
 
@@ -144,7 +144,7 @@ async fn invalid_parameters_methods_and_headers_are_refused() {
 async fn ambiguous_first_digits_of_an_id_are_a_conflict() {
     let world = world().await;
     for last in 0..2_u128 {
-        world.insert_job(flockwork::model::id::ObjectId(0xabcd << 112 | last));
+        world.insert_job(flockwork_model::id::ObjectId(0xabcd << 112 | last));
     }
     refused(world.client.get(world.url("/v1/jobs/abcd")), 409, "conflict", None).await;
     let (status, body) = world.get(&format!("/v1/jobs/abcd{}", "0".repeat(28))).await;

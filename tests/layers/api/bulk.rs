@@ -1,7 +1,7 @@
 //! Tests requests that cancel or retry many jobs, the tasks of arrays, and name patterns in the job list.
 
-use flockwork::model::array::TaskCounts;
-use flockwork::model::attempt::{Exit, Phase};
+use flockwork_model::array::TaskCounts;
+use flockwork_model::attempt::{Exit, Phase};
 use serde_json::{Value, json};
 
 use crate::fake::{A, World, world};

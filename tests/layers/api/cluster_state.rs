@@ -1,7 +1,7 @@
 //! Tests the answers about nodes, replicas and health, the metrics, the OpenAPI document and the web page.
 
-use flockwork::model::job::{StopKind, StopRequest};
-use flockwork::model::time::Timestamp;
+use flockwork_model::job::{StopKind, StopRequest};
+use flockwork_model::time::Timestamp;
 use serde_json::{Value, json};
 
 use crate::fake::{A, B, world};
@@ -346,7 +346,7 @@ async fn console_loads_its_files_and_nothing_from_other_hosts() {
 
 #[test]
 fn openapi_document_keeps_the_schema_names_of_version_0_1_0() {
-    let document = serde_json::to_value(flockwork::api::openapi()).unwrap();
+    let document = serde_json::to_value(flockwork_api::openapi()).unwrap();
     let schemas = &document["components"]["schemas"];
     for (name, field) in
         [("ClusterView", "replicas"), ("DoubtView", "voters"), ("Plan", "drop_to"), ("RanBeside", "node_name")]
@@ -359,7 +359,7 @@ fn openapi_document_keeps_the_schema_names_of_version_0_1_0() {
 
 #[tokio::test]
 async fn openapi_document_has_unique_operation_ids_and_descriptions() {
-    let document = serde_json::to_value(flockwork::api::openapi()).unwrap();
+    let document = serde_json::to_value(flockwork_api::openapi()).unwrap();
     let mut ids = std::collections::BTreeSet::new();
     for (path, operations) in document["paths"].as_object().unwrap() {
         for (method, operation) in operations.as_object().unwrap() {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flockwork::api::ApiConfig;
+use flockwork_api::ApiConfig;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -8,36 +8,36 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use flockwork::api::{ApiConfig, serve};
-use flockwork::io::keys::found_cluster;
-use flockwork::model::array::{ArrayProgress, TaskCounts, TaskOf};
-use flockwork::model::attempt::{AttemptOutcome, Exit, Phase};
-use flockwork::model::blob::{Blob, BlobId, MAX_TAIL_BYTES};
-use flockwork::model::features::FEATURE_LEVEL;
-use flockwork::model::id::{Actor, Dot, Generation, Incarnation, JobIdPrefix, KeyId, NodeId, ObjectId, Partition};
-use flockwork::model::invite::{Secret, Token};
-use flockwork::model::job::{Job, StopKind, StopRequest, Submission};
-use flockwork::model::member::{
+use flockwork_api::{ApiConfig, serve};
+use flockwork_io::keys::found_cluster;
+use flockwork_model::array::{ArrayProgress, TaskCounts, TaskOf};
+use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
+use flockwork_model::blob::{Blob, BlobId, MAX_TAIL_BYTES};
+use flockwork_model::features::FEATURE_LEVEL;
+use flockwork_model::id::{Actor, Dot, Generation, Incarnation, JobIdPrefix, KeyId, NodeId, ObjectId, Partition};
+use flockwork_model::invite::{Secret, Token};
+use flockwork_model::job::{Job, StopKind, StopRequest, Submission};
+use flockwork_model::member::DrainProgress;
+use flockwork_model::member::{
     ClusterSettings, ClusterView, Fingerprint, Load, Member, MemberState, NodeInfo, PartitionSet, Status, WIRE_VERSION,
 };
-use flockwork::model::output_order::OutputOrder;
-use flockwork::model::queue::QueueStatus;
-use flockwork::model::report::{Checkpoint, LogTail, LogTails, Progress, ResultRef, TailOrder};
-use flockwork::model::request::{
+use flockwork_model::output_order::OutputOrder;
+use flockwork_model::queue::QueueStatus;
+use flockwork_model::report::{Checkpoint, LogTail, LogTails, Progress, ResultRef, TailOrder};
+use flockwork_model::request::{
     ErrorCode, Event, Explanation, JobDraft, JobFilter, JobPage, JobSnapshot, ListCursor, NodeImpact, Receipt, Request,
     RequestError, Response, SubmitOutcome, Submitted,
 };
-use flockwork::model::resources::{Cpus, Memory, Resources};
-use flockwork::model::ring::Placement;
-use flockwork::model::spec::{Driver, Durability};
-use flockwork::model::time::{Moment, Now, Timestamp};
-use flockwork::model::wire::{LogChunk, Stream};
-use flockwork::node::handle::{Command, Handle};
-use flockwork::protocol::histogram::Histogram;
-use flockwork::protocol::job_statistics::JobStatistics;
-use flockwork::protocol::membership::{MemberReport, MembershipReport, SuspicionReport, Verdict};
-use flockwork::protocol::snapshot::{Convergence, JobCounts, MissingCopies, Moving, Snapshot};
-use flockwork_model::member::DrainProgress;
+use flockwork_model::resources::{Cpus, Memory, Resources};
+use flockwork_model::ring::Placement;
+use flockwork_model::spec::{Driver, Durability};
+use flockwork_model::time::{Moment, Now, Timestamp};
+use flockwork_model::wire::{LogChunk, Stream};
+use flockwork_node::handle::{Command, Handle};
+use flockwork_protocol::histogram::Histogram;
+use flockwork_protocol::job_statistics::JobStatistics;
+use flockwork_protocol::membership::{MemberReport, MembershipReport, SuspicionReport, Verdict};
+use flockwork_protocol::snapshot::{Convergence, JobCounts, MissingCopies, Moving, Snapshot};
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -168,7 +168,7 @@ impl World {
 
     /// Names a directory of files that is stored nowhere.
     pub fn leave_missing_files(&self, job: ObjectId, claim: Dot) {
-        let files = flockwork::model::file::FileRef { id: ObjectId(9 << 120), size: 1, executable: false };
+        let files = flockwork_model::file::FileRef { id: ObjectId(9 << 120), size: 1, executable: false };
         self.write(job, claim.actor.node, |record, dot, _| record.save_files(dot, claim, files));
     }
 
@@ -264,7 +264,7 @@ impl World {
     pub fn insert_job(&self, id: ObjectId) {
         self.change(|state| {
             let (dot, at) = state.next_dot(A);
-            let spec = flockwork::model::spec::Spec { command: vec!["true".into()], ..Default::default() };
+            let spec = flockwork_model::spec::Spec { command: vec!["true".into()], ..Default::default() };
             let submission = Submission::new(spec, at, A, vec![A, B]);
             state.records.insert(id, Job::new(id, Arc::new(submission), dot));
         });
@@ -434,7 +434,14 @@ impl State {
                 to_hand_off: 0,
                 partitions: 0,
             })),
-            Request::Submit { .. } | Request::Watch { .. } | Request::Events { .. } | Request::EqualJobs { .. } => {
+            Request::Submit { .. }
+            | Request::StoreFile { .. }
+            | Request::UseFile { .. }
+            | Request::Keep { .. }
+            | Request::Remove { .. }
+            | Request::Watch { .. }
+            | Request::Events { .. }
+            | Request::EqualJobs { .. } => {
                 unreachable!("the API sends no such request, or `answer_commands` handles it")
             }
         }
@@ -451,7 +458,7 @@ async fn answer_commands(mut requests: mpsc::Receiver<Command>, state: Arc<Mutex
                 Command::StoreFile(_, _, answer) => {
                     drop(answer.send(Err(RequestError::new(ErrorCode::Full, "the disks are full"))));
                 }
-                Command::Submit(drafts, answer) => {
+                Command::Submit(drafts, _, answer) => {
                     let outcome =
                         |draft| lock().submit(draft).map_or_else(SubmitOutcome::Refused, SubmitOutcome::Written);
                     let refused = lock().refuse.clone();
@@ -459,7 +466,7 @@ async fn answer_commands(mut requests: mpsc::Receiver<Command>, state: Arc<Mutex
                     let _ = answer.send(refused.map_or_else(accept, Err));
                     changed.send_modify(|count| *count += 1);
                 }
-                Command::Ask(Request::Watch { job, known, patience }, _, answer) => {
+                Command::Ask(Request::Watch { job, known, patience }, _, _, answer) => {
                     let result = tokio::time::timeout(patience, async {
                         loop {
                             changes.borrow_and_update();
@@ -473,7 +480,7 @@ async fn answer_commands(mut requests: mpsc::Receiver<Command>, state: Arc<Mutex
                     let result = result.await.unwrap_or_else(|_| lock().find(job.into()));
                     let _ = answer.send(result.map(Response::Job));
                 }
-                Command::Ask(request, to, answer) => {
+                Command::Ask(request, to, _, answer) => {
                     let _ = answer.send(lock().answer(request, to));
                     changed.send_modify(|count| *count += 1);
                 }
@@ -504,8 +511,10 @@ async fn answer_commands(mut requests: mpsc::Receiver<Command>, state: Arc<Mutex
                     let _ = answer.send(result);
                 }
                 Command::ReadActivity(_, _, answer) => {
-                    drop(answer.send(Ok(flockwork::model::activity::NodeActivity::default())));
+                    drop(answer.send(Ok(flockwork_model::activity::NodeActivity::default())));
                 }
+                Command::ReadMerges(_, _, answer) => drop(answer.send(Ok(Vec::new()))),
+                Command::NoteScalingRequest { .. } => {}
                 Command::ReadBlob(blob, nodes, answer) => {
                     let state = lock();
                     let reachable = nodes.iter().any(|node| !state.unreachable.contains(node));

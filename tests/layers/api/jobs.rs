@@ -1,8 +1,8 @@
 //! Tests submitting, reading, listing, cancelling and retrying jobs, and waiting for them.
 
-use flockwork::model::attempt::{Exit, Phase};
-use flockwork::model::report::Progress;
-use flockwork::model::request::{ErrorCode, RequestError};
+use flockwork_model::attempt::{Exit, Phase};
+use flockwork_model::report::Progress;
+use flockwork_model::request::{ErrorCode, RequestError};
 use serde_json::{Value, json};
 
 use crate::fake::{A, B, SOON, world};

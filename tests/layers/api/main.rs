@@ -38,7 +38,7 @@ impl fake::World {
     }
 
     /// Submits a job and returns its id.
-    async fn submitted(&self, spec: Value) -> flockwork::model::id::ObjectId {
+    async fn submitted(&self, spec: Value) -> flockwork_model::id::ObjectId {
         let (status, body) = self.submit(spec).await;
         assert_eq!(status, 201, "{body}");
         body["id"].as_str().unwrap().parse().unwrap()

@@ -1,10 +1,10 @@
 //! Tests the header `Flockwork-Seen`. The node `B` is out of reach, until a test says otherwise.
 
-use flockwork::model::array::TaskCounts;
-use flockwork::model::attempt::{Exit, Phase};
-use flockwork::model::id::ObjectId;
-use flockwork::model::job::{StopKind, StopRequest};
-use flockwork::model::time::Timestamp;
+use flockwork_model::array::TaskCounts;
+use flockwork_model::attempt::{Exit, Phase};
+use flockwork_model::id::ObjectId;
+use flockwork_model::job::{StopKind, StopRequest};
+use flockwork_model::time::Timestamp;
 use serde_json::json;
 
 use crate::fake::{A, B, World, world};

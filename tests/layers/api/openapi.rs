@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::fake::world;
 use crate::send;
 
-static DOCUMENT: LazyLock<Value> = LazyLock::new(|| serde_json::to_value(flockwork::api::openapi()).unwrap());
+static DOCUMENT: LazyLock<Value> = LazyLock::new(|| serde_json::to_value(flockwork_api::openapi()).unwrap());
 
 /// Checks that the operation, if there is one, has this status, and that the body has the required fields.
 pub fn assert_described(method: &str, path: &str, status: u16, body: &Value) {

@@ -1,11 +1,11 @@
 //! Tests the output of jobs, with and without `follow`, and the event streams.
 
-use flockwork::model::attempt::{Exit, Phase};
-use flockwork::model::id::NodeId;
-use flockwork::model::member::{MemberState, Status};
-use flockwork::model::request::{Event, EventKind};
-use flockwork::model::time::Timestamp;
-use flockwork::model::wire::Stream;
+use flockwork_model::attempt::{Exit, Phase};
+use flockwork_model::id::NodeId;
+use flockwork_model::member::{MemberState, Status};
+use flockwork_model::request::{Event, EventKind};
+use flockwork_model::time::Timestamp;
+use flockwork_model::wire::Stream;
 use serde_json::{Value, json};
 
 use crate::fake::{A, B, SOON, World, world};

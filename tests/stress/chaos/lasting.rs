@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use flockwork::io::faults::DiskFault;
+use flockwork_io::faults::DiskFault;
 use serde_json::{Value, json};
 
 use crate::Options;

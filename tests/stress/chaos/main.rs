@@ -17,7 +17,7 @@
 //! records.
 //!
 //! Kills, freezes and restarts are real. Network partitions, full disks, failing syncs and wrong clocks are simulated
-//! by the nodes, which run with `--enable-fault-injection` (see `flockwork::io::faults`). Runs with equal `--seed`
+//! by the nodes, which run with `--enable-fault-injection` (see `flockwork_io::faults`). Runs with equal `--seed`
 //! inject the same faults, but the results also depend on the timing of the machine.
 //!
 //! The next command is a long test. While faults are injected, five nodes that share two processors run about 40 jobs a

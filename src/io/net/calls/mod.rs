@@ -70,7 +70,7 @@ impl Caller {
 
     pub async fn connect(&self, (node, addr): PeerAddress) -> Result<CallConnection, CallError> {
         let stream = self.transport.open_tunnel(node, addr).await.map_err(CallError::Unreachable)?;
-        Ok(CallConnection::new(stream, self.transport.feature_level_of(node)))
+        Ok(CallConnection::new(stream))
     }
 
     /// Handles a [`Frame::Answer`].

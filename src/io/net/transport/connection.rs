@@ -209,8 +209,8 @@ pub(super) enum EncodeError {
 }
 
 /// Encodes `frame` without its length field.
-pub(super) fn encode(frame: &Frame, feature_level: u16, max_bytes: usize) -> Result<Bytes, EncodeError> {
-    let encoded = frame.to_vec(feature_level)?;
+pub(super) fn encode(frame: &Frame, max_bytes: usize) -> Result<Bytes, EncodeError> {
+    let encoded = frame.to_vec()?;
     if encoded.len() > max_bytes { Err(EncodeError::TooLong(encoded.len())) } else { Ok(encoded.into()) }
 }
 

@@ -95,10 +95,6 @@ impl Transport {
         self.shared.directory.lock().others = others;
     }
 
-    pub(crate) fn feature_level_of(&self, node: NodeId) -> u16 {
-        self.shared.directory.lock().feature_level(node)
-    }
-
     /// The reach of this node. `None` while it listens at its cluster address.
     pub fn own_reach(&self) -> Option<Reach> {
         self.shared.directory.lock().own.clone()

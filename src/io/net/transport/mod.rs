@@ -386,8 +386,7 @@ impl Shared {
 
     /// See [`Transport::send_frame`].
     fn send(self: &Arc<Self>, to: NodeId, addr: SocketAddr, frame: &Frame) {
-        let feature_level = self.directory.lock().feature_level(to);
-        let encoded = connection::encode(frame, feature_level, self.config.max_frame_bytes);
+        let encoded = connection::encode(frame, self.config.max_frame_bytes);
         let is_urgent = matches!(
             frame,
             Frame::Probe(_) | Frame::Relay(_) | Frame::Message(Message::CheckPath { .. } | Message::PathChecked { .. })

@@ -93,7 +93,7 @@ impl Shared {
         let Some(credentials) = &self.config.credentials else { return };
         statements.truncate(MAX_ROSTER_STATEMENTS);
         let frame = Frame::Roster { version: credentials.roster_version(), statements, wants_answer };
-        if let Ok(encoded) = connection::encode(&frame, 0, self.config.max_frame_bytes)
+        if let Ok(encoded) = connection::encode(&frame, self.config.max_frame_bytes)
             && peer.queue(peer.addr(), encoded, false, self.config.queue_bytes).is_err()
         {
             // The next comparison repeats it.
