@@ -10,9 +10,9 @@ use utoipa::ToSchema;
 /// The usage that the nodes have counted, also of jobs that are no longer stored.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 pub struct UsageHistoryView {
-    /// Earlier use may be missing. Null while a member runs a version before 0.6.0, which counts nothing.
-    #[schema(value_type = Option<String>, format = DateTime)]
-    pub complete_since: Option<Timestamp>,
+    /// Earlier use may be missing.
+    #[schema(value_type = String, format = DateTime)]
+    pub complete_since: Timestamp,
     /// One row for each day and user with any use, oldest first.
     pub days: Vec<DailyUsageView>,
     /// Start of the earliest use in `days`.

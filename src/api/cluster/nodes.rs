@@ -8,7 +8,6 @@ use crate::cluster::disks::disk_view;
 use crate::http::errors::ApiError;
 use crate::http::input::{NoQuery, NodePath, Query};
 use crate::http::json::Json;
-use flockwork_model::features::RELAYS_LEVEL;
 use flockwork_model::id::NodeId;
 use flockwork_model::member::{DrainOrder, Load, Member, MemberState, NodeInfo, Status};
 use flockwork_model::reach::Path;
@@ -269,8 +268,7 @@ fn own_node(app: &App, snapshot: &Snapshot, text: &str, method: &Method) -> Resu
 fn indirect_member<'a>(snapshot: &'a Snapshot, text: &str) -> Result<Option<&'a Member>, ApiError> {
     let member = find_node(snapshot, text)?;
     let is_indirect = snapshot.paths.get(&member.info.node).is_some_and(|report| report.is_indirect);
-    let understands = member.is_live() && member.info.feature_level >= RELAYS_LEVEL;
-    Ok(((is_indirect || understands) && member.info.node != snapshot.node).then_some(member))
+    Ok(((is_indirect || member.is_live()) && member.info.node != snapshot.node).then_some(member))
 }
 
 async fn set_draining(app: &App, text: &str, order: DrainOrder) -> Result<Json<NodeView>, ApiError> {

@@ -7,8 +7,7 @@ use crate::cluster::tokens::time_of_cluster;
 use crate::http::errors::ApiError;
 use crate::http::input::{Query, since_as_period};
 use crate::http::json::Json;
-use flockwork_model::daily_usage::{USAGE_LEVEL, USAGE_RETENTION, day_of};
-use flockwork_model::features::lowest_level_of_all;
+use flockwork_model::daily_usage::{USAGE_RETENTION, day_of};
 use flockwork_protocol::usage::UsageTotals;
 use flockwork_views::{DailyUsageView, UsageHistoryView};
 
@@ -42,7 +41,7 @@ pub(crate) async fn history(State(app): State<App>, mut query: Query) -> Result<
     let started = now - snapshot.now.moment.since_start();
     let complete_since = totals.complete_since(started).max(day_of(now - USAGE_RETENTION));
     Ok(Json(UsageHistoryView {
-        complete_since: (lowest_level_of_all(&snapshot.view) >= USAGE_LEVEL).then_some(complete_since),
+        complete_since,
         days,
         first_use: totals.first_uses.range(first_day..).next().map(|(_, first)| *first),
         counted_since: totals.counted_since,

@@ -23,7 +23,7 @@ use flockwork_model::blob::Blob;
 use flockwork_model::daily_usage::DailyUsage;
 use flockwork_model::export::records::ExportedJob;
 use flockwork_model::export::{Entry, MAX_ENTRY_BYTES, Reader};
-use flockwork_model::features::{fit_to_members, require_imports};
+use flockwork_model::features::fit_to_members;
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{KeyId, ObjectId};
 use flockwork_model::request::{Receipt, Submitted};
@@ -91,7 +91,6 @@ pub(crate) async fn import(State(app): State<App>, _: NoQuery, body: Body) -> Re
         ))
     })?;
     let Part { files, jobs, usage } = input::parse(&app, true, move || Part::read(&body)).await?;
-    require_imports(&app.handle().snapshot().view)?;
     if !usage.is_empty() {
         app.in_time(flockwork_node::usage::import(app.handle(), usage)).await?;
     }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flockwork_model::config::MIN_RETENTION;
-use flockwork_model::features::{SAVED_WORK_LEVEL, require_of_all};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
 use flockwork_model::kind::Kind;
@@ -31,7 +30,6 @@ pub(super) async fn keep(app: &App, job: &Job, ttl: Duration) -> Result<(), ApiE
     if !(MIN_RETENTION..=MAX_DURATION).contains(&ttl) {
         return Err(ApiError::invalid("ttl", "must be from 10 minutes to 36500 days"));
     }
-    require_of_all(&app.handle().snapshot().view, SAVED_WORK_LEVEL, "a new ttl")?;
     let refuse =
         |why: &str, hint: &str| Err(ApiError::conflict(format!("job {} {why}", job.shown_id())).with_hint(hint));
     match job.kind() {

@@ -9,7 +9,6 @@ use flockwork_model::request::JobDraft;
 use flockwork_model::spec::Spec;
 use flockwork_model::work::names::{JOB_HEADER, OS_USER_HEADER};
 
-use super::submit::are_all_upgraded;
 use crate::app::App;
 use crate::auth::requester::Requester;
 
@@ -30,7 +29,7 @@ pub(super) struct Origin<'a> {
 
 impl<'a> Origin<'a> {
     pub(super) async fn of(app: &App, headers: &'a HeaderMap) -> Self {
-        let header = |name: &str| headers.get(name)?.to_str().ok().filter(|_| are_all_upgraded(app));
+        let header = |name: &str| headers.get(name)?.to_str().ok();
         let os_user = header(OS_USER_HEADER)
             .filter(|user| (1..=MAX_OS_USER_BYTES).contains(&user.len()) && Requester::current().name().is_empty());
         match header(JOB_HEADER).and_then(|id| id.parse().ok()) {

@@ -30,7 +30,6 @@ use crate::jobs::views::{
 };
 use crate::limits::turns::Work;
 use flockwork_model::array::group::is_group_id;
-use flockwork_model::features::{WORK_LEVEL, lowest_level_of_all};
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
 use flockwork_model::job::{JobState, MAX_REASON_BYTES};
 use flockwork_model::load::NodeLoad;
@@ -80,7 +79,6 @@ enum Fields {
 struct Sieve {
     exact_name: Option<String>,
     group: Option<String>,
-    is_mine: bool,
     is_dependent: bool,
     is_retry: bool,
     selection: JobSelection,
@@ -126,7 +124,7 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
     let snapshot = app.handle().snapshot();
     let array = query.take("array", |text| text.parse::<JobIdPrefix>().map_err(|error| error.to_string()))?;
     let (is_dependent, is_retry) = (query.take_flag("dependent")?, query.take_flag("retry")?);
-    let has_index_of_retries = array.is_none() && lowest_level_of_all(&snapshot.view) >= WORK_LEVEL;
+    let has_index_of_retries = array.is_none();
     let is_mine = query.take_flag("mine")?;
     let selection = JobSelection {
         since: query.take("since", since_as_period)?.map(|period| flockwork_io::clock::wall() - period),
@@ -187,7 +185,7 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
     })?;
     // A job of any age may have ended lately, so the search for a few of them reads whole parts.
     let is_sparse = selection.since.is_some();
-    let sieve = Sieve { exact_name, group, is_mine, is_dependent, is_retry, selection };
+    let sieve = Sieve { exact_name, group, is_dependent, is_retry, selection };
     let fields = query.take("fields", |text| match text {
         "short" => Ok(Fields::Short),
         "row" => Ok(Fields::Row),
@@ -300,11 +298,9 @@ fn write_jobs(
     records: &[EncodedJob],
     snapshot: &Snapshot,
     fields: Fields,
-    Sieve { exact_name, group, is_mine, is_dependent, is_retry, selection }: &Sieve,
+    Sieve { exact_name, group, is_dependent, is_retry, selection }: &Sieve,
     room: usize,
 ) -> Result<WrittenJobs, ApiError> {
-    // Nodes of version 0.2.0 send the jobs of all people.
-    let filter = JobFilter { person: is_mine.then(|| Requester::current().name().to_owned()), ..JobFilter::default() };
     let mut written =
         WrittenJobs { json: Vec::with_capacity(records.len() * TYPICAL_RECORD_BYTES), ..WrittenJobs::default() };
     for record in records {
@@ -316,7 +312,6 @@ fn write_jobs(
         let changed_at = record.ended_at().unwrap_or(record.submission.submitted_at);
         if !record.is_listed()
             || !selection.accepts(record.state(), changed_at, record.spec().submitted_by.as_deref())
-            || !filter.accepts_person_of(record.spec())
             || exact_name.is_some() && record.spec().name != *exact_name
             || *is_dependent && !record.is_dependent()
             || *is_retry && record.submission.retry_of.is_none()

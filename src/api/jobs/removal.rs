@@ -11,7 +11,6 @@ use crate::cluster::disks::{absent_nodes, stored_by};
 use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery};
 use crate::http::json::Json;
-use flockwork_model::features::{STORAGE_LEVEL, require_of_all};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
 use flockwork_model::kind::Kind;
@@ -36,7 +35,6 @@ pub(crate) async fn remove(
     let job = app.job(prefix).await?.record;
     Requester::current().check_change(job.shown_id(), job.spec())?;
     prefix.task.map_or(Ok(()), |number| job.check_own_number(number, "rm"))?;
-    require_of_all(&app.handle().snapshot().view, STORAGE_LEVEL, "the removal of files")?;
     let mut parts = Parts::default();
     parts.add_with_tasks(&app, &job).await?;
     for (step, _) in job.steps() {

@@ -8,7 +8,6 @@ use std::io::Cursor;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use flockwork_executor::FileStore;
-use flockwork_model::features::{SAVED_WORK_LEVEL, require_of_all};
 use flockwork_model::id::ObjectId;
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::{JobDraft, JobSnapshot};
@@ -32,7 +31,6 @@ pub(super) async fn resume(
     with_new_input: &BTreeSet<ObjectId>,
     is_flow: bool,
 ) -> Result<(), ApiError> {
-    require_of_all(&app.handle().snapshot().view, SAVED_WORK_LEVEL, "a retry that resumes")?;
     let no_checkpoint = |who: String| {
         ApiError::conflict(format!("{who} no checkpoint"))
             .with_field("resume")

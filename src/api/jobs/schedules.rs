@@ -10,7 +10,6 @@ use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery, Query};
 use crate::http::json::Json;
 use flockwork_io::clock::wall;
-use flockwork_model::features::require_schedule_actions;
 use flockwork_model::id::JobIdPrefix;
 use flockwork_model::schedule::ScheduleAction;
 use flockwork_model::time::Timestamp;
@@ -61,7 +60,6 @@ pub(crate) async fn retire(
 
 async fn act(app: &App, prefix: JobIdPrefix, action: ScheduleAction) -> Result<Json<JobView>, ApiError> {
     let schedule = app.job_to_change(prefix).await?;
-    require_schedule_actions(&app.handle().snapshot().view)?;
     let answer = app.answer(app.handle().act_on_schedule(schedule, action)).await?;
     Ok(Json(view(app, &answer)))
 }

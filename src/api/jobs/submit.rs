@@ -26,7 +26,6 @@ use crate::http::patience::Patient;
 use crate::jobs::views::submitted_view;
 use crate::limits::turns::Work;
 use flockwork_model::dependency::{Condition, Dependency};
-use flockwork_model::features::{AVOIDED_NODES_LEVEL, WORK_LEVEL, lowest_level_of_all};
 use flockwork_model::flow::Step;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
 use flockwork_model::job::JobState;
@@ -119,10 +118,6 @@ pub(crate) async fn submit(
     submit_one(&app, draft).await
 }
 
-pub(super) fn are_all_upgraded(app: &App) -> bool {
-    lowest_level_of_all(&app.handle().snapshot().view) >= WORK_LEVEL
-}
-
 /// Retry a job
 ///
 /// Submits a new job with the spec of a job that has ended, but without its `key` and without `after`. The retry of an
@@ -208,17 +203,12 @@ pub(super) async fn retry_draft(
             if let Some((array, numbers)) = spec.array.as_mut().zip(work.to_retry(old.id)) {
                 **array = array.filtered(|number| numbers.contains(&number))?;
             }
-            // An older member that is down could return as the owner, and would not start a job with this field.
-            if lowest_level_of_all(&app.handle().snapshot().view) >= AVOIDED_NODES_LEVEL {
-                let failing = work.failing_nodes();
-                spec.set_avoided_nodes(&failing[..failing.len().min(MAX_AVOIDED_NODES)]);
-            }
+            let failing = work.failing_nodes();
+            spec.set_avoided_nodes(&failing[..failing.len().min(MAX_AVOIDED_NODES)]);
         }
     }
     // With `cache`, the retry of a success would reuse that success.
     let renews_cache = spec.cache && (state == JobState::Succeeded || spec.later().renews_cache);
-    spec.cache &= !renews_cache || are_all_upgraded(app);
-    let renews_cache = renews_cache && spec.cache;
     spec.update_later(|later| (later.resume, later.renews_cache) = (Vec::new(), renews_cache));
     // The cache key of a task covers the jobs for which its array has waited.
     if spec.cache

@@ -15,7 +15,6 @@ use crate::auth::requester::{Requester, checked_for_change};
 use crate::http::errors::ApiError;
 use crate::http::input::{JobPath, NoQuery, read_json};
 use crate::http::json::Json;
-use flockwork_model::features::require_changes;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
 use flockwork_model::job::{Job, JobState, Update};
 use flockwork_model::kind::Kind;
@@ -158,7 +157,6 @@ async fn apply(app: &App, prefix: JobIdPrefix, update: Update) -> Result<Json<Jo
     if let Some(is_paused) = update.hold.filter(|_| record.kind() == Kind::Schedule) {
         return Ok(Json(view(app, &app.answer(app.handle().pause(record.id.into(), is_paused)).await?)));
     }
-    require_changes(&app.handle().snapshot().view)?;
     if record.is_flow() && !record.state().is_terminal() && record.stop.is_none() {
         return apply_to_steps(app, &found, update).await;
     }

@@ -14,7 +14,6 @@ use crate::http::json::Json;
 use crate::jobs::reason::Names;
 use crate::jobs::views::node_ref;
 use flockwork_model::activity::{AttemptActivity, GpuSample, NodeActivity, Sample};
-use flockwork_model::features::ACTIVITY_LEVEL;
 use flockwork_model::id::ObjectId;
 use flockwork_model::member::{Member, MemberState};
 use flockwork_views::{GpuUseView, NodeRef, RunningView, SampleView, TopView, UnansweredNodeView};
@@ -99,9 +98,6 @@ pub(crate) async fn ask(app: &App, member: &Member, job: Option<ObjectId>) -> Re
     match member.state {
         MemberState::Left => Ok(NodeActivity::default()),
         MemberState::Down => Err("it is down".to_owned()),
-        MemberState::Alive | MemberState::Suspect if member.info.feature_level < ACTIVITY_LEVEL => {
-            Err(format!("it runs version {}, which does not tell what jobs use", member.info.version))
-        }
         MemberState::Alive | MemberState::Suspect => {
             let answer = timeout(ANSWER_TIMEOUT, app.handle().activity(member.info.node, job)).await;
             answer.map_err(|_| "it has not answered in time".to_owned())?.map_err(|error| error.message)

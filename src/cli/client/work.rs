@@ -1,4 +1,4 @@
-//! `Works` reads jobs together with their retries for the commands. It needs only lists, so it serves all versions of nodes.
+//! `Works` reads jobs together with their retries for the commands.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -90,11 +90,7 @@ impl<'a> Works<'a> {
                     self.search.handle_group(group, arrays.iter().map(|array| array.id).collect());
                 }
                 Err(Need::Retries(since)) => {
-                    let jobs = match self.list(client.jobs().retries(), since).await {
-                        // Nodes up to version 0.4.0 do not know the parameter.
-                        Err(failure) if failure.kind != Kind::Unreachable => self.list(client.jobs(), since).await?,
-                        retries => retries?,
-                    };
+                    let jobs = self.list(client.jobs().retries(), since).await?;
                     self.search.handle_retries(since, jobs.iter().filter_map(|job| Some((job.retry_of?, job.id))));
                 }
             }
@@ -129,22 +125,12 @@ impl<'a> Works<'a> {
     }
 
     /// Adds a step with its retries to a graph, or a flow without its steps.
-    pub(crate) async fn add_to(
-        &mut self,
-        graph: &mut Graph,
-        job: &JobView,
-        with_lone_retries: bool,
-    ) -> Result<(), Failure> {
+    pub(crate) async fn add_to(&mut self, graph: &mut Graph, job: &JobView) -> Result<(), Failure> {
         if !job.steps.is_empty() {
             graph.add_flow(fact_of(job));
             return Ok(());
         }
         let mut work = self.members(job, Reach::Retries).await?;
-        if !with_lone_retries && job.flow.is_some() {
-            let facts = work.members().iter().map(|member| &member.fact);
-            work =
-                Work::of(Vec::from_iter(facts.filter(|fact| fact.flow.is_some() || fact.retry_of.is_none()).cloned()));
-        }
         if work.members().len() > 1 {
             self.add_tasks(&mut work).await?;
         }
@@ -161,7 +147,7 @@ impl<'a> Works<'a> {
         self.members(job, Reach::Retries).await?;
         for id in Vec::from_iter(job.steps.iter().map(|step| step.id).chain([job.id])) {
             if let Some(part) = self.job(id).cloned() {
-                self.add_to(&mut graph, &part, true).await?;
+                self.add_to(&mut graph, &part).await?;
             }
         }
         Ok(graph.has_succeeded(job.id))

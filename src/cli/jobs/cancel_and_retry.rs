@@ -296,9 +296,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     // Older nodes refuse fields that they do not know.
     body.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
     if is_flow {
-        if flow_steps::knows_flows(&client).await? {
-            body["flow"] = true.into();
-        }
+        body["flow"] = true.into();
         ids = flow_steps::to_retry(&client, &ids).await?;
         if ids.is_empty() {
             note("no job of the flow or of its retries can run again now: nothing was submitted");

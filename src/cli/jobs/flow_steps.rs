@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use flockwork_model::features::{FLOWS_LEVEL, RETRIED_STEPS_LEVEL};
 use flockwork_model::id::ObjectId;
 use flockwork_model::work::{Graph, Reach};
 use flockwork_views::{JobView, StepView, short_id};
@@ -17,16 +16,6 @@ use crate::output::render::{joined, note};
 /// well: a handler for failures is skipped if nothing failed.
 pub(crate) fn is_skipped_within(job: &JobView, judged: &BTreeSet<ObjectId>) -> bool {
     job.skipped && job.spec.after.iter().all(|after| judged.contains(&after.job))
-}
-
-/// Whether all members can run a flow as one job.
-pub(crate) async fn knows_flows(client: &Client) -> Result<bool, Failure> {
-    have_all_level(client, FLOWS_LEVEL).await
-}
-
-/// Whether all members have this feature level. A member that is down may return with its old version.
-pub(crate) async fn have_all_level(client: &Client, level: u16) -> Result<bool, Failure> {
-    Ok(client.nodes().await?.nodes.iter().all(|node| node.has_left() || node.feature_level >= level))
 }
 
 /// Returns the id of the flow that `text` names, or of which it names a step.
@@ -108,7 +97,6 @@ async fn read_connected(client: &Client, named: &[JobView]) -> Result<Graph, Fai
         let message = format!("no node answered for the jobs of {}", joined(&missing));
         return Err(Failure::new(Kind::Unreachable, message).with_hint("wait until these nodes are back"));
     }
-    let with_lone_retries = have_all_level(client, RETRIED_STEPS_LEVEL).await?;
     let mut next: Vec<ObjectId> = named.iter().map(|job| job.id).collect();
     let mut seen = BTreeSet::new();
     let mut works = Works::new(client);
@@ -132,7 +120,7 @@ async fn read_connected(client: &Client, named: &[JobView]) -> Result<Graph, Fai
                 Err(failure) => return Err(failure),
             },
         };
-        works.add_to(&mut graph, &job, with_lone_retries).await?;
+        works.add_to(&mut graph, &job).await?;
         next.extend(graph.earlier(id));
         next.extend(graph.runs_and_flows(id));
     }

@@ -129,7 +129,7 @@ impl Report {
     /// From when on the sums also have all jobs that are no longer stored.
     fn complete_since(&self) -> Option<Timestamp> {
         let from = if self.unexplained_seconds > TOLERANCE_SECONDS { self.whole_days_since } else { self.since };
-        Some(self.history.complete_since?.max(from)).filter(|from| *from <= self.until)
+        Some(self.history.complete_since.max(from)).filter(|from| *from <= self.until)
     }
 
     /// Adds all jobs and tasks. Returns the nodes for whose jobs no node answered.
@@ -161,28 +161,16 @@ impl Report {
     }
 }
 
-/// The history is empty without a period, and on a node before version 0.6.0.
-async fn read_history(client: &Client, period: Option<Duration>) -> Result<UsageHistoryView, Failure> {
-    let Some(period) = period else { return Ok(UsageHistoryView::default()) };
-    match client.usage(period).await {
-        Err(failure) if failure.kind == Kind::NotFound => Ok(UsageHistoryView::default()),
-        answer => answer,
-    }
-}
-
 pub(crate) async fn usage(session: &Session, args: UsageArgs) -> Outcome {
     let client = session.client()?;
-    let SharesView { people } = client.shares().await.map_err(|failure| {
-        if failure.kind == Kind::NotFound {
-            failure.with_hint("`usage` needs a node of version 0.3.0 or newer")
-        } else {
-            failure
-        }
-    })?;
+    let SharesView { people } = client.shares().await?;
     let style = ProgressStyle::with_template("{spinner} {human_pos} jobs read, {elapsed}");
     let bar = add_bar(ProgressBar::no_length().with_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner())));
     bar.enable_steady_tick(Duration::from_millis(200));
-    let history = read_history(&client, args.since.map(Since::period)).await.inspect_err(|_| bar.finish_and_clear())?;
+    let history = match args.since {
+        Some(since) => client.usage(since.period()).await.inspect_err(|_| bar.finish_and_clear())?,
+        None => UsageHistoryView::default(),
+    };
     let until = now();
     let sums_of = |PersonShareView { person, recent_slot_seconds, running_slots }| {
         (person.clone(), Sums { person, recent_slot_seconds, running_slots, ..Sums::default() })
@@ -201,7 +189,7 @@ pub(crate) async fn usage(session: &Session, args: UsageArgs) -> Outcome {
     }
 
     let since = since.unwrap_or(report.first_start);
-    let complete_since = report.complete_since();
+    let complete_since = args.since.and_then(|_| report.complete_since());
     let mut people: Vec<Sums> = report.people.into_values().collect();
     people.sort_by(|one, other| other.slot_seconds.total_cmp(&one.slot_seconds));
     let printer = session.printer;

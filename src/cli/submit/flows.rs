@@ -1,6 +1,6 @@
 //! `flockwork submit -f FLOW.toml` sends a flow as one job, or as a schedule whose runs are flows.
 //!
-//! Nodes of version 0.2.0 know no flows, and a spec has at most 1 MiB. In these cases the command submits the steps itself.
+//! A spec has at most 1 MiB. The command submits the steps of a larger flow itself.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -27,7 +27,6 @@ use super::send::{dry_run, submit_all};
 use super::sigterm::OnSigterm;
 use crate::client::watcher::{Watcher, wait_once};
 use crate::client::{Client, random_key};
-use crate::jobs::flow_steps::knows_flows;
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind, Outcome, exit};
 use crate::output::render::{note, printable};
@@ -133,10 +132,10 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
     flow.check_secrets(&client).await?;
     // `--key` applies to each step. So a repeated submit is a new flow, which finds the steps of the first one.
     let spec = Spec { key: Some(random_key()), ..whole(session, &flow, &args.options.spec(Vec::new())?)? };
-    let obstacle = match knows_flows(&client).await? {
-        _ if spec.steps.is_empty() => Some("it has no steps"),
-        true => (!fits(&spec)).then_some("it has more than 2,000 steps or 1 MiB"),
-        false => Some("a node is too old"),
+    let obstacle = if spec.steps.is_empty() {
+        Some("it has no steps")
+    } else {
+        (!fits(&spec)).then_some("it has more than 2,000 steps or 1 MiB")
     };
     let (id, steps, code) = match obstacle {
         None => submit_whole(session, &client, &spec, file).await?,
@@ -200,7 +199,7 @@ async fn submit_whole(
 ) -> Result<(Option<ObjectId>, Vec<(String, ObjectId)>, u8), Failure> {
     check(spec)?;
     let mut specs = vec![serde_json::to_value(spec)?];
-    hook_scripts::add_to(client, &mut specs, Some(file)).await?;
+    hook_scripts::add_to(&mut specs, Some(file))?;
     let mut submits = 0;
     let (flow, code) = loop {
         let outcomes = submit_all(session, client, specs.clone(), &|_| Ok(())).await?;

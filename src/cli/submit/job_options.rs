@@ -11,7 +11,6 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use flockwork_model::dependency::Dependency;
-use flockwork_model::features::WORK_LEVEL;
 use flockwork_model::file::{plain_path, plain_pattern};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
@@ -32,7 +31,6 @@ use super::input_files::{self, InputFile, LocalInputs, Project, ProjectKind, Tak
 use crate::client::Client;
 use crate::client::work::Works;
 use crate::job_names::{Intent, Named, full_id};
-use crate::jobs::flow_steps::have_all_level;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::shortened;
 use crate::session::Session;
@@ -250,10 +248,7 @@ async fn find_whole(session: &Session, text: &str, intent: Intent) -> Result<Nam
 /// Whether an array did not succeed, but gives a reader all files from its retries. The node reports an unknown job.
 async fn is_repaired(works: &mut Works<'_>, id: &str) -> Result<bool, Failure> {
     let Ok(job) = works.client.job(id).await else { return Ok(false) };
-    Ok(job.is_array()
-        && matches!(job.state, JobState::Failed | JobState::Cancelled)
-        && have_all_level(works.client, WORK_LEVEL).await?
-        && works.is_repaired(&job).await?)
+    Ok(job.is_array() && matches!(job.state, JobState::Failed | JobState::Cancelled) && works.is_repaired(&job).await?)
 }
 
 impl JobOptions {

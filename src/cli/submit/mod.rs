@@ -15,7 +15,6 @@ pub(super) mod job_options;
 mod line_jobs;
 mod lines;
 pub(crate) mod long_lists;
-mod old_nodes;
 pub(super) mod replace;
 mod report;
 pub(super) mod run;
@@ -151,7 +150,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
             earlier_specs::restore_array_fields(&client, args, spec).await;
         }
     }
-    input_files::hook_scripts::add_to(&client, &mut specs, args.file.as_deref()).await?;
+    input_files::hook_scripts::add_to(&mut specs, args.file.as_deref())?;
     if args.wait {
         client = client.persistent();
         OnSigterm::Continue.watch(&[]);

@@ -7,9 +7,7 @@
 //! schedule continues if this command is interrupted.
 
 use flockwork_model::dependency::{Condition, Dependency};
-use flockwork_model::features::SCHEDULE_ACTIONS_LEVEL;
 use flockwork_model::id::ObjectId;
-use flockwork_model::job::JobState;
 use flockwork_model::schedule::Overlap;
 use flockwork_model::spec::Spec;
 use flockwork_views::short_id;
@@ -24,9 +22,8 @@ use crate::session::Session;
 #[derive(Debug)]
 pub(crate) struct Replaced {
     id: ObjectId,
-    is_schedule: bool,
     is_paused: bool,
-    /// The old schedule, and those for which it still waits. Empty if a node is too old to let a schedule wait.
+    /// The old schedule, and those for which it still waits. Empty if the old job is no schedule.
     predecessors: Vec<Dependency>,
 }
 
@@ -39,15 +36,15 @@ impl Replaced {
             let message = format!("{} has ended, so it cannot be replaced: {}", job.short_id(), job.reason);
             return Err(Failure::new(Kind::Refused, message).with_hint("`flockwork ps` lists the present jobs"));
         }
-        let (is_schedule, mut predecessors) = (job.is_schedule(), Vec::new());
-        if is_schedule && can_retire(&session.client()?).await? {
+        let mut predecessors = Vec::new();
+        if job.is_schedule() {
             // The owner counts the runs as soon as the schedule no longer waits.
             if job.tasks.is_none() {
                 predecessors.extend(job.spec.after.iter().filter(|after| after.condition == Condition::Ended).cloned());
             }
             predecessors.push(format!("{}:any", job.id).parse().map_err(Failure::internal)?);
         }
-        Ok(Self { id: job.id, is_schedule, is_paused: job.paused, predecessors })
+        Ok(Self { id: job.id, is_paused: job.paused, predecessors })
     }
 
     /// Lets a new schedule wait for the runs of the old one, and until it has got the pause of the old one.
@@ -79,7 +76,7 @@ impl Replaced {
 
     /// Ends the old job, after `new` was accepted. The running jobs of a schedule continue.
     pub(crate) async fn end(self, client: &Client, new: ObjectId) -> Result<(), Failure> {
-        let Self { id, is_schedule, is_paused, predecessors } = self;
+        let Self { id, is_paused, predecessors } = self;
         let reason = format!("replaced by {new}");
         if is_paused {
             client.set_paused(new, true).await?;
@@ -89,23 +86,9 @@ impl Replaced {
             client.retire(id, &reason).await?;
             return Ok(());
         }
-        if is_schedule {
-            client.set_paused(id, true).await?;
-            if !client.tasks(id).in_state(JobState::Running).page(1, None).await?.jobs.is_empty() {
-                let old = short_id(id);
-                note(&format!("a run of {old} has not ended, so {old} is only paused: cancel it afterwards"));
-                note("warning: a node of this cluster is too old to let the new schedule wait for that run");
-                return Ok(());
-            }
-        }
         client.cancel(id, Some(&reason)).await?;
         Ok(())
     }
-}
-
-/// Whether all live nodes can retire a schedule, and let one wait for another.
-async fn can_retire(client: &Client) -> Result<bool, Failure> {
-    Ok(client.nodes().await?.nodes.iter().all(|node| !node.is_live() || node.feature_level >= SCHEDULE_ACTIONS_LEVEL))
 }
 
 #[cfg(test)]
@@ -114,7 +97,7 @@ mod tests {
 
     #[test]
     fn field_of_error_shows_that_job_was_already_replaced() {
-        let old = Replaced { id: ObjectId(10), is_schedule: true, is_paused: false, predecessors: Vec::new() };
+        let old = Replaced { id: ObjectId(10), is_paused: false, predecessors: Vec::new() };
         let other = "b".repeat(32);
         let explained = |field: &str| {
             let refused = Failure::new(Kind::Refused, format!("job {other}, in any words"));

@@ -80,7 +80,7 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
     }
     let mut sent = serde_json::to_value(&spec)?;
     args.options.restore_earlier_inputs(&session.client()?, [&mut sent]).await?;
-    hook_scripts::add_to(&session.client()?, std::slice::from_mut(&mut sent), None).await?;
+    hook_scripts::add_to(std::slice::from_mut(&mut sent), None)?;
     let spec = spec_of(&sent)?;
     if args.detach {
         let client = session.client()?;
@@ -228,7 +228,7 @@ async fn run_on_each_node(session: &Session, spec: Spec) -> Outcome {
     spec.queue_timeout.get_or_insert(EACH_NODE_TIMEOUT);
     check(&spec)?;
     let mut specs = vec![serde_json::to_value(&spec)?];
-    hook_scripts::add_to(&client, &mut specs, None).await?;
+    hook_scripts::add_to(&mut specs, None)?;
     let mut ctrl_c = CtrlC::listen()?;
     let submitted = submit_all(session, &client, specs, &|_| Ok(()));
     let Some(outcomes) = ctrl_c.defer(submitted).await else {

@@ -14,7 +14,7 @@ use flockwork_views::{OutcomeView, ReceiptView, SubmittedView, short_id};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
-use super::{idle_slots, old_nodes};
+use super::idle_slots;
 use crate::client::{Client, job_warnings, random_key};
 use crate::output::error::{Failure, Outcome, exit};
 use crate::output::render::{OutputForm, add_bar, joined, note};
@@ -85,7 +85,6 @@ pub(crate) async fn submit_with_check(
     show: &ShowJobs<'_>,
     checks_cwd: bool,
 ) -> Result<Vec<SubmittedJob>, Failure> {
-    old_nodes::check_placeholders(client, &specs).await?;
     idle_slots::advise(client, &specs).await;
     for spec in &mut specs {
         ensure_key(spec);
@@ -128,10 +127,7 @@ async fn submit_batch(
     let lacks_copies = |job: &SubmittedView| job.receipt.stored < job.receipt.wanted;
     if let ([only], true) = (batch.as_slice(), is_single) {
         let call = if checks_cwd { client.submit_checking_cwd(only) } else { client.submit(only) };
-        let sent = match call.raw().await {
-            Err(refusal) => return Err(old_nodes::explain_refusal(client, only, refusal).await),
-            Ok(sent) => sent,
-        };
+        let sent = call.raw().await?;
         let job = sent.read()?;
         // The status 202 says the same as the receipt.
         let is_below_durability = lacks_copies(&job) || sent.status == reqwest::StatusCode::ACCEPTED;

@@ -71,7 +71,6 @@ function Report({ usage, days, measure }) {
   const rows = usage.days.filter((row) => Date.parse(row.day) >= first && Date.parse(row.day) <= last);
   const users = usersOf(rows, measure);
   return html`
-    ${usage.complete_since === null && html`<p class="notice">These figures are incomplete: nodes before version 0.6.0 count no usage.</p>`}
     ${Date.parse(usage.complete_since) > first && html`<p class="notice">These figures are complete since ${moment(usage.complete_since)}. Earlier usage may be missing.</p>`}
     ${usage.missing.length > 0 && html`<p class="notice">These nodes did not answer, so their latest usage may be missing: ${usage.missing.join(", ")}</p>`}
     ${rows.length === 0 ? html`<p class="quiet">No usage was counted in these ${counted(days, "day")}.</p>` : html`

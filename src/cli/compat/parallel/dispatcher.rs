@@ -451,9 +451,9 @@ impl Dispatcher<'_> {
             News::Output(ended) => {
                 let number = ended.task.number;
                 let delivery = match &ended.missing {
-                    None if !self.follower.returns.is_doubtful(number) => Delivery::Whole,
+                    None => Delivery::Whole,
                     Some(failure) if failure.kind != Kind::Failed => Delivery::Broken,
-                    None | Some(_) => Delivery::Partial,
+                    Some(_) => Delivery::Partial,
                 };
                 let arrival = arrival_of(&ended);
                 let _noted =

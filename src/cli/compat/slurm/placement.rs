@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flockwork_model::features::EXCLUSION_LEVEL;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::Status;
 use flockwork_views::NodeView;
@@ -18,7 +17,6 @@ use super::options::JobFlags;
 use super::queries::host_lists::host_names;
 use crate::client::Client;
 use crate::output::error::Failure;
-use crate::output::render::note;
 
 const PARTITION: &str = "partition";
 const ANY_PARTITION: &str = "*";
@@ -141,11 +139,7 @@ impl Placement {
             fixed.insert("node".to_owned(), node.clone());
         }
         if let Some(list) = flags.exclude.as_deref().filter(|list| !list.is_empty()) {
-            if nodes.iter().all(|node| node.feature_level >= EXCLUSION_LEVEL) {
-                fixed.insert("node!".to_owned(), host_names(list)?.join(","));
-            } else {
-                note("warning: --exclude is ignored until all nodes are upgraded");
-            }
+            fixed.insert("node!".to_owned(), host_names(list)?.join(","));
         }
         let partitions = flags.partition.as_deref().filter(|list| !list.is_empty()).unwrap_or(DEFAULT_PARTITION);
         let features = feature_sets(flags.constraint.as_deref().unwrap_or_default())?;
@@ -194,8 +188,7 @@ impl Placement {
         let larger =
             fitting.iter().filter(|node| size_of_node(node) != size && size_of_node(node).common(size) == size);
         let mut excluded: Vec<String> = larger.map(|node| node.name.clone()).collect();
-        let can_exclude = nodes.iter().all(|node| node.feature_level >= EXCLUSION_LEVEL);
-        let may_share = !excluded.is_empty() && (best.is_none() || !can_exclude);
+        let may_share = !excluded.is_empty() && best.is_none();
         if !excluded.is_empty() && !may_share {
             excluded.extend(self.labels.remove("node!"));
             self.labels.insert("node!".to_owned(), excluded.join(","));
@@ -262,7 +255,7 @@ mod tests {
     fn exclusive_job_gets_nodes_of_one_size() {
         let node = |(name, cpus): (&str, u32)| {
             json!({"id": "0000000a", "name": name, "capacity": {"cpus": cpus, "memory": 0, "slots": cpus},
-                   "slots": slots(cpus), "feature_level": EXCLUSION_LEVEL,
+                   "slots": slots(cpus),
                    "gpus": [{"index": "0", "free": 1}, {"index": "1", "free": 0, "withheld": "faulty"}]})
         };
         let nodes: Vec<NodeView> = serde_json::from_value([("a", 4), ("b", 4), ("c", 16)].map(node).into()).unwrap();

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flockwork_model::features::STORAGE_LEVEL;
-use flockwork_model::file::{Attributes, DIRECTORY_MODE, FileContent, FileRef, MAX_DIRECTORY_FILES, TOP, Tree, listed};
+use flockwork_model::file::{DIRECTORY_MODE, FileContent, FileRef, TOP, Tree};
 use flockwork_model::spec::InvalidField;
 use flockwork_model::stored::shards::{self, Assembly};
-use flockwork_model::stored::{Contents, DirectoryBody, FINE_PACKS_LEVEL, Packing};
+use flockwork_model::stored::{Contents, DirectoryBody};
 
 use super::scan::Listing;
 use super::sources::Source;
@@ -16,8 +15,7 @@ use super::turn::Turn;
 use super::upload::upload;
 use crate::client::Client;
 use crate::jobs::with_spinner;
-use crate::output::error::{Failure, Kind};
-use crate::output::render::note;
+use crate::output::error::Failure;
 
 /// How long a node may take to check the list of a large directory.
 const LARGE_LIST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -35,10 +33,10 @@ pub(super) async fn store_files_in_turn(
     listings: &[&Listing],
     turn: Option<Turn>,
 ) -> Result<Vec<(Contents, BTreeMap<String, u64>)>, Failure> {
-    let allows_fine_packs = check_packs(client, listings).await?;
-    let numbered = listings.iter().enumerate().flat_map(|(at, listing)| {
-        Source::all_of(&listing.files, allows_fine_packs).into_iter().map(move |it| (at, it))
-    });
+    let numbered = listings
+        .iter()
+        .enumerate()
+        .flat_map(|(at, listing)| Source::all_of(&listing.files, client.is_some()).into_iter().map(move |it| (at, it)));
     let (positions, sources): (Vec<usize>, Vec<Source<'_>>) = numbered.unzip();
     let mut stored = vec![(Contents::default(), BTreeMap::new()); listings.len()];
     let index = listings.iter().find_map(|listing| listing.index.as_ref());
@@ -56,29 +54,7 @@ pub(super) async fn store_files_in_turn(
     Ok(stored)
 }
 
-/// Returns whether all nodes read fine packs.
-///
-/// # Errors
-/// A directory needs shards, and a node is too old for them.
-async fn check_packs(client: Option<&Client>, listings: &[&Listing]) -> Result<bool, Failure> {
-    let packings: Vec<Packing> =
-        listings.iter().filter_map(|listing| Packing::of(listing.files.keys(), true)).collect();
-    let Some(client) = client.filter(|_| !packings.is_empty()) else { return Ok(false) };
-    let nodes = client.nodes().await?.nodes;
-    let node_below = |level: u16| nodes.iter().find(|node| !node.has_left() && node.feature_level < level);
-    if let Some(name) = node_below(STORAGE_LEVEL).map(|node| &node.name)
-        && packings.contains(&Packing::Coarse)
-    {
-        return Err(Failure::usage(format!(
-            "node {name} is too old for directories of more than {MAX_DIRECTORY_FILES} files"
-        ))
-        .with_hint("upgrade it first, or send an archive"));
-    }
-    Ok(node_below(FINE_PACKS_LEVEL).is_none())
-}
-
-/// Stores a directory. Older nodes get no times, and those of version 0.2.0 only the files, with a warning. These nodes
-/// cannot give each task a directory, so `has_task_directories` needs the attributes.
+/// Stores a directory. With `has_task_directories`, each task takes a directory from it, which needs the attributes.
 pub(super) async fn send_tree(
     client: Option<&Client>,
     mut contents: Contents,
@@ -98,35 +74,13 @@ pub(super) async fn send_tree(
             client.store_directory(&DirectoryBody::of(&contents, stored.iter().map(|shard| shard.file).collect()));
         return with_spinner("storing the list of files", storing.within(LARGE_LIST_TIMEOUT)).await;
     }
-    let mut body = DirectoryBody::of(&contents, Vec::new());
-    let stored = loop {
-        // The node reads all packs.
-        let mut storing = client.store_directory(&body);
-        if !body.packs.is_empty() {
-            storing = storing.within(LARGE_LIST_TIMEOUT);
-        }
-        match with_spinner("storing the list of files", storing).await {
-            Err(failure) if !matches!(failure.kind, Kind::Refused | Kind::Usage) => return Err(failure),
-            Err(_) if !body.times.is_empty() => body.times.clear(),
-            // If the files alone are accepted, the attributes were the cause.
-            Err(_) if !body.attributes.is_empty() => body.attributes = Attributes::default(),
-            stored => break stored?,
-        }
-    };
-    if body.attributes == contents.tree.attributes {
-        return Ok(stored);
+    let body = DirectoryBody::of(&contents, Vec::new());
+    let mut storing = client.store_directory(&body);
+    // The node reads all packs.
+    if !body.packs.is_empty() {
+        storing = storing.within(LARGE_LIST_TIMEOUT);
     }
-    if has_task_directories {
-        let message = "--in: a node of this cluster is too old to give each task a directory";
-        return Err(Failure::new(Kind::Refused, message).with_hint("upgrade it first"));
-    }
-    let paths = || contents.tree.paths_that_need_attributes().map(str::to_owned);
-    if let Some(paths) = listed(paths(), paths().count()) {
-        note(&format!(
-            "warning: --in: a node of this cluster is too old for links, empty directories and modes: {paths}"
-        ));
-    }
-    Ok(stored)
+    with_spinner("storing the list of files", storing).await
 }
 
 fn reference_of(tree: &Tree, shards: Vec<Bytes>) -> Result<FileRef, InvalidField> {

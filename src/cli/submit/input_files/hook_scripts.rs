@@ -6,7 +6,6 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
-use flockwork_model::features::WORK_LEVEL;
 use flockwork_model::file::check_path;
 use flockwork_model::hook::Trigger;
 use flockwork_model::hook::spec::MAX_SCRIPT_BYTES;
@@ -14,8 +13,6 @@ use flockwork_model::spec::MAX_SPEC_BYTES;
 use serde_json::{Map, Value};
 
 use super::PROJECT;
-use crate::client::Client;
-use crate::jobs::flow_steps::have_all_level;
 use crate::output::error::Failure;
 use crate::settings::text::{self, Content, SizeLimit};
 use crate::submit::hooks::scripts_in;
@@ -30,9 +27,8 @@ const SPARE_BYTES: usize = 256;
 pub(crate) const RESERVED_BYTES: usize = 2 * MAX_SCRIPT_BYTES;
 
 /// Adds the scripts to the specs and their steps, and warns of each that stays here. `file` is that of `submit -f`.
-pub(crate) async fn add_to(client: &Client, specs: &mut [Value], file: Option<&str>) -> Result<(), Failure> {
+pub(crate) fn add_to(specs: &mut [Value], file: Option<&str>) -> Result<(), Failure> {
     let base = file.and_then(|file| Path::new(file).parent()).unwrap_or(Path::new(""));
-    let mut is_supported = None;
     for whole in specs {
         let steps = (0..steps_of(whole).count()).map(|at| format!("/steps/{at}/spec"));
         for pointer in std::iter::once(String::new()).chain(steps) {
@@ -40,12 +36,7 @@ pub(crate) async fn add_to(client: &Client, specs: &mut [Value], file: Option<&s
             if scripts.is_empty() {
                 continue;
             }
-            if is_supported.is_none() {
-                is_supported = Some(have_all_level(client, WORK_LEVEL).await?);
-            }
-            if is_supported == Some(false) {
-                scripts.keys().for_each(|script| warn_of(script, "a node is older than 0.5.0"));
-            } else if whole.to_string().len() + serde_json::to_vec(&scripts)?.len() + SPARE_BYTES > MAX_SPEC_BYTES {
+            if whole.to_string().len() + serde_json::to_vec(&scripts)?.len() + SPARE_BYTES > MAX_SPEC_BYTES {
                 scripts.keys().for_each(|script| warn_of(script, "the spec would exceed 1 MiB"));
             } else if let Some(spec) = whole.pointer_mut(&pointer) {
                 spec[FIELD] = scripts.into();

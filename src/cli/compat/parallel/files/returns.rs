@@ -1,10 +1,9 @@
 //! Copies the files of `--return` and `--sync` to this machine when their task has ended.
 
 use std::cell::{LazyCell, RefCell};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::time::Duration;
 
 use flockwork_io::written::sync_paths;
 use flockwork_model::file::listed;
@@ -14,11 +13,10 @@ use flockwork_model::notes::NO_MATCH;
 use flockwork_views::JobView;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::Semaphore;
 
 use crate::client::Client;
 use crate::client::watcher::wait_once;
-use crate::cluster::nodes::members;
 use crate::compat::parallel::journal::Journal;
 use crate::compat::parallel::task::Task;
 use crate::jobs::fetch::named::{Copied, copy_named};
@@ -26,7 +24,6 @@ use crate::jobs::fetch::sync::SyncedDir;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 use crate::submit::input_files::WrittenInParts;
-use crate::submit::warnings::warn;
 
 /// The number of tasks whose files are copied at once. A small file takes three round trips, and hardly uses the link.
 const MAX_AT_ONCE: usize = 48;
@@ -37,12 +34,6 @@ const LARGE_WEIGHT: usize = 3;
 /// Up to this size, a download takes about as long as its round trips.
 pub(in crate::compat::parallel) const SMALL_BYTES: u64 = 256 << 10;
 
-/// A node below this feature level may list the files of a task as they were before its end.
-const CURRENT_LISTS_LEVEL: u16 = 6;
-
-const FINAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-const MAX_FINAL_CHECKS: u32 = 10;
-
 /// The state that all downloads share.
 struct Shared {
     free_weight: Semaphore,
@@ -50,9 +41,6 @@ struct Shared {
     written: RefCell<WrittenInParts>,
     synced_dir: LazyCell<SyncedDir>,
     cleans_up: bool,
-    has_old_node: OnceCell<bool>,
-    /// The tasks of which the cluster may have further files.
-    doubtful: RefCell<BTreeSet<u32>>,
 }
 
 /// The number of a task, its job, and the size of its copied files.
@@ -83,8 +71,6 @@ impl<'a> Returns<'a> {
                 written: RefCell::default(),
                 synced_dir: LazyCell::new(SyncedDir::current),
                 cleans_up,
-                has_old_node: OnceCell::new(),
-                doubtful: RefCell::default(),
             }),
             waiting: BTreeMap::new(),
             copying: FuturesUnordered::new(),
@@ -94,11 +80,6 @@ impl<'a> Returns<'a> {
 
     pub(crate) fn add(&mut self, array: ObjectId, task: Rc<Task>) {
         self.waiting.insert(task.number, (array, task));
-    }
-
-    /// Whether the cluster may have files of this task that were not copied.
-    pub(crate) fn is_doubtful(&self, task: u32) -> bool {
-        self.shared.doubtful.borrow().contains(&task)
     }
 
     /// Returns `None` if no task is left.
@@ -138,8 +119,8 @@ impl<'a> Returns<'a> {
     }
 }
 
-/// Copies the files that the task has left. Also returns whether the cluster may have more of them.
-async fn copy_left(client: &Client, job: &JobView, task: &Task, shared: &Shared) -> Result<(Copied, bool), Failure> {
+/// Copies the files that the task has left.
+async fn copy_left(client: &Client, job: &JobView, task: &Task, shared: &Shared) -> Result<Copied, Failure> {
     let paths: Vec<(&Path, &str)> = task.returns.iter().map(|path| (path.root.as_path(), path.name.as_str())).collect();
     let before_write = async |local: Vec<PathBuf>, bytes: u64| {
         let weight = if bytes > SMALL_BYTES { LARGE_WEIGHT } else { local.len().min(LARGE_WEIGHT) };
@@ -150,25 +131,16 @@ async fn copy_left(client: &Client, job: &JobView, task: &Task, shared: &Shared)
         (turn, shared.journal.note_write(local))
     };
     if task.syncs {
-        return Ok((shared.synced_dir.copy_task(client, job, &before_write).await?, false));
+        return shared.synced_dir.copy_task(client, job, &before_write).await;
     }
     let mut copied = copy_named(client, job, &paths, &before_write).await?;
-    let may_be_stale = !copied.missing.is_empty() && *shared.has_old_node.get_or_init(|| has_old_node(client)).await;
-    if may_be_stale && job.state == JobState::Succeeded && !confirms_absence(job, &copied.missing) {
-        let is_final = becomes_final(client, job.id).await?;
-        copied = copy_named(client, job, &paths, &before_write).await?;
-        if !is_final && let Some(names) = listed(copied.missing.iter().cloned(), copied.missing.len()) {
-            return Err(Failure::new(Kind::Unreachable, format!("no node in reach knows whether it has left {names}")));
-        }
-    }
     if shared.cleans_up {
         let paths = std::mem::take(&mut copied.paths);
         let synced = tokio::task::spawn_blocking(move || sync_paths(&paths)).await;
         let synced = synced.unwrap_or_else(|error| Err(error.into()));
         synced.map_err(|error| Failure::internal(format!("cannot write its files: {error}")))?;
     }
-    let may_lack_files = may_be_stale && !copied.missing.is_empty();
-    Ok((copied, may_lack_files))
+    Ok(copied)
 }
 
 /// A file that the task has not written is no failure, as in GNU parallel.
@@ -180,12 +152,7 @@ async fn copy(client: &Client, id: ObjectId, task: &Task, shared: &Shared) -> Re
         if failure.hint.is_none() || failure.kind == Kind::Unreachable { failure.with_hint(hint) } else { failure }
     };
     let (job, _) = wait_once(client, id, None).await.map_err(|failure| advise(failure, id.to_string()))?;
-    let (copied, may_lack_files) =
-        copy_left(client, &job, task, shared).await.map_err(|failure| advise(failure, job.short_id()))?;
-    if may_lack_files && shared.cleans_up {
-        shared.doubtful.borrow_mut().insert(task.number);
-        warn("--cleanup spares the tasks that lack a file, because a node is older than 0.7.0".to_owned());
-    }
+    let copied = copy_left(client, &job, task, shared).await.map_err(|failure| advise(failure, job.short_id()))?;
     let attempt = job.representative_attempt();
     if job.state == JobState::Succeeded {
         // The wait has shown the notes of the node.
@@ -209,20 +176,4 @@ fn confirms_absence(job: &JobView, names: &[String]) -> bool {
     let remark = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref()).unwrap_or_default();
     let Some((patterns, _)) = remark.split_once(NO_MATCH) else { return false };
     names.iter().all(|name| patterns.contains(&format!("`{name}`")))
-}
-
-/// Returns whether the job became final in time. All of its holders then know its files.
-async fn becomes_final(client: &Client, id: ObjectId) -> Result<bool, Failure> {
-    for _ in 0..MAX_FINAL_CHECKS {
-        if wait_once(client, id, None).await?.0.is_final {
-            return Ok(true);
-        }
-        tokio::time::sleep(FINAL_CHECK_INTERVAL).await;
-    }
-    Ok(false)
-}
-
-async fn has_old_node(client: &Client) -> bool {
-    let Ok(nodes) = members(client).await else { return true };
-    nodes.iter().any(|node| !node.has_left() && node.feature_level < CURRENT_LISTS_LEVEL)
 }
