@@ -20,6 +20,7 @@ import uuid
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from contextvars import ContextVar
+from datetime import timedelta
 from json import dumps, loads
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -34,7 +35,6 @@ from .notices import Notices
 from .outage import Outage
 from .project import PROJECT, Project, mode_of, plain_path
 from .seen import Seen
-from .selection import Period, Selection
 from .settings import named_addresses, read_settings, store_token
 from .tokens import Token
 from .transport import Content, NoAnswer, Request, Response
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
 
 Directory = str | os.PathLike[str]
+Period = str | float | timedelta
 
 # How long a node may take to store live files or to copy checkpoints, in seconds.
 STORING_TIMEOUT = 3600
@@ -374,20 +375,16 @@ class AsyncClient:
 
         `since`, such as "12h", leaves out the jobs that ended earlier. `user` is a name that `flockwork usage` shows.
         """
-        params = {key: value for key, value in {"state": state, "name": name}.items() if value is not None}
-        selection = Selection(since, user)
-        is_old_node = False
+        period = since.total_seconds() if isinstance(since, timedelta) else since
+        given = {"state": state, "name": name, "since": period, "user": user}
+        params = {key: str(value) for key, value in given.items() if value is not None}
+        for key in ["since", "user"]:
+            if params.get(key) == "":
+                raise ValueError(f"{key} must not be empty; None selects all jobs")
         while True:
-            try:
-                page = await self._read("GET", "/v1/jobs", params=params if is_old_node else params | selection.params)
-            except FlockworkError as error:
-                if is_old_node or not selection.is_unknown_to_node(error):
-                    raise
-                is_old_node = True
-                continue
+            page = await self._read("GET", "/v1/jobs", params=params)
             for job in page["jobs"]:
-                if not is_old_node or selection.accepts(job):
-                    yield AsyncJob(self, job)
+                yield AsyncJob(self, job)
             if not page.get("next_cursor"):
                 return
             params["cursor"] = page["next_cursor"]
@@ -541,7 +538,7 @@ class AsyncClient:
                 hint = "send large inputs with `store` and `files_in`"
                 raise FlockworkError(f"the request is larger than {MAX_JSON_BYTES >> 20} MiB\nhint: {hint}")
             headers = {"Content-Type": "application/json", **(headers or {})}
-        if method == "POST":  # older nodes, and routes that store no job or file, ignore this header
+        if method == "POST":  # routes that store no job or file ignore this header
             headers = {"Flockwork-Wait": str(int(timeout * REPLICA_WAIT_SHARE)), **(headers or {})}
         headers = {**self._seen.header_for(path, json), **(headers or {})}
         request = Request(method, f"{path}?{urlencode(params)}" if params else path, headers, content, timeout)

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 from blake3 import blake3
 
 from .background import in_thread
-from .errors import FlockworkError
 from .project import Project
 from .types import StoredFile
 from .uploads import PIECE_BYTES, Uploader
@@ -22,8 +21,6 @@ MIN_PACKED_FILES = 64
 BYTES_PER_FILE = 512
 MAX_ESCAPE_BYTES = 6
 PACKS_IN_MEMORY = 32
-STORAGE_LEVEL = 3
-FINE_PACKS_LEVEL = 4
 
 
 class Packing(NamedTuple):
@@ -46,11 +43,6 @@ async def store_directory(
     names = sorted(project.files)
     is_large = len(names) > MAX_LISTED_FILES or sum(len(name.encode()) for name in names) > MAX_LISTED_PATH_BYTES
     packing, has_packs = COARSE if is_large else FINE, len(names) >= MIN_PACKED_FILES
-    for node in (await read("GET", "/v1/nodes"))["nodes"] if has_packs else []:
-        if node["state"] != "left" and node.get("feature_level", 0) < (STORAGE_LEVEL if is_large else FINE_PACKS_LEVEL):
-            if is_large:
-                raise FlockworkError(f"node {node['name']} is too old for a project of {len(names)} files")
-            has_packs = False
     small = [name for name in names if has_packs and project.files[name].size <= packing.max_file_bytes]
     small = [name for name in small if is_large or project.files[name].path not in unpacked]
     files, places = await _store_packs(project, uploader, small, packing)
@@ -68,13 +60,7 @@ async def store_directory(
         body["places"] = [place and (positions[place[0]["id"]], place[1]) for place in in_order]
     ranks = {time: rank for rank, time in enumerate(sorted({file.modified for file in project.files.values()}))}
     times = [ranks[project.files[name].modified] for name in names]
-    try:
-        stored: StoredFile = await read("POST", "/v1/directories", json={**body, "times": times}, timeout=600)
-    except FlockworkError as error:
-        if error.status != 400:
-            raise
-        # Version 0.3.0 knows no times.
-        stored = await read("POST", "/v1/directories", json=body, timeout=60)
+    stored: StoredFile = await read("POST", "/v1/directories", json={**body, "times": times}, timeout=600)
     return stored
 
 

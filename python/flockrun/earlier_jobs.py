@@ -11,13 +11,11 @@ import base64
 import contextlib
 import hashlib
 import json
-import re
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from .errors import FlockworkError
 from .types import SpecArgs
-from .uv_commands import without_second_try
 
 if TYPE_CHECKING:
     from .client import AsyncClient, AsyncJob
@@ -27,6 +25,9 @@ RUNTIME_FILE = ".flockrun.zip"
 MAX_PAGES = 20
 JOBS_PER_PAGE = 1_000
 MAX_REQUESTS = 16
+# The key decides so many digits of an id, of which a queue replaces the first ones. See `ObjectId::from_key`.
+KEY_DIGITS = 20
+QUEUE_DIGITS = 4
 
 Spec = Mapping[str, Any]
 
@@ -38,21 +39,18 @@ class EarlierJobs:
         self.default_variables = {"FLOCKWORK_KEEP_WARM", "FLOCKRUN_EXECUTOR"}
         self._searches: dict[str, asyncio.Task[dict[bytes, Spec]]] = {}
 
-    async def submit(
-        self, command: list[str], spec: SpecArgs, cached: Spec | None, forms: AsyncIterator[SpecArgs]
-    ) -> AsyncJob:
-        """Submits a job. `forms` are the specs that any version gives to its calls, and count only for `key`."""
+    async def submit(self, command: list[str], spec: SpecArgs, cached: Spec | None) -> AsyncJob:
+        """Submits a job, with the parts of `cached` or of the job that has its key."""
         try:
             if cached is not None:
                 with contextlib.suppress(FlockworkError):  # the files of that job may be gone
                     return await self._submit_with_parts_of(cached, command, spec)
             return await self._client.submit(command, **spec)
         except FlockworkError as error:
-            holder = re.search(r"by job ([0-9a-f]+)", str(error))
-            if error.status == 409 and holder and (earlier := await self._spec_of(holder[1])):
-                for form in [form async for form in forms]:
-                    if self._digest(form) == self._digest(earlier):
-                        return await self._submit_with_parts_of(earlier, command, form)
+            if error.status == 409 and spec.get("key"):
+                earlier = await self._spec_of(_id_prefix_of_key(spec))
+                if earlier is not None and self._digest(spec) == self._digest(earlier):
+                    return await self._submit_with_parts_of(earlier, command, spec)
             raise
 
     async def cached(self, spec: SpecArgs) -> Spec | None:
@@ -72,7 +70,7 @@ class EarlierJobs:
         for at in range(0, len(ids), MAX_REQUESTS):
             for earlier in await asyncio.gather(*map(self._spec_of, ids[at : at + MAX_REQUESTS])):
                 if earlier is not None:
-                    parts = {name: earlier[name] for name in ["command", "env", "files_in"] if name in earlier}
+                    parts = {name: earlier[name] for name in ["env", "files_in"] if name in earlier}
                     found.setdefault(self._digest(earlier), parts)
         return found
 
@@ -112,13 +110,21 @@ class EarlierJobs:
         return hashlib.sha256(json.dumps([stdin, files, env], sort_keys=True).encode()).digest()
 
     async def _submit_with_parts_of(self, earlier: Spec, command: list[str], spec: SpecArgs) -> AsyncJob:
-        if earlier.get("command") == without_second_try(command):
-            command = earlier["command"]
         spec = spec.copy()
         spec["env"] = earlier.get("env", {})
         if RUNTIME_FILE in spec.get("files_in", {}):
             spec["files_in"] = {**spec["files_in"], RUNTIME_FILE: earlier["files_in"][RUNTIME_FILE]}
         return await self._client.submit(command, **spec)
+
+
+def _id_prefix_of_key(spec: Spec) -> str:
+    """Returns how the id of any job begins that has the key and the queue of this spec."""
+    from blake3 import blake3  # workers import this module too, and may lack the library
+
+    digits = blake3(spec["key"].encode()).hexdigest()[:KEY_DIGITS]
+    if queue := spec.get("queue"):
+        return blake3(queue["name"].encode()).hexdigest()[:QUEUE_DIGITS] + digits[QUEUE_DIGITS:]
+    return digits
 
 
 def _file_ids(spec: Spec) -> dict[str, str]:

@@ -31,4 +31,4 @@ class JobFailed(FlockworkError):
 
 
 class VersionMismatch(FlockworkError):
-    """The node has another version of Python, which may not be able to read the function."""
+    """The node has another version of Python, or too old a version of this package, to read the function."""

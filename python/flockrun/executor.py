@@ -29,7 +29,7 @@ import threading
 import time
 import warnings
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import CancelledError, Future
 from concurrent.futures import Executor as StandardExecutor
 from dataclasses import dataclass, field
@@ -40,7 +40,7 @@ from . import pickles
 from .background import event_loop, run
 from .earlier_jobs import EarlierJobs
 from .errors import ClusterUnreachable, FlockworkError, JobFailed, VersionMismatch
-from .journal import MAGIC, Journal, Summary
+from .journal import MAGIC, Journal
 from .launch import UV_FAILED, Launcher, Reuse, Setup, other_inputs
 from .notebook import ProgressBar, in_notebook
 from .script import CallPickler, sent_classes
@@ -162,7 +162,6 @@ class Executor(StandardExecutor):
             reuse=self._reuse,
         )
         run(self._client._connect(None))  # at the exit of Python it would be too late
-        run(self._launcher.adapt_to_nodes())
         run(self._launcher.store_project())
         self._bundle_seconds = bundle_seconds
         self._max_calls_of_job = 1 if spec.get("retries") or not bundle_seconds else max_tasks_per_child or sys.maxsize
@@ -176,7 +175,6 @@ class Executor(StandardExecutor):
         # An outcome may name a class that the program has dropped or defined again.
         self._classes: set[type] = set()
         self._slots, self._slots_read_at = 0, -math.inf
-        self._has_old_workers = False
         self._has_warned_of_files = False
         self._ignored_globals: set[str] = set()
         self._broken: Exception | None = None
@@ -409,43 +407,30 @@ class Executor(StandardExecutor):
         self._client._outlast_outages()
         try:
             launcher, first = self._launcher, bundle.calls[0]
-            work = first.name, [call.pickled for call in bundle.calls], 2 * self._job_seconds
-            if self._has_old_workers:
-                command, spec = await launcher.prepare_for_old_worker(*work)
-            else:
-                command, spec = await launcher.prepare(*work, first.setup)
+            calls = [call.pickled for call in bundle.calls]
+            command, spec = await launcher.prepare(first.name, calls, 2 * self._job_seconds, first.setup)
             cached = await self._earlier_jobs.cached(spec)
             if bundle.is_interrupted:
                 return
-            forms = launcher.forms(*work, first.setup)
-            bundle.submit = asyncio.create_task(self._earlier_jobs.submit(command, spec, cached, forms))
+            bundle.submit = asyncio.create_task(self._earlier_jobs.submit(command, spec, cached))
             job = await (await bundle.submit).wait()
             launcher.note_ended(job, spec)
             content = await _result_of(job)
             if content and not content.startswith(MAGIC):
-                journal = self._read_old_result(job, content)
-                if not journal.outcomes:
-                    return
-            else:
-                journal = Journal(content)
-            await self._conclude(bundle, job, journal)
+                raise self._version_mismatch(job, content)
+            await self._conclude(bundle, job, Journal(content))
         except Exception as error:
             for call in bundle.calls:
                 _fail(call.future, error)
 
-    def _read_old_result(self, job: AsyncJob, content: bytes) -> Journal:
-        """Reads the answer of a worker with another version of Python, or with version 0.2.0 of this package."""
-        version, import_seconds, call_seconds, outcomes = pickle.loads(content)
+    def _version_mismatch(self, job: AsyncJob, content: bytes) -> VersionMismatch:
+        """Explains the result of a worker that has written its version of Python instead of a journal."""
+        version, *_ = pickle.loads(content)
         node = job.attempts[-1]["node_name"]
-        if version != PYTHON_VERSION:
-            place = self._launcher.place_of_python
-            raise VersionMismatch(f"node {node} has Python {version} {place}, and this is {PYTHON_VERSION}")
-        if self._launcher.has_own_workers:
-            raise VersionMismatch(f"initializer and max_tasks_per_child need a newer flockrun on node {node}")
-        self._has_old_workers = True
-        journal = Journal()
-        journal.outcomes, journal.summary = outcomes, Summary(import_seconds, call_seconds, [])
-        return journal
+        if version == PYTHON_VERSION:
+            return VersionMismatch(f"flockrun on node {node} is too old: run `pip install --upgrade flockrun` there")
+        place = self._launcher.place_of_python
+        return VersionMismatch(f"node {node} has Python {version} {place}, and this is {PYTHON_VERSION}")
 
     async def _conclude(self, bundle: Bundle, job: AsyncJob, journal: Journal) -> None:
         """Gives the calls of an ended job their outcomes."""
@@ -578,12 +563,19 @@ async def _failure_of(job: AsyncJob) -> JobFailed:
         # The reason of the job is about its exit code, and the files that uv has left.
         heading = f"job {job.id[:12]} {job.state}: {UV_FAILED}:"
         error.args = ("\n".join([heading, *stderr.strip().split("\n")[-16:-1]]),)
-    elif f"`{sys.executable}` " in (job.reason or ""):
+    elif _could_not_start(job, sys.executable):
         hint = 'use Executor(project="."), or name an interpreter of the nodes with Executor(python=...)'
         error.args = (f"{error}\nhint: {hint}",)
     elif job.state == "succeeded":
         error.args = (f"the process of job {job.id[:12]} exited during the call",)
     return error
+
+
+def _could_not_start(job: AsyncJob, program: str) -> bool:
+    """Whether the command of a job begins with this program, and its node could not find or execute it."""
+    attempt: Mapping[str, Any] = job.attempts[-1] if job.attempts else {}
+    has_not_started = attempt.get("cause") == "not_started" and attempt["exit_code"] in (126, 127)
+    return has_not_started and job._answer["spec"]["command"][0] == program
 
 
 def _seconds_until_timeout(job: AsyncJob) -> float:
@@ -631,7 +623,7 @@ class RemoteFunction(Generic[P, R]):
         return self._function(*args, **kwargs)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        project = () if self._project is None else (self._project,)  # version 0.2.0 has no such parameter
+        project = () if self._project is None else (self._project,)  # these bytes are a part of stored keys
         return RemoteFunction, (self._function, self._spec, *project)
 
     def _executor(self) -> Executor:

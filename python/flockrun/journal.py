@@ -22,7 +22,7 @@ class Kind(enum.IntEnum):
     RETURNED = 1  # with the pickled value
     RAISED = 2  # with the pickled exception and its traceback
     INITIALIZER_RAISED = 3  # the same
-    ENDED = 4  # with the pickled fields of `Summary`; since 0.5.0, a second pickle has `ignored_globals`
+    ENDED = 4  # with the pickled fields of `Summary`, and perhaps a second pickle with `ignored_globals`
 
 
 class Summary(NamedTuple):

@@ -26,7 +26,7 @@ import uuid
 import warnings
 import weakref
 import zipfile
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -35,7 +35,6 @@ import cloudpickle
 
 from . import pickles, python_version, system
 from .earlier_jobs import RUNTIME_FILE
-from .errors import FlockworkError
 from .pickles import Part, Pickled
 from .reloads import Reloads
 from .script import CallPickler, with_globals_of
@@ -52,8 +51,6 @@ MAX_STDIN_BYTES = 256 << 10
 STORED_FOR = 11 * 3600
 # A node kills a worker that has not ended after 5 seconds.
 END_TIMEOUT = 6
-# The lowest feature level of nodes whose cache keys leave out the variables of warm workers.
-WARM_CACHE_LEVEL = 6
 
 # The scripts get the version of Python as `$0`, and the arguments of the interpreter.
 FIND_PYTHON = """\
@@ -137,7 +134,7 @@ class Launcher:
         # As with loky, the calls of joblib get their own globals. So do those whose results other programs may reuse.
         is_repeatable = reuse is Reuse.PROGRAM or spec.get("cache") or spec.get("key")
         shares_globals = initializer is not None or not is_repeatable
-        self._first_setup = self._setup = Setup(self._pickle_initializer(self._initializer), shares_globals, 0)
+        self._setup = Setup(self._pickle_initializer(self._initializer), shares_globals, 0)
         self._owns_workers = bool(self._variables) and (reuse is not Reuse.PROGRAM or self.has_own_workers)
         # The newest job of each kind of worker on each node.
         self._jobs_with_workers: dict[tuple[str, str | None], str] = {}
@@ -193,18 +190,10 @@ class Launcher:
             self._jobs_with_workers[job.attempts[-1]["node"], spec.get("env", {}).get("FLOCKRUN_PATH")] = job.id
 
     async def end_workers(self) -> None:
-        """Waits until the workers have ended. On a node that is old or silent, they end after `keep_warm`."""
+        """Waits until the workers have ended. On a node that is silent, they end after `keep_warm`."""
         ending = [self._client._request("DELETE", f"/v1/jobs/{id}/workers") for id in self._jobs_with_workers.values()]
         with contextlib.suppress(asyncio.TimeoutError):
             await asyncio.wait_for(asyncio.gather(*ending, return_exceptions=True), END_TIMEOUT)
-
-    async def adapt_to_nodes(self) -> None:
-        """Gives up warm workers for `cache` if a node would take their variables into the key."""
-        if self._variables and self._spec.get("cache"):
-            nodes: Sequence[Mapping[str, Any]] = await self._client.nodes()
-            if any(node["state"] != "left" and node.get("feature_level", 0) < WARM_CACHE_LEVEL for node in nodes):
-                self._variables = {}
-                self._owns_workers = False
 
     async def store_project(self) -> None:
         """Stores the project and the data, unless the nodes still have them. So all calls see the same files."""
@@ -213,10 +202,6 @@ class Launcher:
             await self._client._store_data(stored := self._given_spec.copy(), self.project)
             self._spec["files_in"], self._spec["data"] = stored["files_in"], stored["data"]
         if is_due and self.project is not None:
-            for node in await self._client.nodes():
-                if node["state"] == "alive" and node["version"].startswith(("0.1.", "0.2.")):
-                    name, version = node["name"], node["version"]
-                    raise FlockworkError(f"project needs nodes of version 0.3.0, and {name} has {version}: upgrade it")
             files = await self._client.store_project(self.project, without=other_inputs(self._spec))
             self._project_files = {"./": files, RUNTIME_FILE: await self._client.store(_runtime())}
         self._project_used_at = time.time()
@@ -255,30 +240,14 @@ class Launcher:
         # With `files_in`, even if empty, a spec has no `cwd`. So jobs with and without inputs can share a worker.
         if files or not spec.get("files_out"):
             spec["files_in"] = {**spec.get("files_in", {}), **files}
-        return self._command("-"), spec
-
-    async def prepare_for_old_worker(
-        self, name: str, calls: Sequence[Pickled], seconds: float
-    ) -> tuple[list[str], SpecArgs]:
-        """The same for nodes that have flockrun 0.2.0."""
-        work, spec = self._describe(name, seconds)
-        content = pickle.dumps(work | {"calls": list(map(pickles.as_one_pickle, calls))}, protocol=4)
-        if len(content) <= MAX_STDIN_BYTES:
-            spec["stdin"] = content
-            return self._command("-"), spec
-        spec["files_in"] = {**spec.get("files_in", {}), "calls.pickle": await self._client.store(content)}
-        return self._command("calls.pickle"), spec
-
-    async def forms(self, name: str, calls: Sequence[Pickled], seconds: float, setup: Setup) -> AsyncIterator[SpecArgs]:
-        """Returns the specs that this version, 0.4.0 and 0.3.0 may give to these calls."""
-        for form in [setup, self._first_setup, self._first_setup._replace(shares_globals=False)]:
-            yield (await self.prepare(name, calls, seconds, form))[1]
+        return self._command(), spec
 
     def _describe(self, name: str, seconds: float) -> tuple[dict[str, Any], SpecArgs]:
-        """Returns the fields that all workers read. With no `calls`, one of version 0.2.0 returns no outcome."""
+        """Returns the fields of the work and of the spec that do not depend on the calls."""
         shares_paths = system.IS_LINUX and self.project is None
         cwd = os.getcwd() if shares_paths else None
         sys_path = [os.path.abspath(entry) for entry in sys.path] if shares_paths else []
+        # No worker reads `calls`, but it is a part of the stored keys.
         work = {"calls": [], "seconds": seconds, "cwd": self._cwd, "submitter_cwd": cwd or "", "sys_path": sys_path}
         # The results are read at once, so the nodes need not keep these jobs for a week.
         # `Job::retention` of the nodes knows this value and the command, and keeps a failed job like any other.
@@ -287,9 +256,9 @@ class Launcher:
             spec["env"] = {**spec.get("env", {}), "FLOCKRUN_PATH": ":".join([directory, *sys_path])}
         return work, spec
 
-    def _command(self, file: str) -> list[str]:
+    def _command(self) -> list[str]:
         program = ["-m", "flockrun.worker"] if self.project is None else [RUNTIME_FILE]
-        return [*self._interpreter, *program, PYTHON_VERSION, file]
+        return [*self._interpreter, *program, PYTHON_VERSION, "-"]
 
     def _upload(self, part: Part) -> asyncio.Task[StoredFile]:
         begun_at, upload = self._uploads.get(part, (0.0, None))

@@ -86,14 +86,6 @@ def with_names(pickled: Pickled, names: Mapping[Part, str]) -> SentCall:
     return [names[segment] if isinstance(segment, Part) else segment for segment in pickled]
 
 
-def as_one_pickle(pickled: Pickled) -> bytes:
-    """Converts a call for a worker of version 0.2.0."""
-    if isinstance(pickled, bytes):
-        return pickled
-    whole = b"".join(segment.content if isinstance(segment, Part) else segment for segment in pickled)
-    return bytes(cloudpickle.dumps(load([whole], {})))
-
-
 def load(call: SentCall, files: Mapping[str, int], replacements: Mapping[Any, Any] | None = None) -> Invocation:
     """Reads a call. `files` has the descriptors of the parts. Each call gets objects of its own."""
     if isinstance(call, bytes):

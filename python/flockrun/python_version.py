@@ -12,11 +12,7 @@ PYTHON_VERSION = "{}.{}".format(*sys.version_info)
 
 def exit_unless_python_is(version: str) -> None:
     if version != PYTHON_VERSION:
-        write_old_result(0, 0, [])
+        # All executors read this form. They use only the version.
+        with open(os.environ["FLOCKWORK_RESULT_FILE"], "wb") as file:
+            pickle.dump((PYTHON_VERSION, 0, 0, []), file, protocol=4)
         sys.exit(0)
-
-
-def write_old_result(import_seconds: float, call_seconds: float, outcomes: "list[tuple[bool, bytes]]") -> None:
-    """Writes the form of version 0.2.0, which all executors read."""
-    with open(os.environ["FLOCKWORK_RESULT_FILE"], "wb") as file:
-        pickle.dump((PYTHON_VERSION, import_seconds, call_seconds, outcomes), file, protocol=4)

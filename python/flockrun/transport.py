@@ -28,6 +28,7 @@ from .background import in_thread
 from .settings import Address
 from .system import enclosing_job
 from .tokens import Token
+from .version import VERSION
 
 # How long a node may take to accept a connection, and again for the TLS handshake, in seconds.
 CONNECT_TIMEOUT = 3
@@ -103,7 +104,7 @@ class Endpoint:
         self.address = address
         self._token = token
         self._accepts_listener = accepts_listener
-        self._headers = [("Host", address.authority), ("User-Agent", "flockrun")]
+        self._headers = [("Host", address.authority), ("User-Agent", f"flockrun/{VERSION}")]
         if job := enclosing_job():
             self._headers.append(("Flockwork-Job", job))
         if address.is_https and token is not None:

@@ -4,7 +4,7 @@
 2. A node says which of these pieces are missing.
 3. Each missing piece is sent once, and the pieces of a large file are joined.
 
-A file is sent as a whole if it changes meanwhile, or goes to a node of version 0.2.0.
+A file is sent as a whole if it changes meanwhile.
 A warning names each file that has changed during the read whose bytes are stored.
 """
 
@@ -82,18 +82,15 @@ class Uploader:
         # Equal uploads take turns, so the later ones find their pieces in the cluster.
         async with self._turns.setdefault(tuple(places), asyncio.Lock()):
             missing = await self._missing(list(places))
-            unstored = set(places) if missing is None else await self._send_pieces({it: places[it] for it in missing})
+            unstored = await self._send_pieces({it: places[it] for it in missing})
             await _for_each(range(len(sources)), complete)
         return [stored[at] for at in range(len(sources))]
 
-    async def _missing(self, pieces: list[Piece]) -> list[Piece] | None:
-        """Returns the pieces that the cluster lacks, or `None` if the node is too old for this question."""
+    async def _missing(self, pieces: list[Piece]) -> list[Piece]:
+        """Returns the pieces that the cluster lacks."""
         missing: set[str] = set()
         for ids in _questions(pieces):
-            answer = await self._ask("/v1/pieces/missing", ids)
-            if answer is None:
-                return None
-            missing.update(answer["missing"])
+            missing.update((await self._ask("/v1/pieces/missing", ids))["missing"])
         return [piece for piece in pieces if piece.id in missing]
 
     async def _send_pieces(self, places: dict[Piece, tuple[Source, int]]) -> set[Piece]:
@@ -126,16 +123,16 @@ class Uploader:
         """Returns the file that consists of these stored pieces, or `None` if the node lacks one of them."""
         if len(pieces) == 1:
             return {"id": pieces[0].id, "size": pieces[0].size}
-        joined: StoredFile | None = await self._ask("/v1/pieces/join", [piece.id for piece in pieces])
-        return joined
-
-    async def _ask(self, path: str, ids: list[str]) -> Any:
         try:
-            return await self._read("POST", path, json={"pieces": ids}, timeout=TIMEOUT)
+            joined: StoredFile = await self._ask("/v1/pieces/join", [piece.id for piece in pieces])
         except FlockworkError as error:
             if error.status == 404:
                 return None
             raise
+        return joined
+
+    async def _ask(self, path: str, ids: list[str]) -> Any:
+        return await self._read("POST", path, json={"pieces": ids}, timeout=TIMEOUT)
 
 
 def _questions(pieces: Iterable[Piece]) -> Iterator[list[str]]:

@@ -33,8 +33,3 @@ def build_command(project: Path) -> str | None:
         return None
     has_local_flockrun = re.search(REQUIRED_LOCAL_FLOCKRUN.encode(), requirements.read_bytes(), re.MULTILINE)
     return INSTALL_REQUIREMENTS + (INSTALL_WITHOUT_FLOCKRUN if has_local_flockrun else "")
-
-
-def without_second_try(command: list[str]) -> list[str]:
-    """Returns the command of a job as version 0.6.0 wrote it."""
-    return [word.replace(SYNC_WITHOUT_FLOCKRUN, "").replace(INSTALL_WITHOUT_FLOCKRUN, "") for word in command]

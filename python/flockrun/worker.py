@@ -5,7 +5,6 @@
 - Calls and outcomes are pickled one by one. So a value that cannot be read affects only its own call.
 - FLOCKRUN_PATH lists the directories of the caller. The node removes those that the jobs of other people could fill.
 - If its node allows it, the process then takes further jobs (`warm`).
-- An executor of version 0.2.0 sends its calls in the field `calls`, and gets all outcomes as one pickle.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from .python_version import PYTHON_VERSION as PYTHON_VERSION
-from .python_version import exit_unless_python_is, write_old_result
+from .python_version import exit_unless_python_is
 
 if __name__ == "__main__":
     exit_unless_python_is(sys.argv[1])
@@ -43,8 +42,6 @@ Work = dict[str, Any]
 
 def main(path: str) -> int:
     work = _read_work(0 if path == "-" else path)
-    if "inputs" not in work:
-        return _serve_old_executor(work)
     channel, worker = Channel.open(), Worker(Script() if work.get("shares_globals") else None)
     modules = LoadedModules(worker.own_directory)
     inputs = [_open_and_remove(os.path.join(INPUT_DIRECTORY, name)) for name in work["inputs"]]
@@ -200,7 +197,7 @@ def is_safe(directory: str) -> bool:
     return f":{directory}:" in f":{os.environ.get('FLOCKRUN_PATH', '')}:"
 
 
-def _import_modules_of(call: pickles.SentCall, script: Script | None = None) -> None:
+def _import_modules_of(call: pickles.SentCall, script: Script | None) -> None:
     """Imports may take longer than the calls, so they are measured apart."""
     if isinstance(call, bytes):
         with contextlib.suppress(BaseException):  # the call itself reports this
@@ -226,19 +223,6 @@ def run(
             return False, pickled
         except Exception:
             return False, pickle.dumps((RuntimeError(f"{type(error).__name__}: {error}"), text))
-
-
-def _serve_old_executor(work: Work) -> int:
-    _enter_directory_of_caller(work)
-    started = time.monotonic()
-    _import_modules_of(work["calls"][0])
-    begun, outcomes = time.monotonic(), []
-    for inside.current_call, call in enumerate(work["calls"]):
-        outcomes.append(run(call, {}))
-        if time.monotonic() - begun > work["seconds"]:
-            break
-    write_old_result(begun - started, time.monotonic() - begun, outcomes)
-    return 0 if all(succeeded for succeeded, _ in outcomes) else 1
 
 
 if __name__ == "__main__":

@@ -13,6 +13,8 @@ import pytest
 import flockrun
 from flockrun import AsyncClient, Client, ClusterUnreachable, FlockworkError, JobFailed, system
 from flockrun.program import find_program
+from flockrun.settings import parse_address
+from flockrun.transport import Endpoint
 
 
 @pytest.mark.quick
@@ -98,10 +100,11 @@ def test_file_that_keeps_changing_gets_a_warning(client: Client, tmp_path: Path)
         asyncio.run(CountingClient(client, change).store(file))
 
 
-def test_node_without_the_routes_for_pieces_gets_the_whole_file(client: Client) -> None:
-    content, old = os.urandom(5 << 20), CountingClient(client, lambda path: path.replace("pieces", "unknown"))
-    assert asyncio.run(old.store(content)) == client.store(content)
-    assert old.uploads == [len(content)]
+@pytest.mark.quick
+def test_requests_name_the_version_of_the_program() -> None:
+    version = subprocess.check_output([find_program(), "--version"], text=True).split()[1]
+    endpoint = Endpoint(parse_address("127.0.0.1:7070", None, is_for_all=True), None, lambda _: True)
+    assert ("User-Agent", f"flockrun/{version}") in endpoint._headers
 
 
 @pytest.mark.quick

@@ -1,4 +1,4 @@
-"""Runs a program with a released package and then with this one, to see which results `cache` and `key` find again."""
+"""Runs a program with the previous package and then with this one, to see which results `cache` and `key` find."""
 
 import json
 import os
@@ -25,6 +25,7 @@ def result(case):
     options["env"] = {"PYTHONPATH": os.environ["PYTHONPATH"], "CASE": case}
     if "project" in words: options["project"] = "edited" if "edited" in words else "project"
     if "initializer" in words: options |= {"initializer": prepare, "max_tasks_per_child": 1}
+    if "queue" in words: options["queue"] = {"name": "db"}
     if "other-umask" in words: options["umask"] = {"old": "022", "new": "077"}[sys.argv[1]]
     argument = sys.argv[1] if "other-argument" in words else "x" * 2000
     try:
@@ -38,20 +39,16 @@ print(json.dumps({case: result(case) for case in sys.argv[2:]}))
 """
 
 
-@pytest.mark.parametrize("version", ["0.3.0", "0.4.0", "0.6.0"])
-def test_keys_and_caches_of_a_release_stay_valid(tmp_path: Path, version: str) -> None:
-    uses = ["", " project", " initializer", " joblib", " project initializer", " project joblib"]
+def test_keys_and_caches_of_the_previous_release_stay_valid(tmp_path: Path) -> None:
+    uses = ["", " project", " initializer", " joblib", " project initializer", " project joblib", " project queue"]
     expected = {option + use: "found" for option in ["key", "cache"] for use in uses}
     for change in ["edited", "other-argument", "other-umask"]:
         expected |= {f"key project {change}": "refused", f"cache project {change}": "ran"}
-    if version == "0.3.0":
-        # Its calls did not see the globals of the initializer. Without a project, its modules are unknown.
-        expected |= dict.fromkeys(["cache initializer", "cache project initializer", "cache joblib"], "ran")
     package = tmp_path / "packages/flockrun"
     for directory in [package, tmp_path / "project", tmp_path / "edited"]:
         directory.mkdir(parents=True)
     (tmp_path / "main.py").write_text(PROGRAM)
-    commit = (ROOT / "tests/releases" / version / "commit").read_text().strip()
+    commit = (ROOT / "tests/releases/0.8.0/commit").read_text().strip()
     archive = subprocess.check_output(["git", "archive", f"{commit}:python/flockrun"], cwd=ROOT)
     subprocess.run(["tar", "x"], input=archive, cwd=package, check=True)
 

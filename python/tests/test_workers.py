@@ -3,7 +3,6 @@
 import itertools
 import json
 import os
-import pickle
 import signal
 import subprocess
 import sys
@@ -21,7 +20,6 @@ import pytest
 import flockrun
 from flockrun import Client, Executor, JobFailed, background, system
 from flockrun.program import find_program
-from flockrun.worker import PYTHON_VERSION
 
 is_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can run jobs as other users")
 
@@ -605,24 +603,17 @@ def test_other_systems_send_no_paths(node: Node, new_executor, monkeypatch: pyte
     assert os.getcwd() not in sent and sys.prefix not in sent
 
 
-def test_versions_of_the_package_work_together(node: Node, new_executor, tmp_path: Path, monkeypatch) -> None:
-    """Runs the worker of 0.2.0 for this executor, and the executor of 0.2.0 with this worker."""
-    old = tmp_path / "flockrun"
+def test_worker_of_the_previous_release_serves_this_executor(new_executor, tmp_path: Path, monkeypatch) -> None:
+    """`flockwork upgrade` does not replace the package on the nodes."""
+    root, old = Path(__file__).parents[2], tmp_path / "flockrun"
     old.mkdir()
-    release = (Path(__file__).parents[2] / "tests/releases/0.2.0/commit").read_text().strip()
-    for name in ["__init__", "inside", "worker"]:
-        show = ["git", "show", f"{release}:python/flockrun/{name}.py"]
-        (old / f"{name}.py").write_bytes(subprocess.check_output(show, cwd=Path(__file__).parent))
+    commit = (root / "tests/releases/0.8.0/commit").read_text().strip()
+    archive = subprocess.check_output(["git", "archive", f"{commit}:python/flockrun"], cwd=root)
+    subprocess.run(["tar", "x"], input=archive, cwd=old, check=True)
     monkeypatch.chdir(tmp_path)
-    executor = new_executor(env={"PYTHONPATH": str(tmp_path)})
+    executor = new_executor(env={"PYTHONPATH": str(tmp_path)}, initializer=print)
     assert executor.submit(lambda: sys.modules["flockrun"].__file__).result() == str(old / "__init__.py")
     assert executor.submit(len, bytes(1 << 20)).result() == 1 << 20
-    with pytest.raises(flockrun.VersionMismatch, match="initializer"):
-        pid_in(new_executor(env={"PYTHONPATH": str(tmp_path)}, initializer=print))
-    calls = [pickle.dumps((abs, [-1], {}))]
-    work = {"calls": calls, "seconds": 1, "cwd": None, "submitter_cwd": "/", "sys_path": []}
-    job = node.client.submit([sys.executable, "-m", "flockrun.worker", PYTHON_VERSION, "-"], stdin=pickle.dumps(work))
-    assert [(ok, pickle.loads(value)) for ok, value in pickle.loads(job.wait().result())[3]] == [(True, 1)]
 
 
 def test_shutdown_ends_only_the_workers_of_its_executor(new_executor) -> None:
