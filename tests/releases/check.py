@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Checks this checkout against the earlier releases: `tests/releases/check.py [PART...]`.
 
-The parts are `examples` and `data`. docs/internals/versions.md says what each of them compares.
+The parts are `data`, `examples` and `manual`. docs/internals/versions.md says what each of them compares.
 """
 
 import sys
@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import builds
+import manual
 import stored_data
 from builds import Build
 
@@ -22,14 +23,21 @@ def check_examples(build: Build) -> Iterator[str]:
         yield f"{version} had: {name}\n    {error}"
 
 
+def check_manual(build: Build) -> Iterator[str]:
+    version = builds.versions()[-1]
+    source = builds.release(version, "--source").source
+    yield from (f"{version} had: {name}" for name in sorted(manual.missing(source, build.program)))
+
+
 def check_data(build: Build) -> Iterator[str]:
     for version in builds.versions():
         if stored_data.has_fixture(version):
-            lost = set(stored_data.check(build.program, stored_data.fixture(version)))
+            archive = stored_data.fixture(version)
+            lost = {*stored_data.check(build.program, archive), *stored_data.check_export(build.program, archive)}
             yield from (f"{version} stored: {difference}" for difference in sorted(lost))
 
 
-PARTS = {"examples": check_examples, "data": check_data}
+PARTS = {"data": check_data, "examples": check_examples, "manual": check_manual}
 
 
 def main(names: list[str]) -> int:

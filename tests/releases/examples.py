@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
-from builds import BUILD_TIMEOUT_SECONDS, Build
+from builds import BUILD_TIMEOUT_SECONDS, HERE, Build
 from local_cluster import TIMEOUT_SECONDS, CommandError, LocalCluster, local_cluster
 
 
@@ -23,7 +23,7 @@ def broken(source: Path, build: Build, options: list[str]) -> dict[str, str]:
     return {name: error for name, error in errors.items() if error}
 
 
-def error_of(run: Callable[[], None]) -> str:
+def error_of(run: Callable[[], object]) -> str:
     """Runs an example. Returns an empty text if it succeeds."""
     try:
         run()
@@ -34,18 +34,23 @@ def error_of(run: Callable[[], None]) -> str:
 
 def examples(
     source: Path, build: Build, options: list[str], cluster: LocalCluster
-) -> Iterator[tuple[str, Callable[[], None]]]:
+) -> Iterator[tuple[str, Callable[[], object]]]:
     """Returns the name of each example, and a function that runs it."""
 
-    def rust(name: str, arguments: list[str], expected: str) -> None:
-        program = cluster.home / name
-        command = ["rustc", source / f"examples/{name}.rs", "--cap-lints=allow", "-Cstrip=debuginfo", "-o", program]
-        command += options
+    def compile_rust(file: Path) -> Path:
+        program = cluster.home / file.stem
+        command = ["rustc", file, "--cap-lints=allow", "-Cstrip=debuginfo", "-o", program, *options]
         ended = subprocess.run(command, capture_output=True, text=True, timeout=BUILD_TIMEOUT_SECONDS, check=False)
         if ended.returncode != 0:
             raise CommandError(ended.stderr)
-        expect(cluster, [program, *arguments], expected)
+        return program
 
+    def rust(name: str, arguments: list[str], expected: str) -> None:
+        expect(cluster, [compile_rust(source / f"examples/{name}.rs"), *arguments], expected)
+
+    # The first one runs until Ctrl-C, and the second one has only fragments. So both are only compiled.
+    yield "example one_node.rs", partial(compile_rust, source / "examples/one_node.rs")
+    yield "the code of rust.md", partial(compile_rust, HERE / "rust_page.rs")
     python = build.venv / "bin/python"
     yield "example embedded.rs", partial(rust, "embedded", ["20000"], "there are 2262 primes below 20000\n")
     tree = [str(source / "examples"), "--addr", cluster.nodes[0]["http_addr"]]

@@ -1,6 +1,7 @@
 """Fills the data directory of a node for a fixture, and checks that a later program finds everything in it.
 
 - `tests/releases/data/data-VERSION.tar.gz` has the whole directory, and what the release answered about its content.
+- Since 0.8.0, it also has an export, and the outputs that repeated submits with `--key` and `--cache` must find.
 - The keys, the token and the secret in it belong to no real cluster.
 - `tests/releases/stores.rs` checks the names of the stored fields in the same archive.
 """
@@ -26,6 +27,7 @@ PLAIN_ENVIRONMENT = {"PATH": "/usr/bin:/bin"}
 PROJECT = ["--project", "--data", "corpus", "--out", "copy"]
 # The name of the jobs that the check resumes.
 HELD = "held"
+EXPORT = "jobs.backup"
 # These fields describe the moment of the request, or are sentences for people.
 CHANGING_FIELDS = {"as_of", "reason", "replicas", "version"}
 
@@ -50,15 +52,18 @@ def record(program: Path, archive: Path) -> None:
         submit_projects(cluster)
         submit_synced_job(cluster)
         submit_saved_work(cluster)
+        submit_held_synced_job(cluster)
+        repeated = dict(repeatable_outputs(cluster))
         submit_large_inputs(cluster)
         submit_on_two_nodes(cluster)
         submit_waiting_jobs(cluster)
         wait_until("ended jobs are final", lambda: all(map(is_settled, all_jobs(cluster))))
         expected = {"token": token, "node": cluster.nodes[0]["node"], "answers": dict(answers(cluster))}
+        expected |= {"repeated": repeated, "export": cluster.json("export", EXPORT)}
         stop(cluster.processes[0])
         (cluster.home / "expected.json").write_text(json.dumps(expected, indent=1))
         command = ["tar", "--create", "--gzip", "--sort=name", "--numeric-owner", "--file", archive]
-        subprocess.run([*command, NODE, "expected.json"], cwd=cluster.home, check=True, timeout=60)
+        subprocess.run([*command, NODE, EXPORT, "expected.json"], cwd=cluster.home, check=True, timeout=60)
 
 
 def is_settled(job: dict[str, Any]) -> bool:
@@ -144,6 +149,52 @@ def submit_synced_job(cluster: LocalCluster) -> None:
     cluster.cwd = cluster.home
 
 
+def submit_held_synced_job(cluster: LocalCluster) -> None:
+    """Leaves a job with `--sync` and the script of a hook, which succeeds only with its state from `--checkpoint`."""
+    cluster.cwd = cluster.home / "trained"
+    cluster.cwd.mkdir()
+    (cluster.cwd / "notify").write_text("#!/bin/sh\necho ended\n")
+    (cluster.cwd / "notify").chmod(0o755)
+    script = 'test "$FLOCKWORK_ATTEMPT" = 1 || exec grep saved state; echo saved > state; sleep 20; exit 3'
+    options = ["--sync", "--checkpoint", "state", "--on-end", "./notify", "--retries", "1", "--backoff", "5s"]
+    job = cluster.submit("--name", HELD, *options, "--", "sh", "-c", script, **PLAIN_ENVIRONMENT)
+    wait_until("an attempt fails", lambda: '"phase": "failed"' in json.dumps(cluster.json("job", job)))
+    cluster.output("pause", job)
+    cluster.cwd = cluster.home
+
+
+def repeatable_outputs(cluster: LocalCluster) -> Iterator[tuple[str, str]]:
+    """Submits jobs with `--key` and with `--cache`. They print random texts, so a second run has other outputs."""
+    cluster.cwd = cluster.home / "repeated"
+    (cluster.cwd / "input").mkdir(parents=True)
+    draw = "mktemp -u XXXXXXXXXXXX"
+    files = {
+        "input/a.txt": "text\n",
+        "notify": "#!/bin/sh\ntrue\n",
+        "table.csv": "rate\n0.1\n0.2\n",
+        "flow.toml": f'steps.a.run = "{draw}"\nsteps.b = {{ run = "{draw}", after = ["a"] }}\n',
+    }
+    for name, text in files.items():
+        (cluster.cwd / name).write_text(text)
+    for name in ["input", *files]:
+        (cluster.cwd / name).chmod(0o755)
+    command = ["--", "sh", "-c", draw]
+    cases = {
+        "plain": ["--own-dir", *command],
+        "directory": ["--in", "input", *command],
+        "queue": ["--own-dir", "--queue", "db", *command],
+        "table": ["--own-dir", "--table", "table.csv", "--", "sh", "-c", f"echo {{rate}}; {draw}"],
+        "flow": ["--own-dir", "-f", "flow.toml"],
+        "newest options": ["--sync", "--checkpoint", "state", "--on-failure", "./notify", *command],
+    }
+    for name, arguments in cases.items():
+        for option in [f"--key={name}", "--cache"]:
+            job = cluster.submit(option, *arguments, **PLAIN_ENVIRONMENT)
+            cluster.output("wait", job)
+            yield f"{name} with {option.partition('=')[0]}", cluster.output("logs", job)
+    cluster.cwd = cluster.home
+
+
 def submit_held_jobs(cluster: LocalCluster) -> None:
     """Leaves jobs that succeed after `resume` only if their stored inputs and checkpoints are complete."""
     script = "test -L link && ./link 1 && grep 5242880 copy"
@@ -186,10 +237,15 @@ def submit_large_inputs(cluster: LocalCluster) -> None:
 
 
 def submit_on_two_nodes(cluster: LocalCluster) -> None:
-    """Runs a job with two ranks. The second node stores no replicas, and leaves afterwards."""
+    """Runs a job with two ranks, and an array that fails on the second node, which stores no replicas and leaves."""
     cluster.start_node("guest", "--part-time", *NODE_OPTIONS)
     job = run_job(cluster, "ranks", "--nodes", "2", "--", "printenv", "FLOCKWORK_RANK")
-    wait_until("the job is final", lambda: cluster.json("job", job)["final"])
+    script = f"test $FLOCKWORK_NODE = {NODE} && sleep 1"
+    array = run_job(cluster, "learns", "--array", "1-40", "--", "sh", "-c", script)
+    if not cluster.json("job", array).get("placement_notes"):
+        raise CommandError("the array has learnt nothing about the node on which its tasks fail")
+    cluster.output("retry", array, "--wait")
+    wait_until("the jobs are final", lambda: cluster.json("job", job)["final"] and cluster.json("job", array)["final"])
     stop(cluster.processes.pop())
     cluster.nodes.pop()
     wait_until("the node is forgotten", lambda: cluster.run("forget", "guest").returncode == 0)
@@ -259,11 +315,16 @@ def answer(cluster: LocalCluster, path: str) -> Any:
     return json.loads(body) if body.startswith(b"{") else hashlib.sha256(body).hexdigest()
 
 
+def unpack(archive: Path, cluster: LocalCluster) -> Any:
+    """Unpacks a fixture into the home of a cluster, and returns what the release has answered."""
+    subprocess.run(["tar", "--extract", "--no-same-owner", "--file", archive], cwd=cluster.home, check=True)
+    return json.loads((cluster.home / "expected.json").read_text())
+
+
 def check(program: Path, archive: Path) -> Iterator[str]:
     """Starts a node on a fixture, and returns what it has lost. The second start reads what the first one wrote."""
     with local_cluster(program) as cluster:
-        subprocess.run(["tar", "--extract", "--no-same-owner", "--file", archive], cwd=cluster.home, check=True)
-        expected = json.loads((cluster.home / "expected.json").read_text())
+        expected = unpack(archive, cluster)
         for is_last_start in (False, True):
             try:
                 cluster.start_node(NODE, *NODE_OPTIONS)
@@ -279,11 +340,35 @@ def check(program: Path, archive: Path) -> Iterator[str]:
                 )
                 if is_last_start:
                     resume_held_jobs(cluster)
+                if is_last_start and "repeated" in expected:
+                    yield from differences("the output of", expected["repeated"], dict(repeatable_outputs(cluster)))
             except (CommandError, subprocess.TimeoutExpired) as error:
                 yield str(error)
                 return
             stop(cluster.processes.pop())
             cluster.nodes.clear()
+
+
+def check_export(program: Path, archive: Path) -> Iterator[str]:
+    """Imports the export of a fixture into a new cluster, and returns what is lost."""
+    with local_cluster(program) as cluster:
+        expected = unpack(archive, cluster)
+        if "export" not in expected:
+            return
+        try:
+            cluster.start_node("new", *NODE_OPTIONS)
+            cluster.output("secret", "set", "PASSWORD", stdin=SECRET)
+            imported = cluster.json("import", EXPORT)
+            yield from differences("the import", expected["export"]["exported"], imported["imported"])
+            yield from differences("the queues", expected["answers"]["/v1/queues"], answer(cluster, "/v1/queues"))
+            for path, old in expected["answers"].items():
+                if isinstance(old, dict) and old.get("state") in ("pending", "running"):
+                    new = answer(cluster, path)
+                    for field in ["spec", "state", "checkpoint"]:
+                        yield from differences(f"{path} .{field}", old.get(field), new.get(field))
+            resume_held_jobs(cluster)
+        except (CommandError, OSError, subprocess.TimeoutExpired) as error:
+            yield str(error)
 
 
 def resume_held_jobs(cluster: LocalCluster) -> None:
