@@ -52,7 +52,7 @@ def record(program: Path, archive: Path) -> None:
         submit_projects(cluster)
         submit_synced_job(cluster)
         submit_saved_work(cluster)
-        submit_held_synced_job(cluster)
+        submit_held_jobs_with_hooks(cluster)
         repeated = dict(repeatable_outputs(cluster))
         submit_large_inputs(cluster)
         submit_on_two_nodes(cluster)
@@ -149,8 +149,8 @@ def submit_synced_job(cluster: LocalCluster) -> None:
     cluster.cwd = cluster.home
 
 
-def submit_held_synced_job(cluster: LocalCluster) -> None:
-    """Leaves a job with `--sync` and the script of a hook, which succeeds only with its state from `--checkpoint`."""
+def submit_held_jobs_with_hooks(cluster: LocalCluster) -> None:
+    """Leaves jobs with the script of a hook. One has `--sync`, and succeeds only with its state from `--checkpoint`."""
     cluster.cwd = cluster.home / "trained"
     cluster.cwd.mkdir()
     (cluster.cwd / "notify").write_text("#!/bin/sh\necho ended\n")
@@ -160,6 +160,8 @@ def submit_held_synced_job(cluster: LocalCluster) -> None:
     job = cluster.submit("--name", HELD, *options, "--", "sh", "-c", script, **PLAIN_ENVIRONMENT)
     wait_until("an attempt fails", lambda: '"phase": "failed"' in json.dumps(cluster.json("job", job)))
     cluster.output("pause", job)
+    # Without a directory of its own, the script travels in the spec.
+    cluster.submit("--name", HELD, "--hold", "--on-end", "./notify", "--", "true", **PLAIN_ENVIRONMENT)
     cluster.cwd = cluster.home
 
 
@@ -185,13 +187,14 @@ def repeatable_outputs(cluster: LocalCluster) -> Iterator[tuple[str, str]]:
         "queue": ["--own-dir", "--queue", "db", *command],
         "table": ["--own-dir", "--table", "table.csv", "--", "sh", "-c", f"echo {{rate}}; {draw}"],
         "flow": ["--own-dir", "-f", "flow.toml"],
+        "hook": ["--own-dir", "--on-failure", "./notify", "--", "sh", "-c", f"echo hook; {draw}"],
         "newest options": ["--sync", "--checkpoint", "state", "--on-failure", "./notify", *command],
     }
     for name, arguments in cases.items():
         for option in [f"--key={name}", "--cache"]:
-            job = cluster.submit(option, *arguments, **PLAIN_ENVIRONMENT)
-            cluster.output("wait", job)
-            yield f"{name} with {option.partition('=')[0]}", cluster.output("logs", job)
+            jobs = cluster.submit(option, *arguments, **PLAIN_ENVIRONMENT).split()
+            cluster.output("wait", *jobs)
+            yield f"{name} with {option.partition('=')[0]}", "".join(cluster.output("logs", job) for job in jobs)
     cluster.cwd = cluster.home
 
 
@@ -217,6 +220,7 @@ def submit_saved_work(cluster: LocalCluster) -> None:
     saves = ["--own-dir", "--out", "copy", "--out", "end", "--", "sh", "-c", script]
     for _ in range(2):
         run_job(cluster, "files", "--cache", "--retries", "1", *saves, "continued")
+    cluster.output("retry", run_job(cluster, "renewed", "--cache", "--own-dir", "--", "true"), "--wait")
     job = run_job(cluster, "files", *saves, "resumed")
     cluster.output("retry", job, "--resume", "--wait")
     cluster.output("update", job, "--ttl", "95years")
@@ -364,6 +368,7 @@ def check_export(program: Path, archive: Path) -> Iterator[str]:
             for path, old in expected["answers"].items():
                 if isinstance(old, dict) and old.get("state") in ("pending", "running"):
                     new = answer(cluster, path)
+                    old["spec"].pop("token_id", None)  # an export has no tokens, so the import makes new ones
                     for field in ["spec", "state", "checkpoint"]:
                         yield from differences(f"{path} .{field}", old.get(field), new.get(field))
             resume_held_jobs(cluster)
