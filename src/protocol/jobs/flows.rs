@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flockwork_model::array::TaskCounts;
+use flockwork_model::dependency::Dependency;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, JobState, Version};
 use flockwork_model::notes::Notes;
@@ -65,6 +66,8 @@ struct RunningFlow {
     known: Option<Version>,
     /// The outcomes of the steps before it. Steps that other steps caused to be skipped are left out.
     ended: TaskCounts,
+    /// The state in which each of these steps has ended, unless it was deleted.
+    states: BTreeMap<ObjectId, JobState>,
     /// The notes of these steps.
     notes: Notes,
     /// The steps that no cancel has reached, each as its depth and its position.
@@ -96,6 +99,7 @@ impl RunningFlow {
             awaited: 0,
             known: None,
             ended,
+            states: BTreeMap::new(),
             notes: Notes::default(),
             uncancelled,
             retry_at: None,
@@ -127,8 +131,11 @@ impl RunningFlow {
                     Some(answer) if !answer.record.state().is_terminal() => {
                         return self.known.replace(answer.version) != Some(answer.version);
                     }
-                    Some(answer) if is_skipped(&answer.record) && self.steps[position].depth > 0 => {}
+                    Some(answer) if self.is_skipped_for_a_step(&answer.record) => {
+                        self.states.insert(answer.record.id, JobState::Cancelled);
+                    }
                     Some(answer) => {
+                        self.states.insert(answer.record.id, answer.record.state());
                         *self.ended.of(answer.record.state()) += 1;
                         for note in answer.record.notes() {
                             self.notes.add(&note);
@@ -141,6 +148,15 @@ impl RunningFlow {
         }
     }
 
+    /// Whether the step was skipped, and the end of an earlier step explains that. If the earlier step has failed on one
+    /// side of a network partition and succeeded on the other, the skipped step is work that the flow lacks.
+    fn is_skipped_for_a_step(&self, step: &Job) -> bool {
+        let is_skipped = step.state() == JobState::Cancelled && step.stop.as_ref().is_some_and(|stop| stop.skipped);
+        let is_ruled_out =
+            |after: &Dependency| self.states.get(&after.job).is_some_and(|state| !after.holds_after(*state));
+        is_skipped && step.spec().after.iter().any(is_ruled_out)
+    }
+
     /// Returns the requests that cancel the deepest steps that are left.
     fn cancels(&self, flow: ObjectId) -> impl Iterator<Item = (FlowQuestion, Request)> + '_ {
         let deepest = self.uncancelled.last().map_or(0, |(depth, _)| *depth);
@@ -149,10 +165,6 @@ impl RunningFlow {
             (FlowQuestion::Cancel(*position), Request::Cancel { job, reason })
         })
     }
-}
-
-fn is_skipped(step: &Job) -> bool {
-    step.state() == JobState::Cancelled && step.stop.as_ref().is_some_and(|stop| stop.skipped)
 }
 
 /// Returns whether all steps are stored, or the first one that was refused. Returns `None` if this is not known yet.
@@ -232,5 +244,54 @@ impl Flows {
     /// Forgets a flow that has ended, or that another node owns now.
     pub(crate) fn remove(&mut self, flow: ObjectId) {
         self.running.remove(&flow);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use flockwork_model::flow::Step;
+    use flockwork_model::id::{Actor, Dot, Generation, NodeId};
+    use flockwork_model::job::{StopKind, StopRequest, Submission};
+    use flockwork_model::request::JobSnapshot;
+    use flockwork_model::spec::Spec;
+    use flockwork_model::time::Timestamp;
+
+    use super::*;
+
+    const DOT: Dot = Dot { actor: Actor { node: NodeId(1), generation: Generation(1) }, counter: 1 };
+
+    fn job(id: ObjectId, spec: Spec) -> Job {
+        Job::new(id, Arc::new(Submission::new(spec, Timestamp(1), NodeId(1), vec![NodeId(1)])), DOT)
+    }
+
+    /// Counts a flow whose first step has failed, and whose second step was skipped.
+    fn count_with_condition(condition: &str) -> TaskCounts {
+        let step = |name: &str, after| Step { name: name.into(), after, ..Step::default() };
+        let steps = vec![step("a", Vec::new()), step("b", vec![format!("a:{condition}")])];
+        let record = job(ObjectId(1 << 100), Spec { steps, ..Spec::default() });
+        let mut flow = RunningFlow::new(&record);
+        let ends = [(StopKind::TimedOut, false), (StopKind::Cancelled, true)];
+        for (position, ((id, draft), (kind, skipped))) in record.steps().into_iter().zip(ends).enumerate() {
+            let mut step = job(id, draft.spec);
+            step.request_stop(StopRequest { kind, dot: DOT, at: Timestamp(2), reason: String::new(), skipped });
+            let answer = JobSnapshot {
+                version: step.version(),
+                record: Arc::new(step),
+                by: NodeId(1),
+                by_owner: true,
+                as_of: Timestamp(2),
+                replicas: Vec::new(),
+            };
+            assert!(flow.handle_response(FlowQuestion::Watch(position), &Response::Job(answer)));
+        }
+        flow.ended
+    }
+
+    #[test]
+    fn skipped_step_counts_against_its_flow_unless_an_earlier_step_explains_it() {
+        assert_eq!(count_with_condition("ok"), TaskCounts { failed: 1, ..TaskCounts::default() });
+        assert_eq!(count_with_condition("failed"), TaskCounts { failed: 1, cancelled: 1, ..TaskCounts::default() });
     }
 }

@@ -11,11 +11,16 @@ impl Dependency {
     /// Returns whether the dependency holds, or `None` if its job has not ended.
     pub fn holds(&self, job: &Job) -> Option<bool> {
         let state = job.state();
-        state.is_terminal().then(|| match self.condition {
-            Condition::Succeeded => state == JobState::Succeeded,
-            Condition::Failed => state == JobState::Failed,
+        state.is_terminal().then(|| self.holds_after(state))
+    }
+
+    /// Whether the condition holds for a job that has ended in this state.
+    pub fn holds_after(&self, end: JobState) -> bool {
+        match self.condition {
+            Condition::Succeeded => end == JobState::Succeeded,
+            Condition::Failed => end == JobState::Failed,
             Condition::Ended => true,
-        })
+        }
     }
 }
 
