@@ -120,11 +120,13 @@ pub enum Bug {
     RepeatExitAfterKill,
     /// A memory gate admits no further job while the running ones have not ended.
     KeepGateClosed,
+    /// The first "no such job" of an owner counts as the deletion of the job.
+    TrustFirstAbsence,
 }
 
 impl Bug {
     /// The bugs that `simulate --sabotage` searches for. Each of the others has a story of its own.
-    pub const SEARCHED: [Self; 42] = [
+    pub const SEARCHED: [Self; 43] = [
         Self::AcknowledgeBeforeSync,
         Self::AcknowledgeWithTooFew,
         Self::SkipAntiEntropy,
@@ -167,6 +169,7 @@ impl Bug {
         Self::TrustProbesAlone,
         Self::ReturnWithoutProof,
         Self::ServeWithStalledDisk,
+        Self::TrustFirstAbsence,
     ];
 }
 

@@ -10,7 +10,7 @@
 //!
 //! - A late answer counts if it is still the first one.
 //! - If the owner has no space for a job, the next active replica is asked to store it.
-//! - Just after a network partition, an owner may not know the jobs of the other side. Its "no such job" is asked again.
+//! - An owner's "no such job" counts only when it is [confirmed](absence).
 //! - Each request has a deadline. After that the client gets the answers that have arrived, or an error.
 //! - A client can [extend](ClientRequests::extend) its request, which then waits for replicas that are slow but alive.
 //! - Repeating a call is always safe. A submit carries the IDs of its jobs, so it creates the same jobs however often
@@ -19,6 +19,7 @@
 //!
 //! **A new kind of request** needs a variant of [`Request`], a line in `route`, and an arm in `Clients::serve_now`.
 
+mod absence;
 mod calls;
 mod extension;
 
@@ -46,6 +47,7 @@ use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::timeouts::{FILE_TIMEOUT, GATHER_TIMEOUT, REQUEST_TIMEOUT, SUBMIT_TIMEOUT};
 use flockwork_model::wire::MAX_SUBMIT_JOBS;
 
+use self::absence::Rejoins;
 use self::calls::{Call, CallState, Calls, EarlierCalls};
 use self::extension::Extension;
 use crate::flows::FlowQuestion;
@@ -78,9 +80,6 @@ const EQUAL_JOBS_PATIENCE: Duration = Duration::from_secs(3);
 /// How long to wait before asking again if no node is the owner yet.
 const NOT_OWNER_DELAY: Duration = Duration::from_millis(40);
 
-/// The time in which a member that was cut off learns of this node's side, and stops deciding until it has compared.
-const REJOIN_DELAY: Duration = Duration::from_secs(5);
-
 /// The hint for a submit that a node has received and not answered.
 const MAY_BE_STORED: &str = "the job may have been stored: submit it again with the same key to find out";
 
@@ -91,6 +90,8 @@ pub struct Routing<'a> {
     /// All members as this node sees them.
     pub view: &'a ClusterView,
     pub placement: &'a Placement,
+    /// Whether members that were stopped after this node have yet to return. They may have jobs that no other node has.
+    pub awaits_stopped_members: bool,
 }
 
 /// A part of a request. One node answers it.
@@ -104,6 +105,8 @@ enum Part {
     Partitions(PartitionSet),
     /// The whole request, for this node and no other.
     Node(NodeId),
+    /// The question whether a member has a copy of a job that its owner lacks. The request does not wait for the answer.
+    Copy,
 }
 
 /// Returns the first part of a request, how long the answer may take in addition to the patience of the request, and
@@ -156,10 +159,7 @@ pub struct ClientRequests {
     calls: Calls,
     to_send: VecDeque<(NodeId, u64, Request)>,
     replies: VecDeque<(Requester, Response)>,
-    /// The members that are down, with their starts.
-    silent: BTreeMap<NodeId, Generation>,
-    /// Until when a member that was silent may miss jobs.
-    rejoins_until: Option<Moment>,
+    rejoins: Rejoins,
     sabotage: Sabotage,
 }
 
@@ -174,6 +174,8 @@ struct OpenRequest {
     /// The replicas of partitions for which no node could answer.
     unreachable: BTreeSet<NodeId>,
     extension: Option<Extension>,
+    /// The members that have said that they have no copy of the job.
+    without_copy: BTreeSet<NodeId>,
 }
 
 impl OpenRequest {
@@ -222,8 +224,7 @@ impl ClientRequests {
             calls: Calls::new(start),
             to_send: VecDeque::new(),
             replies: VecDeque::new(),
-            silent: BTreeMap::new(),
-            rejoins_until: None,
+            rejoins: Rejoins::default(),
             sabotage: Sabotage::default(),
         }
     }
@@ -296,12 +297,7 @@ impl ClientRequests {
     /// Handles a change of the members or of the ring: calls to nodes that are no longer alive are sent again, to other
     /// nodes if possible.
     pub fn handle_view_change(&mut self, now: Moment, routing: Routing<'_>) {
-        let down = routing.view.values().filter(|member| member.state == MemberState::Down);
-        let before = std::mem::replace(&mut self.silent, down.map(|it| (it.info.node, it.info.generation)).collect());
-        // A restarted node compares before it decides.
-        if routing.view.values().any(|it| it.is_live() && before.get(&it.info.node) == Some(&it.info.generation)) {
-            self.rejoins_until = Some(now + REJOIN_DELAY);
-        }
+        self.rejoins.handle_view_change(now, routing.view);
         for call in self.calls.to_nodes(|node| routing.doubts(node)) {
             self.resend(now, call, routing);
         }
@@ -320,17 +316,16 @@ impl ClientRequests {
         let Some(Call { requester, part, mut earlier, .. }) = self.calls.take_answered(call) else {
             return;
         };
+        let is_absent = matches!(&response, Response::Refused(error) if error.code == ErrorCode::NotFound);
+        if is_absent && matches!(part, Part::Owner(_)) && self.doubt_absence(now, requester, &part, routing) {
+            return;
+        }
         let Some(open) = self.open.get_mut(&requester) else {
             return;
         };
-        if let (Requester::Client(_), Part::Owner(_), Response::Refused(error)) = (requester, &part, &response)
-            && error.code == ErrorCode::NotFound
-            && self.rejoins_until.is_some_and(|until| now < until && until + self.resend_after < open.deadline)
-        {
-            return self.wait_for_owner(now, requester, part, routing);
-        }
         let is_merged = match (&part, &mut open.answer, response) {
             (Part::Owner(_) | Part::Node(_), _, response) => return self.reply(requester, response),
+            (Part::Copy, _, response) => return self.handle_copy(requester, from, response),
             (Part::Jobs(jobs), Some(Response::Submitted(outcomes)), Response::Submitted(new)) => {
                 earlier.unresponsive.insert(from);
                 let (mut without_owner, mut without_space) = (Vec::new(), Vec::new());
@@ -431,8 +426,16 @@ impl ClientRequests {
 
     fn open(&mut self, requester: Requester, deadline: Moment, request: Request, answer: Option<Response>) {
         self.deadlines.insert((deadline, requester));
-        let (written, unreachable) = (request.written_ids(), BTreeSet::new());
-        self.open.insert(requester, OpenRequest { written, request, deadline, answer, unreachable, extension: None });
+        let open = OpenRequest {
+            written: request.written_ids(),
+            request,
+            deadline,
+            answer,
+            unreachable: BTreeSet::new(),
+            extension: None,
+            without_copy: BTreeSet::new(),
+        };
+        self.open.insert(requester, open);
     }
 
     /// Sends a part of a request to the nodes that should answer it, except for the unresponsive ones.
@@ -458,6 +461,8 @@ impl ClientRequests {
                 let error = RequestError::new(ErrorCode::Unavailable, "the node is down or has left the cluster");
                 return self.reply(requester, Response::Refused(error));
             }
+            // It is asked again when the owner has answered again.
+            (Part::Copy, _) => {}
             (Part::Node(node), request) => calls.push((node, Part::Node(node), request.clone())),
             (Part::Jobs(positions), request) => {
                 let mut by_node: BTreeMap<(NodeId, bool), Vec<usize>> = BTreeMap::new();
@@ -669,7 +674,7 @@ impl Routing<'_> {
         let is_refused = match part {
             Part::Jobs(_) | Part::Owner(_) => !me.status.is_starting() && !awaits_member(),
             Part::Partitions(_) => true,
-            Part::Node(_) => false,
+            Part::Node(_) | Part::Copy => false,
         };
         let hint = "connect this machine, or start a node without --part-time";
         is_refused.then(|| RequestError::new(ErrorCode::Unavailable, no_replica(me)).with_hint(hint))
@@ -694,6 +699,7 @@ fn counts_late(call: &Call, response: &Response, routing: Routing<'_>) -> bool {
         // The next replica may have stored a job that this node has refused.
         (Part::Jobs(_), Response::Submitted(all)) => all.iter().all(|it| matches!(it, SubmitOutcome::Written(_))),
         (Part::Jobs(_), _) => false,
+        (Part::Copy, _) => true,
         // A node that was frozen or cut off may lack the newest jobs.
         (Part::Owner(_) | Part::Partitions(_) | Part::Node(_), _) => !routing.doubts(call.asked),
     }

@@ -30,8 +30,6 @@ use flockwork_model::time::Moment;
 
 use super::successors::is_replaced;
 
-use crate::client_requests::Routing;
-
 /// The parts of a member on which the placement depends: ID, state, generation, status, weight, and whether it is part-time.
 type RingMember = (NodeId, MemberState, Generation, Status, u16, bool);
 
@@ -195,11 +193,6 @@ impl Ring {
 
     pub fn placement(&self) -> &Arc<Placement> {
         &self.placement
-    }
-
-    /// Returns the context for the choice of the node that answers a client request.
-    pub fn routing<'a>(&'a self, view: &'a ClusterView) -> Routing<'a> {
-        Routing { me: self.me, view, placement: &self.placement }
     }
 
     /// Returns since when a majority of the members has been in reach; `None` while there is no majority.

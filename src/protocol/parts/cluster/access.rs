@@ -108,7 +108,12 @@ impl Cluster {
     }
 
     pub(crate) fn routing(&self) -> Routing<'_> {
-        self.ring.routing(self.membership.view())
+        Routing {
+            me: self.id(),
+            view: self.membership.view(),
+            placement: self.ring.placement(),
+            awaits_stopped_members: self.hold_back.is_some(),
+        }
     }
 
     /// Whether the simulator has planted this bug.

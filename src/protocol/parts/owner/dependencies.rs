@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, StopKind};
-use flockwork_model::request::{ErrorCode, Response};
+use flockwork_model::request::Response;
 use flockwork_model::time::Now;
 
 use super::Owner;
@@ -48,7 +48,6 @@ impl Owner {
 
     /// Handles the answer about a job for which others wait.
     pub(crate) fn handle_dependency(&mut self, base: &mut Base, now: Now, awaited: ObjectId, response: &Response) {
-        let response = doubting_absence(base, response);
         let (jobs, review_at) = match self.dependencies.handle_response(awaited, response) {
             QuestionOutcome::AskAgain(request) => {
                 return base.request(now.moment, Requester::Dependency(awaited), request, None);
@@ -59,12 +58,4 @@ impl Owner {
         };
         jobs.into_iter().for_each(|job| base.replica.schedule_review(job, Some(review_at)));
     }
-}
-
-/// Returns the answer, unless it says that a job does not exist and this node's side of a network partition may only
-/// lack a copy.
-pub(super) fn doubting_absence<'a>(base: &Base, response: &'a Response) -> &'a Response {
-    let is_unknown = matches!(response, Response::Refused(error) if error.code == ErrorCode::NotFound);
-    let may_exist = base.cluster.absences().may_have_other_side() || base.cluster.hold_back().is_some();
-    if is_unknown && may_exist { &Response::NotOwner } else { response }
 }

@@ -10,7 +10,6 @@ use flockwork_model::request::Response;
 use flockwork_model::time::Now;
 
 use super::Owner;
-use super::dependencies::doubting_absence;
 use crate::client_requests::Requester;
 use crate::flows::{FlowAction, FlowQuestion};
 use crate::parts::base::Base;
@@ -54,7 +53,7 @@ impl Owner {
         question: FlowQuestion,
         response: &Response,
     ) {
-        self.flows.handle_response(now.moment, flow, question, doubting_absence(base, response));
+        self.flows.handle_response(now.moment, flow, question, response);
         // The flow continues in the next step. Hundreds of decisions about a job in one step count as a fault.
         base.replica.schedule_review(flow, Some(now.moment));
     }

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flockwork_model::config::MIN_RETENTION;
-use flockwork_model::dependency::Condition;
 use flockwork_model::features::FLOWS_LEVEL;
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::job::Job;
@@ -143,8 +142,7 @@ impl Retention {
 
 /// Returns the jobs in `after` that the job still needs. The flag is true if it needs their files.
 fn needs_of(record: &Job) -> impl Iterator<Item = (ObjectId, bool)> + '_ {
-    // A job that has expired counts as ended.
-    let awaited =
-        record.spec().after.iter().filter(|after| after.condition != Condition::Ended && waits_for_jobs(record));
+    // This includes the condition `any`: to confirm that a job has expired, all members must be in reach.
+    let awaited = record.spec().after.iter().filter(|_| waits_for_jobs(record));
     awaited.map(|after| (after.job, false)).chain(record.spec().sources().map(|job| (job, true)))
 }
