@@ -77,6 +77,18 @@ impl Network {
         one == other || is_open(one, other) && is_open(other, one)
     }
 
+    /// The nodes among the first `count` that exchange any packets with `node`, directly or through others.
+    pub fn side_of(&self, node: usize, count: usize) -> Vec<usize> {
+        let mut side = vec![node];
+        let is_linked = |one, other| self.delivers(one, other, false) || self.delivers(other, one, false);
+        while let Some(next) =
+            (0..count).find(|other| !side.contains(other) && side.iter().any(|one| is_linked(*one, *other)))
+        {
+            side.push(next);
+        }
+        side
+    }
+
     /// Whether no packet is lost, repeated, blocked or unusually late.
     pub fn is_healthy(&self) -> bool {
         let usual = Self::default();
