@@ -27,6 +27,8 @@ const CHECKERS: &[(&str, f64)] = &[
     ("a final state never changes", 2.0),
     ("a flow ends as its steps do", 5.0),
     ("a healthy cluster is neither split nor stuck", 0.0),
+    ("a job is skipped only if a condition can never come true", 1.0),
+    ("a job starts only after its conditions have come true", 0.0),
     ("a key conflicts only with another spec", 0.0),
     ("a lasting fault moves duties once", 0.0),
     ("a majority finishes jobs while faults last", 0.0),

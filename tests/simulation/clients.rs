@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use flockwork_model::array::Array;
 use flockwork_model::blob::Blob;
-use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::file::{FileContent, FileRef};
 use flockwork_model::id::{JobIdPrefix, ObjectId};
 use flockwork_model::job::JobState;
@@ -187,7 +186,7 @@ impl World {
     }
 
     /// A random node that takes requests.
-    fn random_coordinator(&mut self) -> Option<usize> {
+    pub(crate) fn random_coordinator(&mut self) -> Option<usize> {
         let up: Vec<usize> =
             self.up().into_iter().filter(|node| self.process(*node).is_some_and(|process| !process.paused)).collect();
         self.rng.pick(&up)
@@ -195,7 +194,7 @@ impl World {
 
     fn random_draft(&mut self) -> JobDraft {
         if self.rng.chance(2.0) {
-            let flow = self.random_flow();
+            let flow = self.random_flow(1_000);
             return JobDraft { spec: self.with_random_hooks(flow, 25.0), retry_of: None };
         }
         let ms = if self.rng.chance(10.0) { self.rng.number(2_000..15_000) } else { self.rng.number(10..1_500) };
@@ -250,9 +249,7 @@ impl World {
                 Some(Queue { name: format!("queue-{}", self.rng.number(0..3)), limit, for_all: false, rate: None });
         }
         if self.rng.chance(4.0) {
-            let jobs: Vec<ObjectId> = self.clients.jobs.keys().copied().collect();
-            let condition = if self.rng.chance(50.0) { Condition::Ended } else { Condition::Succeeded };
-            spec.after = self.rng.pick(&jobs).map(|job| Dependency { job, condition }).into_iter().collect();
+            spec.after = self.random_dependency().into_iter().collect();
         }
         if self.rng.chance(5.0) {
             let files: Vec<FileRef> = self.clients.files.values().copied().collect();

@@ -91,7 +91,7 @@ const ALL_FAULTS: [Fault; 15] = [
 /// The largest jumps of a clock: three hours, a month, and ten years.
 const CLOCK_JUMPS_MS: [u64; 3] = [3 * 3_600_000, 30 * 86_400_000, 3_650 * 86_400_000];
 
-/// The end of a fault.
+/// The end of a fault, or work that is timed to meet that end.
 #[derive(Debug, Clone, Copy)]
 enum FaultEnd {
     Start(usize),
@@ -100,6 +100,7 @@ enum FaultEnd {
     RepairDisk(usize),
     SetClock(usize, i64),
     EndDrain(usize),
+    SubmitWaitingWork,
 }
 
 /// Runs a world with random faults, and checks all promises at the end.
@@ -154,7 +155,14 @@ pub fn explore(run: Run, trace: Trace) -> World {
             let cpu_permille = world.rng.pick(&[0, 0, 400, 1_000]).unwrap_or(0);
             world.set_other_use(machine, cpu_permille, 0);
             if let Some(kind) = world.rng.pick(&kinds) {
-                for (after, fault_end) in world.inject_fault(kind, has_part_time) {
+                let mut later = world.inject_fault(kind, has_part_time);
+                if let Some((lasts, _)) = later.first().copied() {
+                    // A node that has just returned knows least about the jobs for which others wait.
+                    let during = lasts.saturating_sub(world.rng.ms(0.0, 2_000.0));
+                    let just_after = lasts + world.rng.ms(0.0, 500.0);
+                    later.extend([during, just_after].map(|at| (at, FaultEnd::SubmitWaitingWork)));
+                }
+                for (after, fault_end) in later {
                     next_fault_end += 1;
                     fault_ends.insert((world.now + after, next_fault_end), fault_end);
                 }
@@ -330,6 +338,7 @@ impl World {
             FaultEnd::Start(node) => self.start(node),
             FaultEnd::Resume(node) => self.resume(node),
             FaultEnd::Heal => self.heal(),
+            FaultEnd::SubmitWaitingWork => self.submit_waiting_work(),
             FaultEnd::RepairDisk(node) => {
                 self.nodes[node].disk.repair();
                 self.log_fault(|| format!("n{node}'s disk is repaired"));

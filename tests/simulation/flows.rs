@@ -1,20 +1,22 @@
 //! Creates random flows, and checks that flows and their steps agree.
 
 use flockwork_model::array::Array;
+use flockwork_model::dependency::Dependency;
 use flockwork_model::flow::Step;
 use flockwork_model::job::{Job, JobState, Submission};
 use flockwork_model::spec::Spec;
 
+use crate::dependencies::{is_skipped, meets};
 use crate::network::short;
 use crate::pods::work;
 use crate::world::World;
 
 impl World {
-    /// Returns a flow of two to five short steps, some of which fail.
-    pub fn random_flow(&mut self) -> Spec {
+    /// Returns a flow of two to five steps of at most `max_ms` milliseconds, some of which fail.
+    pub fn random_flow(&mut self, max_ms: u64) -> Spec {
         let mut steps = Vec::new();
         for position in 0..self.rng.number(2..6) {
-            let mut spec = work(self.rng.number(10..1_000), u32::from(self.rng.chance(15.0)));
+            let mut spec = work(self.rng.number(10..max_ms), u32::from(self.rng.chance(15.0)));
             spec.array = self.rng.chance(10.0).then(|| Box::new(Array::of_range("1-3")));
             let mut after = Vec::new();
             for earlier in 0..position {
@@ -37,18 +39,27 @@ impl World {
         self.check(CHECKER, are_stored.unwrap_or_else(|| self.may_have_expired(flow)), text);
     }
 
-    /// Checks that a flow has succeeded if each of its steps has succeeded or was skipped, and in no other case.
+    /// Checks that a flow has succeeded if each step has succeeded or was skipped for the end of another step, and in no
+    /// other case.
     pub fn judge_flow(&mut self, flow: &Job) {
         const CHECKER: &str = "a flow ends as its steps do";
         let steps: Option<Vec<Job>> = flow.steps().iter().map(|(step, _)| self.merged(*step)).collect();
         let Some(steps) = steps.filter(|_| flow.has_stored_steps()) else { return };
-        let is_well =
-            |step: &Job| step.state() == JobState::Succeeded || step.stop.as_ref().is_some_and(|it| it.skipped);
-        let agrees = steps.iter().all(is_well) == (flow.state() == JobState::Succeeded);
-        let states: Vec<JobState> = steps.iter().map(Job::state).collect();
-        let text = || format!("{} is {}, and its steps are {states:?}", short(flow.id.0), flow.state().as_str());
-        // The state of a step can change when the two sides of a network partition meet again.
-        if !agrees && self.disturbances.any {
+        let is_ruled_out = |after: &Dependency| {
+            steps.iter().any(|other| other.id == after.job && !meets(other.state(), after.condition))
+        };
+        let is_well = |step: &Job| match step.state() {
+            JobState::Succeeded => self.ends_of(step.id).contains(&JobState::Succeeded),
+            JobState::Cancelled => is_skipped(step) && step.spec().after.iter().any(is_ruled_out),
+            JobState::Pending | JobState::Running | JobState::Failed => false,
+        };
+        let has_succeeded = flow.state() == JobState::Succeeded;
+        let agrees = steps.iter().all(is_well) == has_succeeded;
+        let ends: Vec<Vec<JobState>> = steps.iter().map(|step| self.ends_of(step.id)).collect();
+        let text = || format!("{} is {}, and its steps ended as {ends:?}", short(flow.id.0), flow.state().as_str());
+        // The flow may have failed for an end that a step had on one side of a network partition. No fault excuses a
+        // success.
+        if !agrees && !has_succeeded && ends.iter().any(|of_step| of_step.len() > 1) {
             self.record_exception(CHECKER, text());
         } else {
             self.check(CHECKER, agrees, text);

@@ -10,6 +10,7 @@ pub mod attempts;
 pub mod case_counts;
 pub mod checkers;
 pub mod clients;
+pub mod dependencies;
 pub mod disk;
 pub mod explore;
 pub mod files;

@@ -224,6 +224,7 @@ impl World {
         self.check("a stopped attempt does not start", !is_stopped, text);
         if !self.options.is_benchmark {
             self.check_claim_is_safe(node, job, claim);
+            self.check_conditions(node, job, &submission);
         }
         self.check_not_sealed(node, job, claim, &submission);
         self.check_array_has_not_ended(node, &submission);

@@ -16,6 +16,7 @@ use flockwork_model::schedule::{Overlap, Schedule};
 use flockwork_model::spec::{Durability, Spec};
 use flockwork_protocol::sabotage::Bug;
 
+use crate::dependencies::flow_runs_while_a_node_returns;
 use crate::explore::{Run, explore};
 use crate::pods::work;
 use crate::sharing;
@@ -122,7 +123,8 @@ type Scenario = fn(Bug, u64) -> World;
 
 /// Bugs that need a rare order of events have a scenario of their own instead of random faults.
 fn scenario_of(bug: Bug) -> Option<Scenario> {
-    const SCENARIOS: [(Bug, Scenario); 17] = [
+    const SCENARIOS: [(Bug, Scenario); 18] = [
+        (Bug::TrustFirstAbsence, |bug, seed| flow_runs_while_a_node_returns(Some(bug), seed).0),
         (Bug::TrustProbesAlone, faults_last),
         (Bug::ReturnWithoutProof, faults_last),
         (Bug::ServeWithStalledDisk, faults_last),

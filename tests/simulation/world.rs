@@ -43,6 +43,7 @@ use rand::{Rng, RngExt, SeedableRng};
 use crate::attempts::Attempts;
 use crate::checkers::Findings;
 use crate::clients::{ClientRequest, Clients};
+use crate::dependencies::Ends;
 use crate::disk::{Disk, Write};
 use crate::network::{Network, Packet, describe};
 use crate::pods::Ledger;
@@ -444,6 +445,7 @@ pub struct World {
     pub fault_log: Vec<(Duration, String)>,
     /// The arrays that any node has stored as ended.
     pub ended_arrays: BTreeSet<ObjectId>,
+    pub ends: Ends,
     /// The first sealed copy of each record that was written to a disk.
     pub seals: BTreeMap<ObjectId, Arc<Job>>,
     /// Every seal that has left the memory of its sealer. At that moment, [`World::check_new_seal`] compared it with
@@ -495,6 +497,7 @@ impl World {
             faults: FaultCounts::default(),
             fault_log: Vec::new(),
             ended_arrays: BTreeSet::new(),
+            ends: Ends::default(),
             seals: BTreeMap::new(),
             seals_judged: BTreeMap::new(),
             overruled_by_seals: BTreeSet::new(),
@@ -1191,6 +1194,9 @@ impl World {
             self.check_seal(node, record);
         }
         self.note_ended_arrays(&commit.put);
+        if !self.options.is_benchmark {
+            self.note_ends(node, &commit.put);
+        }
         for record in &commit.put {
             self.check_checkpoint_not_replaced(node, record);
         }

@@ -1,4 +1,4 @@
-//! Tests jobs that wait for others while the owners of both die.
+//! Tests jobs that wait for others while the owners of both die or are cut off.
 
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use flockwork_model::job::JobState;
 use flockwork_model::spec::Spec;
 
 use super::{SECOND, cluster, cluster_of};
+use flockwork_simulation::dependencies::flow_runs_while_a_node_returns;
 use flockwork_simulation::pods::work;
 use flockwork_simulation::world::{Options, World};
 
@@ -64,6 +65,66 @@ fn failure_cancels_the_jobs_that_need_a_success() {
     world.wait_for(needs_failure, JobState::Succeeded);
     world.wait_for(needs_both, JobState::Succeeded);
     world.assert_recovers();
+}
+
+#[test]
+fn node_that_returns_from_a_cut_lets_no_step_start_early_or_be_skipped() {
+    for seed in 0..8 {
+        let (world, flow) = flow_runs_while_a_node_returns(None, seed);
+        world.assert_no_violation();
+        let flow = world.merged(flow).unwrap();
+        assert_eq!(flow.state(), JobState::Succeeded);
+        assert!(flow.steps().iter().all(|(step, _)| world.pods(*step) > 0), "seed {seed}");
+    }
+}
+
+#[cfg(feature = "sabotage")]
+#[test]
+fn checkers_notice_an_absence_that_was_not_confirmed() {
+    let bug = Some(flockwork_protocol::sabotage::Bug::TrustFirstAbsence);
+    let worlds = (0..8).map(|seed| flow_runs_while_a_node_returns(bug, seed).0);
+    let checkers: Vec<&str> = worlds.flat_map(|world| world.findings.violations).map(|found| found.checker).collect();
+    assert!(checkers.contains(&"a job is skipped only if a condition can never come true"), "{checkers:?}");
+    assert!(checkers.contains(&"a job starts only after its conditions have come true"), "{checkers:?}");
+}
+
+#[test]
+fn job_waits_while_all_replicas_of_the_awaited_one_are_down() {
+    let mut world = cluster(7);
+    let first = world.submit(0, Spec { delay: Some(SECOND * 40), ..work(100, 0) });
+    world.run_for(SECOND);
+    let replicas = world.disks_with(first);
+    let coordinator = world.others(&replicas)[0];
+    for node in &replicas {
+        world.kill(*node);
+    }
+    world.run_for(SECOND * 10);
+    let conditions = [Condition::Succeeded, Condition::Ended];
+    let waiting = conditions.map(|condition| world.submit(coordinator, after(&[(first, condition)], work(100, 0))));
+    world.run_for(SECOND * 20);
+    assert_eq!(waiting.map(|job| world.state(job)), [Some(JobState::Pending); 2]);
+    for node in &replicas {
+        world.start(*node);
+    }
+    for job in waiting {
+        world.wait_for(job, JobState::Succeeded);
+    }
+    world.assert_recovers();
+}
+
+#[test]
+fn job_counts_as_deleted_when_each_member_lacks_it_or_is_forgotten() {
+    let mut world = cluster(4);
+    let needs_success = || after(&[(ObjectId(1 << 100), Condition::Succeeded)], work(100, 0));
+    let beside_all = world.submit(0, needs_success());
+    world.wait_for(beside_all, JobState::Cancelled);
+    world.power_off(3);
+    world.wait_until_down(3);
+    let beside_absent = world.submit(0, needs_success());
+    world.run_for(SECOND * 60);
+    assert_eq!(world.state(beside_absent), Some(JobState::Pending), "the absent member may have the job");
+    world.forget(0, 3).unwrap();
+    world.wait_for(beside_absent, JobState::Cancelled);
 }
 
 #[test]
