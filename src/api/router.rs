@@ -4,6 +4,7 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::{Method, Uri};
 use axum::response::IntoResponse;
+use flockwork_model::request::ErrorCause;
 use tower_http::catch_panic::CatchPanicLayer;
 use tower_http::compression::CompressionLayer;
 
@@ -48,11 +49,13 @@ fn with_common_layers(router: Router<App>, app: &App) -> Router {
 
 async fn no_such_path(uri: Uri) -> ApiError {
     ApiError::not_found(format!("the path {} does not exist", uri.path()))
+        .with_cause(ErrorCause::Unsupported)
         .with_hint("GET /openapi.json lists all paths; / is the web page")
 }
 
 async fn no_such_method(method: Method, uri: Uri) -> ApiError {
     ApiError::method_not_allowed(format!("the path {} does not support the method {method}", uri.path()))
+        .with_cause(ErrorCause::Unsupported)
         .with_hint("the Allow header and GET /openapi.json list the methods")
 }
 

@@ -79,7 +79,7 @@ pub use drivers::job_tasks::TASKS_ARGUMENT;
 pub use events::PodEvents;
 pub use files::download::Parts;
 pub use files::placing::InputFile;
-pub use files::{FREED, FileReader, FileStore, JobInputs};
+pub use files::{FileReader, FileStore, JobInputs};
 pub use handover::{Adoption, FreezeError, Frozen};
 pub use pod_api::ReportError;
 pub use processor::architecture;

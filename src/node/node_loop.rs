@@ -44,7 +44,7 @@ use flockwork_model::gpu::WithheldGpus;
 use flockwork_model::id::{Actor, KeyId, NodeId};
 use flockwork_model::member::{Member, MemberState, NodeInfo, Status};
 use flockwork_model::part_time::full_time_members;
-use flockwork_model::request::{ErrorCode, Event, EventKind, RequestError, Response};
+use flockwork_model::request::{ErrorCause, ErrorCode, Event, EventKind, RequestError, Response};
 use flockwork_model::spec::Driver as PodDriver;
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::timeouts::LEAVE_TIMEOUT;
@@ -509,7 +509,11 @@ impl NodeLoop {
                 | RosterError::TooManySecrets
                 | RosterError::Key(_) => ErrorCode::Conflict,
             };
-            send_reply(answer, changed.map_err(|error| RequestError::new(code(&error), error.to_string())));
+            let refusal = |error: RosterError| RequestError {
+                cause: (error == RosterError::Insecure).then_some(ErrorCause::Insecure),
+                ..RequestError::new(code(&error), error.to_string())
+            };
+            send_reply(answer, changed.map_err(refusal));
         });
     }
 

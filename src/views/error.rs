@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use flockwork_model::request::ErrorCause;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -21,6 +22,9 @@ pub struct ErrorView {
     #[serde(default)]
     #[schema(required, value_type = String, example = "invalid")]
     pub code: Cow<'static, str>,
+    /// The cause, for the few errors that need a finer kind than `code`. Null for all others. Later versions may add values.
+    #[serde(default = "flockwork_model::phrases::unstated_cause")]
+    pub cause: Option<ErrorCause>,
     /// The error, in a sentence.
     pub message: String,
     /// Advice on how to correct the error. Null if there is none.

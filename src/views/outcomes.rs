@@ -32,6 +32,9 @@ pub struct SubmittedView {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(example = "no live node can run this job: 3 of 3 have no label gpu=yes")]
     pub warning: Option<String>,
+    /// Name of the step of a flow or schedule that `warning` is about.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warned_step: Option<String>,
 }
 
 /// The nodes that have a job on disk.

@@ -1,13 +1,14 @@
 //! Why jobs wait: explanations, queues, fair shares and the need for nodes.
 
 use flockwork_model::id::{NodeId, ObjectId};
-use flockwork_model::job::JobState;
+use flockwork_model::job::{JobState, WaitingFor};
 use flockwork_model::queue::Rate;
 use flockwork_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::NodeRef;
+use crate::Word;
 
 /// Why a job runs or waits.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -19,6 +20,9 @@ pub struct ExplanationView {
     pub state: JobState,
     /// The reason, in a sentence.
     pub reason: String,
+    /// What the job waits for, if it is pending or its queue is paused. Null if only `reason` can say that.
+    #[schema(value_type = Option<WaitingFor>)]
+    pub waiting_for: Option<Word<WaitingFor>>,
     /// The node that decides when and where the job runs. This answer is from that node.
     pub owner: NodeRef,
     /// Time at which the job can start, if it waits for a time.

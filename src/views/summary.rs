@@ -137,7 +137,7 @@ impl WaitingNumbersView {
             Some(WaitingFor::Resources) => self.resources += count,
             Some(WaitingFor::FittingNode) => self.fitting_node += count,
             Some(WaitingFor::Jobs) => self.jobs += count,
-            Some(WaitingFor::Queue) => self.queue += count,
+            Some(WaitingFor::Queue | WaitingFor::PausedQueue) => self.queue += count,
             Some(WaitingFor::Majority) => self.majority += count,
             None => {}
         }

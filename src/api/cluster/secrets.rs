@@ -11,6 +11,7 @@ use crate::app::App;
 use crate::http::errors::ApiError;
 use crate::http::input::{NamePath, NoQuery, read_json};
 use crate::http::json::Json;
+use flockwork_model::request::ErrorCause;
 use flockwork_model::roster::{MAX_SECRET_BYTES, check_secret_name};
 use flockwork_model::time::Timestamp;
 use flockwork_views::{ErrorBody, SecretView, SecretsView};
@@ -81,6 +82,10 @@ pub(crate) fn names(app: &App) -> Result<BTreeSet<String>, ApiError> {
 
 /// Returns the names of all secrets, each with the time of its last change.
 pub(crate) fn all(app: &App) -> Result<Vec<(String, Timestamp)>, ApiError> {
-    let insecure = || ApiError::conflict("this node runs with --insecure, so it has no secrets").with_field("secrets");
+    let insecure = || {
+        ApiError::conflict("this node runs with --insecure, so it has no secrets")
+            .with_cause(ErrorCause::Insecure)
+            .with_field("secrets")
+    };
     app.config().credentials.as_ref().map(|credentials| credentials.secrets()).ok_or_else(insecure)
 }

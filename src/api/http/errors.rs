@@ -1,6 +1,6 @@
 //! Converts errors to HTTP answers: a status and a JSON body of one form.
 //!
-//! The body is always `{"error":{"code","message","hint","field"}}`. Errors of the node are [`RequestError`]s with an
+//! The body is always `{"error":{"code","cause","message","hint","field"}}`. Errors of the node are [`RequestError`]s with an
 //! [`ErrorCode`]. A few codes exist only here, for HTTP methods, content types, origins and timeouts.
 
 use axum::http::{HeaderValue, StatusCode, header};
@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 
 use super::json::Json;
 use flockwork_model::flow::Step;
-use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::request::{ErrorCause, ErrorCode, RequestError};
 use flockwork_model::spec::InvalidField;
 use flockwork_views::{ErrorBody, ErrorView};
 
@@ -21,7 +21,10 @@ pub(crate) struct ApiError {
 
 impl ApiError {
     fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
-        Self { status, view: ErrorView { code: code.into(), message: message.into(), hint: None, field: None } }
+        Self {
+            status,
+            view: ErrorView { code: code.into(), cause: None, message: message.into(), hint: None, field: None },
+        }
     }
 
     /// 400: the request cannot be read.
@@ -102,6 +105,13 @@ impl ApiError {
         self
     }
 
+    /// Sets the cause, by which programs tell this error from others with its code.
+    #[must_use]
+    pub(crate) fn with_cause(mut self, cause: ErrorCause) -> Self {
+        self.view.cause = Some(cause);
+        self
+    }
+
     /// Sets the name of the wrong field, header or parameter.
     #[must_use]
     pub(crate) fn with_field(mut self, field: impl Into<String>) -> Self {
@@ -112,9 +122,9 @@ impl ApiError {
 
 impl From<RequestError> for ApiError {
     fn from(error: RequestError) -> Self {
-        let RequestError { code, message, hint, field } = error;
+        let RequestError { code, cause, message, hint, field } = error;
         let (status, name) = status_and_name(code);
-        Self { status, view: ErrorView { code: name.into(), message, hint, field } }
+        Self { status, view: ErrorView { code: name.into(), cause, message, hint, field } }
     }
 }
 

@@ -33,6 +33,7 @@ use crate::limits::turns::Work;
 use flockwork_model::encoding::read_json_spec;
 use flockwork_model::id::JobIdPrefix;
 use flockwork_model::phrases::unknown_parameter;
+use flockwork_model::request::ErrorCause;
 use flockwork_model::spec::{MAX_SPEC_BYTES, Spec};
 use flockwork_views::MAX_JOBS_PER_READ;
 
@@ -159,7 +160,7 @@ impl Query {
             known => format!("this path has the query parameters {}", known.join(", ")),
         };
         let message = format!("the query {} for this path", unknown_parameter(&unknown));
-        Err(ApiError::invalid(unknown, message).with_hint(hint))
+        Err(ApiError::invalid(unknown, message).with_cause(ErrorCause::Unsupported).with_hint(hint))
     }
 
     /// Like [`finish`](Self::finish), for a route that reads the jobs of the parameter `jobs`.
@@ -235,7 +236,10 @@ pub(crate) fn read_json<T: DeserializeOwned>(body: &[u8], example: &str) -> Resu
 fn invalid_object(error: serde_path_to_error::Error<serde_json::Error>, example: &str) -> ApiError {
     let field = error.path().to_string();
     let error = error.into_inner();
+    // Serde has no kind for this error.
+    let is_unknown_field = error.to_string().starts_with("unknown field ");
     match (error.is_data(), field.as_str()) {
+        _ if is_unknown_field => ApiError::invalid(field, error.to_string()).with_cause(ErrorCause::Unsupported),
         (true, ".") => ApiError::invalid("body", error.to_string()),
         (true, _) => ApiError::invalid(field, error.to_string()),
         (false, _) => ApiError::malformed(format!("invalid JSON: {error}")),
@@ -460,7 +464,7 @@ fn read_spec(document: &RawValue) -> Result<Spec, ApiError> {
     if let Some(field) = unknown.first() {
         let message = format!("a spec has no field `{}`", unknown.join("`, `"));
         let hint = "GET /openapi.json lists the fields under components.schemas.Spec";
-        return Err(ApiError::invalid(field, message).with_hint(hint));
+        return Err(ApiError::invalid(field, message).with_cause(ErrorCause::Unsupported).with_hint(hint));
     }
     if let Some(step) = spec.steps.iter().find(|step| step.retry_of.is_some()) {
         return Err(ApiError::invalid(step.field("retry_of"), "is set only by the node, for `POST /v1/jobs/retry`"));

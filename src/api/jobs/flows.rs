@@ -39,14 +39,19 @@ pub(crate) fn step_views(record: &Job) -> Vec<StepView> {
 
 /// Returns why no live node can run the job, or one of its steps.
 pub(crate) fn warning(spec: &Spec, view: &ClusterView) -> Option<String> {
-    let of_step = |step: &Step| Some(format!("{STEP_PREFIX}{}: {}", step.name, warning(&step.spec, view)?));
     if spec.steps.is_empty() {
         let shape = Shape::of(spec);
         let misfit = shape.too_few_nodes(spec.nodes, view).or_else(|| tasks_without_node(spec, view, |_| true));
         misfit.or_else(|| memory_warning(&shape, view))
     } else {
-        spec.steps.iter().find_map(of_step)
+        let (step, warning) = warned_step(spec, view)?;
+        Some(format!("{STEP_PREFIX}{}: {warning}", step.name))
     }
+}
+
+/// Returns the first step that has a warning, with that warning.
+pub(super) fn warned_step<'a>(spec: &'a Spec, view: &ClusterView) -> Option<(&'a Step, String)> {
+    spec.steps.iter().find_map(|step| Some((step, warning(&step.spec, view)?)))
 }
 
 /// Refuses a request for something that only the steps of a flow have, such as `output`.

@@ -21,7 +21,7 @@ use flockwork_model::id::{JobIdPrefix, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::member::{MemberState, majority_in_reach};
 use flockwork_model::part_time::full_time_members;
-use flockwork_model::phrases::NO_STORED_FILE;
+use flockwork_model::request::ErrorCause;
 use flockwork_model::request::{EncodedJob, JobFilter, JobPage, JobSnapshot, ListCursor, Listed, Request, Response};
 use flockwork_views::{JobStage, SEEN_HEADER, SeenJobs, has_stored_steps, short_id};
 
@@ -194,7 +194,7 @@ where
     F: Future<Output = Result<T, ApiError>>,
 {
     match read().await {
-        Err(error) if error.view.message.starts_with(NO_STORED_FILE) && !seen_jobs().is_empty() => {
+        Err(error) if error.view.cause == Some(ErrorCause::NoStoredFile) && !seen_jobs().is_empty() => {
             // On the larger side, commands report lost files at once.
             if !majority_in_reach(&app.handle().snapshot().view) {
                 require_all_members(app, job.id)?;

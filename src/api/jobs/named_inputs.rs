@@ -12,6 +12,7 @@ use crate::http::errors::ApiError;
 use flockwork_model::array::has_placeholder;
 use flockwork_model::file::{FileRef, TOP, count_with_directories};
 use flockwork_model::phrases::NO_STORED_FILE;
+use flockwork_model::request::ErrorCause;
 use flockwork_model::request::ErrorCode;
 use flockwork_model::spec::Spec;
 use flockwork_model::stored::{Contents, MAX_JOB_PATHS, Purpose};
@@ -91,6 +92,7 @@ fn check_spec(spec: &Spec, found: &BTreeMap<FileRef, InputsByPath>) -> Result<()
         match found.get(file).and_then(|inputs| inputs.get(path)) {
             Some(Input::Missing) => {
                 return Err(ApiError::invalid("files_in", format!("{NO_STORED_FILE} {} for `{path}`", file.id))
+                    .with_cause(ErrorCause::NoStoredFile)
                     .with_hint("store it with POST /v1/files; a file that no job uses is kept for a day"));
             }
             Some(Input::Paths(paths)) => count += paths,

@@ -388,7 +388,9 @@ async fn submit_one(app: &App, draft: JobDraft) -> Result<Response, ApiError> {
     check_steps(app, &draft.spec).await?;
     Works::new(app).renew_cache(&mut draft.spec).await?;
     let (retry_of, is_flow) = (draft.retry_of, !draft.spec.steps.is_empty() && draft.spec.schedule.is_none());
-    let mut warning = flows::warning(&draft.spec, &app.handle().snapshot().view);
+    let snapshot = app.handle().snapshot();
+    let mut warning = flows::warning(&draft.spec, &snapshot.view);
+    let warned_step = flows::warned_step(&draft.spec, &snapshot.view).map(|(step, _)| step.name.clone());
     let queue = warnings::queue_of(&draft.spec);
     // A request takes its slot only after all waits, so that slow requests cannot use up the slots.
     let turn = app.turn(Work::Submit).await;
@@ -415,7 +417,8 @@ async fn submit_one(app: &App, draft: JobDraft) -> Result<Response, ApiError> {
     if warning.is_none() {
         warning = warnings::of_queues(app, queued).await.pop().map(|(_, pause)| pause);
     }
-    let mut response = (status, Json(submitted_view(submitted, retry_of, warning))).into_response();
+    let view = SubmittedView { warned_step, ..submitted_view(submitted, retry_of, warning) };
+    let mut response = (status, Json(view)).into_response();
     if let Ok(location) = HeaderValue::from_str(&location) {
         response.headers_mut().insert(header::LOCATION, location);
     }

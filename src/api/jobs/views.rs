@@ -438,5 +438,13 @@ pub(crate) fn submitted_view(
 ) -> SubmittedView {
     let Submitted { id, state, existed, receipt } = submitted;
     let Receipt { stored, wanted, replicas } = receipt;
-    SubmittedView { id, state, existed, retry_of, receipt: ReceiptView { stored, wanted, replicas }, warning }
+    SubmittedView {
+        id,
+        state,
+        existed,
+        retry_of,
+        receipt: ReceiptView { stored, wanted, replicas },
+        warning,
+        warned_step: None,
+    }
 }

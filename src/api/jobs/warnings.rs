@@ -53,12 +53,11 @@ pub(super) fn queue_of(spec: &Spec) -> Option<String> {
     spec.queue.as_ref().filter(|queue| !queue.for_all).map(|queue| queue.name.clone())
 }
 
-/// Asks the owner whether a pause of `queue` holds the job back. Owners of all versions say so only in a sentence.
+/// Asks the owner whether a pause of `queue` holds the job back.
 pub(super) async fn of_queue(app: &App, job: ObjectId, queue: &str) -> Option<String> {
     let asking = Box::pin(app.handle().explain(job.into()));
     let explanation = tokio::time::timeout(QUEUE_OWNER_TIMEOUT, asking).await.ok()?.ok()?;
-    let warning = paused_queue_reason(queue);
-    explanation.reason.contains(&warning).then_some(warning)
+    (explanation.waiting_for == Some(WaitingFor::PausedQueue)).then(|| paused_queue_reason(queue))
 }
 
 /// Returns the paused queues among those of new jobs, each with its warning. Asks about one job of each queue.

@@ -68,6 +68,7 @@ pub(super) async fn explain_plain_answer(address: &str, why: String) -> AddressE
             StatusCode::TOO_MANY_REQUESTS,
             Some(ErrorView {
                 code: "slow_down".into(),
+                cause: None,
                 message: format!("{address} has too many open connections, or too many from this machine"),
                 hint: Some("a node takes 256 connections from one address: run fewer commands at once".to_owned()),
                 field: None,

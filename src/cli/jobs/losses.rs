@@ -8,7 +8,7 @@ use flockwork_views::SEEN_HEADER;
 use crate::client::Client;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
-use flockwork_model::phrases::{NO_REPLICA, NO_STORED_FILE};
+use flockwork_model::request::ErrorCause;
 
 /// The number of losses that are named.
 const MAX_NAMED: usize = 50;
@@ -63,9 +63,9 @@ impl Losses {
 
 const NO_COPY: &str = "the nodes that stored them are down or forgotten";
 
-/// Whether a node has found no copy of a file that a job names. Only the text tells this from a wrong path or a busy node.
+/// Whether a node has found no copy of a file that a job names.
 pub(super) fn has_no_copy(failure: &Failure) -> bool {
-    [NO_STORED_FILE, NO_REPLICA].iter().any(|text| failure.message.contains(text))
+    matches!(failure.cause, Some(ErrorCause::NoStoredFile | ErrorCause::NoReplica))
 }
 
 /// Says how to get the missing files of these jobs.

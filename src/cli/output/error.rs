@@ -7,7 +7,8 @@
 use std::{fmt, io};
 
 use flockwork_model::id::ObjectId;
-use flockwork_model::phrases::unknown_parameter;
+use flockwork_model::phrases::{cause_of, unknown_parameter};
+use flockwork_model::request::ErrorCause;
 use flockwork_views::ErrorView;
 
 use super::render::{printable, write_stderr};
@@ -27,7 +28,7 @@ pub mod exit {
     pub(crate) const DISCONNECTED: u8 = 255;
 }
 
-/// The cause of a failure. It decides the exit code.
+/// The class of a failure. It decides the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// The command was valid, but its operation failed.
@@ -53,8 +54,9 @@ pub enum Kind {
 /// An error that ends a command.
 #[derive(Debug)]
 pub struct Failure {
-    /// The cause.
     pub(crate) kind: Kind,
+    /// The cause that a node has given for its refusal.
+    pub(crate) cause: Option<ErrorCause>,
     /// The error, on one line.
     pub message: String,
     /// Advice on how to correct the error.
@@ -78,7 +80,7 @@ impl Failure {
     }
 
     pub fn new(kind: Kind, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into(), hint: None, field: None }
+        Self { kind, cause: None, message: message.into(), hint: None, field: None }
     }
 
     pub fn usage(message: impl Into<String>) -> Self {
@@ -137,8 +139,9 @@ impl From<io::Error> for Failure {
 
 /// For the refusal of one of many jobs, which has no status of its own.
 impl From<ErrorView> for Failure {
-    fn from(ErrorView { code, message, hint, field }: ErrorView) -> Self {
-        Self { kind: if code == "not_found" { Kind::NotFound } else { Kind::Refused }, message, hint, field }
+    fn from(ErrorView { code, cause, message, hint, field }: ErrorView) -> Self {
+        let cause = cause_of(cause, &message, field.as_deref());
+        Self { kind: if code == "not_found" { Kind::NotFound } else { Kind::Refused }, cause, message, hint, field }
     }
 }
 

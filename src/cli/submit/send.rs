@@ -9,7 +9,6 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
-use flockwork_model::phrases::STEP_PREFIX;
 use flockwork_views::{OutcomeView, ReceiptView, SubmittedView, short_id};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
@@ -169,8 +168,12 @@ async fn print_warnings(client: &Client, outcomes: &[SubmittedJob]) {
     for (warning, jobs) in jobs_by_warning {
         job_warnings::remember(warning);
         let of_many = if outcomes.len() > 1 { format!("{jobs} of {} jobs: ", outcomes.len()) } else { String::new() };
-        let job = match warning.strip_prefix(STEP_PREFIX) {
-            Some(text) => Box::pin(warned_step(client, outcomes, text)).await,
+        let flow = match outcomes {
+            [only] => accepted(&only.answer).ok(),
+            _ => None,
+        };
+        let job = match flow.and_then(|flow| Some((flow.id, flow.warned_step.as_deref()?))) {
+            Some((flow, step)) => Box::pin(id_of_step(client, flow, step)).await,
             None => Some("last".to_owned()),
         };
         let more = job.map(|job| format!(" (more: `flockwork explain {job}`)")).unwrap_or_default();
@@ -178,12 +181,10 @@ async fn print_warnings(client: &Client, outcomes: &[SubmittedJob]) {
     }
 }
 
-/// Returns the id of the step with whose name the text begins. The steps of a schedule have none yet.
-async fn warned_step(client: &Client, outcomes: &[SubmittedJob], text: &str) -> Option<String> {
-    let [flow] = outcomes else { return None };
-    let id = flow.id().ok()?;
-    let steps = client.job(id).await.ok()?.steps;
-    steps.into_iter().find(|step| text.starts_with(&format!("{}: ", step.name))).map(|step| short_id(step.id))
+/// The steps of a schedule have no id yet.
+async fn id_of_step(client: &Client, flow: ObjectId, name: &str) -> Option<String> {
+    let steps = client.job(flow).await.ok()?.steps;
+    steps.into_iter().find(|step| step.name == name).map(|step| short_id(step.id))
 }
 
 /// Returns a spinner for one job, or a progress bar for many jobs. It is hidden if standard error is no terminal.

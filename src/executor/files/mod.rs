@@ -49,7 +49,7 @@ use flockwork_model::file::{ATTRIBUTES_FILE, FileRef, Tree};
 use flockwork_model::id::ObjectId;
 use flockwork_model::pod::{PodEnd, PodStart};
 use flockwork_model::report::StoredCheckpoint;
-use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::request::{ErrorCause, ErrorCode, RequestError};
 use flockwork_model::spec::Spec;
 use flockwork_model::stored::{Contents, Purpose, TimeOrder, Transfer};
 
@@ -57,9 +57,6 @@ pub use inputs::JobInputs;
 
 /// The number of files that are stored or fetched at the same time. A [`window`] limits the large ones among them.
 const MAX_PARALLEL_FILES: usize = 8;
-
-/// The `field` of the error for a stored file that was freed before its time.
-pub const FREED: &str = "freed";
 
 /// A content that is about to be stored.
 pub type FileReader = Box<dyn AsyncRead + Send + Unpin>;
@@ -289,7 +286,7 @@ async fn write_checkpoint(
     let Err((_, error)) = finish_inputs(pod, &inputs, &exchange, fetching).await? else { return Ok(()) };
     let cannot_read = || node_cannot_start(&format!("the checkpoint cannot be read: {error}"));
     // A checkpoint was freed only if a newer one exists, which the next attempt gets.
-    if !is_lasting(&error) || error.field.as_deref() == Some(FREED) {
+    if !is_lasting(&error) || error.cause == Some(ErrorCause::FreedFile) {
         return Err(cannot_read());
     }
     // `lost_checkpoint` is set only here.

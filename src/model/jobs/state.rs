@@ -59,6 +59,8 @@ pub enum WaitingFor {
     Jobs,
     /// A place in its queue: as many jobs of the queue run as its limit allows.
     Queue,
+    /// A request to resume its queue. Only the explanation of a job has this value, because only the owner knows the pause.
+    PausedQueue,
     /// The majority of the members. An exclusive job needs it to start, and a job with a silent node needs it to fail.
     Majority,
     /// A request to resume it: the job was paused, or submitted with `hold`.

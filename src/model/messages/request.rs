@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::de::value::StrDeserializer;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::limits::{MAX_EVENTS, MAX_LIST_RECORDS, MAX_NODES, MAX_SUBMIT_JOBS, TYPICAL_RECORD_BYTES};
 use crate::array::TaskOf;
@@ -15,7 +16,7 @@ use crate::blob::Blob;
 use crate::encoding::{at_most, read_untrusted};
 use crate::export::records::ExportedJob;
 use crate::id::{JobIdPrefix, KeyId, NodeId, ObjectId};
-use crate::job::{CacheKey, EqualJob, Job, JobState, Submission, Update, Version};
+use crate::job::{CacheKey, EqualJob, Job, JobState, Submission, Update, Version, WaitingFor};
 use crate::member::{DrainOrder, DrainProgress};
 use crate::member::{MemberState, PartitionSet, Status};
 use crate::phrases::LATE_WRITE;
@@ -664,6 +665,7 @@ impl JobSnapshot {
 
 /// The reason why a job runs or does not run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
 pub struct Explanation {
     /// The id of the job.
     pub id: ObjectId,
@@ -671,6 +673,9 @@ pub struct Explanation {
     pub state: JobState,
     /// The reason, as a sentence for users.
     pub reason: String,
+    /// What a pending job waits for, or the pause of the queue that holds the tasks of an array back.
+    #[serde(default, deserialize_with = "known_condition")]
+    pub waiting_for: Option<WaitingFor>,
     /// The owner of the job.
     pub owner: NodeId,
     /// The next time at which the owner acts on the job. Absent if the job does not wait for a time.
@@ -680,6 +685,12 @@ pub struct Explanation {
     /// All live members, and for each the reason why it cannot run the job. `None` if it can.
     #[serde(deserialize_with = "at_most::<_, _, MAX_NODES>")]
     pub nodes: Vec<(NodeId, Option<String>)>,
+}
+
+/// Reads a condition that only a newer version knows as `None`.
+fn known_condition<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<WaitingFor>, D::Error> {
+    let Some(name) = Option::<String>::deserialize(deserializer)? else { return Ok(None) };
+    Ok(WaitingFor::deserialize(StrDeserializer::<D::Error>::new(&name)).ok())
 }
 
 /// The jobs and records that would be affected if a node went down.
@@ -828,12 +839,37 @@ pub enum ErrorCode {
     Internal,
 }
 
+/// Why a request was refused, for the errors on which a program acts differently than on others of their class.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ErrorCause {
+    /// No node has written the job or file to its disk yet. A longer wait may still bring a receipt.
+    LateWrite,
+    /// No node in reach has a copy of the stored file.
+    NoStoredFile,
+    /// The stored file was deleted, by a removal or by a newer checkpoint.
+    FreedFile,
+    /// All nodes that would store the job are out of reach.
+    NoReplica,
+    /// The node runs with `--insecure`, so it has no invites, tokens or secrets.
+    Insecure,
+    /// The node does not know the path, the method, a parameter or a field of the request.
+    Unsupported,
+    /// The sender has stated no cause, or one that only a newer version knows.
+    #[serde(other)]
+    Unknown,
+}
+
 /// A refused request. It changed nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(remote = "Self")]
 #[error("{message}")]
 pub struct RequestError {
     /// The class of the error.
     pub code: ErrorCode,
+    /// The cause, if the class is too coarse for a program.
+    #[serde(default = "crate::phrases::unstated_cause")]
+    pub cause: Option<ErrorCause>,
     /// The error, as text for people.
     pub message: String,
     /// The next step for the user, or the allowed values.
@@ -845,7 +881,13 @@ pub struct RequestError {
 impl RequestError {
     /// Creates an error without hint and field.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), hint: None, field: None }
+        Self { code, cause: None, message: message.into(), hint: None, field: None }
+    }
+
+    /// Adds a cause.
+    #[must_use]
+    pub fn with_cause(self, cause: ErrorCause) -> Self {
+        Self { cause: Some(cause), ..self }
     }
 
     /// Adds a hint.
@@ -858,12 +900,13 @@ impl RequestError {
     #[doc(hidden)]
     pub fn late_write(kind: &str) -> Self {
         Self::new(ErrorCode::Full, format!("no node could write the {kind} {LATE_WRITE}"))
+            .with_cause(ErrorCause::LateWrite)
     }
 
     /// Whether a longer wait may turn this error into a receipt.
     #[doc(hidden)]
     pub fn is_late_write(&self) -> bool {
-        self.code == ErrorCode::Full && self.message.ends_with(LATE_WRITE)
+        self.cause == Some(ErrorCause::LateWrite)
     }
 
     /// The error for an id that no job has.
@@ -876,7 +919,8 @@ impl RequestError {
 impl From<InvalidField> for RequestError {
     fn from(invalid: InvalidField) -> Self {
         let InvalidField { field, message } = invalid;
-        Self { code: ErrorCode::Invalid, message: format!("{field}: {message}"), hint: None, field: Some(field) }
+        let error = Self::new(ErrorCode::Invalid, format!("{field}: {message}"));
+        Self { field: Some(field), ..error }
     }
 }
 

@@ -33,20 +33,23 @@ pub struct PendingReason {
 }
 
 impl PendingReason {
-    /// Returns the sentence with the pause, rate or limit that counts for the job's queue. `queues` are the owner's.
-    pub(crate) fn with_queue_setting(self, record: &Job, queues: &Queues, now: Timestamp) -> String {
+    /// Adds the pause, rate or limit that counts for the job's queue. `queues` are the owner's.
+    pub(crate) fn with_queue_setting(self, record: &Job, queues: &Queues, now: Timestamp) -> Self {
+        let Some(queue) = &record.spec().queue else { return self };
         let Self { waiting_for, sentence } = self;
-        let Some(queue) = &record.spec().queue else { return sentence };
         let name = &queue.name;
-        match (waiting_for, queues.limit(queue)) {
-            (WaitingFor::Queue | WaitingFor::Resources, 0) => paused_queue_reason(name),
+        let sentence = match (waiting_for, queues.limit(queue)) {
+            (WaitingFor::Queue | WaitingFor::Resources, 0) => {
+                return Self { waiting_for: WaitingFor::PausedQueue, sentence: paused_queue_reason(name) };
+            }
             (WaitingFor::Queue, _) if queues.starts_left(name, now) == Some(0) => {
                 format!("{sentence}, which has started as many jobs as its rate allows")
             }
             (WaitingFor::Queue, 1) => format!("{sentence}, which runs one job at a time"),
             (WaitingFor::Queue, limit) => format!("{sentence}, which runs {limit} jobs at once"),
             _ => sentence,
-        }
+        };
+        Self { waiting_for, sentence }
     }
 }
 

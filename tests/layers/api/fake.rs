@@ -378,6 +378,7 @@ impl State {
             id: found.record.id,
             state: found.record.state(),
             reason: "waits for free resources".into(),
+            waiting_for: Some(flockwork_model::job::WaitingFor::Resources),
             owner: A,
             due_at: None,
             ahead: Some(3),

@@ -11,7 +11,7 @@ use crate::lifecycle::{OwnerAction, TOKEN_REVOKED, due_at, owner_decides};
 use crate::membership::Protocol;
 use crate::parts::base::Base;
 use crate::parts::owner::owner_context;
-use crate::pending_reason::{obstacle_of_tasks, paused_queue_reason, pending_reason, wait_for_nodes};
+use crate::pending_reason::{WaitingFor, obstacle_of_tasks, paused_queue_reason, pending_reason, wait_for_nodes};
 use crate::pods::Pods;
 use crate::records::Held;
 use crate::task_shapes::tasks_without_node;
@@ -34,14 +34,16 @@ pub(super) fn explain(base: &Base, pods: &Pods, now: Now, job: ObjectId) -> Resp
     let nodes = live.map(|member| (member.info.node, obstacle(member))).collect();
     let due = due_at(&record, &owner_context(base, now.moment, &held));
     let due_at = (due > now.moment && held.state() == JobState::Pending).then(|| now.wall + due.since(now.moment));
+    let (reason, waiting_for) = reason_for_state(base, now, &held, due_at);
     Response::Explanation(Explanation {
         id: job,
         state: held.state(),
-        reason: [reason_for_state(base, now, &held, due_at)]
+        reason: [reason]
             .into_iter()
             .chain(base.dispatcher.explain(&base.placement_context(pods, now), &record))
             .collect::<Vec<_>>()
             .join("; "),
+        waiting_for,
         owner: base.cluster.id(),
         due_at,
         ahead: base.dispatcher.queue().ahead_of(job),
@@ -61,26 +63,29 @@ fn reason_unreachable(base: &Base, node: NodeId) -> Option<String> {
         .then(|| format!("TCP from {name} is blocked, or loses large packets"))
 }
 
-fn reason_for_state(base: &Base, now: Now, held: &Held<'_>, due_at: Option<Timestamp>) -> String {
+/// Returns the sentence, and what the job waits for.
+fn reason_for_state(base: &Base, now: Now, held: &Held<'_>, due_at: Option<Timestamp>) -> (String, Option<WaitingFor>) {
     let record = &held.record();
     let view = base.cluster.view();
     if record.has_tasks()
         && !held.state().is_terminal()
         && let Some(reason) = base.replica.reason_to_hold_tasks(&base.cluster, record.id)
     {
-        return reason.into();
+        return (reason.into(), None);
     }
     if let Some(reason) = wait_for_nodes(record, view, now, base.cluster.absences().down(), base.cluster.hold_back()) {
-        return reason;
+        return (reason, None);
     }
     if let Some(reason) = record.flow_text() {
-        return reason;
+        return (reason, None);
     }
     if let Some(reason) = pending_reason(record, view, now.wall, due_at) {
-        return reason.with_queue_setting(record, base.replica.records().queues(), now.wall);
+        let reason = reason.with_queue_setting(record, base.replica.records().queues(), now.wall);
+        return (reason.sentence, Some(reason.waiting_for));
     }
     let name = |node: NodeId| view.get(&node).map_or_else(|| node.to_string(), |member| member.info.name.clone());
-    match owner_decides(now.moment, record, &owner_context(base, now.moment, held)) {
+    let mut waiting_for = None;
+    let sentence = match owner_decides(now.moment, record, &owner_context(base, now.moment, held)) {
         OwnerAction::Place => "waits for free resources".into(),
         OwnerAction::AwaitJobs(_) => "waits for other jobs".into(),
         OwnerAction::Wait(_) | OwnerAction::Confirm(_) => match record.current_attempt() {
@@ -108,6 +113,7 @@ fn reason_for_state(base: &Base, now: Now, held: &Held<'_>, due_at: Option<Times
             let has_pending = record.tasks.as_ref().is_none_or(|progress| progress.tasks.pending > 0);
             let pause = match &record.spec().queue {
                 Some(queue) if has_pending && base.replica.records().queues().limit(queue) == 0 => {
+                    waiting_for = Some(WaitingFor::PausedQueue);
                     Some(paused_queue_reason(&queue.name))
                 }
                 Some(_) | None => None,
@@ -131,5 +137,6 @@ fn reason_for_state(base: &Base, now: Now, held: &Held<'_>, due_at: Option<Times
             },
             JobState::Pending | JobState::Running => "no action is needed".into(),
         },
-    }
+    };
+    (sentence, waiting_for)
 }

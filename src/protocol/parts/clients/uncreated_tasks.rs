@@ -163,10 +163,10 @@ fn explain_task(base: &Base, pods: &Pods, now: Now, array: ObjectId, record: &Jo
         return explain(base, pods, now, record.id);
     }
     let Response::Explanation(of_array) = explain(base, pods, now, array) else { return Response::NotOwner };
-    let reason = match (&record.stop, pending_reason(record, base.cluster.view(), now.wall, None)) {
-        (Some(stop), _) => format!("the job was cancelled: {}", stop.reason),
-        (None, Some(own)) if of_array.state != JobState::Pending => own.sentence,
-        (None, _) => format!("waits for its array: {}", of_array.reason),
+    let (reason, waiting_for) = match (&record.stop, pending_reason(record, base.cluster.view(), now.wall, None)) {
+        (Some(stop), _) => (format!("the job was cancelled: {}", stop.reason), None),
+        (None, Some(own)) if of_array.state != JobState::Pending => (own.sentence, Some(own.waiting_for)),
+        (None, _) => (format!("waits for its array: {}", of_array.reason), of_array.waiting_for),
     };
-    Response::Explanation(Explanation { id: record.id, state: record.state(), reason, ..of_array })
+    Response::Explanation(Explanation { id: record.id, state: record.state(), reason, waiting_for, ..of_array })
 }

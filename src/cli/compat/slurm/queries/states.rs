@@ -83,7 +83,7 @@ impl SlurmState {
     pub(crate) fn reason(self, job: &JobView) -> &'static str {
         match self {
             Self::Pending => match job.waiting_for.as_ref().and_then(Word::known) {
-                Some(WaitingFor::Jobs | WaitingFor::Queue) => "Dependency",
+                Some(WaitingFor::Jobs | WaitingFor::Queue | WaitingFor::PausedQueue) => "Dependency",
                 Some(WaitingFor::Time) => "BeginTime",
                 Some(WaitingFor::Resume) => "JobHeldUser",
                 Some(WaitingFor::FittingNode | WaitingFor::Majority) => "ReqNodeNotAvail",
