@@ -150,15 +150,15 @@ async fn set(
         }
     }
     let submitted = submit_setting(client, queue, limit, rate, replaced.as_ref().map(Replaced::key)).await;
-    submitted.map_err(|refused| match replaced {
-        Some(replaced) => replaced.explain(refused),
-        None => refused,
-    })?;
+    match (submitted, &replaced) {
+        (Err(refused), Some(replaced)) => return Err(replaced.explain(client, Some(queue), refused).await),
+        (submitted, _) => submitted?,
+    };
     if is_first_rate {
         note(&format!("only the rate limits queue {queue} now, whatever its jobs say: --limit N adds a limit"));
     }
     if pause.is_some() {
-        // So `set_by` changes for the next `--replace`. And an owner of version 0.2.0 follows the newest setting.
+        // So `set_by` changes for the next `--replace`.
         submit_setting(client, queue, 0, None, None).await?;
         note(&format!("queue {queue} stays paused: the limit counts after `flockwork queue resume {queue}`"));
     }

@@ -55,14 +55,8 @@ async fn save_directory(api: &PodApi, top: &Path) -> Result<Answer, Failure> {
     contents.tree.add_directories(directories);
     let shards = if contents.needs_shards() { shards::encode(&contents) } else { Vec::new() };
     let shards = send_all(api, &shards.into_iter().map(Source::Shard).collect::<Vec<_>>()).await?;
-    let mut body = DirectoryBody::of(&contents, shards.into_iter().map(|(shard, _)| shard).collect());
-    loop {
-        match api.answer_to(api.request("checkpoint-directory")?.body(serde_json::to_vec(&body)?)).await {
-            // A job may have a newer program than its node.
-            Err(failure) if failure.message.contains("`times`") && !body.times.is_empty() => body.times.clear(),
-            saved => return saved,
-        }
-    }
+    let body = DirectoryBody::of(&contents, shards.into_iter().map(|(shard, _)| shard).collect());
+    api.answer_to(api.request("checkpoint-directory")?.body(serde_json::to_vec(&body)?)).await
 }
 
 async fn send_all(api: &PodApi, sources: &[Source<'_>]) -> Result<Vec<(FileRef, Packed)>, Failure> {
@@ -128,7 +122,7 @@ impl Listing {
             self.directories.push((name, found.mode()));
         } else if found.is_file() {
             check_size(&path, found.len())?;
-            self.files.insert(name, LocalFile::new(path, &found, false));
+            self.files.insert(name, LocalFile::new(path, &found));
         } else if found.is_symlink() {
             let target = fs::read_link(&path).map_err(|error| unreadable(&path, &error))?;
             let target = target.to_str().filter(|target| link_destination(&name, target).is_some());

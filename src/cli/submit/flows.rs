@@ -14,7 +14,6 @@ use flockwork_views::short_id;
 use serde_json::Value;
 
 use super::args::{SubmitArgs, file_defaults, schedule, with_limits};
-use super::earlier_specs::job_with_key;
 use super::file_defaults::FileDefaults;
 use super::flow_file::Flow;
 use super::input_files::hook_scripts;
@@ -89,17 +88,7 @@ pub(super) async fn schedule_of(
     }
     let (key, after) = (options.key.take(), std::mem::take(&mut options.after));
     let client = (!args.dry_run).then(|| session.client().map(with_short_lease)).transpose()?;
-    let mut flow = read(client.as_ref(), args, (file, text), FileDefaults::new(&options, args.tasks_per_job)?).await?;
-    if let (Some(client), Some(key)) = (&client, &key)
-        && let Ok(Some(stored)) = job_with_key(client, key, None).await
-        && flow.restore_earlier_commands(&stored.spec)
-    {
-        let id = stored.short_id();
-        note(&format!(
-            "an earlier version has submitted the schedule {id}, and has quoted its placeholders in another way. \
-             To renew it, repeat this command with `--replace {id}` instead of --key"
-        ));
-    }
+    let flow = read(client.as_ref(), args, (file, text), FileDefaults::new(&options, args.tasks_per_job)?).await?;
     let mut spec = Spec { key, after, schedule: schedule(args).map(Box::new), ..whole(session, &flow, &options)? };
     if spec.steps.is_empty() || !fits(&spec) {
         let message = format!("{}: a scheduled flow has 1 to 2,000 steps, and at most 1 MiB", text::name_of(file));
@@ -126,8 +115,7 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
         return dry_run(session, &flow.specs());
     }
     let client = with_short_lease(session.client()?.persistent());
-    let mut flow = read(Some(&client), args, (file, text), defaults).await?;
-    flow.restore_earlier_specs(&client, args).await?;
+    let flow = read(Some(&client), args, (file, text), defaults).await?;
     flow.check_sizes()?;
     flow.check_secrets(&client).await?;
     // `--key` applies to each step. So a repeated submit is a new flow, which finds the steps of the first one.

@@ -24,11 +24,9 @@ use flockwork_model::time::duration;
 use serde_json::Value;
 
 use super::context::SubmitContext;
-use super::earlier_specs::{EarlierField, restore_without_scripts};
 use super::hooks::Hooks;
 use super::input_files::leases::with_short_lease;
 use super::input_files::{self, InputFile, LocalInputs, Project, ProjectKind, TakenOut, Task};
-use crate::client::Client;
 use crate::client::work::Works;
 use crate::job_names::{Intent, Named, full_id};
 use crate::output::error::{Failure, Kind};
@@ -370,22 +368,6 @@ impl JobOptions {
         }
         let client = if is_dry_run { None } else { Some(with_short_lease(session.client()?)) };
         self.stored = inputs.store_with(client.as_ref(), project.as_ref()).await?;
-        Ok(())
-    }
-
-    /// Gives the specs the inputs that version 0.2.0 wrote, if it has created their jobs with `--key`.
-    pub(crate) async fn restore_earlier_inputs(
-        &self,
-        client: &Client,
-        specs: impl IntoIterator<Item = &mut serde_json::Value>,
-    ) -> Result<(), Failure> {
-        let mut specs = Vec::from_iter(specs);
-        for spec in &mut specs {
-            restore_without_scripts(client, spec, Vec::new()).await;
-        }
-        let (current, earlier) = (&self.stored.files_in, &self.stored.without_attributes);
-        let (current, earlier) = (serde_json::to_value(current)?, serde_json::to_value(earlier)?);
-        EarlierField { name: "files_in", current, earlier }.restore(client, specs).await;
         Ok(())
     }
 

@@ -3,7 +3,6 @@
 pub(super) mod args;
 pub(super) mod context;
 pub(super) mod ctrl_c;
-mod earlier_specs;
 pub(crate) mod failure_summary;
 mod file_defaults;
 mod flow_file;
@@ -76,7 +75,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     }
     let lines = match args.table.clone() {
         Some(table) => read_table(&mut args, &table)?,
-        None => read_lines(session, &args).await?,
+        None => read_lines(&args)?,
     };
     if is_list && lines.iter().all(|line| line.trim().is_empty()) {
         note("nothing to submit: the input is empty");
@@ -109,9 +108,9 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
             }
             SpecFile::Json(specs) => specs_of_file(args, text::name_of(file), specs, replaced.as_mut())?.into(),
         },
-        (None, true, _) => specs_of_lines(session, args, lines).await?,
+        (None, true, _) => specs_of_lines(session, args, lines)?,
         (None, false, Some(range)) => {
-            let mut specs = specs_of_numbers(session, args, range).await?;
+            let mut specs = specs_of_numbers(args, range)?;
             if let (Some(old), [only]) = (&mut replaced, specs.as_mut_slice()) {
                 prepare_replacement(old, only)?;
             }
@@ -144,17 +143,12 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     let is_array = specs.iter().any(|spec| spec.get("array").is_some());
     let is_schedule = is_single && specs[0]["schedule"].is_object();
     let mut client = session.client()?;
-    args.options.restore_earlier_inputs(&client, &mut specs).await?;
-    if spec_file.is_some() {
-        for spec in &mut specs {
-            earlier_specs::restore_array_fields(&client, args, spec).await;
-        }
-    }
     input_files::hook_scripts::add_to(&mut specs, args.file.as_deref())?;
     if args.wait {
         client = client.persistent();
         OnSigterm::Continue.watch(&[]);
     }
+    let queue = specs[0]["queue"]["name"].as_str().map(str::to_owned);
     let mut watcher = Watcher::for_jobs(&client, if args.wait && !is_array { specs.len() } else { 0 }).await;
     let submitted = async {
         if is_list && is_array && !is_single {
@@ -163,9 +157,9 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         submit_all(session, &client, specs, &|outcomes| print_submitted(session, is_single, outcomes)).await
     };
     let submitted = watcher.during(submitted).await;
-    let outcomes = match &replaced {
-        Some(old) => submitted.map_err(|refused| old.explain(refused))?,
-        None => submitted?,
+    let outcomes = match (submitted, &replaced) {
+        (Err(refused), Some(old)) => return Err(old.explain(&client, queue.as_deref(), refused).await),
+        (submitted, _) => submitted?,
     };
     if args.options.input().is_none() && !reads_list_from_input {
         stdin_hint::hint_if_unread();

@@ -10,7 +10,7 @@ use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::id::ObjectId;
 use flockwork_model::schedule::Overlap;
 use flockwork_model::spec::Spec;
-use flockwork_views::short_id;
+use flockwork_views::{JobView, short_id};
 
 use crate::client::Client;
 use crate::job_names::Intent;
@@ -60,18 +60,14 @@ impl Replaced {
         format!("replaces-{}", self.id)
     }
 
-    /// Says that somebody else has replaced the job, if this is why the new job was refused.
-    pub(crate) fn explain(&self, refused: Failure) -> Failure {
-        // An error about the key names the job that has the key.
-        let mut words = refused.message.split(|c: char| !c.is_ascii_alphanumeric());
-        let other = words.find_map(|word| word.parse::<ObjectId>().ok());
-        match other.filter(|_| refused.field.as_deref() == Some("key")) {
-            Some(other) => {
-                Failure::new(Kind::Refused, format!("{} was already replaced, by job {other}", short_id(self.id)))
-                    .with_hint(format!("look at its spec first: `flockwork job {other}`"))
-            }
-            None => refused,
+    /// Says that somebody else has replaced the job, if this is why the new job was refused. `queue` is that of the new job.
+    pub(crate) async fn explain(&self, client: &Client, queue: Option<&str>, refused: Failure) -> Failure {
+        if refused.field.as_deref() != Some("key") {
+            return refused;
         }
+        let Ok(JobView { id: other, .. }) = client.job(prefix_of_key(&self.key(), queue)).await else { return refused };
+        Failure::new(Kind::Refused, format!("{} was already replaced, by job {other}", short_id(self.id)))
+            .with_hint(format!("look at its spec first: `flockwork job {other}`"))
     }
 
     /// Ends the old job, after `new` was accepted. The running jobs of a schedule continue.
@@ -91,19 +87,10 @@ impl Replaced {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn field_of_error_shows_that_job_was_already_replaced() {
-        let old = Replaced { id: ObjectId(10), is_paused: false, predecessors: Vec::new() };
-        let other = "b".repeat(32);
-        let explained = |field: &str| {
-            let refused = Failure::new(Kind::Refused, format!("job {other}, in any words"));
-            old.explain(Failure { field: Some(field.to_owned()), ..refused }).message
-        };
-        assert!(explained("key").ends_with(&format!("was already replaced, by job {other}")));
-        assert_eq!(explained("after"), format!("job {other}, in any words"));
-    }
+/// Returns the first digits of the id of a job with this key. They do not depend on the rest of its spec.
+fn prefix_of_key(key: &str, queue: Option<&str>) -> String {
+    let id = ObjectId::from_key(blake3::hash(key.as_bytes()).as_bytes(), &[0; 32]);
+    let (low, high) = queue.map_or(id, |queue| id.in_queue(queue)).key_range();
+    let digits = (low.0 ^ high.0).leading_zeros() as usize / 4;
+    low.to_string()[..digits].to_owned()
 }

@@ -61,28 +61,12 @@ pub(super) async fn report_arrays(client: &Client, arrays: &[ObjectId], code: u8
         let reused = if job.spec.cache { count_reused(client, id).await } else { None };
         let reused = reused.map(|tasks| format!("; {} reused", tasks.reused)).unwrap_or_default();
         note(&format!("{} {state}: {reason}{reused}", short_id(id)));
-        if job.state == JobState::Succeeded && job.notes.is_none() {
-            show_notes_from_old_node(client, &job).await;
-        }
         if job.state != JobState::Succeeded {
             Failures::of_array(client, id).await?.explain(client, &short_id(id)).await;
             first_failure.get_or_insert(exit_code_for_shell(&job));
         }
     }
     Ok(first_failure.unwrap_or(code))
-}
-
-/// Nodes up to version 0.6.0 send an array without the notes of its tasks. Without `--out`, a sample of them is read.
-async fn show_notes_from_old_node(client: &Client, array: &JobView) {
-    const SAMPLE_SIZE: usize = 32;
-    let tasks = client.tasks(array.id).in_state(JobState::Succeeded);
-    if array.spec.files_out.is_empty() {
-        if let Ok(page) = tasks.page(SAMPLE_SIZE, None).await {
-            page.jobs.iter().for_each(notes::show);
-        }
-    } else if let Err(failure) = tasks.for_each(|task| notes::show(&task)).await {
-        note(&format!("cannot tell whether all tasks have left their files: {failure}"));
-    }
 }
 
 /// Shows the notes of the steps of a flow without an id, for which no node collects them.

@@ -79,7 +79,6 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
         return dry_run(session, &[serde_json::to_value(&spec)?]);
     }
     let mut sent = serde_json::to_value(&spec)?;
-    args.options.restore_earlier_inputs(&session.client()?, [&mut sent]).await?;
     hook_scripts::add_to(std::slice::from_mut(&mut sent), None)?;
     let spec = spec_of(&sent)?;
     if args.detach {

@@ -40,7 +40,7 @@ async fn refused_rm_names_the_whole_id_and_the_absent_node() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn key_finds_a_scheduled_flow_of_version_0_6_0() {
+async fn key_of_a_schedule_with_another_spec_is_refused_with_the_advice_to_replace_it() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
     fs::write(desk.path("rows.csv"), "city,flag\nRome,1\nLyon,\n").unwrap();
@@ -52,5 +52,5 @@ async fn key_finds_a_scheduled_flow_of_version_0_6_0() {
     let id = cluster.submit(0, old).await;
     let repeated = desk.shell(line).await;
     assert!(repeated.err.contains(&format!("--replace {}", &id[..12])), "{repeated:?}");
-    assert_eq!(repeated.success().trim(), id);
+    assert_eq!(repeated.code, Some(4), "{repeated:?}");
 }

@@ -231,10 +231,10 @@ fn invalid_values_are_named_with_the_allowed_ones() {
 // --- Flows ---
 
 #[test]
-fn old_nodes_get_the_steps_of_a_flow_after_those_that_they_name() {
+fn steps_of_a_flow_above_1_mib_are_sent_after_those_that_they_name() {
     let node = FakeNode::new(|_, _, body| {
         if body.is_empty() {
-            return json_reply(200, &json!({"nodes": [{"id": "0000000a", "state": "alive", "feature_level": 1}]}));
+            return json_reply(200, &json!({"nodes": [{"id": "0000000a", "state": "alive"}]}));
         }
         let body: Value = serde_json::from_slice(body).unwrap();
         let answer = |spec: &Value| {
@@ -251,8 +251,11 @@ fn old_nodes_get_the_steps_of_a_flow_after_those_that_they_name() {
     let flow = home.path().join("flow.toml");
     std::fs::write(
         &flow,
-        "name = \"nightly\"\n[steps.extract]\nrun = \"./extract > rows\"\n[steps.train]\ncommand = [\"./train\"]\n\
-         after = [\"extract\"]\nretries = 2\n[steps.report]\nrun = \"./report\"\nafter = [\"extract\", \"train:any\"]\n",
+        format!(
+            "name = 'nightly'\n[steps.extract]\nrun = './extract > rows'\nstdin = '{input}'\n[steps.train]\ncommand = ['./train']\n\
+             after = ['extract']\nretries = 2\nstdin = '{input}'\n[steps.report]\nrun = './report'\nafter = ['extract', 'train:any']\n",
+            input = "x".repeat(600 << 10)
+        ),
     )
     .unwrap();
     let submit = ["submit", "-f", flow.to_str().unwrap(), "--key", "today", "--addr", &node.addr()];

@@ -1,6 +1,6 @@
 //! Reads the file of a flow: jobs that start after each other.
 //!
-//! If the nodes cannot take the flow as one job, this file submits the steps in an order in which each job exists before
+//! If the flow is too large for one job, this file submits the steps in an order in which each job exists before
 //! another one names it.
 
 mod inputs;
@@ -14,13 +14,11 @@ use std::path::{Path, PathBuf};
 use flockwork_model::dependency::Condition;
 use flockwork_model::flow;
 use flockwork_model::id::ObjectId;
-use flockwork_model::spec::{MAX_SPEC_BYTES, Spec};
+use flockwork_model::spec::MAX_SPEC_BYTES;
 use inputs::{Inputs, Store};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::args::SubmitArgs;
-use super::earlier_specs::{EarlierField, restore_array_fields, restore_without_scripts};
 use super::file_defaults::FileDefaults;
 use super::hooks::Hooks;
 use super::job_options::JobOptions;
@@ -48,8 +46,6 @@ struct Step {
     /// The spec, without its references to other steps.
     spec: Value,
     inputs: Inputs,
-    /// The commands that earlier versions made of `run`.
-    earlier_commands: Vec<Vec<String>>,
     after: Vec<Reference>,
     /// The steps whose files this one uses. Each is also in `after`.
     files_from: Vec<String>,
@@ -125,17 +121,15 @@ impl Flow {
             fields.entry("name").or_insert(Value::String(title));
             let mut spec = defaults.spec(&name, fields);
             check_spec(&spec).map_err(wrong)?;
-            let mut earlier_commands = Vec::new();
-            if let Some(commands) = commands {
-                earlier_commands.extend(commands.earlier);
-                if spec["cache"] == true {
-                    spec["command"] = json!(commands.cached);
-                }
+            if let Some(commands) = commands
+                && spec["cache"] == true
+            {
+                spec["command"] = json!(commands.cached);
             }
             if let Some(program) = program {
                 inputs.add_program(&program, &spec, &files_from);
             }
-            steps.insert(name.clone(), Step { name, spec, inputs, earlier_commands, after, files_from });
+            steps.insert(name.clone(), Step { name, spec, inputs, after, files_from });
         }
         let hooks = Hooks { on_failure: flow.on_failure, on_end: flow.on_end };
         in_order(steps).map(|steps| Self { name: flow.name, hooks, steps, task_lists }).map_err(wrong)
@@ -167,33 +161,6 @@ impl Flow {
             })?;
         }
         Ok(())
-    }
-
-    /// Gives the steps the specs that an earlier version wrote, if it has created their jobs with the same keys.
-    pub(super) async fn restore_earlier_specs(&mut self, client: &Client, args: &SubmitArgs) -> Result<(), Failure> {
-        for step in &mut self.steps {
-            restore_array_fields(client, args, &mut step.spec).await;
-            restore_without_scripts(client, &mut step.spec, self.hooks.scripts()).await;
-            for earlier in step.earlier_commands.iter().map(|command| json!(command)) {
-                let field = EarlierField { name: "command", current: step.spec["command"].clone(), earlier };
-                field.restore(client, [&mut step.spec]).await;
-            }
-        }
-        args.options.restore_earlier_inputs(client, self.steps.iter_mut().map(|step| &mut step.spec)).await
-    }
-
-    /// Gives the steps the commands that an earlier version has stored in a `schedule`. Returns whether any differed.
-    pub(super) fn restore_earlier_commands(&mut self, schedule: &Spec) -> bool {
-        let mut has_changed = false;
-        for step in &mut self.steps {
-            let Some(stored) = schedule.steps.iter().find(|stored| stored.name == step.name) else { continue };
-            let command = &stored.spec.command;
-            if step.earlier_commands.contains(command) && step.spec["command"] != json!(command) {
-                step.spec["command"] = json!(command);
-                has_changed = true;
-            }
-        }
-        has_changed
     }
 
     /// Returns the specs for `--dry-run`. In them, `after` has the names of steps instead of ids.
@@ -379,7 +346,6 @@ mod tests {
                 name: name.to_string(),
                 spec: json!({}),
                 inputs: Inputs::default(),
-                earlier_commands: Vec::new(),
                 after: after.iter().map(reference).collect(),
                 files_from: Vec::new(),
             };

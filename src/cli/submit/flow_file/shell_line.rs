@@ -14,27 +14,19 @@ use flockwork_model::array::{Row, column_placeholder, columns_in, path_parts_in}
 pub(super) struct Commands {
     pub(super) uncached: Vec<String>,
     pub(super) cached: Vec<String>,
-    /// The forms of the versions 0.2.0 and 0.6.0, which a `--key` must still find.
-    pub(super) earlier: [Vec<String>; 2],
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum EmptyCell {
-    Word,
-    Nothing,
 }
 
 /// # Errors
 /// A placeholder is in a place where no variable is safe.
 pub(super) fn commands_of(step: &str, run: &str, lines: &[&str]) -> Result<Commands, String> {
     let written = ["sh", "-c", run].map(str::to_owned).to_vec();
-    let uncached = command_of(step, run, lines, EmptyCell::Word)?;
-    let cached = if uncached == written { written.clone() } else { with_written_line(&uncached, run) };
-    Ok(Commands { uncached, cached, earlier: [written, command_of(step, run, lines, EmptyCell::Nothing)?] })
+    let uncached = command_of(step, run, lines)?;
+    let cached = if uncached == written { written } else { with_written_line(&uncached, run) };
+    Ok(Commands { uncached, cached })
 }
 
 /// A step that is only one placeholder is meant to run its values.
-fn command_of(step: &str, run: &str, lines: &[&str], empty: EmptyCell) -> Result<Vec<String>, String> {
+fn command_of(step: &str, run: &str, lines: &[&str]) -> Result<Vec<String>, String> {
     let (mut script, mut arguments) = (run.to_owned(), Vec::new());
     if run.trim() != "{}" && run.contains("{}") && lines.iter().any(|line| has_shell_characters(line)) {
         of_options_in_one_word(step, "{}", "FLOCKWORK_INPUT", lines.iter().copied());
@@ -46,9 +38,8 @@ fn command_of(step: &str, run: &str, lines: &[&str], empty: EmptyCell) -> Result
         let (placeholder, variable) = (column_placeholder(column), format!("flockwork_cell_{}", arguments.len()));
         let has_code = cells.iter().any(|cell| !cell.is_empty() && has_shell_characters(cell));
         // An empty cell is no code, so it may stay where no variable is possible.
-        let has_empty_word = empty == EmptyCell::Word
-            && cells.iter().any(String::is_empty)
-            && with_variable(&script, &placeholder, &variable).is_ok();
+        let has_empty_word =
+            cells.iter().any(String::is_empty) && with_variable(&script, &placeholder, &variable).is_ok();
         if run.trim() != placeholder && (has_code || has_empty_word) {
             of_options_in_one_word(
                 step,

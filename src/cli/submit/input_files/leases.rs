@@ -42,8 +42,7 @@ pub(crate) async fn is_whole(client: &Client, file: FileRef, since: SystemTime) 
         return Ok(true);
     }
     match client.renew_lease(file.id).within(RENEWAL_TIMEOUT).await {
-        // A node that lacks the route names no field, and gives each upload a day.
-        Err(failure) if failure.kind == Kind::NotFound => Ok(failure.field.is_none()),
+        Err(failure) if failure.kind == Kind::NotFound => Ok(false),
         renewed => renewed.map(|_| true),
     }
 }

@@ -28,9 +28,7 @@ use std::str::FromStr;
 use std::time::SystemTime;
 
 use flockwork_model::array::Array;
-use flockwork_model::file::{
-    FileContent, FileRef, MAX_DIRECTORY_FILES, TOP, check_path, is_within, listed, plain_path,
-};
+use flockwork_model::file::{FileContent, FileRef, TOP, check_path, is_within, listed, plain_path};
 use flockwork_model::spec::Spec;
 use flockwork_model::stored::MAX_JOB_PATHS;
 
@@ -88,8 +86,6 @@ enum Form {
 pub(crate) struct Stored {
     /// The field of the spec.
     pub(crate) files_in: BTreeMap<String, FileRef>,
-    /// That field as version 0.2.0 wrote it. Its directories are not stored.
-    pub(crate) without_attributes: BTreeMap<String, FileRef>,
     /// The field `data` of the spec.
     pub(crate) data: BTreeSet<String>,
     project_files: usize,
@@ -198,17 +194,6 @@ impl LocalInputs {
                 contents.times.clear();
             }
             let tree = &contents.tree;
-            let own_files = tree
-                .files
-                .iter()
-                .take(MAX_DIRECTORY_FILES + 1)
-                .filter(|(path, _)| !listing.files[*path].is_behind_link);
-            let own_files: BTreeMap<String, FileRef> = own_files.map(|(path, file)| (path.clone(), *file)).collect();
-            let plain = match own_files.values().next() {
-                Some(file) if *form == Form::File => *file,
-                _ => FileContent::Directory(own_files).reference(),
-            };
-            stored.without_attributes.insert(name.clone(), plain);
             // Only a directory has modes, so a private file is stored in one. The job finds it there by its fixed name.
             let is_private = || tree.paths_that_need_attributes().next().is_some() && !has_placeholder(name);
             let file = match tree.files.values().next() {

@@ -43,8 +43,6 @@ pub(super) struct Listing {
     pub(super) unfollowed: Vec<PathBuf>,
     /// The data directories of nodes, which are never sent.
     pub(super) node_dirs: Vec<PathBuf>,
-    /// The number of followed links on the way to the entry that is being read.
-    links_above: usize,
     /// The paths at which the job gets other inputs. They are not listed.
     pub(super) skipped: BTreeSet<String>,
     /// The number of files in the inputs that were listed before this one.
@@ -105,7 +103,7 @@ impl Listing {
             if found.is_file() && self.files.len() < MAX_DIRECTORY_FILES {
                 fs::File::open(path).map_err(|error| unreadable(path, &error))?;
             }
-            self.files.insert(name.to_owned(), LocalFile::new(path.to_owned(), found, self.links_above > 0));
+            self.files.insert(name.to_owned(), LocalFile::new(path.to_owned(), found));
             return self.check_count(path);
         }
         if above.contains(&identity(found)) {
@@ -247,9 +245,7 @@ impl Listing {
             Ok(found) if !found.is_file() && !found.is_dir() => self.left_out.push(link.to_owned()),
             Ok(found) if contains_link() == Some(false) && !above.contains(&identity(&found)) => {
                 self.followed.push(link.to_owned());
-                self.links_above += 1;
                 self.add_found(name, link, &found, "", above)?;
-                self.links_above -= 1;
             }
             Ok(_) | Err(_) => self.unfollowed.push(link.to_owned()),
         }

@@ -26,17 +26,15 @@ pub(crate) struct LocalFile {
     pub(super) version: FileVersion,
     /// A pipe can be read only once.
     pub(crate) is_pipe: bool,
-    /// Whether the way to it has a link that leaves the sent directory.
-    pub(crate) is_behind_link: bool,
 }
 
 impl LocalFile {
-    pub(crate) fn new(path: PathBuf, found: &Metadata, is_behind_link: bool) -> Self {
+    pub(crate) fn new(path: PathBuf, found: &Metadata) -> Self {
         let modified = found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec());
         // The mode of a pipe says nothing about its content.
         let mode = if found.is_file() { found.mode() } else { 0o644 };
         let version = FileVersion::of(found);
-        Self { path, size: found.len(), mode, modified, version, is_pipe: !found.is_file(), is_behind_link }
+        Self { path, size: found.len(), mode, modified, version, is_pipe: !found.is_file() }
     }
 
     /// Whether the file was written, replaced or deleted since it was listed.

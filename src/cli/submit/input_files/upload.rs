@@ -4,7 +4,7 @@
 //! 2. A node says which of these pieces are missing.
 //! 3. Each missing piece is sent once, and the pieces of a large file are joined.
 //!
-//! A file is sent as a whole if it is a pipe, changes meanwhile, or goes to a node of version 0.2.0. The client's
+//! A file is sent as a whole if it is a pipe, or changes meanwhile. The client's
 //! memory holds the bytes of at most [`MAX_PARALLEL_UPLOADS`] whole pieces.
 //!
 //! A warning names each file that has changed during the read whose bytes are stored.
@@ -37,9 +37,6 @@ const MAX_SMALL_UPLOADS: usize = 32;
 
 /// The size of the pieces about which one request asks, in bytes. The node reads them all.
 const MAX_ASKED_BYTES: u64 = 64 << 20;
-
-/// The number of pieces in the first request. A node of version 0.2.0 refuses it unread, which can break a large request.
-const FIRST_ASKED_PIECES: usize = 100;
 
 /// How long a node may take for a question about pieces.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,23 +85,21 @@ pub(super) async fn upload(
         }
     }
     let mut new_bytes: Vec<Option<u64>> = vec![None; sources.len()];
-    let unstored = match missing_pieces(client, positions.keys().copied()).await? {
-        Some(missing) => {
-            positions.retain(|piece, _| missing.contains(&piece.id));
-            let is_large = positions.keys().map(|piece| piece.size).sum::<u64>() >= MIN_SHARED_BYTES;
-            let (_lock, has_waited) = match index.filter(|_| is_large) {
-                Some(index) => wait_for_turn(&index.upload_lock()).await,
-                None => (None, false),
-            };
-            if has_waited && let Some(missing) = missing_pieces(client, positions.keys().copied()).await? {
-                positions.retain(|piece, _| missing.contains(&piece.id));
-            }
-            positions.iter().for_each(|(piece, (at, _))| *new_bytes[*at].get_or_insert(0) += piece.size);
-            let turn = turn.unwrap_or_else(|| Turns::new(MAX_PARALLEL_UPLOADS).take());
-            send_pieces(client, sources, positions, turn).await?
-        }
-        None => positions.into_keys().collect(),
+    let missing = missing_pieces(client, positions.keys().copied()).await?;
+    positions.retain(|piece, _| missing.contains(&piece.id));
+    let is_large = positions.keys().map(|piece| piece.size).sum::<u64>() >= MIN_SHARED_BYTES;
+    let (lock, has_waited) = match index.filter(|_| is_large) {
+        Some(index) => wait_for_turn(&index.upload_lock()).await,
+        None => (None, false),
     };
+    if has_waited {
+        let missing = missing_pieces(client, positions.keys().copied()).await?;
+        positions.retain(|piece, _| missing.contains(&piece.id));
+    }
+    positions.iter().for_each(|(piece, (at, _))| *new_bytes[*at].get_or_insert(0) += piece.size);
+    let turn = turn.unwrap_or_else(|| Turns::new(MAX_PARALLEL_UPLOADS).take());
+    let unstored = send_pieces(client, sources, positions, turn).await?;
+    drop(lock);
     hashed.iter_mut().for_each(|it| _ = it.take_if(|(pieces, ..)| pieces.iter().any(|piece| unstored.contains(piece))));
     let bar = &bar_of(
         "sending",
@@ -168,30 +163,23 @@ fn unreadable(error: impl std::fmt::Display) -> Failure {
     Failure::usage(format!("--in: {error}"))
 }
 
-/// Returns the pieces that the cluster lacks, or `None` if the node is too old for this question.
+/// Returns the pieces that the cluster lacks.
 async fn missing_pieces(
     client: &Client,
     pieces: impl Iterator<Item = FileRef> + Clone,
-) -> Result<Option<BTreeSet<ObjectId>>, Failure> {
+) -> Result<BTreeSet<ObjectId>, Failure> {
     let bar = bar_of("comparing", pieces.clone().map(|piece| piece.size).sum());
     let (all, mut pieces, mut missing, mut room) = (pieces.clone(), pieces.peekable(), BTreeSet::new(), None);
-    let mut most = FIRST_ASKED_PIECES;
     while pieces.peek().is_some() {
         let (mut ids, mut bytes) = (Vec::new(), 0);
-        while let Some(piece) = pieces.next_if(|_| ids.len() < most && bytes < MAX_ASKED_BYTES) {
+        while let Some(piece) = pieces.next_if(|_| ids.len() < MAX_ASKED_PIECES && bytes < MAX_ASKED_BYTES) {
             ids.push(piece.id);
             bytes += piece.size;
         }
-        match client.missing_pieces(&ids).within(ANSWER_TIMEOUT).await {
-            Ok(answer) => {
-                missing.extend(answer.missing);
-                room = answer.room_bytes;
-            }
-            Err(failure) if failure.kind == Kind::NotFound => return Ok(None),
-            Err(failure) => return Err(failure),
-        }
+        let answer = client.missing_pieces(&ids).within(ANSWER_TIMEOUT).await?;
+        missing.extend(answer.missing);
+        room = answer.room_bytes;
         bar.inc(bytes);
-        most = MAX_ASKED_PIECES;
     }
     let new_bytes = all.filter(|piece| missing.contains(&piece.id)).map(|piece| piece.size).sum();
     // The figure is some seconds old. For a small upload, the nodes decide.
@@ -203,7 +191,7 @@ async fn missing_pieces(
         )
         .with_hint("`flockwork df` shows what fills them, and `flockwork rm ID` frees space"));
     }
-    Ok(Some(missing))
+    Ok(missing)
 }
 
 /// Sends the pieces. Returns those that are not stored, because their files have changed meanwhile.
@@ -233,7 +221,7 @@ async fn send_pieces(
     Ok(changed.into_iter().flatten().collect())
 }
 
-/// Returns the stored file that consists of these stored pieces. Returns `None` if the node lacks a piece or is too old.
+/// Returns the stored file that consists of these stored pieces. Returns `None` if the node lacks a piece.
 async fn join(client: &Client, pieces: Vec<FileRef>) -> Result<Option<FileRef>, Failure> {
     if let [only] = pieces.as_slice() {
         return Ok(Some(*only));

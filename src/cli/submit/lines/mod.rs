@@ -17,12 +17,10 @@ use serde_json::Value;
 
 pub(super) use self::columns::{read_rows, read_table, with_names_of_columns};
 use super::args::{SubmitArgs, with_limits};
-use super::earlier_specs::{EarlierField, exists_with, restore_mark};
 use super::input_files::{Task, hook_scripts};
 use super::job_options::{check, read_stdin};
 use super::{line_jobs, long_lists, task_dirs, warnings};
 use crate::output::error::Failure;
-use crate::output::render::note;
 use crate::session::Session;
 use crate::settings::text;
 
@@ -43,15 +41,9 @@ pub(super) fn tasks_of(args: &SubmitArgs, lines: &[String]) -> Result<Vec<Task>,
     Ok(numbers.into_iter().map(|number| (number, number.to_string())).collect())
 }
 
-pub(super) async fn read_lines(session: &Session, args: &SubmitArgs) -> Result<Vec<String>, Failure> {
+pub(super) fn read_lines(args: &SubmitArgs) -> Result<Vec<String>, Failure> {
     let Some(file) = &args.arg_file else { return Ok(Vec::new()) };
-    let content = text::read(file, text::LIST)?;
-    let key = args.options.key.as_ref().filter(|_| content.had_utf8_mark && !args.dry_run);
-    let mut lines: Vec<String> = content.text()?.lines().map(str::to_owned).collect();
-    if let (Some(key), Some(first)) = (key, lines.first_mut()) {
-        restore_mark(&session.client()?, key, args.options.queue.as_ref().map(|queue| &*queue.name), first).await;
-    }
-    Ok(lines)
+    Ok(text::read(file, text::LIST)?.text()?.lines().map(str::to_owned).collect())
 }
 
 /// The lines that are not blank, with their numbers in the file. A blank line would turn `rm -r work/{}` into `rm -r work/`.
@@ -80,12 +72,11 @@ pub(super) fn has_line_in_option(template: &Spec) -> bool {
 }
 
 /// Creates an array with a task for each number of `range`, or one spec for each if their standard inputs differ.
-pub(super) async fn specs_of_numbers(session: &Session, args: &SubmitArgs, range: &str) -> Result<Vec<Value>, Failure> {
+pub(super) fn specs_of_numbers(args: &SubmitArgs, range: &str) -> Result<Vec<Value>, Failure> {
     let mut options = args.options.clone();
     // A file with `{}` in its name is the input of all tasks.
     let input_of_each = options.stdin.take_if(|file| differs_between_tasks(file) && !Path::new(file).exists());
     let mut spec = with_limits(args, options.spec(args.command.clone())?);
-    let earlier = spec.clone();
     task_dirs::settle(&mut spec, options.cwd.as_deref(), &[])?;
     // `1-100%5` is the notation of Slurm for `--array 1-100 --parallel 5`.
     let (range, parallel) = range.split_once('%').unwrap_or((range, ""));
@@ -102,26 +93,16 @@ pub(super) async fn specs_of_numbers(session: &Session, args: &SubmitArgs, range
     if let Some(file) = input_of_each {
         return specs_with_own_inputs(args, &spec, &file, tasks_of(args, &[])?);
     }
-    let mut specs = vec![serde_json::to_value(&whole)?];
-    if spec.key.is_some() && !args.dry_run {
-        restore_earlier(session, &spec, &earlier, &mut specs).await?;
-    }
-    Ok(specs)
+    Ok(vec![serde_json::to_value(&whole)?])
 }
 
 /// Creates an array with a task for each line of a file. If the lines do not fit into one array, creates several.
 ///
-/// Creates one spec for each line instead with `--job-per-line`, if the key already has such jobs, or if the jobs have
-/// different standard inputs.
-pub(super) async fn specs_of_lines(
-    session: &Session,
-    args: &SubmitArgs,
-    lines: Vec<String>,
-) -> Result<ListSpecs, Failure> {
+/// Creates one spec for each line instead with `--job-per-line`, or if the jobs have different standard inputs.
+pub(super) fn specs_of_lines(session: &Session, args: &SubmitArgs, lines: Vec<String>) -> Result<ListSpecs, Failure> {
     let mut options = args.options.clone();
     let input_of_each = options.stdin.take_if(|file| fill_text(file, "", "") != *file);
     let mut template = with_limits(args, options.spec(args.command.clone())?);
-    let mut earlier = template.clone();
     task_dirs::settle(&mut template, options.cwd.as_deref(), &lines)?;
     check_repeats(&template, &lines)?;
     warnings::of_spec(&template);
@@ -140,39 +121,15 @@ pub(super) async fn specs_of_lines(
     if let Some(file) = input_of_each {
         return Ok(specs_with_own_inputs(args, &template, &file, numbered(lines))?.into());
     }
-    let needs_array =
-        args.table.is_some() || args.parallel.is_some() || args.halt.is_some() || args.tasks_per_job.is_some();
-    let may_exist = template.key.is_some() && !args.dry_run;
-    if may_exist && !needs_array && line_jobs::were_submitted(&session.client()?, &template, &lines).await {
-        note("this --key already has a job for each line, so the submit continues with --job-per-line");
-        return Ok(line_jobs::specs(&template, &lines)?.into());
+    let uses_line = template.command.iter().chain(template.env.values()).any(|text| has_line(text));
+    if args.table.is_none() && !uses_line && !has_line_in_option(&template) {
+        template.command.push("{}".to_owned());
     }
-    if args.table.is_none() && !template.command.iter().chain(template.env.values()).any(|text| has_line(text)) {
-        earlier.command.push("{}".to_owned());
-        if !has_line_in_option(&template) {
-            template.command.push("{}".to_owned());
-        }
-    }
-    if may_exist && lines.iter().any(|line| line.trim().is_empty()) {
-        let with_blanks = arrays_of(&earlier, (1..).zip(lines.clone()), args.tasks_per_job, 0).unwrap_or_default();
-        if let [only] = with_blanks.as_slice()
-            && exists_with(&session.client()?, only, "array", &only["array"]).await
-        {
-            return Ok(with_blanks.into());
-        }
-    }
-    // A key must find the arrays into which an earlier version has divided the list.
+    // A repeated key must find the same arrays, so a list with a key is divided without space for scripts.
     let sends_scripts = template.key.is_none() && !options.hooks.or(&session.hooks).scripts().is_empty();
     let spare = if sends_scripts { hook_scripts::RESERVED_BYTES } else { 0 };
-    let mut specs = arrays_of(&template, numbered(lines.clone()), args.tasks_per_job, spare)?;
-    if may_exist {
-        restore_earlier(session, &template, &earlier, &mut specs).await?;
-    }
-    let Some(second) = specs.get(1).filter(|_| args.parallel.is_some() || args.halt.is_some()) else {
-        return Ok(specs.into());
-    };
-    // The arrays of version 0.2.0 do not wait for each other.
-    if may_exist && exists_with(&session.client()?, second, "after", &second["after"]).await {
+    let specs = arrays_of(&template, numbered(lines.clone()), args.tasks_per_job, spare)?;
+    if specs.len() < 2 || args.parallel.is_none() && args.halt.is_none() {
         return Ok(specs.into());
     }
     let specs = arrays_of(&template, numbered(lines), args.tasks_per_job, spare + DEPENDENCY_BYTES)?;
@@ -188,22 +145,6 @@ fn check_repeats(template: &Spec, lines: &[String]) -> Result<(), Failure> {
     let numbers = listed(numbers.iter().map(usize::to_string), numbers.len()).unwrap_or_default();
     Err(Failure::usage(format!("--cache: the tasks {numbers} have equal inputs, and would share one result: {line}"))
         .with_hint("make the rows differ, as with a column `replicate`, or let their numbers count: -e 'ROW={#}'"))
-}
-
-/// Gives the arrays the directory and the command of `earlier`, if version 0.2.0 has created them with their keys.
-async fn restore_earlier(
-    session: &Session,
-    current: &Spec,
-    earlier: &Spec,
-    arrays: &mut [Value],
-) -> Result<(), Failure> {
-    let (current, earlier) = (serde_json::to_value(current)?, serde_json::to_value(earlier)?);
-    let client = session.client()?;
-    for name in ["cwd", "command"] {
-        let field = EarlierField { name, current: current[name].clone(), earlier: earlier[name].clone() };
-        field.restore(&client, arrays.iter_mut()).await;
-    }
-    Ok(())
 }
 
 /// Returns a spec for each task, with the content of its own file as standard input.

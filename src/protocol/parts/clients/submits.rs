@@ -162,12 +162,18 @@ impl Clients {
         }
         if submission.spec.key.is_some() {
             let (low, high) = id.key_range();
-            if let Some((other, _)) = base.replica.records().with_prefix(JobIdPrefix { low, high, task: None }).next() {
+            if let Some((other, held)) =
+                base.replica.records().with_prefix(JobIdPrefix { low, high, task: None }).next()
+            {
+                // A schedule never expires, and a second one would run beside it.
+                let remedy = if held.record().spec().schedule.is_some() && !held.state().is_terminal() {
+                    format!("to change this schedule, submit with `--replace {other}` instead of the key")
+                } else {
+                    "to submit this one too, choose another key".to_owned()
+                };
                 let refusal = RequestError {
                     field: Some("key".into()),
-                    hint: Some(format!(
-                        "`flockwork job {other}` shows that job; to submit this one too, choose another key"
-                    )),
+                    hint: Some(format!("`flockwork job {other}` shows that job; {remedy}")),
                     ..RequestError::new(
                         ErrorCode::Conflict,
                         format!("the key was used for a different command or different options, by job {other}"),
