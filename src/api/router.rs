@@ -12,8 +12,8 @@ use super::app::App;
 use super::auth::access;
 use super::console;
 use super::diagnostics::health;
-use super::http::compression;
 use super::http::errors::ApiError;
+use super::http::{compression, old_commands};
 use super::jobs::monotonic_reads;
 use super::limits::request_slots;
 use super::routes::documented_routes;
@@ -34,6 +34,7 @@ fn with_common_layers(router: Router<App>, app: &App) -> Router {
         .fallback(no_such_path)
         .method_not_allowed_fallback(no_such_method)
         .layer(axum::middleware::from_fn(monotonic_reads::read_header))
+        .layer(axum::middleware::from_fn(old_commands::refuse))
         .layer(axum::middleware::from_fn_with_state(app.clone(), access::admit))
         .layer(axum::middleware::from_fn(compression::pack_json))
         .layer(CompressionLayer::new().compress_when(compression::CompleteAnswer))

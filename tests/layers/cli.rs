@@ -13,6 +13,8 @@ mod file_options;
 mod many;
 #[path = "cli/messages.rs"]
 mod messages;
+#[path = "cli/old_nodes.rs"]
+mod old_nodes;
 #[path = "cli/terminal.rs"]
 mod terminal;
 #[path = "cli/text.rs"]
@@ -698,6 +700,21 @@ fn each_of_many_jobs_has_its_own_answer() {
 }
 
 #[test]
+fn refused_key_of_a_replacement_names_the_job_that_came_first() {
+    let other = "b".repeat(32);
+    for field in ["key", "after"] {
+        let first = other.clone();
+        let node = FakeNode::new(move |line, _, _| match line.strip_prefix("GET /v1/jobs/") {
+            Some(id) => json_reply(200, &json!({"id": if id == JOB { JOB } else { &first }, "state": "pending"})),
+            None => json_reply(409, &json!({"error": {"message": "in any words", "field": field}})),
+        });
+        let submit = ["submit", "--replace", JOB, "--addr", &node.addr(), "--", "true"];
+        let error = stderr_of(&Home::new().flockwork(&submit).assert().code(4));
+        assert_eq!(error.contains(&format!("was already replaced, by job {other}")), field == "key", "{error}");
+    }
+}
+
+#[test]
 fn last_names_the_newest_submitted_job() {
     let home = Home::new();
     home.flockwork(&["job", "last", "--addr", &unused_address()]).assert().code(3);
@@ -708,14 +725,17 @@ fn last_names_the_newest_submitted_job() {
 }
 
 #[test]
-fn drain_that_is_not_passed_on_goes_to_the_address_of_the_node() {
+fn drain_of_a_node_that_counts_as_down_goes_to_its_own_address() {
     let itself = FakeNode::new(|_, _, _| json_reply(200, &json!({})));
     let addr = itself.addr();
     let other = FakeNode::new(move |line, _, _| {
         if line.ends_with("/drain") {
             return refusal(409, "only the node itself can do that");
         }
-        json_reply(200, &json!({"nodes": [{"id": "0000000a", "name": "n1", "addresses": {"http": addr.clone()}}]}))
+        json_reply(
+            200,
+            &json!({"nodes": [{"id": "0000000a", "name": "n1", "state": "down", "addresses": {"http": addr.clone()}}]}),
+        )
     });
     let home = Home::new();
     home.flockwork(&["drain", "--no-wait", "--addr", &other.addr(), "n1"]).assert().code(0);

@@ -6,6 +6,7 @@ pub(super) mod errors;
 mod file_paths;
 pub(super) mod input;
 pub(super) mod json;
+pub(super) mod old_commands;
 pub(super) mod openapi;
 pub(super) mod patience;
 pub(super) mod server;

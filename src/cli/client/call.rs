@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::compression::FileStream;
-use super::{Client, MAX_COUNTED_TRY, Request, Stream, outage, parse_answer};
+use super::{Client, MAX_COUNTED_TRY, Request, Stream, outage};
 use crate::json;
 use crate::output::error::Failure;
 
@@ -57,7 +57,7 @@ impl<T> Call<'_, T> {
     /// Returns the answer with all fields that the node has sent.
     pub(crate) async fn raw(self) -> Result<RawAnswer<T>, Failure> {
         let (status, bytes) = self.client.ask_for_bytes(&self.request).await?;
-        let (status, body) = parse_answer(status, &bytes)?;
+        let (status, body) = self.client.check_answer(status, &bytes).await?;
         Ok(RawAnswer { status, body, bytes, view: PhantomData })
     }
 
@@ -65,7 +65,7 @@ impl<T> Call<'_, T> {
     pub(crate) async fn bytes(self) -> Result<Vec<u8>, Failure> {
         let (status, bytes) = self.client.ask_for_bytes(&self.request).await?;
         if !status.is_success() {
-            parse_answer(status, &bytes)?;
+            self.client.check_answer(status, &bytes).await?;
         }
         Ok(bytes)
     }

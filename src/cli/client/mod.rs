@@ -25,6 +25,7 @@ pub(super) mod job_warnings;
 pub(super) mod known_nodes;
 mod liveness;
 pub(crate) mod notes;
+pub(crate) mod old_node;
 pub(crate) mod outage;
 mod race;
 mod relay;
@@ -290,7 +291,7 @@ impl Client {
             .await?;
         match outcome {
             Ok((base, response)) => Ok(Stream { client: self, base, response, unread: BytesMut::new() }),
-            Err(body) => match parse_answer(status, &body) {
+            Err(body) => match self.check_answer(status, &body).await {
                 Err(failure) => Err(failure),
                 Ok((status, _)) => {
                     Err(Failure::internal(format!("the node answered with status {status} instead of a stream")))

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use super::nodes::{among, members};
 use crate::add::program::check_size;
 use crate::client::Client;
+use crate::client::old_node::too_old;
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
 use crate::output::render::{OutputForm, add_bar, note, printable, shortened};
@@ -88,7 +89,11 @@ async fn until_ctrl_c(command: impl Future<Output = Outcome>) -> Outcome {
 
 pub(crate) async fn run(session: &Session, names: &[String], now: bool, binary: Option<(&Path, String)>) -> Outcome {
     let client = session.client()?.persistent();
-    let (nodes, absent): (Vec<_>, Vec<_>) = choose(&client, names).await?.into_iter().partition(NodeView::is_live);
+    let all = with_spinner("waiting for suspected nodes", settled_members(&client)).await?;
+    if binary.is_some() {
+        check_versions(&all)?;
+    }
+    let (nodes, absent): (Vec<_>, Vec<_>) = choose(all, names)?.into_iter().partition(NodeView::is_live);
     let mut order = RestartOrder { now, ..RestartOrder::default() };
     if let Some((path, sha256)) = binary.filter(|_| !nodes.is_empty()) {
         let bar = progress_bar(path.metadata()?.len()).with_finish(ProgressFinish::AndClear);
@@ -109,9 +114,26 @@ pub(crate) async fn run(session: &Session, names: &[String], now: bool, binary: 
         .with_hint("repeat the command for these nodes when they are back"))
 }
 
+/// Refuses an upgrade beside a member that is too old, also one that is down. When it returns, the nodes that are not upgraded
+/// yet would accept it and the others would not, so their rings would differ.
+fn check_versions(members: &[NodeView]) -> Result<(), Failure> {
+    for node in members.iter().filter(|node| !node.has_left()) {
+        match too_old(node) {
+            Some(refusal) if node.is_live() => return Err(refusal),
+            Some(refusal) => {
+                let name = &node.name;
+                return Err(
+                    refusal.with_hint(format!("{name} is down; if it will not return, run `flockwork forget {name}`"))
+                );
+            }
+            None => {}
+        }
+    }
+    Ok(())
+}
+
 /// Returns the named nodes, or all that have not left. The idlest comes first, because a failure costs least there.
-async fn choose(client: &Client, names: &[String]) -> Result<Vec<NodeView>, Failure> {
-    let all = with_spinner("waiting for suspected nodes", settled_members(client)).await?;
+fn choose(all: Vec<NodeView>, names: &[String]) -> Result<Vec<NodeView>, Failure> {
     let hint = |failure: Failure| {
         if failure.kind == Kind::NotFound {
             failure.with_hint("`flockwork nodes` lists the nodes; `flockwork retry ID` submits an ended job again")
@@ -244,11 +266,9 @@ async fn restart_one(client: &Client, node: &NodeView, order: &RestartOrder) -> 
 }
 
 async fn send(client: &Client, node: &NodeView, order: &RestartOrder) -> Result<RestartState, Failure> {
-    client.restart(node.id, order).within(CHECK_TIMEOUT).await.map_err(|failure| {
-        if failure.kind == Kind::NotFound && failure.message.contains("/restart") {
-            return Failure::new(Kind::Refused, "the node that answers is older than 0.4.0, and cannot restart a node")
-                .with_hint("once by hand: drain each node, then stop its service, replace its binary, and start it");
-        }
-        Failure { message: format!("{}: {}", node.name, failure.message), ..failure }
-    })
+    client
+        .restart(node.id, order)
+        .within(CHECK_TIMEOUT)
+        .await
+        .map_err(|failure| Failure { message: format!("{}: {}", node.name, failure.message), ..failure })
 }

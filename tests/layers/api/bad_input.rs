@@ -179,3 +179,34 @@ async fn error_about_a_host_name_names_the_option_that_allows_it() {
     assert_eq!(status, 403);
     assert!(body["error"]["hint"].as_str().unwrap().contains("--allow-host other.example"), "{body}");
 }
+
+#[tokio::test]
+async fn only_a_request_that_the_node_does_not_know_has_the_cause_unsupported() {
+    let world = world().await;
+    let cancel = world.client.post(world.url("/v1/jobs/cancel")).json(&json!({"jobs": [], "colour": 1}));
+    for (request, cause) in [
+        (world.client.get(world.url("/v1/colours")), json!("unsupported")),
+        (world.client.put(world.url("/v1/jobs")), json!("unsupported")),
+        (world.client.get(world.url("/v1/jobs?colour=red")), json!("unsupported")),
+        (post(&world, r#"{"colour":1}"#), json!("unsupported")),
+        (cancel, json!("unsupported")),
+        (world.client.get(world.url("/v1/jobs?limit=0")), Value::Null),
+        (world.client.get(world.url("/v1/jobs/abcd1234")), Value::Null),
+    ] {
+        let (_, body) = send(request).await;
+        assert_eq!(body["error"].get("cause"), Some(&cause), "{body}");
+    }
+}
+
+#[tokio::test]
+async fn command_before_0_8_0_is_refused_and_other_clients_are_not() {
+    let world = world().await;
+    let list = |agent: &str| world.client.get(world.url("/v1/jobs")).header("user-agent", agent);
+    for version in ["0.1.0", "0.7.0"] {
+        let message = refused(list(&format!("flockwork/{version}")), 409, "conflict", None).await;
+        assert!(message.contains(version) && message.ends_with("works only with 0.8.0 or later"), "{message}");
+    }
+    for agent in ["flockwork/0.8.0", "flockwork/0.10.0", "flockwork/1.0.0", "flockwork/dev", "flockrun", "curl/0.1.0"] {
+        assert_eq!(send(list(agent)).await.0, 200, "{agent}");
+    }
+}
