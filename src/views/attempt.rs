@@ -64,7 +64,7 @@ pub struct AttemptView {
     /// Processor time and memory that the attempt used, once it has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub usage: Option<UsageView>,
-    /// Where the time went. Absent for a live, lost or reused attempt, and for one with files on a node before version 0.6.0.
+    /// Where the time went. Absent for a live, lost or reused attempt, and if its stored record lacks the times.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<TimeSpent>,
     /// True if a piece of its files or of a checkpoint was stored with fewer copies than wanted. Left out otherwise.

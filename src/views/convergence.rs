@@ -14,8 +14,7 @@ use crate::{ErrorView, JobView, MemberView, MergeTraceView, NodeRef, Word};
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct ConvergenceView {
     /// The state of the whole cluster.
-    #[schema(value_type = ClusterVerdict)]
-    pub verdict: Option<ClusterVerdict>,
+    pub verdict: ClusterVerdict,
     /// True if all live nodes agree: they compute the same ring, and their copies are equal, except for changes of the
     /// last seconds. In a network partition, each side can agree by itself.
     pub converged: bool,
@@ -28,9 +27,8 @@ pub struct ConvergenceView {
     /// The members by id, as the answering node sees them.
     #[schema(value_type = BTreeMap<String, MemberView>)]
     pub members: BTreeMap<NodeId, MemberView>,
-    /// The latest report of each live member, by id. Versions before 0.5.0 send no report.
-    #[serde(default)]
-    #[schema(required, value_type = BTreeMap<String, SyncReportView>)]
+    /// The latest report of each live member, by id.
+    #[schema(value_type = BTreeMap<String, SyncReportView>)]
     pub reports: BTreeMap<NodeId, SyncReportView>,
     /// Whether all members compute the same ring. The ring says which nodes store which partitions.
     pub ring: RingAgreementView,
@@ -38,19 +36,10 @@ pub struct ConvergenceView {
     pub partitions: PartitionsView,
     /// Invalid job records. The node keeps those from its own disk without using them, and has rejected those from
     /// other nodes.
-    #[serde(default)]
-    #[schema(required)]
     pub quarantined: Vec<QuarantinedView>,
     /// Number of misplaced copies: objects that the node stores although other nodes should. The node hands them off.
-    #[serde(default)]
-    #[schema(required)]
     pub misplaced_copies: u32,
-    /// The old name of `misplaced_copies`.
-    #[schema(deprecated)]
-    pub strays: u32,
     /// The objects of the node that have too few copies, because members are down. `converged` does not depend on them.
-    #[serde(default)]
-    #[schema(required)]
     pub missing_copies: MissingCopiesView,
     /// How many job records this node has moved since nodes last joined, left or changed their weight. Null when all
     /// are moved.
@@ -144,8 +133,7 @@ pub struct PartitionsView {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct CopiesView {
     /// The state of the whole cluster. If it is `split`, the nodes out of reach may have other copies.
-    #[schema(value_type = ClusterVerdict)]
-    pub verdict: Option<ClusterVerdict>,
+    pub verdict: ClusterVerdict,
     /// ID of the job.
     #[schema(value_type = String)]
     pub id: ObjectId,
@@ -156,8 +144,6 @@ pub struct CopiesView {
     /// For each pair of copies, which one is newer.
     pub comparisons: Vec<ComparisonView>,
     /// The last merges of concurrent copies, oldest first, as far as the nodes in reach remember them.
-    #[serde(default)]
-    #[schema(required)]
     pub merges: Vec<MergeTraceView>,
 }
 

@@ -13,8 +13,7 @@ pub struct ImpactView {
     /// Name of the node.
     pub name: String,
     /// State of the node, as in the list of nodes.
-    #[serde(default)]
-    #[schema(required, example = "alive")]
+    #[schema(example = "alive")]
     pub state: String,
     /// True if no job would be lost, and every running job could run on another node. Also false if some nodes did not
     /// answer.

@@ -218,7 +218,7 @@ impl JobView {
         representative_attempt(succeeded, number, current, || self.attempts.iter().max_by_key(number))
     }
 
-    /// Why the [representative attempt](Self::representative_attempt) has ended. Nodes up to version 0.4.0 do not say.
+    /// Why the [representative attempt](Self::representative_attempt) has ended. Records that were stored up to version 0.4.0 do not say.
     pub fn end_cause(&self) -> Option<EndCause> {
         self.representative_attempt()?.cause.as_ref()?.known()
     }

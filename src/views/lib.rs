@@ -4,9 +4,10 @@
 //!
 //! - Names and doc comments become the OpenAPI document, so each name exists once.
 //! - A reader ignores the unknown fields of a newer node. A [`Word`] keeps its unknown values.
-//! - An older node lacks new fields. So a new field has `#[serde(default)]`, and `#[schema(required)]` if this version always
-//!   sends it. If a default would be a false statement, the field is an `Option` with a plain `value_type`.
-//! - Nearly all commands read jobs or nodes. So these need only the fields that name them and their state.
+//! - A command also reads the nodes of the release before its own. So a new field is an `Option`, or has `#[serde(default)]`
+//!   and `#[schema(required)]` for one release.
+//! - Nearly all commands read jobs or nodes, and the list of nodes must show which ones are too old. So these need only
+//!   the fields that name them and their state.
 //!
 //! An answer that only the web console reads is defined beside its handler.
 

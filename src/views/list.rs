@@ -195,7 +195,7 @@ pub struct UsedView {
     pub cpu_ms: Option<u64>,
     /// Largest amount of memory at one time in bytes, if it was measured.
     pub peak_memory_bytes: Option<u64>,
-    /// Where the time went. Absent for a live, lost or reused attempt, and for one with files on a node before version 0.6.0.
+    /// Where the time went. Absent for a live, lost or reused attempt, and if its stored record lacks the times.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<TimeSpent>,
     /// True if a piece of its files or of a checkpoint was stored with fewer copies than wanted. Left out otherwise.

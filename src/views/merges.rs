@@ -17,8 +17,6 @@ pub struct MergesView {
     /// Times in which a node was down, oldest first, as far back as the answering node remembers.
     pub absences: Vec<AbsenceView>,
     /// Queues in which more jobs ran than allowed, as far as their owners remember.
-    #[serde(default)]
-    #[schema(required)]
     pub queues: Vec<QueueExcessView>,
     /// Jobs with attempts that ran, or may have run, at the same time, newest first.
     pub jobs: Vec<MergedJobView>,

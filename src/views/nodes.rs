@@ -130,11 +130,11 @@ pub struct NodeView {
     #[serde(default)]
     #[schema(required)]
     pub version: String,
-    /// A number that grows with each version that older nodes cannot fully work with. Version 0.2.0 has 1.
+    /// A number that says which requests the node supports. It grows with each release.
     #[serde(default)]
     #[schema(required)]
     pub feature_level: u16,
-    /// The disk of its data directory. Null for a node of version 0.3.0 or older.
+    /// The disk of its data directory. Null if the node has not reported it.
     pub disk: Option<DiskView>,
 }
 

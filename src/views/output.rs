@@ -12,7 +12,7 @@ use utoipa::ToSchema;
 
 use crate::{ErrorView, JobView, Word};
 
-/// The request header that asks for the job in the last line of its output. Older nodes would refuse a parameter.
+/// The request header that asks for the job in the last line of its output.
 pub const WITH_JOB_HEADER: &str = "Flockwork-With-Job";
 
 /// The most jobs whose results or outputs one request reads.
@@ -65,8 +65,7 @@ pub enum LogLine {
         /// Always true.
         end: bool,
         /// State of the job.
-        #[serde(default)]
-        #[schema(required, value_type = JobState)]
+        #[schema(value_type = JobState)]
         state: Word<JobState>,
         /// The job, if it has succeeded and the request has the header `Flockwork-With-Job`.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -92,28 +91,18 @@ pub struct MissingOutput {
     /// Why this part is missing.
     pub missing: String,
     /// Offset of the first missing byte.
-    #[schema(value_type = u64)]
-    pub offset: Option<u64>,
+    pub offset: u64,
     /// Number of missing bytes. Absent if the number is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
     /// True if later bytes of this output are available. They come next.
-    #[serde(default)]
-    #[schema(required)]
     pub tail: bool,
     /// Time at which the later bytes were stored, if the attempt may have written more since then.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = DateTime)]
     pub as_of: Option<Timestamp>,
     /// True if the missing part may still be on a node that cannot be reached now.
-    #[serde(default = "may_be_unreachable")]
-    #[schema(required)]
     pub unreachable: bool,
-}
-
-/// Nodes of version 0.1.0 do not say why output is missing.
-fn may_be_unreachable() -> bool {
-    true
 }
 
 /// The files of a job.

@@ -27,12 +27,8 @@ pub struct ShareView {
     pub owned: u32,
     /// Number of partitions that the node stores now, as an active replica.
     pub active_replicas: u32,
-    /// The old name of `active_replicas`.
-    pub acting: u32,
     /// Number of partitions that the node should store when all nodes are up: it is on their preference list.
     pub preference_lists: u32,
-    /// The old name of `preference_lists`.
-    pub home: u32,
 }
 
 /// The nodes of a partition.
@@ -44,13 +40,7 @@ pub struct PartitionView {
     /// IDs of the nodes that should store the partition when all nodes are up.
     #[schema(value_type = Vec<String>)]
     pub preference_list: Vec<NodeId>,
-    /// The old name of `preference_list`.
-    #[schema(value_type = Vec<String>)]
-    pub home: Vec<NodeId>,
     /// IDs of the nodes that store the partition now. The first one, the owner, decides where its jobs run.
     #[schema(value_type = Vec<String>)]
     pub active_replicas: Vec<NodeId>,
-    /// The old name of `active_replicas`.
-    #[schema(value_type = Vec<String>)]
-    pub acting: Vec<NodeId>,
 }

@@ -45,15 +45,11 @@ pub struct FitView {
     /// True if the node can run the job when it has free capacity.
     pub fits: bool,
     /// True if the node fits, and has enough free capacity now.
-    #[serde(default)]
-    #[schema(required)]
     pub free: bool,
     /// The load by which placement orders the nodes for this job, in percent: reserved capacity, plus `others_percent`.
-    /// Null from nodes before version 0.7.0.
-    #[serde(default)]
+    /// Null if the answering node does not know this member.
     pub load_percent: Option<u32>,
     /// The part of the load that other programs cause.
-    #[serde(default)]
     pub others_percent: Option<u32>,
     /// Why the node cannot run the job. Null if it can.
     pub obstacle: Option<String>,

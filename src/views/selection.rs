@@ -1,4 +1,4 @@
-//! `JobSelection` applies `since` and `user` to a list of jobs, in a node or in the client of an older node.
+//! `JobSelection` applies `since` and `user` to a list of jobs.
 
 use flockwork_model::job::JobState;
 use flockwork_model::time::Timestamp;

@@ -36,8 +36,6 @@ pub struct SpaceView {
     #[schema(value_type = u64)]
     pub leased_bytes: Option<u64>,
     /// Up to 20 jobs or tasks whose files could not be stored, and stay in a directory on their node.
-    #[serde(default)]
-    #[schema(required)]
     pub unstored: Vec<String>,
     /// False if jobs are missing, because nodes have not answered.
     pub is_complete: bool,
@@ -50,7 +48,7 @@ pub struct NodeSpaceView {
     pub name: String,
     /// False if the figures are the last ones before it went away.
     pub is_live: bool,
-    /// Null for a node of version 0.3.0 or older.
+    /// Null if the node has not reported it.
     pub disk: Option<DiskView>,
 }
 

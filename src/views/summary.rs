@@ -16,11 +16,8 @@ use crate::{NodeRef, VerdictView, Word};
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct SummaryView {
     /// The state of the whole cluster.
-    #[schema(value_type = ClusterVerdict)]
-    pub verdict: Option<ClusterVerdict>,
+    pub verdict: ClusterVerdict,
     /// `verdict`, `sentence` and `file_repair` together, as up to three lines for users.
-    #[serde(default)]
-    #[schema(required)]
     pub headline: Vec<String>,
     /// The node that answers.
     pub node: NodeRef,
@@ -40,12 +37,8 @@ pub struct SummaryView {
     /// Numbers of jobs.
     pub jobs: JobNumbersView,
     /// The same numbers, with the tasks of each array and the runs of each schedule in its place.
-    #[serde(default)]
-    #[schema(required)]
     pub tasks: TaskNumbersView,
     /// The sender of the request.
-    #[serde(default)]
-    #[schema(required)]
     pub viewer: ViewerView,
     /// The problems that a person should look at, at most 20.
     pub attention: Vec<AttentionView>,

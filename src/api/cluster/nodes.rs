@@ -173,7 +173,7 @@ pub(crate) async fn list(State(app): State<App>, _: NoQuery) -> Result<Json<Node
     params(("id" = String, Path, description = "ID or name of the node"),
         ("now" = Option<bool>, Query, description = "`true`: the node stops its jobs, and they continue elsewhere without using a retry")),
     responses((status = 200, description = "The node is draining", body = NodeView),
-        (status = 409, description = "The node is down or too old to get the request from another one. `hint` has its address", body = ErrorBody)))]
+        (status = 409, description = "The node is down, so it cannot get the request from another one. `hint` has its address", body = ErrorBody)))]
 pub(crate) async fn drain(
     State(app): State<App>,
     NodePath(text): NodePath,
@@ -190,7 +190,7 @@ pub(crate) async fn drain(
 #[utoipa::path(delete, path = "/v1/nodes/{id}/drain", tag = "nodes", operation_id = "undrain_node", security(("token" = ["admin"])),
     params(("id" = String, Path, description = "ID or name of the node")),
     responses((status = 200, description = "The node takes new work", body = NodeView),
-        (status = 409, description = "The node is down or too old to get the request from another one. `hint` has its address", body = ErrorBody)))]
+        (status = 409, description = "The node is down, so it cannot get the request from another one. `hint` has its address", body = ErrorBody)))]
 pub(crate) async fn undrain(
     State(app): State<App>,
     NodePath(text): NodePath,
@@ -203,7 +203,7 @@ pub(crate) async fn undrain(
 #[utoipa::path(get, path = "/v1/nodes/{id}/drain", tag = "nodes", operation_id = "get_drain_progress", security(("token" = ["read"])),
     params(("id" = String, Path, description = "ID or name of the node")),
     responses((status = 200, body = DrainView),
-        (status = 409, description = "The node is down or too old to get the request from another one. `hint` has its address", body = ErrorBody)))]
+        (status = 409, description = "The node is down, so it cannot get the request from another one. `hint` has its address", body = ErrorBody)))]
 pub(crate) async fn drain_progress(
     State(app): State<App>,
     NodePath(text): NodePath,

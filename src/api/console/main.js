@@ -28,8 +28,6 @@ const ANNOUNCEMENT_INTERVAL_MS = 10_000;
 function readAddress() {
   const [path, query = ""] = location.hash.replace(/^#?\/?/, "").split("?");
   const [view, id = null] = path.split("/");
-  // The addresses of version 0.1.0 had only the id of a job.
-  if (/^[0-9a-f]{8,32}$/.test(view)) return { view: "jobs", id: view, filters: new URLSearchParams() };
   // The id becomes a part of requests. With other characters, a link could lead them to any route.
   if (id && !/^[0-9a-f]{4,32}(\.\d+)?$/i.test(id)) return { view: null, id: null, filters: new URLSearchParams() };
   return { view, id, filters: new URLSearchParams(query) };

@@ -79,7 +79,7 @@ pub(crate) async fn convergence(State(app): State<App>, _: NoQuery) -> Result<Js
     let own = snapshot.placement.fingerprint();
     let assessment = app.handle().assessment();
     Ok(Json(ConvergenceView {
-        verdict: Some(assessment.verdict.clone()),
+        verdict: assessment.verdict.clone(),
         converged: assessment.live_nodes_agree,
         since: assessment.agreement_changed_at,
         reports: assessment.reports.iter().map(|(node, report)| (*node, sync_report_view(report))).collect(),
@@ -97,7 +97,6 @@ pub(crate) async fn convergence(State(app): State<App>, _: NoQuery) -> Result<Js
         },
         quarantined: snapshot.quarantined.iter().map(quarantined_view).collect(),
         misplaced_copies: convergence.misplaced_copies,
-        strays: convergence.misplaced_copies,
         missing_copies: MissingCopiesView {
             objects: convergence.missing_copies.objects,
             copied_from: convergence.missing_copies.copied_from,
@@ -194,16 +193,12 @@ pub(crate) async fn ring(State(app): State<App>, _: NoQuery) -> Result<Json<Ring
         node: node_ref(node, names),
         owned,
         active_replicas,
-        acting: active_replicas,
         preference_lists,
-        home: preference_lists,
     };
     let lists = |partition| PartitionView {
         partition,
         preference_list: placement.preference_list(partition).to_vec(),
-        home: placement.preference_list(partition).to_vec(),
         active_replicas: placement.active_replicas(partition).to_vec(),
-        acting: placement.active_replicas(partition).to_vec(),
     };
     Ok(Json(RingView {
         fingerprint: placement.fingerprint().to_string(),

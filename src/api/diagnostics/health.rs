@@ -178,11 +178,6 @@ fn metrics_text(app: &App, snapshot: &Snapshot) -> String {
         "Largest difference between the clock of this node and that of another member.",
         skew as f64 / 1_000.0,
     );
-    text.gauge(
-        "flockwork_clock_skew_max_milliseconds",
-        "Deprecated: flockwork_clock_skew_seconds in milliseconds.",
-        skew,
-    );
 
     let mut by_state: BTreeMap<&str, u64> =
         ["alive", "suspect", "down", "left", "draining", "away"].into_iter().map(|state| (state, 0)).collect();
@@ -290,11 +285,6 @@ fn metrics_text(app: &App, snapshot: &Snapshot) -> String {
     for (name, value) in &snapshot.counters {
         text.counter(&counter_name(name), counters::help_of(name).unwrap_or_default(), *value);
     }
-    text.counter(
-        "flockwork_records_repaired_by_reading_total",
-        "Deprecated, and always 0: comparisons repair copies, reads do not. See flockwork_records_merged_total.",
-        0,
-    );
     text.counter(
         "flockwork_panics_total",
         "Panics (internal errors) of this node. Each one is logged as an error.",

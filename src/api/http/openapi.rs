@@ -8,7 +8,6 @@
 //! - a description for each answer that has none
 //! - the header with which a request waits for slow replicas
 //! - the later fields of a spec
-//! - the schema names of version 0.1.0, which generated clients use for their types
 
 use std::collections::BTreeMap;
 
@@ -20,7 +19,7 @@ use utoipa::ToSchema;
 use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn};
 use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Type};
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
-use utoipa::openapi::{ContentBuilder, Deprecated, OpenApi, Ref, RefOr, Required, Response, ResponseBuilder, Schema};
+use utoipa::openapi::{ContentBuilder, OpenApi, Ref, RefOr, Required, Response, ResponseBuilder, Schema};
 
 use super::patience;
 use crate::jobs::monotonic_reads;
@@ -57,20 +56,10 @@ const ERRORS_WITH_BODY: [CommonError; 3] = [
     ("415", "UnsupportedMediaType", "The body is not JSON, or `Content-Type` is missing or wrong."),
 ];
 
-/// The names of schemas in version 0.1.0, and their current names.
-const RENAMED_SCHEMAS: [(&str, &str); 5] = [
-    ("ClusterView", "ClusterSettingsView"),
-    ("Disk", "DiskFault"),
-    ("DoubtView", "SuspicionVoteView"),
-    ("Plan", "FaultPlan"),
-    ("RanBeside", "OverlappingAttemptView"),
-];
-
 /// Adds common errors, missing descriptions, later fields and old schema names to `document`.
 pub(crate) fn complete(document: &mut OpenApi) {
     let components = document.components.get_or_insert_default();
     add_fields_of::<LaterSpec>("Spec", &mut components.schemas);
-    add_old_names(&mut components.schemas);
     let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some(
         "A token of `flockwork token create`. Each operation names the role that it needs: `read`, `submit` or `admin`. \
          Each role includes those before it. Basic authentication works too, with the token as the password. The OS user \
@@ -127,17 +116,6 @@ fn add_fields_of<Later: ToSchema>(name: &str, schemas: &mut BTreeMap<String, Ref
     let mut referenced = Vec::new();
     Later::schemas(&mut referenced);
     schemas.extend(referenced);
-}
-
-/// Adds a deprecated copy of each renamed schema. For a reference, generators of clients would create no type.
-fn add_old_names(schemas: &mut BTreeMap<String, RefOr<Schema>>) {
-    for (old, new) in RENAMED_SCHEMAS {
-        if let Some(RefOr::T(Schema::Object(mut copy))) = schemas.get(new).cloned() {
-            copy.description = Some(format!("The old name of `{new}`."));
-            copy.deprecated = Some(Deprecated::True);
-            schemas.insert(old.to_owned(), Schema::Object(copy).into());
-        }
-    }
 }
 
 fn response(description: &str, body: RefOr<Schema>) -> RefOr<Response> {

@@ -78,7 +78,6 @@ pub(crate) async fn export(State(app): State<App>, _: NoQuery) -> Result<Respons
         (status = 201, description = "All jobs are new", body = BulkView),
         (status = 202, description = "The jobs are stored on fewer nodes than their `durability` requires", body = BulkView),
         (status = 207, description = "The jobs have different results", body = BulkView),
-        (status = 409, description = "A node of the cluster is too old for imports", body = ErrorBody),
         (status = 507, description = "The disks of the nodes are full", body = ErrorBody),
     ))]
 pub(crate) async fn import(State(app): State<App>, _: NoQuery, body: Body) -> Result<Response, ApiError> {

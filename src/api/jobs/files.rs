@@ -110,7 +110,6 @@ pub(super) fn created(files: &dyn FileStore, stored: FileRef) -> Response {
     request_body(content = DirectoryBody),
     responses(
         (status = 201, description = "The stored directory", body = FileRef),
-        (status = 409, description = "A node of the cluster is too old for `attributes`", body = ErrorBody),
     ))]
 pub(crate) async fn store_directory(
     Patient(app): Patient,
@@ -141,7 +140,7 @@ pub(crate) async fn store_directory(
         ("Flockwork-Packs" = Option<String>, Header, description = "With any value, files may have a `place` in a directory of any size. Without it, the node first stores up to 10,000 packed files singly"),
         ("checkpoint" = Option<bool>, Query, description = "The newest checkpoint, at the path `checkpoint`")),
     responses((status = 200, body = FilesView),
-        (status = 409, description = "The job does not run, or its node is too old", body = ErrorBody)))]
+        (status = 409, description = "The job does not run", body = ErrorBody)))]
 pub(crate) async fn list(
     State(app): State<App>,
     JobPath(prefix): JobPath,

@@ -56,9 +56,6 @@ const NEW_OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 /// yet.
 const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Longest wait for each of the two outputs if the executor runs version 0.1.0, which cannot wait for both at once.
-const SINGLE_OUTPUT_TIMEOUT: Duration = Duration::from_millis(200);
-
 /// Longest time from the end of an attempt until the job record contains this end.
 const RECORD_UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -275,7 +272,7 @@ fn line_of(part: LogPart) -> LogLine {
                 attempt,
                 node_name,
                 missing,
-                offset: Some(offset),
+                offset,
                 bytes,
                 tail,
                 as_of,
@@ -460,7 +457,6 @@ impl LogReadState {
             held_back: [Vec::new(), Vec::new()],
             ready_parts: VecDeque::new(),
             is_over: false,
-            older_node: None,
             stored: None,
             await_end_until: None,
         }
@@ -490,7 +486,6 @@ struct AttemptReader {
     /// Parts that were read, but not returned yet.
     ready_parts: VecDeque<LogPart>,
     is_over: bool,
-    older_node: Option<OlderNode>,
     /// The output that outlives the executor, if this reads from there.
     stored: Option<StoredOutput>,
     /// Time until which to wait for the end of the attempt in the job record.
@@ -504,17 +499,6 @@ struct StoredOutput {
     /// The end, from which on the output is stored with the job record.
     until: u64,
     _turn: Option<Turn>,
-}
-
-/// State for an executor of version 0.1.0. It returns one output per request, so the outputs are requested in turn.
-#[derive(Debug, Clone, Copy, Default)]
-struct OlderNode {
-    /// Position of the next output in `streams`.
-    next: usize,
-    /// Number of successive answers without new bytes.
-    silent: usize,
-    /// The outputs that have ended.
-    ended: [bool; 2],
 }
 
 impl AttemptReader {
@@ -628,13 +612,12 @@ impl AttemptReader {
     }
 
     fn request_chunk(&self, is_live: bool) -> impl Future<Output = Result<LogChunk, RequestError>> + use<> {
-        let wait = match (self.follow, is_live, self.older_node) {
-            (false, _, _) => Duration::ZERO,
-            (true, true, Some(_)) if self.streams.len() > 1 => SINGLE_OUTPUT_TIMEOUT,
-            (true, true, _) => NEW_OUTPUT_TIMEOUT,
-            (true, false, _) => LAST_OUTPUT_TIMEOUT,
+        let wait = match (self.follow, is_live) {
+            (false, _) => Duration::ZERO,
+            (true, true) => NEW_OUTPUT_TIMEOUT,
+            (true, false) => LAST_OUTPUT_TIMEOUT,
         };
-        let stream = self.streams[self.older_node.map_or(0, |older| older.next)];
+        let stream = self.streams[0];
         let other = self.streams.iter().find(|other| **other != stream);
         let request = LogRequest {
             job: self.answer.record.reuse_of(self.claim).map_or(self.answer.record.id, |reuse| reuse.origin),
@@ -710,7 +693,7 @@ impl AttemptReader {
 
     /// Handles an answer of the executor. Returns whether it had new output, and whether this was the end.
     fn handle_chunk(&mut self, chunk: LogChunk) -> (bool, bool) {
-        let Some(pieces) = chunk.pieces else { return self.handle_chunk_of_older_node(chunk) };
+        let pieces = chunk.pieces.unwrap_or_default();
         let mut bytes = chunk.bytes.as_slice();
         for piece in &pieces {
             if let Some(reason) = &piece.missing {
@@ -727,28 +710,6 @@ impl AttemptReader {
             }
         }
         (!pieces.is_empty(), chunk.end)
-    }
-
-    fn handle_chunk_of_older_node(&mut self, chunk: LogChunk) -> (bool, bool) {
-        let mut older = self.older_node.unwrap_or_default();
-        let stream = self.streams[older.next];
-        if chunk.bytes.is_empty() {
-            older.silent += 1;
-        } else {
-            older.silent = 0;
-            if chunk.offset > self.at[stream as usize] {
-                let reason = "a node keeps only the newest part of each output (--log-limit)";
-                self.skip(stream, chunk.offset, RequestError::new(ErrorCode::NotFound, reason));
-            }
-            self.add(stream, None, &chunk.bytes);
-        }
-        older.ended[stream as usize] = chunk.end;
-        if chunk.end || chunk.bytes.is_empty() {
-            older.next = (older.next + 1) % self.streams.len();
-        }
-        self.older_node = Some(older);
-        let is_over = self.streams.iter().all(|stream| older.ended[*stream as usize]);
-        (older.silent < self.streams.len(), is_over)
     }
 
     /// Adds the next bytes of an output, and when they were written.

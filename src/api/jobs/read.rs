@@ -457,18 +457,12 @@ pub(crate) struct WhereView {
     owner: Option<NodeRef>,
     /// The nodes that should store the job when all nodes are up.
     preference_list: Vec<NodeRef>,
-    /// The old name of `preference_list`.
-    home: Vec<NodeRef>,
     /// The nodes that store the job now. The first one is its owner.
     active_replicas: Vec<NodeRef>,
-    /// The old name of `active_replicas`.
-    acting: Vec<NodeRef>,
     /// The nodes that should have the job on disk, and whether they have the latest copy.
     replicas: Vec<ReplicaView>,
     /// The node that received the submit.
     coordinator: NodeRef,
-    /// The old name of `coordinator`.
-    gateway: NodeRef,
     /// The node that runs the job. Null if the job does not run.
     executor: Option<NodeRef>,
 }
@@ -507,12 +501,9 @@ pub(crate) async fn locate(
         partition,
         owner: placement.owner(partition).map(|owner| node_ref(owner, names)),
         preference_list: node_refs(placement.preference_list(partition), names),
-        home: node_refs(placement.preference_list(partition), names),
         active_replicas: node_refs(placement.active_replicas(partition), names),
-        acting: node_refs(placement.active_replicas(partition), names),
         replicas: replicas.into_iter().map(replica).collect(),
         coordinator: node_ref(record.submission.coordinator, names),
-        gateway: node_ref(record.submission.coordinator, names),
         executor: record.current_attempt().map(|(_, attempt)| node_ref(attempt.claim.executor.node, names)),
     }))
 }

@@ -26,7 +26,7 @@ use flockwork_views::{ErrorBody, RemovalView};
 #[utoipa::path(delete, path = "/v1/jobs/{id}/files", tag = "files", operation_id = "remove_job_files", security(("token" = ["submit"])),
     params(("id" = String, Path, description = "ID of the job, or its first digits")),
     responses((status = 200, body = RemovalView),
-        (status = 409, description = "The job has not ended, another job waits for its files, or a node is too old", body = ErrorBody)))]
+        (status = 409, description = "The job has not ended, or another job waits for its files", body = ErrorBody)))]
 pub(crate) async fn remove(
     State(app): State<App>,
     JobPath(prefix): JobPath,

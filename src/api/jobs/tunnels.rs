@@ -32,7 +32,7 @@ const MAX_BODY_BYTES: usize = 256 << 10;
 #[utoipa::path(delete, path = "/v1/jobs/{id}/workers", tag = "jobs", operation_id = "end_job_workers", security(("token" = ["submit"])),
     params(("id" = String, Path, description = "ID of the job, or its first digits")),
     responses((status = 204, description = "The workers have ended"),
-        (status = 409, description = "The node is too old, or no member", body = ErrorBody)))]
+        (status = 409, description = "The node is no member", body = ErrorBody)))]
 pub(crate) async fn end_workers(
     State(app): State<App>,
     JobPath(prefix): JobPath,

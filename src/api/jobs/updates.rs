@@ -74,7 +74,7 @@ fn limit<T: Default + PartialEq>(field: &str, given: Option<Option<T>>) -> Resul
     params(("id" = String, Path, description = "ID of the job, or its first digits")),
     request_body = UpdateBody,
     responses((status = 200, body = JobView),
-        (status = 409, description = "The job has ended, the change does not apply to it, or a node is too old", body = ErrorBody),
+        (status = 409, description = "The job has ended, or the change does not apply to it", body = ErrorBody),
         (status = 422, description = "A value is invalid", body = ErrorBody)))]
 pub(crate) async fn update(
     State(app): State<App>,
@@ -125,7 +125,7 @@ pub(crate) async fn update(
     security(("token" = ["submit"])),
     params(("id" = String, Path, description = "ID of the job, or its first digits")),
     responses((status = 200, body = JobView),
-        (status = 409, description = "The job runs or has ended, or a node is too old", body = ErrorBody)))]
+        (status = 409, description = "The job runs or has ended", body = ErrorBody)))]
 pub(crate) async fn pause(
     State(app): State<App>,
     JobPath(prefix): JobPath,
@@ -141,7 +141,7 @@ pub(crate) async fn pause(
     security(("token" = ["submit"])),
     params(("id" = String, Path, description = "ID of the job, or its first digits")),
     responses((status = 200, body = JobView),
-        (status = 409, description = "The job has ended, or a node is too old", body = ErrorBody)))]
+        (status = 409, description = "The job has ended", body = ErrorBody)))]
 pub(crate) async fn resume(
     State(app): State<App>,
     JobPath(prefix): JobPath,

@@ -118,7 +118,7 @@ pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<S
     Ok(Json(SummaryView {
         headline,
         file_repair,
-        verdict: Some(verdict),
+        verdict,
         node: node_ref(snapshot.node, names),
         as_of: snapshot.now.wall,
         condition: condition.into(),

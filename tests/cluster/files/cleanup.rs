@@ -1,9 +1,8 @@
 //! Tests that `parallel --trc` frees what has arrived, loses nothing else, and continues with `--resume`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-use flockwork_model::features::FEATURE_LEVEL;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -15,25 +14,21 @@ use crate::faults::disks::TinyDisk;
 use crate::program::Running;
 use crate::seconds;
 
-/// Returns the address of a relay to node 0, whose members seem to run 0.6.0. `answer` can answer a request itself.
-async fn old_node(cluster: &Cluster, answer: impl Fn(&str) -> Option<&'static str> + Send + Sync + 'static) -> String {
+/// Returns the address of a relay to node 0, which shows each request to `observe` first.
+async fn observed_node(cluster: &Cluster, observe: impl Fn(&str) + Send + Sync + 'static) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let node = cluster.node(0).http_addr().to_owned();
-    let answer = Arc::new(answer);
+    let observe = Arc::new(observe);
     tokio::spawn(async move {
         while let (Ok((client, _)), Ok(node)) = (listener.accept().await, TcpStream::connect(&node).await) {
-            tokio::spawn(relay(client, node, Arc::clone(&answer)));
+            tokio::spawn(relay(client, node, Arc::clone(&observe)));
         }
     });
     address
 }
 
-async fn relay(
-    mut client: TcpStream,
-    mut node: TcpStream,
-    answer: Arc<impl Fn(&str) -> Option<&'static str>>,
-) -> std::io::Result<()> {
+async fn relay(mut client: TcpStream, mut node: TcpStream, observe: Arc<impl Fn(&str)>) -> std::io::Result<()> {
     loop {
         let [mut request, mut response] = [(); 2].map(|()| Vec::with_capacity(1 << 16));
         let read = tokio::select! {
@@ -43,32 +38,9 @@ async fn relay(
         if read == 0 {
             return Ok(());
         }
-        match answer(&String::from_utf8_lossy(&request)) {
-            Some(body) => response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into(),
-            None => node.write_all(&request).await?,
-        }
-        let level = format!("\"feature_level\":{FEATURE_LEVEL}");
-        let response = String::from_utf8_lossy(&response).replace(&level, "\"feature_level\":5");
-        client.write_all(response.as_bytes()).await?;
-    }
-}
-
-#[tokio::test]
-#[ignore = ".ci/run"]
-async fn stale_list_of_an_old_node_loses_no_result() {
-    let cluster = Cluster::of(1).await;
-    for (command, expected) in [("cp a out", "0\nresult\n"), ("cp a out; false", "1\nout\nresult\n")] {
-        let lags = AtomicBool::new(true);
-        let address = old_node(&cluster, move |request| {
-            let is_list = request.starts_with("GET /v1/jobs/") && request.contains("/files HTTP");
-            (is_list && lags.swap(false, Ordering::Relaxed)).then_some(r#"{"files": []}"#)
-        });
-        let script = format!(
-            "echo result >a; set +e; flockwork parallel --addr {} --trc out ': {{}}; {command}' ::: a; echo $?
-            test -e out || flockwork fetch last; cat out",
-            address.await
-        );
-        assert_eq!(Desk::at(&cluster).shell(&script).await.success(), expected);
+        observe(&String::from_utf8_lossy(&request));
+        node.write_all(&request).await?;
+        client.write_all(&response).await?;
     }
 }
 
@@ -78,12 +50,11 @@ async fn input_that_changes_during_its_upload_is_named() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
     let path = desk.path("busy");
-    let address = old_node(&cluster, move |request| {
+    let address = observed_node(&cluster, move |request| {
         if request.starts_with("POST") {
             let size = path.metadata().unwrap().len() + 1;
             std::fs::write(&path, size.to_string().chars().cycle().take(size as usize).collect::<String>()).unwrap();
         }
-        None
     });
     let script =
         format!("echo >busy; echo x >calm; flockwork run --addr {} --in busy --in calm -- true", address.await);
@@ -155,7 +126,7 @@ async fn task_without_output_costs_three_requests() {
     let cluster = Cluster::of(1).await;
     let requests = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&requests);
-    let address = old_node(&cluster, move |request| {
+    let address = observed_node(&cluster, move |request| {
         let line = request.lines().next().unwrap_or_default();
         counted.fetch_add(usize::from(line.contains("00000001/") || line.contains("array=")), Ordering::Relaxed);
         None

@@ -391,8 +391,7 @@ impl Cluster {
             let in_step = view["converged"] == true
                 && partitions["total"] == partitions["in_sync"]
                 && partitions["behind"] == json!([])
-                // Version 0.1.0 has only the second name.
-                && view.get("misplaced_copies").unwrap_or(&view["strays"]) == 0
+                && view["misplaced_copies"] == 0
                 && view["missing_copies"]["copied_from"].is_null();
             if in_step { Ok(()) } else { Err(view.to_string()) }
         })

@@ -97,7 +97,6 @@ async fn job_can_be_located_and_explained() {
     assert_eq!(place["partition"], 0, "the id begins with four zero bits");
     assert_eq!(place["executor"], json!({"node": "b0b0b0b0", "name": "node-b"}));
     assert_eq!(place["coordinator"]["name"], "node-a");
-    assert_eq!(place["gateway"], place["coordinator"], "the old name stays for one release");
     assert_eq!(place["active_replicas"][0], place["owner"]);
     assert_eq!(place["preference_list"].as_array().unwrap().len(), 2);
     assert_eq!(place["replicas"][1], json!({"node": "b0b0b0b0", "name": "node-b", "agrees": false}));
@@ -149,7 +148,7 @@ async fn convergence_lists_the_nodes_that_differ() {
     let world = world().await;
     let seen = world.get("/debug/convergence").await.1;
     assert_eq!(
-        (&seen["converged"], &seen["strays"], &seen["ring"]["agree"]),
+        (&seen["converged"], &seen["misplaced_copies"], &seen["ring"]["agree"]),
         (&json!(false), &json!(2), &json!(false))
     );
     assert_eq!(seen["misplaced_copies"], 2);
@@ -190,7 +189,6 @@ async fn health_checks_and_metrics_show_the_state_of_the_node() {
         "flockwork_jobs{role=\"held\"} 3",
         "flockwork_probes_sent_total 42",
         "flockwork_http_panics_total 0",
-        "flockwork_records_repaired_by_reading_total 0",
         "flockwork_http_requests_total{method=\"GET\",route=\"/v1/jobs/{id}\",status=\"404\"} 1",
         "flockwork_http_requests_total{method=\"GET\",route=\"/readyz\",status=\"503\"} 1",
     ] {
@@ -342,19 +340,6 @@ async fn console_loads_its_files_and_nothing_from_other_hosts() {
         }
     }
     assert!(files.len() > 10, "the console has more modules than these: {files:?}");
-}
-
-#[test]
-fn openapi_document_keeps_the_schema_names_of_version_0_1_0() {
-    let document = serde_json::to_value(flockwork_api::openapi()).unwrap();
-    let schemas = &document["components"]["schemas"];
-    for (name, field) in
-        [("ClusterView", "replicas"), ("DoubtView", "voters"), ("Plan", "drop_to"), ("RanBeside", "node_name")]
-    {
-        assert!(schemas[name]["properties"][field].is_object(), "{name}: {}", schemas[name]);
-        assert_eq!(schemas[name]["deprecated"], true);
-    }
-    assert_eq!(schemas["Disk"]["enum"], json!(["real", "full", "fails_to_sync"]));
 }
 
 #[tokio::test]

@@ -32,7 +32,7 @@ use flockwork_model::resources::{Cpus, Memory, Resources};
 use flockwork_model::ring::Placement;
 use flockwork_model::spec::{Driver, Durability};
 use flockwork_model::time::{Moment, Now, Timestamp};
-use flockwork_model::wire::{LogChunk, Stream};
+use flockwork_model::wire::{LogChunk, LogPiece, Stream};
 use flockwork_node::handle::{Command, Handle};
 use flockwork_protocol::histogram::Histogram;
 use flockwork_protocol::job_statistics::JobStatistics;
@@ -492,11 +492,27 @@ async fn answer_commands(mut requests: mpsc::Receiver<Command>, state: Arc<Mutex
                             return Err(RequestError::new(ErrorCode::Unavailable, "the node cannot be reached"));
                         }
                         let none = (Vec::new(), false);
-                        let (bytes, ended) = state.logs.get(&(request.claim, request.stream)).unwrap_or(&none);
-                        let from = (request.offset as usize).min(bytes.len());
-                        let to = (from + request.limit as usize).min(bytes.len());
-                        let end = *ended && to == bytes.len();
-                        Ok(LogChunk { offset: from as u64, bytes: bytes[from..to].to_vec(), end, pieces: None })
+                        let other = Stream::BOTH.into_iter().find(|stream| *stream != request.stream);
+                        let (mut bytes, mut pieces, mut end) = (Vec::new(), Vec::new(), true);
+                        for (stream, offset) in
+                            std::iter::once((request.stream, request.offset)).chain(other.zip(request.other_offset))
+                        {
+                            let (log, ended) = state.logs.get(&(request.claim, stream)).unwrap_or(&none);
+                            let from = (offset as usize).min(log.len());
+                            let to = (from + request.limit as usize - bytes.len()).min(log.len());
+                            if to > from {
+                                bytes.extend(&log[from..to]);
+                                pieces.push(LogPiece {
+                                    stream,
+                                    offset,
+                                    size: (to - from) as u64,
+                                    missing: None,
+                                    written_at: None,
+                                });
+                            }
+                            end &= *ended && to == log.len();
+                        }
+                        Ok(LogChunk { offset: request.offset, bytes, end, pieces: Some(pieces) })
                     };
                     let wait = Duration::from_millis(request.wait_ms.into());
                     let result = tokio::time::timeout(wait, async {

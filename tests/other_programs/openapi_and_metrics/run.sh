@@ -48,8 +48,7 @@ if [[ $has_python ]]; then
 fi
 if command -v promtool >/dev/null; then
     for node in $nodes; do
-        # promtool refuses the unit in this name, which stays for the dashboards of version 0.1.0.
-        get "$node" /metrics | grep -vE '^(# (HELP|TYPE) )?flockwork_clock_skew_max_milliseconds ' | promtool check metrics
+        get "$node" /metrics | promtool check metrics
     done
     echo "promtool accepts the metrics of all nodes"
     (cd "$here/../../../examples/monitoring" && promtool check rules alerts.yml && promtool test rules alerts.test.yml)
