@@ -238,8 +238,7 @@ async fn find_group(client: &Client, id: &str) -> Result<Option<Named>, Failure>
         planned = planned_arrays(&array).unwrap_or_default();
         parts.push(part_of(&array));
     });
-    let missing =
-        with_spinner("finding the arrays", listing).await.map_err(|failure| failure.if_node_lacks(&["group"]))?;
+    let missing = with_spinner("finding the arrays", listing).await?;
     check_complete(client, &missing, parts.iter().map(|part| part.id.to_string()).collect()).await?;
     if parts.len() < planned {
         note(&format!(

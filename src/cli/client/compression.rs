@@ -1,7 +1,6 @@
 //! Compresses the files and lists that travel between the command and a node on another machine.
 //!
-//! A node up to version 0.5.0 would store a compressed upload as it is. So the client compresses only for a node whose last
-//! response had `Accept-Encoding: zstd`. It also sends the parameter `max_size`, which those versions refuse.
+//! The client compresses an upload only after a response, which says where the node runs and has `Accept-Encoding: zstd`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,7 +26,6 @@ pub(super) struct Link {
     /// Within one machine, copying is faster than compressing.
     is_local: bool,
     node_unpacks: bool,
-    node_unpacks_json: bool,
 }
 
 impl Links {
@@ -40,12 +38,10 @@ impl Links {
         let mut links = self.0.lock();
         let link = links.entry(base.to_owned()).or_insert_with(first);
         link.node_unpacks = response.headers().get(ACCEPT_ENCODING).is_some_and(|value| value == ZSTD);
-        // Both came with version 0.7.0. An older node refuses the body unread, which can break the connection.
-        link.node_unpacks_json = response.headers().contains_key(MACHINE_HEADER);
     }
 }
 
-/// For a node up to version 0.6.0, only the address can tell.
+/// If one side cannot read its boot id, or a proxy answers, only the address can tell.
 fn is_from_this_machine(response: &Response) -> bool {
     match response.headers().get(MACHINE_HEADER).zip(machine_tag()) {
         Some((of_node, own)) => of_node == own,
@@ -76,7 +72,6 @@ impl Link {
 
     pub(super) async fn upload_json(self, request: RequestBuilder, json: Bytes) -> RequestBuilder {
         if self.packs_uploads()
-            && self.node_unpacks_json
             && json.len() as u64 >= MIN_PACKED_BYTES
             && let Ok(packed) = frame_on_thread(json.clone()).await
         {

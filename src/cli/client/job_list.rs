@@ -89,12 +89,10 @@ impl<'a> JobList<'a, JobView> {
         self.with("mine", only_mine.then_some(true))
     }
 
-    /// Nodes up to 0.5.0 refuse this filter.
     pub(crate) fn since(self, period: Option<Duration>) -> Self {
         self.with("since", period.as_ref().map(Duration::as_secs_f64))
     }
 
-    /// Nodes up to 0.5.0 refuse this filter.
     pub(crate) fn of_user(self, user: Option<&str>) -> Self {
         self.with("user", user)
     }

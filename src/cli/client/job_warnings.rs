@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use flockwork_model::job::WaitingFor;
 use flockwork_views::JobView;
 use parking_lot::Mutex;
 
@@ -18,9 +17,7 @@ pub(crate) fn remember(warning: &str) -> bool {
 }
 
 pub(super) fn show(job: &JobView) {
-    // Nodes up to 0.5.0 send no `warning`.
-    let of_old_node = (job.waiting_for == Some(WaitingFor::FittingNode.into())).then_some(&job.reason);
-    if let Some(warning) = job.warning.as_ref().or(of_old_node)
+    if let Some(warning) = &job.warning
         && remember(warning)
     {
         let id = job.short_id();

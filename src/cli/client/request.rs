@@ -99,7 +99,7 @@ impl Request {
         }
     }
 
-    /// Adds a parameter if it is true. Older nodes refuse an unknown parameter, whatever its value.
+    /// Adds a parameter if it is true.
     pub(super) fn flag(self, name: &'static str, is_set: bool) -> Self {
         self.optional(name, is_set.then_some(true))
     }
@@ -165,7 +165,7 @@ impl Request {
         Self { repeat: RetrySafety::Freely, ..self.header("Idempotency-Key", key) }
     }
 
-    /// Asks the node to wait for slow replicas. Older nodes ignore the header.
+    /// Asks the node to wait for slow replicas.
     pub(super) fn patient(self) -> Self {
         Self { is_patient: true, ..self.header(WAIT_HEADER, MAX_REPLICA_WAIT.as_secs()) }
     }

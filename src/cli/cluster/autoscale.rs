@@ -225,7 +225,7 @@ impl HookProvider<'_> {
         self.forget_stopped(&nodes).await?;
         let is_new = |node: &NodeView| !self.stopped.contains_key(&node.id);
         let Some(node) = next_removal(&plan, &nodes, step == ScalingStep::Shrink, is_new) else { return Ok(()) };
-        if !drain(&client_for_drain(self.session, node).await?, node).await? {
+        if !drain(&client_for_drain(self.session, node)?, node).await? {
             return Ok(());
         }
         // This node no longer counts as soon as it drains, but `plan` may be older.

@@ -349,19 +349,21 @@ pub(crate) async fn forget(session: &Session, args: &ForgetArgs) -> Outcome {
     Ok(exit::SUCCESS)
 }
 
-/// Returns the node that `text` names, and a client that reaches it. Older nodes accept `drain` only for themselves.
+/// Returns the node that `text` names, and a client that reaches it.
 async fn find(session: &Session, text: &str) -> Result<(NodeView, Client), Failure> {
     let node = named(&session.client()?, text).await?;
-    let client = client_for_drain(session, &node).await?;
+    let client = client_for_drain(session, &node)?;
     Ok((node, client))
 }
 
-/// Returns a client through which `node` can be drained: the usual one, unless its node is too old to pass that on.
-pub(crate) async fn client_for_drain(session: &Session, node: &NodeView) -> Result<Client, Failure> {
-    let client = session.client()?;
-    let asked = client.drain_progress(node.id).await;
-    let is_refused = !node.path.is_indirect && asked.is_err_and(|failure| failure.kind == Kind::Refused);
-    if is_refused { session.client_of(std::slice::from_ref(&node.addresses.http)) } else { Ok(client) }
+/// Returns a client through which `node` can be drained. The answering node passes no request on to a member that it
+/// takes for down, but that member may only be behind a network partition.
+pub(crate) fn client_for_drain(session: &Session, node: &NodeView) -> Result<Client, Failure> {
+    if node.is_live() || node.path.is_indirect {
+        session.client()
+    } else {
+        session.client_of(std::slice::from_ref(&node.addresses.http))
+    }
 }
 
 /// Returns the node at the first address of `--addr`, and a client of that node only. The client uses this address, which

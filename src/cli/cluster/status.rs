@@ -42,11 +42,9 @@ pub(crate) async fn status(session: &Session, _: StatusArgs) -> Outcome {
 }
 
 fn format_summary(printer: Printer, summary: &SummaryView) -> String {
-    let tone = match (summary.condition.known(), &summary.verdict) {
-        (Some(Condition::MemberDown | Condition::NoMajority), _) => Tone::Bad,
-        (_, Some(verdict)) => Tone::of_cluster(verdict.state),
-        (Some(Condition::Agreed | Condition::Copying), None) => Tone::Good,
-        (_, None) => Tone::Busy,
+    let tone = match summary.condition.known() {
+        Some(Condition::MemberDown | Condition::NoMajority) => Tone::Bad,
+        _ => Tone::of_cluster(summary.verdict.state),
     };
     let headline =
         if summary.headline.is_empty() { std::slice::from_ref(&summary.sentence) } else { &summary.headline };

@@ -232,11 +232,7 @@ async fn cancel_waiting_first(
         let left: Vec<usize> = (0..ids.len()).filter(|at| outcomes[*at].is_none()).collect();
         for positions in left.chunks(MAX_JOBS_PER_REQUEST) {
             let jobs: Vec<String> = positions.iter().map(|at| ids[*at].clone()).collect();
-            let answers = match client.cancel_many(&jobs, reason, skip_running).await {
-                // Nodes of version 0.2.0 do not know the field.
-                Err(failure) if skip_running && failure.kind != Kind::Unreachable => break,
-                answers => answers?,
-            };
+            let answers = client.cancel_many(&jobs, reason, skip_running).await?;
             for (at, outcome) in positions.iter().zip(answers.jobs) {
                 let is_running =
                     matches!(&outcome, CancelOutcomeView::Cancelled(job) if job.state == JobState::Running);
@@ -293,7 +289,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     crate::submit::warnings::of_memory("--mem", args.limits.memory.unwrap_or_default());
     let (mut body, mut samples) = (serde_json::to_value(&args.limits)?, Vec::new());
     body["resume"] = args.resume.then_some(true).into();
-    // Older nodes refuse fields that they do not know.
+    // Only the given options are sent.
     body.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
     if is_flow {
         body["flow"] = true.into();
@@ -357,7 +353,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
                 call = call.within(RESUME_TIMEOUT);
             }
             let answer = with_spinner("submitting the new jobs", call.raw()).await;
-            let answer = answer.map_err(|failure| retry_inputs::explain_old_node(own_key.handle_failure(failure)))?;
+            let answer = answer.map_err(|failure| own_key.handle_failure(failure))?;
             for (outcome, raw) in answer.read()?.jobs.into_iter().zip(answer.into_items("jobs")) {
                 match outcome {
                     // The earlier retry had other files.
@@ -440,8 +436,6 @@ async fn matching(
     for state in states {
         let list = client.jobs().in_state(*state).named(name).exact(is_exact);
         let take = |job: JobView| match &job.spec {
-            // Nodes of version 0.2.0 list the settings of queues.
-            spec if spec.queue.as_ref().is_some_and(|queue| queue.for_all) => {}
             spec if spec.schedule.is_some() && !with_schedules => schedules += 1,
             _ => {
                 ids.push(job.id.to_string());

@@ -457,8 +457,7 @@ async fn files_of(client: &Client, source: &Source, is_task: bool) -> Result<(Fi
         all_notes.push(format!("warning: {who}{}", failure.message));
         list = Version::default().list(client, source.id).await;
     }
-    let list = list.map_err(|failure| failure.if_node_lacks(&["running", "checkpoint", "attempt"]))?;
-    checked_list(list, source, &who, all_notes)
+    checked_list(list?, source, &who, all_notes)
 }
 
 /// Converts the answer of a node. Its notes are added to `all_notes`, and begin with `who`.

@@ -1,6 +1,5 @@
 //! `flockwork ps` lists jobs, tasks or steps.
 
-use std::cell::Cell;
 use std::collections::HashSet;
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -275,24 +274,16 @@ async fn read_entries(
         .exact(args.exact)
         .on_node(args.node.as_deref())
         .in_queue(args.queue.as_deref())
-        .mine(args.mine);
-    let selected = list.clone().since(args.since.map(Since::period)).of_user(args.user.as_deref());
-    // A node up to 0.5.0 refuses these two filters. It then sends all jobs, and this program selects.
-    let is_old_node = Cell::new(false);
-    let read = async |cursor: Option<&str>, count: usize| loop {
-        let sends_filters = !is_old_node.get();
-        let (list, limit) = if sends_filters { (&selected, count.min(page_size)) } else { (&list, page_size) };
-        let body = if is_short {
+        .mine(args.mine)
+        .since(args.since.map(Since::period))
+        .of_user(args.user.as_deref());
+    let read = async |cursor: Option<&str>, count: usize| {
+        let limit = count.min(page_size);
+        if is_short {
             list.clone().rows().page(limit, cursor).only_printed().bytes().await
         } else {
             list.page(limit, cursor).only_printed().bytes().await
-        };
-        if !sends_filters
-            || !body.as_ref().is_err_and(|failure| matches!(failure.field.as_deref(), Some("since" | "user")))
-        {
-            break body;
         }
-        is_old_node.set(true);
     };
     let layout = RowLayout { printer, shows_users: args.shows_users(form) };
     let (mut entries, mut missing) = (Vec::with_capacity(wanted.min(MAX_RESERVED_ENTRIES)), Vec::new());
@@ -304,9 +295,7 @@ async fn read_entries(
             let Some(cursor) = early_cursor else { return Ok(None) };
             read(Some(&cursor), wanted).await.map(Some)
         };
-        let selection = is_old_node.get().then(|| args.selection());
-        let reading =
-            tokio::task::spawn_blocking(move || entries_of(layout, &body, is_short, has_rows, selection.as_ref()));
+        let reading = tokio::task::spawn_blocking(move || entries_of(layout, &body, is_short, has_rows));
         let (page, following) = tokio::join!(reading, following);
         let page = page.map_err(|error| Failure::internal(error.to_string()))??;
         warn_of_absent_holders(&page);
@@ -347,37 +336,27 @@ struct RowLayout {
 }
 
 /// Reads a page, and converts its jobs to entries of the list.
-fn entries_of(
-    layout: RowLayout,
-    body: &[u8],
-    is_short: bool,
-    has_rows: bool,
-    selection: Option<&JobSelection>,
-) -> Result<ListView<Entry>, Failure> {
+fn entries_of(layout: RowLayout, body: &[u8], is_short: bool, has_rows: bool) -> Result<ListView<Entry>, Failure> {
     let now = now();
-    let reads_fields = has_rows || selection.is_some();
-    let selected = |job: ShortJobView, raw: Value| {
-        selection.is_none_or(|selection| selection.accepts_row(&job)).then(|| entry_of(layout, now, job, raw))
-    };
-    if is_short && reads_fields {
-        return read_page(body, |job| Ok(selected(job, Value::Null)));
+    if is_short && has_rows {
+        return read_page(body, |job| Ok(entry_of(layout, now, job, Value::Null)));
     }
     let entry = |raw: Value| {
-        if reads_fields {
-            return Ok(selected(ShortJobView::from(read_item::<JobView>(&raw)?), raw));
+        if has_rows {
+            return Ok(entry_of(layout, now, ShortJobView::from(read_item::<JobView>(&raw)?), raw));
         }
         let id = raw["id"].as_str().unwrap_or_default().to_owned();
-        Ok(Some(Entry { id, raw, row: String::new(), state: 0 }))
+        Ok(Entry { id, raw, row: String::new(), state: 0 })
     };
     read_page(body, entry)
 }
 
 fn read_page<T: DeserializeOwned>(
     body: &[u8],
-    entry: impl Fn(T) -> Result<Option<Entry>, Failure>,
+    entry: impl Fn(T) -> Result<Entry, Failure>,
 ) -> Result<ListView<Entry>, Failure> {
     let ListView { jobs, next_cursor, partial, missing, absent } = read_answer(body)?;
-    let jobs = jobs.into_iter().map(entry).filter_map(Result::transpose).collect::<Result<_, _>>()?;
+    let jobs = jobs.into_iter().map(entry).collect::<Result<_, _>>()?;
     Ok(ListView { jobs, next_cursor, partial, missing, absent })
 }
 

@@ -33,16 +33,6 @@ async fn show_answer<T>(session: &Session, job: &str, ask: for<'a> fn(&'a Client
     let mut answer = ask(&client, &id).raw().await?;
     match session.printer.form {
         OutputForm::Table | OutputForm::Wide => {
-            // This release sends some fields under their old name, too.
-            if let Some(fields) = answer.body.as_object_mut() {
-                for (old, new) in
-                    [("home", "preference_list"), ("acting", "active_replicas"), ("gateway", "coordinator")]
-                {
-                    if fields.contains_key(new) {
-                        fields.remove(old);
-                    }
-                }
-            }
             if let Ok(job) = client.job(&id).await
                 && answer.body.is_object()
             {

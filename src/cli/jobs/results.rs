@@ -146,7 +146,7 @@ fn note_gaps(tasks: &[Task], found: &[Found]) {
     }
 }
 
-/// Reads the results of tasks with one request. The unusual ones, and all from nodes before 0.4.0, are read one by one.
+/// Reads the results of tasks with one request. The unusual ones are read one by one.
 async fn results_of(client: &Client, tasks: &[Task], losses: &Losses) -> Result<Vec<Found>, Failure> {
     let ended = tasks.iter().filter_map(|task| task.job.as_ref()).filter(|job| job.state.is_terminal());
     let ids: Vec<ObjectId> = ended.map(|job| job.id).collect();

@@ -11,7 +11,7 @@ use flockwork_views::{JobView, NodeView, RunningView, TopView, UnansweredNodeVie
 use crate::client::Client;
 use crate::client::call::RawAnswer;
 use crate::cluster::nodes::members;
-use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::error::{Failure, Outcome, exit};
 use crate::output::list::fill_screen;
 use crate::output::render::{OutputForm, Printer, Tone, printable, span};
 use crate::session::Session;
@@ -74,13 +74,7 @@ pub(crate) async fn top(session: &Session, args: &TopArgs) -> Outcome {
 }
 
 async fn ask(client: &Client, node: Option<&str>) -> Result<RawAnswer<TopView>, Failure> {
-    client.top(None, node).raw().await.map_err(|failure| {
-        if failure.kind == Kind::NotFound && node.is_none() {
-            failure.with_hint("`top` needs a node of version 0.3.0 or newer")
-        } else {
-            failure
-        }
-    })
+    client.top(None, node).raw().await
 }
 
 /// Returns the nodes that have not left, the busiest first.

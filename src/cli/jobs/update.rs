@@ -77,7 +77,7 @@ pub(crate) async fn update(session: &Session, args: &UpdateArgs) -> Outcome {
         let date = |job: &JobView| job.kept_until.map(|at| format!("kept until {at}")).unwrap_or_default();
         let keeping =
             send(session, &args.job, Intent::Keep, date, |client, id| client.update(id, &body).within(KEEP_TIMEOUT));
-        return keeping.await.map_err(|failure| failure.if_node_lacks(&["ttl"]));
+        return keeping.await;
     }
     let values = [
         ("priority", priority.map(Value::from)),

@@ -7,7 +7,7 @@
 use std::{fmt, io};
 
 use flockwork_model::id::ObjectId;
-use flockwork_model::phrases::{cause_of, unknown_parameter};
+use flockwork_model::phrases::cause_of;
 use flockwork_model::request::ErrorCause;
 use flockwork_views::ErrorView;
 
@@ -66,19 +66,6 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Explains the error of an older node that does not know one of these fields or parameters.
-    pub(crate) fn if_node_lacks(self, names: &[&str]) -> Self {
-        let is_unknown = |name: &&&str| {
-            [format!("unknown field `{name}`"), unknown_parameter(name)].iter().any(|text| self.message.contains(text))
-        };
-        match names.iter().find(is_unknown) {
-            Some(name) => {
-                Self::new(Kind::Refused, format!("the node is too old for `{name}`")).with_hint("upgrade it first")
-            }
-            None => self,
-        }
-    }
-
     pub fn new(kind: Kind, message: impl Into<String>) -> Self {
         Self { kind, cause: None, message: message.into(), hint: None, field: None }
     }

@@ -12,11 +12,6 @@ pub fn why_stopping(reason: &str) -> Option<&str> {
     reason.strip_prefix(STOPPING_PREFIX)
 }
 
-/// Whether the reason of a running job, from the API of an older node, says that the job is being stopped.
-pub fn is_stopping(reason: &str) -> bool {
-    reason.starts_with("stopping")
-}
-
 /// Finds the cause in the reason of an ended attempt.
 pub fn end_cause(reason: &str) -> Option<EndCause> {
     if reason.contains("out of memory") {

@@ -42,7 +42,7 @@ pub(super) fn check_successor(others: &[NodeView]) -> Result<(), Failure> {
 
 /// Returns when other nodes have all jobs and data of this one.
 pub(super) async fn drain(session: &Session, node: &NodeView) -> Result<(), Failure> {
-    let client = client_for_drain(session, node).await?.persistent();
+    let client = client_for_drain(session, node)?.persistent();
     client.drain(node.id, false).await?;
     let (begun, mut note_delay, mut named) = (Instant::now(), FIRST_NOTE_DELAY, None);
     loop {

@@ -55,13 +55,7 @@ impl Client {
     ) -> Result<RawAnswer<AutoscaleView>, Failure> {
         let request = Request::get("/v1/autoscale").query("idle", humantime::format_duration(idle));
         let request = request.flag("without_gpus", !new_nodes_have_gpus);
-        match self.call(request.clone().optional("min", min_nodes).flag("preview", min_nodes.is_none())).raw().await {
-            // Nodes up to 0.7.0 know neither parameter.
-            Err(refusal) if matches!(refusal.field.as_deref(), Some("min" | "preview")) => {
-                self.call(request).raw().await
-            }
-            answer => answer,
-        }
+        self.call(request.optional("min", min_nodes).flag("preview", min_nodes.is_none())).raw().await
     }
 
     pub(crate) fn summary(&self) -> Call<'_, SummaryView> {

@@ -43,7 +43,7 @@ pub(crate) struct LogQuery<'a> {
 }
 
 impl Client {
-    /// Returns the same client, whose uploads ask for this lease. Older nodes give a day.
+    /// Returns the same client, whose uploads ask for this lease.
     pub(crate) fn with_lease(self, lease: Option<Duration>) -> Self {
         Self { lease, ..self }
     }
@@ -129,7 +129,6 @@ impl Client {
         self.call(request_for_many("/v1/results", jobs))
     }
 
-    /// Nodes up to version 0.6.0 lack this route.
     pub(crate) fn short_logs(
         &self,
         jobs: &[ObjectId],

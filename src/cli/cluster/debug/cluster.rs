@@ -17,7 +17,7 @@ const SHORT_RING_DIGITS: usize = 8;
 
 /// The compact form fits 80 columns.
 pub(super) fn format_convergence(seen: &ConvergenceView, printer: Printer, is_compact: bool) -> String {
-    let verdict = format_verdict(printer, seen.verdict.as_ref());
+    let verdict = format_verdict(printer, &seen.verdict);
     format!("{verdict}\n\n{}\n\n{}", format_own_state(seen, printer), format_members(seen, printer, is_compact))
 }
 
@@ -31,7 +31,7 @@ fn format_own_state(seen: &ConvergenceView, printer: Printer) -> String {
     let ring = if seen.ring.agree { "all agree on" } else { "not all agree with" };
     let copies = if seen.misplaced_copies == 1 { "copy" } else { "copies" };
     let fields = [
-        ("since", format!("{} ago", age(seen.verdict.as_ref().map_or(seen.since, |verdict| verdict.since)))),
+        ("since", format!("{} ago", age(seen.verdict.since))),
         ("seen by", format!("{} ({})", printable(&observer), seen.node)),
         ("in reach", agreement_text(seen)),
         ("ring", format!("{ring} {}", seen.ring.own)),
@@ -117,7 +117,7 @@ fn moving_text(moving: &MovingView) -> String {
 
 /// Returns the reason if the cluster is split. It only adds to another message, so an error gives `None`.
 pub(crate) async fn split_reason(client: &Client) -> Option<String> {
-    let verdict = client.convergence().await.ok()?.verdict?;
+    let verdict = client.convergence().await.ok()?.verdict;
     if verdict.state == ClusterState::Split { Some(verdict.reason) } else { None }
 }
 

@@ -10,7 +10,7 @@ pub(super) fn format_copies(job: &CopiesView, printer: Printer) -> String {
     let mut rows: Vec<Vec<String>> = copies.map(|copy| row(copy, printer)).collect();
     rows.sort();
     let table = printer.format_table(&["NODE", "COPY", "STATE", "VECTOR CLOCK"], &["VECTOR CLOCK"], rows);
-    let mut parts = vec![format_verdict(printer, job.verdict.as_ref()), format!("copies of job {}\n{table}", job.id)];
+    let mut parts = vec![format_verdict(printer, &job.verdict), format!("copies of job {}\n{table}", job.id)];
     for merge in &job.merges {
         let receiver = printable(&merge.receiver.name);
         let time = local_time(merge.at);

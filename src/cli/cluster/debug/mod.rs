@@ -72,10 +72,8 @@ pub(crate) async fn debug(session: &Session, args: &DebugArgs) -> Outcome {
     }
 }
 
-fn format_verdict(printer: Printer, verdict: Option<&ClusterVerdict>) -> String {
-    let Some(ClusterVerdict { state, reason, .. }) = verdict else {
-        return "no verdict: this node runs a version before 0.5.0".to_owned();
-    };
+fn format_verdict(printer: Printer, verdict: &ClusterVerdict) -> String {
+    let ClusterVerdict { state, reason, .. } = verdict;
     printer.paint(&printer.wrapped(&format!("{}: {}", state.as_str(), printable(reason))), Tone::of_cluster(*state))
 }
 

@@ -52,7 +52,7 @@ pub(super) struct BatchJob {
     pub(super) appends: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) signal: Option<EarlySignal>,
-    /// Time limit of the submit in seconds, for `signal` on nodes before 0.5.0.
+    /// Time limit in seconds, for `signal`. The limit of the attempt replaces that of the submit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) time_limit_seconds: Option<u64>,
 }

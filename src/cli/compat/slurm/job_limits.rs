@@ -26,7 +26,7 @@ pub(super) struct JobLimits {
 }
 
 impl JobLimits {
-    /// `None` if a node before 0.5.0 has started the attempt.
+    /// `None` if the variable was removed from the environment.
     pub(super) fn of_this_job() -> Option<Self> {
         serde_json::from_str(&std::env::var("FLOCKWORK_JOB_LIMITS").ok()?).ok()
     }

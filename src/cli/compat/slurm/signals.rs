@@ -81,7 +81,7 @@ pub(super) async fn send(
         outcome = exchange => return outcome,
         () = ended => failed("it has ended".to_owned()),
         () = tokio::time::sleep(SEND_TIMEOUT) => failed(format!("it did not look into {}", dir.display()))
-            .with_hint("the job needs a node of version 0.3.0 or later, which shares this directory and may write to it"),
+            .with_hint("the job needs a node that shares this directory and may write to it"),
     };
     if is_sent && std::fs::remove_file(&path).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
         return Ok(());

@@ -41,19 +41,6 @@ fn number(name: &str) -> Option<u32> {
     variable(name)?.parse().ok()
 }
 
-/// Returns the resources of an attempt that began before 0.5.0, and that an upgrade has carried over.
-fn share_of_older_job() -> Share {
-    let of_each_node = variable("SLURM_JOB_CPUS_PER_NODE").and_then(|text| text.split('(').next()?.parse().ok());
-    let cpus = of_each_node.or_else(|| number("SLURM_CPUS_ON_NODE")).unwrap_or(1);
-    let gpus: Vec<String> =
-        variable("SLURM_JOB_GPUS").map(|list| list.split(',').map(str::to_owned).collect()).unwrap_or_default();
-    let amounts = [("NODE", 1), ("CPU", u64::from(cpus)), ("GPU", gpus.len() as u64)];
-    let mebibytes = amounts.into_iter().find_map(|(unit, count)| {
-        number(&format!("SLURM_MEM_PER_{unit}")).map(|each| u64::from(each).saturating_mul(count))
-    });
-    Share { cpus, memory_bytes: mebibytes.map_or(u64::MAX, |total| total.saturating_mul(1 << 20)), gpus }
-}
-
 /// Returns the ranks on which the step may run, and sets its numbers of nodes and tasks.
 fn choose_nodes(flags: &mut JobFlags, job: Option<&JobNodes>) -> Result<Vec<usize>, Failure> {
     let mut ranks: Vec<usize> = (0..job.map_or(1, |job| job.addresses.len())).collect();
@@ -144,7 +131,8 @@ pub(super) async fn run(identity: &JobIdentity, mut args: SrunArgs) -> Outcome {
     if args.pty {
         return Err(Failure::usage("--pty is not possible within a job").with_hint("run the command without srun"));
     }
-    let job = JobLimits::of_this_job().map_or_else(share_of_older_job, JobLimits::into_share);
+    let unknown = || Failure::usage("srun needs the variable FLOCKWORK_JOB_LIMITS of its job, which was removed");
+    let job = JobLimits::of_this_job().ok_or_else(unknown)?.into_share();
     let job_nodes = JobNodes::of_this_job();
     let stated_size = StatedSize::of(&args.flags);
     let ranks = choose_nodes(&mut args.flags, job_nodes.as_ref())?;

@@ -34,7 +34,7 @@ pub(super) async fn export(session: &Session, args: &ExportArgs) -> Outcome {
         |error: io::Error| Failure::new(Kind::OutputFailed, format!("cannot write {}: {error}", args.file.display()));
     let mut file = NewFile::beside(&args.file).map_err(cannot_write)?;
     let client = session.client()?;
-    let mut stream = client.export().open().await.map_err(too_old)?;
+    let mut stream = client.export().open().await?;
     let style = ProgressStyle::with_template("{spinner} {bytes} exported, {bytes_per_sec}")
         .expect("the template is a valid constant");
     let bar = add_bar(ProgressBar::new_spinner().with_style(style));
@@ -77,16 +77,6 @@ pub(super) async fn export(session: &Session, args: &ExportArgs) -> Outcome {
         OutputForm::Id => {}
     }
     Ok(if gaps.is_empty() { exit::SUCCESS } else { exit::FAILED })
-}
-
-/// Explains the answer of a node that lacks the route.
-pub(super) fn too_old(failure: Failure) -> Failure {
-    match failure.kind == Kind::NotFound {
-        true => {
-            Failure::new(Kind::Refused, "this node is too old for `export` and `import`").with_hint("upgrade it first")
-        }
-        false => failure,
-    }
 }
 
 /// Checks that the export would replace nothing but an earlier export or an empty file.

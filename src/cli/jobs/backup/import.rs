@@ -22,7 +22,6 @@ use flockwork_views::{OutcomeView, SubmittedView, short_id};
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
-use super::export::too_old;
 use super::order::{Item, Order, Stage};
 use super::{Counts, Heading};
 use crate::client::Client;
@@ -262,12 +261,6 @@ async fn send_all(client: &Client, export: &Export, bar: &ProgressBar) -> Result
 }
 
 async fn send_usage(client: &Client, export: &Export, bar: &ProgressBar) -> Result<(), Failure> {
-    if !export.usage.is_empty()
-        && client.usage(Duration::from_secs(1)).await.is_err_and(|failure| failure.kind == Kind::NotFound)
-    {
-        note("warning: this node is too old for the usage counters: upgrade it, and import again");
-        return Ok(());
-    }
     for pages in export.usage.chunks(MAX_PAGES) {
         let mut entries: Vec<Entry> = pages.iter().map(|at| export.entry(at)).collect::<Result<_, _>>()?;
         entries.push(Entry::Start(export.started_at));
@@ -337,5 +330,5 @@ async fn send(client: &Client, entries: Vec<Entry>) -> Result<Vec<OutcomeView>, 
         body.extend(writer.write(&entry));
     }
     body.extend(writer.finish());
-    Ok(client.import(body).within(ANSWER_TIMEOUT).await.map_err(too_old)?.jobs)
+    Ok(client.import(body).within(ANSWER_TIMEOUT).await?.jobs)
 }

@@ -71,8 +71,7 @@ impl GroupRetry {
                 body["replaced"] = json!({followed.to_string(): before.id});
             }
             let retrying = client.retry_many(&body, &key).within(RESUME_TIMEOUT).raw();
-            let answer = with_spinner("submitting the new jobs", retrying).await;
-            let answer = answer.map_err(|failure| failure.if_node_lacks(&["replaced"]))?;
+            let answer = with_spinner("submitting the new jobs", retrying).await?;
             for (outcome, raw) in answer.read()?.jobs.iter().zip(answer.into_items("jobs")) {
                 let id = print_retried(session, accepted(outcome)?, &raw)?;
                 parts.push(ListPart { id, planned_arrays: self.0.len(), growth: None, ..old.part });

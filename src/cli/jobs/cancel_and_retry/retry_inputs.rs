@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use crate::client::Client;
 use crate::jobs::fetch::sync::SyncedDir;
-use crate::output::error::{Failure, Kind};
+use crate::output::error::Failure;
 use crate::submit::input_files::{InputFile, LocalInputs, PROJECT, Project, ProjectKind, TakenOut, tasks_in};
 use crate::submit::warnings::warn;
 
@@ -147,13 +147,4 @@ pub(super) fn add_sample(samples: &mut Vec<JobView>, job: JobView) {
 pub(super) async fn read_samples(client: &Client, ids: &[impl Display]) -> Vec<JobView> {
     let reading = ids.iter().take(MAX_SAMPLES).map(async |id| client.job(id).patient().await);
     join_all(reading).await.into_iter().flatten().collect()
-}
-
-/// Nodes of version 0.2.0 refuse the fields for new files as unknown.
-pub(super) fn explain_old_node(failure: Failure) -> Failure {
-    if !["`project`", "`files_in`"].iter().any(|field| failure.message.contains(&format!("unknown field {field}"))) {
-        return failure.if_node_lacks(&["resume", "cpus", "memory", "gpus", "timeout", "total_timeout"]);
-    }
-    Failure::new(Kind::Refused, "the node is too old for `retry --project` and `retry --in`")
-        .with_hint("upgrade it first")
 }

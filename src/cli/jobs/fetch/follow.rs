@@ -270,8 +270,7 @@ impl<'a> Fetch<'a> {
                 downloads.push((route, file));
             }
         }
-        // A node of an older version that lags gives an empty list.
-        if !list.files.is_empty() && list.notes.is_empty() && list.replaced.is_empty() {
+        if list.notes.is_empty() && list.replaced.is_empty() {
             staging.add_list(job, list);
         }
         downloads

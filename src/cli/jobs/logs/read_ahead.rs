@@ -37,7 +37,7 @@ impl ReadAhead {
                     self.unread.drain(..self.read.len().max(1));
                 }
                 Err(failure) if failure.kind == Kind::Unreachable => return Err(failure),
-                // An older node lacks the route. The request for one job reports any other cause.
+                // The request for one job reports the cause, with the job that has it.
                 Err(_) => self.unread.clear(),
             }
         }

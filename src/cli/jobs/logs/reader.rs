@@ -348,7 +348,7 @@ impl<'a> LogReader<'a> {
             parts.rest = None;
         }
         if gap > 0 {
-            // Nodes of version 0.1.0 send no line about missing output, so the gap is reported here.
+            // The stream was opened again, and begins later than the last one has ended.
             self.missing.entry(key).or_default().gaps += gap;
             let why = "a node keeps only the newest part of each output (--log-limit)";
             self.queued.push(Output::Note(format!("missing here: {} of {}: {why}", bytes_of(gap), name_of(key))));
@@ -465,11 +465,7 @@ impl<'a> LogReader<'a> {
             }
             return;
         }
-        if missing.offset.is_none() {
-            // A node of version 0.1.0 does not say how many bytes are missing.
-            self.queued.push(Output::Note(format!("some of {of} cannot be shown: {why}")));
-        }
-        let until = missing.offset.unwrap_or_default().saturating_add(missing.bytes.unwrap_or_default());
+        let until = missing.offset.saturating_add(missing.bytes.unwrap_or_default());
         let gap = until.saturating_sub(*shown_until);
         if gap > 0 {
             *shown_until = until;

@@ -80,8 +80,7 @@ fn running_attempt_after(job: &JobView, earlier: u32) -> Option<(u32, String)> {
 async fn wait_for_verdict(node: &Announcement, state: &str) -> Result<String, Failure> {
     let (client, deadline) = (client_of(node)?, Instant::now() + AGREEMENT_TIMEOUT);
     loop {
-        let verdict =
-            client.convergence().await?.verdict.ok_or_else(|| Failure::internal("the node has no verdict"))?;
+        let verdict = client.convergence().await?.verdict;
         let found = verdict.state.as_str();
         let line = format!("{} says {found}: {}", node.name, verdict.reason);
         if found == state {

@@ -103,7 +103,7 @@ impl SlurmState {
             job.end_cause().or_else(|| old_reasons::end_cause(reason)) == Some(EndCause::OutOfMemory);
         match job.state {
             JobState::Pending => Self::Pending,
-            JobState::Running if job.stopping.unwrap_or_else(|| old_reasons::is_stopping(reason)) => Self::Completing,
+            JobState::Running if job.stopping == Some(true) => Self::Completing,
             JobState::Running => Self::Running,
             JobState::Succeeded => Self::Completed,
             JobState::Cancelled => Self::Cancelled,
