@@ -129,7 +129,6 @@ async fn task_without_output_costs_three_requests() {
     let address = observed_node(&cluster, move |request| {
         let line = request.lines().next().unwrap_or_default();
         counted.fetch_add(usize::from(line.contains("00000001/") || line.contains("array=")), Ordering::Relaxed);
-        None
     });
     let script = format!("echo x >a; flockwork parallel --addr {} --trc out cp {{}} out ::: a; cat out", address.await);
     assert_eq!(Desk::at(&cluster).shell(&script).await.success(), "x\n");
