@@ -325,7 +325,7 @@ fn candidate_of(job: &JobView, flow: Option<ObjectId>) -> Candidate {
         submitted_at: job.submitted_at,
         is_unfinished: !job.state.is_terminal(),
         retry_of: job.retry_of,
-        os_user: job.spec.later().submitter_os_user.clone(),
+        os_user: job.spec.submitter_os_user.clone(),
     }
 }
 

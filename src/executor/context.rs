@@ -324,7 +324,7 @@ impl Core {
         });
         let pod = Pod::new(start, session, token, log_in(self.layout.attempt(key)), rank);
         pod.session.saves.events.get_or_init(|| self.registry.events());
-        if spec.later().checkpoint.is_some() {
+        if spec.checkpoint.is_some() {
             pod.session.has_checkpoint_path.get_or_init(|| ());
         }
         if spec.keeps_files() && start.rank.as_ref().is_none_or(|rank| rank.number == 0) {

@@ -1,4 +1,4 @@
-//! Declares the fields that [`Spec`], [`Submission`], [`Job`] and [`Attempt`] get after version 0.3.0.
+//! Declares the fields that [`Submission`], [`Job`] and [`Attempt`] get after version 0.3.0.
 //!
 //! Programs may list all public fields of these four structs, so a new public field would break them. A later field is
 //! declared here instead. `later()` reads it, and `update_later` writes it.
@@ -8,80 +8,22 @@
 //! - A stored value counts as unknown if this version cannot read it, or would write other bytes for it. So the type of
 //!   a later field may get further fields and variants.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use crate::crowding::MemoryKill;
 use crate::end_cause::EndCause;
 use crate::file::FileRef;
-use crate::id::{Dot, NodeId, ObjectId};
+use crate::id::{Dot, ObjectId};
 use crate::notes::CountedNote;
 use crate::placement_notes::PlacementNote;
-use crate::resources::Memory;
-use crate::saved_work::{CheckpointFiles, ResumedWork};
+use crate::saved_work::CheckpointFiles;
 use crate::stored::{FileRequest, FileUses, TimeOrder, Transfer};
 use crate::time::Timestamp;
 use crate::time_spent::FileTimes;
 use crate::work::Origins;
 
 #[cfg(doc)]
-use super::{attempt::Attempt, job::Job, job::Submission, spec::Spec};
-
-/// The later options of a job.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct LaterSpec {
-    /// The memory that each GPU of the job must have at least, such as `24GiB`. Needs `gpus`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
-    pub gpu_memory: Option<Memory>,
-    /// The work of an earlier job from which this one continues. A retry with `resume` sets it.
-    #[doc(hidden)]
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub resume: Vec<ResumedWork>,
-    /// Lists of arrays that count as one array in `files_from`, which names the first of each.
-    #[doc(hidden)]
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(value_type = Vec<Vec<String>>)]
-    pub source_groups: Vec<Vec<ObjectId>>,
-    /// With `cache`, the job runs although an equal one has succeeded. The node sets it for the retry of a success, and for
-    /// a job that waits for retried work.
-    #[doc(hidden)]
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub renews_cache: bool,
-    /// The job that has submitted this one, then the submitter of that job, and so on. The node reads the first from the
-    /// header `Flockwork-Job`. While one of them is in the way of a hold, this job may use the held capacity.
-    #[doc(hidden)]
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(value_type = Vec<String>)]
-    pub submitter_jobs: Vec<ObjectId>,
-    /// The OS user who has submitted a named job without a token. The node copies it from the header `Flockwork-Os-User`.
-    /// It decides which job a name means, and gives no permissions.
-    #[doc(hidden)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub submitter_os_user: Option<String>,
-    /// The texts of the scripts with which `on_failure` and `on_end` begin, by their relative paths. A hook runs this copy
-    /// if its node lacks the script. At most 64 KiB together. `key` and `cache` do not compare the field.
-    #[doc(hidden)]
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub hook_scripts: BTreeMap<String, String>,
-    /// Keep the files that the job creates, changes or touches in its working directory, except for new environments and
-    /// caches. `files_out` adds to them. Needs the entry `./` in `files_in`.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub sync: bool,
-    /// IDs of the nodes that the job uses only if no other node can run it. For the retry of an array, the node names those on
-    /// which tasks have only failed. `key` and `cache` do not compare the field.
-    #[doc(hidden)]
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[schema(value_type = Vec<String>)]
-    pub avoided_nodes: Vec<NodeId>,
-    /// A file or directory in which the program saves its state, relative to the job's own directory. The node stores it as
-    /// the checkpoint whenever the program has finished writing it, and the next attempt finds it at the same path.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub checkpoint: Option<String>,
-}
+use super::{attempt::Attempt, job::Job, job::Submission};
 
 /// The later fields of a [`Submission`]. An older node does not act on a job that has one.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

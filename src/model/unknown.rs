@@ -277,6 +277,12 @@ macro_rules! keep_unknown_fields {
             }
         }
 
+        keep_unknown_fields!(@serde $name, $later);
+    };
+    ($name:ident) => {
+        keep_unknown_fields!(@serde $name, ());
+    };
+    (@serde $name:ident, $later:ty) => {
         impl serde::Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 if !self.unknown.has_fields_to_write() {
@@ -606,7 +612,7 @@ mod tests {
     use crate::blob::BlobRef;
     use crate::id::{Actor, Dot};
     use crate::job::{Job, Seal, StopKind, StopRequest, Submission};
-    use crate::later::{LaterAttempt, LaterJob, LaterSpec, LaterSubmission};
+    use crate::later::{LaterAttempt, LaterJob, LaterSubmission};
     use crate::report::{Checkpoint, LogTail, LogTails, Progress, ResultRef};
     use crate::service::Service;
     use crate::spec::{Backoff, Driver, Limit, Spec};
@@ -744,7 +750,6 @@ mod tests {
         }
         check::<LaterJob>(fields_of(|probe| Job::deserialize(probe)));
         check::<LaterSubmission>(fields_of(|probe| Submission::deserialize(probe)));
-        check::<LaterSpec>(fields_of(|probe| Spec::deserialize(probe)));
         check::<LaterAttempt>(fields_of(|probe| Attempt::deserialize(probe)));
     }
 
@@ -767,6 +772,7 @@ mod tests {
         check::<Dot>("a c");
         check::<Actor>("n g");
         check::<Array>("range lines tasks_per_job");
+        check::<crate::saved_work::ResumedWork>("task checkpoint is_directory files lacks_files");
         check::<Service>("name port check");
         check::<crate::flow::Step>("name spec after files_from retry_of");
         check::<TaskOf>("array number");

@@ -207,7 +207,7 @@ impl JobView {
 
     /// Whether the job has a checkpoint: its own, or the one with which it has begun.
     pub fn can_resume(&self) -> bool {
-        self.checkpoint.is_some() || !self.spec.later().resume.is_empty()
+        self.checkpoint.is_some() || !self.spec.resume.is_empty()
     }
 
     /// Returns the attempt to show first. Answers do not say which of two rivals leads, so the newer one counts.

@@ -95,7 +95,7 @@ mod tests {
         .unwrap();
         assert_eq!((&spec.command[0][..], spec.steps[0].spec.retries), ("true", 2));
         assert!(spec.schedule.is_some());
-        assert_eq!(spec.later().submitter_os_user.as_deref(), Some("ana"));
+        assert_eq!(spec.submitter_os_user.as_deref(), Some("ana"));
         assert!(SpecView::deserialize(json!(7)).is_err());
     }
 }

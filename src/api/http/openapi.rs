@@ -7,15 +7,12 @@
 //! - the list of results that a request for many jobs can have instead of one error
 //! - a description for each answer that has none
 //! - the header with which a request waits for slow replicas
-//! - the later fields of a spec
 
 use std::collections::BTreeMap;
 
 use crate::jobs::leases;
-use flockwork_model::later::LaterSpec;
 use flockwork_model::timeouts::WAIT_HEADER;
 use flockwork_views::SEEN_HEADER;
-use utoipa::ToSchema;
 use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn};
 use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Type};
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
@@ -56,10 +53,9 @@ const ERRORS_WITH_BODY: [CommonError; 3] = [
     ("415", "UnsupportedMediaType", "The body is not JSON, or `Content-Type` is missing or wrong."),
 ];
 
-/// Adds common errors, missing descriptions, later fields and old schema names to `document`.
+/// Adds common errors and missing descriptions to `document`.
 pub(crate) fn complete(document: &mut OpenApi) {
     let components = document.components.get_or_insert_default();
-    add_fields_of::<LaterSpec>("Spec", &mut components.schemas);
     let scheme = HttpBuilder::new().scheme(HttpAuthScheme::Bearer).description(Some(
         "A token of `flockwork token create`. Each operation names the role that it needs: `read`, `submit` or `admin`. \
          Each role includes those before it. Basic authentication works too, with the token as the password. The OS user \
@@ -106,18 +102,6 @@ pub(crate) fn complete(document: &mut OpenApi) {
     }
 }
 
-/// Adds the fields of `Later` to the schema `name`, and the schemas to which they refer.
-fn add_fields_of<Later: ToSchema>(name: &str, schemas: &mut BTreeMap<String, RefOr<Schema>>) {
-    if let Some(RefOr::T(Schema::Object(released))) = schemas.get_mut(name)
-        && let RefOr::T(Schema::Object(later)) = Later::schema()
-    {
-        released.properties.extend(later.properties);
-    }
-    let mut referenced = Vec::new();
-    Later::schemas(&mut referenced);
-    schemas.extend(referenced);
-}
-
 fn response(description: &str, body: RefOr<Schema>) -> RefOr<Response> {
     let content = ContentBuilder::new().schema(Some(body)).build();
     ResponseBuilder::new().description(description).content("application/json", content).build().into()
@@ -161,32 +145,4 @@ fn description_of_body(response: &Response, schemas: &BTreeMap<String, RefOr<Sch
     let Some(RefOr::Ref(reference)) = &content.schema else { return None };
     let schema = serde_json::to_value(schemas.get(reference.ref_location.rsplit('/').next()?)?).ok()?;
     schema["description"].as_str().map(str::to_owned)
-}
-
-#[cfg(test)]
-mod tests {
-    use serde::Serialize;
-
-    use super::*;
-
-    #[derive(Default, Serialize, ToSchema)]
-    #[serde(default)]
-    struct Later {
-        zone: Zone,
-    }
-
-    #[derive(Default, Serialize, ToSchema)]
-    struct Zone {
-        rack: u32,
-    }
-
-    #[test]
-    fn later_fields_stand_beside_the_other_fields_of_a_spec() {
-        let mut schemas = crate::openapi().components.unwrap().schemas;
-        add_fields_of::<Later>("Spec", &mut schemas);
-        let schemas = serde_json::to_value(schemas).unwrap();
-        assert_eq!(schemas["Spec"]["properties"]["command"]["type"], "array");
-        assert!(schemas["Spec"]["properties"]["zone"].to_string().contains("#/components/schemas/Zone"));
-        assert_eq!(schemas["Zone"]["properties"]["rack"]["type"], "integer");
-    }
 }

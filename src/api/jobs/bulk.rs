@@ -222,7 +222,7 @@ pub(crate) async fn retry(
         (spec.cpus, spec.memory, spec.gpus) =
             (cpus.unwrap_or(spec.cpus), memory.unwrap_or(spec.memory), gpus.unwrap_or(spec.gpus));
         if gpus == Some(Gpus::default()) {
-            spec.update_later(|later| later.gpu_memory = None);
+            spec.gpu_memory = None;
         }
         (spec.timeout, spec.total_timeout) = (timeout.or(spec.timeout), total_timeout.or(spec.total_timeout));
     }
@@ -234,7 +234,7 @@ pub(crate) async fn retry(
         Box::pin(turns.enqueue(works, draft)).await?;
     }
     // A step cannot name a group of other steps.
-    let has_groups = drafts.iter().flatten().any(|draft| !draft.spec.later().source_groups.is_empty());
+    let has_groups = drafts.iter().flatten().any(|draft| !draft.spec.source_groups.is_empty());
     let is_one_flow = flow && !has_groups && fits_one_flow(drafts.iter().flatten().map(|draft| &draft.spec));
     let outcomes = if is_one_flow && !drafts.is_empty() {
         submit_as_flow(&app, works, drafts.into_iter().collect::<Result<_, _>>()?, key).await?

@@ -137,7 +137,7 @@ pub(super) async fn frame_of_retried_flow(
     }
     let name = name.filter(|_| flow.spec().has_hooks());
     let mut spec = Spec { name, env, on_end, on_failure, submitted_by, token_id, user, ..Spec::default() };
-    spec.set_hook_scripts(flow.spec().later().hook_scripts.clone());
+    spec.hook_scripts.clone_from(&flow.spec().hook_scripts);
     Ok(JobDraft { spec, retry_of: Some(id) })
 }
 

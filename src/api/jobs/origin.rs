@@ -40,12 +40,13 @@ impl<'a> Origin<'a> {
 
     pub(super) fn draft(&self, mut spec: Spec) -> JobDraft {
         // Only names need the OS user, so other jobs do without its bytes.
-        spec.set_submitter_os_user(self.os_user.filter(|_| spec.name.is_some() || !spec.steps.is_empty()));
+        spec.submitter_os_user =
+            self.os_user.filter(|_| spec.name.is_some() || !spec.steps.is_empty()).map(str::to_owned);
         // No job waits for the runs of a schedule.
         let jobs = if spec.schedule.is_none() { self.jobs.as_slice() } else { &[] };
-        spec.set_submitter_jobs(if spec.steps.is_empty() { jobs } else { &[] });
+        spec.submitter_jobs = if spec.steps.is_empty() { jobs.to_vec() } else { Vec::new() };
         for step in &mut spec.steps {
-            step.spec.set_submitter_jobs(jobs);
+            step.spec.submitter_jobs = jobs.to_vec();
         }
         JobDraft { spec, retry_of: None }
     }
@@ -58,6 +59,6 @@ async fn with_submitters(app: &App, job: ObjectId) -> Vec<ObjectId> {
     if !Requester::current().owns_jobs_of(spec.and_then(|spec| spec.submitted_by.as_ref())) {
         return Vec::new();
     }
-    let earlier = spec.map(|spec| spec.later().submitter_jobs.clone()).unwrap_or_default();
+    let earlier = spec.map(|spec| spec.submitter_jobs.clone()).unwrap_or_default();
     std::iter::once(job).chain(earlier).take(MAX_SUBMITTERS).collect()
 }

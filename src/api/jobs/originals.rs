@@ -12,7 +12,7 @@ use crate::http::errors::ApiError;
 
 /// Returns `None` for other jobs, and for a requester who may not see the ids of the inputs.
 pub(super) async fn of(app: &App, spec: &Spec, changed: &Tree) -> Result<Option<OriginalsView>, ApiError> {
-    if !spec.later().sync || changed.entries() == 0 || !Requester::current().sees_input_of(spec) {
+    if !spec.sync || changed.entries() == 0 || !Requester::current().sees_input_of(spec) {
         return Ok(None);
     }
     match read(app, spec, changed).await {

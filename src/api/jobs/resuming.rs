@@ -45,11 +45,11 @@ pub(super) async fn resume(
         let Some(old) = draft.retry_of else { continue };
         match work_for(app, works, draft, old).await {
             Ok(work) if work.is_empty() && !is_flow => *outcome = Err(no_checkpoint(format!("job {old} has left"))),
-            Ok(work) => draft.spec.update_later(|later| later.resume = work),
+            Ok(work) => draft.spec.resume = work,
             Err(error) => *outcome = Err(error),
         }
     }
-    if is_flow && drafts.iter().all(|draft| draft.as_ref().is_ok_and(|draft| draft.spec.later().resume.is_empty())) {
+    if is_flow && drafts.iter().all(|draft| draft.as_ref().is_ok_and(|draft| draft.spec.resume.is_empty())) {
         return Err(no_checkpoint("the steps that run again have left".to_owned()));
     }
     Ok(())
@@ -58,9 +58,9 @@ pub(super) async fn resume(
 async fn work_for(app: &App, works: &Works<'_>, draft: &JobDraft, old: ObjectId) -> Result<Vec<ResumedWork>, ApiError> {
     let old = app.job(old.into()).await?.record;
     if let Some(same) = works.retry_with_key(&old, &draft.spec).await?
-        && !same.spec().later().resume.is_empty()
+        && !same.spec().resume.is_empty()
     {
-        return Ok(same.spec().later().resume.clone());
+        return Ok(same.spec().resume.clone());
     }
     let numbers = draft.spec.array.as_ref().map(|array| array.numbers()).transpose()?.map(BTreeSet::from_iter);
     let to_resume = |row: &Row| match &numbers {
@@ -83,7 +83,7 @@ async fn work_for(app: &App, works: &Works<'_>, draft: &JobDraft, old: ObjectId)
         if array.id != run.member {
             array = app.job(run.member.into()).await?.record;
         }
-        if let Some(work) = array.spec().later().resume.iter().find(|work| work.task == Some(run.job.task_number())) {
+        if let Some(work) = array.spec().resume.iter().find(|work| work.task == Some(run.job.task_number())) {
             all.push(for_task(work.clone(), task));
         }
     }

@@ -75,7 +75,7 @@ pub(super) async fn drop_ended(works: &Works<'_>, spec: &mut Spec, kept: &BTreeS
                 // No key describes the input of this retry.
                 Some(_) | None => {
                     spec.cache = false;
-                    spec.update_later(|later| later.renews_cache = false);
+                    spec.renews_cache = false;
                 }
             }
         }
@@ -108,7 +108,5 @@ fn replace_source(spec: &mut Spec, old: ObjectId, new: ObjectId) {
         }
     };
     spec.files_from.values_mut().for_each(replace);
-    if !spec.later().source_groups.is_empty() {
-        spec.update_later(|later| later.source_groups.iter_mut().flatten().for_each(replace));
-    }
+    spec.source_groups.iter_mut().flatten().for_each(replace);
 }

@@ -194,7 +194,7 @@ pub(super) async fn retry_draft(
         }));
     }
     let mut spec = with_key(Spec { key: None, hold: false, ..old.current_spec().into_owned() }, key(old.id))?;
-    spec.set_avoided_nodes(&[]);
+    spec.avoided_nodes.clear();
     if old.kind() == Kind::Array {
         if let Some(same) = works.retry_with_key(&old, &spec).await? {
             spec.array.clone_from(&same.spec().array);
@@ -203,13 +203,12 @@ pub(super) async fn retry_draft(
             if let Some((array, numbers)) = spec.array.as_mut().zip(work.to_retry(old.id)) {
                 **array = array.filtered(|number| numbers.contains(&number))?;
             }
-            let failing = work.failing_nodes();
-            spec.set_avoided_nodes(&failing[..failing.len().min(MAX_AVOIDED_NODES)]);
+            spec.avoided_nodes = work.failing_nodes().into_iter().take(MAX_AVOIDED_NODES).collect();
         }
     }
     // With `cache`, the retry of a success would reuse that success.
-    let renews_cache = spec.cache && (state == JobState::Succeeded || spec.later().renews_cache);
-    spec.update_later(|later| (later.resume, later.renews_cache) = (Vec::new(), renews_cache));
+    spec.renews_cache = spec.cache && (state == JobState::Succeeded || spec.renews_cache);
+    spec.resume.clear();
     // The cache key of a task covers the jobs for which its array has waited.
     if spec.cache
         && let Some(task) = old.submission.task_of

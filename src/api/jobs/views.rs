@@ -173,8 +173,8 @@ fn is_hidden(spec: &Spec) -> bool {
         || !spec.env.is_empty()
         || !spec.submitter_env.is_empty()
         || !spec.files_in.is_empty()
-        || !spec.later().resume.is_empty()
-        || !spec.later().hook_scripts.is_empty()
+        || !spec.resume.is_empty()
+        || !spec.hook_scripts.is_empty()
         || spec.payload.is_some()
         || spec.array.as_ref().is_some_and(|array| !array.lines.is_empty());
     has_input && !Requester::current().sees_input_of(spec)
@@ -193,13 +193,11 @@ fn hide_input(spec: &mut Spec) {
     }
     // A client that knows the id of a stored file can use the file in a job.
     spec.files_in.values_mut().for_each(|file| file.id = ObjectId(0));
-    spec.update_later(|later| {
-        later.hook_scripts.values_mut().for_each(|text| *text = HIDDEN.to_owned());
-        for work in &mut later.resume {
-            work.checkpoint.id = ObjectId(0);
-            work.files.clear();
-        }
-    });
+    spec.hook_scripts.values_mut().for_each(|text| *text = HIDDEN.to_owned());
+    for work in &mut spec.resume {
+        work.checkpoint.id = ObjectId(0);
+        work.files.clear();
+    }
 }
 
 /// Returns the spec with the values that count now, without the input that the sender of the request must not see.

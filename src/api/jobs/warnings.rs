@@ -17,7 +17,7 @@ use crate::app::App;
 pub(crate) const QUEUE_OWNER_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn of_job(app: &App, record: &Job) -> Option<String> {
-    if record.spec().later().checkpoint.is_some()
+    if record.spec().checkpoint.is_some()
         && let Some(warning) = of_checkpoint(app, record).await
     {
         return Some(warning);

@@ -99,11 +99,11 @@ impl<'a> Works<'a> {
         let has_flow_waited = !spec.after.is_empty();
         for step in &mut spec.steps {
             if step.spec.cache && (has_flow_waited || self.awaits_retried_work(&step.spec).await?) {
-                step.spec.update_later(|later| later.renews_cache = true);
+                step.spec.renews_cache = true;
             }
         }
         if spec.cache && self.awaits_retried_work(spec).await? {
-            spec.update_later(|later| later.renews_cache = true);
+            spec.renews_cache = true;
         }
         Ok(())
     }

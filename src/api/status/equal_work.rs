@@ -19,5 +19,5 @@ pub(super) fn key_of(record: &Job) -> Option<CacheKey> {
         spec.files_from.clear();
     }
     let paths = Vec::from_iter(whole.files_in.keys().chain(whole.files_from.keys()));
-    Some(CacheKey::of(&(spec, paths, &whole.name, &whole.submitted_by, &whole.later().submitter_os_user)))
+    Some(CacheKey::of(&(spec, paths, &whole.name, &whole.submitted_by, &whole.submitter_os_user)))
 }

@@ -50,7 +50,7 @@ pub(crate) async fn show_status(
             }
             continue;
         }
-        let has_checkpoint_path = job.spec.later().checkpoint.is_some();
+        let has_checkpoint_path = job.spec.checkpoint.is_some();
         if has_checkpoint_path {
             job_warnings::show(&job);
         }

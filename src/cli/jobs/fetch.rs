@@ -273,7 +273,7 @@ async fn copy(fetch: Fetch<'_>, job: &JobView, sources: &[Source], to: &Path) ->
     // Each step of a flow has a directory of its own.
     let has_others = job.tasks.is_some() || to != args.to;
     let mut lists = lists_of(client, job, sources, has_others, staging, losses).await?;
-    if job.spec.later().sync && !args.version.checkpoint {
+    if job.spec.sync && !args.version.checkpoint {
         return Ok(fetch.copy_changes(job, sources, lists).await?.then_some(Layout::Merged));
     }
     let mut trees: Vec<Tree> = lists.iter_mut().map(|list| std::mem::take(&mut list.contents.tree)).collect();

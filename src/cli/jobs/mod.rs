@@ -182,7 +182,7 @@ fn print_job(session: &Session, job: &JobView, raw: &Value, uses: &[(&str, Strin
     let input = job.input().filter(|input| input.parse().ok() != job.number);
     let is_lost_service = is_service_without_retries(&job.spec) && job.state == JobState::Failed;
     // The warning of a pending job is its reason.
-    let is_running = job.state == JobState::Running && job.spec.later().checkpoint.is_some();
+    let is_running = job.state == JobState::Running && job.spec.checkpoint.is_some();
     let pairs = [
         ("id", job.shown_id()),
         ("tasks", tasks.unwrap_or_default().to_owned()),

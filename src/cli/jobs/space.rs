@@ -133,7 +133,7 @@ pub(crate) async fn rm(session: &Session, args: &RmArgs) -> Outcome {
 
 /// Returns a sentence with the name and the user of a job, and with a retry that may need its files.
 async fn remark_on_removal(works: &mut Works<'_>, job: &JobView) -> String {
-    let user = job.spec.submitted_by.as_ref().or(job.spec.later().submitter_os_user.as_ref());
+    let user = job.spec.submitted_by.as_ref().or(job.spec.submitter_os_user.as_ref());
     let of_user = user.map(|user| format!(" of {user}")).unwrap_or_default();
     let mut remark = format!("{} is `{}`{of_user}", job.short_id(), job.spec.title());
     if job.is_array()

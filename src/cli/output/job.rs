@@ -30,7 +30,7 @@ pub(crate) fn with_other_nodes(first: &str, nodes: usize) -> String {
 
 /// A warning if the job, or one of its tasks, continues from a checkpoint whose files were not all stored.
 pub(crate) fn gap_in_resumed_files(job: &JobView) -> Option<&'static str> {
-    let has_gap = job.spec.later().resume.iter().any(|work| work.lacks_files);
+    let has_gap = job.spec.resume.iter().any(|work| work.lacks_files);
     has_gap.then_some("some files of the old job are missing here, or older than its checkpoint")
 }
 

@@ -467,12 +467,10 @@ impl JobOptions {
             serve: self.serve.iter().map(|(name, port)| self.service(name, *port)).collect(),
             ..self.hooks.set_in(Spec::default())
         };
-        spec.update_later(|later| {
-            later.gpu_memory = self.gpu_mem;
-            later.source_groups.clone_from(&self.source_groups);
-            later.sync = self.sync;
-            later.checkpoint = self.checkpoint.as_deref().map(flockwork_model::file::plain_path);
-        });
+        spec.gpu_memory = self.gpu_mem;
+        spec.source_groups.clone_from(&self.source_groups);
+        spec.sync = self.sync;
+        spec.checkpoint = self.checkpoint.as_deref().map(flockwork_model::file::plain_path);
         Ok(spec)
     }
 }

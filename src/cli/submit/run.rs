@@ -93,7 +93,7 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
 
 /// Submits a job, shows its output, and returns its exit code. `has_input` says whether the job gets standard input.
 pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool, on_sigterm: OnSigterm) -> Outcome {
-    let syncs = spec.later().sync;
+    let syncs = spec.sync;
     let (is_held, has_terminal, spec) = (spec.hold, spec.terminal, serde_json::to_value(spec)?);
     let client = session.client()?.persistent();
     // Ctrl-C is handled before the submit, because the job may run before the answer arrives.
@@ -247,5 +247,5 @@ async fn run_on_each_node(session: &Session, spec: Spec) -> Outcome {
         Failures::of_array(&client, id).await?.explain(&client, &short_id(id)).await;
     }
     let waited = Ok(exit_code_for_shell(&job));
-    if spec.later().sync { bring_back(&client, &[id], Some(&job), waited).await } else { waited }
+    if spec.sync { bring_back(&client, &[id], Some(&job), waited).await } else { waited }
 }

@@ -29,7 +29,7 @@ pub(crate) fn is_service_without_retries(spec: &Spec) -> bool {
 /// Warns of the values of a spec.
 pub(super) fn of_spec(spec: &Spec) {
     of_memory("memory", spec.memory);
-    of_memory("gpu_memory", spec.later().gpu_memory.unwrap_or_default());
+    of_memory("gpu_memory", spec.gpu_memory.unwrap_or_default());
     for (name, time) in [
         ("timeout", spec.timeout),
         ("heartbeat_timeout", spec.heartbeat_timeout),
@@ -47,7 +47,7 @@ pub(super) fn of_spec(spec: &Spec) {
     if spec.cache && spec.cwd.is_some() && spec.image.is_none() {
         warn("--cache sees no change of the files in this directory; send them with --project or --in".to_owned());
     }
-    if spec.later().sync
+    if spec.sync
         && let Ok(here) = std::env::current_dir()
         && spec.command.iter().any(|word| word.contains(&format!("{}/", here.display())))
     {
@@ -56,7 +56,7 @@ pub(super) fn of_spec(spec: &Spec) {
     if is_service_without_retries(spec) {
         warn(SERVICE_ADVICE.to_owned());
     }
-    if let Some(path) = spec.later().checkpoint.as_ref().filter(|path| path.contains(['*', '?', '~', '$'])) {
+    if let Some(path) = spec.checkpoint.as_ref().filter(|path| path.contains(['*', '?', '~', '$'])) {
         warn(format!("--checkpoint takes `{path}` literally; for several files, name their directory"));
     }
     of_paths_above(spec);
@@ -74,7 +74,7 @@ pub(super) fn of_spec(spec: &Spec) {
 /// Warns if a command with `--sync` names a local path above the directory that it gets.
 fn of_paths_above(spec: &Spec) {
     let mut words = spec.command.iter().flat_map(|word| word.split([' ', '=', '<', '>', '"', '\'', ';']));
-    if spec.later().sync
+    if spec.sync
         && let Some(path) = words.find(|word| word.starts_with("../") && Path::new(word).exists())
         && let Some(here) = std::env::current_dir().ok().as_deref().and_then(Path::file_name)
     {

@@ -640,7 +640,7 @@ fn container_request<'a>(
     let env = env.chain(gpus.defaults).chain(of_rank).map(text);
     let env = env.chain(spec.variables().map(|(name, value)| format!("{name}={value}")));
     let env = env.chain(gpus.fixed.into_iter().map(text));
-    let has_files = spec.has_input_files() || spec.keeps_files() || spec.later().checkpoint.is_some();
+    let has_files = spec.has_input_files() || spec.keeps_files() || spec.checkpoint.is_some();
     let has_input = spec.terminal || spec.stdin.as_ref().is_some_and(|stdin| !stdin.0.is_empty());
     let is_root = spec.user.as_ref().is_some_and(|user| matches!(user.split(':').next(), Some("root" | "0")));
     let is_apart = isolation >= Isolation::Apart;

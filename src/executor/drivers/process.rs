@@ -282,7 +282,7 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
             step = deadlines.next_step() => match step {
                 StopStep::AskToEnd => {
                     pod.supervised.end(&core.gate).await;
-                    if spec.later().checkpoint.is_some() {
+                    if spec.checkpoint.is_some() {
                         sigterm_handlers = Box::pin(processes.count_if_all_handle_sigterm()).await;
                     }
                     Box::pin(processes.terminate(pod.rank.is_some())).await;

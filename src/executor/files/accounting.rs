@@ -87,7 +87,7 @@ pub(crate) fn note_of_files_above(pod: &Pod) -> Option<String> {
     // All jobs of the node share this directory, so only the time tells whose file it may be.
     let start = SystemTime::now() - BootTime::now().since(pod.requested_at) - STAMP_TICK;
     paths.extend(files_in(work_dir.parent()?, "../..", |name| !is_name_of_work_dir(name), Some(start)));
-    let subject = if pod.spec().later().sync { SYNC_OPTION } else { "the node " };
+    let subject = if pod.spec().sync { SYNC_OPTION } else { "the node " };
     Some(format!(
         "{subject}did not keep {}, because only the current directory returns: \
          go to the directory above, and run `flockwork run --sync -- env -C SUBDIRECTORY COMMAND`",

@@ -81,9 +81,9 @@ impl JobInputs {
     pub(super) fn of(spec: &Spec) -> Self {
         Self {
             submitted_by: spec.submitted_by.clone(),
-            source_groups: spec.later().source_groups.clone(),
+            source_groups: spec.source_groups.clone(),
             is_container: spec.driver == Driver::Container,
-            contents: spec.later().sync.then(Mutex::default),
+            contents: spec.sync.then(Mutex::default),
             ..Self::default()
         }
     }

@@ -169,7 +169,7 @@ impl PodOutputs {
     /// Notes the files in `dir`, before the pod starts.
     pub(super) async fn note_inputs(&self, dir: PathBuf, spec: &Spec) {
         let patterns = spec.files_out.clone();
-        if patterns.is_empty() || spec.later().sync {
+        if patterns.is_empty() || spec.sync {
             return;
         }
         let stamps = with_rights_of(None, move || {
@@ -204,7 +204,7 @@ impl Collected {
         for (dir, mut found) in search(pod).await? {
             // The checkpoint itself has this path.
             if let (Some(path), Purpose::Save(Save { series: (_, SaveKind::Files), .. })) =
-                (&pod.spec().later().checkpoint, purpose)
+                (&pod.spec().checkpoint, purpose)
                 && (occasion == Occasion::WhileRunning || pod.checkpoint_path.is_withheld())
             {
                 found.retain(|name| !Path::new(name).starts_with(path));
@@ -316,7 +316,7 @@ pub(super) async fn search(pod: &Pod) -> io::Result<Vec<(PathBuf, Outputs)>> {
     let (tmp, view, stop) = (fallback_dir(pod), View::of(pod), CancellationToken::new());
     // If nobody waits for the result any more, the search ends, too.
     let _guard = stop.clone().drop_guard();
-    let snapshot = match pod.work_dir_path().filter(|_| pod.spec().later().sync) {
+    let snapshot = match pod.work_dir_path().filter(|_| pod.spec().sync) {
         Some(work_dir) => Some(with_rights_of(None, move || Snapshot::read(&work_dir)).await?),
         None => None,
     };
@@ -333,7 +333,7 @@ pub(super) async fn search(pod: &Pod) -> io::Result<Vec<(PathBuf, Outputs)>> {
 /// The matches of `files_out` that the node may not read, and such directories that may hide matches.
 pub(crate) async fn unreadable(pod: &Pod) -> io::Result<Vec<PathBuf>> {
     let found = search(pod).await?;
-    let patterns = if pod.spec().later().sync { vec![EVERYTHING.to_owned()] } else { pod.spec().files_out.clone() };
+    let patterns = if pod.spec().sync { vec![EVERYTHING.to_owned()] } else { pod.spec().files_out.clone() };
     let check = move || found.iter().flat_map(|(dir, outputs)| outputs.unreadable(dir, &patterns)).collect::<Vec<_>>();
     Ok(tokio::task::spawn_blocking(check).await?)
 }

@@ -76,7 +76,7 @@ impl Manifest {
         // A project decides where the temporary files are.
         files_in.retain(|path, _| path == "./");
         let mut spec = Spec { files_in, files_out, keep_output, user, submitted_by, token_id, ..Spec::default() };
-        spec.update_later(|later| later.sync = pod.spec().later().sync);
+        spec.sync = pod.spec().sync;
         Self {
             key,
             spec,
@@ -152,7 +152,7 @@ pub(crate) fn make_space(dir: &Path) {
             found.ok().and_then(|all| all.iter().map(|(dir, it)| it.needed_paths(dir)).collect::<Option<Vec<_>>>());
         if let Some(needed) = needed.map(|all| all.into_iter().flatten().collect()) {
             // With `sync`, a missing input would count as deleted by the job.
-            let own = (!manifest.spec.later().sync).then(|| work_dir.own());
+            let own = (!manifest.spec.sync).then(|| work_dir.own());
             own.iter().chain(&tmp).for_each(|dir| remove_all_but(dir, &needed));
         }
         remove_all_but(&work_dir.exchange(), &BTreeSet::from([work_dir.result_file()]));

@@ -11,7 +11,7 @@ use flockwork_model::spec::Spec;
 ///
 /// A hook with input files has its script among them. These may be links, through which the node must not write.
 pub(super) fn of(spec: &Spec) -> Option<(&String, &String)> {
-    spec.later().hook_scripts.first_key_value().filter(|_| !spec.has_hooks() && !spec.has_input_files())
+    spec.hook_scripts.first_key_value().filter(|_| !spec.has_hooks() && !spec.has_input_files())
 }
 
 /// Creates the script below the empty directory `own`.

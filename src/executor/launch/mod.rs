@@ -124,7 +124,7 @@ pub(super) fn spawn(
     let mut mounts = None;
     if let Some(account) = &account {
         pod.sandbox.set_user(account.rights.clone());
-        if spec.has_input_files() || spec.later().checkpoint.is_some() {
+        if spec.has_input_files() || spec.checkpoint.is_some() {
             // The owner of shared data could change it for all jobs.
             owned.extend(paths_below(&own).into_iter().filter(|path| spec.data.is_empty() || !is_shared(path)));
         }

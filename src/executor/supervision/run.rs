@@ -60,7 +60,7 @@ pub(crate) async fn run_pod(
             }
         };
         let running = async {
-            match &spec.later().checkpoint {
+            match &spec.checkpoint {
                 Some(path) => {
                     Box::pin(files::checkpoint_path::save_beside(&core, &pod, key, path, Box::pin(running))).await
                 }

@@ -29,7 +29,7 @@ impl Program {
         }
         hash.update(&spec.memory.bytes.to_le_bytes());
         // A job must not wait at a gate for its own submitter, or for a job that should give way to it.
-        hash.update(&[spec.later().submitter_jobs.len() as u8, spec.preemptible.into()]);
+        hash.update(&[spec.submitter_jobs.len() as u8, spec.preemptible.into()]);
         Some(Self(hash.finalize()))
     }
 }

@@ -49,7 +49,7 @@ impl Shape {
     pub fn of(spec: &Spec) -> Self {
         let is_common = |text: &str| spec.array.is_none() || !crate::array::has_placeholder(text);
         let require = spec.require.iter().filter(|(label, value)| is_common(label) && is_common(value));
-        let gpu_memory = spec.later().gpu_memory.map(|memory| (GPU_MEMORY_LABEL.to_owned(), memory.to_string()));
+        let gpu_memory = spec.gpu_memory.map(|memory| (GPU_MEMORY_LABEL.to_owned(), memory.to_string()));
         Self {
             driver: spec.driver,
             require: require.map(|(label, value)| (label.clone(), value.clone())).chain(gpu_memory).collect(),

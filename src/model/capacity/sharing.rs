@@ -96,8 +96,8 @@ impl Ticket {
             millis: None,
             seconds: time.map(|time| time.as_secs_f64().ceil() as u32),
             other_nodes: spec.nodes.unwrap_or(1).saturating_sub(1),
-            gpu_memory: spec.later().gpu_memory,
-            submitters: spec.later().submitter_jobs.clone(),
+            gpu_memory: spec.gpu_memory,
+            submitters: spec.submitter_jobs.clone(),
             program: Program::of(record),
         }
     }

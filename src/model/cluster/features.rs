@@ -192,20 +192,20 @@ const FEATURES: &[Feature] = &[
     Feature {
         level: WORK_LEVEL,
         name: "submitter_os_user",
-        is_used: |spec| spec.later().submitter_os_user.is_some(),
-        leave_out: Some(|spec| spec.set_submitter_os_user(None)),
+        is_used: |spec| spec.submitter_os_user.is_some(),
+        leave_out: Some(|spec| spec.submitter_os_user = None),
     },
     Feature {
         level: WORK_LEVEL,
         name: "submitter_jobs",
-        is_used: |spec| !spec.later().submitter_jobs.is_empty(),
-        leave_out: Some(|spec| spec.set_submitter_jobs(&[])),
+        is_used: |spec| !spec.submitter_jobs.is_empty(),
+        leave_out: Some(|spec| spec.submitter_jobs.clear()),
     },
     Feature {
         level: AVOIDED_NODES_LEVEL,
         name: "avoided_nodes",
-        is_used: |spec| !spec.later().avoided_nodes.is_empty(),
-        leave_out: Some(|spec| spec.set_avoided_nodes(&[])),
+        is_used: |spec| !spec.avoided_nodes.is_empty(),
+        leave_out: Some(|spec| spec.avoided_nodes.clear()),
     },
 ];
 

@@ -648,7 +648,7 @@ pub fn validate_tasks(spec: &Spec) -> Result<TaskMemory, InvalidField> {
     // These fields are equal in all tasks, and can be large.
     let mut template = Spec { stdin: None, ..template };
     template.files_from.retain(|path, _| has_placeholder(path));
-    template.update_later(|later| later.source_groups.clear());
+    template.source_groups.clear();
     template.after.retain(|after| template.files_from.values().any(|job| *job == after.job));
     inputs.iter().try_for_each(|input| task_spec(&template, last, input).validate())?;
     Ok(TaskMemory { largest, total })
@@ -657,7 +657,7 @@ pub fn validate_tasks(spec: &Spec) -> Result<TaskMemory, InvalidField> {
 /// Returns the common part of all tasks: the spec of the array without the fields that concern the array as a whole.
 pub fn template(array: &Spec) -> Spec {
     let mut without_lines = Spec { array: None, ..array.clone() };
-    without_lines.set_hook_scripts(std::collections::BTreeMap::new());
+    without_lines.hook_scripts.clear();
     // The array waits for other jobs. Its tasks name only those whose files they get.
     let sources = array.after.iter().filter(|after| array.sources().any(|job| job == after.job));
     let after = sources.map(|after| Dependency { condition: Condition::Ended, ..*after }).collect();

@@ -100,7 +100,7 @@ impl Step {
         if spec.terminal {
             return wrong("terminal", "is not allowed in a step");
         }
-        if spec.later().sync {
+        if spec.sync {
             return wrong("sync", "is not allowed in a step: name its results in files_out");
         }
         let used_once = [
@@ -157,8 +157,8 @@ pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
         user,
         ..Spec::default()
     };
-    allowed.set_submitter_os_user(spec.later().submitter_os_user.as_deref());
-    allowed.set_hook_scripts(spec.later().hook_scripts.clone());
+    allowed.submitter_os_user.clone_from(&spec.submitter_os_user);
+    allowed.hook_scripts.clone_from(&spec.hook_scripts);
     if allowed != (Spec { steps: Vec::new(), ..spec.clone() }) {
         let message = "allows only name, key, env, after, schedule, ttl, durability, on_failure and on_end beside it: \
                        set other fields in each step";

@@ -7,8 +7,6 @@
 #[doc(hidden)]
 pub mod spec;
 
-use std::collections::BTreeMap;
-
 use crdts::CmRDT;
 use serde::{Deserialize, Serialize};
 
@@ -97,13 +95,6 @@ impl Spec {
     /// Whether the spec has `on_failure` or `on_end`.
     pub fn has_hooks(&self) -> bool {
         self.on_failure.is_some() || self.on_end.is_some()
-    }
-
-    #[doc(hidden)]
-    pub fn set_hook_scripts(&mut self, scripts: BTreeMap<String, String>) {
-        if self.later().hook_scripts != scripts {
-            self.update_later(|later| later.hook_scripts = scripts);
-        }
     }
 }
 

@@ -28,7 +28,6 @@ pub struct CheckpointFiles {
 
 /// The work of an earlier job from which a job continues.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-#[non_exhaustive]
 pub struct ResumedWork {
     /// In an array, the number of the task that gets this work.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -80,7 +79,7 @@ pub fn check_resumable(spec: &Spec) -> Result<(), InvalidField> {
 }
 
 pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
-    let (resume, is_array) = (&spec.later().resume, spec.array.is_some());
+    let (resume, is_array) = (&spec.resume, spec.array.is_some());
     if resume.is_empty() {
         return Ok(());
     }
@@ -94,17 +93,14 @@ pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
 
 impl Spec {
     /// The work from which this job or task continues.
-    #[doc(hidden)]
     pub fn resumed_work(&self) -> Option<&ResumedWork> {
-        self.later().resume.first().filter(|work| work.task.is_none())
+        self.resume.first().filter(|work| work.task.is_none())
     }
 
     /// Removes the work of all other tasks from the spec of a task.
     pub(crate) fn with_work_of_task(mut self, number: u32) -> Self {
-        if !self.later().resume.is_empty() {
-            let own = self.later().resume.iter().find(|work| work.task == Some(number)).cloned();
-            self.update_later(|later| later.resume = Vec::from_iter(own.map(|own| ResumedWork { task: None, ..own })));
-        }
+        let own = self.resume.iter().find(|work| work.task == Some(number)).cloned();
+        self.resume = Vec::from_iter(own.map(|own| ResumedWork { task: None, ..own }));
         self
     }
 }

@@ -1,10 +1,10 @@
 //! Defines the spec of a job: the command and the conditions that the user asked for.
 //!
 //! - A spec never changes after the submit. Later [changes](super::job::Changes) are stored beside it.
+//! - A field that is not set is left out of the encoding, because keys hash these bytes. [`unknown`](crate::unknown) has the rules.
 //! - [`Spec::validate`] checks every field that can be checked without knowing the cluster.
 
 mod backoff;
-#[doc(hidden)]
 pub mod fields;
 mod nodes;
 mod stdin;
@@ -20,13 +20,13 @@ use super::dependency::Dependency;
 use super::flow::{self, Step};
 use super::headline::TitleParts;
 use super::queue::Queue;
+use super::saved_work::ResumedWork;
 use super::schedule::Schedule;
 use super::service::Service;
 use crate::encoding::{self, is_default, memory_for};
 use crate::file::FileRef;
 use crate::gpu::GpuShares;
-use crate::id::{KeyId, ObjectId};
-use crate::later::LaterSpec;
+use crate::id::{KeyId, NodeId, ObjectId};
 use crate::ports::Ports;
 use crate::resources::{Cpus, Gpus, Memory, Resources};
 use crate::roster::Role;
@@ -34,7 +34,6 @@ use crate::time::{Timestamp, duration};
 use crate::unknown::{Extensible, UnknownFields, keep_unknown_fields};
 
 pub use self::backoff::Backoff;
-#[doc(hidden)]
 pub use self::nodes::is_mpi_launcher;
 pub use self::stdin::{Base64Bytes, Stdin, TextOrBytes};
 pub use super::driver::{Driver, Pull};
@@ -42,7 +41,6 @@ pub use crate::invalid_field::InvalidField;
 pub use crate::time::MAX_DURATION;
 
 /// The longest value of `FLOCKWORK_INPUT` with which Linux starts a process.
-#[doc(hidden)]
 pub const MAX_ROW_VARIABLE_BYTES: usize = (128 << 10) - "FLOCKWORK_INPUT=\0".len();
 
 /// The variables that [`Spec::submitter_env`] may hold.
@@ -270,10 +268,19 @@ pub struct Spec {
     /// The tasks of an array. The job then runs its command once for each task, as a job of its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub array: Option<Box<Array>>,
+    /// IDs of the nodes that the job uses only if no other node can run it. For the retry of an array, the node names those on
+    /// which tasks have only failed. `key` and `cache` do not compare the field.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub avoided_nodes: Vec<NodeId>,
     /// `true`: the job does not run if an equal job of the same person has succeeded and is still kept. The output, files
     /// and result of that job then count as its own.
     #[serde(skip_serializing_if = "is_default")]
     pub cache: bool,
+    /// A file or directory in which the program saves its state, relative to the job's own directory. The node stores it as
+    /// the checkpoint whenever the program has finished writing it, and the next attempt finds it at the same path.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checkpoint: Option<String>,
     /// The behaviour on a node that has no directory `cwd`. `true`: the job starts in a directory of its own, as
     /// without `cwd`. `false`: the attempt fails. The command line sends its own directory with `true`.
     #[serde(skip_serializing_if = "is_default")]
@@ -298,6 +305,10 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(example = json!(["plots/*.png"]))]
     pub files_out: Vec<String>,
+    /// The memory that each GPU of the job must have at least, such as `24GiB`. Needs `gpus`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub gpu_memory: Option<Memory>,
     /// The number of GPUs that the job reserves on its node: a part of one, such as `0.5`, or whole GPUs. Jobs that share
     /// a GPU must limit their own use of its memory.
     #[serde(skip_serializing_if = "is_default")]
@@ -310,6 +321,10 @@ pub struct Spec {
     /// `true`: the job does not start until it is resumed.
     #[serde(skip_serializing_if = "is_default")]
     pub hold: bool,
+    /// The texts of the scripts with which `on_failure` and `on_end` begin, by their relative paths. A hook runs this copy
+    /// if its node lacks the script. At most 64 KiB together. `key` and `cache` do not compare the field.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub hook_scripts: BTreeMap<String, String>,
     /// How much of each output outlives the node that ran the job: a size such as `10MiB`, or `all`. The newest bytes
     /// are kept. The default is 1 MiB.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -347,10 +362,17 @@ pub struct Spec {
     /// The queue of the job. It limits how many of its jobs run at once in the whole cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub queue: Option<Queue>,
+    /// With `cache`, the job runs although an equal one has succeeded. The node sets it for the retry of a success, and for
+    /// a job that waits for retried work.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub renews_cache: bool,
     /// Named resources that the job reserves on its node, such as licenses, with the number of each.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(example = json!({"license": 1}))]
     pub resources: BTreeMap<String, u32>,
+    /// The work of an earlier job from which this one continues. A retry with `resume` sets it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub resume: Vec<ResumedWork>,
     /// The planned times of a schedule. The job then runs its command at each of them, as a job of its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Box<Schedule>>,
@@ -365,6 +387,10 @@ pub struct Spec {
     /// The network services that the job offers while it runs. `GET /v1/services` lists them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub serve: Vec<Service>,
+    /// Lists of arrays that count as one array in `files_from`, which names the first of each.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<Vec<String>>)]
+    pub source_groups: Vec<Vec<ObjectId>>,
     /// The steps of a flow, each after those for which it waits. The job then runs no command itself: each step becomes
     /// a job of its own, and gets the variables in `env` too.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "flow::read_steps")]
@@ -382,6 +408,19 @@ pub struct Spec {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(example = json!({"VIRTUAL_ENV": "/home/ana/venv", "PATH": "/home/ana/venv/bin:/usr/bin"}))]
     pub submitter_env: BTreeMap<String, String>,
+    /// The job that has submitted this one, then the submitter of that job, and so on. The node reads the first from the
+    /// header `Flockwork-Job`. While one of them is in the way of a hold, this job may use the held capacity.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub submitter_jobs: Vec<ObjectId>,
+    /// The OS user who has submitted a named job without a token. The node copies it from the header `Flockwork-Os-User`.
+    /// It decides which job a name means, and gives no permissions.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub submitter_os_user: Option<String>,
+    /// Keep the files that the job creates, changes or touches in its working directory, except for new environments and
+    /// caches. `files_out` adds to them. Needs the entry `./` in `files_in`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub sync: bool,
     /// `true`: the job has a terminal, and starts when a client attaches to it with `POST /v1/jobs/{id}/tunnel`. Only that
     /// client gets the output. The job is never started again.
     #[serde(skip_serializing_if = "is_default")]
@@ -391,7 +430,7 @@ pub struct Spec {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub token_id: Option<KeyId>,
-    /// The [later fields](Self::later), and fields that a newer version added.
+    /// The fields that a newer version added.
     #[serde(skip)]
     pub unknown: UnknownFields,
 }
@@ -401,76 +440,11 @@ impl Extensible for Spec {
     const HAS_OPEN_ENUMS: bool = true;
 }
 
-keep_unknown_fields!(Spec, LaterSpec);
+keep_unknown_fields!(Spec);
 
 impl Default for Spec {
     fn default() -> Self {
-        Self {
-            command: Vec::new(),
-            name: None,
-            env: BTreeMap::new(),
-            cwd: None,
-            user: None,
-            umask: None,
-            limits: BTreeMap::new(),
-            stdin: None,
-            cpus: Cpus::default(),
-            memory: Memory::default(),
-            slots: 1,
-            require: BTreeMap::new(),
-            timeout: None,
-            heartbeat_timeout: None,
-            queue_timeout: None,
-            total_timeout: None,
-            retries: 0,
-            backoff: Backoff::default(),
-            no_retry_on: BTreeSet::new(),
-            lost_limit: 5,
-            key: None,
-            delay: None,
-            ttl: None,
-            priority: 0,
-            durability: Durability::default(),
-            on_partition: OnPartition::default(),
-            driver: Driver::default(),
-            image: None,
-            pull: Pull::default(),
-            handler: None,
-            payload: None,
-            after: Vec::new(),
-            api: None,
-            array: None,
-            cache: false,
-            cwd_optional: false,
-            data: BTreeSet::new(),
-            files_from: BTreeMap::new(),
-            files_in: BTreeMap::new(),
-            files_out: Vec::new(),
-            gpus: Gpus::default(),
-            halt: None,
-            hold: false,
-            preemptible: false,
-            stop_grace: None,
-            keep_output: None,
-            launcher: false,
-            lost_after: None,
-            nodes: None,
-            on_end: None,
-            on_failure: None,
-            parallel: None,
-            queue: None,
-            resources: BTreeMap::new(),
-            schedule: None,
-            secret_versions: BTreeMap::new(),
-            secrets: BTreeSet::new(),
-            serve: Vec::new(),
-            steps: Vec::new(),
-            submitted_by: None,
-            submitter_env: BTreeMap::new(),
-            terminal: false,
-            token_id: None,
-            unknown: UnknownFields::default(),
-        }
+        Self { slots: 1, lost_limit: 5, ..Self::with_empty_fields() }
     }
 }
 
@@ -481,7 +455,6 @@ impl Spec {
     }
 
     /// The variables of `env` that a process gets. A row that is too long for Linux is left out, unless the command names it.
-    #[doc(hidden)]
     pub fn variables(&self) -> impl Iterator<Item = (&String, &String)> {
         self.env.iter().filter(|(name, value)| {
             value.len() <= MAX_ROW_VARIABLE_BYTES
@@ -509,43 +482,24 @@ impl Spec {
     /// Idempotency keys compare specs in this form. So a script can repeat a submit from another directory.
     pub fn without_submitter_context(&self) -> Self {
         let cwd = self.cwd.clone().filter(|_| !self.cwd_optional);
-        let mut spec =
-            Self { cwd, cwd_optional: false, submitter_env: BTreeMap::new(), token_id: None, ..self.clone() };
-        spec.secret_versions.clear();
-        spec.set_submitter_os_user(None);
-        spec.set_submitter_jobs(&[]);
-        spec.set_avoided_nodes(&[]);
-        spec.set_hook_scripts(BTreeMap::new());
-        if spec.later().renews_cache {
-            spec.update_later(|later| later.renews_cache = false);
-        }
+        let mut spec = Self {
+            avoided_nodes: Vec::new(),
+            cwd,
+            cwd_optional: false,
+            hook_scripts: BTreeMap::new(),
+            renews_cache: false,
+            secret_versions: BTreeMap::new(),
+            submitter_env: BTreeMap::new(),
+            submitter_jobs: Vec::new(),
+            submitter_os_user: None,
+            token_id: None,
+            ..self.clone()
+        };
         spec.steps.iter_mut().for_each(|step| step.spec = step.spec.without_submitter_context());
         spec
     }
 
-    #[doc(hidden)]
-    pub fn set_submitter_jobs(&mut self, jobs: &[ObjectId]) {
-        if self.later().submitter_jobs != jobs {
-            self.update_later(|later| later.submitter_jobs = jobs.to_vec());
-        }
-    }
-
-    #[doc(hidden)]
-    pub fn set_avoided_nodes(&mut self, nodes: &[crate::id::NodeId]) {
-        if self.later().avoided_nodes != nodes {
-            self.update_later(|later| later.avoided_nodes = nodes.to_vec());
-        }
-    }
-
-    #[doc(hidden)]
-    pub fn set_submitter_os_user(&mut self, user: Option<&str>) {
-        if self.later().submitter_os_user.as_deref() != user {
-            self.update_later(|later| later.submitter_os_user = user.map(str::to_owned));
-        }
-    }
-
     /// Derives the id of the job from an idempotency key and this spec.
-    #[doc(hidden)]
     pub fn id_with_key(&self, key: &str) -> ObjectId {
         let compared = self.without_submitter_context();
         let canonical = encoding::to_vec(&compared).expect("MessagePack can write every spec");
@@ -553,7 +507,6 @@ impl Spec {
     }
 
     /// Moves an id to the partition of the job's queue, if it has one.
-    #[doc(hidden)]
     pub fn in_its_queue(&self, id: ObjectId) -> ObjectId {
         self.queue.as_ref().map_or(id, |queue| id.in_queue(&queue.name))
     }
@@ -590,9 +543,8 @@ impl Spec {
     }
 
     /// Whether files of the job's working directory are stored.
-    #[doc(hidden)]
     pub fn keeps_files(&self) -> bool {
-        !self.files_out.is_empty() || self.later().sync
+        !self.files_out.is_empty() || self.sync
     }
 }
 

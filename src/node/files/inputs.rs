@@ -182,7 +182,7 @@ impl ClusterFiles {
         let has_each = |files: &Contents| spec.files_out.iter().all(|name| files.tree.files.contains_key(name));
         if let [first, second, ..] = Vec::from_iter(left.values())[..]
             && is_table
-            && !spec.later().sync
+            && !spec.sync
             && has_each(&self.combined(first.clone()).await?.0)
             && has_each(&self.combined(second.clone()).await?.0)
         {

@@ -200,7 +200,7 @@ fn packing_leaves_a_node_on_which_single_jobs_keep_failing() {
 }
 
 fn submitted_by(job: ObjectId, mut spec: Spec) -> Spec {
-    spec.set_submitter_jobs(&[job]);
+    spec.submitter_jobs = vec![job];
     spec
 }
 

@@ -100,7 +100,7 @@ fn other_programs_and_submitted_jobs_pass_a_full_gate() {
     assert!(world.explanation(tasks).contains("n0 has run out of memory with such jobs"));
     let other = Spec { command: vec!["sleep".into(), "10".into()], ..Spec::default() };
     let mut child = work(10, 0);
-    child.set_submitter_jobs(&[tasks.of_task(1)]);
+    child.submitter_jobs = vec![tasks.of_task(1)];
     for spec in [other, child] {
         assert!(time_until(&mut world, JobState::Succeeded, spec).1 < 2.0);
     }
@@ -204,7 +204,7 @@ fn machine_without_a_module_fails_one_task_for_each_slot() {
         assert!(notes(&world, job).starts_with("tasks keep failing on n3"));
         time_until(&mut world, JobState::Succeeded, Spec { retries: 1, ..spec.clone() });
         let mut retry = spec;
-        retry.set_avoided_nodes(&[world.nodes[3].id]);
+        retry.avoided_nodes = vec![world.nodes[3].id];
         time_until(&mut world, JobState::Succeeded, retry);
         assert_eq!(runs_on(&world, 3), 8, "seed {seed}");
     }

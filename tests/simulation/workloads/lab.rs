@@ -82,7 +82,7 @@ impl Lab {
             }
         };
         if let Kind::Step { driver, .. } = kind {
-            spec.set_submitter_jobs(&[driver]);
+            spec.submitter_jobs = vec![driver];
         }
         self.open.insert(world.submit(0, spec), kind);
     }

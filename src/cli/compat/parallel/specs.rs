@@ -154,7 +154,7 @@ impl Specs {
         }
         self.stored = inputs.store_with(Some(client), project.as_ref()).await?;
         let Stored { files_in, data, .. } = self.stored.clone();
-        self.template.update_later(|later| later.sync = args.sync);
+        self.template.sync = args.sync;
         self.synced_at = args.sync.then(SystemTime::now);
         (self.template.files_in, self.template.data, self.template.cwd) = (files_in, data, None);
         self.template.cwd_optional = false;
@@ -169,7 +169,7 @@ impl Specs {
         let Spec { cwd, submitter_env, retries, timeout, files_in, .. } = &self.template;
         let names: Vec<&String> = files_in.keys().collect();
         fingerprints.add_common((&self.shell, self.variables_hash, &self.slot_variable, submitter_env));
-        fingerprints.add_common((cwd, retries, timeout, names, self.template.later().sync));
+        fingerprints.add_common((cwd, retries, timeout, names, self.template.sync));
         // A script on a shared disk is among no inputs.
         fingerprints.add_common_files(command.iter().flat_map(|text| paths_in(text)));
     }

@@ -50,7 +50,7 @@ impl RetryInputs {
         old: &[JobView],
         body: &mut Value,
     ) -> Result<Vec<String>, Failure> {
-        let is_synced = old.iter().all(|job| job.spec.later().sync) && (self.sync || !old.is_empty());
+        let is_synced = old.iter().all(|job| job.spec.sync) && (self.sync || !old.is_empty());
         if self.sync && !is_synced {
             return Err(Failure::usage("--sync is only for the retry of jobs that were submitted with --sync")
                 .with_hint("for other jobs, send the current files with `retry --project` or `retry --in PATH`"));

@@ -89,7 +89,7 @@ impl SyncedDir {
     /// Writes the changes of a job or an array that has ended.
     async fn copy_job(&self, client: &Client, job: &JobView, losses: &Losses) -> Result<Arrived, Failure> {
         // A file can have specs with and without `sync`.
-        if !job.spec.later().sync {
+        if !job.spec.sync {
             return Ok(Arrived::default());
         }
         let mut sources = sources_of(&mut Works::new(client), job, Version::at_end_of(job)).await?;
@@ -254,7 +254,7 @@ pub(crate) async fn bring_back_retries(client: &Client, ids: &[ObjectId], code: 
 
 /// Says how to get the changes of ended jobs with `--sync`, for a command that does not return them.
 pub(crate) fn note_waiting_files<'a>(jobs: impl IntoIterator<Item = &'a JobView>) {
-    let synced = jobs.into_iter().filter(|job| job.spec.later().sync && job.state.is_terminal() && !job.removed);
+    let synced = jobs.into_iter().filter(|job| job.spec.sync && job.state.is_terminal() && !job.removed);
     let ids: Vec<ObjectId> = synced.map(|job| job.id).collect();
     if !ids.is_empty() {
         note(&fetch_advice(&ids));

@@ -14,7 +14,7 @@ use flockwork_model::pod::PodEnd;
 
 /// Replaces an input at that path, because the checkpoint is newer. Does nothing for a job without `--checkpoint`.
 pub(in crate::files) async fn restore(pod: &Pod, work_dir: &WorkDir) -> Result<(), PodEnd> {
-    let Some(path) = &pod.spec().later().checkpoint else { return Ok(()) };
+    let Some(path) = &pod.spec().checkpoint else { return Ok(()) };
     let (fetched, own, name) = (work_dir.checkpoint_file(), work_dir.own(), path.clone());
     let moved = with_rights_of(None, move || move_below(&fetched, &own, Path::new(&name))).await;
     moved.map_err(|error| could_not_start(126, format!("the checkpoint cannot be put at `{path}`: {error}")))
@@ -22,7 +22,7 @@ pub(in crate::files) async fn restore(pod: &Pod, work_dir: &WorkDir) -> Result<(
 
 /// The version with which a pod starts needs no save: the next attempt gets the same checkpoint or input.
 pub(in crate::files) async fn note_first_version(pod: &Pod, work_dir: &WorkDir) {
-    if let Some(path) = &pod.spec().later().checkpoint
+    if let Some(path) = &pod.spec().checkpoint
         && let Ok(version) = Place::within(pod, work_dir.path().to_owned(), path).look().await
     {
         pod.checkpoint_path.restored.get_or_init(|| version);

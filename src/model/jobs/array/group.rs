@@ -53,7 +53,7 @@ impl Spec {
 
     /// Returns the jobs whose files this job gets.
     pub fn sources(&self) -> impl Iterator<Item = ObjectId> + '_ {
-        self.files_from.values().flat_map(|job| source_group(&self.later().source_groups, job)).copied()
+        self.files_from.values().flat_map(|job| source_group(&self.source_groups, job)).copied()
     }
 }
 

@@ -97,8 +97,8 @@ pub fn task_spec(template: &Spec, number: u32, input: &str) -> Spec {
     spec.data = template.data.iter().map(|path| fill_path(path, input, &number)).collect();
     spec.files_from = template.files_from.iter().map(|(path, job)| (plain_path(&fill(path)), *job)).collect();
     spec.files_out = template.files_out.iter().map(|pattern| fill_pattern(pattern, input, &number)).collect();
-    if let Some(path) = &template.later().checkpoint {
-        spec.update_later(|later| later.checkpoint = Some(plain_path(&fill(path))));
+    if let Some(path) = &template.checkpoint {
+        spec.checkpoint = Some(plain_path(&fill(path)));
     }
     if let Some(dir) = named_dir(template).filter(|dir| has_placeholder(dir)) {
         spec.cwd = Some(plain_path(&fill(dir)));
@@ -131,7 +131,7 @@ fn named_dir(spec: &Spec) -> Option<&String> {
 /// The texts with their fields that nodes of version 0.2.0 leave as they are.
 pub(super) fn newer_texts(spec: &Spec) -> impl Iterator<Item = (&'static str, &String)> {
     let single = [("cwd", named_dir(spec)), ("image", spec.image.as_ref()), ("user", spec.user.as_ref())];
-    let single = single.into_iter().chain([("checkpoint", spec.later().checkpoint.as_ref())]);
+    let single = single.into_iter().chain([("checkpoint", spec.checkpoint.as_ref())]);
     let checks = spec.serve.iter().filter_map(|service| match &service.check {
         Check::Http(path) => Some(("serve", path)),
         Check::Tcp => None,

@@ -151,7 +151,7 @@ impl Recorded {
         let checkpoint = StoredCheckpoint { content: self.store(&Files::new()), is_directory: true };
         let saver = self.saver.and_then(|claim| self.job.attempts.get(&claim)).map(|attempt| &**attempt);
         let mut spec = Spec::default();
-        spec.update_later(|later| later.resume = vec![ResumedWork::new(checkpoint, self.job.file_layers_up_to(saver))]);
+        spec.resume = vec![ResumedWork::new(checkpoint, self.job.file_layers_up_to(saver))];
         Self::submit(spec, self.directories)
     }
 }

@@ -51,7 +51,7 @@ pub(crate) fn validate(spec: &Spec) -> Result<(), InvalidField> {
             return wrong("must be absent if each task has its own user, because one command runs for the whole array");
         }
     }
-    let scripts = &spec.later().hook_scripts;
+    let scripts = &spec.hook_scripts;
     if scripts.len() > Trigger::ALL.len() || scripts.values().map(String::len).sum::<usize>() > MAX_SCRIPT_BYTES {
         return Err(InvalidField::new("hook_scripts", "must have at most two scripts, with 64 KiB together"));
     }
@@ -64,9 +64,9 @@ pub fn of(job: &Job, trigger: Trigger, source: &Job, reason: &str) -> Spec {
     let script = trigger.command(own).and_then(script_of);
     let context_of = if own.steps.is_empty() { context_of_job } else { context_of_flow };
     let mut spec = context_of(own, script.as_deref());
-    let mut scripts = own.later().hook_scripts.clone();
+    let mut scripts = own.hook_scripts.clone();
     scripts.retain(|path, _| Some(path) == script.as_ref());
-    spec.set_hook_scripts(scripts);
+    spec.hook_scripts = scripts;
     let exit_code = match source.representative_attempt().and_then(|attempt| attempt.outcome.exit) {
         Some(Exit::Code(code)) => code.to_string(),
         Some(Exit::Signal(_) | Exit::TimedOut) | None => String::new(),

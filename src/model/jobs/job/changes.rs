@@ -179,7 +179,7 @@ impl Job {
             }
         }
         let state = self.state();
-        let retry = if self.checkpoint().is_some() || !self.spec().later().resume.is_empty() {
+        let retry = if self.checkpoint().is_some() || !self.spec().resume.is_empty() {
             "`flockwork retry --resume` continues it from its checkpoint"
         } else if matches!(self.kind(), Kind::Array | Kind::Flow) {
             "`flockwork retry` runs it again, with `--resume` from its checkpoints"

@@ -29,7 +29,7 @@ impl Job {
     pub fn files_before_removal(&self) -> impl Iterator<Item = FileRef> + '_ {
         let parts = self.submission.file.iter().flat_map(|content| content.parts());
         let specs = std::iter::once(self.spec()).chain(self.spec().steps.iter().map(|step| &step.spec));
-        let resumed = specs.clone().flat_map(|spec| &spec.later().resume);
+        let resumed = specs.clone().flat_map(|spec| &spec.resume);
         let resumed = resumed.flat_map(|work| work.files.iter().copied().chain([work.checkpoint]));
         let inputs = specs.flat_map(|spec| spec.files_in.values().copied());
         // A checkpoint can be very large, and the work of a job that has succeeded is done.

@@ -27,8 +27,8 @@ impl Job {
             for (name, value) in &flow.env {
                 spec.env.entry(name.clone()).or_insert_with(|| value.clone());
             }
-            if let Some(user) = &flow.later().submitter_os_user {
-                spec.set_submitter_os_user(Some(user));
+            if let Some(user) = &flow.submitter_os_user {
+                spec.submitter_os_user = Some(user.clone());
             }
             let key = spec.key.get_or_insert_with(|| format!("{}/{position}", self.id)).clone();
             let id = spec.in_its_queue(spec.id_with_key(&key));

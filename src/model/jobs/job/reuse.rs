@@ -99,7 +99,7 @@ impl Job {
 
     /// Whether the job may still reuse an attempt.
     pub fn may_reuse(&self) -> bool {
-        let wants_reuse = self.spec().cache && !self.spec().later().renews_cache;
+        let wants_reuse = self.spec().cache && !self.spec().renews_cache;
         wants_reuse && self.attempts.is_empty() && self.stop.is_none() && self.kind() == Kind::Job
     }
 

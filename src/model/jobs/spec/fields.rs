@@ -1,12 +1,13 @@
 //! Classifies each field of a [`Spec`] for the features that treat fields differently.
 //!
 //! - A new field does not compile until it has a row in the table.
+//! - A row ends with its feature level, as in `, since 8`, if nodes of the previous release do not know the field.
 //! - A field is *set* if it differs from its default. Rules about single values stay with their features.
 
 use std::sync::LazyLock;
 
 use super::Spec;
-use crate::later::LaterSpec;
+use crate::unknown::UnknownFields;
 
 /// The entries of `files_in` below this directory belong to one attempt. All others belong to its worker.
 const ATTEMPT_INPUTS: &str = ".attempt/";
@@ -20,7 +21,7 @@ static DEFAULT: LazyLock<Spec> = LazyLock::new(Spec::default);
 #[derive(Debug, Clone, Copy)]
 pub struct Field {
     pub name: &'static str,
-    /// The feature level that a job needs if it sets the field. 0 also if another field implies the level, or if the field is a hint.
+    /// The feature level that a job needs if it sets the field. 0 if the row names none.
     pub level: u16,
     /// The success of a job can depend on the field, so it is a part of the cache key.
     pub decides_result: bool,
@@ -39,11 +40,11 @@ pub struct Field {
 }
 
 macro_rules! field {
-    ($name:ident $level:literal $($column:ident)*) => {{
+    ($name:ident $($column:ident)* $(, since $level:literal)?) => {{
         let [result, process, hooks, nodes, early, sequence, worker] = [$($column),*];
         Field {
             name: stringify!($name),
-            level: $level,
+            level: [$($level,)? 0][0],
             decides_result: result,
             decides_process: process,
             reaches_hooks: hooks,
@@ -56,27 +57,20 @@ macro_rules! field {
 }
 
 macro_rules! classify {
-    (
-        $($name:ident $level:literal $($column:ident)*;)*
-        [later]
-        $($later:ident $later_level:literal $($later_column:ident)*;)*
-    ) => {
-        #[doc(hidden)]
+    ($($name:ident $($column:ident)* $(, since $level:literal)?;)*) => {
         impl Spec {
+            /// Returns a spec in which each field has the default of its type.
+            pub(super) fn with_empty_fields() -> Self {
+                // An error here means that the table lacks a field.
+                Self { $($name: Default::default(),)* unknown: UnknownFields::default() }
+            }
+
             /// Returns the first field that is set, among those for which `is_wanted` is true.
             pub fn first_set(&self, is_wanted: impl Fn(Field) -> bool) -> Option<Field> {
-                // An error here means that the table lacks a field.
-                let (Self { $($name,)* unknown: _ }, LaterSpec { $($later),* }) = (self, self.later());
                 let default: &Self = &DEFAULT;
                 $(
-                    let field = const { field!($name $level $($column)*) };
-                    if is_wanted(field) && *$name != default.$name {
-                        return Some(field);
-                    }
-                )*
-                $(
-                    let field = const { field!($later $later_level $($later_column)*) };
-                    if is_wanted(field) && *$later != default.later().$later {
+                    let field = const { field!($name $($column)* $(, since $level)?) };
+                    if is_wanted(field) && self.$name != default.$name {
                         return Some(field);
                     }
                 )*
@@ -86,99 +80,91 @@ macro_rules! classify {
             /// Returns a spec with the fields for which `is_wanted` is true. Fields of newer versions stay.
             pub fn with_only(&self, is_wanted: fn(Field) -> bool) -> Self {
                 let source = |field| if is_wanted(field) { self } else { &*DEFAULT };
-                let mut spec = Self {
-                    $($name: source(const { field!($name $level $($column)*) }).$name.clone(),)*
+                Self {
+                    $($name: source(const { field!($name $($column)* $(, since $level)?) }).$name.clone(),)*
                     unknown: self.unknown.clone(),
-                };
-                $(
-                    let value = &source(const { field!($later $later_level $($later_column)*) }).later().$later;
-                    if *value != spec.later().$later {
-                        spec.update_later(|later| later.$later.clone_from(value));
-                    }
-                )*
-                spec
+                }
             }
         }
     };
 }
 
 classify! {
-    //                        decides  decides  reaches  allows   early    allows   allows
-    //                 level  result   process  hooks    nodes    claim    sequence worker
-    after              1      NO       NO       NO       YES      YES      YES      YES;
-    api                1      YES      YES      YES      YES      YES      YES      NO;
-    array              1      YES      YES      NO       YES      YES      YES      NO;
-    backoff            0      NO       YES      NO       YES      YES      YES      YES;
-    cache              2      YES      YES      NO       YES      YES      YES      YES;
-    command            0      YES      YES      NO       YES      YES      YES      YES;
-    cpus               0      NO       YES      NO       YES      YES      YES      YES;
-    cwd                0      YES      YES      YES      YES      YES      YES      YES;
-    cwd_optional       0      YES      YES      NO       YES      YES      YES      YES;
-    data               2      YES      YES      NO       YES      YES      YES      YES;
-    delay              0      NO       NO       NO       YES      YES      YES      YES;
-    driver             0      YES      YES      NO       YES      YES      NO       NO;
-    durability         0      NO       YES      NO       YES      YES      YES      YES;
-    env                0      YES      YES      YES      YES      YES      YES      YES;
-    files_from         1      YES      YES      NO       YES      NO       NO       YES;
-    files_in           1      YES      YES      YES      YES      NO       NO       YES;
-    files_out          1      YES      YES      NO       YES      YES      YES      NO;
-    gpus               1      YES      YES      NO       YES      YES      YES      YES;
-    halt               0      NO       YES      NO       YES      YES      YES      YES;
-    handler            0      YES      YES      NO       NO       YES      YES      YES;
-    heartbeat_timeout  0      NO       NO       NO       YES      YES      YES      YES;
-    hold               2      NO       YES      NO       YES      YES      YES      YES;
-    image              0      YES      YES      NO       YES      NO       YES      YES;
-    keep_output        0      YES      YES      NO       YES      YES      YES      YES;
-    key                0      NO       NO       NO       YES      YES      YES      YES;
-    launcher           0      YES      YES      NO       YES      YES      YES      YES;
-    limits             0      YES      YES      NO       YES      YES      YES      YES;
-    lost_after         2      NO       YES      NO       YES      YES      YES      YES;
-    lost_limit         0      NO       YES      NO       YES      YES      YES      YES;
-    memory             0      NO       YES      NO       YES      YES      YES      YES;
-    name               0      NO       NO       NO       YES      YES      YES      YES;
-    no_retry_on        0      NO       YES      NO       YES      YES      YES      YES;
-    nodes              2      YES      YES      NO       YES      NO       YES      YES;
-    on_end             2      NO       YES      NO       YES      YES      YES      YES;
-    on_failure         2      NO       YES      NO       YES      YES      YES      YES;
-    on_partition       0      NO       YES      NO       NO       NO       YES      NO;
-    parallel           0      NO       YES      NO       YES      YES      YES      YES;
-    payload            0      YES      YES      NO       YES      YES      YES      YES;
-    preemptible        2      NO       YES      NO       YES      YES      YES      YES;
-    priority           0      NO       NO       NO       YES      YES      YES      YES;
-    pull               0      YES      YES      NO       YES      YES      YES      YES;
-    queue              1      NO       YES      NO       YES      NO       YES      YES;
-    queue_timeout      0      NO       NO       NO       YES      YES      YES      YES;
-    require            0      YES      YES      NO       YES      YES      YES      YES;
-    resources          1      YES      YES      NO       YES      YES      YES      YES;
-    retries            0      NO       NO       NO       YES      YES      YES      YES;
-    schedule           1      YES      YES      NO       YES      YES      YES      YES;
-    secret_versions    0      YES      YES      NO       YES      YES      YES      YES;
-    secrets            1      YES      YES      YES      YES      YES      YES      YES;
-    serve              1      YES      YES      NO       YES      NO       YES      NO;
-    slots              0      NO       YES      NO       YES      YES      YES      YES;
-    stdin              0      YES      NO       NO       YES      YES      NO       YES;
-    steps              2      YES      YES      NO       YES      YES      YES      YES;
-    stop_grace         2      NO       YES      NO       YES      YES      YES      YES;
-    submitted_by       0      YES      YES      NO       YES      YES      YES      YES;
-    submitter_env      0      YES      YES      YES      YES      YES      YES      YES;
-    terminal           2      YES      YES      NO       NO       YES      NO       NO;
-    timeout            0      NO       NO       NO       YES      YES      YES      YES;
-    token_id           0      YES      YES      NO       YES      YES      YES      YES;
-    total_timeout      0      NO       NO       NO       YES      YES      YES      YES;
-    ttl                0      NO       NO       NO       YES      YES      YES      YES;
-    umask              0      YES      YES      NO       YES      YES      YES      YES;
-    user               0      YES      YES      YES      YES      YES      NO       YES;
-    [later]
-    avoided_nodes      0      NO       NO       NO       YES      YES      YES      YES;
-    checkpoint         7      YES      YES      NO       YES      NO       NO       NO;
-    gpu_memory         3      YES      YES      NO       YES      YES      YES      YES;
-    hook_scripts       4      NO       NO       NO       YES      YES      NO       YES;
-    renews_cache       4      NO       NO       NO       YES      YES      YES      YES;
-    resume             3      YES      YES      NO       YES      YES      NO       YES;
-    source_groups      3      YES      YES      NO       YES      NO       NO       YES;
-    submitter_jobs     0      NO       NO       NO       YES      YES      YES      YES;
-    submitter_os_user  0      NO       NO       NO       YES      YES      YES      YES;
-    sync               6      YES      YES      NO       YES      NO       NO       NO;
+    //                 decides  decides  reaches  allows   early    allows   allows
+    //                 result   process  hooks    nodes    claim    sequence worker
+    after              NO       NO       NO       YES      YES      YES      YES;
+    api                YES      YES      YES      YES      YES      YES      NO;
+    array              YES      YES      NO       YES      YES      YES      NO;
+    avoided_nodes      NO       NO       NO       YES      YES      YES      YES;
+    backoff            NO       YES      NO       YES      YES      YES      YES;
+    cache              YES      YES      NO       YES      YES      YES      YES;
+    checkpoint         YES      YES      NO       YES      NO       NO       NO;
+    command            YES      YES      NO       YES      YES      YES      YES;
+    cpus               NO       YES      NO       YES      YES      YES      YES;
+    cwd                YES      YES      YES      YES      YES      YES      YES;
+    cwd_optional       YES      YES      NO       YES      YES      YES      YES;
+    data               YES      YES      NO       YES      YES      YES      YES;
+    delay              NO       NO       NO       YES      YES      YES      YES;
+    driver             YES      YES      NO       YES      YES      NO       NO;
+    durability         NO       YES      NO       YES      YES      YES      YES;
+    env                YES      YES      YES      YES      YES      YES      YES;
+    files_from         YES      YES      NO       YES      NO       NO       YES;
+    files_in           YES      YES      YES      YES      NO       NO       YES;
+    files_out          YES      YES      NO       YES      YES      YES      NO;
+    gpu_memory         YES      YES      NO       YES      YES      YES      YES;
+    gpus               YES      YES      NO       YES      YES      YES      YES;
+    halt               NO       YES      NO       YES      YES      YES      YES;
+    handler            YES      YES      NO       NO       YES      YES      YES;
+    heartbeat_timeout  NO       NO       NO       YES      YES      YES      YES;
+    hold               NO       YES      NO       YES      YES      YES      YES;
+    hook_scripts       NO       NO       NO       YES      YES      NO       YES;
+    image              YES      YES      NO       YES      NO       YES      YES;
+    keep_output        YES      YES      NO       YES      YES      YES      YES;
+    key                NO       NO       NO       YES      YES      YES      YES;
+    launcher           YES      YES      NO       YES      YES      YES      YES;
+    limits             YES      YES      NO       YES      YES      YES      YES;
+    lost_after         NO       YES      NO       YES      YES      YES      YES;
+    lost_limit         NO       YES      NO       YES      YES      YES      YES;
+    memory             NO       YES      NO       YES      YES      YES      YES;
+    name               NO       NO       NO       YES      YES      YES      YES;
+    no_retry_on        NO       YES      NO       YES      YES      YES      YES;
+    nodes              YES      YES      NO       YES      NO       YES      YES;
+    on_end             NO       YES      NO       YES      YES      YES      YES;
+    on_failure         NO       YES      NO       YES      YES      YES      YES;
+    on_partition       NO       YES      NO       NO       NO       YES      NO;
+    parallel           NO       YES      NO       YES      YES      YES      YES;
+    payload            YES      YES      NO       YES      YES      YES      YES;
+    preemptible        NO       YES      NO       YES      YES      YES      YES;
+    priority           NO       NO       NO       YES      YES      YES      YES;
+    pull               YES      YES      NO       YES      YES      YES      YES;
+    queue              NO       YES      NO       YES      NO       YES      YES;
+    queue_timeout      NO       NO       NO       YES      YES      YES      YES;
+    renews_cache       NO       NO       NO       YES      YES      YES      YES;
+    require            YES      YES      NO       YES      YES      YES      YES;
+    resources          YES      YES      NO       YES      YES      YES      YES;
+    resume             YES      YES      NO       YES      YES      NO       YES;
+    retries            NO       NO       NO       YES      YES      YES      YES;
+    schedule           YES      YES      NO       YES      YES      YES      YES;
+    secret_versions    YES      YES      NO       YES      YES      YES      YES;
+    secrets            YES      YES      YES      YES      YES      YES      YES;
+    serve              YES      YES      NO       YES      NO       YES      NO;
+    slots              NO       YES      NO       YES      YES      YES      YES;
+    source_groups      YES      YES      NO       YES      NO       NO       YES;
+    stdin              YES      NO       NO       YES      YES      NO       YES;
+    steps              YES      YES      NO       YES      YES      YES      YES;
+    stop_grace         NO       YES      NO       YES      YES      YES      YES;
+    submitted_by       YES      YES      NO       YES      YES      YES      YES;
+    submitter_env      YES      YES      YES      YES      YES      YES      YES;
+    submitter_jobs     NO       NO       NO       YES      YES      YES      YES;
+    submitter_os_user  NO       NO       NO       YES      YES      YES      YES;
+    sync               YES      YES      NO       YES      NO       NO       NO;
+    terminal           YES      YES      NO       NO       YES      NO       NO;
+    timeout            NO       NO       NO       YES      YES      YES      YES;
+    token_id           YES      YES      NO       YES      YES      YES      YES;
+    total_timeout      NO       NO       NO       YES      YES      YES      YES;
+    ttl                NO       NO       NO       YES      YES      YES      YES;
+    umask              YES      YES      NO       YES      YES      YES      YES;
+    user               YES      YES      YES      YES      YES      NO       YES;
 }
 
 /// Whether an entry of `files_in` belongs to one attempt of a worker.
@@ -188,7 +174,6 @@ pub fn is_of_attempt(path: &str) -> bool {
 
 impl Spec {
     /// Returns the part that the jobs of one worker have in common.
-    #[doc(hidden)]
     pub fn of_worker(&self) -> Self {
         let mut spec = self.with_only(|field| field.decides_process);
         spec.files_in.retain(|path, _| !is_of_attempt(path));

@@ -232,7 +232,7 @@ impl Spec {
 
     fn validate_sharing(&self) -> Result<(), InvalidField> {
         let wrong = |field: &str, message: &str| Err(InvalidField::new(field, message));
-        if self.later().gpu_memory.is_some() && self.gpus.millis == 0 {
+        if self.gpu_memory.is_some() && self.gpus.millis == 0 {
             return wrong("gpu_memory", "needs gpus above 0");
         }
         if self.stop_grace > Some(MAX_STOP_GRACE) {
@@ -293,13 +293,13 @@ impl Spec {
         if self.has_input_files() && self.cwd.is_some() {
             return wrong("files_in", "must be absent with cwd: the job finds its files in a directory of its own");
         }
-        if let Some(path) = &self.later().checkpoint {
+        if let Some(path) = &self.checkpoint {
             self.validate_checkpoint(path)?;
         }
-        if self.later().sync && self.schedule.is_some() {
+        if self.sync && self.schedule.is_some() {
             return wrong("sync", "must be absent in a schedule, because each run would get today's files");
         }
-        if self.later().sync && !self.files_in.contains_key("./") {
+        if self.sync && !self.files_in.contains_key("./") {
             return wrong("sync", "needs a project, which is the entry `./` in files_in");
         }
         if self.files_in.len() > MAX_FILES || self.files_out.len() > MAX_FILES {
@@ -315,7 +315,7 @@ impl Spec {
             return wrong("data", "must not be the working directory itself, because the job writes there");
         }
         self.files_from.keys().try_for_each(|path| check_path("files_from", path))?;
-        let groups = &self.later().source_groups;
+        let groups = &self.source_groups;
         if !groups.is_empty() && groups.len().max(self.sources().count()) > crate::dependency::MAX_DEPENDENCIES {
             return wrong("source_groups", "must stand for at most 1000 jobs");
         }

@@ -87,7 +87,7 @@ impl Fact {
         let parts = match job.kind() {
             Kind::Array => Parts::Tasks(Tasks {
                 numbers: spec.array.iter().flat_map(|array| array.numbers().unwrap_or_default()).collect(),
-                resumed: spec.later().resume.iter().filter_map(|work| work.task).collect(),
+                resumed: spec.resume.iter().filter_map(|work| work.task).collect(),
                 have_all_succeeded: job
                     .tasks
                     .as_ref()

@@ -26,7 +26,7 @@ pub(super) fn note_unsaved(base: &mut Base, now: Now, key: AttemptKey, reason: O
 pub(super) fn advice(record: &Job, claim: Dot) -> String {
     let spec = record.spec();
     let has_own_files = spec.cwd.is_none() && (spec.has_input_files() || spec.keeps_files());
-    let saves_work = spec.later().checkpoint.is_some() || record.checkpoint().is_some();
+    let saves_work = spec.checkpoint.is_some() || record.checkpoint().is_some();
     if !has_own_files || saves_work || !spec.serve.is_empty() {
         return String::new();
     }

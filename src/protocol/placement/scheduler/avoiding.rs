@@ -67,7 +67,7 @@ pub(super) struct Preference {
 impl Preference {
     pub(super) fn of(record: &Job) -> Self {
         let too_few_bytes = record.memory_kills().filter(|kill| kill.was_alone()).map(|kill| kill.room_bytes).max();
-        Self { avoided_nodes: record.spec().later().avoided_nodes.clone(), too_few_bytes }
+        Self { avoided_nodes: record.spec().avoided_nodes.clone(), too_few_bytes }
     }
 
     fn is_empty(&self) -> bool {

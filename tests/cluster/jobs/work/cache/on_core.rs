@@ -171,7 +171,7 @@ impl System<Command> for Core {
             Action::Redo { step, task } => {
                 let old = task.map_or(self.steps[step], |task| self.steps[step].of_task(task));
                 let mut spec = self.records[&old].spec().clone();
-                spec.update_later(|later| later.renews_cache = true);
+                spec.renews_cache = true;
                 let job = self.new_job(spec, Some(old), None);
                 self.submit(job, step, &task.map_or_else(|| chain.tasks(step), |task| vec![task]), tick);
                 Some(self.lines(Some(step)))
