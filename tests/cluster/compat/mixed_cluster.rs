@@ -1,14 +1,14 @@
 //! Tests the requests between a node of this version and a node of the previous release, in both directions.
 
 use std::path::Path;
-use std::process::Command;
 
 use reqwest::Method;
 use serde_json::json;
 use tempfile::TempDir;
 
-use super::upgrades::{PREVIOUS, program_of};
-use crate::cluster::{Cluster, text};
+use super::upgrades::{PREVIOUS, installed_copy, program_of, versions};
+use crate::cluster::{Cluster, JOB_TIMEOUT, text};
+use crate::eventually;
 use crate::files::Desk;
 use crate::files::space::wait_for_pieces;
 
@@ -81,9 +81,7 @@ async fn files_with_one_copy_travel_to_and_from_the_previous_release() {
 #[ignore = ".ci/long versions"]
 async fn running_jobs_are_reached_and_outlast_restarts_together_with_the_previous_release() {
     let dir = TempDir::new().unwrap();
-    let installed = dir.path().join("flockwork");
-    assert!(Command::new("cp").arg(program_of(PREVIOUS)).arg(&installed).status().unwrap().success());
-    let cluster = mixed_cluster(&installed, "--slots 8").await;
+    let cluster = mixed_cluster(installed_copy(PREVIOUS, dir.path()), "--slots 8").await;
     let mut jobs = Vec::new();
     for (via, executor) in DIRECTIONS {
         let script =
@@ -104,13 +102,76 @@ async fn running_jobs_are_reached_and_outlast_restarts_together_with_the_previou
     }
 
     cluster.flockwork(&[NEW], &["upgrade", &cluster.node(OLD).name]).await.success();
-    for node in cluster.get(OLD, "/v1/nodes").await.1["nodes"].as_array().unwrap() {
-        assert_eq!(node["version"], env!("CARGO_PKG_VERSION"));
-    }
+    assert_eq!(versions(&cluster).await, [env!("CARGO_PKG_VERSION"); 2]);
     for id in jobs {
         // The job may end before this command does, so its exit code says nothing.
         cluster.flockwork(&[NEW], &["exec", &id, "--", "touch", "go"]).await;
         let job = cluster.ended(NEW, &id).await;
         assert!(job["state"] == "succeeded" && job["attempts"].as_array().unwrap().len() == 1, "{job}");
     }
+}
+
+/// Waits until both nodes have the final record of a job, with the same version.
+async fn assert_equal_versions(cluster: &Cluster, id: &str) {
+    cluster.job_where(NEW, id, |job| job["final"] == true).await;
+    for via in [NEW, OLD] {
+        eventually("both nodes have one version of the job", JOB_TIMEOUT, async || {
+            let (_, copies) = cluster.get(via, &format!("/debug/jobs/{id}")).await;
+            let [one, other] = [0, 1].map(|at| &copies["replicas"][at]["version"]);
+            if one.is_string() && one == other { Ok(()) } else { Err(copies.to_string()) }
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/long versions"]
+async fn records_with_the_newest_fields_have_the_same_versions_on_both_nodes() {
+    let cluster = mixed_cluster(program_of(PREVIOUS), "--slots 2").await;
+    for (via, executor) in DIRECTIONS {
+        // These set later fields of specs, jobs and attempts. The tasks fail on one node, which the array learns.
+        let script = format!(
+            r#"on="--require node=node-{executor}"; f() {{ flockwork "$@" >&2; }}
+            mkdir d; cd d; printf '#!/bin/sh\ntrue' > notify; chmod +x notify
+            saves='test -e state && exec touch end; echo 1 > state; echo file > out; exit 3'
+            for run in 1 2; do
+                f submit $on --wait --cache --sync --checkpoint state --retries 1 --on-end ./notify -- sh -c "$saves # {via}"
+                rm -f state out end
+            done
+            f submit $on --wait --own-dir --out missing -- true
+            f rm last
+            f submit $on --wait --timeout 100ms -- sleep 600 || :
+            f submit --wait --array 1-12 -- sh -c 'test $FLOCKWORK_NODE = node-{executor} && sleep 0.5' || f retry last --wait || :
+            echo 'steps.a = {{ run = "echo {{}}", array.range = "1-2" }}' > flow.toml
+            f submit -f flow.toml --wait"#
+        );
+        shell(&cluster, via, &script).await;
+    }
+    let jobs = cluster.list(NEW, 100, "").await;
+    assert!(jobs.values().any(|job| job["spec"]["checkpoint"] == "state" && job["spec"]["sync"] == true), "{jobs:?}");
+    for id in jobs.keys() {
+        assert_equal_versions(&cluster, id).await;
+    }
+    // The digests also cover the records of tasks and files.
+    cluster.converge().await;
+}
+
+#[tokio::test]
+#[ignore = ".ci/long versions"]
+async fn new_option_is_refused_with_the_name_of_the_old_node() {
+    let mut cluster = mixed_cluster(program_of(PREVIOUS), "--slots 8").await;
+    let submit = ["submit", "--restart", "--", "sleep", "600"];
+    for via in [NEW, OLD] {
+        let refused = cluster.flockwork(&[via], &submit).await;
+        let names_node = refused.err.contains(&format!("node-{OLD} runs {PREVIOUS}"));
+        assert!(refused.code != Some(0) && names_node && refused.err.contains("restart"), "{refused:?}");
+    }
+    assert!(cluster.list(NEW, 10, "").await.is_empty());
+
+    cluster.leave(OLD).await;
+    cluster.use_program(OLD, None);
+    cluster.restart(&[OLD]).await;
+    cluster.agree().await;
+    let id = cluster.flockwork(&[OLD], &submit).await.success();
+    cluster.runs_on(NEW, id.trim()).await;
 }

@@ -6,4 +6,5 @@ mod parallel;
 mod recipes;
 pub mod slurm;
 mod slurm_resources;
+mod too_old;
 pub mod upgrades;

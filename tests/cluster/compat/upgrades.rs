@@ -34,6 +34,20 @@ pub fn program_of(version: &str) -> OsString {
     release(version).join("flockwork").into()
 }
 
+/// Copies the binary of a release into `dir`, where an upgrade may replace it.
+pub fn installed_copy(version: &str, dir: &Path) -> OsString {
+    let installed = dir.join("flockwork");
+    // If this process wrote the file, the children of other tests could inherit it, and keep it from being executed.
+    assert!(Command::new("cp").arg(program_of(version)).arg(&installed).status().unwrap().success());
+    installed.into()
+}
+
+/// Returns the version of each member, as the first node knows it.
+pub async fn versions(cluster: &Cluster) -> Vec<String> {
+    let (_, listed) = cluster.get(0, "/v1/nodes").await;
+    listed["nodes"].as_array().unwrap().iter().map(|node| text(&node["version"])).collect()
+}
+
 /// A person who still has the command and the Python package of the previous release.
 struct OldClient {
     release: PathBuf,
@@ -371,19 +385,39 @@ async fn mixed_cluster_exchanges_large_files() {
 
 #[tokio::test]
 #[ignore = ".ci/long versions"]
-async fn job_runs_on_through_an_upgrade() {
+async fn jobs_run_on_through_a_failed_upgrade_and_a_good_one() {
     let dir = TempDir::new().unwrap();
-    let (installed, go) = (dir.path().join("flockwork"), dir.path().join("go"));
-    assert!(Command::new("cp").arg(program_of(PREVIOUS)).arg(&installed).status().unwrap().success());
-    let cluster = Cluster::of_program(1, installed.as_os_str(), "--slots 8").await;
-    let script = "echo before; echo 1 | flockwork pod checkpoint -; until test -e $0; do sleep 0.1; done; echo after";
-    let id = cluster.submit(0, json!({"command": ["sh", "-c", script, go]})).await;
-    cluster.job_where(0, &id, |job| job["checkpoint"].is_object()).await;
+    let cluster = Cluster::of_program(2, &installed_copy(PREVIOUS, dir.path()), "--slots 8").await;
+    let go = dir.path().join("go");
+    let script = "echo before; echo 1 > state; until test -e $0; do sleep 0.1; done; echo after; echo made > out";
+    let mut ids = Vec::new();
+    for node in ["node-0", "node-1"] {
+        let command = json!(["sh", "-c", script, go]);
+        let spec = json!({"command": command, "require": {"node": node}, "checkpoint": "state", "files_out": ["out"]});
+        let id = cluster.submit(0, spec).await;
+        cluster.job_where(0, &id, |job| job["checkpoint"].is_object()).await;
+        ids.push(id);
+    }
+
+    // This binary passes the check, and fails at its start. So the old one must read what the new one hands back.
+    let failing = dir.path().join("failing");
+    let arguments = r#"case $* in *--check-restart*) ;; *) set -- "$@" --inherit-env A=b ;; esac"#;
+    std::fs::write(&failing, format!("#!/bin/sh\n{arguments}; exec '{}' \"$@\"", env!("CARGO_BIN_EXE_flockwork")))
+        .unwrap();
+    let failed = cluster.flockwork(&[0], &["upgrade", "--binary", failing.to_str().unwrap()]).await;
+    assert!(failed.code != Some(0) && failed.err.contains("runs its old binary again"), "{failed:?}");
+    cluster.agree().await;
+    assert_eq!(versions(&cluster).await, [PREVIOUS; 2]);
 
     cluster.flockwork(&[0], &["upgrade"]).await.success();
-    assert_eq!(cluster.get(0, "/v1/nodes").await.1["nodes"][0]["version"], env!("CARGO_PKG_VERSION"));
+    cluster.agree().await;
+    assert_eq!(versions(&cluster).await, [env!("CARGO_PKG_VERSION"); 2]);
     std::fs::write(&go, "").unwrap();
-    let job = cluster.ended(0, &id).await;
-    assert_eq!(job["attempts"].as_array().unwrap().len(), 1, "{job}");
-    assert_eq!(cluster.output(0, &id).await, "before\nafter\n");
+    for id in ids {
+        let job = cluster.ended(0, &id).await;
+        assert_eq!(job["attempts"].as_array().unwrap().len(), 1, "{job}");
+        assert_eq!(cluster.output(0, &id).await, "before\nafter\n");
+        assert_eq!(Desk::at(&cluster).shell(&format!("flockwork fetch {id} >&2; cat out")).await.success(), "made\n");
+    }
+    cluster.converge().await;
 }

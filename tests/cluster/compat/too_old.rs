@@ -1,0 +1,79 @@
+//! Tests that nodes and commands from before the previous release are refused, and that both ways forward work.
+
+use std::path::Path;
+
+use serde_json::json;
+use tempfile::TempDir;
+
+use super::upgrades::{PREVIOUS, installed_copy, program_of, versions};
+use crate::cluster::Cluster;
+use crate::program::{CommandResult, Running, program_at};
+
+const TOO_OLD: &str = "0.7.0";
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+fn refusal() -> String {
+    format!("runs {TOO_OLD}, and {VERSION} works only with {PREVIOUS} or later")
+}
+
+#[track_caller]
+fn assert_refused(result: &CommandResult) {
+    // A long message is wrapped.
+    let message = Vec::from_iter(result.err.split_whitespace()).join(" ");
+    assert!(result.code != Some(0) && message.contains(&refusal()), "{result:?}");
+}
+
+/// Runs a command of an earlier release with the first node.
+async fn command_of(version: &str, cluster: &Cluster, home: &Path, arguments: &[&str]) -> CommandResult {
+    let mut command = program_at(&program_of(version), home);
+    command.env("FLOCKWORK_ADDR", cluster.node(0).http_addr());
+    Running::start(command, arguments).finish().await
+}
+
+#[tokio::test]
+#[ignore = ".ci/long versions"]
+async fn upgrade_is_refused_until_the_previous_release_has_made_its_own() {
+    program_of(PREVIOUS);
+    let dir = TempDir::new().unwrap();
+    let cluster = Cluster::of_program(1, &installed_copy(TOO_OLD, dir.path()), "").await;
+    let go = dir.path().join("go");
+    let script = "until test -e $0; do sleep 0.1; done";
+    let id = cluster.submit(0, json!({"command": ["sh", "-c", script, go]})).await;
+    cluster.runs_on(0, &id).await;
+
+    assert_refused(&cluster.flockwork(&[0], &["upgrade"]).await);
+    // The old command knows no refusal, so the new binary refuses in its check.
+    let with_new_binary = ["upgrade", "--binary", env!("CARGO_BIN_EXE_flockwork")];
+    assert_refused(&command_of(TOO_OLD, &cluster, dir.path(), &with_new_binary).await);
+    assert_eq!(versions(&cluster).await, [TOO_OLD]);
+
+    command_of(PREVIOUS, &cluster, dir.path(), &["upgrade"]).await.success();
+    cluster.flockwork(&[0], &["upgrade"]).await.success();
+    assert_eq!(versions(&cluster).await, [VERSION]);
+    std::fs::write(&go, "").unwrap();
+    let job = cluster.ended(0, &id).await;
+    assert!(job["state"] == "succeeded" && job["attempts"].as_array().unwrap().len() == 1, "{job}");
+    assert_refused(&command_of(TOO_OLD, &cluster, dir.path(), &["ps"]).await);
+}
+
+#[tokio::test]
+#[ignore = ".ci/long versions"]
+async fn node_refuses_to_start_beside_an_old_one_until_all_have_stopped() {
+    let mut cluster = Cluster::of_program(2, &program_of(TOO_OLD), "").await;
+    let ended = cluster.shell(0, "echo kept").await;
+    cluster.ended(0, &ended).await;
+    let held = cluster.submit(0, json!({"command": ["echo", "resumed"], "hold": true})).await;
+
+    cluster.leave(1).await;
+    cluster.use_program(1, None);
+    let log = cluster.start_error(1).await;
+    assert!(log.contains(&format!("node node-0 {}", refusal())), "{log}");
+
+    cluster.leave(0).await;
+    cluster.use_program(0, None);
+    cluster.restart(&[0, 1]).await;
+    cluster.converge().await;
+    cluster.flockwork(&[1], &["resume", &held]).await.success();
+    cluster.ended(1, &held).await;
+    assert_eq!(cluster.outputs(1, &[ended, held]).await, ["kept\n", "resumed\n"]);
+}
