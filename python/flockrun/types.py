@@ -35,6 +35,7 @@ class SpecArgs(TypedDict, total=False):
     heartbeat_timeout: Duration
     queue_timeout: Duration
     total_timeout: Duration
+    restart: bool
     retries: int
     backoff: Mapping[str, Duration]
     no_retry_on: Sequence[int]

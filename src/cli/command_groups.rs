@@ -38,7 +38,7 @@ const JOB_OPTIONS: [(&str, &str); 10] = [
     ("Files", "project in data files-from out cache keep-output"),
     ("Nodes and resources", "nodes launcher cpus mem slots gpus gpu-mem resource require each-node"),
     ("Time limits", "timeout heartbeat-timeout queue-timeout total-timeout stop-grace"),
-    ("Failures", "retries backoff no-retry-on lost-limit lost-after on-failure on-end durability on-partition"),
+    ("Failures", "restart retries backoff no-retry-on lost-limit lost-after on-failure on-end durability on-partition"),
     ("Order", "delay after queue priority hold preemptible"),
     ("Services", "serve check"),
     ("Containers", "driver image pull"),

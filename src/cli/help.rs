@@ -157,7 +157,7 @@ Examples:
 
 pub(crate) const SERVICES: &str = "\
 Examples:
-  flockwork submit --serve web=8080 --check http:/healthz -- ./server
+  flockwork submit --serve web=8080 --check http:/healthz --restart -- ./server
   flockwork services                   # all services, with their addresses
   flockwork services web --watch       # again after each change
   flockwork services web -o id         # only addresses of healthy ones

@@ -20,7 +20,7 @@ pub mod time;
 pub mod unknown;
 mod version;
 
-pub use self::capacity::{activity, daily_usage, sharing};
+pub use self::capacity::{activity, daily_usage, shared_losses, sharing};
 pub use self::capacity::{bid, crowding, load};
 pub use self::capacity::{gpu, ports, resources, shape};
 pub use self::cluster::{config, features, invite, member, part_time, ring, roster, scale};

@@ -90,7 +90,7 @@ pub(super) fn job_row(record: &Job, snapshot: &Snapshot) -> ShortJobView {
         node: latest.map(|attempt| node_ref(attempt.claim.executor.node, names)),
         nodes: record.spec().nodes,
         silent_node: silent_node_of(record, snapshot),
-        attempts: record.attempts.len(),
+        attempts: record.attempts.len() + record.dropped_attempts as usize,
         attempt: latest.map(|attempt| attempt.claim.number),
         progress: progress_of(record),
         tasks: tasks_of(record),
@@ -380,7 +380,8 @@ fn attempts_of(record: &Job, names: Names<'_>, most: usize) -> (Vec<AttemptView>
         let overlaps = others.remove(dot).unwrap_or_default();
         attempt_view(attempt, names, overlaps, times.get(dot).copied())
     });
-    (views.collect(), (omitted > 0).then_some(omitted))
+    let older = omitted + record.dropped_attempts as usize;
+    (views.collect(), (older > 0).then_some(older))
 }
 
 fn attempt_view(

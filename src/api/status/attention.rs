@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::down_services::Outage;
 use super::headline::{grouped, span};
 use super::job_index::{IndexedJob, Jobs, Overlapping};
 use crate::cluster::nodes::since;
@@ -22,6 +23,7 @@ use flockwork_model::time::Timestamp;
 use flockwork_model::verdict::ClusterState;
 use flockwork_protocol::absences::Evidence;
 use flockwork_protocol::snapshot::Snapshot;
+use flockwork_protocol::state_reason::with_reason;
 use flockwork_protocol::verdict::Assessment;
 use flockwork_views::{AffectedJobView, AttentionKind, AttentionView, Word};
 
@@ -45,6 +47,7 @@ pub(crate) fn list(
     queues: &[QueueStatus],
 ) -> (Vec<AttentionView>, usize) {
     let (mut of_jobs, mut entries) = (of_jobs(jobs), of_nodes(snapshot, assessment));
+    entries.extend(jobs.iter().filter_map(of_outage));
     entries.extend(of_services(jobs, snapshot));
     entries.extend(queues.iter().filter(|queue| queue.limit == 0 && queue.set_by.is_some()).map(of_paused_queue));
     let omitted = (entries.len() + of_jobs.len()).saturating_sub(MAX_ENTRIES);
@@ -140,6 +143,26 @@ fn last_runs(jobs: &Jobs, arrays: &BTreeMap<ObjectId, &IndexedJob>) -> BTreeSet<
         }
     }
     last.into_values().map(|(_, run)| run).collect()
+}
+
+/// Names a service that is down or keeps crashing.
+fn of_outage(job: &IndexedJob) -> Option<AttentionView> {
+    let (outage, last_end) = job.outage.as_deref()?;
+    let (what, command) = match outage {
+        Outage::Down => ("is down", "explain"),
+        Outage::DownAfterCrashes => ("is down, and keeps crashing", "logs"),
+        Outage::KeepsCrashing => ("keeps crashing", "logs"),
+    };
+    Some(AttentionView {
+        kind: Word::Known(AttentionKind::Warning),
+        text: with_reason(&format!("The service `{}` {what}", short_title(job)), last_end),
+        count: Some(1),
+        job: Some(job.id),
+        examples: Vec::new(),
+        array: None,
+        node: None,
+        command: format!("flockwork {command} {}", job.short_id()),
+    })
 }
 
 /// Names the services that fail their checks, except for those that have only just started.
@@ -417,6 +440,34 @@ mod tests {
         };
         job.advance(dot(2), outcome);
         job
+    }
+
+    #[test]
+    fn service_is_named_while_it_is_down_or_keeps_crashing() {
+        let entry = |record: &Job, now| {
+            let entry = of_outage(&IndexedJob::new(record, &ClusterView::new(), now));
+            entry.map(|entry| format!("{} | {}", entry.text, entry.command))
+        };
+        let mut record = job(ObjectId(1 << 96), "web", None);
+        Arc::make_mut(&mut record.submission).spec.restart = true;
+        assert_eq!(entry(&record, Timestamp(9)), None);
+        let mut record = failed(record, 0);
+        assert_eq!(
+            entry(&record, Timestamp(9)).unwrap(),
+            "The service `web` is down: exit code 0 | flockwork explain 00000001"
+        );
+
+        let crash = AttemptOutcome::clone(&record.attempts[&dot(2)].outcome);
+        for claim in [10, 20] {
+            record.claim(dot(claim), ME, Timestamp(4));
+            assert_eq!(entry(&record, Timestamp(9)), None);
+            record.advance(dot(claim), AttemptOutcome { dot: dot(claim + 1), ..crash.clone() });
+        }
+        record.claim(dot(30), ME, Timestamp(5));
+        record.start(dot(31), dot(30), Timestamp(5));
+        let text = "The service `web` keeps crashing: exit code 0 | flockwork logs 00000001";
+        assert_eq!(entry(&record, Timestamp(9)).unwrap(), text);
+        assert_eq!(entry(&record, Timestamp(5) + flockwork_model::job::STABLE_TIME), None);
     }
 
     #[test]

@@ -24,6 +24,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, broadcast, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::down_services::{Outage, last_end};
 use super::equal_work;
 use super::merges::is_certain;
 use crate::app::App;
@@ -84,6 +85,8 @@ pub(crate) struct IndexedJob {
     /// The reason why no node can run the job, or why the job failed. An array has the first problem if all its tasks
     /// have it. The second one belongs to each task that failed. A task or run that has succeeded can have a warning.
     pub(super) problem: Option<Problem>,
+    /// For a service that is down or keeps crashing, with how its last attempt has ended.
+    pub(super) outage: Option<Box<(Outage, String)>>,
     pub(crate) ended_at: Option<Timestamp>,
     /// The array to which the job belongs as a task.
     pub(crate) task_of: Option<TaskOf>,
@@ -154,6 +157,8 @@ impl IndexedJob {
                 }
                 None => failure(record).map(|text| problem(AttentionKind::Failed, text)),
             },
+            outage: Outage::of(record, now)
+                .map(|outage| Box::new((outage, first_clause(&last_end(record)).to_owned()))),
             ended_at: record.ended_at(),
             work: equal_work::key_of(record),
             retry_of: record.submission.retry_of.filter(|_| task_of.is_none()),

@@ -1,6 +1,7 @@
 //! Summarises the whole cluster, for the console and `flockwork status`.
 
 mod attention;
+mod down_services;
 mod equal_work;
 mod file_copies;
 mod file_repair;

@@ -38,7 +38,6 @@ const OPTIONS: &[(&[&str], &[&str], &str)] = &[
     (RUN, &["-v", "--volume", "--mount"], "jobs see the files of their node; `--cwd DIR` says where they start"),
     (RUN, &["--workdir", "--chdir", "-D"], "`--cwd DIR` says where the job starts"),
     (RUN, &["-p", "--publish", "--network", "--net"], "leave it out: jobs have the network of their node"),
-    (RUN, &["--restart"], "`--retries N` tries a failed job again"),
     (RUN, &["-l", "--label"], "`--name 'app-1'` names a job, and `flockwork ps --name 'app-*'` finds it"),
     (RUN, &["-J", "--job-name"], "`--name NAME` names a job"),
     (RUN, &["-m"], "`--mem SIZE` reserves memory"),

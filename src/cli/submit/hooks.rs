@@ -38,6 +38,11 @@ impl Hooks {
         Self { on_failure: either(&self.on_failure, &weaker.on_failure), on_end: either(&self.on_end, &weaker.on_end) }
     }
 
+    /// The defaults that apply to a job. A job with `restart` takes no `on_failure`, because its crashes do not fail it.
+    pub(super) fn defaults_for(&self, has_restart: bool) -> Self {
+        Self { on_failure: if has_restart { None } else { self.on_failure.clone() }, on_end: self.on_end.clone() }
+    }
+
     /// Replaces the commands of a spec.
     pub(super) fn set_in(&self, spec: Spec) -> Spec {
         let used = |command: &Option<String>| command.clone().filter(|command| !command.is_empty());
@@ -58,7 +63,8 @@ impl Hooks {
     /// Adds the commands to the specs that lack them, unless these are many single jobs.
     pub(super) fn add_as_defaults(&self, specs: &mut [Value]) {
         let applies = specs.len() == 1 || specs.iter().all(|spec| spec["array"].is_object());
-        for (field, command) in self.fields() {
+        let defaults = self.defaults_for(specs.iter().any(|spec| spec["restart"] == true));
+        for (field, command) in defaults.fields() {
             let mut lacking = specs.iter_mut().filter(|spec| spec[field].is_null());
             if applies {
                 lacking.for_each(|spec| spec[field] = command.into());

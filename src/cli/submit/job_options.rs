@@ -155,6 +155,10 @@ pub(crate) struct JobOptions {
     /// Time limit for the whole job, from submit to end. Then the job fails
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = duration::parse)]
     total_timeout: Option<Duration>,
+    /// Keep the job running: start it again after any end but a cancel, also after exit code 0, without a limit.
+    /// --backoff sets the pause
+    #[arg(long)]
+    pub(super) restart: bool,
     /// How often a failed job is tried again
     #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     retries: u32,
@@ -382,6 +386,14 @@ impl JobOptions {
 
     /// Returns the spec of a job that runs `command`. Call [`check`] before sending it.
     pub(crate) fn spec(&self, command: Vec<String>) -> Result<Spec, Failure> {
+        // Docker's option takes a policy, which would become the program here.
+        let is_policy = |word: &&String| ["always", "no", "on-failure", "unless-stopped"].contains(&word.as_str());
+        if self.restart
+            && let Some(policy) = command.first().filter(is_policy)
+        {
+            let hint = "--restart alone starts the job again after any end, and --retries N only after a failure";
+            return Err(Failure::usage(format!("--restart takes no value, such as `{policy}`")).with_hint(hint));
+        }
         let durability = match self.durability.as_str() {
             "one" => Durability::One,
             "all" => Durability::All,
@@ -433,6 +445,7 @@ impl JobOptions {
             heartbeat_timeout: self.heartbeat_timeout,
             queue_timeout: self.queue_timeout,
             total_timeout: self.total_timeout,
+            restart: self.restart,
             retries: self.retries,
             backoff: self.backoff,
             no_retry_on: self.no_retry_on.iter().copied().collect::<BTreeSet<_>>(),

@@ -63,7 +63,7 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
     args.options.resolve_dependencies(session).await?;
     args.options.store_inputs(session, args.dry_run, &args.command, &[]).await?;
     if args.detach {
-        args.options.hooks = args.options.hooks.or(&session.hooks);
+        args.options.hooks = args.options.hooks.or(&session.hooks.defaults_for(args.options.restart));
     }
     let has_input = args.options.input().is_some();
     // A terminal gets its input while the job runs.
@@ -222,7 +222,9 @@ async fn run_on_each_node(session: &Session, spec: Spec) -> Outcome {
     let is_unique = |name: &str| live.iter().filter(|node| node.name == name).count() == 1;
     let lines =
         live.iter().map(|node| if is_unique(&node.name) { node.name.clone() } else { node.id.to_string() }).collect();
-    let mut spec = Spec { array: Some(Box::new(Array { lines, ..Array::default() })), lost_limit: 0, ..spec };
+    // A task cannot move to another node, so only a service waits for the return of its own.
+    let lost_limit = if spec.restart { spec.lost_limit } else { 0 };
+    let mut spec = Spec { array: Some(Box::new(Array { lines, ..Array::default() })), lost_limit, ..spec };
     spec.require.insert("node".to_owned(), "{}".to_owned());
     spec.queue_timeout.get_or_insert(EACH_NODE_TIMEOUT);
     check(&spec)?;

@@ -20,10 +20,10 @@ use crate::settings::state::{StateFolder, enclosing_job};
 const MONTH_SECONDS: u64 = 2_630_016;
 
 pub(crate) const SERVICE_ADVICE: &str =
-    "one crash ends this service for good. To keep it running, submit it with --retries 1000000 --lost-limit 1000000";
+    "one crash ends this service for good. To keep it running, submit it with --restart";
 
 pub(crate) fn is_service_without_retries(spec: &Spec) -> bool {
-    !spec.serve.is_empty() && spec.retries == 0 && !spec.terminal
+    !spec.serve.is_empty() && spec.retries == 0 && !spec.restart && !spec.terminal
 }
 
 /// Warns of the values of a spec.

@@ -2,8 +2,10 @@
 //!
 //! - All go if the record of their job says that it was removed. So a node that has missed the removal catches up.
 //! - An old log goes in any case. An old directory goes only if the cluster says that its job is unknown.
+//! - A job with `restart` never ends, so only the logs of its latest attempts stay.
 
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +19,7 @@ use crate::files::unstored;
 use crate::files::work_dirs::entries_of;
 use flockwork_io::log::warn;
 use flockwork_model::id::ObjectId;
+use flockwork_model::job::KEPT_ATTEMPTS;
 use flockwork_model::request::ErrorCode;
 
 impl Executor {
@@ -73,6 +76,14 @@ impl Core {
         }
     }
 
+    /// Removes the logs of all but the latest [`KEPT_ATTEMPTS`] attempts that a job has on this node.
+    pub(crate) async fn remove_old_logs(&self, job: ObjectId) {
+        let dir = self.layout.job(job);
+        if let Ok(Err(error)) = spawn_blocking(move || keep_newest(&dir, KEPT_ATTEMPTS as usize)).await {
+            warn!(%job, %error, "cannot remove the old logs of a job");
+        }
+    }
+
     async fn review_unstored(self: &Arc<Self>, only: Option<ObjectId>, age: Duration) {
         let core = Arc::clone(self);
         let mut kept = spawn_blocking(move || unstored::directories(&core)).await.unwrap_or_default();
@@ -99,6 +110,13 @@ impl Core {
     }
 }
 
+/// Removes the entries of `dir`, apart from the `kept` that were changed last. Blocks.
+fn keep_newest(dir: &Path, kept: usize) -> io::Result<()> {
+    let mut entries: Vec<PathBuf> = entries_of(dir).collect();
+    entries.sort_by_cached_key(|path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok());
+    entries.iter().rev().skip(kept).try_for_each(|path| remove_all(path))
+}
+
 /// The jobs that have logs in `dir`, each with whether its logs were not written for `age`. Blocks.
 fn jobs_with_logs(dir: &Path, age: Duration) -> Vec<(ObjectId, bool)> {
     let is_old = |path: &Path| {
@@ -111,4 +129,25 @@ fn jobs_with_logs(dir: &Path, age: Duration) -> Vec<(ObjectId, bool)> {
         .inspect(|(_, path)| make_private(path))
         .map(|(job, path)| (job, is_old(&path) && entries_of(&path).all(untouched)))
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::*;
+
+    #[test]
+    fn only_the_newest_logs_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, seconds) in [("a", 3), ("b", 1), ("c", 2)] {
+            let attempt = dir.path().join(name);
+            fs::create_dir(&attempt).unwrap();
+            fs::write(attempt.join("stdout.0"), name).unwrap();
+            let at = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+            fs::File::open(attempt).unwrap().set_modified(at).unwrap();
+        }
+        keep_newest(dir.path(), 2).unwrap();
+        assert_eq!(["a", "b", "c"].map(|name| dir.path().join(name).exists()), [true, false, true]);
+    }
 }

@@ -139,6 +139,8 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
     if pod.swept.load(Ordering::Relaxed) {
         core.remove_cached_outputs(key.job);
         core.remove_logs(key.job).await;
+    } else if spec.restart {
+        core.remove_old_logs(key.job).await;
     }
 }
 

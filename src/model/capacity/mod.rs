@@ -12,4 +12,5 @@ pub mod load;
 pub mod ports;
 pub mod resources;
 pub mod shape;
+pub mod shared_losses;
 pub mod sharing;

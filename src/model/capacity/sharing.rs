@@ -22,6 +22,7 @@ use crate::load::OtherUse;
 use crate::member::NodeInfo;
 use crate::resources::Memory;
 use crate::restart::{RestartStage, SavedClock};
+use crate::shared_losses::SharedLosses;
 use crate::stored::Disk;
 use crate::time::Timestamp;
 
@@ -83,6 +84,9 @@ pub struct Ticket {
     /// Present in offers. A [`Head`] has it only while some node has a memory gate for the program.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program: Option<Program>,
+    /// The job starts on no node whose jobs share these losses.
+    #[serde(default, skip_serializing_if = "SharedLosses::is_empty")]
+    pub losses: SharedLosses,
 }
 
 impl Ticket {
@@ -99,6 +103,7 @@ impl Ticket {
             gpu_memory: spec.gpu_memory,
             submitters: spec.submitter_jobs.clone(),
             program: Program::of(record),
+            losses: SharedLosses::of(record),
         }
     }
 
@@ -217,6 +222,9 @@ pub struct Sharing {
     /// The programs of which the node runs fewer jobs, because it has run out of memory.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "at_most::<_, _, MAX_MEMORY_GATES>")]
     pub memory_gates: Vec<GateRoom>,
+    /// The losses of the jobs that have capacity of the node.
+    #[serde(skip_serializing_if = "SharedLosses::is_empty")]
+    pub losses: SharedLosses,
     /// Whether an autoscaler asks this node how many nodes the jobs need.
     #[serde(skip_serializing_if = "is_default")]
     pub has_autoscaler: bool,

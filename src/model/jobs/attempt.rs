@@ -37,7 +37,7 @@ pub const EMPTY_DIRECTORY_NOTE: &str = "so the job ran in an empty directory";
 /// - `running`: the node started it.
 /// - `lost`: the node went down. The attempt may still run there.
 /// - `returned`: the node gave the attempt back, for instance because it shuts down. This counts as no failure.
-/// - `failed`: it ended with an error.
+/// - `failed`: it ended with an error. With `restart`, any exit of the program counts as one.
 /// - `stopped`: the node ended it, because the job was cancelled, timed out or continued elsewhere.
 /// - `succeeded`: it ended with exit code 0.
 ///

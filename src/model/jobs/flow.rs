@@ -100,6 +100,12 @@ impl Step {
         if spec.terminal {
             return wrong("terminal", "is not allowed in a step");
         }
+        if spec.restart {
+            return wrong(
+                "restart",
+                "is not allowed in a step, because the flow would never end: submit it as a job of its own",
+            );
+        }
         if spec.sync {
             return wrong("sync", "is not allowed in a step: name its results in files_out");
         }

@@ -20,6 +20,7 @@ mod flows;
 mod reuse;
 mod rounds;
 mod schedules;
+mod services;
 mod status;
 mod validation;
 
@@ -45,6 +46,7 @@ use crate::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 
 pub use self::changes::{Changes, Update};
 pub use self::reuse::{CacheKey, EqualJob, Reuse};
+pub use self::services::{DROPPED_ATTEMPTS_LEVEL, KEPT_ATTEMPTS, STABLE_TIME};
 pub use super::state::JobState;
 #[doc(hidden)]
 pub use super::state::WaitingFor;
@@ -198,6 +200,9 @@ pub struct Job {
     /// The values that replace those of the spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changes: Option<Box<Changes>>,
+    /// The attempts up to this number are no longer in the record. Only a job with `restart` drops any.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub dropped_attempts: u32,
     /// The latest planned time of a schedule for which the owner has begun or skipped a run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handled_until: Option<Timestamp>,
@@ -236,6 +241,9 @@ keep_unknown_fields!(Job, LaterJob);
 /// The maximum attempt number. Numbers can be higher than the count of attempts, but not by much.
 pub const MAX_ATTEMPT_NUMBER: u32 = 1_000_000;
 
+/// The same for a job with `restart`, whose fencing tokens still fit into a signed integer of 64 bits.
+const MAX_RESTART_NUMBER: u32 = u32::MAX / 2;
+
 /// The initial size of the buffer for an encoded record. Most records fit into it.
 const USUAL_BYTES: usize = 2_048;
 
@@ -256,6 +264,7 @@ impl Job {
             checkpoint: None,
             seal: None,
             changes: None,
+            dropped_attempts: 0,
             tasks: None,
             pauses: 0,
             released_at: None,
@@ -287,7 +296,7 @@ impl Job {
     ///   used one idempotency key on both sides of a network partition.
     /// - Clock: as vector clocks merge.
     /// - Changes: the later one for each value.
-    /// - Attempts: the union by write id. Two copies of one attempt merge field by field.
+    /// - Attempts: the union by write id, without those that either copy has dropped. Two copies of one attempt merge field by field.
     ///
     /// If a copy is sealed, the result is one of the two copies unchanged: a sealed copy before an unsealed one, and of
     /// two sealed ones the one with the higher seal.
@@ -349,6 +358,7 @@ impl Job {
                 }
             }
         }
+        self.drop_attempts_up_to(other.dropped_attempts);
     }
 
     /// The hash of the whole record.

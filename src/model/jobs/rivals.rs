@@ -91,9 +91,14 @@ impl Job {
     /// Whether the limits of the job allow no further attempt.
     pub fn is_out_of_attempts(&self) -> bool {
         self.exceeds_retries(|| self.counted_failures())
-            || self.losses() > self.spec().lost_limit
+            || self.exceeds_lost_limit()
             || self.attempts.len() >= MAX_ATTEMPTS
             || self.spec().terminal && self.attempts.values().any(|attempt| attempt.may_have_run())
+    }
+
+    /// Whether more attempts were lost than the job allows.
+    pub fn exceeds_lost_limit(&self) -> bool {
+        !self.spec().restart && self.losses() > self.spec().lost_limit
     }
 
     /// Whether no retry would be left if the failures counted that happened while their nodes were cut off. A side without
@@ -106,7 +111,7 @@ impl Job {
     fn exceeds_retries<'a, I: Iterator<Item = &'a Attempt>>(&self, failures: impl Fn() -> I) -> bool {
         let spec = self.spec();
         let is_not_worth_retrying = |attempt: &Attempt| matches!(attempt.outcome.exit, Some(Exit::Code(code)) if spec.no_retry_on.contains(&code));
-        count_numbers(failures()) > spec.retries || failures().any(is_not_worth_retrying)
+        !spec.restart && (count_numbers(failures()) > spec.retries || failures().any(is_not_worth_retrying))
     }
 
     /// Whether a side without a majority has marked an attempt as lost. The job does not fail while this is so.

@@ -370,6 +370,10 @@ pub struct Spec {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(example = json!({"license": 1}))]
     pub resources: BTreeMap<String, u32>,
+    /// `true`: the job starts again after any end but a cancel, also after exit code 0. It waits as `backoff` says, and has
+    /// no limit for its attempts. Only `total_timeout` and `queue_timeout` can let it fail.
+    #[serde(skip_serializing_if = "is_default")]
+    pub restart: bool,
     /// The work of an earlier job from which this one continues. A retry with `resume` sets it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub resume: Vec<ResumedWork>,
@@ -449,6 +453,11 @@ impl Default for Spec {
 }
 
 impl Spec {
+    /// Whether the job is meant to keep running: it offers a network service, or has `restart`.
+    pub fn is_service(&self) -> bool {
+        self.restart || !self.serve.is_empty()
+    }
+
     /// Whether the job has a delay or a time limit that starts with the submit.
     pub fn waits_for_a_time(&self) -> bool {
         self.delay.is_some() || self.queue_timeout.is_some() || self.total_timeout.is_some()

@@ -449,7 +449,7 @@ pub enum Message {
         job: ObjectId,
         /// Whether the node reserved capacity for the job.
         accepted: bool,
-        /// The load of the node, including this reservation. Its `sharing` has only `other_use` and `memory_gates`.
+        /// The load of the node, including this reservation. Its `sharing` has only `other_use`, `memory_gates` and `losses`.
         load: Load,
     },
     /// Releases the capacity that the receiver reserved for a job.

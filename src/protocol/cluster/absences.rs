@@ -58,7 +58,7 @@ impl Absence {
         let (spec, since) = (record.spec(), self.since.moment);
         let is_exclusive = spec.on_partition == OnPartition::Pause;
         // An exclusive attempt has ended on a node that is cut off, and a service is of no use there.
-        let is_worth_waiting = !is_exclusive && spec.serve.is_empty();
+        let is_worth_waiting = !is_exclusive && !spec.is_service();
         let by_stake = || (work_at_stake(record, claim, attempt, self.since.wall) / STAKE_DIVISOR).min(MAX_WAIT);
         let wait = spec.lost_after.or_else(|| is_worth_waiting.then(by_stake));
         // The other ranks of a broken round have stopped, so its work is lost already.

@@ -28,7 +28,6 @@ use flockwork_model::time::Moment;
 
 use crate::absences::Absences;
 use crate::old_copies::HoldBack;
-use crate::placement::restarts::failures_in_a_row;
 
 /// The reason for which an executor ends an exclusive job on the small side of a network partition.
 pub(crate) const NO_MAJORITY: &str = "a majority of the members was out of reach";
@@ -126,6 +125,7 @@ pub fn owner_decides(now: Moment, record: &Job, context: &OwnerContext<'_>) -> O
             .filter(|_| {
                 is_limited
                     && !record.has_tasks()
+                    && record.dropped_attempts == 0
                     && record.attempts.values().all(|attempt| attempt.started_at.is_none())
                     && !context.is_from_before_cut
             })
@@ -208,12 +208,12 @@ fn decide_by_attempts(
 pub fn due_at(record: &Job, context: &OwnerContext<'_>) -> Moment {
     let spec = record.spec();
     let start = context.known_since + spec.delay.unwrap_or_default();
-    let pause = match last_attempt(record, |_| true).map(|attempt| attempt.outcome.phase) {
-        Some(Phase::Failed) => jittered(spec.backoff.wait_after(failures_in_a_row(record)), record),
-        Some(Phase::Returned) => pause_after_returns(record),
-        Some(Phase::Claimed | Phase::Running | Phase::Lost | Phase::Stopped | Phase::Succeeded) | None => {
-            Duration::ZERO
+    let pause = match last_attempt(record, |_| true) {
+        Some(last) if record.backs_off_after(last) => {
+            jittered(spec.backoff.wait_after(record.failures_in_a_row()), record)
         }
+        Some(last) if last.outcome.phase == Phase::Returned => pause_after_returns(record),
+        Some(_) | None => Duration::ZERO,
     };
     let pause = if exclusive_attempt_may_still_run(record) { pause.max(context.exclusive_start_delay) } else { pause };
     let waited = if record.attempts.is_empty() { start } else { context.idle_since + pause };
@@ -286,7 +286,7 @@ fn jittered(wait: Duration, record: &Job) -> Duration {
 /// Returns the pause after returned attempts, because the node that returned one will hardly accept the next at once.
 /// The pause is 0.2 s after the first return, doubles with each further one, and is at most 5 s.
 fn pause_after_returns(record: &Job) -> Duration {
-    let returned = record.attempts.values().filter(|attempt| attempt.outcome.phase == Phase::Returned).count();
+    let returned = record.recent_attempts().filter(|attempt| attempt.outcome.phase == Phase::Returned).count();
     Duration::from_millis(100).saturating_mul(1 << returned.min(6) as u32).min(Duration::from_secs(5))
 }
 
@@ -405,10 +405,8 @@ pub fn executor_decides(
         return ExecutorAction::ReportNotStarted;
     }
     // The failure of a replacement does not end the attempt that still runs. The limit for lost attempts does.
-    let outlasts_failure = may_refute
-        && record.state() == JobState::Failed
-        && !record.is_final()
-        && record.losses() <= record.spec().lost_limit;
+    let outlasts_failure =
+        may_refute && record.state() == JobState::Failed && !record.is_final() && !record.exceeds_lost_limit();
     let reason_to_end = if record.stop.is_some() {
         Some("the job was stopped")
     } else if record.is_superseded(claim) {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flockwork_model::attempt::{Attempt, Phase};
+use flockwork_model::attempt::Attempt;
 use flockwork_model::crowding::{GateRoom, Program};
 use flockwork_model::id::NodeId;
 use flockwork_model::job::{Job, JobState};
@@ -14,6 +14,7 @@ use flockwork_model::member::{ClusterView, Member, majority_in_reach};
 pub use flockwork_model::phrases::paused_queue_reason;
 use flockwork_model::resources::Resources;
 use flockwork_model::shape::Shape;
+use flockwork_model::shared_losses::SharedLosses;
 use flockwork_model::time::{Now, Timestamp};
 
 use super::lifecycle::{must_wait_for_majority, waits_for_jobs};
@@ -140,8 +141,14 @@ pub fn pending_reason(
     let has_other_node = view.values().any(|member| shape.fits(member) && !unsuitable.contains(&member.info.node));
     let is_gated =
         |member: &Member| Program::of(record).and_then(|program| GateRoom::on(&member.info, program)) == Some(0);
+    let losses = SharedLosses::of(record);
     let sentence = if free_nodes > 0 && view.values().filter(|member| is_free(member)).all(is_gated) {
         "waits for memory: the nodes with a free slot ran out of memory with such jobs, so they run fewer at once"
+            .to_owned()
+    } else if free_nodes > 0
+        && view.values().filter(|member| is_free(member)).all(|member| losses.excludes_node(&member.info))
+    {
+        "waits to run apart from the jobs with which it was lost twice, because one of them may crash its node"
             .to_owned()
     } else if !unsuitable.is_empty() && has_other_node {
         "waits for free resources on a node on which it has not failed yet".to_owned()
@@ -227,8 +234,8 @@ pub fn obstacle_of_tasks(record: &Job, view: &ClusterView) -> Option<String> {
 fn estimated_due(record: &Job) -> Timestamp {
     let spec = record.spec();
     let after_delay = record.submission.submitted_at + spec.delay.unwrap_or_default();
-    match record.representative_attempt().filter(|last| last.outcome.phase == Phase::Failed) {
-        Some(last) => after_delay.max(last.outcome.at + spec.backoff.wait_after(record.failures())),
+    match record.representative_attempt().filter(|last| record.backs_off_after(last)) {
+        Some(last) => after_delay.max(last.outcome.at + spec.backoff.wait_after(record.failures_in_a_row())),
         None => after_delay,
     }
 }

@@ -108,6 +108,7 @@ fn of_pending(
 ) -> String {
     let waits = pending.map_or("", |reason| &reason.sentence);
     match representative {
+        Some(last) if record.spec().restart => format!("{}; {waits}", end_of(last, names)),
         Some(last) if last.failed_cut_off => {
             format!("{}; its node was cut off, so this uses no retry; {waits}", end_of(last, names))
         }
@@ -160,7 +161,7 @@ fn failed(record: &Job, representative: Option<&Attempt>, names: Names<'_>) -> S
             "it is not retried, because `no_retry_on` names this exit code".to_owned()
         }
         _ if spec.terminal => "a job with a terminal is never started again".to_owned(),
-        _ if record.losses() > spec.lost_limit => {
+        _ if record.exceeds_lost_limit() => {
             let lost = match record.losses() {
                 1 => "1 attempt was lost".to_owned(),
                 losses => format!("{losses} attempts were lost"),

@@ -48,7 +48,7 @@ impl MemoryWaits {
         let deadlines = [task.spec().queue_timeout, task.total_timeout()];
         let is_urgent = deadlines.into_iter().flatten().any(|limit| has_waited(limit / 2));
         let may_never_end = task.timeout().is_none() && now.since(self.waiting_since) >= MAX_MEMORY_WAIT;
-        if is_urgent || may_never_end || !task.spec().serve.is_empty() {
+        if is_urgent || may_never_end || task.spec().is_service() {
             return false;
         }
         let has_just_started = now.since(self.last_start) < IDLE_MEMORY_WAIT;

@@ -2,6 +2,7 @@
 //!
 //! - An accepted offer reserves capacity for `RESERVATION_TIMEOUT`. The claim turns the reservation into use, and the
 //!   end of the attempt frees the capacity.
+//! - The capacity of a crashed service is [kept](super::restarts) as a reservation, also through a restart of the node.
 //! - No capacity is given away twice, so accepted offers never overload the machine.
 //! - Attempts that run one after the other can share capacity. It is free when the last of them has ended.
 //! - A reservation or an attempt with GPUs has certain ones, and keeps them until its end.
@@ -9,6 +10,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
 
 use flockwork_model::id::{Dot, ObjectId};
 use flockwork_model::resources::Resources;
@@ -19,13 +22,32 @@ use crate::sabotage::{Bug, Sabotage};
 
 /// How long capacity stays reserved for an accepted offer without a claim.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the place of a service stays reserved after a restart of this node. Its owner must first see that the node is
+/// back, and the job may get another owner meanwhile.
+const TIMEOUT_AFTER_RESTART: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+struct Reservation {
+    capacity: Resources,
+    until: Moment,
+    /// The pause before the next attempt, if this is the place of a crashed service.
+    backoff: Option<Duration>,
+}
+
+/// The place of a crashed service, as it passes a restart of the node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct KeptPlace {
+    job: ObjectId,
+    capacity: Resources,
+    backoff: Duration,
+}
 
 /// The capacity of this node, and what is used or reserved of it.
 #[derive(Debug)]
 pub struct Reservations {
     capacity: Resources,
     in_use: BTreeMap<Dot, (ObjectId, Arc<Resources>)>,
-    reserved: BTreeMap<ObjectId, (Resources, Moment)>,
+    reserved: BTreeMap<ObjectId, Reservation>,
     used: Resources,
     lag: Duration,
     /// One bit for each GPU of which other programs hold memory.
@@ -65,14 +87,15 @@ impl Reservations {
     /// Reserves capacity for an offered job out of `room`, which is a part of the idle capacity. Returns false if there is too
     /// little. A second call for the same job renews the reservation.
     pub fn reserve(&mut self, now: Moment, job: ObjectId, need: &Resources, room: &Resources) -> bool {
-        let Some(chosen) = self.allot(job, need, room) else { return false };
-        self.reserved.insert(job, (chosen, now + RESERVATION_TIMEOUT));
+        let backoff = self.reserved.get(&job).and_then(|known| known.backoff);
+        let Some(capacity) = self.allot(job, need, room) else { return false };
+        self.reserved.insert(job, Reservation { capacity, until: now + RESERVATION_TIMEOUT, backoff });
         true
     }
 
     fn allot(&mut self, job: ObjectId, need: &Resources, room: &Resources) -> Option<Resources> {
-        if let Some((reserved, _)) = self.reserved.remove(&job) {
-            return Some(reserved);
+        if let Some(reserved) = self.reserved.remove(&job) {
+            return Some(reserved.capacity);
         }
         let gpus = room.fits(need).then(|| room.gpus.choose_avoiding(&need.gpus, self.partly_used_gpus))?;
         let chosen = Resources { gpus, ..need.clone() };
@@ -80,12 +103,36 @@ impl Reservations {
         Some(chosen)
     }
 
-    /// Reserves the capacity that a job has just released for its next attempt, which is due at `due`.
-    pub(super) fn keep(&mut self, due: Moment, job: ObjectId, capacity: Resources) {
+    /// Reserves the capacity that a service has just released for its next attempt, which is due after `backoff`.
+    pub(super) fn keep(&mut self, now: Moment, job: ObjectId, capacity: Resources, backoff: Duration) {
         if !self.is_reserved(job) && self.idle().fits(&capacity) {
             self.used = self.used.plus(&capacity);
-            self.reserved.insert(job, (capacity, due + RESERVATION_TIMEOUT));
+            let until = now + backoff + RESERVATION_TIMEOUT;
+            self.reserved.insert(job, Reservation { capacity, until, backoff: Some(backoff) });
         }
+    }
+
+    /// Keeps the places of crashed services from expiring. The caller repeats this while the node restarts.
+    pub(super) fn renew_kept_places(&mut self, now: Moment) {
+        for reservation in self.reserved.values_mut() {
+            if let Some(backoff) = reservation.backoff {
+                reservation.until = now + backoff + TIMEOUT_AFTER_RESTART;
+            }
+        }
+    }
+
+    pub(crate) fn kept_places(&self) -> Vec<KeptPlace> {
+        let kept = self.reserved.iter().filter_map(|(job, reservation)| {
+            Some(KeptPlace { job: *job, backoff: reservation.backoff?, capacity: reservation.capacity.clone() })
+        });
+        kept.collect()
+    }
+
+    pub(super) fn restore_kept_places(&mut self, now: Moment, places: Vec<KeptPlace>) {
+        for KeptPlace { job, capacity, backoff } in places {
+            self.keep(now, job, capacity, backoff);
+        }
+        self.renew_kept_places(now);
     }
 
     pub fn is_reserved(&self, job: ObjectId) -> bool {
@@ -94,7 +141,7 @@ impl Reservations {
 
     /// Returns each part of the used or reserved capacity once, with a job that has it.
     pub(super) fn parts(&self) -> Vec<(ObjectId, &Resources)> {
-        let mut parts: Vec<_> = self.reserved.iter().map(|(job, (part, _))| (*job, part)).collect();
+        let mut parts: Vec<_> = self.reserved.iter().map(|(job, reserved)| (*job, &reserved.capacity)).collect();
         for (job, part) in self.in_use.values() {
             if Arc::strong_count(part) == 1 || !parts.iter().any(|(_, known)| std::ptr::eq(*known, &**part)) {
                 parts.push((*job, part));
@@ -111,8 +158,8 @@ impl Reservations {
     }
 
     pub fn cancel(&mut self, job: ObjectId) {
-        if let Some((need, _)) = self.reserved.remove(&job) {
-            self.used = self.used.minus(&need);
+        if let Some(reserved) = self.reserved.remove(&job) {
+            self.used = self.used.minus(&reserved.capacity);
         }
     }
 
@@ -184,6 +231,11 @@ impl Reservations {
         self.in_use.values().any(|(of, _)| *of == job)
     }
 
+    /// Returns the attempts of this job for which capacity is marked as used.
+    pub(crate) fn claims_of(&self, job: ObjectId) -> Vec<Dot> {
+        self.in_use.iter().filter(|(_, (of, _))| *of == job).map(|(claim, _)| *claim).collect()
+    }
+
     /// Whether another task of the same array uses capacity that `task` can get afterwards.
     pub fn passes_on_to(&self, task: ObjectId) -> bool {
         let is_of_array = |other: &ObjectId| other.without_task_number() == task.without_task_number();
@@ -192,7 +244,7 @@ impl Reservations {
 
     /// Returns when the next reservation expires.
     pub fn poll_timeout(&self) -> Option<Moment> {
-        self.reserved.values().map(|(_, until)| *until + self.lag).min()
+        self.reserved.values().map(|reserved| reserved.until + self.lag).min()
     }
 
     /// Gives all claims this much more time.
@@ -202,8 +254,12 @@ impl Reservations {
 
     /// Removes the reservations that have expired. Returns whether there were any.
     pub fn handle_timeout(&mut self, now: Moment) -> bool {
-        let expired: Vec<ObjectId> =
-            self.reserved.iter().filter(|(_, (_, until))| *until + self.lag <= now).map(|(job, _)| *job).collect();
+        let expired: Vec<ObjectId> = self
+            .reserved
+            .iter()
+            .filter(|(_, reserved)| reserved.until + self.lag <= now)
+            .map(|(job, _)| *job)
+            .collect();
         for job in &expired {
             self.cancel(*job);
         }

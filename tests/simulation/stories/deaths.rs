@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use flockwork_model::array::Array;
 use flockwork_model::attempt::Phase;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
@@ -96,6 +97,29 @@ fn job_fails_after_too_many_lost_attempts() {
     let record = world.wait_for(job, JobState::Failed);
     assert_eq!(record.losses(), 2);
     world.assert_recovers();
+}
+
+#[test]
+fn task_that_crashes_its_node_fails_alone() {
+    for nodes in [1, 3] {
+        let mut world = cluster(nodes);
+        // All tasks need the same node, so they meet again after each crash.
+        let spec = Spec { require: [("place".to_owned(), "n0".to_owned())].into(), ..work(10_000, 0) };
+        let array = world.submit(0, Spec { array: Some(Box::new(Array::of_range("1-4".to_owned()))), ..spec });
+        let bad = array.of_task(2);
+        for _ in 0..=Spec::default().lost_limit {
+            world.wait_for_pod(bad);
+            world.run_for(SECOND * 2);
+            world.kill(0);
+            world.run_for(SECOND);
+            world.start(0);
+        }
+        world.wait_for(array, JobState::Failed);
+        for good in [1, 3, 4] {
+            assert_eq!(world.wait_for(array.of_task(good), JobState::Succeeded).losses(), 2);
+        }
+        world.assert_recovers();
+    }
 }
 
 #[test]

@@ -71,7 +71,7 @@ impl CheckpointPath {
     }
 }
 
-/// Saves `path` while the pod is `running`, and once more if the pod has not succeeded.
+/// Saves `path` while the pod is `running`, and once more unless the job has succeeded.
 pub(crate) async fn save_beside(
     core: &Core,
     pod: &Pod,
@@ -88,7 +88,11 @@ pub(crate) async fn save_beside(
         end = running => end,
         never = saver.watch() => match never {},
     };
-    if end == PodEnd::Exited(Exit::Code(0)) {
+    let has_exited_well = end == PodEnd::Exited(Exit::Code(0));
+    if has_exited_well {
+        pod.checkpoint_path.has_ended_in_order.get_or_init(|| ());
+    }
+    if has_exited_well && !pod.spec().restart {
         if let Some(warning) = saver.state.warning.filter(|_| !pod.session.has_sent_checkpoint()) {
             pod.note(warning);
         }

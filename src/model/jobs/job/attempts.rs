@@ -4,7 +4,7 @@ use std::collections::btree_map::Entry;
 
 use crdts::CmRDT;
 
-use super::{Job, MAX_ATTEMPT_NUMBER, shorten};
+use super::{Job, MAX_ATTEMPT_NUMBER, MAX_RESTART_NUMBER, shorten};
 use crate::attempt::{Attempt, AttemptOutcome, Claim, LostMark, Phase, Usage};
 use crate::file::FileRef;
 use crate::id::{Actor, Dot};
@@ -36,7 +36,7 @@ impl Job {
             return;
         }
         let last = self.attempts.values().map(|attempt| attempt.claim.number).max().unwrap_or(0);
-        let number = last.saturating_add(1).min(MAX_ATTEMPT_NUMBER);
+        let number = last.saturating_add(1).min(self.max_attempt_number());
         let resumed_from = self.checkpoint.as_ref().map(|checkpoint| checkpoint.chain);
         let claim =
             Claim { number, executor, at, known_writes: self.clock.clone(), resumed_from, majority, queue_fence };
@@ -67,6 +67,10 @@ impl Job {
         self.clock.apply(dot.into());
     }
 
+    pub(super) fn max_attempt_number(&self) -> u32 {
+        if self.spec().restart { MAX_RESTART_NUMBER } else { MAX_ATTEMPT_NUMBER }
+    }
+
     /// Records that the executor started the pod of `claim`.
     pub fn start(&mut self, dot: Dot, claim: Dot, at: Timestamp) {
         self.start_with_note(dot, claim, at, String::new());
@@ -88,7 +92,7 @@ impl Job {
 
     /// Restores an attempt that this copy lacks, exactly as another node or an earlier copy had it.
     pub fn recall(&mut self, claim: Dot, attempt: Attempt) {
-        if self.is_final() {
+        if self.is_final() || attempt.claim.number <= self.dropped_attempts {
             return;
         }
         self.clock.apply(claim.into());
@@ -102,9 +106,14 @@ impl Job {
     }
 
     /// Records the outcome of the attempt `claim`. Does nothing if a greater outcome is known.
+    ///
+    /// A job with `restart` is meant to keep running, so its attempt has failed even if it exits with 0.
     pub fn advance(&mut self, claim: Dot, mut outcome: AttemptOutcome) {
         if self.is_final() {
             return;
+        }
+        if self.spec().restart && outcome.phase == Phase::Succeeded {
+            outcome.phase = Phase::Failed;
         }
         if let Some(attempt) = self.attempts.get_mut(&claim) {
             shorten(&mut outcome.reason);

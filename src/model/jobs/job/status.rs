@@ -30,7 +30,7 @@ impl Job {
     }
 
     fn state_of_attempts(&self) -> JobState {
-        if self.attempts.values().any(|attempt| attempt.outcome.phase == Phase::Succeeded) {
+        if !self.spec().restart && self.attempts.values().any(|attempt| attempt.outcome.phase == Phase::Succeeded) {
             return JobState::Succeeded;
         }
         // Version 0.2.0 knows neither these marks nor these failures, and seals such a job as ended.
@@ -51,7 +51,7 @@ impl Job {
     /// start. Or it was twice lost there, or returned before its start, for example because of a full disk.
     pub fn unsuitable_nodes(&self) -> BTreeSet<NodeId> {
         let mut faults: BTreeMap<NodeId, u32> = BTreeMap::new();
-        for attempt in self.attempts.values() {
+        for attempt in self.recent_attempts() {
             *faults.entry(attempt.node_of_outcome()).or_default() += match attempt.outcome.phase {
                 Phase::Failed => 2,
                 Phase::Returned if attempt.has_failed_to_start() || attempt.later().is_straggler => 2,

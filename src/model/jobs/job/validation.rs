@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use super::{Changes, Job, MAX_ATTEMPT_NUMBER, MAX_REASON_BYTES};
+use super::{Changes, Job, MAX_REASON_BYTES};
 use crate::array::MAX_TASKS;
 use crate::blob::{MAX_RESULT_BYTES, MAX_TAIL_BYTES};
 use crate::file::FileContent;
@@ -56,13 +56,14 @@ impl Job {
             return Err(InvalidField::new("hook_of", "has a log tail that is too large"));
         }
         let known = |dot: &Dot| dot.counter > 0 && (self.is_final() || self.clock.get(&dot.actor) >= dot.counter);
+        let max_number = self.max_attempt_number();
         for (dot, attempt) in &self.attempts {
             if !known(dot) || !known(&attempt.outcome.dot) {
                 return Err(InvalidField::new("attempts", format!("attempt {dot} has a write that the clock lacks")));
             }
-            if !(1..=MAX_ATTEMPT_NUMBER).contains(&attempt.claim.number) {
+            if !(1..=max_number).contains(&attempt.claim.number) {
                 let number = attempt.claim.number;
-                let message = format!("attempt {dot} has number {number}, must be from 1 to {MAX_ATTEMPT_NUMBER}");
+                let message = format!("attempt {dot} has number {number}, must be from 1 to {max_number}");
                 return Err(InvalidField::new("attempts", message));
             }
             if attempt.outcome.reason.len() > MAX_REASON_BYTES {
@@ -94,7 +95,8 @@ impl Job {
         }
         if let Some(checkpoint) = &self.checkpoint {
             checkpoint.validate()?;
-            if !self.attempts.contains_key(&checkpoint.claim) {
+            let is_of_dropped_attempt = (1..=self.dropped_attempts).contains(&checkpoint.number);
+            if !self.attempts.contains_key(&checkpoint.claim) && !is_of_dropped_attempt {
                 return Err(InvalidField::new("checkpoint", "must belong to an attempt of the job"));
             }
         }

@@ -142,6 +142,7 @@ classify! {
     renews_cache       NO       NO       NO       YES      YES      YES      YES;
     require            YES      YES      NO       YES      YES      YES      YES;
     resources          YES      YES      NO       YES      YES      YES      YES;
+    restart            YES      YES      NO       YES      NO       NO       NO, since 8;
     resume             YES      YES      NO       YES      YES      NO       YES;
     retries            NO       NO       NO       YES      YES      YES      YES;
     schedule           YES      YES      NO       YES      YES      YES      YES;

@@ -204,6 +204,7 @@ impl Spec {
         if self.cache && (self.schedule.is_some() || !self.serve.is_empty()) {
             return wrong("cache", "must be absent in a schedule or a service, because they must run each time");
         }
+        self.validate_restart()?;
         self.validate_sharing()?;
         self.validate_terminal()?;
         self.validate_nodes()?;
@@ -228,6 +229,35 @@ impl Spec {
             Ok(_) => Ok(()),
             Err(error) => Err(InvalidField::new("files_out", error.to_string())),
         })
+    }
+
+    fn validate_restart(&self) -> Result<(), InvalidField> {
+        if !self.restart {
+            return Ok(());
+        }
+        let no_limit = "which starts the job again after any end: leave out one of the two";
+        let no_end = "because it needs a job that ends: leave out one of the two";
+        let excluded = [
+            ("retries", self.retries > 0, no_limit),
+            ("lost_limit", self.lost_limit != Self::default().lost_limit, no_limit),
+            ("no_retry_on", !self.no_retry_on.is_empty(), no_limit),
+            (
+                "on_failure",
+                self.on_failure.is_some(),
+                "because a crash does not fail the job: on_end runs when it ends",
+            ),
+            ("cache", self.cache, no_end),
+            ("halt", self.halt.is_some(), no_end),
+            ("array.tasks_per_job", self.array.as_ref().is_some_and(|array| array.tasks_per_job() > 1), no_end),
+        ];
+        if let Some((field, _, why)) = excluded.into_iter().find(|(_, is_set, _)| *is_set) {
+            return Err(InvalidField::new(field, format!("must be absent with restart, {why}")));
+        }
+        if self.schedule.is_some() {
+            let message = "must be absent in a schedule, because a run would never end: use retries for failed runs";
+            return Err(InvalidField::new("restart", message));
+        }
+        Ok(())
     }
 
     fn validate_sharing(&self) -> Result<(), InvalidField> {
@@ -260,6 +290,7 @@ impl Spec {
         let excluded = [
             ("array", self.array.is_some()),
             ("schedule", self.schedule.is_some()),
+            ("restart", self.restart),
             ("retries", self.retries > 0),
             ("preemptible", self.preemptible),
             ("cache", self.cache),
@@ -369,6 +400,32 @@ mod tests {
         assert_eq!(refused_field(&Spec { image: Some("a box".into()), ..boxed }), "image");
         let backoff = Backoff { factor: f64::NAN, ..Backoff::default() };
         assert_eq!(refused_field(&Spec { backoff, ..echo() }), "backoff.factor");
+    }
+
+    #[test]
+    fn restart_is_refused_with_limits_and_with_options_that_need_an_end() {
+        use serde_json::json;
+        let spec = |mut fields: serde_json::Value| {
+            (fields["command"], fields["restart"]) = (json!(["server"]), json!(true));
+            serde_json::from_value::<Spec>(fields).unwrap()
+        };
+        for (fields, field) in [
+            (json!({"retries": 1}), "retries"),
+            (json!({"lost_limit": 0}), "lost_limit"),
+            (json!({"no_retry_on": [2]}), "no_retry_on"),
+            (json!({"on_failure": "true"}), "on_failure"),
+            (json!({"cache": true}), "cache"),
+            (json!({"array": {"range": "1-4"}, "halt": "now,fail=1"}), "halt"),
+            (json!({"array": {"range": "1-4", "tasks_per_job": 2}}), "array.tasks_per_job"),
+            (json!({"schedule": {"every": "1h"}}), "restart"),
+            (json!({"terminal": true}), "restart"),
+        ] {
+            assert_eq!(refused_field(&spec(fields)), field);
+        }
+        let allowed =
+            json!({"array": {"range": "1-4"}, "nodes": 2, "timeout": "1h", "total_timeout": "1d", "on_end": "true"});
+        assert_eq!(spec(allowed).validate(), Ok(()));
+        assert_eq!(crate::features::required_level(&spec(json!({}))), 8);
     }
 
     #[test]

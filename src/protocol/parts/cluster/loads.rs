@@ -26,8 +26,8 @@ impl Cluster {
         self.update_census(&nodes);
     }
 
-    /// Handles the load in the answer to an offer. Of `sharing`, an answer has only the use without a reservation, and the
-    /// memory gates.
+    /// Handles the load in the answer to an offer. Of `sharing`, an answer has only the use without a reservation, the
+    /// memory gates, and the losses of its jobs.
     ///
     /// Single jobs that are submitted together have many owners. So the answer for one of them counts offers that are about
     /// to be withdrawn, and it hides the gossip only briefly, however large the cluster is.
@@ -36,8 +36,9 @@ impl Cluster {
         let (known, answered) = (member.info.load.sharing.as_deref(), load.sharing.as_deref());
         let other_use = answered.map(|sharing| sharing.other_use).unwrap_or_default();
         let gates = answered.map_or(&[][..], |sharing| &sharing.memory_gates);
+        let losses = answered.map(|sharing| sharing.losses.clone()).unwrap_or_default();
         let is_known = match known {
-            Some(known) => known.other_use == other_use && known.memory_gates == gates,
+            Some(known) => known.other_use == other_use && known.memory_gates == gates && known.losses == losses,
             None => answered.is_none(),
         };
         let mut sharing = member.info.load.sharing.clone();
@@ -45,6 +46,7 @@ impl Cluster {
             let sharing = Arc::make_mut(sharing.get_or_insert_default());
             sharing.other_use = other_use;
             sharing.memory_gates = gates.to_vec();
+            sharing.losses = losses;
         }
         self.hide_gossip(now, node, if is_for_task { self.scale() } else { Scale(1) });
         self.set_load(node, Load { sharing, ..load });

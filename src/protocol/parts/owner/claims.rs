@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use flockwork_model::features::PROTECTED_ATTEMPTS_LEVEL;
 use flockwork_model::id::{Actor, AttemptKey, Dot, NodeId, ObjectId};
-use flockwork_model::job::Job;
+use flockwork_model::job::{DROPPED_ATTEMPTS_LEVEL, Job, KEPT_ATTEMPTS};
 use flockwork_model::member::NodeInfo;
 use flockwork_model::reach::node_of_alias;
 use flockwork_model::round::Rank;
@@ -134,8 +134,10 @@ pub(super) fn write_claim(
     base.counters.claimed += 1;
     let is_cut_off =
         base.replica.is_from_before_cut(&base.cluster, record.id) && !base.cluster.has_bug(Bug::TrustMinority);
+    let kept_attempts = attempts_to_keep(base);
     base.replica.write(&base.cluster, now, record.id, |record, dot| {
         record.claim_with_majority(dot, executor, now.wall, queue_fence, majority);
+        record.drop_old_attempts(kept_attempts);
         if !ranks.is_empty() {
             record.set_ranks(dot, ranks);
         }
@@ -149,6 +151,19 @@ pub(super) fn write_claim(
             record.note_cut_off(dot, dot);
         }
     })
+}
+
+/// Returns how many attempts the record of a job with `restart` keeps.
+fn attempts_to_keep(base: &Base) -> u32 {
+    if base.cluster.census().lowest_level_of_all() < DROPPED_ATTEMPTS_LEVEL {
+        // An older node would not drop them, so the copies would never become equal.
+        u32::MAX
+    } else if base.cluster.absences().has_majority() {
+        KEPT_ATTEMPTS
+    } else {
+        // An early attempt may still run well on the other side of a network partition, and ends if it is dropped.
+        KEPT_ATTEMPTS * 10
+    }
 }
 
 /// Returns [`Claim::majority`](flockwork_model::attempt::Claim::majority) for the next attempt of the job.

@@ -27,7 +27,7 @@ pub(super) fn advice(record: &Job, claim: Dot) -> String {
     let spec = record.spec();
     let has_own_files = spec.cwd.is_none() && (spec.has_input_files() || spec.keeps_files());
     let saves_work = spec.checkpoint.is_some() || record.checkpoint().is_some();
-    if !has_own_files || saves_work || !spec.serve.is_empty() {
+    if !has_own_files || saves_work || spec.is_service() {
         return String::new();
     }
     let earlier = record.attempts.iter().filter(|(other, _)| **other != claim).map(|(_, attempt)| work_of(attempt));

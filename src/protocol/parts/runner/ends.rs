@@ -7,6 +7,7 @@ use flockwork_model::file_layers::FEW_COPIES_NOTE;
 use flockwork_model::id::{AttemptKey, Dot, ObjectId};
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::previous_run::PreviousRunEnd;
+use flockwork_model::resources::Resources;
 use flockwork_model::time::{Now, Timestamp};
 use flockwork_model::time_spent::FileTimes;
 
@@ -144,12 +145,17 @@ impl Runner {
             }
             None => self.handle_end(base, now, key, ending, left),
         }
-        let is_service = capacity.as_ref().is_some_and(|capacity| !capacity.ports.is_empty());
-        if is_service && let Some((held, capacity)) = base.replica.records().get(key.job).zip(capacity) {
-            base.dispatcher.keep_place(now.moment, base.cluster.id(), &held.record(), capacity);
-        }
+        keep_place(base, now, key.job, capacity);
         self.note_end_of_task(base, now, key);
         base.agenda.reconsider(key.job);
+    }
+}
+
+/// Keeps the capacity that an attempt has released, if its job is a crashed service that will start again on this node.
+pub(super) fn keep_place(base: &mut Base, now: Now, job: ObjectId, capacity: Option<Resources>) {
+    let pending = base.replica.records().get(job).filter(|held| held.state() == JobState::Pending);
+    if let Some((held, capacity)) = pending.zip(capacity) {
+        base.dispatcher.keep_place(now.moment, base.cluster.id(), &held.record(), capacity);
     }
 }
 

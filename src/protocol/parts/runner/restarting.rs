@@ -27,6 +27,7 @@ use crate::attempts::intake::reason_to_await;
 use crate::lifecycle::PodState;
 use crate::parts::base::Base;
 use crate::placement::holds::SuspendedHold;
+use crate::placement::reservations::KeptPlace;
 
 /// The gossip intervals between the announcement and the restart, in a small cluster.
 const ANNOUNCEMENT_GOSSIP_INTERVALS: u32 = 3;
@@ -48,6 +49,8 @@ pub struct CarriedPeer {
     pods: Vec<CarriedPod>,
     #[serde(default)]
     hold: Option<SuspendedHold>,
+    #[serde(default)]
+    kept_places: Vec<KeptPlace>,
     /// The previous start has counted the usage of its pods up to this time.
     #[serde(default)]
     counted_until: Option<Timestamp>,
@@ -146,6 +149,7 @@ impl Runner {
                 || base.cluster.status().is_starting() && base.cluster.intake().was_draining(),
             pods: self.pods.iter().map(describe).collect::<Option<_>>()?,
             hold: base.dispatcher.suspended_hold().cloned(),
+            kept_places: base.dispatcher.reservations().kept_places(),
             counted_until: Some(now.wall),
         })
     }
@@ -170,6 +174,7 @@ impl Runner {
             self.start_meter(base, now, key, carried.counted_until.unwrap_or(now.wall - now.moment.since_start()));
             base.agenda.reconsider(key.job);
         }
+        base.dispatcher.restore_kept_places(now.moment, carried.kept_places);
         base.dispatcher.restore_hold(carried.hold);
     }
 }

@@ -21,7 +21,7 @@ use flockwork_model::spec::OnPartition;
 use flockwork_model::time::Now;
 
 use super::Runner;
-use super::ends::report_not_started;
+use super::ends::{keep_place, report_not_started};
 use crate::effect::{Effect, PodArtifacts, PodStart};
 use crate::lifecycle::{ExecutorAction, NO_MAJORITY, PodState, executor_decides};
 use crate::parts::base::Base;
@@ -50,8 +50,26 @@ impl Runner {
             return;
         };
         self.reconcile_as_executor(base, now, &record);
+        // `review_ranks` ends the ranks of dropped attempts.
+        if record.dropped_attempts > 0 && record.spec().nodes.is_none() {
+            self.end_dropped_attempts(base, now, &record);
+        }
         for (claim, _) in record.attempts.iter().filter(|(_, attempt)| attempt.round.is_some()) {
             self.reconcile_rank(base, now, job, *claim);
+        }
+    }
+
+    /// Ends the attempts that the record has dropped while this node was cut off.
+    fn end_dropped_attempts(&mut self, base: &mut Base, now: Now, record: &Job) {
+        for claim in base.dispatcher.reservations().claims_of(record.id) {
+            if record.attempts.contains_key(&claim) {
+                continue;
+            }
+            if self.pods.get(claim).is_some() {
+                self.end_pod(base, now, AttemptKey { job: record.id, claim }, EndCause::Superseded);
+            } else {
+                base.dispatcher.release_capacity(claim);
+            }
         }
     }
 
@@ -173,8 +191,10 @@ impl Runner {
             return None;
         }
         if !base.cluster.takes_jobs() {
+            let capacity = base.dispatcher.reservations().capacity_of(claim).cloned();
             base.dispatcher.release_capacity(claim);
             self.return_attempt(base, now, job, claim, NO_NEW_WORK);
+            keep_place(base, now, job, capacity);
             return None;
         }
         if !self.take_or_await_capacity(base, now, &record, claim) {

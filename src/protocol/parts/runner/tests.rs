@@ -1,13 +1,14 @@
 use flockwork_model::attempt::{Exit, Phase};
 use flockwork_model::end_cause::EndCause;
-use flockwork_model::id::AttemptKey;
+use flockwork_model::id::{Actor, AttemptKey};
 use flockwork_model::job::JobState;
 use flockwork_model::previous_run::PreviousRunOutcomes;
 
 use super::Runner;
 use crate::effect::{Effect, PodEnd, PodEvent};
+use crate::lifecycle::PodState;
 use crate::parts::base::Base;
-use crate::parts::testing::{JOB, ME, NOW, base_with, commit, outgoing, record};
+use crate::parts::testing::{JOB, ME, NOW, OTHER, base_with, commit, outgoing, record};
 use crate::storage_queue::Outgoing;
 
 fn with_claim() -> (Runner, Base, AttemptKey) {
@@ -46,6 +47,22 @@ fn a_pod_that_the_node_stops_uses_no_retry() {
     let record = record(&base);
     assert_eq!((record.state(), record.failures()), (JobState::Pending, 0));
     assert_eq!(record.attempts.get(&key.claim).unwrap().end_cause(), Some(EndCause::Drain));
+}
+
+#[test]
+fn a_pod_ends_if_its_attempt_was_dropped() {
+    let (mut runner, mut base, key) = with_claim();
+    runner.start_pod(&mut base, NOW, JOB, key.claim);
+    runner.handle_pod(&mut base, NOW, PodEvent::Started { key, at: NOW.wall });
+    base.replica.write(&base.cluster, NOW, JOB, |record, dot| {
+        let mut newer = record.clone();
+        newer.claim(dot, Actor { node: OTHER, ..ME }, NOW.wall);
+        newer.dropped_attempts = 1;
+        record.merge(&newer);
+    });
+    assert!(!record(&base).attempts.contains_key(&key.claim));
+    runner.reconcile_own_attempts(&mut base, NOW, JOB);
+    assert_eq!(runner.pods().state(key.claim), PodState::Ending);
 }
 
 #[test]

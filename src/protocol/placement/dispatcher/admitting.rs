@@ -20,6 +20,7 @@ use crate::placement::failing_nodes::has_failed;
 use crate::placement::forecast::{Forecast, Occupant, Wait};
 use crate::placement::holds::SuspendedHold;
 use crate::placement::order::{Candidate, Source};
+use crate::placement::reservations::KeptPlace;
 use crate::sabotage::Bug;
 
 use flockwork_model::gpu::WithheldGpus;
@@ -47,7 +48,9 @@ impl Dispatcher {
 
     /// The idle capacity that a job may use. Without a ticket, the capacity that is free for all.
     pub(super) fn room(&self, cx: &Context<'_>, job: Option<ObjectId>, ticket: Option<&Ticket>) -> Resources {
-        if ticket.is_some_and(|ticket| self.is_gated_here(cx, job, ticket.program)) {
+        if ticket.is_some_and(|ticket| {
+            self.is_gated_here(cx, job, ticket.program) || self.is_kept_apart_here(job, &ticket.losses)
+        }) {
             return Resources::default();
         }
         let room = self.holds.room(cx.now.moment, self.idle(), job, ticket);
@@ -135,8 +138,13 @@ impl Dispatcher {
         if let Some((node, backoff)) = restarts::place_of(record)
             && node == me
         {
-            self.reservations.keep(now + backoff, record.id, capacity);
+            self.reservations.keep(now, record.id, capacity, backoff);
         }
+    }
+
+    /// Takes over the places that crashed services had before a restart.
+    pub(crate) fn restore_kept_places(&mut self, now: Moment, places: Vec<KeptPlace>) {
+        self.reservations.restore_kept_places(now, places);
     }
 
     /// Handles the start of a pod.
@@ -161,6 +169,9 @@ impl Dispatcher {
         self.shares.begin(since, job, &ticket.lane.person, weight_of(need, &cx.me.capacity));
         let (time, is_preemptible, program) = (ticket.time(), ticket.lane.preemptible, ticket.program);
         self.occupants.insert(job, Occupant { job, since, time, is_preemptible, program });
+        if !ticket.losses.is_empty() {
+            self.occupant_losses.insert(job, ticket.losses.clone());
+        }
         self.update_forecast(cx);
     }
 
@@ -189,6 +200,7 @@ impl Dispatcher {
     pub(crate) fn end_use(&mut self, now: Moment, job: ObjectId) {
         self.shares.end(now, job);
         self.occupants.remove(&job);
+        self.occupant_losses.remove(&job);
         if self.own_use.remove(job) {
             self.other_use.handle_excess(self.own_use.excess_cpu_permille());
         }

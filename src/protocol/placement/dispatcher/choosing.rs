@@ -300,6 +300,7 @@ impl Dispatcher {
     fn is_suitable(&self, cx: &Context<'_>, job: ObjectId, node: NodeId) -> bool {
         self.scheduler.may_run_on(cx.now.moment, job, node, cx.view)
             && !self.is_gated(cx, job, node)
+            && !self.is_kept_apart(cx, job, node)
             && !self.is_too_slow(cx, job, node)
     }
 

@@ -8,6 +8,7 @@
 //! | `holding` | owner | which nodes hold capacity for a job that fits nowhere, and for how long |
 //! | `arrays` | owner | what follows from the times of an array's tasks, and from the memory that they need |
 //! | `gating` | executor | how many jobs of one program run after the machine has run out of memory |
+//! | `separating` | both | which jobs run apart, because they were lost together |
 //! | `admitting` | executor | whether an offer is accepted, and for which job capacity is held |
 //! | `pulling` | executor | which owner is asked for work |
 //! | `preempting` | both | which preemptible jobs give way |
@@ -27,6 +28,7 @@ mod offering;
 mod preempting;
 mod pulling;
 mod reporting;
+mod separating;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -37,6 +39,7 @@ use flockwork_model::member::{ClusterView, NodeInfo};
 use flockwork_model::placement_notes::PlacementNote;
 use flockwork_model::resources::Resources;
 use flockwork_model::ring::Placement;
+use flockwork_model::shared_losses::SharedLosses;
 use flockwork_model::sharing::{EXACT_RANKS_LEVEL, Sharing, Ticket};
 use flockwork_model::stored::Disk;
 use flockwork_model::time::{Moment, Now};
@@ -123,6 +126,8 @@ pub(crate) struct Dispatcher {
 
     reservations: Reservations,
     occupants: BTreeMap<ObjectId, Occupant>,
+    /// Only for the occupants that have any.
+    occupant_losses: BTreeMap<ObjectId, SharedLosses>,
     withheld_gpus: WithheldGpus,
     disk: Option<Disk>,
     other_use: OtherUseFilter,
@@ -167,6 +172,7 @@ impl Dispatcher {
             preemption_requests: PreemptionRequests::default(),
             reservations: Reservations::new(capacity),
             occupants: BTreeMap::new(),
+            occupant_losses: BTreeMap::new(),
             withheld_gpus: WithheldGpus::default(),
             disk: None,
             other_use: OtherUseFilter::default(),
@@ -326,6 +332,9 @@ impl Dispatcher {
 
     pub(crate) fn handle_timeout(&mut self, cx: &Context<'_>) {
         let now = cx.now.moment;
+        if cx.me.restart_stage().is_some() || cx.me.status.is_starting() {
+            self.reservations.renew_kept_places(now);
+        }
         for (job, node) in self.scheduler.handle_timeout(now) {
             self.send(cx, node, Message::CancelOffer { job });
             self.actions.push_back(Action::Reconsider(job));

@@ -17,7 +17,7 @@ use flockwork_model::wire::Message;
 use crate::placement::choices::{Choice, Reason};
 use crate::placement::dispatcher::choosing::Chosen;
 use crate::placement::dispatcher::{Action, Context, Dispatcher};
-use crate::placement::scheduler::Answer;
+use crate::placement::scheduler::{Answer, Scheduler};
 
 impl Dispatcher {
     /// See [`Scheduler::enqueue`](crate::placement::scheduler::Scheduler::enqueue).
@@ -94,10 +94,15 @@ impl Dispatcher {
 
     /// Offers each crashed service to its node, which looks full because it keeps the service's capacity.
     pub(super) fn offer_restarts(&mut self, cx: &Context<'_>) {
-        while let Some((job, node)) = self.restarts.poll_offer(|job| !cx.changed.contains(&job)) {
-            let is_alive =
-                cx.view.get(&node).is_some_and(|member| member.state == MemberState::Alive && member.takes_work());
-            if is_alive && let Some(chosen) = self.chosen(cx, job, node, Reason::Hold) {
+        let ready_start = |scheduler: &Scheduler, job: ObjectId, node: NodeId| {
+            let class = scheduler.class_of(job).filter(|_| !cx.changed.contains(&job))?;
+            let member = cx.view.get(&node).filter(|member| member.state == MemberState::Alive)?;
+            // A node that restarts has no driver.
+            let takes_job = class.shape.fits(member) && (node != cx.me.node || cx.takes_jobs);
+            takes_job.then_some(member.info.generation)
+        };
+        while let Some((job, node)) = self.restarts.poll_offer(|job, node| ready_start(&self.scheduler, job, node)) {
+            if let Some(chosen) = self.chosen(cx, job, node, Reason::Hold) {
                 self.offer(cx, job, chosen);
             }
         }

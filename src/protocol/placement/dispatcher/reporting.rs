@@ -70,8 +70,9 @@ impl Dispatcher {
     pub(super) fn load_to_answer(&self, cx: &Context<'_>) -> Load {
         let (mut load, other_use) = (self.load(cx), self.other_use.present());
         let memory_gates = self.gates_to_report(cx);
-        if other_use != OtherUse::default() || !memory_gates.is_empty() {
-            load.sharing = Some(Arc::new(Sharing { other_use, memory_gates, ..Sharing::default() }));
+        let losses = self.losses_to_report();
+        if other_use != OtherUse::default() || !memory_gates.is_empty() || !losses.is_empty() {
+            load.sharing = Some(Arc::new(Sharing { other_use, memory_gates, losses, ..Sharing::default() }));
         }
         load
     }
@@ -157,6 +158,7 @@ impl Dispatcher {
         }
         sharing.disk = self.disk;
         sharing.memory_gates = self.gates_to_report(cx);
+        sharing.losses = self.losses_to_report();
         sharing.other_use =
             self.other_use.poll_gossip(cx.now.moment, scale.pace(UPDATE_INTERVAL), cx.me.capacity.memory.bytes);
         let min_nodes = self.scaling_requests.min_nodes(cx.now.moment);

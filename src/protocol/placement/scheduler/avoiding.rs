@@ -41,7 +41,7 @@ pub(super) enum Avoidance {
 
 impl Avoidance {
     pub(super) fn of(record: &Job) -> Self {
-        let lost = record.attempts.values().filter(|attempt| attempt.outcome.phase == Phase::Lost);
+        let lost = record.recent_attempts().filter(|attempt| attempt.outcome.phase == Phase::Lost);
         let mut nodes = BTreeSet::new();
         if !lost.map(|attempt| attempt.node_of_outcome()).all(|node| nodes.insert(node)) {
             Self::Losses
@@ -101,6 +101,7 @@ impl JobClass {
             || !self.preference.is_empty()
             || self.own_group.is_some()
             || self.ticket.program.is_some()
+            || !self.ticket.losses.is_empty()
     }
 }
 
