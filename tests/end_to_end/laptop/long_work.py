@@ -129,7 +129,7 @@ def gromacs(laptop: Machine, hosts: Hosts) -> None:
 
 def service(laptop: Machine, _: Hosts) -> None:
     (laptop.home / "server.py").write_text(SERVER)
-    options = "--serve web=8080 --check http:/ --retries 1000000 --lost-limit 1000000 --heartbeat-timeout 15s"
+    options = "--serve web=8080 --check http:/ --restart --heartbeat-timeout 15s"
     laptop.run(f"flockwork submit --name web --in server.py {options} -- python3 server.py")
     address = wait_until("the service runs", lambda: laptop.run("flockwork services web -o id").stdout.strip())
     laptop.run("flockwork submit --name queue --array 1-200 -- sleep 3600")
@@ -164,7 +164,7 @@ def traces(laptop: Machine, hosts: Hosts) -> None:
 
     with subprocess.Popen(laptop.command("exec timeout 600 python3 server.py"), stderr=subprocess.DEVNULL):
         command = f"flockwork traces http://{laptop.address}:8080"
-        laptop.run(f"flockwork submit --name traces --retries 1000 --lost-limit 1000 -- {command}")
+        laptop.run(f"flockwork submit --name traces --restart -- {command}")
         laptop.run("flockwork submit --array 1-60 -- sleep 1")
         wait_until("the first traces", tasks)
         node = job(laptop, "traces")["attempts"][-1]["node_name"]
@@ -189,7 +189,7 @@ def autoscaler(laptop: Machine, hosts: Hosts) -> None:
         return [line for name in "abc" for line in (hosts[name].home / "calls").read_text().splitlines()]
 
     command = "flockwork autoscale --min 3 --max 5 --idle 3s --hook /home/ana/scale.sh"
-    as_job = f"flockwork submit --name scaler --on-partition pause --retries 1000 --lost-limit 1000 -- {command}"
+    as_job = f"flockwork submit --name scaler --on-partition pause --restart -- {command}"
     for start, stop in [(f"{command} &>log & echo $! >pid", "kill $(cat pid)"), (as_job, "flockwork cancel scaler")]:
         hosts["a"].run(start)
         laptop.run("flockwork submit --name burst --array 1-100 -- sleep 3600")
