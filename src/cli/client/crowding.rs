@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::{AddressError, CONNECT_TIMEOUT, TIMED_OUT};
+use super::{AddressError, Breakdown, CONNECT_TIMEOUT};
 use crate::settings::state::StateFolder;
 
 /// A first answer after this time means that the nodes are slow.
@@ -43,7 +43,7 @@ pub(super) fn handle_slow_answer() {
 
 /// Returns whether another try has more time: a handshake has timed out, although its machine accepts connections.
 pub(super) async fn learns_from(errors: &[(&str, AddressError)]) -> bool {
-    let is_late = |error: &AddressError| matches!(error, AddressError::Unsent(why) if why == TIMED_OUT);
+    let is_late = |error: &AddressError| matches!(error, AddressError::Unsent(Breakdown::TimedOut));
     let late = errors.iter().filter(|(base, error)| is_late(error) && !is_slow(base));
     let calls = late.filter_map(|(base, _)| base.strip_prefix("https://")).map(TcpStream::connect);
     let answers = join_all(calls.map(|call| timeout(CONNECT_TIMEOUT / 6, call))).await;
@@ -55,14 +55,16 @@ pub(super) async fn learns_from(errors: &[(&str, AddressError)]) -> bool {
 }
 
 /// Explains a plain answer to a TLS handshake. A node sends one if it has `--insecure`, or too many connections.
-pub(super) async fn explain_plain_answer(address: &str, why: String) -> AddressError {
+pub(super) async fn explain_plain_answer(address: &str) -> AddressError {
     let ask = async {
         let (mut socket, mut status) = (TcpStream::connect(address).await.ok()?, [0; 12]);
         socket.write_all(&[flockwork_io::FIRST_TLS_BYTE, 0, 0, 0, 1, 0]).await.ok()?;
         socket.read_exact(&mut status).await.ok().map(|_| status)
     };
     match timeout(CONNECT_TIMEOUT, ask).await {
-        Ok(Some(status)) if status.starts_with(b"HTTP/") && !status.ends_with(b"429") => AddressError::Unsent(why),
+        Ok(Some(status)) if status.starts_with(b"HTTP/") && !status.ends_with(b"429") => {
+            AddressError::Unsent(Breakdown::NoHttps)
+        }
         // The node is still full, or has room again.
         Ok(_) | Err(_) => AddressError::Busy(
             StatusCode::TOO_MANY_REQUESTS,

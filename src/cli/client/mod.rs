@@ -13,6 +13,7 @@
 //!   [`STALL_TIMEOUT`], the client asks it whether it is alive.
 //! - The exception is a command that was typed at a prompt. It waits until an [`outage`] of the network is over.
 
+mod breakdown;
 pub(super) mod call;
 pub(super) mod compression;
 pub(super) mod connections;
@@ -62,6 +63,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::io::ReaderStream;
 
+use self::breakdown::Breakdown;
 use self::compression::Links;
 use self::known_nodes::StoredLogin;
 use self::liveness::Liveness;
@@ -94,15 +96,6 @@ const MAX_ANSWER_BYTES: usize = 256 << 20;
 
 /// The first and the longest delay before the client tries all addresses again. The delay doubles each time.
 const RETRY_DELAYS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-
-/// Why a connection fails with `EADDRNOTAVAIL`.
-const NO_FREE_PORT: &str = "this machine has no free port or no address for the connection";
-
-/// Why the client gives up a node that has kept the connection open.
-const TIMED_OUT: &str = "no answer in time";
-const STALLED: &str = "it no longer answers";
-
-const NO_HTTPS: &str = "it does not use https; for a node with --insecure, write http://HOST:PORT";
 
 /// The pools of connections. Each has a fixed time limit for new ones.
 #[derive(Debug, Clone)]
@@ -154,11 +147,11 @@ pub(crate) struct Client {
 #[derive(Debug)]
 enum AddressError {
     /// The request was not sent.
-    Unsent(String),
+    Unsent(Breakdown),
     /// The node refused the request and did nothing, but may accept it later.
     Busy(StatusCode, Option<ErrorView>),
     /// The request was sent, and the answer was lost.
-    Lost(String),
+    Lost(Breakdown),
 }
 
 impl Client {
@@ -281,7 +274,7 @@ impl Client {
                 let sent = self.send(base, request, None);
                 let response = tokio::time::timeout(request.answer_within, sent)
                     .await
-                    .unwrap_or_else(|_| Err(AddressError::Lost(TIMED_OUT.to_owned())))?;
+                    .unwrap_or_else(|_| Err(AddressError::Lost(Breakdown::TimedOut)))?;
                 let status = response.status();
                 if status.is_success() {
                     return Ok((status, Ok((base.to_owned(), response))));
@@ -353,7 +346,9 @@ impl Client {
                             "the request may have been carried out: see `flockwork ps` and `flockwork nodes`",
                         ));
                     }
-                    Err(AddressError::Lost(why)) if may_reconnect && why != TIMED_OUT && why != STALLED => {
+                    Err(AddressError::Lost(why))
+                        if may_reconnect && !matches!(why, Breakdown::TimedOut | Breakdown::Stalled) =>
+                    {
                         may_reconnect = false;
                         proven = Some(at);
                     }
@@ -420,7 +415,7 @@ impl Client {
         within: Option<Duration>,
     ) -> Result<reqwest::Response, AddressError> {
         let sent = self.send_with(self.pool_for(base), base, request, within).await;
-        if matches!(&sent, Err(AddressError::Unsent(why)) if why == NO_FREE_PORT)
+        if matches!(&sent, Err(AddressError::Unsent(Breakdown::NoFreePort)))
             && let Some((_, address)) = base.split_once("://")
             && let Ok(Ok(socket)) = tokio::time::timeout(CONNECT_TIMEOUT, reserved_port::connect(address)).await
             && let Ok(http) = http_builder(self.tls.clone()).unix_socket(socket).build()
@@ -470,7 +465,8 @@ impl Client {
         }
         if let Some((path, bar)) = &request.file {
             let opened = tokio::fs::File::open(path).await;
-            let file = opened.map_err(|error| AddressError::Unsent(format!("{}: {error}", path.display())))?;
+            let file = opened
+                .map_err(|error| AddressError::Unsent(Breakdown::Other(format!("{}: {error}", path.display()))))?;
             let bar = bar.clone();
             let parts =
                 ReaderStream::with_capacity(file, FILE_PART_BYTES).inspect_ok(move |part| bar.inc(part.len() as u64));
@@ -484,11 +480,11 @@ impl Client {
         let sent = tokio::select! {
             biased;
             sent = builder.send() => sent,
-            () = self.until_stalled(base), if can_switch => return Err(AddressError::Lost(STALLED.to_owned())),
+            () = self.until_stalled(base), if can_switch => return Err(AddressError::Lost(Breakdown::Stalled)),
         };
-        let response = match sent.map_err(|error| (error.is_connect() || error.is_builder(), root_cause(&error))) {
+        let response = match sent.map_err(|error| (error.is_connect() || error.is_builder(), Breakdown::of(&error))) {
             Ok(response) => response,
-            Err((_, why)) if why == NO_HTTPS => return Err(crowding::explain_plain_answer(address_in(base), why).await),
+            Err((_, Breakdown::NoHttps)) => return Err(crowding::explain_plain_answer(address_in(base)).await),
             Err((true, why)) => return Err(AddressError::Unsent(why)),
             Err((false, why)) => return Err(AddressError::Lost(why)),
         };
@@ -509,7 +505,7 @@ impl Client {
     pub(crate) async fn certificate(&self) -> Result<Vec<u8>, String> {
         let base = self.bases.first().ok_or("there is no address")?;
         let asked = self.pool_for(base).get(format!("{base}/livez")).timeout(CONNECT_TIMEOUT).send().await;
-        let answer = asked.map_err(|error| root_cause(&error))?;
+        let answer = asked.map_err(|error| Breakdown::of(&error).to_string())?;
         let certificate = answer.extensions().get::<TlsInfo>().and_then(TlsInfo::peer_certificate);
         certificate.map(<[u8]>::to_vec).ok_or_else(|| "it does not use https".to_owned())
     }
@@ -520,13 +516,13 @@ impl Client {
     }
 
     /// Returns why this client must not send requests to `base`: a program of another OS user could get them.
-    fn reason_to_avoid(&self, base: &str) -> Option<String> {
+    fn reason_to_avoid(&self, base: &str) -> Option<Breakdown> {
         let address: SocketAddr = base.strip_prefix("http://").filter(|_| self.has_guessed_addresses)?.parse().ok()?;
         match user_of_listener(address).ok()? {
             Some(user) if user == 0 || user == rustix::process::geteuid().as_raw() => None,
-            Some(user) => Some(format!("a program of the OS user {user} {OF_OTHER_USER}")),
+            Some(user) => Some(Breakdown::OtherUser(user)),
             // Another user could begin to listen between this check and the connection.
-            None => address.ip().is_loopback().then(|| "Connection refused".to_owned()),
+            None => address.ip().is_loopback().then(|| Breakdown::Other("Connection refused".to_owned())),
         }
     }
 }
@@ -547,8 +543,8 @@ impl Stream<'_> {
     pub(crate) async fn next(&mut self) -> Result<Option<bytes::Bytes>, String> {
         tokio::select! {
             biased;
-            chunk = self.response.chunk() => chunk.map_err(|error| root_cause(&error)),
-            () = self.client.until_stalled(&self.base) => Err(STALLED.to_owned()),
+            chunk = self.response.chunk() => chunk.map_err(|error| Breakdown::of(&error).to_string()),
+            () = self.client.until_stalled(&self.base) => Err(Breakdown::Stalled.to_string()),
         }
     }
 
@@ -580,14 +576,17 @@ impl Stream<'_> {
 
 async fn read_body(mut response: reqwest::Response) -> Result<Vec<u8>, AddressError> {
     let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(|error| AddressError::Lost(root_cause(&error)))? {
+    while let Some(chunk) = response.chunk().await.map_err(|error| AddressError::Lost(Breakdown::of(&error)))? {
         if body.len() + chunk.len() > MAX_ANSWER_BYTES {
-            return Err(AddressError::Lost(format!("the answer is longer than {MAX_ANSWER_BYTES} bytes")));
+            return Err(AddressError::Lost(Breakdown::Other(format!(
+                "the answer is longer than {MAX_ANSWER_BYTES} bytes"
+            ))));
         }
         body.extend_from_slice(&chunk);
     }
     if compression::is_packed(&response) {
-        return compression::unpack(body, MAX_ANSWER_BYTES).map_err(|error| AddressError::Lost(error.to_string()));
+        return compression::unpack(body, MAX_ANSWER_BYTES)
+            .map_err(|error| AddressError::Lost(Breakdown::Other(error.to_string())));
     }
     Ok(body)
 }
@@ -618,9 +617,6 @@ fn parse_answer(status: StatusCode, body: &[u8]) -> Result<(StatusCode, Value), 
     };
     Err(Failure { kind, ..error.into() })
 }
-
-/// The end of the reason for an address at which a program of another OS user listens.
-const OF_OTHER_USER: &str = "answers there: use --addr if you trust it";
 
 /// Returns the failure if no address gave an answer, with the reason for each address. `advice` replaces the hints for a
 /// wrong address.
@@ -653,9 +649,9 @@ fn no_answer_failure(errors: Vec<(&str, AddressError)>, is_logged_in: bool, advi
     for (at, (base, error)) in errors.iter().enumerate() {
         let separator = if at == 0 { "" } else { "; " };
         let why = match error {
-            AddressError::Unsent(why) | AddressError::Lost(why) => why.as_str(),
-            AddressError::Busy(_, Some(error)) => &error.message,
-            AddressError::Busy(_, None) => "not ready",
+            AddressError::Unsent(why) | AddressError::Lost(why) => why.to_string(),
+            AddressError::Busy(_, Some(error)) => error.message.clone(),
+            AddressError::Busy(_, None) => "not ready".to_owned(),
         };
         // Writing into a String cannot fail.
         let _ = write!(message, "{separator}{} ({why})", address_in(base));
@@ -664,33 +660,12 @@ fn no_answer_failure(errors: Vec<(&str, AddressError)>, is_logged_in: bool, advi
         advice
     } else if is_logged_in {
         "these addresses are from `flockwork login`; name another node with --addr HOST:PORT, or use `flockwork logout`"
-    } else if errors.iter().any(|(_, error)| matches!(error, AddressError::Unsent(why) if why.ends_with(OF_OTHER_USER)))
-    {
+    } else if errors.iter().any(|(_, error)| matches!(error, AddressError::Unsent(Breakdown::OtherUser(_)))) {
         "if that is a node, ask its user to run `flockwork token create NAME`, and log in with `flockwork login TOKEN`"
     } else {
         "start a cluster with `flockwork up` (here) or `flockwork add --new-cluster HOST...`, or use one with \
          `flockwork login --ssh HOST` or --addr HOST:PORT"
     })
-}
-
-/// Returns the root cause. "Connection refused" is more useful than "error sending request".
-fn root_cause(error: &reqwest::Error) -> String {
-    if error.is_timeout() {
-        return TIMED_OUT.to_owned();
-    }
-    let mut cause: &(dyn std::error::Error + 'static) = error;
-    while let Some(deeper) = cause.source() {
-        cause = deeper;
-    }
-    if cause.downcast_ref::<std::io::Error>().is_some_and(|cause| cause.kind() == std::io::ErrorKind::AddrNotAvailable)
-    {
-        return NO_FREE_PORT.to_owned();
-    }
-    let text = cause.to_string();
-    if text.contains("InvalidContentType") {
-        return NO_HTTPS.to_owned();
-    }
-    text.trim_start_matches("unexpected error: ").split(" (os error").next().unwrap_or_default().to_lowercase()
 }
 
 /// Returns a random idempotency key.

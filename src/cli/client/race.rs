@@ -14,9 +14,7 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use super::{
-    AddressError, CONNECT_TIMEOUT, Client, NO_FREE_PORT, NO_HTTPS, Request, RetrySafety, crowding, root_cause,
-};
+use super::{AddressError, Breakdown, CONNECT_TIMEOUT, Client, Request, RetrySafety, crowding};
 
 /// How long the first address is tried alone.
 const HEAD_START: Duration = Duration::from_millis(200);
@@ -26,7 +24,7 @@ const HEAD_START: Duration = Duration::from_millis(200);
 struct Race {
     winner: Option<usize>,
     /// The addresses that have failed before the end of the race, with the reasons.
-    failed: Vec<(usize, String)>,
+    failed: Vec<(usize, Breakdown)>,
 }
 
 impl Client {
@@ -112,7 +110,7 @@ impl Client {
     }
 
     /// Fails if a request could not be sent to `base`.
-    async fn connect(&self, base: &str) -> Result<(), String> {
+    async fn connect(&self, base: &str) -> Result<(), Breakdown> {
         let Some(address) = base.strip_prefix("http://") else {
             // The handshake proves that a node of the cluster answers. The request then uses the same connection.
             let (begun, limit) = (Instant::now(), crowding::limit_for(base, CONNECT_TIMEOUT * 2));
@@ -124,8 +122,11 @@ impl Client {
                     let _ = answer.bytes().await;
                     Ok(())
                 }
-                Err(error) if error.is_connect() && ![NO_FREE_PORT, NO_HTTPS].contains(&&*root_cause(&error)) => {
-                    Err(root_cause(&error))
+                Err(error)
+                    if error.is_connect()
+                        && !matches!(Breakdown::of(&error), Breakdown::NoFreePort | Breakdown::NoHttps) =>
+                {
+                    Err(Breakdown::of(&error))
                 }
                 // The request has more patience and a reserved port, and explains a refusal.
                 Err(_) => Ok(()),
@@ -136,11 +137,9 @@ impl Client {
             return Ok(());
         }
         match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
-            Ok(Err(error)) if error.kind() != std::io::ErrorKind::AddrNotAvailable => {
-                Err(error.to_string().split(" (os error").next().unwrap_or_default().to_lowercase())
-            }
+            Ok(Err(error)) if error.kind() != std::io::ErrorKind::AddrNotAvailable => Err(Breakdown::of_root(&error)),
             Ok(_) => Ok(()),
-            Err(_) => Err("no answer in time".to_owned()),
+            Err(_) => Err(Breakdown::TimedOut),
         }
     }
 }

@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use reqwest::header::{self, HeaderMap};
 use reqwest::{Method, StatusCode};
 
-use super::{AddressError, Client, Request, RetrySafety, Stream, TIMED_OUT};
+use super::{AddressError, Breakdown, Client, Request, RetrySafety, Stream};
 use crate::output::error::Failure;
 
 /// The other headers of a browser describe its connection to the proxy, or belong to other programs on loopback.
@@ -27,7 +27,7 @@ impl Client {
         request.headers.extend(REQUEST_HEADERS.into_iter().filter_map(|name| Some((name, text(name)?.to_owned()))));
         let open = async |base: &str| {
             let sent = tokio::time::timeout(request.answer_within, self.send(base, &request, None)).await;
-            let response = sent.map_err(|_| AddressError::Lost(TIMED_OUT.to_owned()))??;
+            let response = sent.map_err(|_| AddressError::Lost(Breakdown::TimedOut))??;
             Ok(Stream { client: self, base: base.to_owned(), response, unread: BytesMut::new() })
         };
         let stream = Box::pin(self.try_addresses(&request, open)).await?;

@@ -7,7 +7,7 @@ use reqwest::StatusCode;
 use serde_json::Value;
 
 use super::call::Call;
-use super::{AddressError, Client, Request, RetrySafety, parse_answer, read_body, root_cause};
+use super::{AddressError, Breakdown, Client, Request, RetrySafety, parse_answer, read_body};
 use crate::output::error::Failure;
 
 impl Client {
@@ -24,11 +24,11 @@ impl Client {
         let request = request.header("Connection", "upgrade").header("Upgrade", flockwork_io::tunnel::PROTOCOL);
         let open = async |base: &str| {
             let sent = tokio::time::timeout(request.answer_within, self.send(base, &request, None)).await;
-            let response = sent.map_err(|_| AddressError::Lost("no answer in time".to_owned()))??;
+            let response = sent.map_err(|_| AddressError::Lost(Breakdown::TimedOut))??;
             if response.status() != StatusCode::SWITCHING_PROTOCOLS {
                 return Ok(Err((response.status(), read_body(response).await?)));
             }
-            response.upgrade().await.map(Ok).map_err(|error| AddressError::Lost(root_cause(&error)))
+            response.upgrade().await.map(Ok).map_err(|error| AddressError::Lost(Breakdown::of(&error)))
         };
         Box::pin(self.try_addresses(&request, open)).await?.map(Tunnel::over).map_err(|(status, body)| {
             let unexpected =
