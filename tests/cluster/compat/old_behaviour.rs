@@ -20,24 +20,21 @@ async fn lines_of(cluster: &Cluster, arguments: &[&str]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn submit_with_a_key_finds_the_jobs_of_its_lines() {
+async fn job_per_line_with_a_key_finds_the_jobs_of_its_lines() {
     let cluster = Cluster::of(1).await;
     let (_file, lines) = file_with("a\nb\nc\n");
-    // Version 0.1.0 sent this spec for the second line. The first job has expired, and the third line is new.
+    // The job of the second line exists. The first job has expired, and the third line is new.
     let old = cluster.submit(0, json!({"command": ["echo", "b"], "name": "say 2", "key": "K/2"})).await;
-    let submit = ["submit", "-a", &lines, "--key", "K", "--name", "say {#}", "--wait", "--", "echo"];
+    let submit = ["submit", "-a", &lines, "--job-per-line", "--key", "K", "--name", "say {#}", "--wait", "--", "echo"];
     let ids = lines_of(&cluster, &submit).await;
     assert_eq!((ids.len(), &ids[1]), (3, &old));
     assert_eq!(lines_of(&cluster, &submit).await, ids);
     assert_eq!(cluster.list(0, 10, "").await.len(), 3);
 
-    // Another command with that key is an array.
+    // Without the option, the key names an array.
     let other = ["submit", "-a", &lines, "--key", "K", "--", "true"];
     let array = lines_of(&cluster, &other).await;
     assert_eq!(cluster.job(0, &array[0]).await["spec"]["array"]["lines"], json!(["a", "b", "c"]));
-    cluster.submit(0, json!({"command": ["true", "a"], "key": "L/1"})).await;
-    let with_limit = ["submit", "-a", &lines, "--key", "L", "--parallel", "1", "--", "true"];
-    assert_eq!(lines_of(&cluster, &with_limit).await.len(), 1, "only an array has such a limit");
 }
 
 #[tokio::test]
@@ -118,7 +115,7 @@ async fn job_of_an_administrator_gets_12_000_arguments_and_1_200_variables() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn key_finds_the_array_of_a_file_with_or_without_the_options_for_arrays() {
+async fn key_of_an_array_from_a_file_covers_the_options_for_arrays() {
     let cluster = Cluster::of(1).await;
     let json = r#"{"name": "1", "command": ["true"], "array": {"range": "1-4"}}"#;
     let flow = "[steps.1]\ncommand = ['true']\narray = { range = '1-4' }";
@@ -128,11 +125,11 @@ async fn key_finds_the_array_of_a_file_with_or_without_the_options_for_arrays() 
             let options = ["--parallel", parallel, "--halt", "now,fail=1", "--tasks-per-job", "2"];
             cluster.flockwork(&[0], &[&["submit", "-f", &path, "--key", key], &options[..]].concat()).await
         };
-        // Version 0.2.0 ignored the options, and version 0.3.0 stored them.
-        let (old, new) = (format!("{format} 0.2.0"), format!("{format} 0.3.0"));
+        let (old, new) = (format!("{format} without"), format!("{format} with"));
         let mut spec: Value = serde_json::from_str(json).unwrap();
         spec["key"] = json!(format!("{old}/1"));
-        assert_eq!(cluster.submit(0, spec.clone()).await, submit(&old, "2").await.success().trim());
+        cluster.submit(0, spec.clone()).await;
+        assert_eq!(submit(&old, "2").await.code, Some(4));
         spec["key"] = json!(format!("{new}/1"));
         (spec["parallel"], spec["halt"], spec["array"]["tasks_per_job"]) = (json!(2), json!("now,fail=1"), json!(2));
         assert_eq!(cluster.submit(0, spec).await, submit(&new, "2").await.success().trim());
@@ -143,17 +140,15 @@ async fn key_finds_the_array_of_a_file_with_or_without_the_options_for_arrays() 
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn key_finds_the_array_of_a_list_with_or_without_its_byte_order_mark() {
+async fn key_finds_the_array_of_a_list_without_its_byte_order_mark() {
     let cluster = Cluster::of(1).await;
     let (_file, path) = file_with("\u{feff}a\r\nb\r\n");
     for (queue, options) in [(Value::Null, &[][..]), (json!({"name": "db"}), &["--queue", "db"])] {
         let submit = async |key: &str| {
             lines_of(&cluster, &[&["submit", "-a", &path, "--key", key], options, &["--", "echo"]].concat()).await
         };
-        for (key, first) in [("0.2.0", "\u{feff}a"), ("0.3.0", "a")] {
-            let spec = json!({"command": ["echo", "{}"], "array": {"lines": [first, "b"]}, "key": key, "queue": queue});
-            assert_eq!([cluster.submit(0, spec).await], *submit(key).await);
-        }
+        let spec = json!({"command": ["echo", "{}"], "array": {"lines": ["a", "b"]}, "key": "known", "queue": queue});
+        assert_eq!([cluster.submit(0, spec).await], *submit("known").await);
         assert_eq!(cluster.job(0, &submit("new").await[0]).await["spec"]["array"]["lines"], json!(["a", "b"]));
     }
 }

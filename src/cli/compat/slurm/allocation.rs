@@ -104,7 +104,7 @@ impl Allocation {
             ("NTASKS_PER_NODE", number(flags.ntasks_per_node)),
             ("NTASKS_PER_GPU", number(flags.ntasks_per_gpu)),
             ("TASKS_PER_NODE", Some(per_node_text(&self.tasks_on_nodes()))),
-            // Slurm sets this variable only with its option. Scripts for release 0.2.0 rely on the default.
+            // Slurm sets this variable only with its option. The manual promises a default.
             ("CPUS_PER_TASK", number(flags.cpus_per_task.or(Some(1)))),
             ("CPUS_PER_GPU", number(flags.cpus_per_gpu)),
             ("CPUS_ON_NODE", number(Some(self.cpus))),
