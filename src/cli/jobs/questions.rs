@@ -58,6 +58,10 @@ async fn show_answer<T>(session: &Session, job: &str, ask: for<'a> fn(&'a Client
 
 /// Adds the meaning to the values of `explain` that say nothing by themselves.
 fn describe_fields(answer: &mut Value) {
+    // The reason says the same in words.
+    if let Some(fields) = answer.as_object_mut() {
+        fields.remove("waiting_for");
+    }
     if let Some(count) = answer["ahead"].as_u64() {
         let jobs = if count == 1 { "job waits" } else { "jobs wait" };
         answer["ahead"] = format!("{count} {jobs} before this one at its owner").into();
