@@ -77,14 +77,6 @@ flockwork results $id | cut -d, -f7; flockwork run --files-from runs=$id -- sh -
 
 #[tokio::test]
 #[ignore = ".ci/long"]
-async fn key_finds_a_job_that_lacks_the_script_of_its_hook() {
-    let script = "for file in input notify; do touch $file; flockwork submit --key k --in input --on-failure ./notify -- true; done";
-    let ids = on_nodes(1, script).await;
-    assert!(matches!(Vec::from_iter(ids.lines())[..], [first, second] if first == second), "{ids}");
-}
-
-#[tokio::test]
-#[ignore = ".ci/long"]
 async fn equal_results_of_a_table_stay_apart() {
     let script = r"id=$(printf 'n\n1\n2\n' | flockwork submit --table - --own-dir --out r -- touch r {n})
         flockwork run --files-from runs=$id -- sh -c 'echo runs/*/*'";

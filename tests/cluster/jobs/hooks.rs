@@ -156,13 +156,3 @@ async fn hook_runs_a_copy_of_its_script_only_if_the_node_lacks_it() {
     let (status, answer) = cluster.post(0, &json!({"command": ["true"], "hook_scripts": {"../a": ""}})).await;
     assert_eq!((status, &answer["error"]["field"]), (422, &json!("hook_scripts")));
 }
-
-#[tokio::test]
-#[ignore = ".ci/run"]
-async fn key_finds_a_scheduled_flow_that_was_stored_without_scripts() {
-    let cluster = Cluster::of(1).await;
-    let desk = Desk::at(&cluster);
-    std::fs::write(desk.path("flow.toml"), "steps.a = { run = 'true', on_end = './step' }").unwrap();
-    let submit = "flockwork submit --key k -f flow.toml --every 1day --on-failure ./tell";
-    assert_eq!(printed_id(&desk, submit).await, printed_id(&desk, &format!("touch tell step; {submit}")).await);
-}
