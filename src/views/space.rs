@@ -30,11 +30,9 @@ pub struct SpaceView {
     /// The 20 largest jobs. An array includes its tasks.
     pub jobs: Vec<JobSpaceView>,
     /// The part of the live nodes' `stored_bytes` that jobs keep, with all copies. Too high if different directories share files.
-    #[schema(value_type = u64)]
-    pub job_bytes: Option<u64>,
+    pub job_bytes: u64,
     /// The rest, which goes within a day: uploads, live files, open saves, and the files of removed and expired jobs.
-    #[schema(value_type = u64)]
-    pub leased_bytes: Option<u64>,
+    pub leased_bytes: u64,
     /// Up to 20 jobs or tasks whose files could not be stored, and stay in a directory on their node.
     pub unstored: Vec<String>,
     /// False if jobs are missing, because nodes have not answered.

@@ -465,7 +465,8 @@ fn output_continues_on_another_node() {
 #[test]
 fn empty_stream_that_a_stopping_node_could_not_read_is_not_missing() {
     let piece = json!({"stream": "stdout", "attempt": 1, "offset": 0, "text": "one\n"});
-    let missing = json!({"stream": "stderr", "attempt": 1, "node_name": "n2", "missing": "this node is shutting down"});
+    let missing = json!({"stream": "stderr", "attempt": 1, "node_name": "n2", "missing": "this node is shutting down",
+        "offset": 0, "tail": false, "unreachable": true});
     for is_readable_later in [true, false] {
         let answers = Arc::new(std::sync::atomic::AtomicU32::new(0));
         let (piece, missing) = (piece.clone(), missing.clone());

@@ -102,15 +102,7 @@ pub(crate) async fn usage(State(app): State<App>, _: NoQuery) -> Result<Json<Spa
     let node = |it: &Member| NodeSpaceView { name: it.info.name.clone(), is_live: it.is_live(), disk: disk_view(it) };
     let mut nodes: Vec<_> = app.handle().snapshot().view.values().map(node).collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok(Json(SpaceView {
-        nodes,
-        users,
-        jobs,
-        job_bytes: Some(job_bytes),
-        leased_bytes: Some(leased_bytes),
-        unstored,
-        is_complete,
-    }))
+    Ok(Json(SpaceView { nodes, users, jobs, job_bytes, leased_bytes, unstored, is_complete }))
 }
 
 /// Splits the bytes that the live nodes store into the copies of `named_bytes`, and the rest.

@@ -46,10 +46,8 @@ fn format_summary(printer: Printer, summary: &SummaryView) -> String {
         Some(Condition::MemberDown | Condition::NoMajority) => Tone::Bad,
         _ => Tone::of_cluster(summary.verdict.state),
     };
-    let headline =
-        if summary.headline.is_empty() { std::slice::from_ref(&summary.sentence) } else { &summary.headline };
     let lines: Vec<String> =
-        headline.iter().map(|line| printer.paint(&printer.wrapped(&printable(line)), tone)).collect();
+        summary.headline.iter().map(|line| printer.paint(&printer.wrapped(&printable(line)), tone)).collect();
     let mut text = lines.join("\n");
     let JobNumbersView { complete, by_state, ran_twice, .. } = &summary.jobs;
     let states =
@@ -89,6 +87,7 @@ fn format_summary(printer: Printer, summary: &SummaryView) -> String {
 
 #[cfg(test)]
 mod tests {
+    use flockwork_views::{TaskNumbersView, ViewerView};
     use serde_json::json;
 
     use super::*;
@@ -98,6 +97,9 @@ mod tests {
         let by_state = [(JobState::Running, 3), (JobState::Succeeded, 198)].into();
         let summary = json!({
             "condition": "member_down",
+            "verdict": {"state": "converged", "reason": "2 nodes agree", "nodes": [], "since": "2026-01-01T00:00:00Z"},
+            "headline": ["node-3 has been down for 12 s. Its 3 jobs run elsewhere."],
+            "tasks": TaskNumbersView::default(), "viewer": ViewerView::default(),
             "sentence": "node-3 has been down for 12 s. Its 3 jobs run elsewhere.",
             "jobs": JobNumbersView { complete: true, by_state, ran_twice: 6, ..JobNumbersView::default() },
             "node": {"node": "0000000a", "name": "node-1"}, "as_of": "2026-01-01T00:00:00Z",

@@ -65,12 +65,11 @@ pub(crate) async fn df(session: &Session) -> Outcome {
                 ),
             ];
             printer.line(&tables[..if jobs.is_empty() { 1 } else { 3 }].join("\n\n"))?;
-            if let Some((of_jobs, leased)) = job_bytes.zip(leased_bytes) {
-                let rows = [("jobs", of_jobs, "by rm, or a day after they expire"), ("leases", leased, "within a day")];
-                let rows = rows.map(|(owner, bytes, when)| vec![owner.to_owned(), size(bytes), when.to_owned()]);
-                printer.line("")?;
-                printer.table(&["HELD BY", "STORED", "FREED"], &["FREED"], rows.into())?;
-            }
+            let rows =
+                [("jobs", job_bytes, "by rm, or a day after they expire"), ("leases", leased_bytes, "within a day")];
+            let rows = rows.map(|(owner, bytes, when)| vec![owner.to_owned(), size(bytes), when.to_owned()]);
+            printer.line("")?;
+            printer.table(&["HELD BY", "STORED", "FREED"], &["FREED"], rows.into())?;
             if let Some(ids) = listed(unstored.iter().cloned(), unstored.len()) {
                 note(&format!("files that could not be stored take further space, until `flockwork rm` of: {ids}"));
             }

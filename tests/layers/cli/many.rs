@@ -278,23 +278,13 @@ fn steps_of_a_flow_above_1_mib_are_sent_after_those_that_they_name() {
 #[test]
 fn long_cancel_ends_all_waiting_jobs_before_a_running_one() {
     let ids: Vec<String> = (1..=1_500).map(|id| format!("{id:032x}")).collect();
-    for is_old in [false, true] {
-        let node = FakeNode::new(move |_, _, body| {
-            let asked: Value = serde_json::from_slice(body).unwrap();
-            if is_old && asked.get("skip_running").is_some() {
-                return crate::refusal(422, "unknown field `skip_running`");
-            }
-            let answer = |id: &Value| json!({"id": id, "state": if id == TWO { "running" } else { "cancelled" }});
-            json_reply(200, &json!({"jobs": asked["jobs"].as_array().unwrap().iter().map(answer).collect::<Vec<_>>()}))
-        });
-        let assert = Home::new().flockwork(&["cancel", "--addr", &node.addr(), "-o", "id"]).args(&ids).assert().code(0);
-        assert_eq!(stdout_of(&assert).lines().collect::<Vec<_>>(), ids);
-        let summary = |body: &Value| (body["jobs"].as_array().unwrap().len(), body["skip_running"] == true);
-        let expected = if is_old {
-            [(1_000, true), (1_000, false), (500, false)]
-        } else {
-            [(1_000, true), (500, true), (1, false)]
-        };
-        assert_eq!(node.bodies().iter().map(summary).collect::<Vec<_>>(), expected);
-    }
+    let node = FakeNode::new(|_, _, body| {
+        let asked: Value = serde_json::from_slice(body).unwrap();
+        let answer = |id: &Value| json!({"id": id, "state": if id == TWO { "running" } else { "cancelled" }});
+        json_reply(200, &json!({"jobs": asked["jobs"].as_array().unwrap().iter().map(answer).collect::<Vec<_>>()}))
+    });
+    let assert = Home::new().flockwork(&["cancel", "--addr", &node.addr(), "-o", "id"]).args(&ids).assert().code(0);
+    assert_eq!(stdout_of(&assert).lines().collect::<Vec<_>>(), ids);
+    let summary = |body: &Value| (body["jobs"].as_array().unwrap().len(), body["skip_running"] == true);
+    assert_eq!(node.bodies().iter().map(summary).collect::<Vec<_>>(), [(1_000, true), (500, true), (1, false)]);
 }

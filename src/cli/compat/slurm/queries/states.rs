@@ -135,7 +135,6 @@ mod tests {
         for (fields, long, short) in [
             (json!({"state": "pending"}), "PENDING", "PD"),
             (json!({"state": "running"}), "RUNNING", "R"),
-            (json!({"state": "running", "reason": "stopping (cancelled): ..."}), "COMPLETING", "CG"),
             (json!({"state": "running", "stopping": true}), "COMPLETING", "CG"),
             (json!({"state": "running", "stopping": false, "reason": "stopping"}), "RUNNING", "R"),
             (json!({"state": "succeeded"}), "COMPLETED", "CD"),
