@@ -155,6 +155,15 @@ impl Credentials {
             let cluster = roster.cluster();
             roster.merge([key.sign(cluster, &Content::Node { key: key.id(), node })?]);
         }
+        let cluster = roster.cluster();
+        roster.merge([key.sign(cluster, &Content::Voucher)?]);
+        if let Some(invite) = invite {
+            let inviting = Key::from_secret(invite.secret)?;
+            // A member signs the voucher of an invite when it makes one. No member has made the founder.
+            if inviting.id() == cluster {
+                roster.merge([inviting.sign(cluster, &Content::Voucher)?]);
+            }
+        }
         let revoked_with_jobs = watch::Sender::new(roster.revoked_with_jobs().clone());
         Ok(Self {
             tls: Tls::new(&key)?,
@@ -255,16 +264,19 @@ impl Credentials {
     }
 
     /// Returns the credential with which this node proves itself to the node with the key `peer`. The other node also
-    /// gets what this one knows about it: its own proof, or the statements that revoke its key.
+    /// gets what this one knows about it: its vouchers and its own proof, or the statements that revoke its key.
     pub(crate) fn credential(&self, peer: KeyId, refusal: Option<&NotAdmitted>) -> Credential {
         let roster = self.roster();
-        let mut proof = roster.proof_of(self.key.id());
-        if proof.is_empty() {
+        let mut own_proof = roster.proof_of(self.key.id());
+        if own_proof.is_empty() {
             // Only the member with the invite can complete this proof.
-            proof.extend(roster.introductions().cloned());
+            own_proof.extend(roster.introductions().cloned());
         }
-        proof.extend(roster.proof_of(peer));
-        proof.extend(roster.revocations_of(peer));
+        let mut proof =
+            [roster.vouchers_for(peer), own_proof, roster.proof_of(peer), roster.revocations_of(peer)].concat();
+        // In an old cluster, both proofs are long, and most of their statements are the same.
+        let mut seen = BTreeSet::new();
+        proof.retain(|statement| seen.insert(statement.id()));
         proof.truncate(MAX_PROOF_STATEMENTS);
         Credential { cluster: roster.cluster(), proof, refusal: refusal.map(ToString::to_string) }
     }
@@ -278,13 +290,19 @@ impl Credentials {
     ) -> Result<Vec<Statement>, NotAdmitted> {
         let mut roster = self.roster();
         let cluster = roster.cluster();
-        let genuine = credential
-            .proof
-            .iter()
-            .filter(|statement| roster.contains(statement) || self.check(cluster, statement))
-            .cloned();
-        let genuine = if credential.cluster == cluster { genuine.collect() } else { Vec::new() };
-        let admitted = roster.admit(key, credential.cluster, genuine, now)?;
+        let is_signed = |statement: &&Statement| roster.contains(statement) || self.check(cluster, statement);
+        let (vouchers, proof): (Vec<_>, Vec<_>) = credential.proof.iter().partition(|statement| statement.is_voucher());
+        let genuine: Vec<Statement> = if credential.cluster == cluster {
+            proof.into_iter().filter(is_signed).cloned().collect()
+        } else {
+            Vec::new()
+        };
+        let vouches =
+            |voucher: &&Statement| roster.accepts_voucher(self.key.id(), voucher, now) && self.check(cluster, voucher);
+        let admitted = match roster.admit(key, credential.cluster, genuine.clone(), now) {
+            Err(NotAdmitted::InviteEnded { .. }) if vouchers.iter().any(vouches) => genuine,
+            admitted => admitted?,
+        };
         Ok(self.add(&mut roster, admitted))
     }
 
@@ -302,7 +320,8 @@ impl Credentials {
             statements.retain(|statement| !roster.contains(statement));
             roster.cluster()
         };
-        statements.retain(|statement| self.check(cluster, statement));
+        // A voucher gives no rights. It matters only to the node to which it is shown, and that node checks it.
+        statements.retain(|statement| statement.is_voucher() || self.check(cluster, statement));
         self.add(&mut self.roster(), statements)
     }
 
@@ -331,7 +350,7 @@ impl Credentials {
         Scale(self.roster().member_count())
     }
 
-    /// Makes an invite that admits nodes until `valid_for` is over. Also returns the statement that the other members
+    /// Makes an invite that admits nodes until `valid_for` is over. Also returns the statements that the other members
     /// must get.
     ///
     /// # Errors
@@ -347,7 +366,8 @@ impl Credentials {
         let mut roster = self.roster();
         let cluster = roster.cluster();
         let statement = self.key.sign(cluster, &Content::Invite { key: invited.id(), ends_at })?;
-        Ok((Invite { cluster, secret, addresses }, ends_at, self.add(&mut roster, vec![statement])))
+        let voucher = invited.sign(cluster, &Content::Voucher)?;
+        Ok((Invite { cluster, secret, addresses }, ends_at, self.add(&mut roster, vec![statement, voucher])))
     }
 
     /// Makes a token. Also returns the statement that the other members must get.
@@ -605,6 +625,134 @@ mod tests {
     fn present(caller: &Member, called: &Member, now: Timestamp) -> Result<(), NotAdmitted> {
         let credential = caller.credentials.credential(called.credentials.key.id(), None);
         called.credentials.admit(caller.credentials.key.id(), &credential, now).map(drop)
+    }
+
+    fn sync(one: &Member, other: &Member) {
+        one.credentials.merge(other.credentials.statements());
+        other.credentials.merge(one.credentials.statements());
+    }
+
+    fn invite_of(member: &Member, now: Timestamp) -> Invite {
+        member.credentials.invite(HOUR, Vec::new(), now).unwrap().0
+    }
+
+    /// Lets a new node do its first handshake with `seed`.
+    fn greet(node: u32, invite: &Invite, seed: &Member, now: Timestamp) -> Member {
+        let new = open(node, invite);
+        assert_eq!((present(&new, seed, now), present(seed, &new, now)), (Ok(()), Ok(())));
+        assert!(new.credentials.is_admitted());
+        new
+    }
+
+    fn join(node: u32, inviter: &Member, now: Timestamp) -> Member {
+        let new = greet(node, &invite_of(inviter, now), inviter, now);
+        sync(&new, inviter);
+        new
+    }
+
+    /// Lets `caller` present its credential, with further statements that it has signed with the key of `invite`.
+    fn present_with(
+        caller: &Member,
+        invite: &Invite,
+        contents: &[Content],
+        called: &Member,
+        now: Timestamp,
+    ) -> Result<(), NotAdmitted> {
+        let mut credential = caller.credentials.credential(called.credentials.key.id(), None);
+        let key = Key::from_secret(invite.secret).unwrap();
+        credential.proof.extend(contents.iter().map(|content| key.sign(invite.cluster, content).unwrap()));
+        called.credentials.admit(caller.credentials.key.id(), &credential, now).map(drop)
+    }
+
+    #[test]
+    fn each_member_admits_nodes_after_the_end_of_its_own_invite() {
+        let mut newest = open(0, &found_cluster(Vec::new()));
+        for generation in 1..50 {
+            newest = join(generation, &newest, NOW + HOUR * 2 * generation);
+        }
+    }
+
+    #[test]
+    fn invite_works_at_any_member_and_whatever_the_clock_of_the_new_node() {
+        let founding = found_cluster(Vec::new());
+        let first = open(1, &founding);
+        let second = join(2, &first, NOW);
+        let later = NOW + HOUR * 2;
+        let invite = invite_of(&first, later);
+        sync(&first, &second);
+        greet(3, &invite, &second, later);
+        greet(4, &founding, &second, later);
+        let ahead = open(5, &invite);
+        assert_eq!((present(&ahead, &second, later), present(&second, &ahead, later + HOUR * 9_000)), (Ok(()), Ok(())));
+    }
+
+    #[test]
+    fn node_that_was_away_accepts_the_members_that_have_joined_meanwhile() {
+        let first = open(1, &found_cluster(Vec::new()));
+        let away = join(2, &first, NOW);
+        let new = join(3, &first, NOW);
+        let later = NOW + HOUR * 2;
+        assert_eq!((present(&new, &away, later), present(&away, &new, later)), (Ok(()), Ok(())));
+    }
+
+    #[test]
+    fn roster_that_was_stored_without_vouchers_admits_nodes() {
+        let second = join(2, &open(1, &found_cluster(Vec::new())), NOW);
+        let mut stored = Roster::new(second.credentials.cluster());
+        stored.merge(second.credentials.statements().into_iter().filter(|statement| !statement.is_voucher()));
+        *second.credentials.roster() = stored;
+        second.credentials.store().unwrap();
+        let credentials = Credentials::open(second.dir.path(), NodeId(2), None).unwrap();
+        join(3, &Member { credentials, dir: second.dir }, NOW + HOUR * 2);
+    }
+
+    #[test]
+    fn holder_of_an_ended_invite_gains_nothing_by_signing_with_it() {
+        let first = open(1, &found_cluster(Vec::new()));
+        let ended = invite_of(&first, NOW);
+        let (holder, key) = (open(9, &ended), Key::from_secret(ended.secret).unwrap());
+        // Each handshake and each certificate shows such statements.
+        holder.credentials.merge(first.credentials.roster().introductions().cloned().collect());
+        let sibling = greet(2, &ended, &first, NOW);
+        let later = NOW + HOUR * 2;
+        let fresh = invite_of(&first, later);
+        let joining = open(3, &fresh);
+        let ends_at = later + HOUR;
+        let contents = [
+            Content::Voucher,
+            Content::Invite { key: key.id(), ends_at },
+            Content::Invite { key: Key::from_secret(fresh.secret).unwrap().id(), ends_at },
+        ];
+        for called in [&first, &sibling, &joining] {
+            let answer = present_with(&holder, &ended, &contents, called, later);
+            assert!(matches!(answer, Err(NotAdmitted::InviteEnded { .. })), "{answer:?}");
+            assert!(
+                !called
+                    .credentials
+                    .credential(holder.credentials.key.id(), None)
+                    .proof
+                    .iter()
+                    .any(Statement::is_voucher)
+            );
+        }
+        let proof = vec![key.sign(ended.cluster, &Content::Node { key: key.id(), node: NodeId(9) }).unwrap()];
+        let as_node =
+            first.credentials.admit(key.id(), &Credential { cluster: ended.cluster, proof, refusal: None }, later);
+        assert!(
+            matches!(as_node, Err(NotAdmitted::InviteEnded { .. })),
+            "the key of the invite is no node's: {as_node:?}"
+        );
+    }
+
+    #[test]
+    fn voucher_does_not_help_a_revoked_invite() {
+        let first = open(1, &found_cluster(Vec::new()));
+        let invite = invite_of(&first, NOW);
+        let sibling = greet(2, &invite, &first, NOW);
+        first.credentials.revoke(None).unwrap().unwrap();
+        sync(&first, &sibling);
+        let answer = present_with(&open(3, &invite), &invite, &[Content::Voucher], &sibling, NOW);
+        assert_eq!(answer, Err(NotAdmitted::InviteRevoked));
     }
 
     #[test]

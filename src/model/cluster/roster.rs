@@ -22,6 +22,11 @@
 //!
 //! Therefore a further `Revoke` never adds a member, and a revoked key never becomes a member again.
 //!
+//! A statement does not show when it was signed. So a node refuses an unknown peer whose proof needs an ended invite,
+//! although that peer may have joined in time. Such a member shows a *voucher*: a statement that only members have. Each
+//! key signs one, and members show it only to the node with that key, and to the nodes that the key has admitted. With
+//! the voucher of its invite, a new node recognizes old members. With its own, a node that was away recognizes new ones.
+//!
 //! The roster also lists the *tokens* with which people and programs use the HTTP interface. A token is valid if an
 //! accepted key signed a valid `Token` for it, and it is not revoked. It can sign nothing itself.
 //!
@@ -184,6 +189,8 @@ pub enum Content {
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         cancels_jobs: bool,
     },
+    /// Lets members prove to the signer that they have the roster. See [`Roster::accepts_voucher`].
+    Voucher,
 }
 
 impl Content {
@@ -199,15 +206,20 @@ impl Content {
     fn introduced(&self) -> Option<KeyId> {
         match self {
             Self::Node { key, .. } | Self::Invite { key, .. } => Some(*key),
-            Self::Token { .. } | Self::Secret { .. } | Self::Revoke { .. } => None,
+            Self::Token { .. } | Self::Secret { .. } | Self::Revoke { .. } | Self::Voucher => None,
         }
     }
 }
 
 impl Statement {
-    /// Whether this statement admits a node. The node presents it in each handshake, so it need not spread quickly.
+    /// Whether this statement is one of those with which a node joins. The node presents its admission in each handshake,
+    /// so they need not spread quickly.
     pub fn admits_node(&self) -> bool {
-        matches!(rmp_serde::from_slice(&self.content), Ok(Content::Node { .. }))
+        matches!(rmp_serde::from_slice(&self.content), Ok(Content::Node { .. } | Content::Voucher))
+    }
+
+    pub fn is_voucher(&self) -> bool {
+        matches!(rmp_serde::from_slice(&self.content), Ok(Content::Voucher))
     }
 
     /// The id of this statement.
@@ -359,7 +371,13 @@ impl Roster {
             Some(Content::Secret { name, set_at, .. }) => {
                 latest.get(name).is_none_or(|latest| (*set_at, *id) >= *latest)
             }
-            Some(Content::Node { .. } | Content::Invite { .. } | Content::Token { .. } | Content::Revoke { .. })
+            Some(
+                Content::Node { .. }
+                | Content::Invite { .. }
+                | Content::Token { .. }
+                | Content::Revoke { .. }
+                | Content::Voucher,
+            )
             | None => true,
         });
     }
@@ -402,7 +420,11 @@ impl Roster {
                     revoked_with_jobs.insert(*key);
                 }
                 Some(
-                    Content::Node { .. } | Content::Invite { .. } | Content::Token { .. } | Content::Revoke { .. },
+                    Content::Node { .. }
+                    | Content::Invite { .. }
+                    | Content::Token { .. }
+                    | Content::Revoke { .. }
+                    | Content::Voucher,
                 )
                 | None => {}
             }
@@ -490,7 +512,13 @@ impl Roster {
         let (_, id) = self.secrets.get(name)?;
         match &self.statements.get(id)?.content {
             Some(Content::Secret { value, .. }) => value.as_ref().map(|value| value.as_slice()),
-            Some(Content::Node { .. } | Content::Invite { .. } | Content::Token { .. } | Content::Revoke { .. })
+            Some(
+                Content::Node { .. }
+                | Content::Invite { .. }
+                | Content::Token { .. }
+                | Content::Revoke { .. }
+                | Content::Voucher,
+            )
             | None => None,
         }
     }
@@ -551,29 +579,55 @@ impl Roster {
                 NotAdmitted::UnknownInvite { cluster: self.founder }
             });
         }
-        for statement in with_proof.proof_of(key) {
-            let ended_at = with_proof.end_of_invite(KeyId::of(&statement.signer)).filter(|end| *end < now);
-            if let Some(ended_at) = ended_at.filter(|_| !self.statements.contains_key(&statement.id())) {
-                return Err(NotAdmitted::InviteEnded { ended_at, now });
-            }
-        }
-        Ok(news)
+        let ended_at =
+            |statement: &Statement| with_proof.end_of_invite(KeyId::of(&statement.signer)).filter(|end| *end < now);
+        let Some(latest_end) = news.iter().filter_map(ended_at).max() else { return Ok(news) };
+        // The holder of an ended invite can still sign anything with it, so the proof must work without such statements.
+        let mut with_timely = self.clone();
+        with_timely.merge(news.iter().filter(|statement| ended_at(statement).is_none()).cloned());
+        if with_timely.is_member(key) { Ok(news) } else { Err(NotAdmitted::InviteEnded { ended_at: latest_end, now }) }
     }
 
-    /// When the invite with this key ends. `None` if the key belongs to no invite.
+    /// When the invite with this key ends. `None` if the key belongs to no invite. The earliest end counts, because the
+    /// holder of the invite can sign a later one.
     fn end_of_invite(&self, invite: KeyId) -> Option<Timestamp> {
-        let ends = self.statements.values().filter_map(|entry| match &entry.content {
-            Some(Content::Invite { key, ends_at }) if *key == invite => Some(*ends_at),
-            Some(
-                Content::Node { .. }
-                | Content::Invite { .. }
-                | Content::Token { .. }
-                | Content::Secret { .. }
-                | Content::Revoke { .. },
-            )
-            | None => None,
+        let ends = self.statements.values().filter_map(|entry| {
+            let Some(Content::Invite { key, ends_at }) = &entry.content else { return None };
+            (*key == invite).then_some(*ends_at)
         });
-        ends.max()
+        ends.min()
+    }
+
+    /// The keys that have signed an admission of `key`.
+    fn admitters_of(&self, key: KeyId) -> BTreeSet<KeyId> {
+        let admits =
+            |entry: &&Entry| matches!(entry.content, Some(Content::Node { key: admitted, .. }) if admitted == key);
+        self.statements.values().filter(admits).map(|entry| entry.signer).collect()
+    }
+
+    /// The vouchers that the node with `key` may see.
+    pub fn vouchers_for(&self, key: KeyId) -> Vec<Statement> {
+        if !self.is_member(key) {
+            return Vec::new();
+        }
+        let admitters = self.admitters_of(key);
+        let is_meant = |entry: &&Entry| {
+            matches!(entry.content, Some(Content::Voucher))
+                && (entry.signer == key || admitters.contains(&entry.signer))
+        };
+        self.statements.values().filter(is_meant).map(|entry| entry.statement.clone()).collect()
+    }
+
+    /// Whether a peer that shows this voucher to the node with the key `own` has joined before its invite ended.
+    pub fn accepts_voucher(&self, own: KeyId, voucher: &Statement, now: Timestamp) -> bool {
+        let signer = KeyId::of(&voucher.signer);
+        if signer == own {
+            return true;
+        }
+        // Other holders of this node's invite can sign its voucher too, so it counts only while the invite admits them
+        // anyway. During the first handshake, the node does not know the end of its invite yet.
+        let has_ended = self.end_of_invite(signer).is_some_and(|end| end < now);
+        self.admitters_of(own).contains(&signer) && !has_ended && !self.revoked.contains(&signer)
     }
 
     /// Returns what a member must sign to remove the nodes with these keys.
