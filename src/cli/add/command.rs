@@ -19,7 +19,7 @@ use super::host::Host;
 use super::messages::{InstallRequest, Request, RunningNode, ServiceKind};
 use super::program::HostFacts;
 use super::ssh::{self, Connection, Prompts};
-use super::{new_cluster, node_options, program_files, until_ctrl_c};
+use super::{new_cluster, node_options, program_files, ssh_login, until_ctrl_c};
 use crate::client::Client;
 use crate::cluster::nodes::members;
 use crate::local::node_process::quoted;
@@ -47,7 +47,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AddArgs {
     /// Machines as `ssh` names them; an alias of ~/.ssh/config works too
-    #[arg(value_name = "USER@HOST", required = true, value_parser = ssh::destination)]
+    #[arg(value_name = "USER@HOST", required = true, value_parser = ssh::listed_destination)]
     pub(super) hosts: Vec<String>,
     /// Found a cluster on these hosts, and log this machine in. No node runs here
     #[arg(long)]
@@ -87,7 +87,8 @@ impl AddArgs {
 }
 
 pub(crate) async fn add(session: &Session, args: &AddArgs) -> Outcome {
-    until_ctrl_c(add_all(session, args), "nodes that have started stay; repeat the command to finish").await
+    let args = AddArgs { hosts: ssh::without_blanks(&args.hosts)?, ..args.clone() };
+    until_ctrl_c(add_all(session, &args), "nodes that have started stay; repeat the command to finish").await
 }
 
 async fn add_all(session: &Session, args: &AddArgs) -> Outcome {
@@ -117,6 +118,9 @@ async fn add_all(session: &Session, args: &AddArgs) -> Outcome {
         let mut host = Host::prepare(name, login, &programs).await?;
         let node = cluster.admit(&mut host, args.request_for(name)).await;
         host.close().await;
+        if let Ok(node) = &node {
+            ssh_login::remember_node(session, (name, &args.ssh_options), node).await;
+        }
         node
     };
     for hosts in args.hosts.chunks(MAX_CONNECTIONS) {

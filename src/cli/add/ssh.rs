@@ -57,6 +57,9 @@ const SSH_OPTIONS: [&str; 6] = [
 
 /// How long a host may be silent. This covers a password prompt, and the installer's wait for the node.
 const SILENCE_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// `$(cat hosts.txt)` keeps a part of the line endings of Windows, and the mark at the start of such a file.
+const WINDOWS_REMAINS: [char; 2] = ['\r', '\u{feff}'];
 /// How long the last messages of `ssh` are awaited. A shared connection (`ControlPersist`) keeps their pipe open.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_LINE_BYTES: u64 = 64 * 1024;
@@ -66,8 +69,7 @@ const ERROR_LINES: usize = 3;
 
 /// Checks a destination for `ssh`. It may reach a shell through the `ProxyCommand` of the user's configuration.
 pub(crate) fn destination(text: &str) -> Result<String, String> {
-    // `$(cat hosts.txt)` keeps a part of the line endings of Windows, and the mark at the start of such a file.
-    let text = text.trim_matches(['\r', '\u{feff}']);
+    let text = text.trim_matches(WINDOWS_REMAINS);
     let rest = text.strip_prefix("ssh://").unwrap_or(text);
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-:%[]".contains(c);
     let is_name = |part: &str| !part.is_empty() && !part.starts_with('-') && part.chars().all(is_allowed);
@@ -78,6 +80,16 @@ pub(crate) fn destination(text: &str) -> Result<String, String> {
         return Err("write a port as ssh://USER@HOST:PORT".to_owned());
     }
     Ok(text.to_owned())
+}
+
+/// Parses a word of a list of hosts. A blank line gives an empty word, which [`without_blanks`] removes.
+pub(super) fn listed_destination(text: &str) -> Result<String, String> {
+    if text.trim_matches(WINDOWS_REMAINS).is_empty() { Ok(String::new()) } else { destination(text) }
+}
+
+pub(super) fn without_blanks(hosts: &[String]) -> Result<Vec<String>, Failure> {
+    let hosts: Vec<String> = hosts.iter().filter(|host| !host.is_empty()).cloned().collect();
+    if hosts.is_empty() { Err(Failure::usage("the list of hosts is empty")) } else { Ok(hosts) }
 }
 
 /// Returns the name or address that `ssh` dials for a destination, which may be an alias.
@@ -288,6 +300,13 @@ mod tests {
     fn script_has_no_character_that_a_login_shell_reads_in_single_quotes() {
         assert!(!SCRIPT.contains(['\'', '\\', '!', '#']));
         assert!(SCRIPT.contains(MARKER));
+    }
+
+    #[test]
+    fn blank_lines_of_a_list_from_windows_are_skipped() {
+        let words = ["\u{feff}\r", "ana@a\r", "\r", "b\r", "\r"].map(|word| listed_destination(word).unwrap());
+        assert_eq!(without_blanks(&words).unwrap(), ["ana@a", "b"]);
+        assert!(without_blanks(&words[..1]).is_err());
     }
 
     #[test]

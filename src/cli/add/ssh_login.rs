@@ -8,8 +8,10 @@ use tokio::time::Instant;
 
 use super::command::{Destination, POLL_INTERVAL};
 use super::host::Host;
+use super::messages::RunningNode;
 use super::ssh;
 use crate::access::login::client_with;
+use crate::client::known_nodes::MAX_ADDRESSES;
 use crate::output::error::{Failure, Kind};
 use crate::session::Session;
 
@@ -43,6 +45,18 @@ pub(crate) async fn token_of(session: &Session, name: &str) -> Result<Token, Fai
         }
     }
     Ok(token)
+}
+
+/// Adds the node of a host to the stored login, if there is room and the node accepts the token from this machine.
+pub(super) async fn remember_node(session: &Session, host: Destination<'_>, node: &RunningNode) {
+    let login_with_room = || session.state.login().filter(|login| login.addresses.len() < MAX_ADDRESSES);
+    let (Some(login), Some(http)) = (login_with_room(), node.http) else { return };
+    let Ok(address) = find_address(host, http, &login).await else { return };
+    // Other hosts of the command may have changed the login meanwhile.
+    if let Some(login) = login_with_room().filter(|now| now.id() == login.id() && !now.addresses.contains(&address)) {
+        // Without the address, the login still has those of the other nodes.
+        let _ = session.state.renew_login(&login, [login.addresses.clone(), vec![address]].concat());
+    }
 }
 
 /// Returns an address at which a node accepts the token: `http`, or else the one that `ssh` dials, as behind NAT.

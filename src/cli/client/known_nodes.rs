@@ -2,6 +2,7 @@
 //!
 //! - The client asks for the nodes after its first answer: if that came from another address than the first, or if the
 //!   list is older than [`MAX_AGE`].
+//! - `flockwork add` and `flockwork uninstall` change the list at once.
 //! - An address is only a hint. Each node must still prove that it belongs to the cluster before it gets the token.
 //! - A failure changes nothing, and the command continues.
 
@@ -44,26 +45,39 @@ impl Client {
         // The clients of a large cluster spread over its nodes.
         live.shuffle(&mut rand::rng());
         // Without the file, the next command only begins with the old addresses again.
-        let _ = state.renew_login(token, renewed(&token.addresses, at, &live));
+        let _ = state.renew_login(token, renewed(&token.addresses, Some(at), &live));
+    }
+
+    /// Moves these nodes to the front of the stored login, because the others are about to leave.
+    pub(crate) fn prefer_in_login(&self, staying: &[NodeView]) {
+        let Some(StoredLogin { token, state }) = &self.stored_login else { return };
+        // The first answer may have changed the addresses.
+        if let Some(login) = state.login().filter(|login| login.id() == token.id()) {
+            let _ = state.renew_login(&login, renewed(&login.addresses, None, &addresses_of_live(staying)));
+        }
     }
 
     async fn live_addresses(&self, base: &str) -> Option<Vec<SocketAddr>> {
         let response = self.send(base, &Request::get("/v1/nodes"), Some(LIST_TIMEOUT)).await.ok()?;
         let NodesView { nodes, .. } = serde_json::from_slice(&read_body(response).await.ok()?).ok()?;
-        let address = |node: &NodeView| {
-            let http: SocketAddr = node.addresses.http.parse().ok()?;
-            // A node on another machine has a loopback address if only that machine can use it.
-            (!http.ip().is_loopback() || is_loopback(&node.addresses.cluster)).then_some(http)
-        };
-        Some(nodes.iter().filter(|node| node.is_live()).filter_map(address).collect())
+        Some(addresses_of_live(&nodes))
     }
+}
+
+fn addresses_of_live(nodes: &[NodeView]) -> Vec<SocketAddr> {
+    let address = |node: &NodeView| {
+        let http: SocketAddr = node.addresses.http.parse().ok()?;
+        // A node on another machine has a loopback address if only that machine can use it.
+        (!http.ip().is_loopback() || is_loopback(&node.addresses.cluster)).then_some(http)
+    };
+    nodes.iter().filter(|node| node.is_live()).filter_map(address).collect()
 }
 
 /// Returns the new list: the address that has answered, host names, live nodes, and then the other known addresses.
 ///
 /// Nodes report no host names, and a name may be the only way into their network. The other addresses stay while there is
 /// room, because their nodes may return.
-fn renewed(known: &[String], answered: usize, live: &[SocketAddr]) -> Vec<String> {
+fn renewed(known: &[String], answered: Option<usize>, live: &[SocketAddr]) -> Vec<String> {
     // A loopback address is that of this machine only if the whole cluster is here.
     let is_here = known.iter().all(|address| is_loopback(address));
     let live = live.iter().filter(|address| is_here || !address.ip().is_loopback());
@@ -71,7 +85,7 @@ fn renewed(known: &[String], answered: usize, live: &[SocketAddr]) -> Vec<String
     live.sort_by_key(|address| known.iter().position(|old| old == address).unwrap_or(usize::MAX));
     let names = known.iter().filter(|address| address_in(address).parse::<SocketAddr>().is_err());
     let mut all: Vec<String> = Vec::new();
-    for address in known.get(answered).into_iter().chain(names).chain(&live).chain(known) {
+    for address in answered.and_then(|at| known.get(at)).into_iter().chain(names).chain(&live).chain(known) {
         if all.len() < MAX_ADDRESSES.max(known.len()) && all.iter().all(|kept| address_in(kept) != address_in(address))
         {
             all.push(address.clone());
@@ -92,9 +106,15 @@ mod tests {
     fn live_nodes_replace_old_addresses_but_no_names() {
         let known = ["10.0.0.1:1", "gate.example:1", "10.0.0.2:1"].map(str::to_owned);
         let live = ["127.0.0.1:1", "10.0.0.3:1", "10.0.0.2:1"].map(|text| text.parse().unwrap());
-        assert_eq!(renewed(&known, 2, &live), ["10.0.0.2:1", "gate.example:1", "10.0.0.3:1", "10.0.0.1:1"]);
+        assert_eq!(renewed(&known, Some(2), &live), ["10.0.0.2:1", "gate.example:1", "10.0.0.3:1", "10.0.0.1:1"]);
         let many: Vec<SocketAddr> = (2..30).map(|host| SocketAddr::from(([10, 0, 0, host], 1))).collect();
-        let list = renewed(&known, 2, &many);
+        let list = renewed(&known, Some(2), &many);
         assert!(list.len() == MAX_ADDRESSES && !list.contains(&known[0]) && list.contains(&known[1]), "{list:?}");
+    }
+
+    #[test]
+    fn staying_node_enters_a_login_that_is_full_of_leaving_ones() {
+        let known: Vec<String> = (0..MAX_ADDRESSES).map(|host| format!("10.0.0.{host}:1")).collect();
+        assert_eq!(renewed(&known, None, &["10.0.1.1:1".parse().unwrap()])[0], "10.0.1.1:1");
     }
 }

@@ -35,7 +35,7 @@ const SUSPICION_TIMEOUT: Duration = Duration::from_mins(1);
 #[derive(Debug, Clone, Args)]
 pub(crate) struct UninstallArgs {
     /// Machines as `flockwork add` has named them
-    #[arg(value_name = "USER@HOST", required = true, value_parser = ssh::destination)]
+    #[arg(value_name = "USER@HOST", required = true, value_parser = ssh::listed_destination)]
     hosts: Vec<String>,
     /// Also delete the data of the nodes
     #[arg(long)]
@@ -87,6 +87,7 @@ async fn uninstall_all(session: &Session, args: &UninstallArgs) -> Outcome {
         }
         if let Some(others) = others.as_ref().filter(|_| !nodes.is_empty()) {
             leaving::check_successor(others)?;
+            client.prefer_in_login(others);
             join_all(targets.iter_mut().map(|target| target.drain(session))).await;
         }
     }
@@ -115,9 +116,9 @@ async fn inspect_all(session: &Session, args: &UninstallArgs) -> Result<Vec<Targ
         Ok(Target { found: host.inspect().await?, host, member: None, failure: None, notes: Vec::new() })
     };
     let mut names = Vec::new();
-    for name in &args.hosts {
-        if !names.contains(name) {
-            names.push(name.clone());
+    for name in ssh::without_blanks(&args.hosts)? {
+        if !names.contains(&name) {
+            names.push(name);
         }
     }
     let inspected = join_all(Host::open_all(session, &names).await?.into_iter().map(inspect)).await;
