@@ -5,17 +5,23 @@
 //!   host name: `node@b`.
 //! - No single fact identifies a machine. Laptops and containers change their host name. Machines that boot one image
 //!   have equal machine ids, or a new one at each boot. So [`Identity::is_same_machine`] looks at several.
+//! - If these facts fit a renamed machine as well as a second one, the owner keeps its files while its node runs.
 
-use std::fs::DirBuilder;
+use std::fs::{DirBuilder, File, TryLockError};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use flockwork_io::machine::hostname;
 use flockwork_io::private::{self, Access};
+use flockwork_io::procfs;
+use rustix::process::{Flock, FlockType, fcntl_getlk};
 use serde::{Deserialize, Serialize};
 
 const OWNER_FILE: &str = "machine";
+
+/// The files that the owner of a folder locks while its node, its service or its local cluster runs.
+const LOCKED_FILES: [&str; 3] = ["node/node.lock", "service/pid", "local-cluster.json"];
 
 /// The types in `statfs` of file systems that one machine has for itself: ext4, XFS, Btrfs, ZFS, F2FS, bcachefs,
 /// eCryptfs, tmpfs and overlayfs.
@@ -29,6 +35,9 @@ struct Identity {
     host: Option<String>,
     /// A hash of `/etc/machine-id`, because that file is confidential. Most containers have none.
     id: Option<String>,
+    /// See [`procfs::host_instance`].
+    #[serde(default)]
+    instance: Option<String>,
 }
 
 impl Identity {
@@ -38,17 +47,26 @@ impl Identity {
         Self {
             host: hostname().filter(|host| host != "localhost").map(|host| host.replace('/', "-")),
             id: id.map(|id| data_encoding::HEXLOWER.encode(&hash(id)[..8])),
+            instance: procfs::host_instance(),
         }
     }
 
-    /// Whether this machine is `owner`. `is_local_disk` says that the directory is on a disk of this machine.
-    fn is_same_machine(&self, owner: &Self, is_local_disk: bool) -> bool {
-        if self == owner || self.host.is_some() && self.host == owner.host {
+    /// Whether this machine is `owner`. `is_local_disk` says that the directory is on a disk of this machine, and
+    /// `is_in_use` whether a process of the owner runs.
+    fn is_same_machine(&self, owner: &Self, is_local_disk: bool, is_in_use: impl FnOnce() -> bool) -> bool {
+        if self.host == owner.host && (self.host.is_some() || self.id == owner.id) {
             return true;
         }
-        // A local disk alone is no proof, because this machine can export it to others.
+        // A local disk alone is no proof, because this machine can export it to others, or share it with containers.
         let has_other_id = matches!((&self.id, &owner.id), (Some(own), Some(other)) if own != other);
-        is_local_disk && !has_other_id
+        let is_renamed_while_up = self.instance.is_some() && self.instance == owner.instance;
+        is_local_disk && !has_other_id && (is_renamed_while_up || !is_in_use())
+    }
+
+    fn owns(&self, folder: &Path, owner: &Self) -> bool {
+        self.is_same_machine(owner, is_on_local_disk(folder), || {
+            LOCKED_FILES.iter().any(|name| is_locked(&folder.join(name)))
+        })
     }
 
     fn label(&self) -> &str {
@@ -60,7 +78,7 @@ impl Identity {
 pub(crate) fn own_path(folder: &Path, name: &str) -> PathBuf {
     let machine = Identity::of_this_machine();
     let separate = folder.join(format!("{name}@{}", machine.label()));
-    let is_foreign = owner(folder).is_some_and(|owner| !machine.is_same_machine(&owner, is_on_local_disk(folder)));
+    let is_foreign = owner(folder).is_some_and(|owner| !machine.owns(folder, &owner));
     if is_foreign || separate.exists() { separate } else { folder.join(name) }
 }
 
@@ -69,8 +87,10 @@ pub(crate) fn claim(folder: &Path) -> io::Result<()> {
     let (machine, file) = (Identity::of_this_machine(), folder.join(OWNER_FILE));
     let content = serde_json::to_vec(&machine)?;
     match owner(folder) {
-        Some(owner) if owner == machine || !machine.is_same_machine(&owner, is_on_local_disk(folder)) => Ok(()),
-        // The host name or the id has changed.
+        Some(owner) if owner == machine || !machine.owns(folder, &owner) => Ok(()),
+        // This machine has seen the owner run, and must not replace it now that it has stopped.
+        Some(_) if has_separate_files(folder, &machine) => Ok(()),
+        // The machine has booted, or its host name or its id has changed.
         Some(_) => private::replace(&file, &content),
         // The file is damaged, unless another machine has created it just now.
         None if file.exists() && owner(folder).is_none() => private::replace(&file, &content),
@@ -112,6 +132,22 @@ fn owner(folder: &Path) -> Option<Identity> {
     serde_json::from_slice(&std::fs::read(folder.join(OWNER_FILE)).ok()?).ok()
 }
 
+fn has_separate_files(folder: &Path, machine: &Identity) -> bool {
+    let ending = format!("@{}", machine.label());
+    std::fs::read_dir(folder)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .any(|entry| entry.file_name().to_string_lossy().ends_with(&ending))
+}
+
+fn is_locked(path: &Path) -> bool {
+    let Ok(file) = File::open(path) else { return false };
+    // On a file server, the lock of an NFS client is a record lock, which `flock` does not see.
+    matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock))
+        || fcntl_getlk(&file, &Flock::from(FlockType::ReadLock)).is_ok_and(|lock| lock.is_some())
+}
+
 fn is_on_local_disk(folder: &Path) -> bool {
     // The type of the field differs between architectures. All values have 32 bits.
     rustix::fs::statfs(folder).is_ok_and(|disk| LOCAL_FILE_SYSTEMS.contains(&(disk.f_type as u32)))
@@ -125,7 +161,7 @@ mod tests {
     fn machine_is_recognized_after_a_change_but_not_confused_with_another() {
         let machine = |host: &str, id: &str| {
             let [host, id] = [host, id].map(|text| (!text.is_empty()).then(|| text.to_owned()));
-            Identity { host, id }
+            Identity { host, id, instance: None }
         };
         for (case, owner, now, is_local_disk, expected) in [
             ("no change", machine("a", "1"), machine("a", "1"), false, true),
@@ -138,7 +174,18 @@ mod tests {
             ("containers on two machines", machine("a", ""), machine("b", ""), false, false),
             ("two machines without a name", machine("", "1"), machine("", "2"), false, false),
         ] {
-            assert_eq!(now.is_same_machine(&owner, is_local_disk), expected, "{case}");
+            assert_eq!(now.is_same_machine(&owner, is_local_disk, || false), expected, "{case}");
         }
+    }
+
+    #[test]
+    fn running_node_belongs_to_a_renamed_machine_but_not_to_a_clone() {
+        let machine = |host: &str, instance: &str| Identity {
+            host: Some(host.to_owned()),
+            id: Some("1".to_owned()),
+            instance: Some(instance.to_owned()),
+        };
+        assert!(machine("e", "x").is_same_machine(&machine("d", "x"), true, || true));
+        assert!(!machine("e", "y").is_same_machine(&machine("d", "x"), true, || true));
     }
 }

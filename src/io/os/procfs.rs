@@ -4,6 +4,7 @@
 
 use std::fs;
 use std::os::unix::fs::DirEntryExt;
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use rustix::process::Pid;
@@ -31,6 +32,32 @@ fn ids_in(dir: String) -> impl Iterator<Item = ListedProcess> {
 pub fn read(process: Pid, file: &str) -> Option<String> {
     let bytes = fs::read(format!("/proc/{}/{file}", process.as_raw_nonzero())).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Returns the process with this id, as the standard library gives it. `None` for 0, which is the parent of the first one.
+pub fn pid(id: u32) -> Option<Pid> {
+    Pid::from_raw(i32::try_from(id).ok()?)
+}
+
+/// Lists a process, its parent, and so on.
+pub fn ancestors(process: Pid) -> impl Iterator<Item = Pid> {
+    std::iter::successors(Some(process), |child| pid(Status::of(*child)?.parent()?))
+}
+
+/// Returns the link to the binary of a process. It also leads to a binary that was deleted.
+pub fn program(process: Pid) -> PathBuf {
+    format!("/proc/{process}/exe").into()
+}
+
+/// Lists the open files of a process, as links to them. The mode of a link says whether the descriptor can write.
+pub fn descriptors(process: Pid) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+/// Returns a text that differs between machines, containers and boots, but outlasts a change of the host name.
+pub fn host_instance() -> Option<String> {
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(format!("{} {}", boot.trim(), fs::read_link("/proc/self/ns/uts").ok()?.display()))
 }
 
 /// The text of `/proc/PID/stat`, see proc_pid_stat(5). A read takes a lock that the process can hold.
@@ -64,6 +91,15 @@ impl Stat {
     /// The process group. It is 0 for a group outside of the reader's pid namespace.
     pub fn group(&self) -> Option<u32> {
         self.field(5)
+    }
+
+    pub fn session(&self) -> Option<u32> {
+        self.field(6)
+    }
+
+    /// The process group in the foreground of its terminal. `None` without a terminal.
+    pub fn foreground_group(&self) -> Option<u32> {
+        self.field(8)
     }
 
     /// The processor time in user mode and in the kernel, in clock ticks.
@@ -104,6 +140,15 @@ impl Status {
     /// The letter of the state, such as `R` for runnable.
     pub fn state(&self) -> Option<char> {
         self.field("State:")?.chars().next()
+    }
+
+    fn parent(&self) -> Option<u32> {
+        self.field("PPid:")?.parse().ok()
+    }
+
+    /// A bit for each ignored signal. The lowest one is for signal 1.
+    pub(crate) fn ignored_signals(&self) -> Option<u64> {
+        u64::from_str_radix(self.field("SigIgn:")?, 16).ok()
     }
 
     pub fn real_user(&self) -> Option<u32> {
