@@ -214,7 +214,7 @@ impl Content {
 impl Statement {
     /// Whether this statement is one of those with which a node joins. The node presents its admission in each handshake,
     /// so they need not spread quickly.
-    pub fn admits_node(&self) -> bool {
+    pub fn belongs_to_join(&self) -> bool {
         matches!(rmp_serde::from_slice(&self.content), Ok(Content::Node { .. } | Content::Voucher))
     }
 

@@ -112,7 +112,7 @@ impl Shared {
         let Some(credentials) = &self.config.credentials else { return };
         let known: BTreeSet<StatementId> = statements.iter().map(Statement::id).collect();
         let mut news = credentials.merge(statements);
-        if !credentials.scale().is_small() && news.iter().all(Statement::admits_node) {
+        if !credentials.scale().is_small() && news.iter().all(Statement::belongs_to_join) {
             news.clear();
         }
         self.spread(&news);
