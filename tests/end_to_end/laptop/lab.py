@@ -35,6 +35,7 @@ echo 'hosts: files' >etc/nsswitch.conf
 # The first process of a machine. Its arguments are the directories that it sees read-only.
 BOOT = f"""{HOST_FILES}
 mount_files "$@"
+mount --bind "$ANAS_HOME" home/ana
 mount -t sysfs -o ro none sys
 ip link set lo up
 enter_host
@@ -58,7 +59,7 @@ def obstacle() -> str | None:
 
 
 class Machine:
-    """A laptop or a host. `home` is the path here of its `/home/ana`."""
+    """A laptop or a host. `home` is the path here of its `/home/ana`. Another value counts from the next boot."""
 
     def __init__(self, root: Path, number: int, switch: "Machine | None", tools: Sequence[Path]) -> None:
         self.name = root.name
@@ -80,7 +81,7 @@ class Machine:
         self._unshare = subprocess.Popen(
             ["unshare", "-nmpuif", "--kill-child", "sh", "-ec", BOOT, "sh", *self._tools],
             cwd=self.root,
-            env={"PATH": "/usr/sbin:/usr/bin"},
+            env={"PATH": "/usr/sbin:/usr/bin", "ANAS_HOME": str(self.home)},
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

@@ -3,6 +3,7 @@
 
 - `no_trace` compares the hosts before `add` and after `uninstall --purge`.
 - `one_of_three` uninstalls a busy host, `leftovers` stopped ones, and `repeats` those that are half done.
+- `only_host` replaces the only host, and `clones` has two hosts with one home directory and one machine id.
 - `second_login`, `console` and `new_addresses` use `login --ssh`, `console` and a repeated `add`.
 """
 
@@ -144,6 +145,27 @@ def repeats(laptop: Machine, hosts: Hosts) -> None:
     hosts["c"].run("test ! -e .local")
 
 
+def only_host(laptop: Machine, hosts: Hosts) -> None:
+    laptop.run("flockwork add --new-cluster ana@a; printf 'ana@b\\r\\n\\r\\n' >new; flockwork add $(cat new)")
+    assert hosts["b"].address in (laptop.home / ".local/state/flockwork/login").read_text()
+    laptop.run("flockwork uninstall ana@a")
+    assert laptop.run("flockwork run -- hostname").stdout == "b\n"
+
+
+def clones(laptop: Machine, hosts: Hosts) -> None:
+    for name in "cd":
+        (hosts[name].root / "etc/machine-id").write_text("0123456789abcdef0123456789abcdef\n")
+    hosts["d"].kill()
+    hosts["d"].home = hosts["c"].home
+    hosts["d"].boot()
+    laptop.run("flockwork add --new-cluster ana@a ana@c")
+    assert laptop.run("flockwork uninstall ana@d").stdout == "ana@d: nothing to remove\n"
+    assert "added as d" in laptop.run("flockwork add ana@d").stdout
+    assert live_nodes(laptop) == ["a", "c", "d"]
+    laptop.run("flockwork uninstall --purge ana@d")
+    assert live_nodes(laptop) == ["a", "c"]
+
+
 def second_login(laptop: Machine, hosts: Hosts) -> None:
     laptop.run(FOUND)
     second = "export XDG_STATE_HOME=$HOME/second;"
@@ -215,7 +237,7 @@ def main() -> None:
     if why := obstacle():
         print(f"skipped: {why}")
         return
-    for check in (no_trace, one_of_three, leftovers, repeats, second_login, console, new_addresses):
+    for check in (no_trace, one_of_three, leftovers, repeats, only_host, clones, second_login, console, new_addresses):
         if check is console and not shutil.which("chromium"):
             print("skipped: chromium is not installed")
         elif check.__name__ in (sys.argv[2:] or [check.__name__]):
