@@ -6,6 +6,7 @@
 
 use std::io::{self, BufRead, BufReader, Read};
 
+use encoding_rs::UTF_8;
 use flockwork_model::resources::Memory;
 use flockwork_model::spec::MAX_SPEC_BYTES;
 
@@ -35,7 +36,7 @@ pub(crate) const LIST: SizeLimit = SizeLimit::Line(MAX_SPEC_BYTES);
 /// The limit for a file that describes one thing, such as a script or the settings.
 pub(crate) const SMALL: SizeLimit = SizeLimit::File(MAX_SPEC_BYTES);
 
-/// The content of a file without its byte order mark, as UTF-8 if it was UTF-16.
+/// The content of a file.
 #[derive(Debug)]
 pub(crate) struct Content {
     name: String,
@@ -70,7 +71,7 @@ pub(crate) fn read_from(name: &str, mut source: impl Read, limit: SizeLimit) -> 
         bytes.try_reserve(PART_BYTES as usize).map_err(|_| unreadable(&"it does not fit into memory"))?;
         if source.by_ref().take(PART_BYTES).read_to_end(&mut bytes).map_err(|error| unreadable(&error))? == 0 {
             let had_utf8_mark = bytes.starts_with("\u{feff}".as_bytes());
-            return Ok(Content { name: name.to_owned(), bytes: without_mark(name, bytes)?, had_utf8_mark });
+            return Ok(Content { name: name.to_owned(), bytes, had_utf8_mark });
         }
         if let Some(end) = bytes[known..].iter().rposition(|byte| ends.contains(byte)) {
             line_start = known + end + 1;
@@ -79,8 +80,7 @@ pub(crate) fn read_from(name: &str, mut source: impl Read, limit: SizeLimit) -> 
             lines += bytes[known..].iter().filter(|byte| *byte == end).count();
             check_list_size(name, lines, bytes.len())?;
         }
-        let is_utf16 = matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
-        if bytes.len() - line_start > if is_utf16 { 2 * most } else { most } {
+        if bytes.len() - line_start > most {
             let most = Memory { bytes: most as u64 };
             return Err(Failure::usage(match limit {
                 SizeLimit::Line(_) => {
@@ -125,52 +125,44 @@ pub(crate) fn check_list(name: &str, source: impl Read, end: &[u8]) -> Result<()
     }
 }
 
-fn without_mark(name: &str, mut bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
-    let unit_of: fn([u8; 2]) -> u16 = match bytes[..] {
-        [0xef, 0xbb, 0xbf, ..] => return Ok(bytes.split_off(3)),
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => return Err(wrong_encoding(name, &[], "is UTF-32")),
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return Ok(bytes),
-    };
-    let ((units, rest), mut text) = (bytes[2..].as_chunks::<2>(), String::new());
-    // Half a unit at the end counts as half a surrogate pair.
-    for character in char::decode_utf16(units.iter().copied().map(unit_of).chain(rest.iter().map(|_| 0xd800))) {
-        text.push(character.map_err(|_| wrong_encoding(name, text.as_bytes(), "is damaged UTF-16"))?);
-    }
-    Ok(text.into_bytes())
-}
-
 impl Content {
     /// The text, with `\n` at the end of each line.
     pub(crate) fn text(self) -> Result<String, Failure> {
-        if let Some(at) = self.bytes.iter().position(|byte| *byte == 0) {
+        let text = self.exact_text()?;
+        if let Some((before, _)) = text.split_once('\0') {
             return Err(wrong_encoding(
                 &self.name,
-                &self.bytes[..at],
-                "has a NUL character, as UTF-16 without a mark has",
+                before,
+                "has a NUL character, as UTF-16 without a mark and UTF-32 have",
             ));
         }
-        let text = self.exact_text()?;
         Ok(if text.contains('\n') { text.replace("\r\n", "\n") } else { text.replace('\r', "\n") })
     }
 
     /// The text with unchanged line ends, for values of which they can be a part.
-    pub(crate) fn exact_text(self) -> Result<String, Failure> {
-        String::from_utf8(self.bytes).map_err(|error| {
-            wrong_encoding(&self.name, &error.as_bytes()[..error.utf8_error().valid_up_to()], "is not UTF-8")
-        })
+    pub(crate) fn exact_text(&self) -> Result<String, Failure> {
+        let (text, encoding, is_damaged) = UTF_8.decode(&self.bytes);
+        if is_damaged {
+            let before = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
+            return Err(wrong_encoding(&self.name, before, &format!("is not {}", encoding.name())));
+        }
+        Ok(text.into_owned())
     }
 
     /// The bytes of a script. Its interpreter may read any encoding, and data may follow the commands. So line ends change
     /// only if the first line has that of Windows or of the old Mac OS.
     pub(crate) fn script(self) -> Vec<u8> {
-        if !self.bytes.contains(&b'\n') {
-            return self.bytes.into_iter().map(|byte| if byte == b'\r' { b'\n' } else { byte }).collect();
+        let text = self.exact_text();
+        let bytes = match &text {
+            Ok(text) => text.as_bytes(),
+            Err(_) => self.bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&self.bytes),
+        };
+        if !bytes.contains(&b'\n') {
+            return bytes.iter().map(|byte| if *byte == b'\r' { b'\n' } else { *byte }).collect();
         }
-        let lines = || self.bytes.split_inclusive(|byte| *byte == b'\n');
+        let lines = || bytes.split_inclusive(|byte| *byte == b'\n');
         if !lines().next().is_some_and(|first| first.ends_with(b"\r\n")) {
-            return self.bytes;
+            return bytes.to_vec();
         }
         let parts = lines().flat_map(|line| line.strip_suffix(b"\r\n").map_or([line, b""], |line| [line, b"\n"]));
         parts.flatten().copied().collect()
@@ -182,8 +174,8 @@ fn line_at(before: &[u8]) -> usize {
     1 + before.iter().filter(|byte| **byte == b'\n').count()
 }
 
-fn wrong_encoding(name: &str, before: &[u8], what: &str) -> Failure {
-    Failure::usage(format!("{name}, line {}: it {what}", line_at(before)))
+fn wrong_encoding(name: &str, before: &str, what: &str) -> Failure {
+    Failure::usage(format!("{name}, line {}: it {what}", line_at(before.as_bytes())))
         .with_hint("save the file as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 FILE")
 }
 
@@ -217,7 +209,7 @@ mod tests {
     #[test]
     fn other_encodings_are_refused_with_their_line() {
         assert_eq!(text(b"a\nM\xfcller\n").unwrap_err(), "f, line 2: it is not UTF-8");
-        assert_eq!(text(b"\xff\xfea\0\n\0b").unwrap_err(), "f, line 2: it is damaged UTF-16");
+        assert_eq!(text(b"\xff\xfea\0\n\0b").unwrap_err(), "f, line 2: it is not UTF-16LE");
         assert!(text(b"a\0\n\0").unwrap_err().starts_with("f, line 1: it has a NUL"));
     }
 
