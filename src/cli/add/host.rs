@@ -64,15 +64,7 @@ impl Host {
     pub(super) async fn survey(&mut self, options: &[String]) -> Result<Survey, Failure> {
         let answer =
             self.connection.ask(&Request::Survey { options: options.to_vec() }, "cannot inspect the host").await?;
-        if let InstallAnswer::Survey(survey) = answer {
-            return Ok(survey);
-        }
-        let failure = failure_in(answer);
-        // These are the words of the installers up to 0.6.0.
-        if failure.message.contains("missing field `invite`") {
-            return Err(Failure::new(Kind::Failed, "--program: --new-cluster needs version 0.7.0 or later"));
-        }
-        Err(failure)
+        if let InstallAnswer::Survey(survey) = answer { Ok(survey) } else { Err(failure_in(answer)) }
     }
 
     pub(super) async fn install(&mut self, request: InstallRequest) -> Result<RunningNode, Failure> {
@@ -108,10 +100,6 @@ fn failure_in(answer: InstallAnswer) -> Failure {
     let InstallAnswer::Failed { message, hint } = answer else {
         return Failure::internal("the host has answered another request");
     };
-    if message.contains("did not match any variant") {
-        return Failure::new(Kind::Failed, "the host's flockwork is too old for this")
-            .with_hint("run `flockwork add --program FILE` for it, with a binary of this version");
-    }
     Failure { hint, ..Failure::new(Kind::Failed, message) }
 }
 

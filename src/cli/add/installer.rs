@@ -208,7 +208,7 @@ pub(super) fn remove_service() -> Result<(), Failure> {
     let files = ServiceFiles::of_user()?;
     let has_settings = files.read_settings()?.is_some();
     let systemd = Systemd::find(&files).filter(|systemd| systemd.has_own_unit());
-    // A failed install leaves a unit without settings, and so did an uninstall of 0.4.0.
+    // A failed install leaves a unit without settings.
     if !has_settings && (systemd.is_none() || files.is_unit_needed()) {
         return Err(Failure::new(
             Kind::NotFound,
@@ -397,23 +397,17 @@ impl<'a> Service<'a> {
     /// Returns the error with which the node has ended, if its log has one.
     fn logged_failure(&self, since_unix_ms: u64) -> Option<Failure> {
         let deadline = Instant::now() + JOURNAL_TIMEOUT;
-        let failure = loop {
+        loop {
             let log = match self {
                 Self::Systemd(..) => systemd::log_since(since_unix_ms),
                 Self::Detached(_, files) => String::from_utf8_lossy(&fs::read(files.log()).ok()?).into_owned(),
             };
             match last_failure(&log) {
-                Some(failure) => break failure,
+                Some(failure) => return Some(failure),
                 None if Instant::now() >= deadline => return None,
                 None => std::thread::sleep(POLL_INTERVAL),
             }
-        };
-        if failure.message.contains("in use") {
-            return Some(failure.with_hint(
-                "if a node was started there by hand, stop it first; or add `-- --listen :PORT --http :PORT`",
-            ));
         }
-        Some(failure)
     }
 
     /// Lets the node start at each boot. An error says why it will not.

@@ -14,7 +14,7 @@ use crate::node::addresses::has_route;
 use crate::output::error::{Failure, Kind};
 
 /// Tells a node that its options come from the settings of a service.
-const SERVICE_VARIABLE: &str = "FLOCKWORK_SERVICE";
+pub(crate) const SERVICE_VARIABLE: &str = "FLOCKWORK_SERVICE";
 
 const NODE_WORDS: [&str; 3] = ["node", "--output", "json"];
 

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// Precedes each message from a host. The start files of a shell can print other text.
 pub(super) const MARKER: &str = "flockwork-add: ";
 
-/// A line for the installer. Up to 0.6.0, an installer reads one `Install`, and refuses the others.
+/// A line for the installer.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Request {

@@ -1,6 +1,6 @@
 //! Runs `flockwork restart` for the node of a unit, as its `systemctl reload`.
 //!
-//! A signal would be simpler. But it could not report a refusal, and it would end a node of 0.4.0 with its jobs.
+//! A signal would be simpler, but it could not report a refusal.
 
 use std::net::{Ipv4Addr, SocketAddr};
 

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::options::NodePlan;
+use crate::add::launcher::SERVICE_VARIABLE;
 use crate::local::node_process::quoted;
 
 /// The options in which a further node must agree with the first one.
@@ -11,6 +12,10 @@ const CLUSTER_OPTIONS: [&str; 5] = ["--cluster=", "--replicas=", "--partitions="
 impl NodePlan {
     /// The hint for a port that is in use, most likely by a node with the same options.
     pub fn second_node_hint(&self) -> String {
+        if std::env::var_os(SERVICE_VARIABLE).is_some() {
+            return "if a node was started there by hand, stop it first; or add `-- --listen :PORT --http :PORT`"
+                .to_owned();
+        }
         let mut words = vec![format!("--data-dir={}", unused_dir(&self.settings.data_dir.value).display())];
         words.extend(
             self.remembered
