@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use flockwork_io::locked_file::LockedFile;
-use flockwork_io::private;
+use flockwork_io::{private, procfs};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use super::service_files::{SYSTEM_PROGRAM, ServiceFiles, USER_PROGRAM, cannot_write};
@@ -136,9 +136,8 @@ fn crontab_line(files: &ServiceFiles) -> String {
 
 /// Whether this user sees the processes of root, and cron is not among them.
 fn is_cron_missing() -> bool {
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut names = processes.filter_map(|process| fs::read_to_string(process.path().join("comm")).ok());
-    fs::read("/proc/1/comm").is_ok() && !names.any(|name| ["cron", "crond", "fcron"].contains(&name.trim()))
+    let mut names = procfs::processes().filter_map(|(process, _)| procfs::read(process, "comm"));
+    procfs::read(Pid::INIT, "comm").is_some() && !names.any(|name| ["cron", "crond", "fcron"].contains(&name.trim()))
 }
 
 fn lock_pid_file(files: &ServiceFiles) -> Result<LockedFile, Failure> {

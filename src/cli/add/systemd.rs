@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use flockwork_io::private;
+use flockwork_io::procfs;
 
 use super::service_files::{SYSTEM_PROGRAM, ServiceFiles, USER_PROGRAM, cannot_write};
 use super::tools::{run, run_command};
@@ -158,7 +159,7 @@ fn write_public(path: &Path, text: &str) -> Result<(), Failure> {
 
 /// Whether a process with this id runs in the unit of a node.
 pub(super) fn is_in_unit(pid: u32) -> bool {
-    let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
+    let cgroups = procfs::pid(pid).and_then(|process| procfs::read(process, "cgroup")).unwrap_or_default();
     cgroups.split(['/', '\n']).any(|name| name == UNIT_NAME)
 }
 

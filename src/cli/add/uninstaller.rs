@@ -11,13 +11,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use flockwork_io::store::LastAddresses;
-use flockwork_io::{binary, machine, private};
+use flockwork_io::{binary, machine, private, procfs, removal};
 use serde::{Deserialize, Serialize};
 
 use super::footprint::Footprint;
 use super::messages::{FileIdentity, Installation, Release};
 use super::service_files::{ServiceFiles, cannot_write};
-use super::{detached, installer, systemd, tools};
+use super::{detached, installer, systemd};
 use crate::output::error::{Failure, Kind};
 
 /// The facts that a later command needs about a node whose settings are gone.
@@ -149,12 +149,8 @@ pub(super) fn identity(path: &Path) -> Option<FileIdentity> {
 }
 
 fn has_other_process(program: &Path) -> bool {
-    let is_other = |process: &PathBuf| {
-        let id = process.file_name().and_then(|name| name.to_str()?.parse::<u32>().ok());
-        id.is_some_and(|id| id != std::process::id())
-    };
-    let mut programs = entries(Path::new("/proc")).into_iter().filter(is_other).map(|process| process.join("exe"));
-    programs.any(|other| identity(&other) == identity(program))
+    let mut others = procfs::processes().filter(|(process, _)| *process != rustix::process::getpid());
+    others.any(|(process, _)| identity(&procfs::program(process)) == identity(program))
 }
 
 fn entries(dir: &Path) -> Vec<PathBuf> {
@@ -162,16 +158,7 @@ fn entries(dir: &Path) -> Vec<PathBuf> {
 }
 
 fn delete(path: &Path) -> Result<(), Failure> {
-    let deleted = if path.is_dir() && !path.is_symlink() {
-        fs::remove_dir_all(path).or_else(|_| {
-            // Jobs leave directories without the right to write, as in Go's cache.
-            let test = ["-type", "d", "!", "-perm", "-700", "-exec", "chmod", "u+rwx", "{}", ";"];
-            let _ = tools::run("find", &[&[&*path.to_string_lossy()], &test[..]].concat());
-            fs::remove_dir_all(path)
-        })
-    } else {
-        fs::remove_file(path)
-    };
+    let deleted = if path.is_dir() && !path.is_symlink() { removal::remove(path) } else { fs::remove_file(path) };
     match deleted {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(Failure::new(Kind::Failed, format!("cannot delete {}: {error}", path.display())))

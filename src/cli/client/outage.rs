@@ -9,8 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::Duration;
 
+use flockwork_io::procfs::Stat;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use parking_lot::Mutex;
+use rustix::process::{getpid, getppid};
 use tokio::time::Instant;
 
 use crate::output::render::{add_bar, note, span};
@@ -41,35 +43,13 @@ pub(crate) fn limit_waiting_after(signal: i32) -> io::Result<()> {
 
 /// Whether a user waits for this command at a prompt. That changes with `bg` and `fg`, and when the terminal closes.
 pub(super) fn is_attended() -> bool {
-    !MUST_END.load(Ordering::Relaxed)
-        && Process::read("self").is_some_and(|own| {
-            Process::read(&own.parent.to_string()).is_some_and(|parent| own.is_foreground_job_of(&parent))
-        })
-}
-
-struct Process {
-    parent: i32,
-    group: i32,
-    session: i32,
-    /// -1 without a terminal.
-    foreground_group: i32,
-}
-
-impl Process {
-    fn read(pid: &str) -> Option<Self> {
-        let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
-        let after_name = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
-        let field = |index: usize| after_name.split_whitespace().nth(index)?.parse().ok();
-        Some(Self { parent: field(1)?, group: field(2)?, session: field(3)?, foreground_group: field(5)? })
-    }
-
-    fn is_foreground_job_of(&self, parent: &Self) -> bool {
-        // Scripts and make keep their commands in their own group.
-        let has_job_control = self.group != parent.group;
-        // `ssh -t` and CI runners give a command a new terminal, in which no prompt was shown.
-        let shares_terminal = self.session == parent.session;
-        has_job_control && shares_terminal && self.group == self.foreground_group
-    }
+    let (Some(own), Some(parent)) = (Stat::of(getpid()), getppid().and_then(Stat::of)) else { return false };
+    // Scripts and make keep their commands in their own group.
+    let has_job_control = own.group() != parent.group();
+    // `ssh -t` and CI runners give a command a new terminal, in which no prompt was shown.
+    let shares_terminal = own.session() == parent.session();
+    let is_in_foreground = own.group() == own.foreground_group();
+    !MUST_END.load(Ordering::Relaxed) && has_job_control && shares_terminal && is_in_foreground
 }
 
 pub(super) fn handle_answer(base: &str) {

@@ -9,6 +9,7 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
 
+use flockwork_io::procfs;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -90,8 +91,8 @@ pub(super) fn leave_terminal() -> Result<(), Failure> {
 /// Whether the process `pid` of this machine has `file` open. A lock alone can be held on another machine, where the id
 /// means another process.
 fn has_open(pid: i32, file: &File) -> bool {
-    let (Ok(wanted), Ok(open)) = (file.metadata(), std::fs::read_dir(format!("/proc/{pid}/fd"))) else { return false };
-    let mut open = open.flatten().filter_map(|entry| std::fs::metadata(entry.path()).ok());
+    let (Ok(wanted), Some(process)) = (file.metadata(), procfs::pid(pid.cast_unsigned())) else { return false };
+    let mut open = procfs::descriptors(process).filter_map(|link| link.metadata().ok());
     pid.cast_unsigned() != std::process::id()
         && open.any(|open| (open.dev(), open.ino()) == (wanted.dev(), wanted.ino()))
 }

@@ -253,13 +253,13 @@ pub(crate) fn shell_command(launch: &Launch) -> String {
     words.map(|word| quoted(&word)).collect::<Vec<_>>().join(" ")
 }
 
-/// Returns `word`, quoted for a shell if necessary.
+/// Returns `word`, quoted for a shell if necessary. In `--name=value`, only the value is.
 pub(crate) fn quoted(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@,".contains(c);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
+    // No argument of a program can have a NUL character, which is the only one that cannot be quoted.
+    let quote = |text| shlex::try_quote(text).unwrap_or_default();
+    match word.split_once('=') {
+        Some((name, value)) if name.starts_with("--") => format!("{}={}", quote(name), quote(value)),
+        Some(_) | None => quote(word).into_owned(),
     }
 }
 

@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 use self::files::FileCache;
 use self::people::CacheDirs;
 use super::config::ExecutorConfig;
-use super::files::removal;
 use super::layout::Layout;
 use flockwork_io::log::{debug, warn};
+use flockwork_io::removal;
 
 /// The time between two checks of the limits, of the free space, and of revoked tokens.
 const TRIM_INTERVAL: Duration = Duration::from_secs(3);

@@ -13,7 +13,7 @@ use bollard::models::ContainerInspectResponse;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::docker::call;
-use crate::files::removal::Removal;
+use flockwork_io::removal::Removal;
 
 /// How long the job keeps its slot while its files are deleted. The deletion then continues on a thread of its own.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -15,9 +15,10 @@ use super::docker::error_text;
 use super::{docker_faults, root_shell};
 use crate::context::Core;
 use crate::files::outputs::{self, NotStored};
-use crate::files::{removal, unstored, work_dirs};
+use crate::files::{unstored, work_dirs};
 use crate::pod::Pod;
 use flockwork_io::log::warn;
+use flockwork_io::removal;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::spec::Driver;
 

@@ -31,9 +31,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
-use super::removal::{self, Removal};
 use crate::launch::account::Identity;
 use flockwork_io::log::{info, warn};
+use flockwork_io::removal::{self, Removal};
 
 /// Mode of the directories: only the node's user can read them.
 const MODE: u32 = 0o700;

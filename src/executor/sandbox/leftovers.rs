@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::files::removal::Removal;
 use crate::launch::account::Identity;
 use crate::reaping::by_user;
 use flockwork_io::isolated_users::is_isolated_user;
 use flockwork_io::log::{debug, warn};
+use flockwork_io::removal::Removal;
 
 /// Directories in which every user may create files.
 const OPEN_DIRS: [&str; 6] = ["/dev/shm", "/dev/mqueue", "/run/lock", "/tmp", "/var/crash", "/var/tmp"];

@@ -78,6 +78,5 @@ fn ancestors(process: Pid) -> impl Iterator<Item = Pid> {
 
 fn has_socket(process: Pid, inode: u32) -> bool {
     let socket = PathBuf::from(format!("socket:[{inode}]"));
-    let mut files = std::fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten();
-    files.any(|file| std::fs::read_link(file.path()).is_ok_and(|target| target == socket))
+    procfs::descriptors(process).any(|link| std::fs::read_link(link).is_ok_and(|target| target == socket))
 }

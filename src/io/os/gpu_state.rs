@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::time::Duration;
 
+use super::procfs;
 use flockwork_model::gpu::{Gpu, WithheldGpus};
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -97,16 +98,13 @@ fn bytes_of(mebibytes: &str) -> u64 {
 }
 
 fn is_below_node(pid: &str) -> bool {
-    let parent = |pid: &u32| {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok())
-    };
-    std::iter::successors(pid.parse().ok(), parent).any(|pid| pid == std::process::id())
+    let process = pid.parse().ok().and_then(procfs::pid);
+    process.is_some_and(|process| procfs::ancestors(process).any(|ancestor| ancestor == rustix::process::getpid()))
 }
 
 fn is_foreign(pid: &str) -> bool {
-    let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup"));
-    groups.is_ok_and(|groups| !groups.contains("docker") && !groups.contains("libpod")) && !is_below_node(pid)
+    let groups = pid.parse().ok().and_then(procfs::pid).and_then(|process| procfs::read(process, "cgroup"));
+    groups.is_some_and(|groups| !groups.contains("docker") && !groups.contains("libpod")) && !is_below_node(pid)
 }
 
 #[cfg(test)]

@@ -14,15 +14,15 @@ use std::sync::LazyLock;
 use crate::log::warn;
 use rustix::io::FdFlags;
 
+use super::procfs::Status;
+
 /// Signals whose settings stay as they are. The first two cannot be changed. Rust resets `SIGPIPE` in the programs that
 /// it starts. A background process that does not ignore the last two stops when it writes to its terminal.
 const KEPT_SIGNALS: [i32; 5] = [libc::SIGKILL, libc::SIGSTOP, libc::SIGPIPE, libc::SIGTTIN, libc::SIGTTOU];
 
 /// A bit for each ignored signal. The lowest one is for signal 1.
-static IGNORED_SIGNALS: LazyLock<Option<u64>> = LazyLock::new(|| {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    u64::from_str_radix(status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?.trim(), 16).ok()
-});
+static IGNORED_SIGNALS: LazyLock<Option<u64>> =
+    LazyLock::new(|| Status::of(rustix::process::getpid())?.ignored_signals());
 
 /// Whether this process has inherited `signal` as ignored, like SIGHUP under `nohup`. Ask before you install a handler.
 pub fn is_ignored(signal: i32) -> bool {

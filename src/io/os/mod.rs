@@ -19,6 +19,7 @@ pub mod private;
 pub mod process_handle;
 pub mod procfs;
 pub mod read_lease;
+pub mod removal;
 pub mod routes;
 pub mod socket_user;
 pub mod written;

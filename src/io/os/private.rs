@@ -79,10 +79,11 @@ pub fn write(path: &Path, bytes: impl AsRef<[u8]>) -> io::Result<()> {
 /// # Errors
 /// The file cannot be written. Its old content stays.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temporary = path.with_extension(format!("{}.new", std::process::id()));
-    let mut file = file_options().write(true).create(true).truncate(true).open(&temporary)?;
-    let written = io::Write::write_all(&mut file, bytes).and_then(|()| file.sync_data());
-    written.and_then(|()| fs::rename(&temporary, path)).inspect_err(|_| drop(fs::remove_file(&temporary)))
+    let mut temporary = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(path))?;
+    io::Write::write_all(temporary.as_file_mut(), bytes)?;
+    temporary.as_file().sync_data()?;
+    temporary.persist(path)?;
+    Ok(())
 }
 
 #[cfg(test)]

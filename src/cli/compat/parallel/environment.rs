@@ -10,6 +10,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
+use flockwork_io::procfs;
 use flockwork_model::array::{has_placeholder, with_literal_braces};
 use flockwork_model::spec::{MAX_SPEC_BYTES, SUBMITTER_VARIABLES};
 use rustix::fs::Mode;
@@ -211,13 +212,9 @@ fn shell() -> String {
 
 /// Finds the nearest shell among the ancestors of this process, and returns the program with its name in `PATH`.
 fn parent_shell() -> Option<String> {
-    let parent = |process: &u32| {
-        let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
-        status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
-    };
-    let name = std::iter::successors(Some(std::os::unix::process::parent_id()), parent).find_map(|process| {
-        let words = std::fs::read(format!("/proc/{process}/cmdline")).ok()?;
-        let program = str::from_utf8(words.split(|byte| *byte == 0).next()?).ok()?;
+    let name = procfs::ancestors(rustix::process::getppid()?).find_map(|process| {
+        let words = procfs::read(process, "cmdline")?;
+        let program = words.split('\0').next()?;
         // The name of a login shell begins with a dash.
         let name = file_name(program).trim_start_matches('-');
         POSIX_SHELLS.into_iter().chain(OTHER_SHELLS).find(|shell| *shell == name)

@@ -7,15 +7,15 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::LazyLock;
 
+use flockwork_io::procfs::Stat;
+
 use super::ledger::{Fact, Ledger};
 
 /// The process id and the start time of the make that has started this command.
 static MAKE: LazyLock<Option<String>> = LazyLock::new(|| {
     std::env::var_os("MAKELEVEL")?;
-    let parent = std::os::unix::process::parent_id();
-    let status = std::fs::read_to_string(format!("/proc/{parent}/stat")).ok()?;
-    // The start time is field 22, and the name of the program is field 2.
-    Some(format!("{parent} {}", status.rsplit_once(") ")?.1.split(' ').nth(19)?))
+    let parent = rustix::process::getppid()?;
+    Some(format!("{parent} {}", Stat::of(parent)?.start_ticks()?))
 });
 
 #[derive(Debug, Clone, Copy)]

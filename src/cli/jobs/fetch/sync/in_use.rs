@@ -10,6 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use flockwork_io::procfs;
 use parking_lot::Mutex;
 
 /// The endings of the journals of SQLite and DuckDB.
@@ -40,12 +41,10 @@ impl OpenFiles {
 }
 
 fn files_open_for_writing() -> BTreeSet<PathBuf> {
-    let entries = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten();
-    let is_other = |name: &str| name.parse::<u32>().is_ok_and(|pid| pid != std::process::id());
-    let processes = entries("/proc".into()).filter(|entry| entry.file_name().to_str().is_some_and(is_other));
-    let descriptors = processes.flat_map(|process| entries(process.path().join("fd")));
-    let writing = descriptors.filter(|entry| entry.metadata().is_ok_and(|link| link.mode() & WRITES != 0));
-    writing.filter_map(|entry| fs::read_link(entry.path()).ok()).collect()
+    let others = procfs::processes().filter(|(process, _)| *process != rustix::process::getpid());
+    let descriptors = others.flat_map(|(process, _)| procfs::descriptors(process));
+    let writing = descriptors.filter(|link| link.symlink_metadata().is_ok_and(|link| link.mode() & WRITES != 0));
+    writing.filter_map(|link| fs::read_link(link).ok()).collect()
 }
 
 /// The databases and journals that belong together with `name`, if they exist.

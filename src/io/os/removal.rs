@@ -18,10 +18,11 @@ use std::sync::OnceLock;
 use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 
-use flockwork_io::log::warn;
 use flockwork_model::file::ENVIRONMENT_MARKERS;
 use rustix::fs::{AtFlags, Mode, OFlags, RawDir, SeekFrom};
 use rustix::io::Errno;
+
+use crate::log::warn;
 
 /// How often a removal begins again if a process changes the directory.
 const MAX_PASSES: u32 = 100;
@@ -35,11 +36,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Deletes directories on a thread of its own, and tries again until they are gone.
 #[derive(Debug, Default)]
-pub(crate) struct Retries(OnceLock<Sender<PathBuf>>);
+pub struct Retries(OnceLock<Sender<PathBuf>>);
 
 impl Retries {
     /// Adds a directory whose removal has failed.
-    pub(crate) fn add(&self, dir: PathBuf) {
+    pub fn add(&self, dir: PathBuf) {
         let added = self.0.get_or_init(|| {
             let (added, all) = channel();
             let retry = move || {
@@ -65,7 +66,7 @@ impl Retries {
 }
 
 /// Whether a removal can succeed later.
-pub(super) fn is_temporary(error: &io::Error) -> bool {
+pub fn is_temporary(error: &io::Error) -> bool {
     !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied)
 }
 
@@ -73,13 +74,13 @@ pub(super) fn is_temporary(error: &io::Error) -> bool {
 ///
 /// # Errors
 /// The directory does not exist, or something in it cannot be deleted.
-pub(crate) fn remove(dir: &Path) -> io::Result<()> {
+pub fn remove(dir: &Path) -> io::Result<()> {
     Removal::unlimited().remove(dir)
 }
 
 /// Deletes directories, and counts their files.
 #[derive(Debug)]
-pub(crate) struct Removal {
+pub struct Removal {
     /// Whether a directory of this user may be emptied.
     is_allowed: fn(u32) -> bool,
     deadline: Option<Instant>,
@@ -102,23 +103,23 @@ struct Level {
 
 impl Removal {
     /// A removal that deletes everything, however long that takes.
-    pub(crate) fn unlimited() -> Self {
+    pub fn unlimited() -> Self {
         Self { is_allowed: |_| true, deadline: None, files: 0, directories: 0, generated_files: 0 }
     }
 
     /// A removal that fails after `timeout`.
-    pub(crate) fn within(timeout: Duration) -> Self {
+    pub fn within(timeout: Duration) -> Self {
         Self { deadline: Some(Instant::now() + timeout), ..Self::unlimited() }
     }
 
     /// A removal that fails at the first directory for whose owner `is_allowed` does not hold. A job can move a directory
     /// into its own, although it may not empty it.
-    pub(crate) fn of_owners(is_allowed: fn(u32) -> bool) -> Self {
+    pub fn of_owners(is_allowed: fn(u32) -> bool) -> Self {
         Self { is_allowed, ..Self::unlimited() }
     }
 
     /// How many files were deleted outside of environments and caches.
-    pub(crate) fn files(&self) -> u64 {
+    pub fn files(&self) -> u64 {
         self.files - self.generated_files
     }
 
@@ -126,7 +127,7 @@ impl Removal {
     ///
     /// # Errors
     /// The directory does not exist, something in it cannot be deleted, or the time is over.
-    pub(crate) fn remove(&mut self, dir: &Path) -> io::Result<()> {
+    pub fn remove(&mut self, dir: &Path) -> io::Result<()> {
         self.empty(dir)?;
         let (parent, name) = split(dir)?;
         Ok(rustix::fs::unlinkat(&parent, &name, AtFlags::REMOVEDIR)?)
@@ -136,7 +137,7 @@ impl Removal {
     ///
     /// # Errors
     /// See [`remove`](Self::remove).
-    pub(crate) fn empty(&mut self, dir: &Path) -> io::Result<()> {
+    pub fn empty(&mut self, dir: &Path) -> io::Result<()> {
         let (parent, name) = split(dir)?;
         for _ in 0..MAX_PASSES {
             if self.pass(open(&parent, &name)?)? {
