@@ -198,7 +198,8 @@ def long_absence(cluster: Cluster) -> None:
     cluster.add_through("a")
     away.kill()
     cluster.members.remove("b")
-    cluster.wait_for_members()
+    for name in cluster.members:
+        wait_until("b is down", lambda host=cluster.hosts[name]: " down " in host.run("flockwork nodes").stdout)
     cluster.grow_to(27 * HOUR)
     wait_until("b is forgotten", lambda: len(laptop.run("flockwork nodes -o id").stdout.split()) == 2)
     known_to_b = list(cluster.members)
