@@ -253,14 +253,12 @@ pub(crate) fn shell_command(launch: &Launch) -> String {
     words.map(|word| quoted(&word)).collect::<Vec<_>>().join(" ")
 }
 
-/// Returns `word`, quoted for a shell if necessary. In `--name=value`, only the value is.
+/// Returns `word`, quoted for a shell if necessary.
 pub(crate) fn quoted(word: &str) -> String {
-    // No argument of a program can have a NUL character, which is the only one that cannot be quoted.
-    let quote = |text| shlex::try_quote(text).unwrap_or_default();
-    match word.split_once('=') {
-        Some((name, value)) if name.starts_with("--") => format!("{}={}", quote(name), quote(value)),
-        Some(_) | None => quote(word).into_owned(),
-    }
+    // The library also quotes `=` and `,`, which are harmless in an argument, and would clutter each `--name=value`.
+    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=@,".contains(c));
+    // Only a NUL character cannot be quoted, and no argument of a program has one.
+    if is_plain { word.to_owned() } else { shlex::try_quote(word).unwrap_or_default().into_owned() }
 }
 
 /// Reads the line that the node prints when it is ready. Returns the reason if there is none.
@@ -332,7 +330,7 @@ mod tests {
         };
         let command = shell_command(&launch);
         assert!(command.contains(" node --profile local "), "{command}");
-        assert!(command.contains("'/tmp/it'\\''s here/data'"), "{command}");
+        assert!(command.contains(r#" "/tmp/it's here/data" "#), "{command}");
         let end = "--listen 127.0.0.1:4001 --http 127.0.0.1:0 --seed 127.0.0.1:4000 --gpus none --resource license=3";
         assert!(command.ends_with(end), "{command}");
     }

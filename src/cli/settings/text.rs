@@ -41,7 +41,6 @@ pub(crate) const SMALL: SizeLimit = SizeLimit::File(MAX_SPEC_BYTES);
 pub(crate) struct Content {
     name: String,
     bytes: Vec<u8>,
-    pub(crate) had_utf8_mark: bool,
 }
 
 /// Reads a file, or standard input for `-`.
@@ -70,8 +69,7 @@ pub(crate) fn read_from(name: &str, mut source: impl Read, limit: SizeLimit) -> 
         let known = bytes.len();
         bytes.try_reserve(PART_BYTES as usize).map_err(|_| unreadable(&"it does not fit into memory"))?;
         if source.by_ref().take(PART_BYTES).read_to_end(&mut bytes).map_err(|error| unreadable(&error))? == 0 {
-            let had_utf8_mark = bytes.starts_with("\u{feff}".as_bytes());
-            return Ok(Content { name: name.to_owned(), bytes, had_utf8_mark });
+            return Ok(Content { name: name.to_owned(), bytes });
         }
         if let Some(end) = bytes[known..].iter().rposition(|byte| ends.contains(byte)) {
             line_start = known + end + 1;

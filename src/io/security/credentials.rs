@@ -842,6 +842,7 @@ mod tests {
         let (one, other) = (open(1, &founding), open(2, &founding));
         present(&one, &other, NOW).unwrap();
         present(&other, &one, NOW).unwrap();
+        sync(&one, &other);
         let set = |by: &Member, to: &Member, value: Option<&str>, now: Timestamp| {
             let news = by.credentials.set_secret("KEY", value.map(|value| value.as_bytes().to_vec()), now).unwrap();
             to.credentials.merge(news.clone().unwrap());
