@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use flockwork_model::request::ErrorCause;
 use flockwork_views::{ClusterSettingsView, InviteView, NodeView};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
@@ -363,7 +364,7 @@ impl Cluster {
 async fn new_invite(client: &Client) -> Result<String, Failure> {
     match client.create_invite(Some(INVITE_VALIDITY)).await {
         Ok(InviteView { invite, .. }) => Ok(invite),
-        Err(failure) if failure.message.contains("--insecure") => Err(failure.with_hint(
+        Err(failure) if failure.cause == Some(ErrorCause::Insecure) => Err(failure.with_hint(
             "`flockwork add` needs invites: start the nodes without --insecure, or run \
              `flockwork node --insecure --seed MEMBER:7071` on each new machine",
         )),

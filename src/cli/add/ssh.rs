@@ -8,6 +8,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flockwork_model::features::{explain_too_old, is_too_old};
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -40,7 +41,7 @@ if [ "$size" -gt 0 ]; then
 fi;
 version=$("$program" --version) || exit;
 case $version in flockwork*) ;; *) echo "it is not flockwork" >&2; exit 1;; esac;
-say runs;
+say "${version#flockwork }";
 FLOCKWORK_NEW_DIR=$new "$program" added-node install
 "#;
 
@@ -201,12 +202,16 @@ impl Connection {
             }
             self.receive(STEP).await?;
         }
-        let runs = self.receive("the program does not run there").await;
+        let version = self.receive("the program does not run there").await;
         let hint = format!(
             "the file may be damaged, or its directory may forbid programs; for a new one, {}",
             host.build_hint()
         );
-        runs.map(drop).map_err(|failure| failure.with_hint(hint))
+        let version = version.map_err(|failure| failure.with_hint(hint))?;
+        if is_too_old(&version) {
+            return Err(Failure::new(Kind::Refused, explain_too_old("the host", version.trim())));
+        }
+        Ok(())
     }
 
     /// Sends a request to the installer. `step` begins the text of a failure of the connection.

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use clap::Args;
 use flockwork_io::binary;
+use flockwork_model::request::ErrorCause;
 use flockwork_views::NodeView;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
@@ -154,7 +155,7 @@ async fn find_members(client: &Client, targets: &mut [Target]) -> Result<Option<
     // Only an administrator may list the tokens.
     if let Some(target) = running
         && let Err(failure @ Failure { kind: Kind::Refused, .. }) = client.tokens().await
-        && !failure.message.contains("--insecure")
+        && failure.cause != Some(ErrorCause::Insecure)
     {
         return Err(
             Failure::new(Kind::Refused, "this machine has no valid login with the role admin").with_hint(hint(target))
