@@ -17,11 +17,12 @@ class Needs:
 # Steps whose scripts call commands, and the folders of these scripts.
 CALLERS = {
     "relay": "tests/stress/broken_requests",
+    "old-cluster": "tests/end_to_end/laptop/old_cluster.py",
     "interfaces": "tests/other_programs/openapi_and_metrics",
     "python": "python",
 }
 
-PROGRAM_STEPS = "doctests faults relay python interfaces releases"
+PROGRAM_STEPS = "doctests faults relay old-cluster python interfaces releases"
 COMMAND_TESTS = "flockwork_cli cli architecture documentation help"
 # All test programs but those of `model` and `protocol`.
 UPPER_TESTS = (
@@ -89,6 +90,7 @@ RUN_NEEDS = {
     "tests/other_programs/mpi_and_torch/": Needs(tests="cluster::jobs::mpi_and_torch"),
     "tests/other_programs/openapi_and_metrics/": Needs("interfaces"),
     "tests/stress/broken_requests/": Needs("relay"),
+    "tests/end_to_end/laptop/": Needs("old-cluster"),
     # .ci/run only lints these.
     ".github/ benches/ tests/end_to_end/ tests/other_programs/ tests/platforms/ tests/stress/": Needs(),
 }
@@ -106,7 +108,7 @@ LONG_NEEDS = {
     "cluster-FOLDER layers": "src/ tests/cluster/harness/ tests/common/ Cargo.lock",
     "docs": "src/",
     # The helpers in tests/common.
-    "new-cluster manage sync long-work guides recipes snakemake": "tests/common/host_files",
+    "new-cluster manage ages sync long-work guides recipes snakemake": "tests/common/host_files",
     "projects python package": "tests/common/laptop_and_nodes",
     "sbatch slurm slurm-more parallel projects everyday": "tests/common/local_cluster",
     "spreading": "src/protocol/placement/ src/model/capacity/ src/io/os/ tests/stress/spreading",
@@ -122,6 +124,8 @@ LONG_NEEDS = {
     "new-cluster": "src/cli/add/ src/cli/access/ src/cli/node/addresses/ tests/end_to_end/laptop/"
     " docs/guide/from-a-laptop",
     "manage": "src/cli/add/ src/cli/access/ src/cli/client/ tests/end_to_end/laptop/",
+    "ages": "src/model/cluster/roster src/io/security/ src/protocol/cluster/ src/protocol/parts/retention/"
+    " src/cli/add/ tests/end_to_end/laptop/",
     "podman": "src/executor/drivers/container src/executor/drivers/docker src/executor/drivers/podman"
     " tests/other_programs/podman_and_nginx/",
     "nginx": "src/api/http/ src/api/auth/ docs/operations/console tests/other_programs/podman_and_nginx/",
