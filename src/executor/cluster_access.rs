@@ -35,10 +35,4 @@ pub trait ClusterAccess: Debug + Send + Sync {
     ) -> BoxFuture<'_, Result<StoredFiles, RequestError>>;
 
     fn read_job(&self, job: ObjectId) -> BoxFuture<'_, Result<Arc<Job>, RequestError>>;
-
-    /// Checks that all members keep the files of checkpoints.
-    ///
-    /// # Errors
-    /// A member is too old. The message names it.
-    fn check_saved_work(&self) -> Result<(), RequestError>;
 }

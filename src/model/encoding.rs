@@ -196,7 +196,6 @@ mod tests {
     use crate::id::NodeId;
     use crate::time::Timestamp;
 
-    /// A node of version 0.4.0 hands its pods over with plain fields.
     #[test]
     fn nested_submission_has_the_bytes_of_a_plain_field() {
         #[derive(Serialize, Deserialize)]

@@ -142,11 +142,6 @@ impl FileContent {
         pieces.into_iter().flatten().chain(files.into_iter().flat_map(BTreeMap::values)).copied()
     }
 
-    /// Whether nodes of version 0.2.0 would take this content for invalid.
-    pub fn needs_attributes_level(&self) -> bool {
-        matches!(self, Self::Directory(files) if files.contains_key(ATTRIBUTES_FILE) || files.len() > MAX_DIRECTORY_FILES)
-    }
-
     /// Checks a content that a client or another node supplied.
     ///
     /// # Errors
@@ -272,10 +267,9 @@ mod tests {
     fn result_and_outputs_do_not_count_as_files() {
         let file = FileContent::Pieces(vec![]).reference();
         let mut files: BTreeMap<_, _> = (0..MAX_DIRECTORY_FILES).map(|number| (number.to_string(), file)).collect();
-        assert!(!FileContent::Directory(files.clone()).needs_attributes_level());
         files.insert(RESULT_FILE.to_owned(), file);
         let full = FileContent::Directory(files.clone());
-        assert!(full.validate().is_ok() && full.needs_attributes_level());
+        assert!(full.validate().is_ok());
         files.insert("more".to_owned(), file);
         assert!(FileContent::Directory(files).validate().is_err());
     }

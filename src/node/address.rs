@@ -20,7 +20,6 @@ use flockwork_io::names::look_up;
 use flockwork_io::routes::{has_address, own_ip_towards};
 use flockwork_io::store::Loaded;
 use flockwork_io::transport::{Dialled, Transport, TransportConfig, ask_announced_addr, ask_to_be_dialled};
-use flockwork_model::features::RELAYS_LEVEL;
 use flockwork_model::reach::{Reach, node_of_alias};
 use flockwork_protocol::snapshot::Snapshot;
 
@@ -41,14 +40,12 @@ pub(super) async fn check(bound: SocketAddr, seeds: &[String], loaded: &Loaded) 
     let last = loaded.identity.last_cluster_addr;
     let within = if last.is_some() { LATER_TIMEOUT } else { FIRST_TIMEOUT };
     let members = loaded.members.iter().filter(|member| member.node != loaded.identity.node);
-    // A node of version 0.2.0 would log the question as a refused connection.
-    let (current, old): (Vec<_>, Vec<_>) = members.partition(|member| member.feature_level >= RELAYS_LEVEL);
-    let current = current.iter().map(|member| member.cluster_addr).filter(|addr| node_of_alias(*addr).is_none());
-    let mut asked = current.sample(&mut rand::rng(), ASKED_MEMBERS);
+    let dialled = members.map(|member| member.cluster_addr).filter(|addr| node_of_alias(*addr).is_none());
+    let mut asked = dialled.sample(&mut rand::rng(), ASKED_MEMBERS);
     // A new node has no earlier verdict, so it also waits for a slow lookup.
     let found = resolve(seeds, if last.is_some() { within } else { Duration::MAX }).await;
     asked.extend(found.into_iter().filter(|addr| addr.is_ipv4() == bound.is_ipv4()));
-    asked.retain(|addr| addr.ip() != bound.ip() && old.iter().all(|member| member.cluster_addr != *addr));
+    asked.retain(|addr| addr.ip() != bound.ip());
     asked.sort_unstable();
     asked.dedup();
     let (router, cause) = match ask_to_be_dialled(bound, &asked, within).await {

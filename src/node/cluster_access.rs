@@ -9,7 +9,6 @@ use super::files::ClusterFiles;
 use super::handle::Handle;
 use flockwork_executor::ClusterAccess;
 use flockwork_io::http_connection::Stream;
-use flockwork_model::features::{SAVED_WORK_LEVEL, require_of_all};
 use flockwork_model::file::FileRef;
 use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::job::Job;
@@ -42,10 +41,6 @@ impl ClusterAccess for Handle {
 
     fn read_job(&self, job: ObjectId) -> BoxFuture<'_, Result<Arc<Job>, RequestError>> {
         async move { Ok(self.job(job.into()).await?.record) }.boxed()
-    }
-
-    fn check_saved_work(&self) -> Result<(), RequestError> {
-        require_of_all(&self.snapshot().view, SAVED_WORK_LEVEL, "files at checkpoints")
     }
 
     fn read_tree(&self, directory: FileRef) -> BoxFuture<'_, Result<Arc<Contents>, RequestError>> {

@@ -187,15 +187,11 @@ impl Export {
             tokio::time::sleep(RETRY_DELAY).await;
         };
         match read {
-            Ok(mut page) => {
+            Ok(page) => {
                 if !page.missing.is_empty() {
                     let names = names_of(&page.missing, &self.handle.snapshot());
                     self.send(&Entry::Gap(format!("jobs are missing, because nodes did not answer: {names}"))).await?;
                 }
-                // The next page begins behind the last record, also if that is left out here.
-                page.complete_until = page.next();
-                // Nodes of version 0.2.0 ignore this condition.
-                page.records.retain(|record| !filter.unfinished || !record.state().is_terminal());
                 Ok(Some(page))
             }
             Err(error) => {

@@ -26,16 +26,14 @@ use flockwork_executor::{FileReader, FileStore, JobInputs};
 use flockwork_io::log::warn;
 use flockwork_io::per_client::Semaphores;
 use flockwork_model::blob::Blob;
-use flockwork_model::features::lowest_level_of_all;
 use flockwork_model::file::{FileContent, FileRef, MAX_DIRECTORY_PATH_BYTES, MAX_PIECES, PIECE_BYTES};
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::member::{MemberState, majority_in_reach};
 use flockwork_model::part_time::full_time_members;
 use flockwork_model::phrases::{FREED, NO_STORED_FILE};
-use flockwork_model::report::STORED_CHECKPOINTS_LEVEL;
 use flockwork_model::request::{ErrorCause, ErrorCode, JobSnapshot, Receipt, Request, RequestError, Response};
-use flockwork_model::stored::{Contents, FINE_PACKS_LEVEL, FileRequest, MAX_JOB_PATHS, Purpose, TimeOrder};
+use flockwork_model::stored::{Contents, FileRequest, MAX_JOB_PATHS, Purpose, TimeOrder};
 use flockwork_model::time::Timestamp;
 use flockwork_protocol::ring::majority;
 
@@ -293,9 +291,6 @@ impl ClusterFiles {
     /// Returns whether the use has as many copies as it should.
     async fn add_use(&self, record: &Job, holders: Vec<NodeId>, purpose: Purpose) -> Result<bool, RequestError> {
         let request = FileRequest { purpose, ..FileRequest::default() };
-        if let Some(content) = record.submission.file.as_deref().filter(|_| !self.handle.knows_uses()) {
-            return self.handle.store_file(content.clone(), None, request).await.map(|_| true);
-        }
         // The owner has the record, unless its disk is full.
         let receipt = match self.handle.use_file(None, record.id, request.clone()).await {
             Err(error) if error.code == ErrorCode::NotFound => {
@@ -465,10 +460,6 @@ impl FileStore for ClusterFiles {
         Box::pin(self.hold_all(file, purpose))
     }
 
-    fn allows_fine_packs(&self) -> bool {
-        lowest_level_of_all(&self.handle.snapshot().view) >= FINE_PACKS_LEVEL
-    }
-
     fn retention(&self) -> Duration {
         self.handle.config().map_or(Duration::MAX, |config| config.file_retention)
     }
@@ -483,18 +474,6 @@ impl FileStore for ClusterFiles {
         order: Option<TimeOrder>,
     ) -> BoxFuture<'_, Result<FileRef, RequestError>> {
         Box::pin(self.assemble(shards, BTreeMap::new(), order))
-    }
-
-    fn check_stored_checkpoints(&self) -> Result<(), RequestError> {
-        let snapshot = self.handle.snapshot();
-        // A member that is down may return, and get the next attempt.
-        let mut members = snapshot.view.values().filter(|member| member.state != MemberState::Left);
-        let Some(old) = members.find(|member| member.info.feature_level < STORED_CHECKPOINTS_LEVEL) else {
-            return Ok(());
-        };
-        let (name, version) = (&old.info.name, &old.info.version);
-        let message = format!("node {name} runs {version}, which does not support large checkpoints: upgrade it first");
-        Err(RequestError::new(ErrorCode::Conflict, message))
     }
 
     fn store(&self, content: FileReader) -> BoxFuture<'_, Result<FileRef, RequestError>> {

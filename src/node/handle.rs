@@ -16,11 +16,10 @@ use flockwork_model::activity::NodeActivity;
 use flockwork_model::blob::{Blob, BlobFetchResult, BlobRef};
 use flockwork_model::config::Config;
 use flockwork_model::export::records::ExportedJob;
-use flockwork_model::features::{STORAGE_LEVEL, lowest_level_of_all};
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::invite::{Invite, Token};
-use flockwork_model::job::{Submission, Update, Version};
+use flockwork_model::job::{Update, Version};
 use flockwork_model::member::{DrainOrder, DrainProgress, PartitionSet};
 use flockwork_model::merge_trace::MergeTrace;
 use flockwork_model::queue::QueueStatus;
@@ -64,8 +63,6 @@ pub type ReplySender<T> = oneshot::Sender<Result<T, RequestError>>;
 pub enum Command {
     /// Submit jobs. The answer is [`Response::Submitted`], with one outcome for each job in the same order.
     Submit(Vec<JobDraft>, Duration, ReplySender<Response>),
-    /// Store a part of a file. The answer is that of a submit with one job.
-    StoreFile(FileContent, Option<Blob>, ReplySender<Response>),
     /// Ask the nodes that can answer, or only the given node.
     Ask(Request, Option<NodeId>, Duration, ReplySender<Response>),
     /// Read a part of a log, from the node that ran the attempt.
@@ -258,11 +255,9 @@ impl Handle {
         // The piece stays in memory until it is stored, also if the caller stops waiting.
         let storing = tokio::spawn(async move {
             let _counted = counted;
-            let Some(transfers) = handle.transfers.upgrade().filter(|_| handle.knows_uses()) else {
-                return receipt_in(handle.send(|answer| Command::StoreFile(content, blob, answer)).await?);
-            };
             content.validate()?;
             if let Some(piece) = blob.as_ref().filter(|blob| blob.size() > MAX_SMALL_BLOB_BYTES)
+                && let Some(transfers) = handle.transfers.upgrade()
                 && let Some(stored) = transfers.store(piece, &request).await
             {
                 return Ok(handle.await_slow_disks(content.id(), request, stored?).await);
@@ -284,11 +279,6 @@ impl Handle {
         later.ok().filter(|later| later.stored >= later.wanted).unwrap_or(receipt)
     }
 
-    /// Whether all members record who uses a file.
-    pub(super) fn knows_uses(&self) -> bool {
-        lowest_level_of_all(&self.snapshot().view) >= STORAGE_LEVEL
-    }
-
     /// Has the replica `to`, or the owner, store a part of a file with a use.
     pub(super) async fn store_file_at(
         &self,
@@ -297,14 +287,9 @@ impl Handle {
         blob: Option<Blob>,
         usage: FileRequest,
     ) -> Result<Receipt, RequestError> {
-        let (snapshot, id) = (self.snapshot(), content.id());
-        let replicas = snapshot.placement.preference_list(snapshot.placement.partition_of(id)).to_vec();
-        let submission = Submission {
-            file: Some(Box::new(content)),
-            ..Submission::new(Spec::default(), snapshot.now.wall, snapshot.node, replicas)
-        };
-        let file = JobToCreate { id, submission: Arc::new(submission), blob, imported: None };
-        let request = Request::StoreFile { file, usage: Some(usage), accept_without_ownership: true };
+        let snapshot = self.snapshot();
+        let file = JobToCreate::of_file(content, blob, snapshot.now.wall, snapshot.node, &snapshot.placement);
+        let request = Request::StoreFile { file, usage, accept_without_ownership: true };
         receipt_in(self.send(|answer| Command::Ask(request, to, self.patience(), answer)).await?)
     }
 

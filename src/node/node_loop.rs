@@ -433,10 +433,6 @@ impl NodeLoop {
                 self.peer.handle_submit(now, id, drafts);
                 self.peer.extend_request(now, id, patience);
             }
-            Command::StoreFile(content, blob, answer) => {
-                let id = self.expect_reply(answer);
-                self.peer.handle_file(now, id, content, blob);
-            }
             Command::Ask(request, to, patience, answer) => {
                 let id = self.expect_reply(answer);
                 self.peer.handle_request(now, id, request, to);

@@ -13,7 +13,7 @@ use crate::calls::Calls;
 use crate::handle::Handle;
 use flockwork_io::log::warn;
 use flockwork_io::private::{self, Access};
-use flockwork_model::daily_usage::{DailyUsage, MAX_PAGES, PageBytes, USAGE_LEVEL, UsageExchange};
+use flockwork_model::daily_usage::{DailyUsage, MAX_PAGES, PageBytes, UsageExchange};
 use flockwork_model::id::NodeId;
 use flockwork_model::member::{ClusterView, MemberState, NodeInfo};
 use flockwork_model::request::{ErrorCode, RequestError};
@@ -187,7 +187,7 @@ pub async fn collect(handle: &Handle) -> Result<(Vec<PageBytes>, Vec<String>), R
     let mut comparisons = Vec::new();
     for member in snapshot.view.values() {
         let info = &member.info;
-        if info.node != snapshot.node && info.feature_level >= USAGE_LEVEL && member.state != MemberState::Left {
+        if info.node != snapshot.node && member.state != MemberState::Left {
             comparisons.push(async move {
                 if member.is_live() && compare(calls, info, PATIENCE).await { None } else { Some(info.name.clone()) }
             });

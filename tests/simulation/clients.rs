@@ -325,10 +325,7 @@ impl World {
                 }
             }
             (ClientRequest::Other(Request::Keep { .. } | Request::Remove { .. }), Response::Submitted(_)) => {}
-            (
-                ClientRequest::Other(Request::StoreFile { file, usage: Some(usage), .. }),
-                Response::Submitted(outcomes),
-            ) => {
+            (ClientRequest::Other(Request::StoreFile { file, usage, .. }), Response::Submitted(outcomes)) => {
                 self.handle_used_file(node, file, usage, outcomes);
             }
             (ClientRequest::File(content, _), Response::Submitted(outcomes)) => {

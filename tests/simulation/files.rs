@@ -62,7 +62,7 @@ impl World {
             Submission::new(Spec::default(), self.local_now(node).wall, self.nodes[node].id, Vec::new());
         submission.file = Some(Box::new(content.clone()));
         let file = JobToCreate { id: content.id(), submission: Arc::new(submission), blob: Some(blob), imported: None };
-        let usage = Some(FileRequest { purpose, ..FileRequest::default() });
+        let usage = FileRequest { purpose, ..FileRequest::default() };
         self.send_request(
             node,
             ClientRequest::Other(Request::StoreFile { file, usage, accept_without_ownership: false }),

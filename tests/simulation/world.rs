@@ -27,7 +27,7 @@ use flockwork_model::member::{ClusterSettings, Fingerprint, Load, NodeInfo, Part
 use flockwork_model::packed::PackedRecord;
 use flockwork_model::part_time::{PART_TIME_WEIGHT, full_time_members};
 use flockwork_model::previous_run::PreviousRunOutcomes;
-use flockwork_model::request::{Event, EventKind, JobDraft, Request};
+use flockwork_model::request::{Event, EventKind, JobDraft, JobToCreate, Request};
 use flockwork_model::resources::{Memory, Resources};
 use flockwork_model::spreading::Spreading;
 use flockwork_model::time::{Moment, Now, Timestamp};
@@ -787,7 +787,18 @@ impl World {
                         peer.handle_submit(now, id, drafts);
                         peer.extend_request(now, id, patience);
                     }
-                    ClientRequest::File(content, blob) => peer.handle_file(now, id, content, blob),
+                    ClientRequest::File(content, blob) => {
+                        let file = JobToCreate::of_file(
+                            content,
+                            blob,
+                            now.wall,
+                            peer.membership().me().node,
+                            peer.placement(),
+                        );
+                        let request =
+                            Request::StoreFile { file, usage: Default::default(), accept_without_ownership: false };
+                        peer.handle_request(now, id, request, None);
+                    }
                     ClientRequest::Other(request) => peer.handle_request(now, id, request, None),
                 });
             }

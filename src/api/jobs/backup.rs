@@ -23,7 +23,7 @@ use flockwork_model::blob::Blob;
 use flockwork_model::daily_usage::DailyUsage;
 use flockwork_model::export::records::ExportedJob;
 use flockwork_model::export::{Entry, MAX_ENTRY_BYTES, Reader};
-use flockwork_model::features::fit_to_members;
+use flockwork_model::features::require_spec;
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{KeyId, ObjectId};
 use flockwork_model::request::{Receipt, Submitted};
@@ -190,7 +190,7 @@ impl Part {
 async fn adopt(app: &App, mut job: ExportedJob) -> Result<ExportedJob, ApiError> {
     job.validate()?;
     let (snapshot, mut tokens) = (app.handle().snapshot(), BTreeMap::new());
-    fit_to_members(&mut job.record.spec().clone(), &snapshot.view)?;
+    require_spec(job.record.spec(), &snapshot.view)?;
     let specs: Vec<&Spec> = job.specs().collect();
     if !job.record.state().is_terminal() {
         specs.iter().try_for_each(|spec| check_secrets(app, spec))?;

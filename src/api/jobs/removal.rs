@@ -83,7 +83,7 @@ async fn runs_for_reader(works: &Works<'_>, array: &Job) -> Result<Vec<Run>, Api
         let unfinished = row.runs().iter().find(|run| run.member == array.id && !run.state.is_terminal());
         *unfinished.unwrap_or_else(|| row.for_reader(array.id, array.state()))
     };
-    Ok(works.with_tasks(array, works.reach_of_executors).await?.rows().iter().map(run_of).collect())
+    Ok(works.with_tasks(array, Reach::Retries).await?.rows().iter().map(run_of).collect())
 }
 
 /// The records to which a removal applies.

@@ -37,6 +37,7 @@ use flockwork_model::schedule::PLANNED_AT;
 use flockwork_model::shape::Shape;
 use flockwork_model::sharing::MAX_AVOIDED_NODES;
 use flockwork_model::spec::Spec;
+use flockwork_model::work::Reach;
 use flockwork_views::{BulkView, ErrorBody, OutcomeView, SubmittedView};
 
 const KEY_HEADER: &str = "Idempotency-Key";
@@ -199,7 +200,7 @@ pub(super) async fn retry_draft(
         if let Some(same) = works.retry_with_key(&old, &spec).await? {
             spec.array.clone_from(&same.spec().array);
         } else {
-            let work = works.with_tasks(&old, works.reach_of_executors).await?;
+            let work = works.with_tasks(&old, Reach::Retries).await?;
             if let Some((array, numbers)) = spec.array.as_mut().zip(work.to_retry(old.id)) {
                 **array = array.filtered(|number| numbers.contains(&number))?;
             }

@@ -26,14 +26,12 @@ use crate::limits::turns;
 pub(super) struct Works<'a> {
     app: &'a App,
     reader: Mutex<WorkReader>,
-    /// See [`WorkReader::reach_of_executors`].
-    pub(super) reach_of_executors: Reach,
 }
 
 impl<'a> Works<'a> {
     pub(super) fn new(app: &'a App) -> Self {
         let reader = WorkReader::new(app.handle());
-        Self { app, reach_of_executors: reader.reach_of_executors(), reader: Mutex::new(reader) }
+        Self { app, reader: Mutex::new(reader) }
     }
 
     pub(super) async fn members(&self, job: &Job, reach: Reach) -> Result<Work, ApiError> {
@@ -92,9 +90,6 @@ impl<'a> Works<'a> {
 
     /// Stops a job or step with `cache` from reusing an equal one, if its key misses a change of the work that it waits for.
     pub(super) async fn renew_cache(&self, spec: &mut Spec) -> Result<(), ApiError> {
-        if self.reach_of_executors == Reach::Sources {
-            return Ok(());
-        }
         // A step does not know for which jobs its flow has waited.
         let has_flow_waited = !spec.after.is_empty();
         for step in &mut spec.steps {

@@ -89,9 +89,6 @@ async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: Purpose) -> Res
         core.files.get().zip(core.cluster.get()).ok_or(NotStored::lasting("this node has no store"))?;
     let store = &store.for_purpose(purpose, Arc::default()).unwrap_or_else(|| Arc::clone(store));
     let wanted_for = if purpose == Purpose::Upload { FilesFor::Client } else { FilesFor::Checkpoint };
-    if wanted_for == FilesFor::Checkpoint {
-        cluster.check_saved_work()?;
-    }
     let storing = async {
         let opened = foreign_files::open_outputs(core, pod).await;
         let mut collected = Collected::of_pod(&**store, pod, Occasion::WhileRunning, purpose).await?;

@@ -117,12 +117,6 @@ pub trait FileStore: Debug + Send + Sync {
         Box::pin(async { Ok(true) })
     }
 
-    /// Whether all members read [fine](flockwork_model::stored::Packing::Fine) packs.
-    #[doc(hidden)]
-    fn allows_fine_packs(&self) -> bool {
-        false
-    }
-
     /// How long a file is kept after it was stored or held.
     #[doc(hidden)]
     fn retention(&self) -> Duration {
@@ -157,14 +151,6 @@ pub trait FileStore: Debug + Send + Sync {
         Box::pin(async {
             Err(RequestError::new(ErrorCode::TooLarge, "this store takes no directory of so many files"))
         })
-    }
-
-    /// Checks that all members can continue a job from a [`StoredCheckpoint`].
-    ///
-    /// # Errors
-    /// A member is too old. The message names it.
-    fn check_stored_checkpoints(&self) -> Result<(), RequestError> {
-        Ok(())
     }
 
     /// Stores a directory of stored files, with its links, empty directories and modes. The error has the code `Conflict`

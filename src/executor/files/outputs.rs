@@ -239,9 +239,7 @@ impl Collected {
         let (mut contents, mut files, mut behind) = (Contents::default(), found.files, Vec::new());
         // After a checkpoint, only the changed files are stored.
         let is_only_save = occasion != Occasion::WhileRunning && pod.outputs.known.lock().is_empty();
-        if let Some(packing) =
-            Packing::of(files.iter().map(|(path, _)| path), is_only_save && store.allows_fine_packs())
-        {
+        if let Some(packing) = Packing::of(files.iter().map(|(path, _)| path), is_only_save) {
             files = super::packing::store_small(store, pod, dir, files, occasion, packing, &mut contents).await?;
         }
         let storing = files.into_iter().map(|(path, links)| async move {

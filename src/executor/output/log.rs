@@ -468,7 +468,7 @@ impl AttemptLog {
             from[1 - stream] = request.other_offset;
             return self.next_pieces(from, request.limit, deadline).await;
         }
-        // Older nodes do not know pieces. They detect a gap by the offset of the bytes after it.
+        // Without pieces, the reader detects a gap by the offset of the bytes after it.
         let mut offset = request.offset;
         loop {
             let chunk = self.next_pieces(from, request.limit, deadline).await?;
@@ -839,7 +839,7 @@ mod tests {
             let [(Stdout, Err(gap)), (Stdout, Ok(kept))] = all.as_slice() else { panic!("{}", all.len()) };
             assert!((100_000..=106_250).contains(&kept.len()), "{}", kept.len());
             assert!(*kept == written[*gap as usize..]);
-            // An older node gets the first bytes that exist.
+            // A request without pieces gets the first bytes that exist.
             let old = LogRequest { in_pieces: false, ..request(Stdout, 0) };
             let chunk = log.read(&old, Instant::now()).await.unwrap();
             assert_eq!((chunk.offset, chunk.bytes.len(), chunk.end, chunk.pieces), (*gap, 1_000, false, None));

@@ -79,8 +79,7 @@ impl Saves {
     /// Returns a new save for the files of `files_out`.
     pub(crate) fn next_files(&self, claim: Dot) -> Save {
         let mut state = self.state.lock();
-        // After a restart from version 0.4.0, only the recorded save is known.
-        state.files_serial = state.files_serial.max(state.files.map_or(0, |save| save.serial)) + 1;
+        state.files_serial += 1;
         Save { series: (claim, SaveKind::Files), serial: state.files_serial }
     }
 

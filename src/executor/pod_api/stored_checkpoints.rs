@@ -56,7 +56,6 @@ impl Uploads {
     fn store(&self, purpose: Purpose) -> Result<Arc<dyn FileStore>, ErrorResponse> {
         let too_large = ReportError::TooLarge { what: "checkpoint", limit_bytes: MAX_CHECKPOINT_BYTES };
         let store = self.files.get().ok_or(too_large)?;
-        store.check_stored_checkpoints()?;
         Ok(store.for_purpose(purpose, Arc::default()).unwrap_or_else(|| Arc::clone(store)))
     }
 

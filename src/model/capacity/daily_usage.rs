@@ -15,9 +15,6 @@ use crate::encoding::{self, read_untrusted};
 use crate::id::{Actor, Generation, NodeId};
 use crate::time::Timestamp;
 
-/// The lowest feature level of nodes that count their attempts.
-pub const USAGE_LEVEL: u16 = 5;
-
 pub const DAY: Duration = Duration::from_hours(24);
 
 /// How long a day is kept after its end.
@@ -64,7 +61,7 @@ pub struct DailyUsage {
     pub day: Timestamp,
     /// The counters have no use before this time.
     pub first_use: Option<Timestamp>,
-    /// The last time at which a member was too old to count.
+    /// The last time at which a member was too old to count. Only pages of earlier releases have it.
     pub uncounted_until: Option<Timestamp>,
     /// The first start of each node on this day, among the starts that have counted anything.
     pub starts: BTreeMap<NodeId, Timestamp>,

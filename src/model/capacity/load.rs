@@ -58,7 +58,7 @@ impl fmt::Display for Share {
     }
 }
 
-/// The use of a node's machine that differs from the reservations of its jobs. Versions before 0.7.0 report none.
+/// The use of a node's machine that differs from the reservations of its jobs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OtherUse {

@@ -127,12 +127,6 @@ impl fmt::Display for Memory {
 }
 
 impl Memory {
-    /// Whether version 0.2.0 refuses the unit of this text, which this version reads.
-    pub(crate) fn has_newer_unit(text: &str) -> bool {
-        let unit = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').trim_start();
-        text.parse::<Self>().is_ok() && !matches!(unit, "" | "B") && MEMORY_UNITS.iter().all(|(name, _)| *name != unit)
-    }
-
     /// The amount with one decimal, for example `23.5GiB`.
     pub fn rounded(self) -> String {
         match MEMORY_UNITS[..4].iter().rev().find(|(_, size)| self.bytes >= *size) {
@@ -201,13 +195,13 @@ pub struct Resources {
     pub memory: Memory,
     /// The number of jobs that a node can run at once, or the number of slots that a job takes.
     pub slots: u32,
-    /// GPUs. Version 0.1.0 ignores them, and gets no jobs that need any.
+    /// GPUs.
     #[serde(skip_serializing_if = "GpuShares::is_empty")]
     pub gpus: GpuShares,
     /// Resources that the operator named, such as licenses. A name that is missing counts as 0.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub named: BTreeMap<String, u32>,
-    /// The TCP ports of services. Version 0.2.0 ignores them.
+    /// The TCP ports of services.
     #[serde(skip_serializing_if = "Ports::is_empty")]
     pub ports: Ports,
 }
@@ -329,9 +323,8 @@ mod tests {
         for (text, expected) in
             [("4g", 4 << 30), ("512m", 512 << 20), ("4Gi", 4 << 30), ("4gb", 4_000_000_000), ("1T", 1 << 40)]
         {
-            assert_eq!((bytes(text), Memory::has_newer_unit(text)), (Ok(expected), true), "{text}");
+            assert_eq!(bytes(text), Ok(expected), "{text}");
         }
-        assert!(!["4G", "4 GiB", "4", "all"].into_iter().any(Memory::has_newer_unit));
         assert!(bytes("-1").is_err());
         assert!(bytes("1 elephant").is_err());
         assert!(bytes("").is_err());

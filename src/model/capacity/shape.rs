@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::resources::Resources;
-use crate::features::{CHANGES_LEVEL, HOOKS_LEVEL, required_level};
+use crate::features::required_level;
 use crate::job::Job;
 use crate::member::{ClusterView, Member, MemberState, NodeInfo, Status};
 use crate::resources::Memory;
@@ -58,14 +58,13 @@ impl Shape {
         }
     }
 
-    /// The shape of a stored job. A job that was changed needs a node that obeys the changes.
+    /// The shape of a stored job.
     pub fn of_job(record: &Job) -> Self {
         let mut shape = Self::of(record.spec());
         if record.is_hook() {
-            (shape.need, shape.feature_level) = (record.need(), shape.feature_level.max(HOOKS_LEVEL));
+            shape.need = record.need();
         }
-        let for_changes = if record.changes.is_some() { CHANGES_LEVEL } else { 0 };
-        Self { feature_level: shape.feature_level.max(for_changes), ..shape }
+        shape
     }
 
     /// Whether `member` could run the job if nothing else ran there.

@@ -26,8 +26,6 @@ use crate::shared_losses::SharedLosses;
 use crate::stored::Disk;
 use crate::time::Timestamp;
 
-/// The lowest feature level of nodes that compare ranks to the millisecond.
-pub const EXACT_RANKS_LEVEL: u16 = 4;
 /// The time after which past use counts half.
 pub const HALF_LIFE: Duration = Duration::from_secs(24 * 3_600);
 /// The time between SIGTERM and SIGKILL for a job without `stop_grace`.
@@ -66,7 +64,7 @@ pub struct Ticket {
     pub lane: Lane,
     /// Since when the job has waited, minus a minute for each step of its priority, in seconds since 1970.
     pub rank: i64,
-    /// The milliseconds beyond `rank`. Absent while a member is below [`EXACT_RANKS_LEVEL`].
+    /// The milliseconds beyond `rank`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub millis: Option<u16>,
     /// The time limit of an attempt with its grace, in seconds.

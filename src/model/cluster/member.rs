@@ -120,7 +120,7 @@ pub struct Load {
     pub cpu_permille: u16,
     /// The available memory of the whole machine, in bytes.
     pub memory_available_bytes: u64,
-    /// The waiting jobs of the node, and the use by each person. Absent until it has had a job. Version 0.2.0 sends none.
+    /// The waiting jobs of the node, and the use by each person. Absent until it has had a job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sharing: Option<Arc<Sharing>>,
 }
@@ -169,7 +169,7 @@ pub struct NodeInfo {
     pub weight: u16,
     /// The load of the node.
     pub load: Load,
-    /// Since when no job has run on the node, by its own clock. `None` while a job runs. Version 0.1.0 sends none.
+    /// Since when no job has run on the node, by its own clock. `None` while a job runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_since: Option<Timestamp>,
     /// Whether the node leaves the cluster by itself when it has been idle for some time.
@@ -197,7 +197,7 @@ pub struct NodeInfo {
     pub wire_version: u16,
     /// The version of the program, for users.
     pub version: String,
-    /// The feature level of the node: see [`features`](super::features). Version 0.1.0 sends none, which counts as 0.
+    /// The feature level of the node: see [`features`](super::features). The oldest stored member lists have none, which counts as 0.
     #[serde(default)]
     pub feature_level: u16,
     /// The members that the node suspects, with their generation and incarnation. Other nodes count these as votes.
@@ -210,7 +210,7 @@ pub struct NodeInfo {
     #[serde(default)]
     pub dismissed: BTreeMap<NodeId, (Generation, Incarnation)>,
     /// The members that outlasted the node when it was stopped, and that may have newer copies of its records. `None` if
-    /// the node knows that its copies are current. Version 0.2.0 sends none.
+    /// the node knows that its copies are current.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub awaited: Option<BTreeSet<NodeId>>,
     /// Whether `cluster_addr` is the real address in place of an alias. This is so only in the snapshots of a node.

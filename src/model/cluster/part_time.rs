@@ -2,40 +2,25 @@
 //!
 //! - A node with the weight [`PART_TIME_WEIGHT`] is part-time. It is no replica and no owner of any partition.
 //! - Only full-time members count for a majority, as witnesses, and as copies in a receipt.
-//! - Version 0.2.0 gives such a node the weight 1. All members must compute the same ring, so every node is full-time
-//!   while an older node is a member.
 
 use super::member::{ClusterView, Member, MemberState, NodeInfo};
 
 /// The weight of a part-time node: it has no share of the ring.
 pub const PART_TIME_WEIGHT: u16 = 0;
 
-/// The lowest feature level of nodes that know part-time members.
-const PART_TIME_LEVEL: u16 = 2;
-
-/// Returns a function that tells whether a member of `view` is part-time.
-pub fn is_part_time_in(view: &ClusterView) -> impl Fn(&Member) -> bool + Copy + use<> {
-    let is_supported = older_member(view).is_none();
-    move |member| is_supported && member.info.weight == PART_TIME_WEIGHT
+pub fn is_part_time(member: &Member) -> bool {
+    member.info.weight == PART_TIME_WEIGHT
 }
 
 /// The members that store records and count for a majority, down ones included. Members that have left do not count.
 pub fn full_time_members(view: &ClusterView) -> impl Iterator<Item = &Member> + Clone {
-    let is_part_time = is_part_time_in(view);
-    view.values().filter(move |member| member.state != MemberState::Left && !is_part_time(member))
+    view.values().filter(|member| member.state != MemberState::Left && !is_part_time(member))
 }
 
 /// The warning for the operator of the node `me`, if it is part-time and cannot work as such.
 pub fn complaint(view: &ClusterView, me: &NodeInfo) -> Option<String> {
     if me.weight != PART_TIME_WEIGHT || me.status.is_starting() {
         return None;
-    }
-    if let Some(NodeInfo { name, version, .. }) = older_member(view) {
-        return Some(format!(
-            "node {name} runs {version}, which does not support --part-time: {} stores records and counts for the \
-             majority until {name} is upgraded",
-            me.name
-        ));
     }
     let is_alone = !full_time_members(view).any(Member::is_live);
     is_alone.then(|| format!("{}: no job starts until a node without --part-time is in reach", no_replica(me)))
@@ -45,12 +30,6 @@ pub fn complaint(view: &ClusterView, me: &NodeInfo) -> Option<String> {
 #[doc(hidden)]
 pub fn no_replica(me: &NodeInfo) -> String {
     format!("node {} is part-time, and reaches no node that stores jobs", me.name)
-}
-
-/// A member that does not know part-time members. A down one counts: it may be behind a network partition.
-fn older_member(view: &ClusterView) -> Option<&NodeInfo> {
-    let members = view.values().filter(|member| member.state != MemberState::Left);
-    members.map(|member| &member.info).find(|info| info.feature_level < PART_TIME_LEVEL)
 }
 
 #[cfg(test)]
@@ -94,19 +73,5 @@ mod tests {
             let alone = placement(&view(&[(1, others), (0, Alive)]));
             assert!(alone.all().all(|partition| alone.owner(partition).is_none()));
         }
-    }
-
-    #[test]
-    fn older_member_makes_all_nodes_full_time_until_it_leaves() {
-        let mut mixed = view(&[(1, Alive), (0, Alive), (1, Down)]);
-        let old = &mut mixed.get_mut(&NodeId(3)).unwrap().info;
-        (old.feature_level, old.version) = (1, "0.2.0".to_owned());
-        let as_in_older_versions = placement(&view(&[(1, Alive), (1, Alive), (1, Down)]));
-        assert_eq!(placement(&mixed).fingerprint(), as_in_older_versions.fingerprint());
-        assert!(majority_in_reach(&mixed));
-        let me = mixed[&NodeId(2)].info.clone();
-        assert!(complaint(&mixed, &me).unwrap().starts_with("node n3 runs 0.2.0, which does not support --part-time"));
-        mixed.get_mut(&NodeId(3)).unwrap().state = Left;
-        assert!(placement(&mixed).is_part_time(me.node) && complaint(&mixed, &me).is_none());
     }
 }

@@ -19,9 +19,6 @@ pub const MAX_HUBS: usize = 3;
 /// The size of a message that proves a path. It fills a packet even in a network with jumbo frames.
 pub const PADDING_BYTES: usize = 10_000;
 
-/// The lowest feature level of nodes that answer a check of their path.
-pub const PATH_CHECKS_LEVEL: u16 = 4;
-
 /// The first 96 bits of every alias. They lie in `100::/64`, which routers discard (RFC 6666).
 const ALIAS_PREFIX: u128 = 0x0100_0000_0000_0000_0000_f10c;
 

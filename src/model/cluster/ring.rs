@@ -20,7 +20,7 @@ use hashring::{DefaultHashBuilder, HashRing};
 
 use super::config::{MAX_WEIGHT, default_weight};
 use super::member::{ClusterView, Fingerprint, Member, MemberState, Status};
-use super::part_time::is_part_time_in;
+use super::part_time::is_part_time;
 use crate::id::{NodeId, ObjectId, Partition};
 
 /// The number of virtual nodes for each unit of weight. With 32, the shares of equal nodes differ by about a fifth.
@@ -85,7 +85,6 @@ impl Placement {
     }
 
     fn following(before: Option<&Self>, view: &ClusterView, partitions: u32, replicas: u32) -> Self {
-        let is_part_time = is_part_time_in(view);
         let (part_time, full_time): (Vec<&Member>, Vec<&Member>) = view.values().partition(|m| is_part_time(m));
         let mut members: Vec<&Member> = full_time.iter().copied().filter(|m| belongs_to_ring(m)).collect();
         if members.is_empty() {

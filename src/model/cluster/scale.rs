@@ -7,10 +7,8 @@
 use std::time::Duration;
 
 use super::config::Timing;
-use super::member::{ClusterView, Member, MemberState};
+use super::member::{ClusterView, MemberState};
 
-/// The lowest feature level of nodes whose waits grow with the members, and that read compressed gossip on links.
-pub const LARGE_CLUSTERS_LEVEL: u16 = 2;
 /// The most members of a small cluster. Their digest fits into one datagram.
 pub const SMALL_CLUSTER: usize = 16;
 /// The most members with which failures are detected as quickly as in a small cluster.
@@ -76,40 +74,15 @@ impl Scale {
     }
 }
 
-/// Returns the configured timings, with grace periods in which a refutation can reach all members of `view`.
-///
-/// They do not grow while a member runs version 0.2.0: as an owner, it would not wait for as long as an executor of
-/// exclusive jobs needs to notice a network partition.
-pub fn timing_for(configured: &Timing, view: &ClusterView) -> Timing {
-    let is_old =
-        |member: &Member| member.state != MemberState::Left && member.info.feature_level < LARGE_CLUSTERS_LEVEL;
-    let scale = if view.values().any(is_old) { Scale(1) } else { Scale::of(view) };
-    scale.timing(configured)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::member::NodeInfo;
-    use crate::time::Moment;
-
-    fn view(members: u32, feature_level_of_first: u16) -> ClusterView {
-        let member = |node| {
-            let mut info = NodeInfo::sample(node);
-            if node == 0 {
-                info.feature_level = feature_level_of_first;
-            }
-            (info.node, Member { info, state: MemberState::Alive, since: Moment::START })
-        };
-        (0..members).map(member).collect()
-    }
 
     #[test]
-    fn grace_periods_grow_with_the_members_unless_one_is_old() {
+    fn grace_periods_grow_with_the_members() {
         let timing = Timing::default();
-        assert_eq!(timing_for(&timing, &view(32, LARGE_CLUSTERS_LEVEL)), timing);
-        assert_eq!(timing_for(&timing, &view(200, LARGE_CLUSTERS_LEVEL)).suspicion_max.as_millis(), 7_643);
-        assert_eq!(timing_for(&timing, &view(200, 1)), timing);
+        assert_eq!(Scale(32).timing(&timing), timing);
+        assert_eq!(Scale(200).timing(&timing).suspicion_max.as_millis(), 7_643);
     }
 
     #[test]

@@ -10,9 +10,6 @@ use crate::encoding::is_default;
 use crate::id::{Generation, NodeId};
 use crate::stored::RepairBacklog;
 
-/// The lowest feature level of nodes that gossip a [`SyncReport`].
-pub const SYNC_REPORTS_LEVEL: u16 = 4;
-
 /// The most members that a [`Problem`] names.
 pub const MAX_NAMED_MEMBERS: usize = 3;
 

@@ -5,7 +5,7 @@
 //! - A caller drops an idle connection before the called node closes it.
 //! - A client tries for longer than a node needs to refuse.
 //!
-//! `src/model/tests/timeouts.rs` checks these orders for each profile and size. Older nodes rely on the values for
+//! `src/model/tests/timeouts.rs` checks these orders for each profile and size. The previous release relies on the values for
 //! exclusive jobs, so a lease or a stop must not become longer, and the wait of an owner not shorter.
 
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub const POD_STOP_TIMEOUT: Duration = Duration::from_secs(6);
 /// How long an owner waits until an executor on the other side of a network partition has ended its exclusive jobs.
 ///
 /// In the worst case that executor probes each member once before it suspects the others, waits for the longest grace
-/// period, and then stops its pods. `timing` is the result of [`timing_for`](super::scale::timing_for).
+/// period, and then stops its pods. `timing` is the result of [`Scale::timing`](super::scale::Scale::timing).
 pub fn exclusive_start_delay(timing: &Timing, members: u32) -> Duration {
     timing.suspicion_max + timing.probe_interval.saturating_mul(members) + POD_STOP_TIMEOUT
 }

@@ -29,11 +29,10 @@ use super::state::JobState;
 use crate::id::ObjectId;
 use crate::time::Timestamp;
 use crate::unknown::Extensible;
-pub(crate) use placeholders::has_lines_to_quote;
-use placeholders::newer_texts;
+use placeholders::texts_of_whole_job;
 pub use placeholders::{
-    COLUMN_PREFIX, column_placeholder, columns_in, differs_between_tasks, fill_text, has_newer_placeholders,
-    has_placeholder, task_spec, with_literal_braces,
+    COLUMN_PREFIX, column_placeholder, columns_in, differs_between_tasks, fill_text, has_placeholder, task_spec,
+    with_literal_braces,
 };
 #[doc(hidden)]
 pub use placeholders::{any_text_of_array, has_line, has_path_parts, path_parts_in};
@@ -560,9 +559,9 @@ pub fn repeated_cached_line<'a>(spec: &Spec, lines: impl IntoIterator<Item = &'a
 /// The texts of a spec that can get the input of a task, except for the name and the payload.
 fn texts_with_input(spec: &Spec) -> impl Iterator<Item = &String> {
     let texts = spec.command.iter().chain(spec.env.values()).chain(spec.require.values());
-    let newer = newer_texts(spec).map(|(_, text)| text);
-    let newer = newer.filter(|text| has_line(text) || text.contains(COLUMN_PREFIX));
-    texts.chain(spec.files_in.keys()).chain(&spec.data).chain(&spec.files_out).chain(newer)
+    let of_whole_job = texts_of_whole_job(spec).map(|(_, text)| text);
+    let of_whole_job = of_whole_job.filter(|text| has_line(text) || text.contains(COLUMN_PREFIX));
+    texts.chain(spec.files_in.keys()).chain(&spec.data).chain(&spec.files_out).chain(of_whole_job)
 }
 
 /// Checks that each of the inputs has all columns that the spec names.
@@ -625,7 +624,7 @@ pub fn validate_tasks(spec: &Spec) -> Result<TaskMemory, InvalidField> {
         "cwd" => differs_between_tasks(text),
         _ => has_placeholder(text),
     };
-    if let Some((field, _)) = newer_texts(spec).find(is_of_task).filter(|_| array.tasks_per_job() > 1) {
+    if let Some((field, _)) = texts_of_whole_job(spec).find(is_of_task).filter(|_| array.tasks_per_job() > 1) {
         return Err(InvalidField::new(field, "must not contain {} or {#} if each job runs several tasks"));
     }
     let (jobs, template) = (array.jobs()?, template(spec).with_work_of_task(0));
@@ -833,7 +832,6 @@ mod tests {
         let task = task_spec(&template(&spec("x")), 1, "./a [1]/");
         assert_eq!(task.files_in.into_keys().collect::<Vec<_>>(), ["a [1]", "all/"]);
         assert_eq!(task.files_out, [r"a \[1\]/*.gz"]);
-        assert_eq!(["a b", "./a", "a*"].map(|line| has_lines_to_quote(&spec(line))), [false, true, true]);
     }
 
     #[test]

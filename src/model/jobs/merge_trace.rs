@@ -9,9 +9,6 @@ use crate::id::{Clock, Dot, NodeId};
 use crate::job::{Job, JobState};
 use crate::time::Timestamp;
 
-/// The lowest feature level of nodes that remember their merges.
-pub const MERGE_TRACES_LEVEL: u16 = 6;
-
 const MAX_ATTEMPTS: usize = 8;
 
 /// One value for each of the two copies, and one for their merge.

@@ -78,9 +78,6 @@ pub struct Checkpoint {
     pub stored: Option<StoredCheckpoint>,
 }
 
-/// The lowest feature level of nodes that continue a job from a [`StoredCheckpoint`].
-pub const STORED_CHECKPOINTS_LEVEL: u16 = 2;
-
 /// Saved work that is a stored file or directory. It is stored completely before a checkpoint refers to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct StoredCheckpoint {

@@ -184,7 +184,7 @@ impl ReadBlob {
 pub enum BlobEncoding {
     #[default]
     Raw,
-    /// Blocks, each compressed if that pays. Needs [`LINKS_LEVEL`](crate::stored::LINKS_LEVEL).
+    /// Blocks, each compressed if that pays.
     Blocks,
 }
 

@@ -15,12 +15,14 @@ use crate::array::TaskOf;
 use crate::blob::Blob;
 use crate::encoding::{at_most, read_untrusted};
 use crate::export::records::ExportedJob;
+use crate::file::FileContent;
 use crate::id::{JobIdPrefix, KeyId, NodeId, ObjectId};
 use crate::job::{CacheKey, EqualJob, Job, JobState, Submission, Update, Version, WaitingFor};
 use crate::member::{DrainOrder, DrainProgress};
 use crate::member::{MemberState, PartitionSet, Status};
 use crate::phrases::LATE_WRITE;
 use crate::queue::QueueStatus;
+use crate::ring::Placement;
 use crate::schedule::ScheduleAction;
 use crate::spec::{InvalidField, Spec};
 use crate::stored::FileRequest;
@@ -57,6 +59,23 @@ pub struct JobToCreate {
     pub imported: Option<Arc<ExportedJob>>,
 }
 
+impl JobToCreate {
+    /// Returns the record of a part of a file. `blob` has the bytes of a piece.
+    pub fn of_file(
+        content: FileContent,
+        blob: Option<Blob>,
+        at: Timestamp,
+        coordinator: NodeId,
+        placement: &Placement,
+    ) -> Self {
+        let id = content.id();
+        let replicas = placement.preference_list(placement.partition_of(id)).to_vec();
+        let submission =
+            Submission { file: Some(Box::new(content)), ..Submission::new(Spec::default(), at, coordinator, replicas) };
+        Self { id, submission: Arc::new(submission), blob, imported: None }
+    }
+}
+
 /// A request to a node that can answer it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Request {
@@ -73,8 +92,7 @@ pub enum Request {
     StoreFile {
         /// The record of the part, with the bytes of a piece.
         file: JobToCreate,
-        /// `None` while a member does not record the uses of files.
-        usage: Option<FileRequest>,
+        usage: FileRequest,
         /// The same as in `Submit`.
         accept_without_ownership: bool,
     },
@@ -145,7 +163,7 @@ pub enum Request {
         limit: u32,
         /// The partitions for which the node shall answer.
         partitions: PartitionSet,
-        /// Whether the sender can read [`Response::EncodedJobs`]. Version 0.1.0 cannot.
+        /// Whether the answer shall be [`Response::EncodedJobs`], which the sender passes on without decoding it.
         #[serde(default)]
         accepts_encoded: bool,
     },
@@ -202,11 +220,10 @@ pub struct JobFilter {
     /// The job starts only after other jobs.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub dependent: bool,
-    /// The job has not ended. Nodes of version 0.2.0 ignore this condition.
+    /// The job has not ended.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unfinished: bool,
-    /// The job was submitted with a token of this name, or without a token if the name is empty. Nodes of version 0.2.0
-    /// ignore this condition.
+    /// The job was submitted with a token of this name, or without a token if the name is empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub person: Option<String>,
 }
@@ -538,7 +555,7 @@ pub enum Response {
     Submitted(#[serde(deserialize_with = "at_most::<_, _, MAX_SUBMIT_JOBS>")] Vec<SubmitOutcome>),
     /// The answer to [`Request::Job`], [`Request::Watch`], [`Request::Cancel`] and [`Request::Pause`].
     Job(JobSnapshot),
-    /// The answer to [`Request::List`], if one of the two nodes has version 0.1.0.
+    /// The answer to [`Request::List`] without `accepts_encoded`.
     Jobs(JobPage),
     /// The answer to [`Request::List`].
     EncodedJobs(JobPage<EncodedJob>),
@@ -775,7 +792,7 @@ pub enum EventKind {
     Job {
         /// The id of the job.
         job: ObjectId,
-        /// The array and the number, if the job is a task. Version 0.2.0 sends none.
+        /// The array and the number, if the job is a task.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         task_of: Option<TaskOf>,
         /// The title of the job, for users.
@@ -793,7 +810,7 @@ pub enum EventKind {
     Overlap {
         /// The id of the job.
         job: ObjectId,
-        /// The array and the number, if the job is a task. Version 0.2.0 sends none.
+        /// The array and the number, if the job is a task.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         task_of: Option<TaskOf>,
         /// The title of the job, for users.

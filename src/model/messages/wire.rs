@@ -436,10 +436,10 @@ pub enum Message {
         /// The resources that the job needs.
         need: Resources,
         /// Whether the receiver reserves capacity for the job as it becomes free, if the job does not fit now. The
-        /// sender repeats the offer every second until the job fits. Version 0.1.0 ignores this field.
+        /// sender repeats the offer every second until the job fits.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         grow: bool,
-        /// The place of the job. The receiver declines if it knows a better job. Version 0.2.0 neither sends nor reads it.
+        /// The place of the job. The receiver declines if it knows a better job.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ticket: Option<Ticket>,
     },
@@ -605,7 +605,7 @@ pub struct LogRequest {
     pub limit: u32,
     /// How long the node waits for new output before it answers, in milliseconds. It waits only if there is none yet.
     pub wait_ms: u32,
-    /// Whether the answer shall list its pieces, and the gaps between them. Older nodes ignore this field.
+    /// Whether the answer shall list its pieces, and the gaps between them.
     #[serde(default, skip_serializing_if = "is_false")]
     pub in_pieces: bool,
     /// If set, and `in_pieces` too, the answer also contains the other output from this offset on, in the order of

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::member::{ClusterView, Member, MemberState};
-use crate::part_time::full_time_members;
+use crate::part_time::{full_time_members, is_part_time};
 use crate::resources::Memory;
 
 /// The disk of a node's data directory, in bytes, as the node gossips it.
@@ -21,7 +21,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Returns `None` for a node of an older version.
+    /// Returns `None` until the node has gossiped its disk.
     pub fn of(member: &Member) -> Option<Self> {
         member.info.load.sharing.as_ref()?.disk
     }
@@ -62,8 +62,7 @@ pub fn room_in(view: &ClusterView, replicas: usize) -> Option<u64> {
 
 /// The members that are away, and may hold a job that no other member knows. A part-time node creates no record.
 pub fn absent_holders(view: &ClusterView) -> impl Iterator<Item = &Member> {
-    let is_part_time = crate::part_time::is_part_time_in(view);
-    view.values().filter(move |it| {
+    view.values().filter(|it| {
         !it.is_live()
             && !is_part_time(it)
             && (it.state == MemberState::Down || it.info.held_partitions.iter().next().is_some())

@@ -10,8 +10,8 @@ mod uses;
 
 pub use contents::{Contents, DirectoryBody, MAX_JOB_PATHS, MAX_TREE_FILES, TimeOrder, needs_packs};
 pub use disk::{Disk, Transfer, absent_holders, room_in};
-pub use packs::{FINE_PACKS_LEVEL, Pack, PackCutter, PackPlace, Packing, fine_groups};
-pub use repair::{LINKS_LEVEL, MAX_SMALL_BLOB_BYTES, RepairBacklog, RepairPace};
+pub use packs::{Pack, PackCutter, PackPlace, Packing, fine_groups};
+pub use repair::{MAX_SMALL_BLOB_BYTES, RepairBacklog, RepairPace};
 pub use uses::{FileRequest, FileUses, Purpose, Save, SaveKind, Series};
 
 /// With this header, a job says that it needs a file of a checkpoint only until a checkpoint without that file is durable.

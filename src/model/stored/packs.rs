@@ -12,8 +12,6 @@ use crate::file::{FileContent, FileRef, PIECE_BYTES};
 use crate::request::{ErrorCode, RequestError};
 use crate::stored::needs_packs;
 
-/// The lowest feature level of nodes that read [fine](Packing::Fine) packs.
-pub const FINE_PACKS_LEVEL: u16 = 4;
 /// A directory with fewer files has no packs.
 const MIN_PACKED_FILES: usize = 64;
 /// Each file counts with so many further bytes, so that a pack of tiny files ends too.

@@ -7,9 +7,6 @@ use serde::{Deserialize, Serialize};
 use crate::id::Partition;
 use crate::member::PartitionSet;
 
-/// The lowest feature level of nodes that put work before repair, tell the load of their link, and compress blobs.
-pub const LINKS_LEVEL: u16 = 5;
-
 /// The largest blob that travels among the records. A larger one gets a connection of its own.
 pub const MAX_SMALL_BLOB_BYTES: u64 = 64 << 10;
 

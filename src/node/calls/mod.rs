@@ -16,9 +16,6 @@ use flockwork_io::transport::TunnelServer;
 use flockwork_io::tunnel::MAX_CONTENT_BYTES;
 use flockwork_model::activity::NodeActivity;
 use flockwork_model::call::{Arguments, EndWorkers, LacksDirectory, ReadActivity, StoreLiveFiles};
-use flockwork_model::features::{
-    ABANDONED_SAVES_LEVEL, CWD_CHECK_LEVEL, RESTART_LEVEL, SAVED_WORK_LEVEL, TUNNELS_LEVEL,
-};
 use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::member::NodeInfo;
 use flockwork_model::request::{ErrorCode, RequestError};
@@ -74,7 +71,7 @@ impl Calls {
 
     /// Returns the connection of a tunnel that the executor `node` has accepted.
     pub async fn open_tunnel(&self, node: NodeId, request: TunnelRequest) -> Result<Box<dyn Stream>, RequestError> {
-        let info = self.executor(node, TUNNELS_LEVEL, "lets no client into a job")?;
+        let info = self.executor(node)?;
         let opening = async {
             let mut connection = if node == self.me {
                 let (near, far) = tokio::io::duplex(2 * MAX_CONTENT_BYTES);
@@ -97,17 +94,17 @@ impl Calls {
         attempt: AttemptKey,
         purpose: FilesFor,
     ) -> Result<StoredFiles, RequestError> {
-        let info = self.executor(node, SAVED_WORK_LEVEL, "sends no files of running jobs")?;
+        let info = self.executor(node)?;
         self.call_member(&info, StoreLiveFiles { attempt, purpose }).await
     }
 
     /// Lists or reads the files that the executor `node` could not store.
     pub async fn ask_for_unstored<A: Arguments>(&self, node: NodeId, arguments: A) -> Result<A::Output, RequestError> {
-        self.call_member(&self.executor(node, ABANDONED_SAVES_LEVEL, "sends only stored files")?, arguments).await
+        self.call_member(&self.executor(node)?, arguments).await
     }
 
     pub async fn end_workers(&self, node: NodeId, workers: EndWorkers) -> Result<(), RequestError> {
-        self.call_member(&self.executor(node, SAVED_WORK_LEVEL, "ends no workers on request")?, workers).await
+        self.call_member(&self.executor(node)?, workers).await
     }
 
     /// Whether each live member says that it lacks a directory. If this node has the directory, it asks no other.
@@ -121,9 +118,6 @@ impl Calls {
             if !member.is_live() || member.info.node == self.me {
                 continue;
             }
-            if member.info.feature_level < CWD_CHECK_LEVEL {
-                return false;
-            }
             answers.push(self.call_member(&member.info, question.clone()));
         }
         while let Some(answer) = answers.next().await {
@@ -136,14 +130,6 @@ impl Calls {
 
     /// Passes an order on to the program of a member. This takes as long as the member needs to fetch and check a binary.
     pub async fn order_restart(&self, info: &NodeInfo, order: RestartOrder) -> Result<RestartState, RequestError> {
-        let NodeInfo { name, version, .. } = info;
-        if info.feature_level < RESTART_LEVEL {
-            let message = format!("it runs {version}, which cannot restart itself");
-            let hint = format!(
-                "once by hand: `flockwork drain {name}`, then stop its service, replace its binary, and start it"
-            );
-            return Err(RequestError::new(ErrorCode::Conflict, message).with_hint(hint));
-        }
         self.call_member(info, order).await
     }
 
@@ -157,16 +143,12 @@ impl Calls {
         called.map_err(|error| explain(error, &info.name, ErrorCode::Unavailable))
     }
 
-    /// Returns the executor of a job, if it has this feature level. `lack` describes an older one.
-    fn executor(&self, node: NodeId, level: u16, lack: &str) -> Result<NodeInfo, RequestError> {
-        let refusal = |message: String| RequestError::new(ErrorCode::Conflict, message);
+    /// Returns the member that runs a job.
+    fn executor(&self, node: NodeId) -> Result<NodeInfo, RequestError> {
         let info = self.snapshots.borrow().view.get(&node).map(|member| member.info.clone());
-        let info = info.ok_or_else(|| refusal(format!("node {node}, which runs the job, is no member")))?;
-        if info.feature_level < level {
-            let message = format!("node {} runs {}, which {lack}", info.name, info.version);
-            return Err(refusal(message).with_hint("upgrade it first"));
-        }
-        Ok(info)
+        info.ok_or_else(|| {
+            RequestError::new(ErrorCode::Conflict, format!("node {node}, which runs the job, is no member"))
+        })
     }
 }
 

@@ -22,7 +22,7 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::stored::{Contents, MAX_JOB_PATHS, TimeOrder};
-use flockwork_model::work::Fact;
+use flockwork_model::work::{Fact, Reach};
 
 /// The number of directories of tasks that are read at the same time.
 const MAX_PARALLEL_FILES: usize = 8;
@@ -272,7 +272,7 @@ impl ClusterFiles {
             }
         } else {
             let mut note = |task: &Job| _ = of_tasks.insert(task.id, task.left_files());
-            let work = reader.with_tasks(array, reader.reach_of_executors(), &mut note).await?;
+            let work = reader.with_tasks(array, Reach::Retries, &mut note).await?;
             if let Some(earlier) = work.expired_source() {
                 let message = format!("array {} repeats some tasks of {earlier}, which has expired", array.id);
                 return Err(RequestError::new(ErrorCode::NotFound, message));

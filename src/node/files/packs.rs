@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use flockwork_executor::FileStore;
 use flockwork_model::blob::Blob;
 use flockwork_model::file::{FileContent, FileRef};
 use flockwork_model::id::ObjectId;
@@ -23,13 +22,10 @@ use super::{ClusterFiles, MAX_PARALLEL_LOOKUPS, MAX_PARALLEL_PIECES};
 type Places = BTreeMap<ObjectId, PackPlace>;
 
 impl ClusterFiles {
-    /// Returns the packs for the record of a directory. Beside an older member, it stores single files instead.
+    /// Returns the packs for the record of a directory.
     pub(super) async fn store_packs(&self, contents: &Contents) -> Result<Vec<FileRef>, RequestError> {
         if contents.places.is_empty() {
             return Ok(Vec::new());
-        }
-        if !self.allows_fine_packs() {
-            return self.store_singly(contents.packed_files(), &contents.places).await.map(|()| Vec::new());
         }
         let storing =
             stream::iter(fine_groups(&contents.tree.files)).map(|group| self.store_pack(group, &contents.places));

@@ -9,7 +9,7 @@ use flockwork_io::blob_parts::part_of;
 use flockwork_model::activity::NodeActivity;
 use flockwork_model::call::{Answer, Call, ReadMerges};
 use flockwork_model::id::{NodeId, ObjectId};
-use flockwork_model::merge_trace::{MERGE_TRACES_LEVEL, MergeTrace};
+use flockwork_model::merge_trace::MergeTrace;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::wire::{Frame, LogChunk, LogRequest};
 
@@ -58,11 +58,10 @@ impl NodeLoop {
             return send_reply(answer, Ok(self.peer.merges_of(job)));
         }
         match membership.view().get(&node).filter(|member| member.is_live()).map(|member| member.info.clone()) {
-            Some(info) if info.feature_level >= MERGE_TRACES_LEVEL => {
+            Some(info) => {
                 let calls = Arc::clone(&self.services.calls);
                 self.reply_with(answer, async move { calls.call_member(&info, ReadMerges { job }).await });
             }
-            Some(_) => send_reply(answer, Ok(Vec::new())),
             None => send_reply(answer, Err(RequestError::new(ErrorCode::Unavailable, "it is no live member"))),
         }
     }

@@ -37,11 +37,8 @@ impl Transfers {
         LinkLoad { sending: self.uplink.work.get(), receiving: self.downlink.work.get(), copying: self.copying.get() }
     }
 
-    /// Returns `None` if the node does not answer, or is too old for the question.
+    /// Returns `None` if the node does not answer.
     pub(super) async fn load_of(&self, peer: PeerAddress) -> Option<LinkLoad> {
-        if !self.shares_links(peer.0) {
-            return None;
-        }
         self.caller.call(peer, ReadLinkLoad {}).await.ok()
     }
 
@@ -66,7 +63,7 @@ impl Transfers {
             let rank = Rank {
                 is_impaired: !is_alive || line.has_failed() || self.transport.is_relayed(node),
                 is_slow: peers.iter().any(|(other, _)| link.speeds.lock().is_slow_beside(node, *other)),
-                is_late: is_worth_asking && !loads.contains_key(&node) && self.shares_links(node),
+                is_late: is_worth_asking && !loads.contains_key(&node),
                 transfers: line.open.get().saturating_add(load.sending).saturating_add(receiving),
                 tie_break: rand::random(),
             };

@@ -2,7 +2,7 @@
 //!
 //! - TCP adapts to the link, and no record or probe waits behind these bytes.
 //! - A transfer fails only without progress. It leaves a slow node for a quicker one at most once: see [`speeds`].
-//! - Small blobs, and those of older nodes, travel among the records: see [`blob_parts`](flockwork_io::blob_parts).
+//! - Small blobs travel among the records: see [`blob_parts`](flockwork_io::blob_parts).
 
 mod blocks;
 mod choice;
@@ -33,7 +33,6 @@ use flockwork_model::blob::{Blob, BlobRef};
 use flockwork_model::call::BlobEncoding;
 use flockwork_model::id::NodeId;
 use flockwork_model::request::{ErrorCode, RequestError};
-use flockwork_model::stored::LINKS_LEVEL;
 
 /// The value is the number of connections. A store also waits for the disks of the replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -115,17 +114,8 @@ impl Transfers {
         }
     }
 
-    /// Whether the node has [`LINKS_LEVEL`].
-    fn shares_links(&self, node: NodeId) -> bool {
-        self.handle.snapshot().view.get(&node).is_some_and(|member| member.info.feature_level >= LINKS_LEVEL)
-    }
-
-    fn encoding_for(&self, (node, addr): PeerAddress, line: &Line) -> BlobEncoding {
-        if addr.ip().is_loopback() || line.outruns_compression() || !self.shares_links(node) {
-            BlobEncoding::Raw
-        } else {
-            BlobEncoding::Blocks
-        }
+    fn encoding_for((_, addr): PeerAddress, line: &Line) -> BlobEncoding {
+        if addr.ip().is_loopback() || line.outruns_compression() { BlobEncoding::Raw } else { BlobEncoding::Blocks }
     }
 }
 

@@ -16,9 +16,7 @@ use flockwork_io::log::debug;
 use flockwork_io::store::BlobError;
 use flockwork_model::blob::{Blob, BlobFetchResult, BlobRef, MAX_CHECKPOINT_BYTES};
 use flockwork_model::call::{Answer, ReadBlob, Route};
-use flockwork_model::features::STORAGE_LEVEL;
 use flockwork_model::file::FileContent;
-use flockwork_model::id::NodeId;
 use flockwork_model::member::Member;
 use flockwork_model::stored::{MAX_SMALL_BLOB_BYTES, RepairPace, absent_holders};
 
@@ -85,7 +83,7 @@ impl Transfers {
     /// Whether one of these other nodes has just read the blob, and found its hash right. A large blob stays there.
     pub(crate) async fn is_intact_on(&self, blob: BlobRef, others: Vec<PeerAddress>) -> bool {
         for (_, holder) in self.rank(others, blob, LineKind::Read).await {
-            let is_intact = if self.takes_line(holder.0, blob) {
+            let is_intact = if Self::takes_line(blob) {
                 self.check(holder, blob).await.unwrap_or(false)
             } else {
                 matches!(self.fetch(holder, &[], blob, None).await, BlobFetchResult::Found(_))
@@ -122,9 +120,8 @@ impl Transfers {
         }
     }
 
-    fn takes_line(&self, node: NodeId, blob: BlobRef) -> bool {
+    fn takes_line(blob: BlobRef) -> bool {
         (MAX_SMALL_BLOB_BYTES + 1..=MAX_CHECKPOINT_BYTES).contains(&blob.size)
-            && self.handle.snapshot().view.get(&node).is_none_or(|member| member.info.feature_level >= STORAGE_LEVEL)
     }
 
     /// If `from` is slow, one of `others` may send the rest.
@@ -135,7 +132,7 @@ impl Transfers {
         blob: BlobRef,
         repair: Option<RepairPace>,
     ) -> BlobFetchResult {
-        if !self.takes_line(from.0, blob) {
+        if !Self::takes_line(blob) {
             return blob_parts::fetch(&self.caller, from, blob).await;
         }
         // A job must not wait for the turn of a repair.
@@ -162,7 +159,7 @@ impl Transfers {
     ) -> Result<bool, CallError> {
         let me = self.handle.snapshot().node;
         let mut others = others.to_vec();
-        others.retain(|(node, _)| *node != me && self.takes_line(*node, blob));
+        others.retain(|(node, _)| *node != me && Self::takes_line(blob));
         let mut holder = from;
         loop {
             let progress = Progress::new(&self.downlink, holder.0, blob.size as usize - bytes.len());
@@ -195,7 +192,7 @@ impl Transfers {
             let was_idle = idle.is_some();
             let reading = async {
                 let mut connection = self.connect(from, idle.take()).await?;
-                let encoding = self.encoding_for(from, &line);
+                let encoding = Self::encoding_for(from, &line);
                 let mut taken = None;
                 if connection.call(ReadBlob { blob, offset: offset as u64, encoding, repair }).await? {
                     let begun = Instant::now();

@@ -122,7 +122,7 @@ impl Transfers {
             let is_overdue = sent_at.get().is_some_and(|at| at.elapsed() > RECEIPT_TIMEOUT);
             if !replicas.contains(&replica)
                 || is_overdue && replicas.iter().any(|(node, _)| *node == me)
-                || replica.0 != me && self.shares_links(replica.0) && self.load_of(replica).await.is_none()
+                || replica.0 != me && self.load_of(replica).await.is_none()
             {
                 return;
             }
@@ -143,7 +143,7 @@ impl Transfers {
         let progress = Progress::new(&self.uplink, to.0, piece.bytes().len());
         let sending = async {
             let mut connection = self.connect(to, line.take()).await?;
-            let encoding = self.encoding_for(to, &line);
+            let encoding = Self::encoding_for(to, &line);
             let begun = Instant::now();
             connection
                 .send_call(StorePiece { piece: piece.reference(), usage: request.clone(), encoding }.into())

@@ -1,6 +1,6 @@
 //! Moves the dates of records as [`Work::to_keep`](flockwork_model::work::Work::to_keep) says: after a retry, and hourly.
 //!
-//! Dates only grow, so several nodes may do this at once. The hourly round also covers the retries of older versions.
+//! Dates only grow, so several nodes may do this at once.
 //! A node can fail right after it has accepted a retry, so a change of the members causes a round too.
 
 use std::collections::BTreeSet;
@@ -13,7 +13,6 @@ use tokio::time::sleep;
 use flockwork_io::clock;
 use flockwork_io::log::warn;
 use flockwork_model::config::MIN_RETENTION;
-use flockwork_model::features::{SAVED_WORK_LEVEL, lowest_level_of_all};
 use flockwork_model::id::{Generation, NodeId, ObjectId, Partition};
 use flockwork_model::member::Fingerprint;
 use flockwork_model::request::{ErrorCode, RequestError};
@@ -130,9 +129,6 @@ async fn owns_first_partition(handle: &Handle) -> bool {
 async fn keep_works(reader: &mut WorkReader, retries: Vec<ObjectId>, settled: &mut Settled) -> Vec<ObjectId> {
     let before = std::mem::take(settled);
     let (mut open, mut failed) = (BTreeSet::from_iter(retries), Vec::new());
-    if lowest_level_of_all(&reader.handle.snapshot().view) < SAVED_WORK_LEVEL {
-        return failed;
-    }
     while let Some(retry) = open.pop_first() {
         let keeping = async {
             let mut work = reader.members_by_id(retry, Reach::Whole).await?;

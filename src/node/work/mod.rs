@@ -4,7 +4,6 @@ mod keeping;
 
 use futures_util::{StreamExt, stream};
 
-use flockwork_model::features::{WORK_LEVEL, lowest_level_of_all};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
 use flockwork_model::request::{ErrorCode, JobFilter, RequestError};
@@ -31,11 +30,6 @@ pub struct WorkReader {
 impl WorkReader {
     pub fn new(handle: &Handle) -> Self {
         Self { handle: handle.clone(), search: Search::default(), is_complete: true }
-    }
-
-    /// Returns the links that all executors follow for `files_from`. A retry may rely only on these runs.
-    pub fn reach_of_executors(&self) -> Reach {
-        if self.are_all_upgraded() { Reach::Retries } else { Reach::Sources }
     }
 
     /// # Errors
@@ -146,8 +140,7 @@ impl WorkReader {
 
     /// Returns the retries of all jobs from a time on.
     async fn read_retries(&mut self, since: Timestamp) -> Result<Vec<ObjectId>, RequestError> {
-        let (filter, mut links) =
-            (JobFilter { dependent: self.are_all_upgraded(), ..JobFilter::default() }, Vec::new());
+        let (filter, mut links) = (JobFilter { dependent: true, ..JobFilter::default() }, Vec::new());
         self.list(filter, since, &mut |job| links.extend(job.submission.retry_of.map(|old| (old, job.id)))).await?;
         self.search.handle_retries(since, links.iter().copied());
         Ok(links.into_iter().map(|(_, retry)| retry).collect())
@@ -171,10 +164,6 @@ impl WorkReader {
                 return Ok(());
             }
         }
-    }
-
-    fn are_all_upgraded(&self) -> bool {
-        lowest_level_of_all(&self.handle.snapshot().view) >= WORK_LEVEL
     }
 }
 

@@ -17,6 +17,7 @@ use super::refusal;
 use flockwork_cli::{Failure, NodePlan, Outcome, Printer, exit, last_failure, restart_command};
 use flockwork_io::binary;
 use flockwork_io::store::SCHEMA;
+use flockwork_model::features::{explain_too_old, is_too_old};
 use flockwork_model::request::RequestError;
 use flockwork_model::restart::NewBinary;
 use flockwork_node::files::ClusterFiles;
@@ -35,6 +36,8 @@ const STOP_HINT: &str = "for this change, drain the node, stop it, and start it 
 struct Facts {
     format: u32,
     schema: usize,
+    /// Releases before 0.9.0 state none, so the next binary asks the program of its parent.
+    version: Option<String>,
     /// The settings that must stay.
     fixed: BTreeMap<String, Value>,
 }
@@ -42,6 +45,11 @@ struct Facts {
 /// Judges the facts of a running node, as its next binary.
 pub(crate) fn answer(printer: Printer, plan: &NodePlan, facts: &str) -> Outcome {
     let facts: Facts = serde_json::from_str(facts)?;
+    if let Some(version) = facts.version.or_else(version_of_parent)
+        && is_too_old(&version)
+    {
+        return Err(Failure::usage(explain_too_old("this node", &version)));
+    }
     if (facts.format, facts.schema) != (FORMAT, SCHEMA) {
         let message = format!("version {} cannot take over from the running one", env!("CARGO_PKG_VERSION"));
         return Err(Failure::usage(message).with_hint(STOP_HINT));
@@ -63,11 +71,20 @@ pub(crate) fn answer(printer: Printer, plan: &NodePlan, facts: &str) -> Outcome 
     Ok(exit::SUCCESS)
 }
 
+/// Asks the binary of the node that has started this check. The link in `/proc` also leads to a file that was replaced.
+fn version_of_parent() -> Option<String> {
+    let program = format!("/proc/{}/exe", std::os::unix::process::parent_id());
+    let output = std::process::Command::new(program).arg("--version").stdin(Stdio::null()).output().ok()?;
+    let text = String::from_utf8(output.stdout).ok()?;
+    text.strip_prefix("flockwork ")?.split_whitespace().next().map(str::to_owned)
+}
+
 /// Runs the check of `program`.
 pub(super) async fn run(program: &Path, plan: &NodePlan, has_gpu_jobs: bool) -> Result<(), RequestError> {
     let mut fixed = plan.fixed_settings();
     fixed.retain(|name, _| has_gpu_jobs || name != "gpus");
-    let facts = serde_json::to_string(&Facts { format: FORMAT, schema: SCHEMA, fixed }).map_err(refusal)?;
+    let version = Some(env!("CARGO_PKG_VERSION").to_owned());
+    let facts = serde_json::to_string(&Facts { format: FORMAT, schema: SCHEMA, version, fixed }).map_err(refusal)?;
     let mut command =
         tokio::process::Command::from(restart_command(program).map_err(|failure| refusal(failure.message))?);
     command.arg("--check-restart").arg(facts).stdin(Stdio::null()).kill_on_drop(true);
@@ -79,9 +96,6 @@ pub(super) async fn run(program: &Path, plan: &NodePlan, has_gpu_jobs: bool) -> 
     }
     let errors = String::from_utf8_lossy(&output.stderr);
     Err(match last_failure(&errors) {
-        Some(failure) if failure.message.contains("--check-restart") => {
-            refusal("the binary is older than 0.4.0").with_hint(STOP_HINT)
-        }
         Some(Failure { message, hint, .. }) => RequestError { hint, ..refusal(message) },
         None if output.status.success() => refusal("the binary is not flockwork"),
         None => refusal(

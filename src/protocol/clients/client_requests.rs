@@ -30,9 +30,7 @@ use std::time::Duration;
 
 use rand::Rng;
 
-use flockwork_model::blob::Blob;
-use flockwork_model::features::{fit_to_members, require_content};
-use flockwork_model::file::FileContent;
+use flockwork_model::features::require_spec;
 use flockwork_model::id::{Generation, NodeId, ObjectId, Partition};
 use flockwork_model::job::Submission;
 use flockwork_model::member::{ClusterView, MemberState, PartitionSet};
@@ -42,7 +40,6 @@ use flockwork_model::request::{
 };
 use flockwork_model::ring::Placement;
 use flockwork_model::schedule::id_of_retry;
-use flockwork_model::spec::Spec;
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::timeouts::{FILE_TIMEOUT, GATHER_TIMEOUT, REQUEST_TIMEOUT, SUBMIT_TIMEOUT};
 use flockwork_model::wire::MAX_SUBMIT_JOBS;
@@ -243,9 +240,9 @@ impl ClientRequests {
         let mut accepted = Vec::with_capacity(drafts.len());
         let flow = if let Requester::Flow(flow, _) = requester { Some(flow) } else { None };
         let count = drafts.len();
-        for (at, mut draft) in drafts.into_iter().enumerate() {
+        for (at, draft) in drafts.into_iter().enumerate() {
             let valid = draft.spec.validate().map_err(RequestError::from);
-            match valid.and_then(|()| fit_to_members(&mut draft.spec, routing.view)) {
+            match valid.and_then(|()| require_spec(&draft.spec, routing.view)) {
                 Ok(()) => {
                     accepted.push(at);
                     outcomes.push(SubmitOutcome::NotOwner);
@@ -538,7 +535,7 @@ impl ClientRequests {
             return;
         };
         let mut request = open.request.for_positions(&positions, true);
-        if let Request::StoreFile { usage: Some(usage), .. } | Request::UseFile { usage, .. } = &mut request {
+        if let Request::StoreFile { usage, .. } | Request::UseFile { usage, .. } = &mut request {
             usage.is_repeated = true;
         }
         // The node has just answered, and pushes the records. An early call to another replica would only add work.
@@ -587,34 +584,6 @@ impl ClientRequests {
         let submission =
             Submission { retry_of, flow, ..Submission::new(spec, submitted_at, routing.me, preference_list) };
         JobToCreate { id, submission: Arc::new(submission), blob: None, imported: None }
-    }
-
-    /// Stores a part of a file. `blob` has the bytes of a piece. The answer is that of a submit with one job.
-    pub fn handle_file(
-        &mut self,
-        now: Now,
-        requester: Requester,
-        content: FileContent,
-        blob: Option<Blob>,
-        routing: Routing<'_>,
-    ) {
-        let id = content.id();
-        let refusal =
-            content.validate().map_err(RequestError::from).and_then(|()| require_content(&content, routing.view));
-        let preference_list = routing.placement.preference_list(routing.placement.partition_of(id)).to_vec();
-        let submission = Submission {
-            file: Some(Box::new(content)),
-            ..Submission::new(Spec::default(), now.wall, routing.me, preference_list)
-        };
-        let file = JobToCreate { id, submission: Arc::new(submission), blob, imported: None };
-        let request = Request::StoreFile { file, usage: None, accept_without_ownership: false };
-        let (positions, outcome) = match refusal {
-            Ok(()) => (vec![0], SubmitOutcome::NotOwner),
-            Err(error) => (Vec::new(), SubmitOutcome::Refused(error)),
-        };
-        self.open(requester, now.moment + FILE_TIMEOUT, request, Some(Response::Submitted(vec![outcome])));
-        self.ask(now.moment, requester, Part::Jobs(positions), &EarlierCalls::default(), routing);
-        self.reply_if_complete(requester);
     }
 
     fn reply_if_complete(&mut self, requester: Requester) {

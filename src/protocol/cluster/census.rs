@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flockwork_model::features::{lowest_level, lowest_level_of_all};
 use flockwork_model::id::NodeId;
 use flockwork_model::load::{Amounts, NodeLoad, Share};
 use flockwork_model::member::{ClusterView, Member};
@@ -22,8 +21,6 @@ pub struct Census {
     with_backlog: BTreeSet<NodeId>,
     /// The most slots, CPUs and memory that any member has.
     largest: Amounts,
-    lowest_level: u16,
-    lowest_level_of_all: u16,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -34,12 +31,7 @@ pub(crate) struct Slots {
 
 impl Census {
     pub fn of(view: &ClusterView) -> Self {
-        let mut census = Self {
-            lowest_level: lowest_level(view),
-            lowest_level_of_all: lowest_level_of_all(view),
-            largest: largest_capacity(view),
-            ..Self::default()
-        };
+        let mut census = Self { largest: largest_capacity(view), ..Self::default() };
         for member in view.values() {
             census.handle_load(member);
         }
@@ -102,16 +94,6 @@ impl Census {
     /// The live members on which jobs wait.
     pub(crate) fn with_backlog(&self) -> impl Iterator<Item = NodeId> {
         self.with_backlog.iter().copied()
-    }
-
-    /// See [`lowest_level`].
-    pub(crate) fn lowest_level(&self) -> u16 {
-        self.lowest_level
-    }
-
-    /// See [`lowest_level_of_all`].
-    pub(crate) fn lowest_level_of_all(&self) -> u16 {
-        self.lowest_level_of_all
     }
 }
 

@@ -357,8 +357,7 @@ impl FailureDetector {
     /// answer. Returns the number of the request.
     pub(super) fn ask_which_process_is_followed(&mut self) -> u64 {
         let seq = self.take_seq();
-        // Version 0.1.0 pings the address in the request, whichever process it follows itself. No process answers at
-        // this address, so such a member gives no misleading answer.
+        // Each member pings the address that it follows, and ignores the one in the request.
         let target_addr = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
         let trusted = self.watched.iter().filter(|(_, watched)| watched.target.standing == Trust::Trusted);
         let some = trusted.map(|(node, watched)| (*node, watched.target.addr)).sample(&mut self.rng, MAX_ASKED_MEMBERS);

@@ -63,13 +63,14 @@ use std::time::Duration;
 use crate::counters::MembershipCounters;
 use crate::histogram::Histogram;
 use flockwork_model::config::{Config, Timing};
+use flockwork_model::features::refusal_of_old_node;
 use flockwork_model::id::{Generation, Incarnation, NodeId, Partition};
 use flockwork_model::member::{
     AbsentMembers, ClusterSettings, ClusterView, Fingerprint, Load, Member, MemberState, NodeInfo, PartitionSet,
     Status, majority_in_reach,
 };
 use flockwork_model::part_time;
-use flockwork_model::scale::{Scale, timing_for};
+use flockwork_model::scale::Scale;
 use flockwork_model::time::{Moment, Now, Timestamp};
 use flockwork_model::timeouts::LEASE_TIMEOUT;
 use flockwork_model::wire::{Probe, ProbeBody};
@@ -341,6 +342,8 @@ impl Membership {
                 self.handle_own_id(now, &node_info);
             } else if let Some(differs) = describe_differences(&self.settings, &node_info) {
                 self.handle_incompatible_node(now, &node_info, differs);
+            } else if let Some(refusal) = refusal_of_old_node(&node_info) {
+                self.handle_incompatible_node(now, &node_info, refusal);
             } else {
                 self.handle_member_info(now, node_info);
             }
@@ -537,7 +540,8 @@ impl Membership {
 
     fn update_scale(&mut self) {
         if std::mem::replace(&mut self.scale_epoch, self.epoch) != self.epoch {
-            (self.scale, self.timing) = (Scale::of(&self.view), timing_for(&self.configured_timing, &self.view));
+            self.scale = Scale::of(&self.view);
+            self.timing = self.scale.timing(&self.configured_timing);
         }
     }
 
@@ -822,11 +826,14 @@ impl Membership {
             known.later_start.take_if(|start| now.moment.since(start.last_mentioned_at) > LATER_START_TIMEOUT);
         }
         self.forgotten.retain(|_, forgotten| forgotten.until > now.moment);
-        self.incompatible_nodes.retain(|_, other| now.moment < other.seen + after);
+        self.incompatible_nodes.retain(|node, other| {
+            // Gossip still has the last run of a member that was forgotten.
+            let is_forgotten = self.forgotten.get(node).is_some_and(|forgotten| other.generation <= forgotten.known.0);
+            now.moment < other.seen + after && !is_forgotten
+        });
     }
 
     fn forget_member(&mut self, now: Now, node: NodeId, why: RemovalReason, reason: &str) {
-        let is_part_time = part_time::is_part_time_in(&self.view);
         let Some(member) = self.view.remove(&node) else { return };
         self.votes.update(node, &member.info.suspicions, &BTreeMap::new());
         self.known.remove(&node);
@@ -837,7 +844,7 @@ impl Membership {
         let known = (member.info.generation, member.info.incarnation);
         let until = now.moment + self.settings.forget_after;
         // A part-time member holds only records that name it.
-        let held = if is_part_time(&member) { PartitionSet::default() } else { member.info.held_partitions };
+        let held = if part_time::is_part_time(&member) { PartitionSet::default() } else { member.info.held_partitions };
         self.forgotten.insert(node, ForgottenMember { known, held, since: now.moment, until, why, asked_at: None });
         self.counters.forgotten += 1;
         self.epoch += 1;

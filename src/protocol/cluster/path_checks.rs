@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use flockwork_model::config::Timing;
 use flockwork_model::id::{Generation, NodeId};
 use flockwork_model::member::{ClusterView, Member, MemberState};
-use flockwork_model::reach::PATH_CHECKS_LEVEL;
 use flockwork_model::scale::Scale;
 use flockwork_model::time::Moment;
 use flockwork_model::timeouts::{self, PATH_CHECK_ROUNDS};
@@ -177,7 +176,7 @@ impl PathChecks {
 }
 
 fn can_be_checked(member: &Member) -> bool {
-    member.state != MemberState::Left && member.info.feature_level >= PATH_CHECKS_LEVEL
+    member.state != MemberState::Left
 }
 
 #[cfg(test)]
@@ -196,9 +195,8 @@ mod tests {
     }
 
     impl Node {
-        fn waiting_for(state: MemberState, feature_level: u16) -> Self {
-            let member =
-                Member { info: NodeInfo { feature_level, ..NodeInfo::sample(2) }, state, since: Moment::START };
+        fn waiting_for(state: MemberState) -> Self {
+            let member = Member { info: NodeInfo::sample(2), state, since: Moment::START };
             let (view, waits) = ([(OTHER, member)].into(), vec![(Wait::PushAnswer(OTHER), 0)]);
             Self { checks: PathChecks::default(), view, waits, reported: BTreeSet::new() }
         }
@@ -225,7 +223,7 @@ mod tests {
 
     #[test]
     fn member_is_ignored_until_it_answers_and_a_relapse_doubles_the_proof() {
-        let mut node = Node::waiting_for(MemberState::Alive, PATH_CHECKS_LEVEL);
+        let mut node = Node::waiting_for(MemberState::Alive);
         for proofs in [1, 2, 4] {
             node.run(PATH_CHECK_ROUNDS, false);
             assert!(node.admits());
@@ -240,14 +238,14 @@ mod tests {
 
     #[test]
     fn member_that_only_works_slowly_is_checked_seldom() {
-        let mut node = Node::waiting_for(MemberState::Alive, PATH_CHECKS_LEVEL);
+        let mut node = Node::waiting_for(MemberState::Alive);
         assert_eq!(node.run(80, true), 10);
         assert!(node.admits());
     }
 
     #[test]
     fn other_messages_extend_a_check() {
-        let mut node = Node::waiting_for(MemberState::Alive, PATH_CHECKS_LEVEL);
+        let mut node = Node::waiting_for(MemberState::Alive);
         for _ in 0..FAILED_ROUNDS_IF_HEARD + 2 {
             assert!(node.admits());
             node.checks.handle_message(OTHER);
@@ -257,14 +255,13 @@ mod tests {
     }
 
     #[test]
-    fn down_members_and_old_versions_are_not_checked() {
-        assert_eq!(Node::waiting_for(MemberState::Down, PATH_CHECKS_LEVEL).run(100, false), 0);
-        assert_eq!(Node::waiting_for(MemberState::Alive, PATH_CHECKS_LEVEL - 1).run(100, false), 0);
+    fn down_members_are_not_checked() {
+        assert_eq!(Node::waiting_for(MemberState::Down).run(100, false), 0);
     }
 
     #[test]
     fn member_that_is_declared_down_in_the_last_round_fails_no_check() {
-        let mut node = Node::waiting_for(MemberState::Alive, PATH_CHECKS_LEVEL);
+        let mut node = Node::waiting_for(MemberState::Alive);
         node.run(PATH_CHECK_ROUNDS + 1, false);
         let member = node.view.get_mut(&OTHER).unwrap();
         member.state = MemberState::Down;
@@ -275,7 +272,7 @@ mod tests {
 
     #[test]
     fn report_begins_a_shorter_check_and_a_restart_a_new_one() {
-        let mut node = Node { waits: Vec::new(), ..Node::waiting_for(MemberState::Alive, PATH_CHECKS_LEVEL) };
+        let mut node = Node { waits: Vec::new(), ..Node::waiting_for(MemberState::Alive) };
         assert_eq!(node.run(100, false), 0);
         node.reported.insert(OTHER);
         node.run(FAILED_ROUNDS_IF_REPORTED + 1, false);

@@ -24,7 +24,7 @@ use std::time::Duration;
 use flockwork_model::config::Config;
 use flockwork_model::id::{Generation, NodeId, Partition};
 use flockwork_model::member::{ClusterView, Member, MemberState, PartitionSet, Status, majority_in_reach};
-use flockwork_model::part_time::is_part_time_in;
+use flockwork_model::part_time::is_part_time;
 use flockwork_model::ring::Placement;
 use flockwork_model::time::Moment;
 
@@ -270,7 +270,6 @@ fn should_keep(placement: &Placement, delayed: &PartitionSet, node: NodeId, part
 /// Returns the parts of all members on which the placement depends. A suspect counts as alive: suspicions are the most
 /// frequent change, and they do not move records.
 fn ring_members(view: &ClusterView) -> Vec<RingMember> {
-    let is_part_time = is_part_time_in(view);
     let has_status =
         |member: &Member, status| member.is_live() && member.info.status == status && !is_part_time(member);
     // A joining member has no position on the ring, except while no member serves. The placement lists all part-time ones.
@@ -382,10 +381,6 @@ mod tests {
             let mut info = NodeInfo::sample(rng.random_range(1..=4));
             info.status = *statuses.choose(&mut rng).unwrap();
             info.weight = rng.random_range(0..=2);
-            if rng.random_bool(0.2) {
-                // This member knows no part-time members.
-                info.feature_level = 1;
-            }
             let state = *states.choose(&mut rng).unwrap();
             if rng.random_bool(0.2) {
                 members.remove(&info.node);

@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use flockwork_model::id::{Actor, NodeId};
 use flockwork_model::job::Job;
 use flockwork_model::member::{ClusterView, Member, MemberState};
-use flockwork_model::part_time::is_part_time_in;
+use flockwork_model::part_time::is_part_time;
 use flockwork_model::spec::OnPartition;
 use flockwork_model::time::Moment;
 
@@ -63,7 +63,6 @@ impl OldCopies {
         let of_others = others().flat_map(|member| member.info.awaited.iter().flatten()).filter(|node| **node != me);
         let was_holding = !self.awaited.is_empty();
         self.awaited = own.iter().chain(of_others).copied().filter(is_missing).collect();
-        let is_part_time = is_part_time_in(view);
         let meets_current = others().any(|it| it.info.awaited.is_none() && is_back(it) && !is_part_time(it));
         if meets_current || self.awaited.is_empty() && view.get(&me).is_some_and(is_back) {
             (self.own, self.awaited) = (None, BTreeSet::new());

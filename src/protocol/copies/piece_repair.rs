@@ -48,8 +48,8 @@ pub(crate) struct Surroundings<'a> {
     pub(crate) now: Moment,
     pub(crate) ring: &'a Ring,
     pub(crate) view: &'a ClusterView,
-    /// `None` if a member is too old to expect a delay.
-    pub(crate) deferral: Option<Duration>,
+    /// See [`deferral`].
+    pub(crate) deferral: Duration,
 }
 
 enum Decision {
@@ -160,16 +160,15 @@ impl PieceRepair {
 
     /// The members that should soon serve again with their disks, each with the end of the wait for it.
     fn expected_members<'a>(&self, around: Surroundings<'a>) -> Vec<(&'a Member, Moment)> {
-        let Some(deferral) = around.deferral else { return Vec::new() };
         let mut expected = Vec::new();
         for member in around.view.values().filter(|member| !around.ring.is_part_time(member.info.node)) {
             if is_replaced(around.view, member.info.node) {
                 continue;
             }
             if !member.is_live() {
-                expected.push((member, member.since + deferral));
+                expected.push((member, member.since + around.deferral));
             } else if member.info.status.is_starting() || self.stopping.contains(&member.info.node) {
-                expected.push((member, around.now + deferral));
+                expected.push((member, around.now + around.deferral));
             }
         }
         expected

@@ -17,7 +17,7 @@ use flockwork_model::load::SPARE_MEMORY_DIVISOR;
 use flockwork_model::member::{
     ClusterView, MAX_DEMANDS, Member, MemberState, NodeInfo, Status, WaitingDemand, majority_in_reach,
 };
-use flockwork_model::part_time::is_part_time_in;
+use flockwork_model::part_time::is_part_time;
 use flockwork_model::queue::Queue;
 use flockwork_model::resources::Resources;
 use flockwork_model::shape::Shape;
@@ -218,7 +218,6 @@ fn removable(
     let with_status = |status| view.values().filter(move |member| member.is_live() && member.info.status == status);
     let may_go = |member: &&Member| !is_kept(&member.info);
     let draining = with_status(Status::Draining).filter(is_idle).filter(may_go).map(|member| member.info.node);
-    let is_part_time = is_part_time_in(view);
     let (part_time, full_time): (Vec<&Member>, Vec<&Member>) =
         with_status(Status::Serving).partition(|member| is_part_time(member));
     let surplus = (part_time.len() + full_time.len()).saturating_sub(needed);

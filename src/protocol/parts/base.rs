@@ -6,8 +6,8 @@ use std::time::Duration;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use flockwork_model::id::{Dot, KeyId, NodeId, ObjectId, Partition};
-use flockwork_model::job::{Job, JobState};
+use flockwork_model::id::{KeyId, NodeId, ObjectId, Partition};
+use flockwork_model::job::JobState;
 use flockwork_model::member::Member;
 use flockwork_model::request::{JobDraft, Request, Response};
 use flockwork_model::time::{Moment, Now};
@@ -63,10 +63,9 @@ impl Base {
         }
     }
 
-    /// Sends a message to all live members that have at least this feature level, including this node.
-    pub(crate) fn tell_all(&mut self, level: u16, message: &Message) {
-        let members =
-            self.cluster.view().values().filter(|member| member.is_live() && member.info.feature_level >= level);
+    /// Sends a message to all live members, including this node.
+    pub(crate) fn tell_all(&mut self, message: &Message) {
+        let members = self.cluster.view().values().filter(|member| member.is_live());
         for node in members.map(|member| member.info.node).collect::<Vec<_>>() {
             self.tell(node, message.clone());
         }
@@ -81,13 +80,6 @@ impl Base {
     ) -> T {
         let context = context_of(&self.agenda, &self.cluster, &self.replica, pods, now);
         input(&mut self.dispatcher, &context)
-    }
-
-    /// Writes fields that are not essential, unless a member is too old to keep them.
-    pub(crate) fn write_later_fields(&mut self, now: Now, job: ObjectId, write: impl FnOnce(&mut Job, Dot)) {
-        if self.cluster.may_write_later_fields() {
-            self.replica.write(&self.cluster, now, job, write);
-        }
     }
 
     pub(crate) fn placement_context<'a>(&'a self, pods: &'a Pods, now: Now) -> Context<'a> {

@@ -42,7 +42,6 @@ use rand::{Rng, SeedableRng};
 use flockwork_model::blob::{Blob, BlobId, BlobRef};
 use flockwork_model::config::Config;
 use flockwork_model::daily_usage::{DailyUsage, USAGE_RETENTION, day_of};
-use flockwork_model::file::FileContent;
 use flockwork_model::id::{Actor, KeyId, NodeId, ObjectId};
 use flockwork_model::load::OtherUse;
 use flockwork_model::member::{NodeInfo, Status};
@@ -150,13 +149,6 @@ impl Peer {
     pub fn handle_submit(&mut self, now: Now, request: RequestId, drafts: Vec<JobDraft>) {
         let now = self.base.cluster.clock().corrected(now);
         self.base.submit(now, Requester::Client(request), drafts);
-    }
-
-    /// Stores a part of a file for a client of this node. `blob` has the bytes of a piece. The answer is that of a
-    /// submit with one job.
-    pub fn handle_file(&mut self, now: Now, request: RequestId, content: FileContent, blob: Option<Blob>) {
-        let routing = self.base.cluster.routing();
-        self.base.client_requests.handle_file(now, Requester::Client(request), content, blob, routing);
     }
 
     /// Handles any other request of a client of this node. It gets exactly one `Effect::Reply`. With `to`, only that

@@ -219,12 +219,14 @@ impl Peer {
                     self.runner.end_pod_with_reason(&mut self.base, now, key, EndCause::Preemption, reason);
                 }
                 Placed::MarkStraggler(key) => {
-                    self.base.write_later_fields(now, key.job, |record, dot| {
+                    self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
                         record.update_attempt(dot, key.claim, |later| later.is_straggler = true);
                     });
                 }
                 Placed::Note(array, notes) => {
-                    self.base.write_later_fields(now, array, |record, dot| record.set_placement_notes(dot, notes));
+                    self.base
+                        .replica
+                        .write(&self.base.cluster, now, array, |record, dot| record.set_placement_notes(dot, notes));
                 }
             }
             self.hand_out(now);

@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flockwork_model::crowding::{MAX_MEMORY_GATES, Program};
-use flockwork_model::id::ObjectId;
 use flockwork_model::load::SPARE_MEMORY_DIVISOR;
 use flockwork_model::pod::PodsSample;
 use flockwork_model::time::Moment;
@@ -44,7 +43,6 @@ pub(super) struct MemoryGates {
 struct Gate {
     /// It is 0 if the victim was the only such job, and jobs of other programs have the memory.
     limit: u32,
-    victim: ObjectId,
     victim_bytes: u64,
     /// The peak of a job that has ended, and until when its successors may still grow to that size.
     recent_peak: (u64, Moment),
@@ -105,7 +103,7 @@ impl Gate {
 
 impl MemoryGates {
     /// Lets `limit` jobs of the victim's program run at a time. `victim_bytes` is the most memory that the victim has used.
-    pub(super) fn close(&mut self, now: Moment, program: Program, limit: u32, victim: ObjectId, victim_bytes: u64) {
+    pub(super) fn close(&mut self, now: Moment, program: Program, limit: u32, victim_bytes: u64) {
         let patience = self.gates.remove(&program).map_or(FIRST_PATIENCE, |gate| gate.patience);
         if self.gates.len() >= MAX_MEMORY_GATES
             && let Some((&oldest, _)) = self.gates.iter().min_by_key(|(_, gate)| gate.quiet_since)
@@ -113,7 +111,7 @@ impl MemoryGates {
             self.gates.remove(&oldest);
         }
         let period = Period::new(now);
-        let gate = Gate { limit, victim, victim_bytes, recent_peak: (0, now), period, quiet_since: now, patience };
+        let gate = Gate { limit, victim_bytes, recent_peak: (0, now), period, quiet_since: now, patience };
         self.gates.insert(program, gate);
     }
 
@@ -123,12 +121,6 @@ impl MemoryGates {
 
     pub(super) fn programs(&self) -> impl Iterator<Item = Program> + '_ {
         self.gates.keys().copied()
-    }
-
-    /// Finds the program of a task by the victims from its array, for owners of version 0.7.0, which name none.
-    pub(super) fn program_of_sibling(&self, task: ObjectId) -> Option<Program> {
-        let is_sibling = |gate: &Gate| gate.victim.without_task_number() == task.without_task_number();
-        self.gates.iter().find(|(_, gate)| is_sibling(gate)).map(|(program, _)| *program)
     }
 
     /// Handles the end of a job that was not killed for memory.
@@ -178,7 +170,7 @@ mod tests {
 
     fn closed(limit: u32) -> MemoryGates {
         let mut gates = MemoryGates::default();
-        gates.close(START, PROGRAM, limit, ObjectId(1), 100);
+        gates.close(START, PROGRAM, limit, 100);
         gates
     }
 

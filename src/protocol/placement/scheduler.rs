@@ -163,8 +163,6 @@ pub struct Scheduler {
     /// The groups with a slow node, and the programs with a memory gate. Their jobs form classes of their own.
     slow_groups: BTreeSet<Group>,
     gated_programs: BTreeSet<Program>,
-    /// Whether all members compare ranks to the millisecond. They must settle conflicts between holds in the same way.
-    pub(super) has_exact_ranks: bool,
     sabotage: Sabotage,
 }
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flockwork_model::daily_usage::{DailyUsage, MAX_PAGES, PageBytes, USAGE_LEVEL, UsageExchange, hash_of_page};
+use flockwork_model::daily_usage::{DailyUsage, MAX_PAGES, PageBytes, UsageExchange, hash_of_page};
 use flockwork_model::id::{Generation, NodeId};
 use flockwork_model::member::{ClusterView, Status};
 use flockwork_model::part_time::full_time_members;
@@ -99,7 +99,7 @@ impl UsageLedger {
     /// Returns the members to compare with now: the next ones by id, and first those that will stay.
     pub fn poll_partners(&mut self, me: NodeId, view: &ClusterView) -> Vec<NodeId> {
         let live = view.values().filter(|member| member.is_live()).map(|member| &member.info);
-        let mut others: Vec<_> = live.filter(|info| info.node != me && info.feature_level >= USAGE_LEVEL).collect();
+        let mut others: Vec<_> = live.filter(|info| info.node != me).collect();
         let members: Vec<_> = others.iter().map(|info| (info.node, info.generation)).collect();
         let is_due = std::mem::take(&mut self.must_copy) || members != self.members;
         self.members = members;

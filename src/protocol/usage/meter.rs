@@ -20,7 +20,6 @@ pub(crate) struct UsageMeter {
     pods: BTreeMap<Dot, MeteredPod>,
     days: OwnDays,
     has_counted: bool,
-    had_older_member: bool,
 }
 
 #[derive(Debug)]
@@ -76,14 +75,9 @@ impl UsageMeter {
     }
 
     /// Counts the running pods up to now, and returns the days that have changed since the last call.
-    pub(crate) fn poll_changes(&mut self, now: Now, has_older_member: bool) -> Vec<DailyUsage> {
+    pub(crate) fn poll_changes(&mut self, now: Now) -> Vec<DailyUsage> {
         for pod in self.pods.values_mut() {
             self.days.advance(pod, now);
-        }
-        let had_older_member = std::mem::replace(&mut self.had_older_member, has_older_member);
-        let notes_gap = if has_older_member { !self.days.changed.is_empty() } else { had_older_member };
-        if notes_gap {
-            self.days.change(now.wall).uncounted_until = Some(now.wall);
         }
         std::mem::take(&mut self.days.changed).iter().filter_map(|day| self.days.days.get(day).cloned()).collect()
     }

@@ -16,8 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use flockwork_model::id::NodeId;
 use flockwork_model::member::{ClusterView, Fingerprint, Member, MemberState, Status, majority_in_reach};
 use flockwork_model::part_time::full_time_members;
-use flockwork_model::stored::LINKS_LEVEL;
-use flockwork_model::sync_report::{DiskPace, Problem, ProblemKind, SYNC_REPORTS_LEVEL, SyncReport};
+use flockwork_model::sync_report::{DiskPace, Problem, ProblemKind, SyncReport};
 use flockwork_model::time::Moment;
 use flockwork_model::verdict::ClusterState;
 
@@ -78,10 +77,8 @@ pub(super) enum Finding {
     OtherRing(Vec<NodeId>),
     NoReport(Vec<NodeId>),
     CallingSeeds,
-    /// `too_old` are the live members whose version sends no report.
     Agreement {
         stopped: Vec<NodeId>,
-        too_old: Vec<NodeId>,
         /// The pairs whose direct link fails, each with its hub.
         relayed: BTreeMap<[NodeId; 2], NodeId>,
         /// The size of the pieces whose further copy waits for the return of a member.
@@ -128,10 +125,9 @@ impl<'a> Facts<'a> {
             return Finding::CallingSeeds;
         }
         let down = full_time_members(self.view).filter(|member| !member.is_live());
-        let too_old = self.live_members(|member| !can_report(member)).unwrap_or_default();
         let deferred_bytes =
             self.live_reports().map(|(_, report)| report.backlog.deferred_bytes).fold(0, u64::saturating_add);
-        Finding::Agreement { stopped: ids(down).unwrap_or_default(), too_old, relayed: self.relayed(), deferred_bytes }
+        Finding::Agreement { stopped: ids(down).unwrap_or_default(), relayed: self.relayed(), deferred_bytes }
     }
 
     fn relayed(self) -> BTreeMap<[NodeId; 2], NodeId> {
@@ -204,7 +200,7 @@ impl<'a> Facts<'a> {
         if let Some(nodes) = self.live_members(|member| member.info.ring != self.ring) {
             return Some(Finding::OtherRing(nodes));
         }
-        if let Some(nodes) = self.live_members(|member| can_report(member) && self.report_of(member).is_none()) {
+        if let Some(nodes) = self.live_members(|member| self.report_of(member).is_none()) {
             return Some(Finding::NoReport(nodes));
         }
         reported
@@ -213,12 +209,10 @@ impl<'a> Facts<'a> {
     fn worst_problem(self) -> Option<Finding> {
         let problem_of = |member: &Member| Some((member.info.node, self.report_of(member)?.problem.as_ref()?));
         let mut problems: Vec<(NodeId, &Problem)> = self.view.values().filter_map(problem_of).collect();
-        // Older members cannot tell that they wait for pieces.
-        let has_older = self.live_members(|member| member.info.feature_level < LINKS_LEVEL).is_some();
         // A node that has all records stores nothing while another node fetches them.
-        let do_copies_move = problems.iter().any(|(_, problem)| {
-            problem.kind == ProblemKind::Copies && !problem.is_stuck && (!problem.awaits_pieces || has_older)
-        });
+        let do_copies_move = problems
+            .iter()
+            .any(|(_, problem)| problem.kind == ProblemKind::Copies && !problem.is_stuck && !problem.awaits_pieces);
         let is_stuck = |problem: &Problem| problem.is_stuck && !(problem.kind == ProblemKind::Copies && do_copies_move);
         let worst =
             problems.iter().map(|(_, problem)| *problem).min_by_key(|problem| (!is_stuck(problem), problem.kind))?;
@@ -243,10 +237,6 @@ impl<'a> Facts<'a> {
     fn live_members(self, is_wanted: impl Fn(&Member) -> bool) -> Option<Vec<NodeId>> {
         ids(self.view.values().filter(|member| member.is_live() && is_wanted(member)))
     }
-}
-
-fn can_report(member: &Member) -> bool {
-    member.info.feature_level >= SYNC_REPORTS_LEVEL
 }
 
 /// Returns `None` if there are no members.
@@ -405,11 +395,9 @@ mod tests {
     }
 
     #[test]
-    fn only_an_old_version_may_lack_the_report_of_its_present_start() {
+    fn report_of_an_earlier_start_does_not_count() {
         let mut cluster = Cluster::of(3);
         cluster.member(2).info.generation = Generation(2);
         assert_eq!(cluster.facts().judge(), Finding::NoReport(vec![NodeId(2)]));
-        cluster.member(2).info.feature_level = SYNC_REPORTS_LEVEL - 1;
-        assert_eq!(cluster.verdict(), "converged: all 3 nodes agree; n2 runs a version that reports no problems");
     }
 }

@@ -32,8 +32,8 @@ impl Finding {
             | Self::OtherRing(nodes)
             | Self::NoReport(nodes) => nodes,
             Self::Reported { reporters, blamed, .. } => reporters.into_iter().chain(blamed).collect(),
-            Self::Agreement { stopped, too_old, relayed, .. } => {
-                let named: BTreeSet<NodeId> = relayed.into_keys().flatten().chain(stopped).chain(too_old).collect();
+            Self::Agreement { stopped, relayed, .. } => {
+                let named: BTreeSet<NodeId> = relayed.into_keys().flatten().chain(stopped).collect();
                 named.into_iter().collect()
             }
         };
@@ -80,9 +80,7 @@ impl Finding {
             Self::OtherRing(nodes) => format!("{} another ring", names.with_verb(nodes, "has", "have")),
             Self::NoReport(nodes) => format!("{} not reported yet", names.with_verb(nodes, "has", "have")),
             Self::CallingSeeds => "this node is calling its seeds".to_owned(),
-            Self::Agreement { stopped, too_old, relayed, deferred_bytes } => {
-                agreement(view, stopped, too_old, relayed, *deferred_bytes)
-            }
+            Self::Agreement { stopped, relayed, deferred_bytes } => agreement(view, stopped, relayed, *deferred_bytes),
         }
     }
 }
@@ -90,7 +88,6 @@ impl Finding {
 fn agreement(
     view: &ClusterView,
     stopped: &[NodeId],
-    too_old: &[NodeId],
     relayed: &BTreeMap<[NodeId; 2], NodeId>,
     deferred_bytes: u64,
 ) -> String {
@@ -107,9 +104,6 @@ fn agreement(
     }
     if deferred_bytes > 0 {
         parts.push(format!("{} of files lack a copy", Memory { bytes: deferred_bytes }.rounded()));
-    }
-    if !too_old.is_empty() {
-        parts.push(format!("{} a version that reports no problems", names.with_verb(too_old, "runs", "run")));
     }
     for (pair, hub) in relayed.iter().take(MAX_NAMED_LINKS) {
         parts.push(format!("{} have no direct link, and talk through {}", names.list(pair), names.list(&[*hub])));

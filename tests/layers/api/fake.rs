@@ -435,8 +435,9 @@ impl State {
                 to_hand_off: 0,
                 partitions: 0,
             })),
+            // Stored files need real nodes: see tests/cluster.
+            Request::StoreFile { .. } => Err(RequestError::new(ErrorCode::Full, "the disks are full")),
             Request::Submit { .. }
-            | Request::StoreFile { .. }
             | Request::UseFile { .. }
             | Request::Keep { .. }
             | Request::Remove { .. }
@@ -455,10 +456,6 @@ async fn answer_commands(mut requests: mpsc::Receiver<Command>, state: Arc<Mutex
         tokio::spawn(async move {
             let lock = || state.lock().unwrap();
             match command {
-                // Stored files need real nodes: see tests/cluster.
-                Command::StoreFile(_, _, answer) => {
-                    drop(answer.send(Err(RequestError::new(ErrorCode::Full, "the disks are full"))));
-                }
                 Command::Submit(drafts, _, answer) => {
                     let outcome =
                         |draft| lock().submit(draft).map_or_else(SubmitOutcome::Refused, SubmitOutcome::Written);

@@ -3,7 +3,6 @@
 //! - A *hub* is a member that can be dialled, and has a link from this node.
 //! - A member that has followed a new address may be behind a router now. It is a hub only while better ones are missing.
 //! - A hub stays one as long as its link lasts, so that the gossiped list seldom changes.
-//! - Members of version 0.2.0 can neither be hubs nor call through one. So this node keeps a link to each of them too.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +12,6 @@ use rand::seq::{IteratorRandom, SliceRandom};
 use tokio::time::timeout;
 
 use super::{Gossip, Shared, lock, node_info};
-use flockwork_model::features::RELAYS_LEVEL;
 use flockwork_model::id::NodeId;
 use flockwork_model::member::Status;
 use flockwork_model::reach::{MAX_HUBS, Reach};
@@ -61,19 +59,16 @@ impl Shared {
     /// Returns the hubs from now on, and sends a frame on each link that must be open.
     fn renew_hubs(&self, before: &[NodeId]) -> Vec<NodeId> {
         let transport = self.wire.transport();
-        let (mut candidates, mut old): (Vec<(NodeId, SocketAddr)>, Vec<SocketAddr>) = Default::default();
+        let mut candidates: Vec<(NodeId, SocketAddr)> = Vec::new();
         let mut moved = Vec::new();
         let infos = Arc::clone(&self.infos.borrow());
         for info in infos.iter().filter(|info| info.node != self.node && info.status != Status::Left) {
-            if info.feature_level < RELAYS_LEVEL {
-                old.extend(Some(info.cluster_addr).filter(|_| !transport.is_connected(info.node)));
-            } else if transport.reach_of(info.node, info.cluster_addr).is_none() {
+            if transport.reach_of(info.node, info.cluster_addr).is_none() {
                 candidates.push((info.node, info.cluster_addr));
             } else if info.can_be_dialled() && !transport.is_relayed(info.node) {
                 moved.push((info.node, info.cluster_addr));
             }
         }
-        self.call(old);
         candidates.shuffle(&mut rand::rng());
         candidates.sort_by_key(|(node, _)| !before.contains(node));
         let (mut hubs, others): (Vec<_>, Vec<_>) =

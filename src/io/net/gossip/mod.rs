@@ -651,7 +651,6 @@ impl Shared {
             self.has_pressing_infos.notify_one();
         }
         if changes.urgent {
-            *lock(&self.wire.reading_compressed) = lock(&self.view).reading_compressed();
             self.wire.refers_newcomers.store(!self.scale().is_small(), Ordering::Relaxed);
             if !was_small {
                 self.has_news.notify_one();

@@ -52,7 +52,7 @@ const GPUS: &str = "gpus.";
 /// How many GPUs fit into one value, however long their texts are.
 const GPUS_PER_VALUE: usize = 16;
 
-/// The services always take the same number of keys, because a key cannot be deleted. Nodes of version 0.1.0 have none.
+/// The services always take the same number of keys, because a key cannot be deleted.
 const SERVICES: &str = "services.";
 const SERVICE_KEYS: usize = 7;
 
@@ -448,8 +448,8 @@ pub(super) mod tests {
                 forget_after: Duration::from_millis(86_400_001),
             },
             wire_version: WIRE_VERSION,
-            version: "0.1.0".to_owned(),
-            feature_level: 3,
+            version: "1.2.3".to_owned(),
+            feature_level: 77,
             departed: BTreeMap::from([(NodeId(9), Generation(3))]),
             dismissed: BTreeMap::from([(NodeId(8), (Generation(4), Incarnation(1)))]),
             suspicions: BTreeMap::from([(NodeId(7), (Generation(5), Incarnation(2)))]),

@@ -124,6 +124,27 @@ async fn wait_until_all_know_all(nodes: &mut [Node]) {
     }
 }
 
+#[tokio::test]
+async fn node_that_is_too_old_is_refused_until_it_is_upgraded() {
+    let mut new = Node::start(1, SHORT_INTERVAL, &[]).await;
+    let seeds = addresses(&[&new]);
+    let old = Node::start_at(any_port(), 2, 1, SHORT_INTERVAL, &seeds, |info| info.feature_level = 0).await;
+    new.wait_until_it_lists(&old.me).await;
+    let NodeInfo { node, generation, cluster_addr, .. } = old.me;
+    let caller =
+        Hello { cluster: old.me.cluster.name.clone(), wire_version: WIRE_VERSION, node, generation, cluster_addr };
+    let mut stream = TcpStream::connect(new.me.cluster_addr).await.unwrap();
+    let greeting = rmp_serde::to_vec_named(&caller).unwrap();
+    stream.write_u32(greeting.len() as u32).await.unwrap();
+    stream.write_all(&greeting).await.unwrap();
+    timeout(TEST_TIMEOUT, stream.read_to_end(&mut Vec::new())).await.expect("the node closes the connection").unwrap();
+
+    let addr = old.stop().await;
+    let mut upgraded = Node::start_at(addr, 2, 2, SHORT_INTERVAL, &seeds, |_| {}).await;
+    upgraded.wait_until_it_lists(&new.me).await;
+    new.wait_until_it_lists(&upgraded.me).await;
+}
+
 /// A faulty member, which sends messages that the library would never write.
 struct Faulty(TcpStream);
 

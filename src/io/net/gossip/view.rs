@@ -19,7 +19,7 @@ use flockwork_model::id::{Generation, Incarnation, NodeId};
 
 use flockwork_model::member::{NodeInfo, Status};
 use flockwork_model::reach::Reach;
-use flockwork_model::scale::{LARGE_CLUSTERS_LEVEL, Scale};
+use flockwork_model::scale::Scale;
 use flockwork_model::spreading::NewsFilter;
 use flockwork_model::sync_report::SyncReport;
 
@@ -241,15 +241,6 @@ impl GossipView {
     /// The size of the cluster: this node, and the others that have not left.
     pub(super) fn scale(&self) -> Scale {
         Scale(1 + self.seen.len() - self.left)
-    }
-
-    /// The runs that read compressed messages on links.
-    pub(super) fn reading_compressed(&self) -> BTreeSet<NodeRun> {
-        let reads = |seen: &&KnownNode| {
-            let of_this_run = seen.info.as_ref().filter(|info| info.generation.0 == seen.run.generation >> EPOCH_BITS);
-            of_this_run.is_some_and(|info| info.feature_level >= LARGE_CLUSTERS_LEVEL)
-        };
-        self.seen.values().filter(reads).map(|seen| seen.run).collect()
     }
 
     /// The latest complete info of every node, at each of its addresses. Sorted by node, then by generation.

@@ -69,8 +69,6 @@ pub(super) struct Wire {
     pub(super) ignored: Mutex<BTreeMap<NodeId, SocketAddr>>,
     /// Whether news has arrived since the view was updated.
     pub(super) has_got_news: AtomicBool,
-    /// The runs that read compressed messages on links.
-    pub(super) reading_compressed: Mutex<BTreeSet<NodeRun>>,
     /// The runs that news has introduced, until the library is told.
     pub(super) introduced: Mutex<Vec<Introduction>>,
     /// The library's state has changed, or a run was introduced.
@@ -81,8 +79,7 @@ pub(super) struct Wire {
     pub(super) wanted: AddressQueue,
     /// Handshakes with senders of datagrams at whose address no handshake has succeeded yet.
     pub(super) strangers: AddressQueue,
-    /// Whether the first call of a node that knows no other one goes to `newcomers`, and not to the library. Version 0.2.0
-    /// ignores the answer, and calls again.
+    /// Whether the first call of a node that knows no other one goes to `newcomers`, and not to the library.
     pub(super) refers_newcomers: AtomicBool,
     pub(super) newcomers: AddressQueue,
     /// Datagrams that were ignored because no handshake with a node at their sender's address has succeeded.
@@ -202,7 +199,6 @@ impl Wire {
             calls: Mutex::default(),
             ignored: Mutex::default(),
             has_got_news: AtomicBool::new(false),
-            reading_compressed: Mutex::default(),
             introduced: Mutex::default(),
             changed: Notify::new(),
             digest_entries: AtomicU64::new(0),
@@ -281,9 +277,7 @@ impl Wire {
 
     /// Sends a message, which is `packed` as a datagram, over the link to `node`.
     fn send_by_link(&self, node: NodeId, addr: SocketAddr, plain: &[u8], packed: &[u8]) {
-        let run = self.check().run_at(addr);
-        let reads_compressed = run.is_some_and(|run| run.node == node && self.reading_compressed.lock().contains(&run));
-        let message = if packed[0] == COMPRESSED && reads_compressed { packed } else { plain };
+        let message = if packed[0] == COMPRESSED { packed } else { plain };
         self.by_link.count(message.len());
         self.transport.send_frame(node, addr, &Frame::Gossip(message.to_vec()));
     }
@@ -352,7 +346,7 @@ impl Wire {
                     if !by_link && matches!(message, ChitchatMessage::SynAck { .. }) {
                         self.datagrams.note_answer(from);
                     }
-                    // A new node repeats its call if the seed is slow. Nodes of version 0.2.0 need the library's answer.
+                    // A new node repeats its call if the seed is slow.
                     let is_repeated = || calls_alone && self.lone_answers.admit().is_none();
                     if self.refers_newcomers.load(Ordering::Relaxed) && (is_first_call || is_repeated()) {
                         self.newcomers.add(from);

@@ -31,8 +31,8 @@ pub enum Dialled {
     Translated(IpAddr),
 }
 
-/// Asks `members` to dial `own`. One success is enough. Returns `None` if no member gives a verdict, as those of version
-/// 0.2.0. A member that accepts no connection `within` this time is not asked.
+/// Asks `members` to dial `own`. One success is enough. Returns `None` if no member gives a verdict.
+/// A member that accepts no connection `within` this time is not asked.
 pub async fn ask_to_be_dialled(own: SocketAddr, members: &[SocketAddr], within: Duration) -> Option<Dialled> {
     let mut answers: FuturesUnordered<_> = members.iter().map(|member| ask(own, *member, within)).collect();
     let mut verdict = None;

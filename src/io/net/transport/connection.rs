@@ -8,6 +8,7 @@
 //! - Between nodes with credentials, all of this is encrypted, and a [`Credential`] follows each `Hello`. If one end
 //!   does not admit the other, it says why, and closes the connection.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -73,7 +74,7 @@ pub(super) enum Purpose {
     /// Frames.
     #[default]
     Link,
-    /// Frames, on a path that has failed before. Older versions read this as `Link`.
+    /// Frames, on a path that has failed before.
     DoubtedLink,
     /// The bytes of one tunnel.
     Tunnel,
@@ -120,6 +121,9 @@ pub(super) enum HandshakeError {
     /// This node does not admit the other one.
     #[error("{0}")]
     NotAdmitted(#[from] NotAdmitted),
+    /// Gossip says that the other node runs a version that is too old.
+    #[error("{0}")]
+    TooOld(String),
     /// The other node does not admit this one.
     #[error("{0}")]
     NotAdmittedThere(String),
@@ -190,6 +194,7 @@ impl HandshakeError {
             | Self::NotAHello(_)
             | Self::NotAdmitted(_)
             | Self::NotAdmittedThere(_)
+            | Self::TooOld(_)
             | Self::FoundedAnew { .. }
             | Self::Plaintext
             | Self::Ciphertext
@@ -271,6 +276,8 @@ pub(super) struct Handshake {
     faults: Faults,
     credentials: Option<Arc<Credentials>>,
     addresses: GreetedAddresses,
+    /// The runs whose version is too old, each with the reason for people.
+    old_runs: parking_lot::Mutex<BTreeMap<(NodeId, Generation), String>>,
     completed: AtomicU64,
 }
 
@@ -285,6 +292,7 @@ impl Handshake {
             faults: config.faults.clone(),
             credentials: config.credentials.clone(),
             addresses: GreetedAddresses::default(),
+            old_runs: parking_lot::Mutex::default(),
             completed: AtomicU64::new(0),
         }
     }
@@ -297,6 +305,18 @@ impl Handshake {
     /// The addresses where nodes of the cluster were found.
     pub(super) fn addresses(&self) -> &GreetedAddresses {
         &self.addresses
+    }
+
+    /// Refuses these runs from now on. A `Hello` names no version, so a run is admitted until its gossip has arrived.
+    pub(super) fn set_old_runs(&self, runs: BTreeMap<(NodeId, Generation), String>) {
+        *self.old_runs.lock() = runs;
+    }
+
+    pub(super) fn check_version(&self, node: NodeId, generation: Generation) -> Result<(), HandshakeError> {
+        match self.old_runs.lock().get(&(node, generation)) {
+            Some(reason) => Err(HandshakeError::TooOld(reason.clone())),
+            None => Ok(()),
+        }
     }
 
     /// Calls `addr` and does the handshake. If `expected` is `None`, any node of the cluster may answer.
@@ -354,6 +374,7 @@ impl Handshake {
         }
         self.check_credential(&channel, &hello, credential.as_ref(), checked)?;
         self.addresses.note_answer(addr, hello.node);
+        self.check_version(hello.node, hello.generation)?;
         if let Some(expected) = expected.filter(|expected| *expected != hello.node) {
             return Err(HandshakeError::OtherNode { expected, found: hello.node });
         }
@@ -370,6 +391,7 @@ impl Handshake {
                 return std::future::pending().await;
             }
             let checked = self.check_credential(&channel, &hello, credential.as_ref(), self.check_hello(&hello));
+            let checked = checked.and_then(|()| self.check_version(hello.node, hello.generation));
             self.greet(&mut channel, checked.as_ref().err()).await?;
             if let Err(HandshakeError::NotAdmitted(NotAdmitted::OtherCluster { ours, theirs })) = checked
                 && self.credentials.as_ref().is_some_and(|credentials| !credentials.has_other_members())
@@ -451,6 +473,9 @@ impl Handshake {
         if let (Some(credentials), Some(Authenticated { key, .. })) = (&self.credentials, &channel.tls) {
             let credential = match refusal {
                 Some(HandshakeError::NotAdmitted(reason)) => credentials.credential(*key, Some(reason)),
+                Some(HandshakeError::TooOld(reason)) => {
+                    Credential { refusal: Some(reason.clone()), ..credentials.credential(*key, None) }
+                }
                 // The other end finds all other reasons in the `Hello`.
                 Some(_) | None => credentials.credential(*key, None),
             };

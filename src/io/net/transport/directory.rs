@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::{LinkState, Shared, Transport};
+use flockwork_model::features::refusal_of_old_node;
 use flockwork_model::id::NodeId;
 use flockwork_model::member::NodeInfo;
 use flockwork_model::reach::{Path, PathReport, Reach, node_of_alias};
@@ -48,17 +49,12 @@ impl Directory {
         self.others.get(&node).map(|entry| entry.cluster_addr)
     }
 
-    /// Returns 0 for an unknown node.
-    pub(super) fn feature_level(&self, node: NodeId) -> u16 {
-        self.info(node).map_or(0, |info| info.feature_level)
-    }
-
     /// Names a node for people.
     pub(super) fn name(&self, node: NodeId) -> String {
         self.info(node).map_or_else(|| format!("node {node}"), |info| info.name.clone())
     }
 
-    fn info(&self, node: NodeId) -> Option<&NodeInfo> {
+    pub(super) fn info(&self, node: NodeId) -> Option<&NodeInfo> {
         self.others.get(&node)?.info.as_deref()
     }
 
@@ -90,8 +86,17 @@ impl Shared {
 }
 
 impl Transport {
-    /// Replaces what is known about the other nodes.
+    /// Replaces what is known about the other nodes, and ends the links with those that are too old.
     pub(crate) fn set_directory(&self, others: BTreeMap<NodeId, Entry>) {
+        let infos = others.values().filter_map(|entry| entry.info.as_deref());
+        let old_runs: BTreeMap<_, _> =
+            infos.filter_map(|info| Some(((info.node, info.generation), refusal_of_old_node(info)?))).collect();
+        self.shared.handshake.set_old_runs(old_runs.clone());
+        for (node, _) in old_runs.keys() {
+            if let Some(peer) = self.shared.peers().get(node) {
+                peer.recheck();
+            }
+        }
         self.shared.directory.lock().others = others;
     }
 

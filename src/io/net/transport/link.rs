@@ -233,6 +233,7 @@ impl Link {
                 self.remove_closed_connections().await;
             }
             self.end_revoked_connections().await;
+            self.end_connections_of_old_version().await;
             self.update_hub();
             if self.hub.is_some() {
                 self.try_other_path();
@@ -467,6 +468,16 @@ impl Link {
         self.shared.compare_roster_on_new_link(&self.peer);
         spawn_boxed(&self.shared.tracker, reading);
         Ok(())
+    }
+
+    async fn end_connections_of_old_version(&mut self) {
+        let Some((generation, _)) = self.known else { return };
+        if self.shared.handshake.check_version(self.peer.node, generation).is_err() {
+            for connection in &self.connections {
+                connection.end("the version of the peer is too old");
+            }
+            self.remove_closed_connections().await;
+        }
     }
 
     /// Ends the connections of keys that no longer belong to the cluster.

@@ -15,7 +15,6 @@ use tokio::time::sleep;
 
 use super::Shared;
 use super::connection::{HandshakeError, HandshakeResult, Purpose};
-use flockwork_model::features::RELAYS_LEVEL;
 use flockwork_model::id::NodeId;
 use flockwork_model::reach::{MAX_HUBS, Reach, node_of_alias};
 
@@ -99,13 +98,12 @@ impl Shared {
     fn detours_to(&self, node: NodeId, addr: SocketAddr) -> Vec<Way> {
         let mut hubs: Vec<NodeId> = self.peers().values().filter(|peer| peer.is_open()).map(|peer| peer.node).collect();
         let directory = self.directory.lock();
-        let knows_relays = |member: NodeId| directory.feature_level(member) >= RELAYS_LEVEL;
-        if !knows_relays(node) || directory.cluster_addr(node) != Some(addr) || self.config.faults.separates_from(addr)
-        {
+        let is_known = |member: NodeId| directory.info(member).is_some();
+        if !is_known(node) || directory.cluster_addr(node) != Some(addr) || self.config.faults.separates_from(addr) {
             return Vec::new();
         }
         let is_direct = |hub: NodeId| directory.hub_address(hub).is_some() && !directory.relayed.contains_key(&hub);
-        hubs.retain(|hub| *hub != node && is_direct(*hub) && knows_relays(*hub));
+        hubs.retain(|hub| *hub != node && is_direct(*hub) && is_known(*hub));
         hubs.shuffle(&mut rand::rng());
         // A member that has moved may be behind a router now.
         hubs.sort_by_key(|hub| !directory.is_at_cluster_addr(*hub));

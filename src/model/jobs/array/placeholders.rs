@@ -56,7 +56,7 @@ pub fn has_line(text: &str) -> bool {
     text.contains("{}") || path_parts_in(text).next().is_some()
 }
 
-/// Whether the spec or one of its steps is an array with a part of a path. Nodes of version 0.4.0 do not replace these.
+/// Whether the spec or one of its steps is an array with a part of a path.
 pub fn has_path_parts(spec: &Spec) -> bool {
     any_text_of_array(spec, |text| path_parts_in(text).next().is_some())
         || spec.steps.iter().any(|step| has_path_parts(&step.spec))
@@ -70,7 +70,7 @@ pub fn any_text_of_array(spec: &Spec, holds: impl Fn(&str) -> bool) -> bool {
     let payload = spec.payload.as_ref().map(Value::to_string);
     let texts = spec.command.iter().chain(&spec.name).chain(spec.env.values()).chain(spec.require.values());
     let texts = texts.chain(spec.files_in.keys()).chain(&spec.files_out).chain(&payload);
-    texts.chain(newer_texts(spec).map(|(_, text)| text)).any(|text| holds(text))
+    texts.chain(texts_of_whole_job(spec).map(|(_, text)| text)).any(|text| holds(text))
 }
 
 /// Returns the placeholder for the column with this name.
@@ -128,8 +128,8 @@ fn named_dir(spec: &Spec) -> Option<&String> {
     spec.cwd.as_ref().filter(|_| !spec.cwd_optional)
 }
 
-/// The texts with their fields that nodes of version 0.2.0 leave as they are.
-pub(super) fn newer_texts(spec: &Spec) -> impl Iterator<Item = (&'static str, &String)> {
+/// The texts, with their fields, that concern a whole job. The tasks that share a job cannot differ in them.
+pub(super) fn texts_of_whole_job(spec: &Spec) -> impl Iterator<Item = (&'static str, &String)> {
     let single = [("cwd", named_dir(spec)), ("image", spec.image.as_ref()), ("user", spec.user.as_ref())];
     let single = single.into_iter().chain([("checkpoint", spec.checkpoint.as_ref())]);
     let checks = spec.serve.iter().filter_map(|service| match &service.check {
@@ -142,12 +142,6 @@ pub(super) fn newer_texts(spec: &Spec) -> impl Iterator<Item = (&'static str, &S
         .chain(spec.env.keys().map(|name| ("env", name)))
         .chain(spec.require.keys().map(|label| ("require", label)))
         .chain(spec.files_from.keys().map(|path| ("files_from", path)))
-}
-
-/// Whether the spec is an array with a placeholder that nodes of version 0.2.0 do not replace.
-pub fn has_newer_placeholders(spec: &Spec) -> bool {
-    any_text_of_array(spec, |text| text.contains(BRACES) || text.contains(COLUMN_PREFIX))
-        || spec.array.is_some() && newer_texts(spec).any(|(_, text)| has_placeholder(text))
 }
 
 /// Whether a task gets another text than this one.
@@ -179,16 +173,6 @@ fn fill_pattern(pattern: &str, input: &str, number: &str) -> String {
 fn path_in_url(input: &str) -> String {
     let encode = |byte: u8| if byte.is_ascii_graphic() { char::from(byte).to_string() } else { format!("%{byte:02X}") };
     input.bytes().map(encode).collect()
-}
-
-/// Whether a line must be respelt or quoted for the paths of files. Nodes of version 0.2.0 insert lines as they are.
-pub(crate) fn has_lines_to_quote(spec: &Spec) -> bool {
-    let lines = spec.array.as_ref().map_or(&[][..], |array| &array.lines);
-    let differs = |text: &String, fill: fn(&str, &str, &str) -> String| {
-        text.contains("{}") && lines.iter().any(|line| fill(text, line, "1") != fill_text(text, line, "1"))
-    };
-    spec.files_in.keys().any(|path| differs(path, fill_path))
-        || spec.files_out.iter().any(|out| differs(out, fill_pattern))
 }
 
 fn fill_json(value: &mut Value, fill: &impl Fn(&String) -> String) {
@@ -266,8 +250,6 @@ mod tests {
         ] {
             let spec = array_with(json!({field: template}));
             assert_eq!(serde_json::to_value(task_spec(&spec, 7, "a")).unwrap()[field], filled);
-            assert!(has_newer_placeholders(&spec), "{field}");
-            assert!(!has_newer_placeholders(&Spec { array: None, ..spec }), "{field}");
         }
     }
 
@@ -279,7 +261,7 @@ mod tests {
         let line = r#"{"f":"./a[1]"}"#;
         let task = task_spec(&spec, 7, line);
         assert_eq!((task.data.first().unwrap().as_str(), task.files_out[0].as_str()), ("in/a[1]", r"a\[1\].*"));
-        assert!(task.files_in.contains_key("in/a[1]") && has_newer_placeholders(&spec));
+        assert!(task.files_in.contains_key("in/a[1]"));
         for (line, is_valid) in [(line, true), (r#"{"g":"a"}"#, false), ("a", false)] {
             spec.array.as_mut().unwrap().lines = vec![line.to_owned()];
             assert_eq!(validate_tasks(&spec).is_ok(), is_valid, "{line}");
@@ -291,7 +273,6 @@ mod tests {
         let spec = array_with(json!({"cwd": "/a{}", "cwd_optional": true, "stdin": "{}", "name": "{}"}));
         let task = task_spec(&spec, 7, "a");
         assert_eq!((&task.cwd, &task.stdin), (&spec.cwd, &spec.stdin));
-        assert!(!has_newer_placeholders(&spec));
     }
 
     #[test]
@@ -316,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_path_are_filled_and_need_newer_nodes() {
+    fn parts_of_a_path_are_filled() {
         for (line, parts) in
             [("in/a.b.c", "in a.b.c a.b"), (".rc", ". .rc .rc"), ("/a.d/b/", "/a.d b b"), ("/", "/ / /")]
         {
@@ -324,7 +305,5 @@ mod tests {
         }
         let others = "${#dir} {{#base}} {.}";
         assert_eq!(fill_text(others, "a", "1"), others);
-        let level = |name| crate::features::required_level(&array_with(json!({"name": name})));
-        assert_eq!([level("{#stem}"), level(others)], [4, 1]);
     }
 }

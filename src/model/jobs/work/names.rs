@@ -53,7 +53,7 @@ pub struct Pick {
     pub unfinished: BTreeSet<Target>,
     /// The OS user of the target, if that is another one.
     pub other_user: Option<String>,
-    /// The newest job of any OS user, or else the newest flow, if that is not the target. Version 0.4.0 chose it.
+    /// The newest job of any OS user, or else the newest flow, if that is not the target.
     pub rival: Option<Target>,
     /// A newer job of another OS user.
     pub passed_over: Option<Target>,

@@ -17,7 +17,7 @@ const MAX_CLOCK_ERROR: Duration = Duration::from_secs(24 * 3_600);
 /// The links that a search follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
-    /// Only to the jobs that the named ones retry. Nodes up to version 0.4.0 give other jobs just these files.
+    /// Only to the jobs that the named ones retry.
     Sources,
     /// To all jobs that share a first job with the named ones.
     Retries,

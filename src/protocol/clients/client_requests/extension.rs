@@ -1,6 +1,6 @@
 //! `Extension` decides for a patient client whether its request goes on waiting for slow replicas.
 //!
-//! - An owner always answers after `acknowledge_within`. The coordinator then repeats the call, so old owners work too.
+//! - An owner always answers after `acknowledge_within`. The coordinator then repeats the call.
 //! - The wait needs enough replicas that serve. A full or stalled disk makes a node read-only, and so ends the wait.
 //! - A suspect counts only while a majority is in reach. So a node that is cut off answers as soon as it notices.
 //! - A later refusal or silence never hides a receipt.

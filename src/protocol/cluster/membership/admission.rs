@@ -4,12 +4,12 @@ use flockwork_model::id::{Generation, NodeId};
 use flockwork_model::member::{ClusterSettings, NodeInfo, Status, WIRE_VERSION};
 use flockwork_model::time::Moment;
 
-/// A node that gossips with this one, but cannot be a member, because its settings differ.
+/// A node that gossips with this one, but cannot be a member, because its settings differ or its version is too old.
 #[derive(Debug, Clone)]
 pub(super) struct IncompatibleNode {
     pub(super) generation: Generation,
     pub(super) status: Status,
-    /// The differences, as text for people.
+    /// The reason, as text for people.
     pub(super) differs: String,
     pub(super) seen: Moment,
 }
@@ -37,4 +37,60 @@ pub(super) fn describe_differences(ours: &ClusterSettings, theirs: &NodeInfo) ->
 /// one with the higher id.
 pub(super) fn gives_way(me: (Generation, NodeId), other: (Generation, NodeId)) -> bool {
     me > other
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::Membership;
+    use flockwork_model::config::{Config, Profile};
+    use flockwork_model::features::{MIN_FEATURE_LEVEL, explain_too_old};
+    use flockwork_model::resources::Resources;
+    use flockwork_model::time::{Now, Timestamp};
+
+    const NOW: Now = Now { moment: Moment::START, wall: Timestamp(1_700_000_000_000) };
+    const OTHER: NodeId = NodeId(2);
+
+    fn starting_node(remembered: Vec<NodeInfo>) -> Membership {
+        let me = NodeInfo { status: Status::Joining, ..NodeInfo::sample(1) };
+        let config = Config { cluster: me.cluster.clone(), ..Config::new(Profile::Local, Resources::default()) };
+        Membership::new(NOW, &config, me, remembered, 1)
+    }
+
+    fn old_run() -> NodeInfo {
+        NodeInfo { version: "old".to_owned(), feature_level: MIN_FEATURE_LEVEL - 1, ..NodeInfo::sample(OTHER.0) }
+    }
+
+    fn upgraded_run() -> NodeInfo {
+        NodeInfo { generation: Generation(old_run().generation.0 + 1), feature_level: MIN_FEATURE_LEVEL, ..old_run() }
+    }
+
+    #[test]
+    fn node_that_is_too_old_is_no_live_member_and_stops_a_start() {
+        for remembered in [Vec::new(), vec![old_run()]] {
+            let mut node = starting_node(remembered);
+            node.handle_node_infos(NOW, vec![old_run()]);
+            let refusal = explain_too_old("node n2", "old");
+            assert!(node.complaints().contains(&refusal));
+            assert_eq!(node.conflict(), Some(refusal));
+            assert!(node.view().get(&OTHER).is_none_or(|member| !member.is_live()));
+        }
+    }
+
+    #[test]
+    fn stored_member_of_any_level_is_kept() {
+        let node = starting_node(vec![NodeInfo { feature_level: 0, ..old_run() }]);
+        assert!(node.view().contains_key(&OTHER));
+        assert_eq!(node.conflict(), None);
+    }
+
+    #[test]
+    fn run_from_before_an_upgrade_stops_no_start() {
+        for runs in [vec![old_run(), upgraded_run()], vec![upgraded_run(), old_run()]] {
+            let mut node = starting_node(vec![old_run()]);
+            node.handle_node_infos(NOW, runs);
+            assert_eq!(node.conflict(), None);
+            assert!(node.view()[&OTHER].is_live());
+        }
+    }
 }

@@ -276,11 +276,18 @@ impl Membership {
 
     pub(super) fn handle_incompatible_node(&mut self, now: Now, node_info: &NodeInfo, differs: String) {
         let node = node_info.node;
-        if let Some(member) = self.view.get(&node)
-            && member.info.generation < node_info.generation
-            && member.is_live()
-        {
-            self.set_opinion(now, node, Opinion::Down, "restarted with other cluster settings");
+        match self.view.get(&node) {
+            // Gossip still has the run from before an upgrade, or before a correction of the settings.
+            Some(member) if member.info.generation > node_info.generation => return,
+            Some(member) if member.is_live() => {
+                self.set_opinion(
+                    now,
+                    node,
+                    Opinion::Down,
+                    "runs with other cluster settings, or a version that is too old",
+                );
+            }
+            Some(_) | None => {}
         }
         if node_info.status == Status::Left {
             self.incompatible_nodes.remove(&node);

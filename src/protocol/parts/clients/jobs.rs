@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use flockwork_model::features::{UNCREATED_TASKS_LEVEL, require_changes};
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::job::{Job, StopKind, Update};
 use flockwork_model::kind::Kind;
@@ -62,15 +61,7 @@ fn find_task(base: &Base, array: ObjectId, number: u32) -> Result<ObjectId, Resp
     if !base.cluster.decides_for(base.replica.records().partition_of(array)) {
         return Err(Response::NotOwner);
     }
-    let error = RequestError::new(ErrorCode::NotFound, format!("job {array} has no task {number}"));
-    let creates_more =
-        base.replica.records().get(array).is_some_and(|held| held.summary.is_array() && !held.state().is_terminal());
-    let has_older_node = base.cluster.census().lowest_level() < UNCREATED_TASKS_LEVEL;
-    Err(Response::Refused(if creates_more && has_older_node {
-        error.with_hint("until all nodes are upgraded, a task can be named only after its array has created it")
-    } else {
-        error
-    }))
+    Err(Response::Refused(RequestError::new(ErrorCode::NotFound, format!("job {array} has no task {number}"))))
 }
 
 pub(super) fn job_answer(base: &Base, now: Now, job: ObjectId) -> Response {
@@ -102,7 +93,7 @@ pub(super) fn job_answer(base: &Base, now: Now, job: ObjectId) -> Response {
 /// Changes a job, and returns the answer for the client.
 pub(super) fn update_job(base: &mut Base, now: Now, job: ObjectId, update: &Update) -> Response {
     let Some(record) = base.replica.records().get(job).map(|held| held.record()) else { return Response::NotOwner };
-    if let Err(refusal) = record.check_update(update).and_then(|()| require_changes(base.cluster.view())) {
+    if let Err(refusal) = record.check_update(update) {
         return Response::Refused(refusal);
     }
     base.replica.write(&base.cluster, now, job, |record, dot| record.update(dot, now.wall, update));

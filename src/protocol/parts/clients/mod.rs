@@ -133,7 +133,7 @@ impl Clients {
                 return self.await_copies(base, now, caller, written);
             }
             Request::StoreFile { file, usage, accept_without_ownership } => {
-                let written = self.create_record(base, now, file, &usage.unwrap_or_default(), accept_without_ownership);
+                let written = self.create_record(base, now, file, &usage, accept_without_ownership);
                 return self.await_copies(base, now, caller, vec![written]);
             }
             Request::UseFile { file, usage } => {

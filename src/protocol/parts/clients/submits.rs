@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flockwork_model::features::STORAGE_LEVEL;
 use flockwork_model::id::{JobIdPrefix, KeyId, ObjectId};
 use flockwork_model::job::{Job, Submission};
 use flockwork_model::member::Status;
@@ -267,7 +266,7 @@ impl Clients {
 pub(super) fn remove_jobs(base: &mut Base, now: Now, jobs: &[ObjectId]) -> Vec<Result<WrittenRecord, SubmitOutcome>> {
     let written: Vec<_> = jobs.iter().map(|job| remove_on_request(base, now, *job)).collect();
     let jobs = written.iter().flatten().map(|removed| removed.id).collect();
-    base.tell_all(STORAGE_LEVEL, &Message::RemovedJobs { jobs });
+    base.tell_all(&Message::RemovedJobs { jobs });
     written
 }
 

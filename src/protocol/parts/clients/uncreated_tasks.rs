@@ -8,7 +8,6 @@
 use std::sync::Arc;
 
 use flockwork_model::array::TaskOf;
-use flockwork_model::features::UNCREATED_TASKS_LEVEL;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
 use flockwork_model::job::{Job, JobState, StopKind, StopRequest};
 use flockwork_model::request::{ErrorCode, Explanation, JobSnapshot, Request, RequestError, Response};
@@ -102,11 +101,7 @@ pub(super) fn task_without_record(base: &Base, request: &Request) -> Option<Task
         None => return None,
     };
     let array = base.replica.records().array_of_task(id).filter(|_| base.replica.records().get(id).is_none())?;
-    // An older owner would tell the jobs which wait for the task that it has expired. So no new wait may begin.
-    let is_supported =
-        matches!(request, Request::Watch { .. }) || base.cluster.census().lowest_level() >= UNCREATED_TASKS_LEVEL;
-    (is_supported && base.cluster.decides_for(base.replica.records().partition_of(array)))
-        .then_some(TaskOf { array, number })
+    base.cluster.decides_for(base.replica.records().partition_of(array)).then_some(TaskOf { array, number })
 }
 
 /// Returns the job that runs the task: its stored record, or the one that stands for it.

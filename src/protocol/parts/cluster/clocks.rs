@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flockwork_model::config::Config;
-use flockwork_model::features::STORAGE_LEVEL;
 use flockwork_model::id::{Actor, NodeId, ObjectId};
 use flockwork_model::member::NodeInfo;
 use flockwork_model::sequence_numbers::SequenceNumbers;
@@ -65,9 +64,6 @@ impl Cluster {
         let Some(mut old_disk) = self.old_disk.take() else { return false };
         let others =
             self.membership.view().values().filter(|member| member.is_live() && member.info.node != self.me.node);
-        if others.clone().any(|member| member.info.feature_level < STORAGE_LEVEL) {
-            return true;
-        }
         match old_disk.poll(now.moment, &others.map(|member| member.info.node).collect::<Vec<_>>()) {
             Step::Wait => {}
             Step::Ask { nodes, round, jobs } => {

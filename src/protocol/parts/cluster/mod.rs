@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
 use flockwork_model::config::Config;
-use flockwork_model::features::UNKNOWN_FIELDS_LEVEL;
 use flockwork_model::id::{Actor, KeyId, NodeId};
 use flockwork_model::member::{MemberState, NodeInfo, Status};
 use flockwork_model::request::{ErrorCode, EventKind, RequestError};
@@ -174,11 +173,6 @@ impl Cluster {
 
     pub(crate) fn slots_of(&self, node: NodeId) -> u32 {
         self.membership.view().get(&node).map_or(0, |member| member.info.capacity.slots)
-    }
-
-    /// Version 0.1.0 would drop later fields from its copy, and the copies would never become equal.
-    pub(crate) fn may_write_later_fields(&self) -> bool {
-        self.census().lowest_level() >= UNKNOWN_FIELDS_LEVEL
     }
 
     /// Counts the new loads of these members, or all members again if they have changed otherwise.

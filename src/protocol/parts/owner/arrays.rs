@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Changes, Job, JobState};
-use flockwork_model::notes::Notes;
 use flockwork_model::time::Now;
 
 use super::Owner;
@@ -76,9 +75,9 @@ impl Owner {
         }
         if let Some(progress) = count {
             let origins = task_origins(base, array, progress.tasks);
-            let notes = if base.cluster.may_write_later_fields() { self.arrays.notes(array) } else { Notes::default() };
+            let notes = self.arrays.notes(array);
             // A command that waits must get the last notes together with the end.
-            let is_last = progress.tasks.unfinished() == 0 && base.cluster.may_write_later_fields();
+            let is_last = progress.tasks.unfinished() == 0;
             let last_notes =
                 is_last.then(|| base.dispatcher.placement_notes(&base.placement_context(pods, now), array));
             base.replica.write(&base.cluster, now, array, |record, dot| {

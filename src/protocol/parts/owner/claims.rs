@@ -3,10 +3,9 @@
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use flockwork_model::features::PROTECTED_ATTEMPTS_LEVEL;
 use flockwork_model::id::{Actor, AttemptKey, Dot, NodeId, ObjectId};
 use flockwork_model::job::{DROPPED_ATTEMPTS_LEVEL, Job, KEPT_ATTEMPTS};
-use flockwork_model::member::NodeInfo;
+use flockwork_model::member::{Member, MemberState, NodeInfo};
 use flockwork_model::reach::node_of_alias;
 use flockwork_model::round::Rank;
 use flockwork_model::spec::OnPartition;
@@ -126,15 +125,14 @@ pub(super) fn write_claim(
         record.spec().queue.as_ref().map(|queue| {
             base.replica.records().queues().next_fence(&queue.name, base.cluster.clock().corrected(now).wall)
         });
-    let shares_cpus = base.cluster.may_write_later_fields()
-        && base.dispatcher.should_share_cpus(&base.placement_context(pods, now), record);
-    let array = record.submission.task_of.filter(|_| base.cluster.may_write_later_fields());
-    let flow = array.and_then(|task| base.replica.records().get(task.array)?.record().submission.flow);
+    let shares_cpus = base.dispatcher.should_share_cpus(&base.placement_context(pods, now), record);
+    let flow =
+        record.submission.task_of.and_then(|task| base.replica.records().get(task.array)?.record().submission.flow);
     base.dispatch(pods, now, |dispatcher, cx| dispatcher.handle_claim(cx, record, executor.node));
     base.counters.claimed += 1;
     let is_cut_off =
         base.replica.is_from_before_cut(&base.cluster, record.id) && !base.cluster.has_bug(Bug::TrustMinority);
-    let kept_attempts = attempts_to_keep(base);
+    let kept_attempts = if record.spec().restart { attempts_to_keep(base) } else { u32::MAX };
     base.replica.write(&base.cluster, now, record.id, |record, dot| {
         record.claim_with_majority(dot, executor, now.wall, queue_fence, majority);
         record.drop_old_attempts(kept_attempts);
@@ -155,7 +153,10 @@ pub(super) fn write_claim(
 
 /// Returns how many attempts the record of a job with `restart` keeps.
 fn attempts_to_keep(base: &Base) -> u32 {
-    if base.cluster.census().lowest_level_of_all() < DROPPED_ATTEMPTS_LEVEL {
+    // A member that is down counts too, because it may return with its copy.
+    let is_older =
+        |member: &Member| member.state != MemberState::Left && member.info.feature_level < DROPPED_ATTEMPTS_LEVEL;
+    if base.cluster.view().values().any(is_older) {
         // An older node would not drop them, so the copies would never become equal.
         u32::MAX
     } else if base.cluster.absences().has_majority() {
@@ -169,9 +170,7 @@ fn attempts_to_keep(base: &Base) -> u32 {
 /// Returns [`Claim::majority`](flockwork_model::attempt::Claim::majority) for the next attempt of the job.
 fn majority_for_claim(base: &Base, record: &Job) -> Option<bool> {
     let spec = record.spec();
-    let is_protected = spec.on_partition == OnPartition::Run
-        && spec.lost_after.is_none_or(|wait| !wait.is_zero())
-        && base.cluster.census().lowest_level_of_all() >= PROTECTED_ATTEMPTS_LEVEL;
+    let is_protected = spec.on_partition == OnPartition::Run && spec.lost_after.is_none_or(|wait| !wait.is_zero());
     let has_majority = base.cluster.absences().has_majority() && !record.has_provisional_loss();
     is_protected.then_some(has_majority || base.cluster.has_bug(Bug::TrustMinority))
 }

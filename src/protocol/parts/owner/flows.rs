@@ -5,7 +5,6 @@
 use flockwork_model::array::ArrayProgress;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::{Job, StopKind};
-use flockwork_model::notes::Notes;
 use flockwork_model::request::Response;
 use flockwork_model::time::Now;
 
@@ -31,8 +30,7 @@ impl Owner {
             FlowAction::Count(tasks) => {
                 let stored = record.tasks.as_ref().map(|stored| ***stored);
                 let progress = ArrayProgress::following(stored, now.wall, tasks);
-                let notes =
-                    if base.cluster.may_write_later_fields() { self.flows.notes(flow) } else { Notes::default() };
+                let notes = self.flows.notes(flow);
                 base.replica.write(&base.cluster, now, flow, |record, dot| {
                     record.count_tasks_with_notes(dot, progress, notes);
                 });

@@ -3,7 +3,6 @@
 //! A draining node first has the replicas read the blobs: see [`Verification`](crate::copies::verification::Verification).
 
 use flockwork_model::blob::BlobId;
-use flockwork_model::features::STORAGE_LEVEL;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::Message;
@@ -55,10 +54,9 @@ impl Repair {
         let Some(bytes) = held.map(|held| held.record().blobs().iter().map(|blob| blob.size).sum()) else {
             return false;
         };
-        let can_verify =
-            |node: &NodeId| base.cluster.view().get(node).is_some_and(|it| it.info.feature_level >= STORAGE_LEVEL);
+        let is_member = |node: &NodeId| base.cluster.view().contains_key(node);
         let replicas: Vec<NodeId> =
-            base.replica.permanent_targets(&base.cluster, job).into_iter().filter(can_verify).collect();
+            base.replica.permanent_targets(&base.cluster, job).into_iter().filter(is_member).collect();
         replicas.into_iter().filter(|node| !self.verification.require(*node, job, bytes)).count() > 0
     }
 

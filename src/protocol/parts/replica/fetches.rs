@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use flockwork_model::blob::{BlobId, BlobRef};
 use flockwork_model::id::{NodeId, ObjectId, Partition};
 use flockwork_model::job::Job;
-use flockwork_model::stored::{LINKS_LEVEL, MAX_SMALL_BLOB_BYTES, RepairBacklog, RepairPace};
+use flockwork_model::stored::{MAX_SMALL_BLOB_BYTES, RepairBacklog, RepairPace};
 use flockwork_model::sync_report::SyncReport;
 use flockwork_model::time::{Moment, Now};
 
@@ -100,8 +100,7 @@ impl Replica {
         now: Moment,
         reports: impl Iterator<Item = (NodeId, &'a SyncReport)>,
     ) -> RepairBacklog {
-        let may_defer = cluster.census().lowest_level_of_all() >= LINKS_LEVEL;
-        let deferral = may_defer.then(|| deferral(&cluster.config().timing));
+        let deferral = deferral(&cluster.config().timing);
         let around = Surroundings { now, ring: cluster.ring(), view: cluster.view(), deferral };
         self.piece_repair.handle_reports(reports);
         self.piece_repair.review(around, self.blobs.repair_bytes())

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use flockwork_model::blob::Blob;
-use flockwork_model::features::STORAGE_LEVEL;
 use flockwork_model::id::{Clock, ObjectId};
 use flockwork_model::job::{Job, Submission};
 use flockwork_model::request::SubmitOutcome;
@@ -57,11 +56,7 @@ impl Replica {
         let (known, dot) = (self.records.get(id).map(|held| Arc::unwrap_or_clone(held.record())), self.next_dot());
         let retention = cluster.config().file_retention;
         let mut record = known.unwrap_or_else(|| Job { clock: Clock::new(), ..Job::new(id, submission, dot) });
-        if record.later().uses.is_some() || cluster.census().lowest_level_of_all() >= STORAGE_LEVEL {
-            record.add_use(dot, cluster.clock().latest(now), retention, usage);
-        } else {
-            record.keep_until(dot, cluster.clock().latest(now) + retention);
-        }
+        record.add_use(dot, cluster.clock().latest(now), retention, usage);
         self.save_and_push(cluster, now, record);
     }
 

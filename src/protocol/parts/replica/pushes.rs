@@ -16,7 +16,6 @@ use std::sync::Arc;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{Job, Version};
 use flockwork_model::member::Status;
-use flockwork_model::stored::LINKS_LEVEL;
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::Message;
 
@@ -38,11 +37,8 @@ impl Replica {
         let came = self.blobs.add_content(blobs);
         self.save_received_blobs(cluster, now, &came);
         let mut copies = Vec::with_capacity(records.len());
-        let is_older = cluster.view().get(&from).is_some_and(|member| member.info.feature_level < LINKS_LEVEL);
         for record in records {
             let job = record.id;
-            // An older node does not say whether a client waits. The records of a repair arrive by comparison first.
-            let is_awaited = if is_older { self.records.get(job).is_none() } else { awaited.contains(&job) };
             if self.refuses_new_copies(cluster, &record) {
                 copies.push(None);
                 continue;
@@ -55,7 +51,7 @@ impl Replica {
             // The sender may drop its copy after the acknowledgement. So its latest statement that it has the blobs
             // replaces an earlier one that it has not.
             if self.blobs.missing_count() > 0 && !lacking.contains(&job) {
-                self.note_offered_blobs(cluster, from, &record, is_awaited);
+                self.note_offered_blobs(cluster, from, &record, awaited.contains(&job));
             }
             if version.is_some() && (self.expects_blobs(job) || !self.keeps_record(cluster, job)) {
                 self.unacknowledged_pushes.entry(job).or_default().insert(from);

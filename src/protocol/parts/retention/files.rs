@@ -14,7 +14,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use flockwork_model::features::STORAGE_LEVEL;
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::Job;
@@ -202,9 +201,7 @@ fn files_to_keep(base: &Base, now: Now, record: &Job) -> Vec<ObjectId> {
     let is_recent = |at: Timestamp| {
         now.wall.since(at).max(at.since(now.wall)) < base.cluster.config().file_retention / ROUNDS_PER_RETENTION
     };
-    if let Some(checkpoint) = record.checkpoint().filter(|it| is_recent(it.saved_at) && !record.state().is_terminal())
-        && base.cluster.census().lowest_level_of_all() >= STORAGE_LEVEL
-    {
+    if let Some(checkpoint) = record.checkpoint().filter(|it| is_recent(it.saved_at) && !record.state().is_terminal()) {
         let beside =
             record.attempts.get(&checkpoint.claim).filter(|it| it.is_live()).and_then(|it| it.later().checkpoint_files);
         let saved = beside

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flockwork_model::features::{SHORT_TOMBSTONES_LEVEL, STORAGE_LEVEL};
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{Dot, NodeId, ObjectId};
 use flockwork_model::job::{Job, Version};
@@ -97,7 +96,7 @@ impl Retention {
             }
         };
         if let Some(question) = self.sweep.handle_timeout(now.moment, members, standing) {
-            base.tell_all(STORAGE_LEVEL, &question);
+            base.tell_all(&question);
         }
     }
 
@@ -109,7 +108,6 @@ impl Retention {
     /// Frees what no member needs, and makes candidates of the files to which it referred.
     fn free(&mut self, base: &mut Base, now: Now, unused: Vec<(ObjectId, Version)>) {
         let (mut files, mut claims) = (BTreeSet::new(), Vec::new());
-        let has_short_tombstones = base.cluster.census().lowest_level_of_all() >= SHORT_TOMBSTONES_LEVEL;
         for (id, version) in unused {
             let Some(held) = base.replica.records().get(id).filter(|held| held.version == version) else {
                 self.sweep.add(now.moment, id);
@@ -122,9 +120,7 @@ impl Retention {
             } else if held.counts_at(base.cluster.horizon(now)) {
                 record.end_saves(|save| self.sweep.ends(save));
                 record.end_shared_uses();
-                if has_short_tombstones {
-                    record.shorten_tombstone(base.cluster.clock().latest(now) + TOMBSTONE_TIME);
-                }
+                record.shorten_tombstone(base.cluster.clock().latest(now) + TOMBSTONE_TIME);
                 base.replica.save_and_push(&base.cluster, now, record);
             } else {
                 base.replica.expire_record(id);
@@ -132,7 +128,7 @@ impl Retention {
         }
         release_attempts(base, &claims);
         for files in Vec::from_iter(files).chunks(MAX_KEPT_FILES) {
-            base.tell_all(STORAGE_LEVEL, &Message::ReleasedFiles { files: files.to_vec() });
+            base.tell_all(&Message::ReleasedFiles { files: files.to_vec() });
         }
     }
 }
@@ -152,7 +148,7 @@ pub(super) fn release_files_of_expired(base: &mut Base, expired: &[ObjectId]) {
 
 fn release_attempts(base: &mut Base, claims: &[Dot]) {
     for claims in claims.chunks(MAX_KEPT_FILES) {
-        base.tell_all(STORAGE_LEVEL, &Message::RemovedAttempts { claims: claims.to_vec() });
+        base.tell_all(&Message::RemovedAttempts { claims: claims.to_vec() });
     }
 }
 
@@ -161,7 +157,6 @@ fn members_that_must_agree(base: &Base) -> Option<BTreeSet<NodeId>> {
     let (view, ring) = (base.cluster.view(), base.cluster.ring().fingerprint());
     let is_ready = full_time_members(view).all(|it| it.info.ring == ring)
         && flockwork_model::stored::absent_holders(view).next().is_none()
-        && base.cluster.census().lowest_level_of_all() >= STORAGE_LEVEL
         && !base.cluster.status().is_starting()
         && base.cluster.hold_back().is_none();
     let live = view.values().filter(|member| member.is_live()).map(|member| member.info.node);

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flockwork_model::config::MIN_RETENTION;
-use flockwork_model::features::FLOWS_LEVEL;
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::time::{Moment, Now};
@@ -79,11 +78,8 @@ impl Retention {
 
     fn ask_to_keep(&mut self, base: &mut Base, needed: BTreeSet<(ObjectId, bool)>) {
         let mut by_owner: BTreeMap<(NodeId, bool), Vec<ObjectId>> = BTreeMap::new();
-        let understands =
-            |node: &NodeId| base.cluster.view().get(node).is_some_and(|it| it.info.feature_level >= FLOWS_LEVEL);
         for (job, with_files) in needed {
-            if let Some(owner) = base.cluster.ring().owner(base.replica.records().partition_of(job)).filter(understands)
-            {
+            if let Some(owner) = base.cluster.ring().owner(base.replica.records().partition_of(job)) {
                 by_owner.entry((owner, with_files)).or_default().push(job);
             }
         }

@@ -2,7 +2,6 @@
 
 use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
 use flockwork_model::end_cause::EndCause;
-use flockwork_model::features::{LEFTOVERS_LEVEL, STORAGE_LEVEL};
 use flockwork_model::file::FileRef;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::old_reasons::STOPPING_PREFIX;
@@ -32,7 +31,7 @@ impl Runner {
     }
 
     pub(super) fn note_transfer(&self, base: &mut Base, now: Now, key: AttemptKey, transfer: Option<Transfer>) {
-        if base.cluster.may_write_later_fields() && self.follower_number(base, key).is_none() {
+        if self.follower_number(base, key).is_none() {
             base.replica.write(&base.cluster, now, key.job, |record, dot| {
                 record.update_attempt(dot, key.claim, |later| {
                     later.transfer = Some((later.transfer.map_or(1, |(count, _)| count + 1), transfer));
@@ -46,17 +45,14 @@ impl Runner {
         if self.follower_number(base, key).is_some() {
             return;
         }
-        let has_field = base.cluster.may_write_later_fields();
         base.replica.write(&base.cluster, now, key.job, |record, dot| {
             let running = record.attempts.get(&key.claim).filter(|attempt| attempt.outcome.phase == Phase::Running);
             if let Some(outcome) = running.map(|attempt| AttemptOutcome::clone(&attempt.outcome)) {
                 record.advance(key.claim, AttemptOutcome { dot, reason: format!("{STOPPING_PREFIX}{why}"), ..outcome });
-                if has_field {
-                    record.update_attempt(dot, key.claim, |later| {
-                        let count = later.stopping.as_ref().map_or(1, |(count, _)| count + 1);
-                        later.stopping = Some((count, why.to_owned()));
-                    });
-                }
+                record.update_attempt(dot, key.claim, |later| {
+                    let count = later.stopping.as_ref().map_or(1, |(count, _)| count + 1);
+                    later.stopping = Some((count, why.to_owned()));
+                });
             }
         });
     }
@@ -73,27 +69,21 @@ pub(super) fn note_failed_ranks(base: &mut Base, now: Now, key: AttemptKey) {
 }
 
 fn note_interruption(base: &mut Base, now: Now, key: AttemptKey) {
-    if base.cluster.census().lowest_level_of_all() >= LEFTOVERS_LEVEL {
-        base.replica.write(&base.cluster, now, key.job, |record, dot| {
-            record.update_attempt(dot, key.claim, |later| later.was_interrupted = later.checkpoint_files.is_some());
-        });
-    }
+    base.replica.write(&base.cluster, now, key.job, |record, dot| {
+        record.update_attempt(dot, key.claim, |later| later.was_interrupted = later.checkpoint_files.is_some());
+    });
 }
 
 pub(super) fn note_unstored_files(base: &mut Base, now: Now, key: AttemptKey) {
-    if base.cluster.may_write_later_fields() {
-        base.replica.write(&base.cluster, now, key.job, |record, dot| {
-            record.update_attempt(dot, key.claim, |later| later.has_unstored_files = true);
-        });
-    }
+    base.replica.write(&base.cluster, now, key.job, |record, dot| {
+        record.update_attempt(dot, key.claim, |later| later.has_unstored_files = true);
+    });
 }
 
 pub(super) fn note_few_copies(base: &mut Base, now: Now, key: AttemptKey) {
-    if base.cluster.may_write_later_fields() {
-        base.replica.write(&base.cluster, now, key.job, |record, dot| {
-            record.update_attempt(dot, key.claim, |later| later.lacked_copies = true);
-        });
-    }
+    base.replica.write(&base.cluster, now, key.job, |record, dot| {
+        record.update_attempt(dot, key.claim, |later| later.lacked_copies = true);
+    });
 }
 
 pub(super) fn note_checkpoint_files(
@@ -117,9 +107,6 @@ pub(super) fn note_checkpoint_files(
 /// Announces a durable save. It also replaces the checkpoints of the attempts that can save no more.
 pub(super) fn announce_save(base: &mut Base, key: AttemptKey, save: Save) {
     let Some(record) = base.replica.records().get(key.job).map(|held| held.record()) else { return };
-    if base.cluster.census().lowest_level_of_all() < STORAGE_LEVEL {
-        return;
-    }
     let is_newest =
         save.series.1 == SaveKind::Checkpoint && record.checkpoint().is_some_and(|it| it.claim == key.claim);
     let ended = record
@@ -127,6 +114,6 @@ pub(super) fn announce_save(base: &mut Base, key: AttemptKey, save: Save) {
         .iter()
         .filter(|(claim, it)| is_newest && **claim != key.claim && !it.is_live() && it.outcome.reported_by_executor);
     for save in ended.map(|(claim, _)| Save::last(*claim, SaveKind::Checkpoint)).chain([save]) {
-        base.tell_all(STORAGE_LEVEL, &Message::DurableSave { save });
+        base.tell_all(&Message::DurableSave { save });
     }
 }

@@ -1,6 +1,6 @@
 //! `Runner` tells its usage meter when pods start and end, by the clock of the cluster.
 
-use flockwork_model::daily_usage::{DailyUsage, USAGE_LEVEL};
+use flockwork_model::daily_usage::DailyUsage;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::time::{Now, Timestamp};
 
@@ -17,8 +17,7 @@ impl Runner {
     }
 
     pub(crate) fn poll_usage(&mut self, base: &Base, now: Now) -> Vec<DailyUsage> {
-        let has_older_member = base.cluster.census().lowest_level_of_all() < USAGE_LEVEL;
-        self.meter.poll_changes(base.cluster.clock().corrected(now), has_older_member)
+        self.meter.poll_changes(base.cluster.clock().corrected(now))
     }
 }
 

@@ -16,7 +16,6 @@ mod tests;
 use std::time::Duration;
 
 use flockwork_model::end_cause::EndCause;
-use flockwork_model::features::ABANDONED_SAVES_LEVEL;
 use flockwork_model::previous_run::PreviousRunOutcomes;
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::Message;
@@ -62,7 +61,6 @@ impl Runner {
                 if self.follower_number(base, key).is_none() {
                     let remark = self.pods.start_note(key.claim);
                     let continues = self.pods.get(key.claim).and_then(|pod| pod.continues);
-                    let continues = continues.filter(|_| base.cluster.may_write_later_fields());
                     base.replica.write(&base.cluster, now, key.job, |record, dot| {
                         let remark = ends::with_remark(&remark, &checkpoint_notes::advice(record, key.claim));
                         record.start_with_note(dot, key.claim, at, remark);
@@ -91,7 +89,7 @@ impl Runner {
             PodEvent::FewCopies { key } => note_few_copies(base, now, key),
             PodEvent::Saved { key, save } => announce_save(base, key, save),
             PodEvent::SaveAbandoned { save, .. } => {
-                base.tell_all(ABANDONED_SAVES_LEVEL, &Message::AbandonedSave { save });
+                base.tell_all(&Message::AbandonedSave { save });
             }
             PodEvent::Transfer { key, transfer } => self.note_transfer(base, now, key, transfer),
             PodEvent::CheckpointFiles { key, directory, is_behind } => {

@@ -266,8 +266,7 @@ pub(super) fn handle_end_of_follower(
     let PodArtifacts { usage, files, remark, result, .. } = left;
     let remark = if result.is_some() { "its result is dropped: only rank 0 has one".to_owned() } else { remark };
     let cause = ending.cause;
-    let concerns_attempt =
-        matches!(cause, Some(EndCause::OutOfMemory | EndCause::Preemption)) && base.cluster.may_write_later_fields();
+    let concerns_attempt = matches!(cause, Some(EndCause::OutOfMemory | EndCause::Preemption));
     base.replica.write(&base.cluster, now, key.job, |record, dot| {
         if concerns_attempt {
             record.update_attempt(dot, key.claim, |later| later.rank_cause = later.rank_cause.or(cause));

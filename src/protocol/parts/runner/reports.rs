@@ -9,7 +9,6 @@
 use flockwork_model::attempt::Phase;
 use flockwork_model::blob::Blob;
 use flockwork_model::end_cause::EndCause;
-use flockwork_model::features::OUTPUT_ORDER_LEVEL;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::pod::PodEnd;
 use flockwork_model::report::{Checkpoint, LogTails, ResultRef, StoredCheckpoint};
@@ -81,7 +80,7 @@ impl Runner {
             }
             PodReport::Output { at, tails: contents } => {
                 if !self.is_over(base, key) && base.replica.may_store_blob(key.job, 0) {
-                    let tails = without_new_fields(base, contents.references(Some(at)));
+                    let tails = contents.references(Some(at));
                     base.replica.keep_own_blobs(&base.cluster, now, contents.into_blobs());
                     base.replica.write(&base.cluster, now, key.job, |record, dot| {
                         record.save_result_and_tails(dot, key.claim, None, tails);
@@ -155,19 +154,18 @@ impl Runner {
                 remark = format!("its result is lost: {}", Rejected::NoSpace);
             }
         }
-        let tails = without_new_fields(base, contents.references(None));
+        let tails = contents.references(None);
         let named = result.as_ref().map(|blob| ResultRef::left(blob.reference()));
         base.replica.keep_own_blobs(&base.cluster, now, result.into_iter().chain(contents.into_blobs()));
-        let cause = ending.cause.filter(|cause| *cause != EndCause::NodeLost && base.cluster.may_write_later_fields());
-        let file_times = if base.cluster.may_write_later_fields() { ending.file_times } else { None };
+        let cause = ending.cause.filter(|cause| *cause != EndCause::NodeLost);
+        let file_times = ending.file_times;
         let moves_on = matches!(ending.end, PodEnd::CouldNotStart { .. })
             && base
                 .replica
                 .records()
                 .get(key.job)
                 .is_some_and(|held| tries_another_node(&held.record(), base.cluster.id(), base.cluster.view()));
-        // The kills of a job are counted in a later field.
-        let memory_kill = if base.cluster.may_write_later_fields() { ending.memory_kill } else { None };
+        let memory_kill = ending.memory_kill;
         let is_forgiven = memory_kill.is_some_and(|(kill, is_victim)| is_victim && starts_again(base, key, kill));
         // `write` changes nothing if the record is sealed or was dropped.
         let (mut has_tails, is_cut_off) = (false, would_fail_cut_off(base, key));
@@ -243,11 +241,4 @@ fn save_result(base: &mut Base, now: Now, key: AttemptKey, answer: u64, serial: 
     });
     base.replica.drop_unreferenced_blobs();
     base.replica.answer_when_copied(&base.cluster, now, key.job, answer);
-}
-
-/// Removes the order of the outputs while a node of version 0.1.0 is a member. That version would drop the field
-/// from its copy, and the copies would never become equal.
-fn without_new_fields(base: &Base, tails: LogTails) -> LogTails {
-    let is_known = base.cluster.census().lowest_level() >= OUTPUT_ORDER_LEVEL;
-    LogTails { order: tails.order.filter(|_| is_known), ..tails }
 }

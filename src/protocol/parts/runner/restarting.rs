@@ -11,7 +11,6 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use flockwork_model::end_cause::EndCause;
-use flockwork_model::features::RESTART_LEVEL;
 use flockwork_model::id::{AttemptKey, Dot, Generation, ObjectId};
 use flockwork_model::job::JobState;
 use flockwork_model::member::{MemberState, NodeInfo, Status};
@@ -111,12 +110,10 @@ impl Runner {
     }
 
     fn pods_to_await(&self, base: &Base) -> impl Iterator<Item = (AttemptKey, &'static str)> {
-        let has_older_member = base.cluster.census().lowest_level_of_all() < RESTART_LEVEL;
         self.pods.iter().filter_map(move |key| {
             let reason =
                 match base.replica.records().get(key.job).filter(|_| self.pods.state(key.claim) == PodState::Running) {
                     None => "it is ending",
-                    Some(_) if has_older_member => "a member with an older version would take it for lost",
                     Some(held) => reason_to_await(held.record().spec())?,
                 };
             Some((key, reason))

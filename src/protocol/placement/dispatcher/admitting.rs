@@ -25,7 +25,6 @@ use crate::sabotage::Bug;
 
 use flockwork_model::gpu::WithheldGpus;
 
-use super::holding::is_older;
 use super::pulling::{Fit, suits};
 use crate::placement::{order, restarts};
 
@@ -49,7 +48,7 @@ impl Dispatcher {
     /// The idle capacity that a job may use. Without a ticket, the capacity that is free for all.
     pub(super) fn room(&self, cx: &Context<'_>, job: Option<ObjectId>, ticket: Option<&Ticket>) -> Resources {
         if ticket.is_some_and(|ticket| {
-            self.is_gated_here(cx, job, ticket.program) || self.is_kept_apart_here(job, &ticket.losses)
+            self.is_gated_here(cx, ticket.program) || self.is_kept_apart_here(job, &ticket.losses)
         }) {
             return Resources::default();
         }
@@ -67,8 +66,8 @@ impl Dispatcher {
         self.scheduler.is_due |= std::mem::replace(&mut self.withheld_gpus, gpus) != gpus;
     }
 
-    /// Reserves capacity for an offered job, unless a better job is known that fits. Returns whether it did. Hooks, and the jobs of
-    /// version 0.2.0, have no ticket.
+    /// Reserves capacity for an offered job, unless a better job is known that fits. Returns whether it did. A hook has no
+    /// ticket.
     pub(super) fn handle_offer(
         &mut self,
         cx: &Context<'_>,
@@ -263,23 +262,11 @@ impl Dispatcher {
             self.scheduler.is_due |= self.holds.remove(job);
             return;
         }
-        // An older owner knows no bids, and leaves the preemption for a job with several nodes to this node.
-        let is_older = cx.view.get(&owner).is_some_and(is_older);
-        if is_older
-            && !self.has_place(job)
-            && (!self.needs_hold(cx, &need, &ticket) || self.knows_better_job(cx, owner, &ticket, Fit::Later))
-        {
-            return;
-        }
         let Some(forecast) = self.forecast(cx, &need, &ticket).filter(|_| !self.reservations.holds_any_of(job)) else {
             return;
         };
-        let preempts = is_older && ticket.other_nodes > 0 && !ticket.lane.preemptible;
-        self.holds.give_place(cx.now.moment, (owner, job), need.clone(), ticket, forecast);
+        self.holds.give_place(cx.now.moment, (owner, job), need, ticket, forecast);
         self.update_forecast(cx);
-        if preempts && self.has_place(job) {
-            self.make_room(cx, job, need);
-        }
         self.wake();
     }
 
@@ -351,7 +338,7 @@ impl Dispatcher {
     pub(super) fn announce_fit(&mut self, cx: &Context<'_>) {
         let Some((job, need, place)) = self.holds.first() else { return };
         let (owner, free) = (place.owner, self.room(cx, Some(job), Some(&place.ticket)));
-        if !place.is_announced && free.fits(need) && cx.view.get(&owner).is_some_and(|it| !is_older(it)) {
+        if !place.is_announced && free.fits(need) && cx.view.contains_key(&owner) {
             self.send(cx, owner, Message::RequestTurn { free, until: place.ticket.clone(), jobs: 0 });
             self.holds.place_mut().into_iter().for_each(|place| place.is_announced = true);
         }

@@ -54,7 +54,7 @@ impl Dispatcher {
         }
         let running = self.jobs_of(cx, program).count() as u32;
         let limit = self.memory_gates.limit(program).unwrap_or(running).min(running).saturating_sub(1).max(1);
-        self.memory_gates.close(cx.now.moment, program, limit, job, used.peak_bytes);
+        self.memory_gates.close(cx.now.moment, program, limit, used.peak_bytes);
         let stoppable = self.preemptible_pods(cx).filter(|(key, ..)| {
             cx.pods.state(key.claim) == PodState::Running && self.program_of_occupant(cx, key.job) == Some(program)
         });
@@ -92,17 +92,14 @@ impl Dispatcher {
             let halvings = record.memory_kills().count().saturating_sub(1) as u32;
             survivors.checked_shr(halvings).unwrap_or(0).max(1)
         };
-        self.memory_gates.close(cx.now.moment, program, limit, key.job, shortage.peak_bytes);
+        self.memory_gates.close(cx.now.moment, program, limit, shortage.peak_bytes);
         Some(MemoryKill { jobs, limit, room_bytes })
     }
 
     fn program_of_occupant(&self, cx: &Context<'_>, job: ObjectId) -> Option<Program> {
         match self.occupants.get(&job).and_then(|occupant| occupant.program) {
             Some(program) => Some(program),
-            None => match cx.records.get(job) {
-                Some(held) => Program::of(&held.record()),
-                None => self.memory_gates.program_of_sibling(job),
-            },
+            None => Program::of(&cx.records.get(job)?.record()),
         }
     }
 
@@ -138,8 +135,7 @@ impl Dispatcher {
     }
 
     /// Whether a job of any owner meets a full gate on this node.
-    pub(super) fn is_gated_here(&self, cx: &Context<'_>, job: Option<ObjectId>, program: Option<Program>) -> bool {
-        let program = program.or_else(|| self.memory_gates.program_of_sibling(job?));
+    pub(super) fn is_gated_here(&self, cx: &Context<'_>, program: Option<Program>) -> bool {
         program.is_some_and(|program| self.gate_room(cx, cx.me.node, program) == Some(0))
     }
 

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flockwork_model::bid::{Bid, Outlook};
-use flockwork_model::features::HOLDS_LEVEL;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::Member;
 use flockwork_model::resources::Resources;
@@ -19,7 +18,7 @@ use flockwork_model::wire::Message;
 
 use crate::placement::dispatcher::{Context, Dispatcher};
 use crate::placement::preemption::REQUEST_INTERVAL;
-use crate::placement::scheduler::{JobClass, PATIENCE};
+use crate::placement::scheduler::JobClass;
 
 /// How often a lease is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -134,13 +133,9 @@ impl Dispatcher {
             .then_some(bid.outlook)
     }
 
-    /// Older nodes make no bids. They are asked for one job that has waited for long, and check the order themselves.
     fn is_first_somewhere(&self, cx: &Context<'_>, job: ObjectId) -> bool {
-        let is_starved = self.scheduler.has_waited(cx.now.moment, job, PATIENCE)
-            && !self.hold_requests.values().any(HoldRequest::is_active);
         cx.view.values().any(|member| {
-            (is_starved && is_older(member) || self.outlook_on(cx, job, member).is_some())
-                && self.may_run_later_on(cx, job, member.info.node)
+            self.outlook_on(cx, job, member).is_some() && self.may_run_later_on(cx, job, member.info.node)
         })
     }
 
@@ -158,7 +153,7 @@ impl Dispatcher {
                 Some(Outlook::Until(end)) => Rating::FitsIn(at(end).since(cx.now.wall) + margin),
                 Some(Outlook::Since(start)) => Rating::FitsIn(cx.now.wall.since(at(start)) + margin),
                 None if self.bid_of(cx, member).is_some_and(|bid| bid.holder.is_some()) => Rating::HoldsOtherJob,
-                None if is_asked && (is_bidding || is_older(member)) => Rating::FitsIn(margin),
+                None if is_asked && is_bidding => Rating::FitsIn(margin),
                 None => Rating::Lacks(if is_asked {
                     0
                 } else {
@@ -167,7 +162,7 @@ impl Dispatcher {
             };
             let is_mere_estimate = matches!(outlook, Some(Outlook::Since(_))) && !is_asked && !is_bidding;
             let has_bid = matches!(rating, Rating::FitsIn(_));
-            (has_bid || is_asked || class.width() > 1 || is_older(member)).then_some((
+            (has_bid || is_asked || class.width() > 1).then_some((
                 !has_bid,
                 is_mere_estimate,
                 rating,
@@ -202,22 +197,15 @@ impl Dispatcher {
             && !ticket.lane.preemptible
             && now.since(request.since) >= REQUEST_INTERVAL * 2
             && !self.preemption_requests.open.contains_key(&job)
-            && nodes
-                .iter()
-                .zip(outlooks)
-                .all(|(node, outlook)| outlook == Some(Outlook::Now) || class.width() > 1 && is_older(&cx.view[node]));
+            && outlooks.iter().all(|outlook| *outlook == Some(Outlook::Now));
         for (node, _) in request.nodes.extract_if(.., |node, _| !nodes.contains(node)) {
             self.release_hold(cx, job, node);
         }
         for node in nodes {
-            // An older node does not say that the job fits, so it gets an offer each time. For one node, that is the lease too.
-            let (is_older, need) = (is_older(&cx.view[&node]), &class.shape.need);
-            request.nodes.insert(node, is_older);
-            self.scheduler.is_due |= is_older;
-            if !is_older || class.width() > 1 {
-                self.send(cx, node, Message::KeepCapacity { job, need: need.clone(), ticket: ticket.clone() });
-            }
-            if request.preempts && !is_older {
+            let need = &class.shape.need;
+            request.nodes.insert(node, false);
+            self.send(cx, node, Message::KeepCapacity { job, need: need.clone(), ticket: ticket.clone() });
+            if request.preempts {
                 self.send(cx, node, Message::Preempt { job, need: need.clone() });
             }
         }
@@ -242,12 +230,8 @@ impl Dispatcher {
     }
 
     fn release_hold(&mut self, cx: &Context<'_>, job: ObjectId, node: NodeId) {
-        if cx.view.get(&node).is_some_and(|member| !is_older(member)) {
+        if cx.view.contains_key(&node) {
             self.send(cx, node, Message::KeepCapacity { job, need: Resources::default(), ticket: Ticket::default() });
         }
     }
-}
-
-pub(super) fn is_older(member: &Member) -> bool {
-    member.info.feature_level < HOLDS_LEVEL
 }

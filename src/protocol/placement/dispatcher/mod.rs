@@ -40,7 +40,7 @@ use flockwork_model::placement_notes::PlacementNote;
 use flockwork_model::resources::Resources;
 use flockwork_model::ring::Placement;
 use flockwork_model::shared_losses::SharedLosses;
-use flockwork_model::sharing::{EXACT_RANKS_LEVEL, Sharing, Ticket};
+use flockwork_model::sharing::{Sharing, Ticket};
 use flockwork_model::stored::Disk;
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::Message;
@@ -244,13 +244,7 @@ impl Dispatcher {
             Message::Heads { has_offered, revision, heads } => {
                 self.handle_heads(cx, from, has_offered, revision, &heads);
             }
-            Message::KeepCapacity { job, need, mut ticket } => {
-                // An older owner sends this only for a job with several nodes, and does not say how many.
-                if cx.view.get(&from).is_some_and(holding::is_older) {
-                    ticket.other_nodes = 1;
-                }
-                self.handle_hold(cx, from, job, need, ticket);
-            }
+            Message::KeepCapacity { job, need, ticket } => self.handle_hold(cx, from, job, need, ticket),
             Message::Preempt { job, need } => {
                 let has_room = self.make_room(cx, job, need);
                 if !has_room {
@@ -350,7 +344,6 @@ impl Dispatcher {
         }
         self.reviewed_at = now;
         self.haste.update(now);
-        self.scheduler.has_exact_ranks = cx.census.lowest_level_of_all() >= EXACT_RANKS_LEVEL;
         self.scheduler.is_due |= self.holds.expire(now);
         self.scheduler.review(now, cx.view);
         self.review_full_queues(cx);

@@ -39,7 +39,7 @@ enum Turn {
 impl Dispatcher {
     /// The difference of two ranks that counts as none, in seconds.
     pub(super) fn tolerance(&self) -> i64 {
-        if self.scheduler.has_exact_ranks && !self.haste.is_on() { 0 } else { TOLERANCE }
+        if self.haste.is_on() { TOLERANCE } else { 0 }
     }
 
     /// Whether jobs of several lanes wait, or another owner has a job that is clearly better than one of this node.

@@ -76,7 +76,7 @@ impl Scheduler {
     pub fn ticket_of(&self, job: ObjectId) -> Option<Ticket> {
         let waiting = self.waiting.get(&job).filter(|waiting| !waiting.class.is_of_hooks())?;
         let rank = waiting.position.rank;
-        let millis = self.has_exact_ranks.then_some(rank.rem_euclid(1_000) as u16);
+        let millis = Some(rank.rem_euclid(1_000) as u16);
         Some(Ticket { rank: rank.div_euclid(1_000), millis, ..waiting.class.ticket.clone() })
     }
 
