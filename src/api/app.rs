@@ -305,8 +305,8 @@ impl App {
 
     /// Whether the node is split from a cluster of which it knows no member, as when no seed has answered.
     pub(super) fn seeks_cluster(&self) -> bool {
-        let assessment = self.handle().assessment();
-        assessment.verdict.state == ClusterState::Split && assessment.verdict.nodes.is_empty()
+        let verdict = &self.handle().snapshot().assessment.verdict;
+        verdict.state == ClusterState::Split && verdict.nodes.is_empty()
     }
 
     /// Returns the whole id of a job that the sender of the current request wants to change.

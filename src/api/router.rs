@@ -80,6 +80,7 @@ mod tests {
     use flockwork_protocol::histogram::Histogram;
     use flockwork_protocol::job_statistics::JobStatistics;
     use flockwork_protocol::snapshot::{Convergence, JobCounts, Snapshot};
+    use flockwork_protocol::verdict::Assessment;
 
     fn snapshot() -> Snapshot {
         let node_info = NodeInfo::sample(1);
@@ -97,6 +98,7 @@ mod tests {
             view: ClusterView::new(),
             placement: Arc::new(Placement::new(&ClusterView::new(), 1, 1)),
             convergence: Convergence::default(),
+            assessment: Assessment::without_reports(&ClusterView::new(), Default::default(), Default::default()),
             quarantined: Vec::new(),
             jobs: JobCounts::default(),
             statistics: JobStatistics::default(),

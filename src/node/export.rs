@@ -30,7 +30,6 @@ use flockwork_model::wire::MAX_LIST_RECORDS;
 use flockwork_model::work::Reach;
 use flockwork_protocol::ring::majority;
 use flockwork_protocol::snapshot::Snapshot;
-use flockwork_protocol::verdict::Assessment;
 
 /// How long an export waits for nodes that are busy, or that do not agree yet.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -103,10 +102,10 @@ impl Export {
     /// Reports the members without which a list can miss jobs. Their replacements answer, although they have no copies.
     async fn check_members(&mut self) -> Result<(), Closed> {
         let until = Instant::now() + PATIENCE;
-        while !self.handle.assessment().live_nodes_agree && Instant::now() < until {
+        while !self.handle.snapshot().assessment.live_nodes_agree && Instant::now() < until {
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        for entry in doubts(&self.handle.snapshot(), &self.handle.assessment()) {
+        for entry in doubts(&self.handle.snapshot()) {
             self.send(&entry).await?;
         }
         Ok(())
@@ -359,7 +358,8 @@ async fn patiently<T, F: Future<Output = Result<T, RequestError>>>(ask: impl Fn(
 }
 
 /// Returns the gaps and warnings that follow from the state of the members.
-fn doubts(snapshot: &Snapshot, assessment: &Assessment) -> Vec<Entry> {
+fn doubts(snapshot: &Snapshot) -> Vec<Entry> {
+    let assessment = &snapshot.assessment;
     let placement = &snapshot.placement;
     let mut absent = assessment.unreached.holders.clone();
     let mut lacks_copies = assessment.unreached.percent > 0;

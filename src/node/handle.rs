@@ -36,7 +36,6 @@ use flockwork_model::time::Timestamp;
 use flockwork_model::wire::{LogChunk, LogRequest};
 use flockwork_protocol::membership::MembershipReport;
 use flockwork_protocol::snapshot::Snapshot;
-use flockwork_protocol::verdict::Assessment;
 
 /// The maximum time for which one call of [`Handle::watch`] waits for a change.
 const WATCH_CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -112,7 +111,6 @@ pub struct Handle {
     calls: Weak<Calls>,
     transfers: Weak<Transfers>,
     config: Option<Arc<Config>>,
-    assessments: Option<watch::Receiver<Arc<Assessment>>>,
     patient_until: Option<Instant>,
 }
 
@@ -140,25 +138,12 @@ impl Handle {
             calls: Weak::new(),
             transfers: Weak::new(),
             config: None,
-            assessments: None,
             patient_until: None,
         }
     }
 
-    pub(super) fn of_node(
-        self,
-        calls: &Weak<Calls>,
-        transfers: &Arc<Transfers>,
-        assessments: watch::Receiver<Arc<Assessment>>,
-        config: Config,
-    ) -> Self {
-        Self {
-            calls: Weak::clone(calls),
-            transfers: Arc::downgrade(transfers),
-            config: Some(Arc::new(config)),
-            assessments: Some(assessments),
-            ..self
-        }
+    pub(super) fn of_node(self, calls: &Weak<Calls>, transfers: &Arc<Transfers>, config: Config) -> Self {
+        Self { calls: Weak::clone(calls), transfers: Arc::downgrade(transfers), config: Some(Arc::new(config)), ..self }
     }
 
     #[doc(hidden)]
@@ -271,7 +256,7 @@ impl Handle {
     async fn await_slow_disks(&self, piece: ObjectId, request: FileRequest, receipt: Receipt) -> Receipt {
         if receipt.stored >= receipt.wanted
             || self.patience().is_zero()
-            || !self.assessment().reports.values().any(|report| report.defects.disk == DiskPace::Slow)
+            || !self.snapshot().assessment.reports.values().any(|report| report.defects.disk == DiskPace::Slow)
         {
             return receipt;
         }
@@ -660,15 +645,6 @@ impl Handle {
     /// Returns the latest snapshot without waiting. It is up to two seconds old.
     pub fn snapshot(&self) -> Arc<Snapshot> {
         Arc::clone(&self.snapshots.borrow())
-    }
-
-    /// Returns the verdict on the cluster. Each snapshot renews it, also a [fresh one](Self::fresh_snapshot).
-    #[doc(hidden)]
-    pub fn assessment(&self) -> Arc<Assessment> {
-        match &self.assessments {
-            Some(assessments) => Arc::clone(&assessments.borrow()),
-            None => Arc::new(Assessment::without_reports(&self.snapshot())),
-        }
     }
 
     /// Returns a receiver that is notified of every new snapshot.

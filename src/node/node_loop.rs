@@ -56,7 +56,6 @@ use flockwork_protocol::histogram::Histogram;
 use flockwork_protocol::peer::Peer;
 
 use flockwork_protocol::snapshot::{QuarantinedRecord, Snapshot};
-use flockwork_protocol::verdict::Assessment;
 
 use super::Stopped;
 use super::counters::IoCounts;
@@ -129,7 +128,6 @@ pub(super) struct Inputs {
 #[derive(Debug)]
 pub(super) struct Outputs {
     pub(super) snapshots: watch::Sender<Arc<Snapshot>>,
-    pub(super) assessments: watch::Sender<Arc<Assessment>>,
     pub(super) events: broadcast::Sender<(NodeId, Event)>,
 }
 
@@ -472,10 +470,14 @@ impl NodeLoop {
             Command::Snapshot(answer) => {
                 if snapshot.is_none() {
                     self.count_usage(now);
-                    self.publish_assessment();
+                    self.report_paths_and_seeds();
                 }
                 let fresh = Arc::clone(snapshot.get_or_insert_with(|| Arc::new(self.snapshot())));
-                if fresh.node_info.http_addr != self.outputs.snapshots.borrow().node_info.http_addr {
+                let published = Arc::clone(&self.outputs.snapshots.borrow());
+                // A client that has seen this verdict must not get an earlier one with its next request.
+                let has_new_verdict = fresh.assessment.verdict != published.assessment.verdict
+                    || fresh.assessment.unreached != published.assessment.unreached;
+                if has_new_verdict || fresh.node_info.http_addr != published.node_info.http_addr {
                     self.publish_snapshot();
                 }
                 send_reply(answer, Ok(fresh));
@@ -717,22 +719,20 @@ impl NodeLoop {
         self.peer.handle_followed_addresses(addresses);
     }
 
-    fn publish_assessment(&mut self) {
+    fn report_paths_and_seeds(&mut self) {
         self.report_followed_addresses();
         self.peer.handle_relayed_links(self.services.transport.detours());
         self.peer.handle_seed_search(self.services.seeds.search());
-        let assessment = Arc::new(self.peer.assess(self.services.clock.now()));
-        let before = self.outputs.assessments.send_replace(Arc::clone(&assessment));
-        let ClusterVerdict { state, reason, .. } = &assessment.verdict;
-        if *state == ClusterState::Stuck && before.verdict.state != *state {
-            warn!(reason, "the cluster is stuck");
-        }
     }
 
     fn publish_snapshot(&mut self) {
         self.count_usage(self.services.clock.now());
-        self.publish_assessment();
+        self.report_paths_and_seeds();
         let snapshot = self.snapshot();
+        let ClusterVerdict { state, reason, .. } = &snapshot.assessment.verdict;
+        if *state == ClusterState::Stuck && self.outputs.snapshots.borrow().assessment.verdict.state != *state {
+            warn!(reason, "the cluster is stuck");
+        }
         self.peer.handle_clock_skews(snapshot.now, snapshot.clock_skews_ms.iter().map(|(_, skew)| *skew));
         if !snapshot.node_info.status.is_starting() {
             self.services.executor.accept_reports();

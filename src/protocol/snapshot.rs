@@ -17,6 +17,7 @@ use super::autoscale::{ScalingPlan, plan_scaling};
 use super::histogram::Histogram;
 use super::job_statistics::JobStatistics;
 use super::old_copies::HoldBack;
+use super::verdict::Assessment;
 
 /// The state of a node and what it knows of the cluster.
 #[derive(Debug, Clone)]
@@ -45,6 +46,8 @@ pub struct Snapshot {
     pub placement: Arc<Placement>,
     /// How far the node agrees with the other nodes.
     pub convergence: Convergence,
+    /// The verdict of the node on the whole cluster.
+    pub assessment: Assessment,
     /// Invalid records: stored ones that the node keeps but does not use, and received ones that it rejected.
     pub quarantined: Vec<QuarantinedRecord>,
     /// The number of jobs that the node holds, by its role.

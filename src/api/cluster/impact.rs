@@ -82,7 +82,7 @@ pub(crate) async fn impact(
     }
     view.jobs.unstored = crate::status::top::ask(&app, member, None).await.unwrap_or_default().unstored;
     // The owners count only the records that they have.
-    view.warning = app.handle().assessment().unreached.loss_without(node);
+    view.warning = snapshot.assessment.unreached.loss_without(node);
     view.safe &= view.jobs.unstored.is_empty() && view.warning.is_none();
     Ok(Json(view))
 }

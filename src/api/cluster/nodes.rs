@@ -241,7 +241,7 @@ pub(crate) async fn forget(
     // Only a node that is down or has left can be forgotten. If a live node has the same name, the request means the
     // other one.
     let member = find_preferred(&snapshot, &text, |member| !member.is_live())?;
-    let warning = app.handle().assessment().unreached.loss_without(member.info.node);
+    let warning = snapshot.assessment.unreached.loss_without(member.info.node);
     app.answer(app.handle().forget(member.info.node)).await?;
     Ok(Json(ForgottenNodeView { node: member.info.node, name: member.info.name.clone(), warning }))
 }

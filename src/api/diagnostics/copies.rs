@@ -62,7 +62,7 @@ pub(crate) async fn copies(
     let writers = Writers::of(held.iter().map(|(_, record)| &record.clock).chain(merged_clocks), names);
     let merges = traces.iter().map(|(node, trace)| merge_traces::view(*node, trace, &writers, names)).collect();
     let replicas = copies.iter().map(|(node, copy)| copy_view(id, *node, copy, &held, &writers, &snapshot)).collect();
-    let verdict = app.handle().assessment().verdict.clone();
+    let verdict = snapshot.assessment.verdict.clone();
     Ok(Json(CopiesView { verdict, id, agree, replicas, comparisons, merges }))
 }
 

@@ -77,7 +77,7 @@ pub(crate) async fn convergence(State(app): State<App>, _: NoQuery) -> Result<Js
     let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
     let convergence = &snapshot.convergence;
     let own = snapshot.placement.fingerprint();
-    let assessment = app.handle().assessment();
+    let assessment = &snapshot.assessment;
     Ok(Json(ConvergenceView {
         verdict: assessment.verdict.clone(),
         converged: assessment.live_nodes_agree,

@@ -212,7 +212,7 @@ fn metrics_text(app: &App, snapshot: &Snapshot) -> String {
     }
     resources_text(&mut text, snapshot);
 
-    let assessment = app.handle().assessment();
+    let assessment = &snapshot.assessment;
     text.family(
         "flockwork_cluster_state",
         "gauge",

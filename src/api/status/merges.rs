@@ -49,7 +49,7 @@ pub(crate) async fn report(State(app): State<App>, _: NoQuery) -> Result<Json<Me
     let queues = app.answer_about_many(app.handle().queues()).await?;
     let members = app.answer(app.handle().members()).await?;
     let snapshot = app.handle().snapshot();
-    let assessment = app.handle().assessment();
+    let assessment = &snapshot.assessment;
     let names = Names(&snapshot.view);
     let jobs: Vec<MergedJobView> = listing.records.iter().map(|record| merged(record, names)).collect();
     let of_kind = |certain| jobs.iter().flat_map(|job| &job.overlaps).filter(|pair| pair.certain == certain).count();

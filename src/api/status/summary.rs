@@ -90,17 +90,17 @@ fn task_numbers(jobs: &Jobs) -> TaskNumbersView {
     responses((status = 200, body = SummaryView)))]
 pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<SummaryView>, ApiError> {
     let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
-    let assessment = app.handle().assessment();
-    let verdict = assessment.verdict.clone();
+    let verdict = snapshot.assessment.verdict.clone();
     let report = Arc::new(*app.answer(app.handle().members()).await?);
     // The summary must also come if some owners are out of reach.
     let queues = tokio::time::timeout(QUEUE_OWNER_TIMEOUT, app.answer_about_many(app.handle().queues())).await;
     let queues = queues.ok().and_then(Result::ok).unwrap_or_default();
     let names = Names(&snapshot.view);
-    let facts = (Arc::clone(&snapshot), Arc::clone(&assessment), Arc::clone(&report));
+    let facts = (Arc::clone(&snapshot), Arc::clone(&report));
     let compute = move |jobs: &Jobs| {
-        let (snapshot, assessment, report) = facts;
-        let (attention, omitted) = attention::list(jobs, &snapshot, &assessment, &queues);
+        let (snapshot, report) = facts;
+        let assessment = &snapshot.assessment;
+        let (attention, omitted) = attention::list(jobs, &snapshot, assessment, &queues);
         (
             health(jobs, &snapshot, &report, &assessment.verdict),
             job_numbers(jobs),
@@ -110,10 +110,10 @@ pub(crate) async fn summary(State(app): State<App>, _: NoQuery) -> Result<Json<S
         )
     };
     let (health, mut jobs, tasks, attention, attention_omitted) = app.index().read(&app, compute).await;
-    jobs.complete &= assessment.unreached.holders.is_empty();
+    jobs.complete &= snapshot.assessment.unreached.holders.is_empty();
     let (condition, sentence) = health.describe();
     let mut headline = headline(condition, &verdict, &sentence);
-    let file_repair = file_repair::sum(assessment.reports.values().map(|report| &report.backlog));
+    let file_repair = file_repair::sum(snapshot.assessment.reports.values().map(|report| &report.backlog));
     headline.extend(file_copies::describe(&snapshot, file_repair.as_ref()));
     Ok(Json(SummaryView {
         headline,

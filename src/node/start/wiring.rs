@@ -54,7 +54,6 @@ impl Front {
         let caller = Caller::new(snapshot.generation, transport.clone());
         let outputs = Outputs {
             snapshots: watch::Sender::new(Arc::new(snapshot)),
-            assessments: watch::Sender::new(Arc::new(peer.assess(now))),
             events: broadcast::Sender::new(MAX_EVENT_LAG),
         };
         let (commands_to, commands) = mpsc::channel(MAX_WAITING_COMMANDS);
@@ -63,12 +62,7 @@ impl Front {
         let transfers = Arc::new(Transfers::new(handle.clone(), transport.clone(), faults, blobs, caller.clone()));
         // The executor makes calls through the handle, and also answers calls.
         let calls = Arc::new_cyclic(|calls| {
-            handle = handle.clone().of_node(
-                calls,
-                &transfers,
-                outputs.assessments.subscribe(),
-                start.options.config.clone(),
-            );
+            handle = handle.clone().of_node(calls, &transfers, start.options.config.clone());
             let executor = executor.build(Arc::new(ClusterFiles::new(handle.clone())), Arc::new(handle.clone()));
             Calls::new(
                 caller,

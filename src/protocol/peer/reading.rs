@@ -95,6 +95,7 @@ impl Peer {
             hold_back: self.base.cluster.hold_back().cloned(),
             placement: Arc::clone(self.base.cluster.ring().placement()),
             convergence: self.repair.convergence(&self.base, self.runner.pods(), now),
+            assessment: self.assess(now),
             quarantined: self.base.agenda.quarantine().named(),
             jobs,
             statistics: self.base.replica.statistics().clone(),

@@ -16,7 +16,6 @@ use super::coverage::{Coverage, UnreachedJobs};
 use super::finding::{Facts, SeedSearch};
 use super::reporter::{Observation, Reporter};
 use crate::ring::Ring;
-use crate::snapshot::Snapshot;
 use crate::unlisted_holders::UnlistedHolders;
 
 /// For how many probe intervals a refused connection proves that a member has stopped, for each down member. Down members
@@ -37,11 +36,11 @@ pub struct Assessment {
 }
 
 impl Assessment {
-    /// Judges a cluster of which only the view is known.
-    pub fn without_reports(snapshot: &Snapshot) -> Self {
+    /// Judges a cluster of which only the view is known, for tests that have no `Peer`.
+    pub fn without_reports(view: &ClusterView, ring: Fingerprint, now: Timestamp) -> Self {
         let facts = Facts {
-            view: &snapshot.view,
-            ring: snapshot.placement.fingerprint(),
+            view,
+            ring,
             reports: &BTreeMap::new(),
             stopped: &BTreeSet::new(),
             seeds: &SeedSearch::Done,
@@ -49,9 +48,9 @@ impl Assessment {
             unreached: &UnreachedJobs::default(),
         };
         Self {
-            verdict: facts.judge().into_verdict(facts.view, &Company::default(), snapshot.now.wall),
-            live_nodes_agree: snapshot.convergence.converged,
-            agreement_changed_at: snapshot.convergence.since,
+            verdict: facts.judge().into_verdict(view, &Company::default(), now),
+            live_nodes_agree: false,
+            agreement_changed_at: Timestamp::default(),
             reports: BTreeMap::new(),
             unreached: UnreachedJobs::default(),
         }

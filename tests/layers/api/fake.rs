@@ -38,6 +38,7 @@ use flockwork_protocol::histogram::Histogram;
 use flockwork_protocol::job_statistics::JobStatistics;
 use flockwork_protocol::membership::{MemberReport, MembershipReport, SuspicionReport, Verdict};
 use flockwork_protocol::snapshot::{Convergence, JobCounts, MissingCopies, Moving, Snapshot};
+use flockwork_protocol::verdict::Assessment;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -232,7 +233,10 @@ impl World {
     /// Ends the suspicion of the node `B`.
     pub fn set_all_alive(&self) {
         self.snapshots.send_modify(|snapshot| {
-            Arc::make_mut(snapshot).view.get_mut(&B).unwrap().state = MemberState::Alive;
+            let snapshot = Arc::make_mut(snapshot);
+            snapshot.view.get_mut(&B).unwrap().state = MemberState::Alive;
+            snapshot.assessment =
+                Assessment::without_reports(&snapshot.view, snapshot.placement.fingerprint(), snapshot.now.wall);
         });
     }
 
@@ -672,6 +676,7 @@ fn snapshot(state: &State) -> Arc<Snapshot> {
         absences: BTreeMap::new(),
         hold_back: None,
         local_health: 1,
+        assessment: Assessment::without_reports(&view, placement.fingerprint(), Timestamp(1_700_000_500_000)),
         view,
         placement,
         quarantined: Vec::new(),
