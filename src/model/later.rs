@@ -1,4 +1,4 @@
-//! Declares the fields that [`Submission`], [`Job`] and [`Attempt`] get after version 0.3.0.
+//! Declares the fields that [`Job`] and [`Attempt`] get after version 0.3.0.
 //!
 //! Programs may list all public fields of these four structs, so a new public field would break them. A later field is
 //! declared here instead. `later()` reads it, and `update_later` writes it.
@@ -17,31 +17,13 @@ use crate::id::{Dot, ObjectId};
 use crate::notes::CountedNote;
 use crate::placement_notes::PlacementNote;
 use crate::saved_work::CheckpointFiles;
-use crate::stored::{FileRequest, FileUses, TimeOrder, Transfer};
+use crate::stored::{FileUses, TimeOrder, Transfer};
 use crate::time::Timestamp;
 use crate::time_spent::FileTimes;
 use crate::work::Origins;
 
 #[cfg(doc)]
-use super::{attempt::Attempt, job::Job, job::Submission};
-
-/// The later fields of a [`Submission`]. An older node does not act on a job that has one.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct LaterSubmission {
-    // No record has these fields. They mark the requests that `older_nodes` translates.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) only_keeps: bool,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) only_removes: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) file_request: Option<FileRequest>,
-    /// The pod's part of the node's CPUs. Only the copy in a [`PodStart`](crate::pod::PodStart) has it, whose own shape is released.
-    #[doc(hidden)]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub threads: Option<u32>,
-}
+use super::{attempt::Attempt, job::Job};
 
 /// The later fields of a [`Job`]. Each merges by the greater encoded value.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -612,7 +612,7 @@ mod tests {
     use crate::blob::BlobRef;
     use crate::id::{Actor, Dot};
     use crate::job::{Job, Seal, StopKind, StopRequest, Submission};
-    use crate::later::{LaterAttempt, LaterJob, LaterSubmission};
+    use crate::later::{LaterAttempt, LaterJob};
     use crate::report::{Checkpoint, LogTail, LogTails, Progress, ResultRef};
     use crate::service::Service;
     use crate::spec::{Backoff, Driver, Limit, Spec};
@@ -749,7 +749,6 @@ mod tests {
             assert_eq!(serde_json::to_string(&L::default()).unwrap(), "{}", "add `skip_serializing_if`");
         }
         check::<LaterJob>(fields_of(|probe| Job::deserialize(probe)));
-        check::<LaterSubmission>(fields_of(|probe| Submission::deserialize(probe)));
         check::<LaterAttempt>(fields_of(|probe| Attempt::deserialize(probe)));
     }
 

@@ -162,6 +162,8 @@ fn pod(number: u128, spec: Spec) -> PodStart {
         checkpoint: None,
         stored_checkpoint: None,
         rank: None,
+        threads: None,
+        flow: None,
         gpus: None,
     }
 }

@@ -98,6 +98,8 @@ impl TestExecutor {
             checkpoint: checkpoint.map(Blob::reference),
             stored_checkpoint: None,
             rank: None,
+            threads: None,
+            flow: None,
             gpus: None,
         });
     }

@@ -204,11 +204,7 @@ pub fn slot_time_needed(spec: &Spec) -> Duration {
 
 impl World {
     pub fn start_pod(&mut self, node: usize, start: PodStart) {
-        let PodStart { key, number, mut submission, checkpoint, rank, .. } = start;
-        let threads = submission.later().threads;
-        if threads.is_some() {
-            Arc::make_mut(&mut submission).update_later(|later| later.threads = None);
-        }
+        let PodStart { key, number, submission, checkpoint, rank, threads, .. } = start;
         let Some(process) = self.process(node).map(|process| process.number) else {
             return;
         };

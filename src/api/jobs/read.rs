@@ -254,7 +254,7 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
     let mut absent = Vec::new();
     // Tasks are stored with their array, which was found.
     if filter.array.is_none() || flow.is_some() {
-        let assessment = &snapshot.assessment;
+        let assessment = &app.handle().snapshot().assessment;
         absent.extend(assessment.unreached.holders.iter().map(|node| node_ref(*node, Names(&snapshot.view))));
     }
     let partial = !missing.is_empty() || !absent.is_empty() || filter.array.is_none() && app.seeks_cluster();

@@ -268,6 +268,8 @@ fn pod_of(core: &Core, dir: PathBuf, manifest: Manifest, stage: Stage) -> (Pod, 
         stored_checkpoint: None,
         gpus: None,
         rank: None,
+        threads: None,
+        flow: None,
     };
     let (session, token) = core.pod_api.open_session(key, None);
     let mut pod = Pod::new(&start, session, token, log, None);

@@ -181,7 +181,7 @@ impl CarriedPod {
     /// Registers the pod, and supervises it again. Blocks.
     pub(super) fn adopt(self, core: &Arc<Core>, files: PodFiles, cached: &FilesByPath) {
         let ([stdin, stdout, stderr, out_source, err_source, user_lock], key) = (files, self.key);
-        // Only the launch needs the fence and the checkpoint.
+        // Only the launch needs the fence, the checkpoint, the threads and the flow.
         let start = PodStart {
             key,
             number: self.activity.number,
@@ -191,6 +191,8 @@ impl CarriedPod {
             stored_checkpoint: None,
             gpus: Some(self.activity.gpus.clone()),
             rank: None,
+            threads: None,
+            flow: None,
         };
         let (mut pod, spec) = (core.new_pod(&start), &start.submission.spec);
         (pod.since, pod.continues, pod.swept) = (self.since, self.continues, self.is_swept.into());

@@ -57,7 +57,7 @@ pub(super) fn slurm_limits(start: &PodStart) -> Option<(&'static str, String)> {
 
 /// Limits the threads of a task that shares the CPUs with others. Any other value of the variable replaces this one.
 pub(crate) fn shared_threads(start: &PodStart) -> Option<(&'static str, String)> {
-    start.submission.later().threads.map(|threads| ("OMP_NUM_THREADS", threads.to_string()))
+    start.threads.map(|threads| ("OMP_NUM_THREADS", threads.to_string()))
 }
 
 /// The variables that let common programs follow the options of a job. The job's own `env` replaces them.

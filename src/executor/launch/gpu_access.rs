@@ -93,6 +93,8 @@ mod tests {
             checkpoint: None,
             stored_checkpoint: None,
             rank: None,
+            threads: None,
+            flow: None,
             gpus: gpus.map(|gpus| gpus.iter().map(|gpu| (*gpu).to_owned()).collect()),
         }
     }

@@ -564,7 +564,7 @@ pub(super) fn job_variables(
     let traceparent = (!start.submission.spec.env.contains_key("TRACEPARENT")).then(|| {
         let trace = task.map_or(start.key.job, |task| task.array);
         let span = Span::of_attempt(trace, task.map(|task| task.number), start.number, core.node_name());
-        ("TRACEPARENT", span.in_flow(start.submission.flow).to_string().into())
+        ("TRACEPARENT", span.in_flow(start.flow).to_string().into())
     });
     let exchange = places.result.parent();
     let of_rank = start.rank.as_ref().zip(exchange).map(|(rank, exchange)| ranks::variables::fixed(rank, exchange));

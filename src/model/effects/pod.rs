@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::attempt::{Exit, Usage};
 use crate::blob::{Blob, BlobRef};
 use crate::file::FileRef;
-use crate::id::{AttemptKey, Fence, NodeId};
+use crate::id::{AttemptKey, Fence, NodeId, ObjectId};
 use crate::job::Submission;
 use crate::report::{LogTail, LogTails, Progress, StoredCheckpoint, TailOrder};
 use crate::service::ServiceInstance;
@@ -34,6 +34,10 @@ pub struct PodStart {
     pub gpus: Option<Vec<String>>,
     /// The place of the pod in its round, if the job has the field `nodes`.
     pub rank: Option<Arc<RankStart>>,
+    /// The pod's part of the node's CPUs, if it shares them with other tasks.
+    pub threads: Option<u32>,
+    /// The flow of which the job, or its array, is a step.
+    pub flow: Option<ObjectId>,
 }
 
 /// The place of a pod among the ranks of its round.

@@ -39,7 +39,7 @@ use super::spec::Spec;
 use crate::encoding::{self, at_most, is_default, shared};
 use crate::file::FileContent;
 use crate::id::{Clock, Dot, NodeId, ObjectId};
-use crate::later::{LaterJob, LaterSubmission};
+use crate::later::LaterJob;
 use crate::messages::limits::MAX_NODES;
 use crate::time::Timestamp;
 use crate::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
@@ -81,7 +81,7 @@ pub struct Submission {
     /// The array to which this job belongs. Absent if it is no task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task_of: Option<TaskOf>,
-    /// The [later fields](Self::later), and fields that a newer version added.
+    /// Fields that a newer version added.
     #[serde(skip)]
     pub unknown: UnknownFields,
 }
@@ -90,7 +90,7 @@ impl Extensible for Submission {
     const LAST_FIELD_OF_0_1: &'static str = "retry_of";
 }
 
-keep_unknown_fields!(Submission, LaterSubmission);
+keep_unknown_fields!(Submission);
 
 /// Copies of a record share their submission. With this trait, `Arc` compares them by their address first. A valid spec has no
 /// number that differs from itself.

@@ -234,19 +234,15 @@ impl Runner {
         }
         self.update_pod_timeout(base, record, claim);
         base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.handle_start(cx, record));
-        let mut submission = Arc::clone(&record.submission);
-        if attempt.later().shares_cpus {
-            let threads = base.dispatcher.threads_for(&base.placement_context(&self.pods, now), record);
-            Arc::make_mut(&mut submission).update_later(|later| later.threads = Some(threads));
-        }
-        if let Some(flow) = attempt.later().flow {
-            Arc::make_mut(&mut submission).flow = Some(flow);
-        }
+        let threads = attempt
+            .later()
+            .shares_cpus
+            .then(|| base.dispatcher.threads_for(&base.placement_context(&self.pods, now), record));
         let start = PodStart {
             key,
             number: attempt.claim.number,
             fence: attempt.claim.queue_fence.map_or_else(|| attempt.fence(), Fence::of_queue),
-            submission,
+            submission: Arc::clone(&record.submission),
             checkpoint: saved.filter(|_| has_content).map(|checkpoint| checkpoint.blob),
             stored_checkpoint: match saved.filter(|_| has_content) {
                 Some(own) => own.stored,
@@ -254,6 +250,8 @@ impl Runner {
             },
             gpus: gpus_of(base, claim),
             rank: None,
+            threads,
+            flow: attempt.later().flow.or(record.submission.flow),
         };
         let Some(round) = record.round(claim) else { return Some(start) };
         self.hold_rank(base, now, round, start, saved.filter(|_| has_content));
