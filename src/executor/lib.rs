@@ -87,7 +87,6 @@ pub use reaping::cleanup::remove_work_dirs_of;
 pub use reaping::guard::{GUARD_ARGUMENT, GuardProgram, guard_main};
 pub use sandbox::shares::MAX_PROCESSES_APART;
 pub use start::{ExecutorStart, PreparedExecutor};
-#[doc(hidden)]
 pub use supervision::activity::PodsUse;
 
 use self::context::Core;
@@ -187,7 +186,6 @@ impl Executor {
     }
 
     /// Ends a pod only if it still fetches its inputs.
-    #[doc(hidden)]
     pub fn stop_fetch(&self, key: AttemptKey) {
         if let Some(pod) = self.core.registry.get(key) {
             pod.stop_fetch.cancel();
@@ -240,7 +238,6 @@ impl Executor {
     }
 
     /// Returns what the running pods use: all of them, or those of `job` and its tasks.
-    #[doc(hidden)]
     pub async fn activity(&self, job: Option<ObjectId>) -> NodeActivity {
         let mut attempts: Vec<_> =
             self.core.registry.pods().iter().filter_map(|pod| pod.activity.describe(job)).collect();
@@ -254,14 +251,12 @@ impl Executor {
     }
 
     /// Returns what the pods have used since the last call.
-    #[doc(hidden)]
     pub fn take_use(&self) -> PodsUse {
         self.core.cgroups.oom_kills.recent_count();
         self.core.registry.take_use()
     }
 
     /// The GPUs that running pods have, as `CUDA_VISIBLE_DEVICES` names them.
-    #[doc(hidden)]
     pub fn gpus_in_use(&self) -> std::collections::BTreeSet<String> {
         let pods = self.core.registry.pods();
         pods.iter().filter_map(|pod| pod.activity.describe(None)).flat_map(|it| it.gpus).map(|gpu| gpu.index).collect()
@@ -298,7 +293,6 @@ impl Executor {
     }
 
     /// Sets the name of the node for the pods that start from now on. A run has at most two names.
-    #[doc(hidden)]
     pub fn rename_node(&self, name: String) {
         let is_renamed = name != self.core.config.node_name;
         if is_renamed {

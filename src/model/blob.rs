@@ -107,7 +107,6 @@ impl Blob {
     }
 
     /// Returns the same blob, which keeps `guard` until the last reference to its bytes is dropped.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_guard(self, guard: impl Send + 'static) -> Self {
         struct Guarded<G>(Bytes, G);
@@ -145,7 +144,6 @@ impl<'de> Deserialize<'de> for Blob {
 }
 
 /// The result of asking another node for a blob.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BlobFetchResult {
     Found(Blob),

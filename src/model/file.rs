@@ -53,7 +53,6 @@ pub const MAX_INPUT_FILES: usize = 100_000;
 pub const RESULT_FILE: &str = "/result";
 
 /// The path of a list in the same directory: the inputs that a job with `sync` has deleted, separated by NUL.
-#[doc(hidden)]
 pub const DELETED_FILE: &str = "/deleted";
 
 /// The path of the [`Attributes`] in a stored directory.
@@ -63,7 +62,6 @@ pub const ATTRIBUTES_FILE: &str = "/attributes";
 pub const TOP: &str = ".";
 
 /// A directory with one of these entries is an environment or a cache.
-#[doc(hidden)]
 pub const ENVIRONMENT_MARKERS: [&str; 3] = ["pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"];
 
 /// The number of names that a message lists.

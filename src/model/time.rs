@@ -205,7 +205,6 @@ pub mod duration {
     use super::{Deserialize, Deserializer, Duration, Serialize, Serializer, de, fmt};
 
     /// September 2001. As a period, so many seconds would be over 30 years, so a user who writes more means a Unix time.
-    #[doc(hidden)]
     pub const MIN_UNIX_SECONDS: f64 = 1e9;
 
     /// Writes `duration`.

@@ -38,7 +38,6 @@ use flockwork_model::time::Timestamp;
 use flockwork_protocol::ring::majority;
 
 /// The number of pieces of one file that are stored or read at the same time.
-#[doc(hidden)]
 pub const MAX_PARALLEL_PIECES: usize = 4;
 
 /// The initial size of the buffer for a piece. Each doubling copies the bytes, so a large buffer grows to a piece at once.
@@ -104,14 +103,12 @@ impl ClusterFiles {
     }
 
     /// Returns a clone that shares only the recently read directories. `handle` must belong to the same node.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_own_limits(&self, handle: Handle) -> Self {
         Self { recent: Arc::clone(&self.recent), ..Self::new(handle) }
     }
 
     /// Stores all further files for this purpose.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_purpose(self, purpose: Purpose) -> Self {
         Self { purpose, ..self }
@@ -190,7 +187,6 @@ impl ClusterFiles {
         self.store_part(FileContent::Directory(files), None).await
     }
 
-    #[doc(hidden)]
     pub async fn store_part(&self, content: FileContent, blob: Option<Blob>) -> Result<FileRef, RequestError> {
         self.store_record(content, blob, None, Vec::new()).await
     }
@@ -279,7 +275,6 @@ impl ClusterFiles {
     ///
     /// # Errors
     /// There is no such file, or no node that has it can be reached.
-    #[doc(hidden)]
     pub async fn promise(&self, file: FileRef, time: Duration, purpose: Purpose) -> Result<(), RequestError> {
         let (record, holders) = self.record(file).await?;
         if record.promised_until() < Some(flockwork_io::clock::wall() + time) {
@@ -355,7 +350,6 @@ impl ClusterFiles {
     }
 
     /// Whether all nodes are alive that can have the file, as far as this node knows.
-    #[doc(hidden)]
     pub fn are_holders_alive(&self, file: FileRef) -> bool {
         let snapshot = self.handle.snapshot();
         let is_alive = |node| snapshot.view.get(&node).is_some_and(|member| member.state == MemberState::Alive);
@@ -363,7 +357,6 @@ impl ClusterFiles {
     }
 
     /// Whether each full-time member has answered that it lacks the file. A member that is down may have stored it meanwhile.
-    #[doc(hidden)]
     pub async fn is_surely_missing(&self, file: FileRef) -> bool {
         let snapshot = self.handle.snapshot();
         let members = full_time_members(&snapshot.view);

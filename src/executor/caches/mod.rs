@@ -61,13 +61,11 @@ impl Caches {
 
 impl crate::Executor {
     /// Makes the shutdown save the cached inputs for the next start.
-    #[doc(hidden)]
     pub fn keep_cached_inputs(&self) {
         self.core.caches.files.keep();
     }
 
     /// The size of the cached inputs.
-    #[doc(hidden)]
     pub fn cached_bytes(&self) -> u64 {
         self.core.caches.files.used_bytes()
     }

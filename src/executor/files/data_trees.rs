@@ -21,7 +21,6 @@ impl JobInputs {
     ///
     /// # Errors
     /// The directory cannot be read or written.
-    #[doc(hidden)]
     pub async fn share_tree(
         &self,
         directory: FileRef,

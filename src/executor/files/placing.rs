@@ -81,7 +81,6 @@ impl JobInputs {
     ///
     /// # Errors
     /// A file cannot be read or written.
-    #[doc(hidden)]
     pub async fn write_files(
         &self,
         files: Vec<InputFile>,

@@ -208,7 +208,6 @@ pub(crate) fn directories(core: &Core) -> Vec<KeptDirectory> {
 
 impl Executor {
     /// Begins to store the files that the pods of earlier starts have left. Returns the attempts whose ends will be reported.
-    #[doc(hidden)]
     #[inline(never)]
     pub fn recover_pods(&self) -> BoxFuture<'_, Vec<AttemptKey>> {
         Box::pin(async move {

@@ -40,7 +40,6 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(20);
 const PIPE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why the executor was not frozen. Its pods go on.
-#[doc(hidden)]
 #[derive(Debug, thiserror::Error)]
 pub enum FreezeError {
     /// These jobs are starting, saving or ending. A later call may succeed.
@@ -51,7 +50,6 @@ pub enum FreezeError {
 }
 
 /// The record of an executor, which stays true while this value exists. Dropping it can block on the pipe of a job.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Frozen {
     _locks: (OwnedRwLockWriteGuard<()>, Pause, FilesByPath),
@@ -79,7 +77,6 @@ struct Carried {
 }
 
 /// The pods that a restarted executor has yet to adopt.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Adoption {
     carried: Carried,
@@ -88,7 +85,6 @@ pub struct Adoption {
     helpers: Vec<Pid>,
 }
 
-#[doc(hidden)]
 impl Executor {
     /// Holds all pods still, and describes them. The caller starts no pod meanwhile, and has none that cannot be carried.
     #[inline(never)]

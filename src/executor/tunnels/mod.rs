@@ -55,7 +55,6 @@ impl Executor {
     ///
     /// # Errors
     /// The attempt does not run here, does not offer the target, or has too many tunnels.
-    #[doc(hidden)]
     #[inline(never)]
     pub fn open_tunnel(&self, request: TunnelRequest) -> BoxFuture<'_, Result<OpenedTunnel, RequestError>> {
         Box::pin(async move {

@@ -60,7 +60,6 @@ impl Clock {
 
 /// The time since the machine has started, including suspends (`CLOCK_BOOTTIME`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[doc(hidden)]
 pub struct BootTime(Duration);
 
 impl BootTime {

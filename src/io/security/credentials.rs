@@ -110,7 +110,6 @@ impl Credentials {
 
     /// Like [`open`](Self::open). If `may_move`, a node without other members, tokens and secrets also takes the invite of
     /// another cluster. Its old roster stays on disk until [`store`](Self::store).
-    #[doc(hidden)]
     pub fn open_or_move(
         dir: &Path,
         node: NodeId,
@@ -236,7 +235,6 @@ impl Credentials {
     }
 
     /// Whether an administrator has created this token. The tokens of attempts are not in the roster.
-    #[doc(hidden)]
     pub fn is_in_roster(&self, token: &Token) -> bool {
         self.roster().permission(token.id()).is_some()
     }
@@ -438,7 +436,6 @@ impl Credentials {
     /// Makes a token for an attempt that runs on this node. Only this node accepts it, until
     /// [`forget_attempt`](Self::forget_attempt), or until the owner of the job has no valid token any more. `is_for_owner`
     /// is false if the job was submitted without one.
-    #[doc(hidden)]
     pub fn admit_attempt(&self, permission: Permission, is_for_owner: bool) -> Token {
         let token = Token { cluster: self.roster().cluster(), secret: Secret(rand::random()), addresses: Vec::new() };
         self.restore_attempt(&token, permission, is_for_owner);
@@ -446,13 +443,11 @@ impl Credentials {
     }
 
     /// Accepts the token of an attempt that has outlasted a restart of this node.
-    #[doc(hidden)]
     pub fn restore_attempt(&self, token: &Token, permission: Permission, is_for_owner: bool) {
         self.attempts().insert(token.id(), AttemptToken { permission, is_for_owner });
     }
 
     /// Ends the token of an attempt.
-    #[doc(hidden)]
     pub fn forget_attempt(&self, token: &Token) {
         self.attempts().remove(&token.id());
     }
@@ -486,25 +481,21 @@ impl Credentials {
     }
 
     /// The value of a secret.
-    #[doc(hidden)]
     pub fn secret(&self, name: &str) -> Option<Vec<u8>> {
         self.roster().secret(name).map(<[u8]>::to_vec)
     }
 
     /// The permissions of all tokens, also of those that have ended. Their jobs and files may still exist.
-    #[doc(hidden)]
     pub fn tokens_ever_made(&self) -> Vec<Permission> {
         self.roster().tokens_ever_made().map(|(_, permission)| permission.clone()).collect()
     }
 
     /// Whether this token was revoked.
-    #[doc(hidden)]
     pub fn was_revoked(&self, token: KeyId) -> bool {
         self.roster().was_revoked(token)
     }
 
     /// Returns the names that have a token which is not revoked, each with its number of revoked tokens.
-    #[doc(hidden)]
     pub fn revocations_by_name(&self) -> BTreeMap<String, usize> {
         let roster = self.roster();
         let mut counts: BTreeMap<String, usize> = roster.tokens().map(|(_, token)| (token.name.clone(), 0)).collect();
@@ -516,7 +507,6 @@ impl Credentials {
 
     /// Returns the token to which an imported job belongs: its `old` one if that is of this cluster, else a token with the
     /// role `submit` and this name. A revoked one counts only if there is no other. With `os_user`, the token must name it.
-    #[doc(hidden)]
     pub fn token_in_place_of(&self, old: KeyId, name: &str, os_user: Option<&str>) -> Option<KeyId> {
         let roster = self.roster();
         let fitting = roster.tokens_ever_made().filter(|(key, token)| {

@@ -22,7 +22,6 @@ pub(super) const LARGE_RESERVE_BYTES: u64 = 32 << 20;
 pub(super) const SMALL_RESERVE_BYTES: u64 = 4 << 20;
 
 /// Whether the database in `data_dir` can grow by less than half of the small reserve.
-#[doc(hidden)]
 pub fn is_reserve_low(data_dir: &Path) -> bool {
     let free = statvfs(data_dir).map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
     let mut files = files_of(&data_dir.join(DATABASE_FILE)).into_iter().filter_map(|path| path.metadata().ok());

@@ -334,7 +334,6 @@ impl Store {
     }
 
     /// Keeps enough disk space to read and to remove jobs on a full disk.
-    #[doc(hidden)]
     pub fn keep_small_reserve(&mut self) {
         self.reserve(disk_reserve::SMALL_RESERVE_BYTES);
     }

@@ -35,7 +35,6 @@ pub struct Gpu {
 }
 
 /// The GPUs that a node does not give out, or only as the last ones. Each field has one bit for each position.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WithheldGpus {
@@ -64,7 +63,6 @@ impl WithheldGpus {
 
 impl Gpu {
     /// Whether the GPU has at least this memory. Its size is rounded up to GiB: a card that is sold with 24 reports 23.99.
-    #[doc(hidden)]
     pub fn has_memory(&self, wanted: Memory) -> bool {
         self.memory.is_some_and(|own| own.bytes.div_ceil(1 << 30) >= wanted.bytes.div_ceil(1 << 30))
     }
@@ -92,7 +90,6 @@ impl GpuShares {
     }
 
     /// These shares, but none of the GPUs whose positions are not `wanted`.
-    #[doc(hidden)]
     #[must_use]
     pub fn only(mut self, wanted: impl Fn(usize) -> bool) -> Self {
         self.0.iter_mut().enumerate().filter(|(position, _)| !wanted(*position)).for_each(|(_, share)| *share = 0);
@@ -148,7 +145,6 @@ impl GpuShares {
     }
 
     /// Like [`choose`](Self::choose), but of equally free GPUs, those with a bit in `avoided` come last.
-    #[doc(hidden)]
     #[must_use]
     pub fn choose_avoiding(&self, need: &Self, avoided: u64) -> Self {
         let mut chosen = vec![0; self.len().max(need.len())];

@@ -195,7 +195,6 @@ impl Shape {
 /// Whether the node has a label with this value. Each node also has the label `node`, with its name and with its id. For
 /// `gpu.model`, one word of the model is enough: `a100` for `a100-sxm4-80gb`. A label that ends with `!` excludes the values
 /// between its commas.
-#[doc(hidden)]
 pub fn has_label(info: &NodeInfo, label: &str, value: &str) -> bool {
     if let Some(excluded) = label.strip_suffix('!').filter(|_| !info.labels.contains_key(label)) {
         // A node with several models has no label for them.

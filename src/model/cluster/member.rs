@@ -23,7 +23,6 @@ pub const WIRE_VERSION: u16 = 1;
 
 /// A node does not vote against a member that already has this many votes. Further votes would change nothing: in a
 /// cluster of a thousand nodes, they would only be traffic.
-#[doc(hidden)]
 pub const MAX_VOTES_PER_SUSPECT: usize = 8;
 
 /// Settings that must be equal on all nodes of a cluster. A node that differs does not join, and names the difference.
@@ -232,7 +231,6 @@ impl NodeInfo {
 
 impl NodeInfo {
     /// A serving node without resources, for unit tests.
-    #[doc(hidden)]
     pub fn sample(node: u32) -> Self {
         Self {
             node: NodeId(node),

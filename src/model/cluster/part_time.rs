@@ -27,7 +27,6 @@ pub fn complaint(view: &ClusterView, me: &NodeInfo) -> Option<String> {
 }
 
 /// Says why the part-time node `me` cannot answer requests about jobs.
-#[doc(hidden)]
 pub fn no_replica(me: &NodeInfo) -> String {
     format!("node {} is part-time, and reaches no node that stores jobs", me.name)
 }

@@ -80,7 +80,6 @@ pub struct SavedClock {
     pub doubted_for: Duration,
 }
 
-#[doc(hidden)]
 impl NodeInfo {
     /// The oldest start of the node whose pods may still run.
     pub fn pods_since(&self) -> Generation {

@@ -73,7 +73,6 @@ impl Attributes {
     }
 
     /// Checks the paths, targets and modes.
-    #[doc(hidden)]
     pub fn validate(&self) -> Result<(), InvalidField> {
         for (field, modes) in [("attributes.directories", &self.directories), ("attributes.modes", &self.modes)] {
             modes.keys().filter(|path| *path != TOP).try_for_each(|path| check_path(field, path))?;
@@ -184,7 +183,6 @@ impl Tree {
 
     /// Lays the entries of a newer directory over these, without result and outputs. Returns the files that it replaces by
     /// something else.
-    #[doc(hidden)]
     pub fn overlay(&mut self, newer: &Self) -> Vec<String> {
         let leaves = newer.files.keys().chain(newer.attributes.links.keys());
         let mut covered: BTreeSet<String> = leaves.filter(|path| !path.starts_with('/')).cloned().collect();

@@ -126,17 +126,14 @@ pub fn host_file<'a>(ranks: impl IntoIterator<Item = (&'a str, u32)>) -> String 
 }
 
 /// Converts a [`host_file`] for the launcher of MPICH.
-#[doc(hidden)]
 pub fn for_hydra(host_file: &str) -> String {
     host_file.replace(" slots=", ":")
 }
 
 /// The variables with the path of a [`host_file`], for Open MPI 4 and 5.
-#[doc(hidden)]
 pub const HOST_FILE_VARIABLES: [&str; 2] = ["OMPI_MCA_orte_default_hostfile", "PRTE_MCA_prte_default_hostfile"];
 
 /// The variables that name the network interface of a rank.
-#[doc(hidden)]
 pub const INTERFACE_VARIABLES: [&str; 6] = [
     "FLOCKWORK_INTERFACE",
     "GLOO_SOCKET_IFNAME",

@@ -29,7 +29,6 @@ impl Span {
     }
 
     /// The same span within the trace of a flow, if its job belongs to one.
-    #[doc(hidden)]
     #[must_use]
     pub fn in_flow(self, flow: Option<ObjectId>) -> Self {
         Self { trace: flow.unwrap_or(self.trace), ..self }

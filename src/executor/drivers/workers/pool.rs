@@ -212,7 +212,6 @@ pub(crate) async fn make_room<'a>(core: &'a Arc<Core>, start: &PodStart) -> Rese
 
 impl crate::Executor {
     /// Ends the idle workers whose [spec](flockwork_model::spec::Spec::of_worker) has this hash.
-    #[doc(hidden)]
     pub async fn end_workers(&self, spec: CacheKey) {
         end_and_wait(&self.core, self.core.workers.take_where(|idle| idle.worker.key.hash_of_spec() == spec)).await;
     }

@@ -125,7 +125,6 @@ impl Transport {
     }
 
     /// Enters the nodes that can be dialled at another address than at their start, and removes all other known nodes.
-    #[doc(hidden)]
     pub fn update_followed_addresses(&self, addresses: &mut BTreeMap<NodeId, SocketAddr>) {
         let directory = self.shared.directory.lock();
         let hello = &self.shared.config.hello;

@@ -98,7 +98,6 @@ pub fn of(job: &Job, trigger: Trigger, source: &Job, reason: &str) -> Spec {
 }
 
 /// Returns the path of the script with which a command begins, as in `./notify.sh` and `python3 notify.py`.
-#[doc(hidden)]
 pub fn script_of(command: &str) -> Option<String> {
     let is_interpreter = |word: &str| word.starts_with("python") || INTERPRETERS.contains(&word);
     let words = command
