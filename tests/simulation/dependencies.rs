@@ -28,6 +28,8 @@ pub struct Ends {
     parents: BTreeSet<ObjectId>,
     /// The conditions of each array, which its tasks do not repeat.
     conditions_of_arrays: BTreeMap<ObjectId, Vec<Dependency>>,
+    /// The arrays that create no further tasks.
+    stopped_arrays: BTreeSet<ObjectId>,
     skipped: BTreeSet<ObjectId>,
 }
 
@@ -51,6 +53,10 @@ impl World {
             if record.spec().array.is_some() && !self.ends.conditions_of_arrays.contains_key(&record.id) {
                 self.ends.conditions_of_arrays.insert(record.id, record.spec().after.clone());
             }
+            let is_stopped = record.stop.is_some() || record.tasks.as_ref().is_some_and(|tasks| tasks.is_halted);
+            if record.spec().array.is_some() && is_stopped {
+                self.ends.stopped_arrays.insert(record.id);
+            }
             let state = record.state();
             if !state.is_terminal() {
                 continue;
@@ -72,6 +78,12 @@ impl World {
 
     /// The states in which the job has ended so far.
     pub fn ends_of(&self, job: ObjectId) -> Vec<JobState> {
+        let is_its_array = |array: &ObjectId| array.of_task(job.task_number()) == job;
+        let has_record = self.ends.states.contains_key(&job) || !self.disks_with(job).is_empty();
+        if !has_record && self.ends.stopped_arrays.iter().any(is_its_array) {
+            // The task was never created.
+            return vec![JobState::Cancelled];
+        }
         let has_exited_well = || self.ledger.runs_of(job).any(|run| run.exit == Some(Exit::Code(0)));
         let is_real =
             |state: &JobState| *state != JobState::Succeeded || self.ends.parents.contains(&job) || has_exited_well();
@@ -128,7 +140,7 @@ impl World {
     }
 }
 
-/// A flow with 20 pairs of steps is submitted while one of four nodes is cut off. The node returns while the first steps run.
+/// A flow with chains of short steps is submitted while one of four nodes is cut off. The node returns in the middle.
 pub fn flow_runs_while_a_node_returns(planted: Option<Bug>, seed: u64) -> (World, ObjectId) {
     let mut world = World::new(Options { planted, slots: 20, ..Options::new(seed, 4) });
     (0..4).for_each(|node| world.start(node));
@@ -136,13 +148,16 @@ pub fn flow_runs_while_a_node_returns(planted: Option<Bug>, seed: u64) -> (World
     world.partition_network(&[3]);
     world.run_for(Duration::from_secs(8));
     let mut steps = Vec::new();
-    for (pair, condition) in ["ok", "any"].into_iter().cycle().take(20).enumerate() {
-        steps.push(Step { name: format!("first{pair}"), spec: work(6_000, 0), ..Step::default() });
-        let after = vec![format!("first{pair}:{condition}")];
-        steps.push(Step { name: format!("second{pair}"), spec: work(10, 0), after, ..Step::default() });
+    for (chain, condition) in ["ok", "any"].into_iter().cycle().take(10).enumerate() {
+        for link in 0..12_u32 {
+            let earlier = link.checked_sub(1).map(|earlier| format!("step-{chain}-{earlier}:{condition}"));
+            let spec = work(world.rng.number(50..400), 0);
+            let after = earlier.into_iter().collect();
+            steps.push(Step { name: format!("step-{chain}-{link}"), spec, after, ..Step::default() });
+        }
     }
     let flow = world.submit(0, Spec { steps, ..Spec::default() });
-    world.run_for(Duration::from_secs(3));
+    world.run_for(Duration::from_millis(500));
     world.heal_and_check();
     (world, flow)
 }

@@ -17,6 +17,7 @@ use flockwork_model::job::Job;
 use flockwork_model::load::OtherUse;
 use flockwork_model::member::NodeInfo;
 use flockwork_model::pod::{PodEnd, PodEvent, PodSample, PodsSample, Shortage};
+use flockwork_model::shared_losses::SharedLosses;
 use flockwork_model::spec::Spec;
 
 use crate::network::short;
@@ -197,7 +198,10 @@ impl World {
         let is_gated = Program::of(record).and_then(|program| GateRoom::on(info, program)) == Some(0);
         let was_too_small = record.memory_kills().any(|kill| kill.was_alone());
         let is_task = record.submission.task_of.is_some();
-        quirks.memory_bytes.is_some() && (is_gated || was_too_small) || is_task && quirks.extra_time > 0
+        let must_run_apart = SharedLosses::of(record).excludes_node(info);
+        quirks.memory_bytes.is_some() && (is_gated || was_too_small)
+            || is_task && quirks.extra_time > 0
+            || must_run_apart
     }
 
     /// Checks that each command which has exited with an error counts as a failure, and that only kills are forgiven.
