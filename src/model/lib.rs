@@ -12,13 +12,14 @@ pub mod file;
 pub mod id;
 mod invalid_field;
 mod jobs;
-pub mod later;
+pub mod merging;
 mod messages;
 pub mod stored;
 mod stream;
 pub mod time;
 pub mod unknown;
 mod version;
+pub mod word;
 
 pub use self::capacity::{activity, daily_usage, shared_losses, sharing};
 pub use self::capacity::{bid, crowding, load};

@@ -4,71 +4,62 @@
 //! known ones, and writes everything back. The rules for all structs that are stored or replicated:
 //!
 //! 1. **A struct is [`Extensible`], or closed for ever.** Later versions extend the struct around a closed one. Closed
-//!    are `Backoff`, `Progress`, `ResultRef`, `LogTail`, `LogTails`, `Usage`, `BlobRef`, `Dot`, `Actor`, `Array`,
-//!    `Changes`, `HookOf`, `Queue`, `Reported`, `Schedule`, `Service`, `Step`, `StoredCheckpoint`, `TaskOf` and
-//!    `TaskCounts`.
-//! 2. **Order.** The fields of version 0.1.0 come first, in the order of their declaration. All later fields follow in
-//!    the order of their names. So equal records have equal bytes, and equal versions, on all nodes. A test in this
-//!    file checks the order.
+//!    are all structs within a record that do not implement the trait, such as `Backoff`, `Rank` and `Note`.
+//! 2. **Order.** The fields that a struct had when it was first stored come first, in the order of their declaration. All
+//!    later fields follow in the order of their names. So equal records have equal bytes, and equal versions, on all
+//!    nodes. A test in this file checks the order.
 //! 3. **A later field is left out of the encoding when it has its default.**
-//! 4. **Merging.** A later field of `Job` or `Attempt` merges by the greater encoded value, since this is what older
-//!    nodes do ([`UnknownFields::merge`]). In all other structs a later field only breaks ties.
-//! 5. **Enums.** Later versions may add values without content to the enums that are fields of `Spec`: `Driver`,
-//!    `Pull`, `Durability` and `OnPartition`. All others are closed: the order of `Phase` and `StopKind` decides how
-//!    copies merge.
+//! 4. **Merging.** A later field of `Job` or `Attempt` merges by the [greater encoded value](crate::merging), since this
+//!    is what older nodes do ([`UnknownFields::merge`]). In all other structs a later field only breaks ties.
+//! 5. **Enums.** Later versions may add values without content to the enums that are fields of `Spec` (`Driver`,
+//!    `Pull`, `Durability` and `OnPartition`), and to those in a [`Word`](crate::word::Word). All others are closed: the
+//!    order of `Phase` and `StopKind` decides how copies merge.
 //! 6. **A node does not act on a job whose submission has unknown fields or values** (`Submission::first_unknown`). It
 //!    keeps and forwards the job. A field that an older node must not ignore therefore belongs to `Submission` or
 //!    `Spec`.
-//! 7. **A struct that version 0.3.0 documented gets no further public field.** [`later`](crate::later) declares them.
 //!
 //! Structs without unknown fields are read and written by derived code, so they cost nothing extra. `#[serde(flatten)]`
 //! would do the same in fewer lines, but it buffers every value.
 
-mod typed;
-
-use std::borrow::Cow;
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};
 
-use serde::de::value::{BorrowedStrDeserializer, StrDeserializer};
+use serde::de::value::BorrowedStrDeserializer;
 use serde::de::{self, DeserializeSeed, IntoDeserializer, MapAccess, SeqAccess, Visitor};
 use serde::ser::{Error as _, SerializeMap};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use self::typed::{Later, TypedFields};
 use super::encoding;
 
-/// The maximum number of unknown and later fields of one struct. More are refused, because each takes far more memory
+/// The maximum number of unknown fields of one struct. More are refused, because each takes far more memory
 /// than bytes on the wire.
 const MAX_UNKNOWN_FIELDS: usize = 64;
 
 /// A struct to which later versions may add fields.
 pub trait Extensible {
-    /// The last field that version 0.1.0 wrote. The fields after it are ordered by their names.
-    const LAST_FIELD_OF_0_1: &'static str;
+    /// The last of the fields that the struct had when it was first stored. The fields after it are ordered by their names.
+    const LAST_UNSORTED_FIELD: &'static str;
     /// Whether later versions may add values to the enums that are fields of this struct.
     const HAS_OPEN_ENUMS: bool = false;
 }
 
 /// The fields of one struct that this version does not know, by name. It also holds known fields with an unknown value.
-///
-/// The struct's [later fields](crate::later) are stored here too. They do not count as unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct UnknownFields(Option<Box<KeptFields>>);
+#[allow(clippy::box_collection, reason = "nearly all records have none, and a pointer is a third of an empty map")]
+pub struct UnknownFields(Option<Box<BTreeMap<String, RawValue>>>);
 
 impl UnknownFields {
     /// Whether there are no unknown fields.
     #[inline]
     pub fn is_empty(&self) -> bool {
-        !self.has_fields_to_write() || self.names().next().is_none()
+        self.0.is_none()
     }
 
     /// The names of the unknown fields.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().flat_map(|kept| kept.unknown()).map(|(name, _)| name.as_str())
+        self.raw().map(|(name, _)| name.as_str())
     }
 
     /// Creates a set with one field, as if a newer version had written it.
@@ -77,95 +68,31 @@ impl UnknownFields {
     /// MessagePack cannot write the value.
     pub fn one(name: &str, value: &impl Serialize) -> Result<Self, rmp_serde::encode::Error> {
         let raw = RawValue(encoding::to_vec(value)?);
-        Ok(Self::from_raw(BTreeMap::from([(name.to_owned(), raw)])))
+        Ok(Self(Some(Box::new(BTreeMap::from([(name.to_owned(), raw)])))))
     }
 
     /// Merges both sets. If both have a field, the greater encoded value counts. So merging is commutative, associative
     /// and idempotent.
     pub fn merge(&mut self, other: &Self) {
-        let Some(other) = &other.0 else { return };
-        let own = self.0.get_or_insert_default();
-        let mut has_changed = false;
-        for (name, value) in &other.raw {
-            if own.raw.get(name).is_none_or(|known| value > known) {
-                own.raw.insert(name.clone(), value.clone());
-                has_changed = true;
+        for (name, value) in other.raw() {
+            let own = self.0.get_or_insert_default();
+            if own.get(name).is_none_or(|known| value > known) {
+                own.insert(name.clone(), value.clone());
             }
         }
-        if has_changed && let Some(typed) = own.typed.as_ref().or(other.typed.as_ref()) {
-            own.typed = (typed.decode)(&own.raw);
-        }
-    }
-
-    /// Whether there are unknown or later fields.
-    #[inline]
-    pub(crate) fn has_fields_to_write(&self) -> bool {
-        self.0.is_some()
-    }
-
-    fn from_raw(raw: RawFields) -> Self {
-        Self((!raw.is_empty()).then(|| Box::new(KeptFields { raw, typed: None })))
     }
 
     fn raw(&self) -> impl Iterator<Item = (&String, &RawValue)> {
-        self.0.iter().flat_map(|kept| &kept.raw)
-    }
-
-    fn typed(&self) -> Option<&TypedFields> {
-        self.0.as_ref()?.typed.as_ref()
+        self.0.iter().flat_map(|fields| fields.iter())
     }
 
     fn insert<E: de::Error>(&mut self, name: &str, value: RawValue) -> Result<(), E> {
-        let fields = &mut self.0.get_or_insert_default().raw;
+        let fields = self.0.get_or_insert_default();
         fields.insert(name.to_owned(), value);
         if fields.len() > MAX_UNKNOWN_FIELDS {
             return Err(E::custom(format_args!("more than {MAX_UNKNOWN_FIELDS} unknown fields in one struct")));
         }
         Ok(())
-    }
-}
-
-type RawFields = BTreeMap<String, RawValue>;
-
-/// All fields that a struct does not declare itself. Compared only by `raw`, so that all versions agree.
-#[derive(Clone, Default)]
-struct KeptFields {
-    raw: RawFields,
-    typed: Option<TypedFields>,
-}
-
-impl KeptFields {
-    fn unknown(&self) -> impl Iterator<Item = (&String, &RawValue)> {
-        self.raw
-            .iter()
-            .filter(|(name, _)| self.typed.as_ref().is_none_or(|typed| !typed.names.contains(&name.as_str())))
-    }
-}
-
-impl fmt::Debug for KeptFields {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_map().entries(self.unknown()).finish()?;
-        self.typed.as_ref().map_or(Ok(()), |typed| write!(f, " and {:?}", typed.values))
-    }
-}
-
-impl PartialEq for KeptFields {
-    fn eq(&self, other: &Self) -> bool {
-        self.raw == other.raw
-    }
-}
-
-impl Eq for KeptFields {}
-
-impl PartialOrd for KeptFields {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for KeptFields {
-    fn cmp(&self, other: &Self) -> Ordering {
-        self.raw.cmp(&other.raw)
     }
 }
 
@@ -236,14 +163,14 @@ impl<T> Extended<T> {
 
 impl<T: Extensible + Serialize + for<'de> Deserialize<'de>> Serialize for Extended<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if !self.unknown.has_fields_to_write() {
+        if self.unknown.is_empty() {
             return self.known.serialize(serializer);
         }
         write_all(
             &self.known,
             &self.unknown,
             fields_of(|probe| T::deserialize(probe)),
-            T::LAST_FIELD_OF_0_1,
+            T::LAST_UNSORTED_FIELD,
             serializer,
         )
     }
@@ -252,40 +179,18 @@ impl<T: Extensible + Serialize + for<'de> Deserialize<'de>> Serialize for Extend
 impl<'de, T: Extensible + Deserialize<'de>> Deserialize<'de> for Extended<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut unknown = UnknownFields::default();
-        let known = T::deserialize(Reader::<_, T, ()>::new(deserializer, &mut unknown))?;
+        let known = T::deserialize(Reader::<_, T>::new(deserializer, &mut unknown))?;
         Ok(Self { known, unknown })
     }
 }
 
 /// Implements [`Serialize`] and [`Deserialize`] for a struct with `#[serde(remote = "Self")]` and a field
 /// `#[serde(skip)] unknown: UnknownFields`. The derived functions then read and write the known fields.
-/// `$later` is the struct with its [later fields](crate::later).
 macro_rules! keep_unknown_fields {
-    ($name:ident, $later:ident) => {
-        impl $name {
-            /// The fields that were added after version 0.3.0.
-            pub fn later(&self) -> &$later {
-                static DEFAULT: std::sync::LazyLock<$later> = std::sync::LazyLock::new($later::default);
-                self.unknown.later().unwrap_or_else(|| &*DEFAULT)
-            }
-
-            /// Changes the fields that were added after version 0.3.0.
-            pub fn update_later(&mut self, update: impl FnOnce(&mut $later)) {
-                let mut later = self.later().clone();
-                update(&mut later);
-                self.unknown.set_later(&later);
-            }
-        }
-
-        keep_unknown_fields!(@serde $name, $later);
-    };
     ($name:ident) => {
-        keep_unknown_fields!(@serde $name, ());
-    };
-    (@serde $name:ident, $later:ty) => {
         impl serde::Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                if !self.unknown.has_fields_to_write() {
+                if self.unknown.is_empty() {
                     return $name::serialize(self, serializer);
                 }
                 struct Known<'a>(&'a $name);
@@ -294,7 +199,7 @@ macro_rules! keep_unknown_fields {
                         $name::serialize(self.0, serializer)
                     }
                 }
-                let last = <$name as $crate::unknown::Extensible>::LAST_FIELD_OF_0_1;
+                let last = <$name as $crate::unknown::Extensible>::LAST_UNSORTED_FIELD;
                 let fields = $crate::unknown::fields_of(|probe| $name::deserialize(probe));
                 $crate::unknown::write_all(&Known(self), &self.unknown, fields, last, serializer)
             }
@@ -303,9 +208,8 @@ macro_rules! keep_unknown_fields {
         impl<'de> serde::Deserialize<'de> for $name {
             fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
                 let mut unknown = $crate::unknown::UnknownFields::default();
-                let reader = $crate::unknown::Reader::<_, $name, $later>::new(deserializer, &mut unknown);
+                let reader = $crate::unknown::Reader::<_, $name>::new(deserializer, &mut unknown);
                 let mut known = $name::deserialize(reader)?;
-                unknown.decode_later::<$later>();
                 known.unknown = unknown;
                 Ok(known)
             }
@@ -319,7 +223,7 @@ pub(crate) fn write_all<S: Serializer>(
     known: &impl Serialize,
     unknown: &UnknownFields,
     fields: &'static [&'static str],
-    last_of_0_1: &'static str,
+    last_unsorted: &'static str,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     if serializer.is_human_readable() {
@@ -327,7 +231,7 @@ pub(crate) fn write_all<S: Serializer>(
         return all.map_err(S::Error::custom)?.serialize(serializer);
     }
     let encoded = encoding::to_vec(known).map_err(S::Error::custom)?;
-    let first = fields.iter().position(|field| *field == last_of_0_1).map_or(fields, |last| &fields[..=last]);
+    let first = fields.iter().position(|field| *field == last_unsorted).map_or(fields, |last| &fields[..=last]);
     let all = in_order(&encoded, unknown, first).map_err(S::Error::custom)?;
     let mut map = serializer.serialize_map(Some(all.len()))?;
     for (name, raw) in &all {
@@ -337,11 +241,7 @@ pub(crate) fn write_all<S: Serializer>(
 }
 
 fn with_unknown(mut known: serde_json::Value, unknown: &UnknownFields) -> serde_json::Result<serde_json::Value> {
-    if let Some(typed) = unknown.typed() {
-        let mut later = (typed.to_json)(&*typed.values)?;
-        typed.names.iter().for_each(|name| known[name] = later[name].take());
-    }
-    for (name, raw) in unknown.0.iter().flat_map(|kept| kept.unknown()) {
+    for (name, raw) in unknown.raw() {
         // JSON is only for users. It cannot show bytes, or maps whose keys are numbers.
         known[name.as_str()] = serde_json::to_value(raw).unwrap_or(serde_json::Value::Null);
     }
@@ -407,20 +307,20 @@ impl<'de> Deserializer<'de> for Probe<'_> {
 }
 
 /// Reads a struct of type `T`, and keeps the fields that its derived code does not know. Only MessagePack may have
-/// unknown fields: `api/http/input.rs` refuses them in the JSON of clients. JSON may have the later fields `L`.
-pub(crate) struct Reader<'a, D, T, L> {
+/// unknown fields: `api/http/input.rs` refuses them in the JSON of clients.
+pub(crate) struct Reader<'a, D, T> {
     inner: D,
     unknown: &'a mut UnknownFields,
-    of: PhantomData<(T, L)>,
+    of: PhantomData<T>,
 }
 
-impl<'a, D, T, L> Reader<'a, D, T, L> {
+impl<'a, D, T> Reader<'a, D, T> {
     pub(crate) fn new(inner: D, unknown: &'a mut UnknownFields) -> Self {
         Self { inner, unknown, of: PhantomData }
     }
 }
 
-impl<'de, D: Deserializer<'de>, T: Extensible, L: Later> Deserializer<'de> for Reader<'_, D, T, L> {
+impl<'de, D: Deserializer<'de>, T: Extensible> Deserializer<'de> for Reader<'_, D, T> {
     type Error = D::Error;
 
     fn is_human_readable(&self) -> bool {
@@ -450,14 +350,14 @@ impl<'de, D: Deserializer<'de>, T: Extensible, L: Later> Deserializer<'de> for R
     }
 }
 
-struct StructVisitor<'a, V, T, L> {
+struct StructVisitor<'a, V, T> {
     visitor: V,
     is_json: bool,
     unknown: &'a mut UnknownFields,
-    of: PhantomData<(T, L)>,
+    of: PhantomData<T>,
 }
 
-impl<'de, V: Visitor<'de>, T: Extensible, L: Later> Visitor<'de> for StructVisitor<'_, V, T, L> {
+impl<'de, V: Visitor<'de>, T: Extensible> Visitor<'de> for StructVisitor<'_, V, T> {
     type Value = V::Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -471,41 +371,27 @@ impl<'de, V: Visitor<'de>, T: Extensible, L: Later> Visitor<'de> for StructVisit
     #[inline]
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<V::Value, A::Error> {
         let Self { visitor, is_json, unknown, of } = self;
-        let later = if is_json { L::names() } else { &[] };
-        visitor.visit_map(Fields { map, is_json, later, name: "", unknown, of })
+        visitor.visit_map(Fields { map, is_json, name: "", unknown, of })
     }
 }
 
 /// Passes all fields to the derived code, and stores those that it ignores in `unknown`.
-struct Fields<'a, 'de, A, T, L> {
+struct Fields<'a, 'de, A, T> {
     map: A,
     is_json: bool,
-    /// For JSON, the names of the later fields.
-    later: &'static [&'static str],
     /// The name of the field that was read last.
     name: &'de str,
     unknown: &'a mut UnknownFields,
-    of: PhantomData<(T, L)>,
+    of: PhantomData<T>,
 }
 
-/// The name of a field in JSON. A name with an escape cannot be borrowed from the input.
-#[derive(Deserialize)]
-#[serde(transparent)]
-struct JsonName<'a>(#[serde(borrow)] Cow<'a, str>);
-
-impl<'de, A: MapAccess<'de>, T: Extensible, L: Later> MapAccess<'de> for Fields<'_, 'de, A, T, L> {
+impl<'de, A: MapAccess<'de>, T: Extensible> MapAccess<'de> for Fields<'_, 'de, A, T> {
     type Error = A::Error;
 
     #[inline]
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, A::Error> {
         if self.is_json {
-            while let Some(JsonName(name)) = self.map.next_key()? {
-                match self.later.iter().find(|later| **later == name) {
-                    Some(later) => self.unknown.read_later::<L, A>(later, &mut self.map)?,
-                    None => return seed.deserialize(StrDeserializer::new(&name)).map(Some),
-                }
-            }
-            return Ok(None);
+            return self.map.next_key_seed(seed);
         }
         let Some(name) = self.map.next_key::<&'de str>()? else {
             return Ok(None);
@@ -606,13 +492,14 @@ impl<'de, D: Deserializer<'de>, T: Extensible> Deserializer<'de> for FieldReader
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
     use crate::array::{Array, ArrayProgress, TaskCounts, TaskOf};
     use crate::attempt::{Attempt, AttemptOutcome, Claim, Exit, Phase, Usage};
     use crate::blob::BlobRef;
     use crate::id::{Actor, Dot};
     use crate::job::{Job, Seal, StopKind, StopRequest, Submission};
-    use crate::later::{LaterAttempt, LaterJob};
     use crate::report::{Checkpoint, LogTail, LogTails, Progress, ResultRef};
     use crate::service::Service;
     use crate::spec::{Backoff, Driver, Limit, Spec};
@@ -672,7 +559,7 @@ mod tests {
     macro_rules! extensible {
         ($($name:ident)*) => {$(
             impl Extensible for $name {
-                const LAST_FIELD_OF_0_1: &'static str = "last";
+                const LAST_UNSORTED_FIELD: &'static str = "last";
                 const HAS_OPEN_ENUMS: bool = true;
             }
         )*};
@@ -721,12 +608,11 @@ mod tests {
         assert!(error.to_string().contains("unknown fields"), "{error}");
     }
 
-    /// If this fails for a new field, declare the field after those of version 0.1.0, at its place in the order of
-    /// names.
+    /// If this fails for a new field, declare the field after `LAST_UNSORTED_FIELD`, at its place in the order of names.
     #[test]
     fn later_fields_are_declared_in_the_order_of_their_names() {
         fn check<T: Extensible>(fields: &[&str]) {
-            let last = fields.iter().position(|field| *field == T::LAST_FIELD_OF_0_1).expect("it has this field");
+            let last = fields.iter().position(|field| *field == T::LAST_UNSORTED_FIELD).expect("it has this field");
             assert!(fields[last + 1..].is_sorted(), "{fields:?}");
         }
         check::<Job>(fields_of(|probe| Job::deserialize(probe)));
@@ -741,21 +627,16 @@ mod tests {
         check::<ArrayProgress>(fields_of(|probe| ArrayProgress::deserialize(probe)));
     }
 
+    /// If this fails for a new field, give it `skip_serializing_if`. Otherwise the ids of all keys would change.
     #[test]
-    fn later_fields_have_unused_names_and_are_absent_by_default() {
-        fn check<L: Later>(declared: &[&str]) {
-            assert_eq!(L::names().iter().find(|name| declared.contains(name)), None);
-            assert!(L::names().len() <= MAX_UNKNOWN_FIELDS, "older nodes would refuse a record with all of them");
-            assert_eq!(serde_json::to_string(&L::default()).unwrap(), "{}", "add `skip_serializing_if`");
-        }
-        check::<LaterJob>(fields_of(|probe| Job::deserialize(probe)));
-        check::<LaterAttempt>(fields_of(|probe| Attempt::deserialize(probe)));
+    fn spec_leaves_out_the_later_fields_that_are_not_set() {
+        let written = serde_json::to_value(Spec::default()).unwrap();
+        let names: BTreeSet<&str> = written.as_object().unwrap().keys().map(String::as_str).collect();
+        assert_eq!(names, ["driver", "durability", "lost_limit", "retries", "slots"].into());
     }
 
     /// Older nodes drop later fields of these structs, and cannot read later values of these enums. If this test fails,
     /// extend the struct around them instead: see the rules at the top of this file.
-    ///
-    /// The field `order` is newer than version 0.1.0. It is left out while a node of that version is a member.
     #[test]
     fn closed_types_have_no_new_fields_or_values() {
         fn check<T: for<'de> Deserialize<'de>>(names: &str) {
@@ -772,6 +653,14 @@ mod tests {
         check::<Actor>("n g");
         check::<Array>("range lines tasks_per_job");
         check::<crate::saved_work::ResumedWork>("task checkpoint is_directory files lacks_files");
+        check::<crate::saved_work::CheckpointFiles>("serial directory is_behind");
+        check::<crate::time_spent::FileTimes>("exited_at fetching_ms saving_ms");
+        check::<crate::crowding::MemoryKill>("jobs limit room_bytes");
+        check::<crate::stored::Transfer>("fetching storing");
+        check::<crate::stored::FileUses>("saves ended promised_until");
+        check::<crate::work::Origins>("key ended_at");
+        check::<crate::notes::CountedNote>("text job name count similar");
+        check::<crate::placement_notes::PlacementNote>("kind text");
         check::<Service>("name port check");
         check::<crate::flow::Step>("name spec after files_from retry_of");
         check::<TaskOf>("array number");

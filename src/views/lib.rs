@@ -35,7 +35,6 @@ mod space;
 mod spec;
 mod summary;
 mod usage;
-mod word;
 
 pub use self::access::*;
 pub use self::attempt::*;
@@ -61,4 +60,4 @@ pub use self::space::*;
 pub use self::spec::*;
 pub use self::summary::*;
 pub use self::usage::*;
-pub use self::word::*;
+pub use flockwork_model::word::Word;

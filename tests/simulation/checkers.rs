@@ -70,7 +70,7 @@ fn array_fails_only_on(peer: &Peer, task: ObjectId, node: NodeId) -> bool {
         peer.records().iter().filter(|(other, _)| other.without_task_number() == task.without_task_number())
     {
         for attempt in held.record().attempts.values() {
-            let was_too_large = attempt.later().memory_kill.is_some_and(|kill| kill.was_alone());
+            let was_too_large = attempt.memory_kill.is_some_and(|kill| kill.was_alone());
             let has_failed = attempt.phase() == Phase::Failed || was_too_large;
             if attempt.claim.executor.node != node {
                 works_elsewhere |= [Phase::Running, Phase::Succeeded].contains(&attempt.phase());
@@ -924,7 +924,7 @@ impl World {
 /// The content that a seal fixes. The mark of removal is no part of it, so it is always set.
 fn unsealed(record: &Job) -> Job {
     let mut content = Job { seal: None, ..record.clone() };
-    content.update_later(|later| later.removed = true);
+    content.removed = true;
     content
 }
 

@@ -92,7 +92,7 @@ impl World {
         // A slow disk delays the start, and a missing majority ends an exclusive job at any time.
         let ran = self.now - started.unwrap_or(self.now);
         // A straggler gives way to no other job, so it has no minimum run time.
-        let is_straggler = record.attempts.get(&claim).is_some_and(|attempt| attempt.later().is_straggler);
+        let is_straggler = record.attempts.get(&claim).is_some_and(|attempt| attempt.is_straggler);
         if !self.disturbances.any
             && !is_straggler
             && record.spec().on_partition == OnPartition::Run

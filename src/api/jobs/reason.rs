@@ -13,7 +13,7 @@ pub(crate) fn of(record: &Job, pending: Option<&PendingReason>, snapshot: &Snaps
     let Snapshot { view, absences, hold_back, .. } = snapshot;
     let reason = wait_for_nodes(record, view, snapshot.now, absences, hold_back.as_ref())
         .unwrap_or_else(|| state_reason::of(record, pending, view, now));
-    match record.attempts.values().filter(|attempt| attempt.is_live()).find_map(|attempt| attempt.later().transfer?.1) {
+    match record.attempts.values().filter(|attempt| attempt.is_live()).find_map(|attempt| attempt.transfer?.value) {
         Some(transfer) => format!("{reason}; the node {transfer}"),
         None => reason,
     }

@@ -62,7 +62,7 @@ pub(super) fn row_with_usage(record: &Job, snapshot: &Snapshot) -> ShortJobView 
             cpu_ms: usage.cpu_ms,
             peak_memory_bytes: usage.peak_memory_bytes,
             time: times.get(claim).copied(),
-            lacked_copies: attempt.later().lacked_copies,
+            lacked_copies: attempt.lacked_copies,
         })
     });
     ShortJobView { used: used.collect(), ..job_row(record, snapshot) }
@@ -419,7 +419,7 @@ fn attempt_view(
             .as_deref()
             .map(|usage| UsageView { cpu_ms: usage.cpu_ms, peak_memory_bytes: usage.peak_memory_bytes }),
         time,
-        lacked_copies: attempt.later().lacked_copies,
+        lacked_copies: attempt.lacked_copies,
         overlaps,
         ranks: rank_views(attempt, names),
     }

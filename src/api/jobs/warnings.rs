@@ -40,7 +40,7 @@ pub(super) async fn of_job(app: &App, record: &Job) -> Option<String> {
 
 /// The tasks of an array run one program, so the first one stands for all.
 async fn of_checkpoint(app: &App, record: &Job) -> Option<String> {
-    let unsaved = |job: &Job| job.current_attempt()?.1.later().unsaved_checkpoint.clone()?.1;
+    let unsaved = |job: &Job| job.current_attempt()?.1.unsaved_checkpoint.clone()?.value;
     let Some(array) = record.spec().array.as_ref().filter(|_| record.state() == JobState::Running) else {
         return unsaved(record);
     };

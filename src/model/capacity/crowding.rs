@@ -76,6 +76,6 @@ impl Job {
     /// The kills after which this job has started again.
     #[doc(hidden)]
     pub fn memory_kills(&self) -> impl Iterator<Item = MemoryKill> + '_ {
-        self.recent_attempts().filter_map(|attempt| attempt.later().memory_kill)
+        self.recent_attempts().filter_map(|attempt| attempt.memory_kill)
     }
 }

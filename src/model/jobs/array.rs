@@ -483,7 +483,7 @@ impl ArrayProgress {
 }
 
 impl Extensible for ArrayProgress {
-    const LAST_FIELD_OF_0_1: &'static str = "tasks";
+    const LAST_UNSORTED_FIELD: &'static str = "tasks";
 }
 
 /// Checks the fields of an array's spec that other jobs do not have.

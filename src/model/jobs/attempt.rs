@@ -3,22 +3,28 @@
 //! An attempt is part of its [`Job`](super::job::Job). Two copies of an attempt merge field by field:
 //!
 //! - The claim never changes.
-//! - For every other field, the greater value replaces the smaller one.
+//! - For every other field, the greater value replaces the smaller one. Most compare their [encoded values](crate::merging).
 //!
 //! The phase `lost` outranks `running`, so an executor cannot refute a lost mark by its outcome. It raises
 //! [`Attempt::mark`] instead, and [`Attempt::phase`] reads both.
 
 use serde::{Deserialize, Serialize};
 
+use super::end_cause::EndCause;
 use super::report::{LogTails, Progress, ResultRef};
 use super::round::Round;
+use super::saved_work::CheckpointFiles;
+use super::time_spent::FileTimes;
 use crate::blob::BlobRef;
+use crate::crowding::MemoryKill;
 use crate::file::FileRef;
-use crate::id::{Actor, Clock, Dot, Fence};
-use crate::later::LaterAttempt;
+use crate::id::{Actor, Clock, Dot, Fence, ObjectId};
+use crate::merging::{Revised, keep_greater_bytes};
 use crate::old_reasons;
+use crate::stored::Transfer;
 use crate::time::Timestamp;
 use crate::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
+use crate::word::Word;
 
 /// The beginning of a reason that names a circumstance of a failure, and not its cause.
 pub const NOTE_PREFIX: &str = "note: ";
@@ -131,7 +137,7 @@ pub struct AttemptOutcome {
 }
 
 impl Extensible for AttemptOutcome {
-    const LAST_FIELD_OF_0_1: &'static str = "reason";
+    const LAST_UNSORTED_FIELD: &'static str = "reason";
 }
 
 /// The owner's decision that a node shall run an attempt. The claim never changes, and its write id identifies the
@@ -161,7 +167,7 @@ pub struct Claim {
 }
 
 impl Extensible for Claim {
-    const LAST_FIELD_OF_0_1: &'static str = "resumed_from";
+    const LAST_UNSORTED_FIELD: &'static str = "resumed_from";
 }
 
 impl Claim {
@@ -210,6 +216,15 @@ pub struct Attempt {
     /// The CPU time and memory that the attempt used, if they were measured. Written when the attempt ends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub usage: Option<Box<Usage>>,
+    /// Why the attempt has ended, unless its exit implies that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<Word<EndCause>>,
+    /// The files that belong to the last checkpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checkpoint_files: Option<CheckpointFiles>,
+    /// The claim of the attempt from whose checkpoint this one has started. Only jobs with `files_out` record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub continues: Option<Dot>,
     /// Whether the executor was cut off at some time from a majority that knows the job.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cut_off: bool,
@@ -217,17 +232,56 @@ pub struct Attempt {
     /// network may be the cause, so the failure uses no retry.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub failed_cut_off: bool,
+    /// How long the executor has fetched and stored files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file_times: Option<FileTimes>,
     /// The directory with the files that the attempt left, if it left any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<FileRef>,
+    /// For a task of a step: its flow, to whose trace the attempt belongs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flow: Option<ObjectId>,
+    /// The executor has given up storing the files of `files_out`, and keeps their directory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unstored_files: bool,
+    /// The owner has a quicker node for the task. The executor returns the attempt if it still fetches its inputs, or is preemptible.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_straggler: bool,
+    /// A piece of its files or of a checkpoint was stored with fewer copies than wanted. Each rank may set this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacked_copies: bool,
     /// Counts the lost marks of a protected attempt and their refutations: 1 is a provisional mark, 2 a firm one, 3 the
     /// refutation, 4 the next provisional mark, and so on.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub mark: u32,
+    /// Present if the attempt was returned because its machine ran out of memory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_kill: Option<MemoryKill>,
+    /// Set if a rank above 0 has run out of memory, or was preempted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rank_cause: Option<Word<EndCause>>,
+    /// In a reused attempt: the directories of the attempts that it continued in its own job.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reused_files: Vec<FileRef>,
     /// The ranks, if the attempt runs on several nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub round: Option<Box<Round>>,
-    /// The [later fields](Self::later), and fields that a newer version added.
+    /// The owner expects that further tasks keep all slots of the node busy, so the attempt should use only its part of the CPUs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shares_cpus: bool,
+    /// Why the executor stops the attempt while it still runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stopping: Option<Revised<String>>,
+    /// The transfer that is under way.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transfer: Option<Revised<Option<Transfer>>>,
+    /// Why the node cannot save the path of the spec's `checkpoint` at present.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unsaved_checkpoint: Option<Revised<Option<String>>>,
+    /// The program has ended after a checkpoint, perhaps in the middle of a write. See [`file_layers`](crate::file_layers).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_interrupted: bool,
+    /// The fields that a newer version added.
     #[serde(skip)]
     pub unknown: UnknownFields,
 }
@@ -237,10 +291,10 @@ fn is_zero(number: &u32) -> bool {
 }
 
 impl Extensible for Attempt {
-    const LAST_FIELD_OF_0_1: &'static str = "usage";
+    const LAST_UNSORTED_FIELD: &'static str = "usage";
 }
 
-keep_unknown_fields!(Attempt, LaterAttempt);
+keep_unknown_fields!(Attempt);
 
 /// The resources that an attempt used in total. Merges by the greater value of each field, because these counts only
 /// grow.
@@ -323,7 +377,7 @@ impl Attempt {
 
     /// Why the executor stops this attempt so that the job continues later, while the attempt still runs.
     pub fn reason_for_stopping(&self) -> Option<&str> {
-        let stored = self.later().stopping.as_ref().map(|(_, reason)| reason.as_str());
+        let stored = self.stopping.as_ref().map(|reason| reason.value.as_str());
         stored.or_else(|| old_reasons::why_stopping(&self.outcome.reason)).filter(|_| self.is_live())
     }
 
@@ -359,6 +413,22 @@ impl Attempt {
         self.failed_cut_off |= other.failed_cut_off;
         self.mark = self.mark.max(other.mark);
         Round::merge_into(&mut self.round, other.round.as_deref());
+        self.has_unstored_files |= other.has_unstored_files;
+        self.is_straggler |= other.is_straggler;
+        self.lacked_copies |= other.lacked_copies;
+        self.shares_cpus |= other.shares_cpus;
+        self.was_interrupted |= other.was_interrupted;
+        keep_greater_bytes(&mut self.cause, &other.cause);
+        keep_greater_bytes(&mut self.checkpoint_files, &other.checkpoint_files);
+        keep_greater_bytes(&mut self.continues, &other.continues);
+        keep_greater_bytes(&mut self.file_times, &other.file_times);
+        keep_greater_bytes(&mut self.flow, &other.flow);
+        keep_greater_bytes(&mut self.memory_kill, &other.memory_kill);
+        keep_greater_bytes(&mut self.rank_cause, &other.rank_cause);
+        keep_greater_bytes(&mut self.reused_files, &other.reused_files);
+        keep_greater_bytes(&mut self.stopping, &other.stopping);
+        keep_greater_bytes(&mut self.transfer, &other.transfer);
+        keep_greater_bytes(&mut self.unsaved_checkpoint, &other.unsaved_checkpoint);
         self.unknown.merge(&other.unknown);
     }
 
@@ -400,7 +470,7 @@ impl Attempt {
     pub(super) fn certainly_ran(&self) -> bool {
         let was_killed_unseen = self.outcome.phase == Phase::Returned
             && self.outcome.exit == Some(Exit::KILLED)
-            && self.later().memory_kill.is_none();
+            && self.memory_kill.is_none();
         self.started_at.is_some() && self.phase() != Phase::Lost && !was_killed_unseen
     }
 }

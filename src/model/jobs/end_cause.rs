@@ -1,11 +1,12 @@
 //! `EndCause` says why an attempt has ended, for code that must tell the causes apart.
 //!
-//! An executor stores the cause only if the exit of the attempt does not imply it. So short jobs need no later field.
+//! An executor stores the cause only if the exit of the attempt does not imply it. So the records of most jobs stay small.
 
 use serde::{Deserialize, Serialize};
 
 use crate::attempt::{Attempt, Exit, Phase};
 use crate::old_reasons;
+use crate::word::Word;
 
 /// Why an attempt has ended. Later versions may add causes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -57,10 +58,10 @@ impl EndCause {
 
 impl Attempt {
     /// Why the attempt has ended. `None` while it is live, or if an older node has not recorded that.
-    #[doc(hidden)]
     pub fn end_cause(&self) -> Option<EndCause> {
-        let stored = self.later().cause;
-        let of_other_rank_or_old = || self.later().rank_cause.or_else(|| old_reasons::end_cause(&self.outcome.reason));
+        let stored = self.cause.as_ref().and_then(Word::known);
+        let of_other_rank = self.rank_cause.as_ref().and_then(Word::known);
+        let of_other_rank_or_old = || of_other_rank.or_else(|| old_reasons::end_cause(&self.outcome.reason));
         match (self.phase(), self.outcome.exit) {
             (Phase::Claimed | Phase::Running, _) => None,
             (Phase::Succeeded, _) => Some(EndCause::Exit),

@@ -67,7 +67,7 @@ impl FileLayers {
             return self.finished.extend(attempt.file_layers());
         };
         self.finished.extend(attempt.checkpoint_directory());
-        let fills_gaps = is_last || attempt.later().checkpoint_files.is_none_or(|files| files.is_behind);
+        let fills_gaps = is_last || attempt.checkpoint_files.is_none_or(|files| files.is_behind);
         self.leftovers.push(Leftovers { attempt_number: attempt.claim.number, directory, fills_gaps });
     }
 }
@@ -75,16 +75,16 @@ impl FileLayers {
 impl Attempt {
     /// Version 0.4.0 marks no attempt as interrupted, and keeps the directory of the checkpoint only for a lost one.
     fn leftovers(&self) -> Option<FileRef> {
-        self.files.filter(|_| self.later().was_interrupted || self.phase() == Phase::Lost)
+        self.files.filter(|_| self.was_interrupted || self.phase() == Phase::Lost)
     }
 
     fn checkpoint_directory(&self) -> Option<FileRef> {
-        self.later().checkpoint_files?.directory
+        self.checkpoint_files?.directory
     }
 
     fn directories(&self, with_checkpoint: bool) -> impl Iterator<Item = FileRef> + '_ {
         let at_checkpoint = self.checkpoint_directory().filter(|_| with_checkpoint || self.files.is_none());
-        self.later().reused_files.iter().copied().chain(at_checkpoint).chain(self.files)
+        self.reused_files.iter().copied().chain(at_checkpoint).chain(self.files)
     }
 
     /// The directories with the newest files of this attempt alone, oldest first.
@@ -103,7 +103,7 @@ impl Attempt {
     #[doc(hidden)]
     pub fn lacks_files(&self) -> bool {
         let hands_on_checkpoint = self.files.is_none() || self.leftovers().is_some();
-        hands_on_checkpoint && self.later().checkpoint_files.is_some_and(|files| files.is_behind)
+        hands_on_checkpoint && self.checkpoint_files.is_some_and(|files| files.is_behind)
     }
 }
 
@@ -131,13 +131,13 @@ impl Job {
     #[doc(hidden)]
     pub fn attempt_with_unstored_files(&self) -> Option<(Dot, &Attempt)> {
         let all = self.attempts.iter().map(|(claim, attempt)| (*claim, &**attempt));
-        all.filter(|(_, attempt)| attempt.later().has_unstored_files).max_by_key(|(_, attempt)| attempt.fence())
+        all.filter(|(_, attempt)| attempt.has_unstored_files).max_by_key(|(_, attempt)| attempt.fence())
     }
 
     /// Returns `last` and the attempts that it continued, newest first.
     #[doc(hidden)]
     pub fn continued_attempts<'a>(&'a self, last: Option<&'a Attempt>) -> Vec<&'a Attempt> {
-        let earlier = |attempt: &&Attempt| self.attempts.get(&attempt.later().continues?).map(|earlier| &**earlier);
+        let earlier = |attempt: &&Attempt| self.attempts.get(&attempt.continues?).map(|earlier| &**earlier);
         std::iter::successors(last, earlier).take(self.attempts.len()).collect()
     }
 

@@ -34,22 +34,24 @@ use serde::{Deserialize, Serialize};
 use super::array::{ArrayProgress, TaskOf};
 use super::attempt::Attempt;
 use super::hook::{HookOf, Reported};
+use super::notes::CountedNote;
+use super::placement_notes::PlacementNote;
 use super::report::Checkpoint;
 use super::spec::Spec;
+use super::work::Origins;
 use crate::encoding::{self, at_most, is_default, shared};
-use crate::file::FileContent;
+use crate::file::{FileContent, FileRef};
 use crate::id::{Clock, Dot, NodeId, ObjectId};
-use crate::later::LaterJob;
+use crate::merging::{Revised, keep_greater_bytes};
 use crate::messages::limits::MAX_NODES;
+use crate::stored::{FileUses, TimeOrder};
 use crate::time::Timestamp;
 use crate::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 
 pub use self::changes::{Changes, Update};
 pub use self::reuse::{CacheKey, EqualJob, Reuse};
 pub use self::services::{DROPPED_ATTEMPTS_LEVEL, KEPT_ATTEMPTS, STABLE_TIME};
-pub use super::state::JobState;
-#[doc(hidden)]
-pub use super::state::WaitingFor;
+pub use super::state::{JobState, WaitingFor};
 pub use crate::version::Version;
 
 /// The part of a record that never changes after the submit.
@@ -87,7 +89,7 @@ pub struct Submission {
 }
 
 impl Extensible for Submission {
-    const LAST_FIELD_OF_0_1: &'static str = "retry_of";
+    const LAST_UNSORTED_FIELD: &'static str = "retry_of";
 }
 
 keep_unknown_fields!(Submission);
@@ -140,7 +142,7 @@ pub struct StopRequest {
 }
 
 impl Extensible for StopRequest {
-    const LAST_FIELD_OF_0_1: &'static str = "reason";
+    const LAST_UNSORTED_FIELD: &'static str = "reason";
 }
 
 /// The kind of a [`StopRequest`]. The later one in this list is stronger, and replaces the other.
@@ -168,7 +170,7 @@ pub struct Seal {
 }
 
 impl Extensible for Seal {
-    const LAST_FIELD_OF_0_1: &'static str = "at";
+    const LAST_UNSORTED_FIELD: &'static str = "at";
 }
 
 /// The replicated state of a job, as this copy has it.
@@ -212,31 +214,55 @@ pub struct Job {
     /// When a stored file expires, or a job at the earliest. The owners of the jobs that need it postpone this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_until: Option<Timestamp>,
+    /// For an array or a flow: the notes on the successes of its tasks or steps. The revision is that of `tasks` then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notes: Option<Revised<Vec<CountedNote>>>,
+    /// For a directory: one pack for each of its [groups](crate::stored::fine_groups), if it was ever stored so.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub packs: Vec<FileRef>,
     /// How often a schedule was paused or resumed. It is paused if the number is odd.
     #[serde(default, skip_serializing_if = "is_default")]
     pub pauses: u32,
+    /// For an array: what its owners have learnt.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placement_notes: Option<Revised<Vec<PlacementNote>>>,
     /// When all dependencies of the job were known to hold. Absent if the job has none, or still waits for them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub released_at: Option<Timestamp>,
+    /// The files, logs and checkpoints were removed. Also a sealed record takes this mark in a merge.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removed: bool,
     /// The outcomes whose hooks exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reported: Option<Box<Reported>>,
     /// The origin of an attempt that did not run for this job, but for an equal one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reused: Option<Box<Reuse>>,
+    /// For an array with `cache` whose tasks have all succeeded: the attempts that they ran or reused.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub task_origins: Option<Origins>,
     /// The latest count of an array's tasks, or of a flow's steps.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tasks: Option<Box<Extended<ArrayProgress>>>,
-    /// The [later fields](Self::later), and fields that a newer version added.
+    /// For a directory: the order of its files' times when it was last stored. The revision is that time, in milliseconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_order: Option<Revised<TimeOrder>>,
+    /// For a stored file that all members have given up: its `kept_until` then, and the hour after which its tombstone expires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tombstone: Option<(Timestamp, u32)>,
+    /// For a stored file: why it is still needed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uses: Option<FileUses>,
+    /// The fields that a newer version added.
     #[serde(skip)]
     pub unknown: UnknownFields,
 }
 
 impl Extensible for Job {
-    const LAST_FIELD_OF_0_1: &'static str = "seal";
+    const LAST_UNSORTED_FIELD: &'static str = "seal";
 }
 
-keep_unknown_fields!(Job, LaterJob);
+keep_unknown_fields!(Job);
 
 /// The maximum attempt number. Numbers can be higher than the count of attempts, but not by much.
 pub const MAX_ATTEMPT_NUMBER: u32 = 1_000_000;
@@ -273,6 +299,14 @@ impl Job {
             inputs_hash: None,
             reported: None,
             reused: None,
+            notes: None,
+            packs: Vec::new(),
+            placement_notes: None,
+            removed: false,
+            task_origins: None,
+            time_order: None,
+            tombstone: None,
+            uses: None,
             unknown,
         }
     }
@@ -294,29 +328,29 @@ impl Job {
     /// - Submission, stop request, checkpoint, count of tasks, reuse, hooks, hash of the inputs, and the times and pauses of
     ///   schedules and dependencies: the maximum of a total order. Two copies have different submissions only if a client
     ///   used one idempotency key on both sides of a network partition.
+    /// - Notes, packs, origins, the order of times and the tombstone: the [greater encoded value](crate::merging).
+    /// - Uses of a file: a maximum for each part.
     /// - Clock: as vector clocks merge.
     /// - Changes: the later one for each value.
     /// - Attempts: the union by write id, without those that either copy has dropped. Two copies of one attempt merge field by field.
     ///
-    /// If a copy is sealed, the result is one of the two copies unchanged: a sealed copy before an unsealed one, and of
+    /// If a copy is sealed, the result is one of the two copies, with the mark `removed` of either: a sealed copy before an unsealed one, and of
     /// two sealed ones the one with the higher seal.
     pub fn merge(&mut self, other: &Self) {
         debug_assert_eq!(self.id, other.id, "only copies of one job can be merged");
-        if self.later().removed != other.later().removed {
-            let mut other = other.clone();
-            [&mut *self, &mut other].into_iter().for_each(|copy| copy.update_later(|later| later.removed = true));
-            return self.merge(&other);
-        }
+        self.removed |= other.removed;
         if self.seal.is_some() || other.seal.is_some() {
+            let removed = self.removed;
+            let candidate = || Self { removed, ..other.clone() };
             let replaced = match other.seal.cmp(&self.seal) {
                 Ordering::Less => false,
                 Ordering::Greater => true,
-                // One write seals one content. So these copies differ only if an old version dropped fields that it
-                // does not know. The copy with more fields has the greater bytes, and counts.
-                Ordering::Equal => self != other && other.canonical() > self.canonical(),
+                // One write seals one content. So these copies differ only if one was stored by a version that dropped
+                // unknown fields. The copy with more fields has the greater bytes, and counts.
+                Ordering::Equal => self != other && candidate().canonical() > self.canonical(),
             };
             if replaced {
-                self.clone_from(other);
+                *self = candidate();
             }
             return;
         }
@@ -345,11 +379,14 @@ impl Job {
         }
         Reported::merge_into(&mut self.reported, other.reported.as_deref());
         Reuse::merge_into(&mut self.reused, other.reused.as_deref());
-        let uses = self.later().uses.as_ref().zip(other.later().uses.as_ref()).map(|(own, other)| own.merged(other));
+        keep_greater_bytes(&mut self.notes, &other.notes);
+        keep_greater_bytes(&mut self.packs, &other.packs);
+        keep_greater_bytes(&mut self.placement_notes, &other.placement_notes);
+        keep_greater_bytes(&mut self.task_origins, &other.task_origins);
+        keep_greater_bytes(&mut self.time_order, &other.time_order);
+        keep_greater_bytes(&mut self.tombstone, &other.tombstone);
+        FileUses::merge_into(&mut self.uses, other.uses.as_ref());
         self.unknown.merge(&other.unknown);
-        if uses.is_some() && uses != self.later().uses {
-            self.update_later(|later| later.uses = uses);
-        }
         for (dot, attempt) in &other.attempts {
             match self.attempts.get_mut(dot) {
                 Some(known) => known.merge(attempt),

@@ -12,6 +12,7 @@ use crate::attempt::{Attempt, EMPTY_DIRECTORY_NOTE};
 use crate::file_layers::{DELETED_FILES_HINT, FEW_COPIES_NOTE};
 use crate::id::Dot;
 use crate::job::{Job, JobState, MAX_REASON_BYTES};
+use crate::merging::Revised;
 
 /// Stands between two notes of a remark.
 pub const SEPARATOR: &str = "; ";
@@ -149,8 +150,8 @@ impl Job {
     /// The notes on the success of this job, or on the successes of its tasks or steps.
     #[doc(hidden)]
     pub fn notes(&self) -> Vec<CountedNote> {
-        if let Some((_, notes)) = &self.later().notes {
-            return notes.clone();
+        if let Some(notes) = &self.notes {
+            return notes.value.clone();
         }
         match self.representative_attempt().and_then(Attempt::executor_note) {
             Some(remark) if self.state() == JobState::Succeeded => {
@@ -175,7 +176,7 @@ impl Job {
         let before = self.clock.clone();
         self.count_tasks(dot, progress);
         if self.clock != before && !notes.is_empty() {
-            self.update_later(|later| later.notes = Some((progress.revision, notes)));
+            self.notes = Some(Revised { revision: progress.revision, value: notes });
         }
     }
 }

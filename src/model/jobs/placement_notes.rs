@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::Dot;
 use crate::job::Job;
+use crate::merging::Revised;
 
 /// A node has run out of memory, and runs fewer tasks.
 pub const OUT_OF_MEMORY: &str = "out_of_memory";
@@ -41,13 +42,11 @@ impl PlacementNote {
 }
 
 impl Job {
-    #[doc(hidden)]
     pub fn placement_notes(&self) -> &[PlacementNote] {
-        self.later().placement_notes.as_ref().map_or(&[], |(_, notes)| notes)
+        self.placement_notes.as_ref().map_or(&[], |notes| &notes.value)
     }
 
     /// Stores the present notes of an array. Earlier notes of a lasting kind stay, because a new owner does not know them.
-    #[doc(hidden)]
     pub fn set_placement_notes(&mut self, dot: Dot, mut notes: Vec<PlacementNote>) {
         for earlier in self.placement_notes().iter().filter(|note| note.stays()) {
             if notes.iter().all(|note| note.kind != earlier.kind) {
@@ -56,8 +55,7 @@ impl Job {
         }
         notes.sort_by(|one, other| one.kind.cmp(&other.kind));
         if notes != self.placement_notes() && !self.is_final() {
-            let changes = self.later().placement_notes.as_ref().map_or(0, |(changes, _)| *changes);
-            self.update_later(|later| later.placement_notes = Some((changes.saturating_add(1), notes)));
+            Revised::set(&mut self.placement_notes, notes);
             self.clock.apply(dot.into());
         }
     }

@@ -93,7 +93,7 @@ impl StoredCheckpoint {
 }
 
 impl Extensible for Checkpoint {
-    const LAST_FIELD_OF_0_1: &'static str = "saved_at";
+    const LAST_UNSORTED_FIELD: &'static str = "saved_at";
 }
 
 impl Checkpoint {

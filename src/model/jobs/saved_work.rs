@@ -2,14 +2,10 @@
 //!
 //! [`file_layers`](crate::file_layers) decides which of these files count.
 
-use crdts::CmRDT;
 use serde::{Deserialize, Serialize};
 
 use crate::file::FileRef;
-use crate::id::Dot;
 use crate::invalid_field::InvalidField;
-use crate::job::Job;
-use crate::later::LaterAttempt;
 use crate::report::StoredCheckpoint;
 use crate::spec::{Driver, Spec};
 
@@ -102,21 +98,5 @@ impl Spec {
         let own = self.resume.iter().find(|work| work.task == Some(number)).cloned();
         self.resume = Vec::from_iter(own.map(|own| ResumedWork { task: None, ..own }));
         self
-    }
-}
-
-impl Job {
-    /// Changes the later fields of an attempt. Only its executor does this, and only to greater values.
-    #[doc(hidden)]
-    pub fn update_attempt(&mut self, dot: Dot, claim: Dot, update: impl FnOnce(&mut LaterAttempt)) {
-        if !self.is_final()
-            && let Some(attempt) = self.attempts.get_mut(&claim)
-        {
-            let before = attempt.later().clone();
-            attempt.update_later(update);
-            if *attempt.later() != before {
-                self.clock.apply(dot.into());
-            }
-        }
     }
 }

@@ -440,7 +440,7 @@ pub struct Spec {
 }
 
 impl Extensible for Spec {
-    const LAST_FIELD_OF_0_1: &'static str = "payload";
+    const LAST_UNSORTED_FIELD: &'static str = "payload";
     const HAS_OPEN_ENUMS: bool = true;
 }
 

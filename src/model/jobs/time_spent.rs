@@ -58,7 +58,7 @@ impl TimeSpent {
 
     fn of(attempt: &Attempt, spec: &Spec, waiting_since: Timestamp) -> Option<Self> {
         let unmeasured = FileTimes { exited_at: attempt.outcome.at, fetching_ms: None, saving_ms: None };
-        let FileTimes { exited_at, fetching_ms, saving_ms } = attempt.later().file_times.unwrap_or(unmeasured);
+        let FileTimes { exited_at, fetching_ms, saving_ms } = attempt.file_times.unwrap_or(unmeasured);
         let lacks_figures =
             spec.has_input_files() && fetching_ms.is_none() || spec.keeps_files() && saving_ms.is_none();
         if lacks_figures || !attempt.certainly_ran() {

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::file::FileRef;
 use crate::id::{Clock, Dot};
 use crate::job::Job;
+use crate::merging::Revised;
 use crate::stored::TimeOrder;
 use crate::time::Timestamp;
 
@@ -90,12 +91,18 @@ pub struct FileUses {
 }
 
 impl FileUses {
-    pub(crate) fn merged(&self, other: &Self) -> Self {
-        let mut all = self.clone();
-        other.saves.iter().for_each(|(series, save)| all.raise(*series, *save));
-        all.ended.merge(other.ended.clone());
-        all.promised_until = all.promised_until.max(other.promised_until);
-        all
+    /// Sets `own` to the merged uses, or to `other` if `own` is absent.
+    pub(crate) fn merge_into(own: &mut Option<Self>, other: Option<&Self>) {
+        let Some(other) = other else { return };
+        let Some(own) = own else {
+            *own = Some(other.clone());
+            return;
+        };
+        for (series, save) in &other.saves {
+            own.raise(*series, *save);
+        }
+        own.ended.merge(other.ended.clone());
+        own.promised_until = own.promised_until.max(other.promised_until);
     }
 
     fn raise(&mut self, series: Series, save: (u64, bool)) {
@@ -104,37 +111,33 @@ impl FileUses {
     }
 }
 
-#[doc(hidden)]
 impl Job {
     /// Whether this is a stored file whose uses have all ended.
     pub fn is_freed(&self) -> bool {
-        self.later().uses.as_ref().is_some_and(|uses| self.clock <= uses.ended) && self.saves().next().is_none()
+        self.uses.as_ref().is_some_and(|uses| self.clock <= uses.ended) && self.saves().next().is_none()
     }
 
     /// The saves that have this file, and are not replaced.
     pub fn saves(&self) -> impl Iterator<Item = Save> + '_ {
-        let all = self.later().uses.iter().flat_map(|uses| &uses.saves);
+        let all = self.uses.iter().flat_map(|uses| &uses.saves);
         all.filter(|(_, (_, is_replaced))| !is_replaced)
             .map(|(series, (serial, _))| Save { series: *series, serial: *serial })
     }
 
     /// Until when a client may rely on the file. Older nodes do not say which of their writes were uploads.
     pub fn promised_until(&self) -> Option<Timestamp> {
-        self.later().uses.as_ref().map_or(self.kept_until, |uses| uses.promised_until)
+        self.uses.as_ref().map_or(self.kept_until, |uses| uses.promised_until)
     }
 
     fn update_uses(&mut self, update: impl FnOnce(&mut FileUses)) {
         let earlier = FileUses { promised_until: self.promised_until(), ..FileUses::default() };
-        self.update_later(|later| update(later.uses.get_or_insert(earlier)));
+        update(self.uses.get_or_insert(earlier));
     }
 
     /// Adds a use of the file, and keeps its record for `retention`.
     pub fn add_use(&mut self, dot: Dot, now: Timestamp, retention: Duration, request: &FileRequest) {
         let has_place = |save: Save| {
-            self.later()
-                .uses
-                .as_ref()
-                .is_none_or(|it| it.saves.len() < MAX_SERIES || it.saves.contains_key(&save.series))
+            self.uses.as_ref().is_none_or(|it| it.saves.len() < MAX_SERIES || it.saves.contains_key(&save.series))
         };
         match request.purpose {
             Purpose::Save(save) if has_place(save) => {
@@ -145,11 +148,11 @@ impl Job {
         }
         self.kept_until = self.kept_until.max(Some(now + retention));
         if !request.packs.is_empty() {
-            self.update_later(|later| later.packs.clone_from(&request.packs));
+            self.packs.clone_from(&request.packs);
         }
         if let Some(order) = &request.time_order {
-            let after_known = self.later().time_order.as_ref().map_or(0, |(at, _)| at.saturating_add(1));
-            self.update_later(|later| later.time_order = Some((after_known.max(now.unix_ms()), order.clone())));
+            let after_known = self.time_order.as_ref().map_or(0, |known| known.revision.saturating_add(1));
+            self.time_order = Some(Revised { revision: after_known.max(now.unix_ms()), value: order.clone() });
         }
     }
 
@@ -168,12 +171,12 @@ impl Job {
     /// Lets the record of a freed file expire after `time`. A further use cancels this.
     pub fn shorten_tombstone(&mut self, time: Timestamp) {
         if let Some(kept_until) = self.kept_until.filter(|until| *until > time && self.is_freed()) {
-            self.update_later(|later| later.tombstone = later.tombstone.max(Some((kept_until, time.hour()))));
+            self.tombstone = self.tombstone.max(Some((kept_until, time.hour())));
         }
     }
 
     pub(crate) fn last_hour_of_tombstone(&self) -> Option<u32> {
-        let (kept_until, hour) = self.later().tombstone?;
+        let (kept_until, hour) = self.tombstone?;
         (self.kept_until == Some(kept_until) && self.is_freed()).then_some(hour)
     }
 

@@ -139,7 +139,7 @@ impl ClusterFiles {
         mut files: BTreeMap<String, FileRef>,
         record: &Job,
     ) -> Result<Directory, RequestError> {
-        let order = record.later().time_order.clone().unzip().1;
+        let order = record.time_order.clone().map(|order| order.value);
         if files.keys().any(|key| shards::is_key(key)) {
             return Ok(Directory::Sharded(Arc::new(files), order));
         }

@@ -65,7 +65,7 @@ impl ClusterFiles {
 
     /// Returns the places in those packs of a directory that may exist.
     pub(super) async fn places_in(&self, directory: &Job) -> Places {
-        let (mut places, packs) = (Places::new(), directory.later().packs.clone());
+        let (mut places, packs) = (Places::new(), directory.packs.clone());
         let content = directory.submission.file.as_deref().filter(|_| !packs.is_empty());
         let Some(FileContent::Directory(files)) = content else { return places };
         let missing = self.missing_among(packs.clone()).await;

@@ -109,7 +109,7 @@ impl CacheLookups {
         {
             awaited.retain(|job| self.ended(*job).is_none_or(|job| job.record.spec().group().as_ref() != Some(&group)));
         }
-        let arrays = spec.files_from.values().filter_map(|job| self.ended(*job)?.record.later().task_origins);
+        let arrays = spec.files_from.values().filter_map(|job| self.ended(*job)?.record.task_origins);
         let made_at = arrays.map(|origins| origins.ended_at).max().unwrap_or_default();
         self.inputs_made_at.insert(record.id, made_at);
         if record.inputs_hash.is_some() {
@@ -188,7 +188,7 @@ impl CacheLookups {
             self.inputs.retain(|_, input| match input {
                 Input::Requested(_) => true,
                 Input::Directory(_) => !is_crowded,
-                Input::Ended(job) => !is_crowded && job.record.later().task_origins.is_some(),
+                Input::Ended(job) => !is_crowded && job.record.task_origins.is_some(),
                 Input::Opaque => false,
             });
         }
@@ -240,7 +240,7 @@ fn input_of(record: &Arc<Job>) -> Input {
     if record.is_file() || !record.state().is_terminal() {
         return Input::Opaque;
     }
-    let origins = record.later().task_origins.unwrap_or_else(|| Origins::of([Arc::clone(record)]));
+    let origins = record.task_origins.unwrap_or_else(|| Origins::of([Arc::clone(record)]));
     Input::Ended(EndedJob { record: Arc::clone(record), files: hash_of_left_files(record), origins })
 }
 
@@ -248,7 +248,7 @@ fn hash_of_left_files(record: &Job) -> Option<CacheKey> {
     let has_all_tasks = record.submission.retry_of.is_none()
         && record.tasks.as_ref().is_some_and(|count| count.tasks.succeeded == count.tasks.total());
     // The key of an array has the ids of the jobs whose files it reads, and a repeated submit gives those new ids.
-    let needs_origins = !record.spec().files_from.is_empty() && record.later().task_origins.is_some();
+    let needs_origins = !record.spec().files_from.is_empty() && record.task_origins.is_some();
     match record.kind() {
         Kind::Job if record.state() == JobState::Succeeded => Some(match record.file_layers().as_slice() {
             // Earlier versions have stored keys of this form.
@@ -257,7 +257,7 @@ fn hash_of_left_files(record: &Job) -> Option<CacheKey> {
         }),
         // Equal arrays have equal tasks, unless they have waited for other work.
         Kind::Array if has_all_tasks && !needs_origins && record.spec().only_awaited().is_empty() => record.cache_key(),
-        Kind::Array => Some(CacheKey::of(&(&record.spec().array, record.later().task_origins?.key))),
+        Kind::Array => Some(CacheKey::of(&(&record.spec().array, record.task_origins?.key))),
         Kind::File | Kind::Job | Kind::Flow | Kind::Schedule | Kind::QueueSetting => None,
     }
 }

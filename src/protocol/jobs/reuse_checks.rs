@@ -101,7 +101,7 @@ fn stored_parts(record: &Job) -> Option<BTreeSet<ObjectId>> {
     }
     let content = record.submission.file.as_deref()?;
     let mut parts: BTreeSet<ObjectId> = content.parts().map(|part| part.id).collect();
-    let packs = &record.later().packs;
+    let packs = &record.packs;
     if let FileContent::Directory(files) = content
         && !packs.is_empty()
     {

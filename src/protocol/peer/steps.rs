@@ -220,7 +220,7 @@ impl Peer {
                 }
                 Placed::MarkStraggler(key) => {
                     self.base.replica.write(&self.base.cluster, now, key.job, |record, dot| {
-                        record.update_attempt(dot, key.claim, |later| later.is_straggler = true);
+                        record.update_attempt(dot, key.claim, |attempt| attempt.is_straggler = true);
                     });
                 }
                 Placed::Note(array, notes) => {

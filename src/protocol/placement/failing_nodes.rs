@@ -73,7 +73,7 @@ impl Streak {
 
 /// Whether an attempt has failed or succeeded. Other ends say nothing about its node, and nor does the failure of a round.
 pub(super) fn has_failed(attempt: &Attempt) -> Option<bool> {
-    let lacked_memory = attempt.later().memory_kill.is_some_and(MemoryKill::was_alone);
+    let lacked_memory = attempt.memory_kill.is_some_and(MemoryKill::was_alone);
     let is_failure = attempt.round.is_none()
         && (attempt.outcome.phase == Phase::Failed || attempt.has_failed_to_start() || lacked_memory);
     (is_failure || attempt.outcome.phase == Phase::Succeeded).then_some(is_failure)

@@ -57,7 +57,7 @@ impl ExportedJob {
             }
             if !with_files.contains(&attempt.fence()) {
                 attempt.files = None;
-                attempt.update_later(|later| later.checkpoint_files = None);
+                attempt.checkpoint_files = None;
             }
         }
         Self { record, blobs: Vec::new() }

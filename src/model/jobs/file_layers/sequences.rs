@@ -106,7 +106,7 @@ impl Recorded {
         self.claim.counter += 1;
         self.job.claim(self.claim, self.claim.actor, Timestamp(0));
         self.job.start(self.claim, self.claim, Timestamp(0));
-        self.job.update_attempt(self.claim, self.claim, |later| later.continues = self.saver);
+        self.job.update_attempt(self.claim, self.claim, |attempt| attempt.continues = self.saver);
     }
 
     fn store(&mut self, disk: &Files) -> FileRef {
@@ -117,9 +117,9 @@ impl Recorded {
     fn checkpoint(&mut self, disk: Option<&Files>) {
         let stored = disk.map(|disk| self.store(disk));
         self.saver = Some(self.claim);
-        self.job.update_attempt(self.claim, self.claim, |later| {
-            let directory = stored.or(later.checkpoint_files.unwrap_or_default().directory);
-            later.checkpoint_files = Some(CheckpointFiles { serial: 0, directory, is_behind: stored.is_none() });
+        self.job.update_attempt(self.claim, self.claim, |attempt| {
+            let directory = stored.or(attempt.checkpoint_files.unwrap_or_default().directory);
+            attempt.checkpoint_files = Some(CheckpointFiles { serial: 0, directory, is_behind: stored.is_none() });
         });
     }
 
@@ -136,7 +136,7 @@ impl Recorded {
         let grace = GraceUse { saved_checkpoint: was_killed || step == SaveAtStop, was_killed };
         let (dot, files, at, reason) = (self.claim, self.store(disk), Timestamp(0), String::new());
         if self.saver == Some(dot) && end.is_some_and(|end| is_interruption(&end, grace)) {
-            self.job.update_attempt(dot, dot, |later| later.was_interrupted = true);
+            self.job.update_attempt(dot, dot, |attempt| attempt.was_interrupted = true);
         }
         self.job.save_files(dot, dot, files);
         self.job.advance(dot, AttemptOutcome { phase, reported_by_executor: true, dot, at, exit: None, reason });

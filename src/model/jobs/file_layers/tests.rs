@@ -23,9 +23,9 @@ fn job_of(attempts: &[(u64, u128, u128, Phase)]) -> Job {
     for (claim, (continued, at_checkpoint, at_end, phase)) in (1..).map(dot).zip(attempts.iter().copied()) {
         job.claim(claim, claim.actor, at);
         job.start(claim, claim, at);
-        job.update_attempt(claim, claim, |later| {
-            later.continues = (continued > 0).then(|| dot(continued));
-            later.checkpoint_files =
+        job.update_attempt(claim, claim, |attempt| {
+            attempt.continues = (continued > 0).then(|| dot(continued));
+            attempt.checkpoint_files =
                 Some(CheckpointFiles { directory: directory(at_checkpoint), ..Default::default() });
         });
         directory(at_end).into_iter().for_each(|files| job.save_files(claim, claim, files));
@@ -56,7 +56,7 @@ fn newest_files_of_a_checkpoint_win_a_merge() {
     let at = |serial: u64| {
         let files = CheckpointFiles { serial, directory: directory(u128::from(!serial)), is_behind: false };
         let mut job = job_of(&[(0, 0, 0, Phase::Running)]);
-        job.update_attempt(dot(2), dot(1), |later| later.checkpoint_files = Some(files));
+        job.update_attempt(dot(2), dot(1), |attempt| attempt.checkpoint_files = Some(files));
         job
     };
     for serial in [1, 127, 255, 65_535] {

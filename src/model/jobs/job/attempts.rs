@@ -61,6 +61,22 @@ impl Job {
             files: None,
             mark: 0,
             round: None,
+            cause: None,
+            checkpoint_files: None,
+            continues: None,
+            file_times: None,
+            flow: None,
+            has_unstored_files: false,
+            is_straggler: false,
+            lacked_copies: false,
+            memory_kill: None,
+            rank_cause: None,
+            reused_files: Vec::new(),
+            shares_cpus: false,
+            stopping: None,
+            transfer: None,
+            unsaved_checkpoint: None,
+            was_interrupted: false,
             unknown: UnknownFields::default(),
         };
         self.attempts.insert(dot, Box::new(attempt));
@@ -162,6 +178,19 @@ impl Job {
             let before = (attempt.mark, attempt.cut_off, attempt.failed_cut_off);
             change(attempt);
             if (attempt.mark, attempt.cut_off, attempt.failed_cut_off) != before {
+                self.clock.apply(dot.into());
+            }
+        }
+    }
+
+    /// Changes fields of an attempt. `update` must only raise them, or a merge would bring the earlier values back.
+    pub fn update_attempt(&mut self, dot: Dot, claim: Dot, update: impl FnOnce(&mut Attempt)) {
+        if !self.is_final()
+            && let Some(attempt) = self.attempts.get_mut(&claim)
+        {
+            let before = Attempt::clone(attempt);
+            update(attempt);
+            if **attempt != before {
                 self.clock.apply(dot.into());
             }
         }

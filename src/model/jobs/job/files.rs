@@ -15,7 +15,7 @@ impl Job {
     /// Whether the job has ended, and `flockwork rm` has removed its files, logs and checkpoints.
     #[doc(hidden)]
     pub fn is_removed(&self) -> bool {
-        self.later().removed && self.state().is_terminal()
+        self.removed && self.state().is_terminal()
     }
 
     /// The stored files to which the record refers.
@@ -38,7 +38,7 @@ impl Job {
         let unmerged =
             self.attempts.values().filter(|attempt| attempt.is_live()).flat_map(|attempt| attempt.followers());
         parts
-            .chain(self.later().packs.iter().copied())
+            .chain(self.packs.iter().copied())
             .chain(inputs)
             .chain(resumed)
             .chain(checkpoint.map(|stored| stored.content))

@@ -116,9 +116,10 @@ impl Job {
         let (origin, origin_task) = self.reuse_of(*claim).map_or(own, |reuse| (reuse.origin, reuse.origin_task));
         let mut attempt = Attempt { result: self.result().map(|(_, result)| result), ..shown.clone() };
         attempt.claim.queue_fence = None;
-        if shown.later().continues.is_some() {
+        if shown.continues.is_some() {
             let earlier = self.file_layers_up_to(self.continued_attempts(Some(shown)).get(1).copied());
-            attempt.update_later(|later| (later.continues, later.reused_files) = (None, earlier));
+            attempt.continues = None;
+            attempt.reused_files = earlier;
         }
         let reuse = Reuse { claim: *claim, origin, origin_task, source: self.id, holder };
         Some(EqualJob { key, reuse, attempt })

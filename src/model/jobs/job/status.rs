@@ -54,7 +54,7 @@ impl Job {
         for attempt in self.recent_attempts() {
             *faults.entry(attempt.node_of_outcome()).or_default() += match attempt.outcome.phase {
                 Phase::Failed => 2,
-                Phase::Returned if attempt.has_failed_to_start() || attempt.later().is_straggler => 2,
+                Phase::Returned if attempt.has_failed_to_start() || attempt.is_straggler => 2,
                 Phase::Lost => 1,
                 Phase::Returned if attempt.started_at.is_none() => 1,
                 Phase::Claimed | Phase::Running | Phase::Returned | Phase::Stopped | Phase::Succeeded => 0,

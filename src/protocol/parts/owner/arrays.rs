@@ -86,8 +86,8 @@ impl Owner {
                 if let Some(last_notes) = last_notes.filter(|_| record.clock != before) {
                     record.set_placement_notes(dot, last_notes);
                 }
-                if origins.is_some() && record.clock != before && record.later().task_origins.is_none() {
-                    record.update_later(|later| later.task_origins = origins);
+                if origins.is_some() && record.clock != before && record.task_origins.is_none() {
+                    record.task_origins = origins;
                 }
             });
         }

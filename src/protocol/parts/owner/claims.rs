@@ -140,10 +140,10 @@ pub(super) fn write_claim(
             record.set_ranks(dot, ranks);
         }
         if shares_cpus {
-            record.update_attempt(dot, dot, |later| later.shares_cpus = true);
+            record.update_attempt(dot, dot, |attempt| attempt.shares_cpus = true);
         }
         if flow.is_some() {
-            record.update_attempt(dot, dot, |later| later.flow = flow);
+            record.update_attempt(dot, dot, |attempt| attempt.flow = flow);
         }
         if is_cut_off {
             record.note_cut_off(dot, dot);

@@ -203,7 +203,7 @@ fn files_to_keep(base: &Base, now: Now, record: &Job) -> Vec<ObjectId> {
     };
     if let Some(checkpoint) = record.checkpoint().filter(|it| is_recent(it.saved_at) && !record.state().is_terminal()) {
         let beside =
-            record.attempts.get(&checkpoint.claim).filter(|it| it.is_live()).and_then(|it| it.later().checkpoint_files);
+            record.attempts.get(&checkpoint.claim).filter(|it| it.is_live()).and_then(|it| it.checkpoint_files);
         let saved = beside
             .filter(|it| !it.is_behind)
             .and_then(|it| it.directory)

@@ -5,6 +5,7 @@ use std::time::Duration;
 use flockwork_model::attempt::Attempt;
 use flockwork_model::id::{AttemptKey, Dot};
 use flockwork_model::job::Job;
+use flockwork_model::merging::Revised;
 use flockwork_model::time::Now;
 
 use crate::parts::base::Base;
@@ -15,10 +16,7 @@ const MIN_REPEATED_WORK: Duration = Duration::from_mins(10);
 /// Records why the executor cannot save the path of the spec's `checkpoint`, or that it can again.
 pub(super) fn note_unsaved(base: &mut Base, now: Now, key: AttemptKey, reason: Option<String>) {
     base.replica.write(&base.cluster, now, key.job, |record, dot| {
-        record.update_attempt(dot, key.claim, |later| {
-            let changes = later.unsaved_checkpoint.as_ref().map_or(0, |(changes, _)| *changes);
-            later.unsaved_checkpoint = Some((changes + 1, reason));
-        });
+        record.update_attempt(dot, key.claim, |attempt| Revised::set(&mut attempt.unsaved_checkpoint, reason));
     });
 }
 

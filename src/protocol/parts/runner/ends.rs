@@ -192,7 +192,7 @@ pub(super) fn attempt_outcome(record: &Job, claim: Dot, dot: Dot, ending: EndedP
     let is_lost = record.attempts.get(&claim).is_some_and(|attempt| attempt.phase() == Phase::Lost);
     // The job failed because this attempt was lost, and must not begin again now that its node is back.
     let has_failed = is_lost && record.stop.is_none() && record.state() == JobState::Failed;
-    let lacked_copies = record.attempts.get(&claim).is_some_and(|attempt| attempt.later().lacked_copies);
+    let lacked_copies = record.attempts.get(&claim).is_some_and(|attempt| attempt.lacked_copies);
     let (phase, exit, reason) = match end {
         PodEnd::Stopped(_) | PodEnd::KilledByGuard | PodEnd::NodeCannotStart { .. } if has_failed => {
             (Phase::Lost, None, "its node was away, and the job had failed when it returned".to_owned())

@@ -4,6 +4,7 @@ use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::file::FileRef;
 use flockwork_model::id::AttemptKey;
+use flockwork_model::merging::Revised;
 use flockwork_model::old_reasons::STOPPING_PREFIX;
 use flockwork_model::round::RankPhase;
 use flockwork_model::saved_work::CheckpointFiles;
@@ -33,9 +34,7 @@ impl Runner {
     pub(super) fn note_transfer(&self, base: &mut Base, now: Now, key: AttemptKey, transfer: Option<Transfer>) {
         if self.follower_number(base, key).is_none() {
             base.replica.write(&base.cluster, now, key.job, |record, dot| {
-                record.update_attempt(dot, key.claim, |later| {
-                    later.transfer = Some((later.transfer.map_or(1, |(count, _)| count + 1), transfer));
-                });
+                record.update_attempt(dot, key.claim, |attempt| Revised::set(&mut attempt.transfer, transfer));
             });
         }
     }
@@ -49,10 +48,7 @@ impl Runner {
             let running = record.attempts.get(&key.claim).filter(|attempt| attempt.outcome.phase == Phase::Running);
             if let Some(outcome) = running.map(|attempt| AttemptOutcome::clone(&attempt.outcome)) {
                 record.advance(key.claim, AttemptOutcome { dot, reason: format!("{STOPPING_PREFIX}{why}"), ..outcome });
-                record.update_attempt(dot, key.claim, |later| {
-                    let count = later.stopping.as_ref().map_or(1, |(count, _)| count + 1);
-                    later.stopping = Some((count, why.to_owned()));
-                });
+                record.update_attempt(dot, key.claim, |attempt| Revised::set(&mut attempt.stopping, why.to_owned()));
             }
         });
     }
@@ -70,19 +66,19 @@ pub(super) fn note_failed_ranks(base: &mut Base, now: Now, key: AttemptKey) {
 
 fn note_interruption(base: &mut Base, now: Now, key: AttemptKey) {
     base.replica.write(&base.cluster, now, key.job, |record, dot| {
-        record.update_attempt(dot, key.claim, |later| later.was_interrupted = later.checkpoint_files.is_some());
+        record.update_attempt(dot, key.claim, |attempt| attempt.was_interrupted = attempt.checkpoint_files.is_some());
     });
 }
 
 pub(super) fn note_unstored_files(base: &mut Base, now: Now, key: AttemptKey) {
     base.replica.write(&base.cluster, now, key.job, |record, dot| {
-        record.update_attempt(dot, key.claim, |later| later.has_unstored_files = true);
+        record.update_attempt(dot, key.claim, |attempt| attempt.has_unstored_files = true);
     });
 }
 
 pub(super) fn note_few_copies(base: &mut Base, now: Now, key: AttemptKey) {
     base.replica.write(&base.cluster, now, key.job, |record, dot| {
-        record.update_attempt(dot, key.claim, |later| later.lacked_copies = true);
+        record.update_attempt(dot, key.claim, |attempt| attempt.lacked_copies = true);
     });
 }
 
@@ -94,11 +90,11 @@ pub(super) fn note_checkpoint_files(
     is_behind: bool,
 ) {
     base.replica.write(&base.cluster, now, key.job, |record, dot| {
-        record.update_attempt(dot, key.claim, |later| {
-            let known = later.checkpoint_files.unwrap_or_default();
+        record.update_attempt(dot, key.claim, |attempt| {
+            let known = attempt.checkpoint_files.unwrap_or_default();
             let files = CheckpointFiles { directory: directory.or(known.directory), is_behind, ..known };
             if files != known {
-                later.checkpoint_files = Some(CheckpointFiles { serial: known.serial + 1, ..files });
+                attempt.checkpoint_files = Some(CheckpointFiles { serial: known.serial + 1, ..files });
             }
         });
     });

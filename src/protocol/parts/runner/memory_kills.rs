@@ -58,7 +58,7 @@ pub(super) fn add_kill(
     }
     // A job with several tasks has returned itself.
     if outcome.phase == Phase::Returned {
-        record.update_attempt(outcome.dot, claim, |later| later.memory_kill = Some(kill));
+        record.update_attempt(outcome.dot, claim, |attempt| attempt.memory_kill = Some(kill));
     }
 }
 

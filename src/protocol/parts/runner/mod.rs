@@ -65,7 +65,7 @@ impl Runner {
                         let remark = ends::with_remark(&remark, &checkpoint_notes::advice(record, key.claim));
                         record.start_with_note(dot, key.claim, at, remark);
                         if continues.is_some() && record.spec().keeps_files() {
-                            record.update_attempt(dot, key.claim, |later| later.continues = continues);
+                            record.update_attempt(dot, key.claim, |attempt| attempt.continues = continues);
                         }
                     });
                 }

@@ -269,7 +269,9 @@ pub(super) fn handle_end_of_follower(
     let concerns_attempt = matches!(cause, Some(EndCause::OutOfMemory | EndCause::Preemption));
     base.replica.write(&base.cluster, now, key.job, |record, dot| {
         if concerns_attempt {
-            record.update_attempt(dot, key.claim, |later| later.rank_cause = later.rank_cause.or(cause));
+            record.update_attempt(dot, key.claim, |attempt| {
+                attempt.rank_cause = attempt.rank_cause.take().or(cause.map(Into::into))
+            });
         }
         let end = end_of_rank(&attempt_outcome(record, key.claim, dot, ending, remark), cause);
         record.change_rank(dot, key.claim, number, |rank| {

@@ -184,7 +184,7 @@ impl Runner {
                 record.save_files(dot, key.claim, files);
             }
             if file_times.is_some() {
-                record.update_attempt(dot, key.claim, |later| later.file_times = file_times);
+                record.update_attempt(dot, key.claim, |attempt| attempt.file_times = file_times);
             }
             let mut outcome = attempt_outcome(record, key.claim, dot, ending, remark);
             if moves_on {
@@ -199,7 +199,7 @@ impl Runner {
                     super::ends::with_remark(&outcome.reason, &super::checkpoint_notes::advice(record, key.claim));
             }
             if cause.is_some() {
-                record.update_attempt(dot, key.claim, |later| later.cause = cause);
+                record.update_attempt(dot, key.claim, |attempt| attempt.cause = cause.map(Into::into));
             }
             let outcome = conclude_attempt(record, key.claim, outcome, cause);
             record.advance(key.claim, outcome);

@@ -92,7 +92,7 @@ impl Runner {
                 base.replica.write(&base.cluster, now, job, |record, dot| record.note_cut_off(dot, *claim));
             }
             match executor_decides(record, *claim, attempt, base.cluster.me(), state, base.cluster.view()) {
-                ExecutorAction::Wait if state == PodState::Running && attempt.later().is_straggler => {
+                ExecutorAction::Wait if state == PodState::Running && attempt.is_straggler => {
                     self.return_straggler(base, now, record, AttemptKey { job, claim: *claim });
                 }
                 ExecutorAction::Wait => {
@@ -234,10 +234,8 @@ impl Runner {
         }
         self.update_pod_timeout(base, record, claim);
         base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.handle_start(cx, record));
-        let threads = attempt
-            .later()
-            .shares_cpus
-            .then(|| base.dispatcher.threads_for(&base.placement_context(&self.pods, now), record));
+        let threads =
+            attempt.shares_cpus.then(|| base.dispatcher.threads_for(&base.placement_context(&self.pods, now), record));
         let start = PodStart {
             key,
             number: attempt.claim.number,
@@ -251,7 +249,7 @@ impl Runner {
             gpus: gpus_of(base, claim),
             rank: None,
             threads,
-            flow: attempt.later().flow.or(record.submission.flow),
+            flow: attempt.flow.or(record.submission.flow),
         };
         let Some(round) = record.round(claim) else { return Some(start) };
         self.hold_rank(base, now, round, start, saved.filter(|_| has_content));

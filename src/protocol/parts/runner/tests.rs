@@ -71,5 +71,8 @@ fn the_reason_for_stopping_does_not_depend_on_the_text_of_the_outcome() {
     runner.start_pod(&mut base, NOW, JOB, key.claim);
     runner.handle_pod(&mut base, NOW, PodEvent::Started { key, at: NOW.wall });
     runner.handle_pod(&mut base, NOW, PodEvent::StoringDelayed { key, reason: "no space".to_owned() });
-    assert_eq!(record(&base).attempts.get(&key.claim).unwrap().later().stopping, Some((1, "no space".to_owned())));
+    assert_eq!(
+        record(&base).attempts.get(&key.claim).unwrap().stopping,
+        Some(flockwork_model::merging::Revised { revision: 1, value: "no space".to_owned() })
+    );
 }

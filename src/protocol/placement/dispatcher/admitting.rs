@@ -183,8 +183,7 @@ impl Dispatcher {
             self.short_jobs.handle_end(now, time);
             self.last_end = now;
             let has_gates = self.memory_gates.programs().next().is_some();
-            let has_met_kill =
-                attempt.later().memory_kill.is_some() || attempt.end_cause() == Some(EndCause::OutOfMemory);
+            let has_met_kill = attempt.memory_kill.is_some() || attempt.end_cause() == Some(EndCause::OutOfMemory);
             if has_gates
                 && !has_met_kill
                 && let Some(program) = Program::of(record)

@@ -164,7 +164,7 @@ impl Dispatcher {
             let Some(record) = cx.records.get(task).filter(|_| is_worth_it).map(|held| held.record()) else { continue };
             let Some((claim, attempt)) = record.current_attempt() else { continue };
             let may_stop = attempt.started_at.is_none() && record.spec().has_input_files() || record.spec().preemptible;
-            let was_moved = record.attempts.values().any(|attempt| attempt.later().is_straggler);
+            let was_moved = record.attempts.values().any(|attempt| attempt.is_straggler);
             if !may_stop || was_moved || attempt.round.is_some() || record.stop.is_some() {
                 continue;
             }

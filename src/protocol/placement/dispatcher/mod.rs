@@ -107,7 +107,7 @@ pub(crate) enum Action {
     Preempt(AttemptKey),
     /// The caller stops this preemptible pod, because the machine swaps.
     Relieve(AttemptKey),
-    /// The caller marks the attempt as a [straggler](flockwork_model::later::LaterAttempt::is_straggler).
+    /// The caller marks the attempt as a [straggler](flockwork_model::attempt::Attempt::is_straggler).
     MarkStraggler(AttemptKey),
     /// The caller stores these notes in the record of an array.
     Note(ObjectId, Vec<PlacementNote>),

@@ -37,7 +37,7 @@ pub(super) struct ArrayNotes {
 
 impl ArrayNotes {
     pub(super) fn handle_attempt(&mut self, now: Moment, attempt: &Attempt) {
-        if let Some(kill) = attempt.later().memory_kill {
+        if let Some(kill) = attempt.memory_kill {
             let known = self.kills.entry(attempt.claim.executor.node).or_insert(kill);
             known.jobs = known.jobs.max(kill.jobs);
             known.limit = known.limit.min(kill.limit);

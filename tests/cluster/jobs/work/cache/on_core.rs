@@ -133,7 +133,7 @@ impl Core {
         let counts = TaskCounts { succeeded: tasks.len() as u32, ..TaskCounts::default() };
         job.count_tasks(self.dot(), ArrayProgress::following(None, Timestamp(self.writes), counts));
         let origins = Origins::of(tasks.iter().map(|number| Arc::clone(&self.records[&job.id.of_task(*number)])));
-        job.update_later(|later| later.task_origins = Some(origins));
+        job.task_origins = Some(origins);
         self.records.insert(job.id, Arc::new(job));
     }
 

@@ -1,4 +1,4 @@
-//! `Word` holds the value of an enum in an answer, also if only a newer node knows that value.
+//! `Word` holds the value of an enum in a record or an answer, also if only a newer node knows that value.
 
 use std::fmt;
 
@@ -47,9 +47,8 @@ impl<T: Serialize> fmt::Display for Word<T> {
 
 #[cfg(test)]
 mod tests {
-    use flockwork_model::member::Status;
-
     use super::*;
+    use crate::member::Status;
 
     #[test]
     fn known_and_unknown_words_are_shown_as_they_were_sent() {
