@@ -28,6 +28,7 @@ use crate::files::checkpoint_path::CheckpointPath;
 use crate::pod_api::PodSession;
 use flockwork_io::clock::BootTime;
 use flockwork_model::attempt::Usage;
+use flockwork_model::notes::Note;
 use flockwork_model::pod::PodStart;
 use flockwork_model::spec::Spec;
 use flockwork_model::time::Timestamp;
@@ -77,13 +78,13 @@ pub(super) struct Pod {
     pub(super) work_dir: Mutex<Option<WorkDir>>,
 }
 
-/// Facts for the report of a pod's end. Each is set at most once, while the pod starts or runs.
+/// Facts for the report of a pod's end. They are set while the pod starts or runs.
 #[derive(Debug, Default)]
 pub(super) struct PodFacts {
     /// The kernel's count of out-of-memory kills when the pod started.
     pub(super) memory_kills: OnceLock<u64>,
-    /// Note for people about the pod's end, known before its directories are cleaned up.
-    pub(super) remark: OnceLock<String>,
+    /// The notes that are known before the pod's directories are cleaned up.
+    pub(super) notes: Mutex<Vec<Note>>,
     /// The note for people, if the kernel has killed processes of the pod for lack of memory.
     pub(super) out_of_memory: OnceLock<String>,
     /// Whether the pod's own limit was the cause of that.
@@ -100,8 +101,6 @@ pub(super) struct PodFacts {
     pub(super) input_paths: OnceLock<InputPaths>,
     /// Why the pod did not get the checkpoint of an earlier attempt.
     pub(super) lost_checkpoint: OnceLock<String>,
-    /// Says which files of `files_from` differ from those that the user may expect.
-    pub(super) input_note: OnceLock<String>,
     /// CPU time and peak memory, if a control group counted them.
     pub(super) usage: OnceLock<Usage>,
     /// When the pod ended, if the node noticed that only later.
@@ -156,9 +155,9 @@ impl Pod {
         self.rank.as_ref().and_then(|rank| rank.own_output.as_ref()).unwrap_or(&self.log)
     }
 
-    /// Stores a note for people about the pod's end. Only the first note is kept.
-    pub(super) fn note(&self, remark: String) {
-        let _ = self.facts.remark.set(remark);
+    /// Adds a note to the report of the pod's end.
+    pub(super) fn add_note(&self, note: Note) {
+        self.facts.notes.lock().push(note);
     }
 
     /// Keeps the work directory until the attempt ends. Then it returns to its pool, even after an error.

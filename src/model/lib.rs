@@ -31,6 +31,6 @@ pub use self::jobs::{
     array, attempt, dependency, export, flow, hook, job, kind, queue, report, round, schedule, service, spec, trace,
 };
 pub use self::jobs::{end_cause, file_layers, notes, old_reasons, output_order, packed, saved_work, time_spent, work};
-pub use self::jobs::{headline, merge_trace, placement_notes};
+pub use self::jobs::{headline, merge_trace, old_notes, placement_notes};
 pub use self::messages::{call, phrases, sequence_numbers, tunnel};
 pub use self::messages::{request, wire};

@@ -659,7 +659,8 @@ mod tests {
         check::<crate::stored::Transfer>("fetching storing");
         check::<crate::stored::FileUses>("saves ended promised_until");
         check::<crate::work::Origins>("key ended_at");
-        check::<crate::notes::CountedNote>("text job name count similar");
+        check::<crate::notes::CountedNote>("note job name count similar");
+        check::<crate::notes::Note>("kind text paths count rank");
         check::<crate::placement_notes::PlacementNote>("kind text");
         check::<Service>("name port check");
         check::<crate::flow::Step>("name spec after files_from retry_of");

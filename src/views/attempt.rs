@@ -1,8 +1,11 @@
 //! The attempts of a job.
 
+use std::borrow::Cow;
+
 use flockwork_model::attempt::Phase;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::NodeId;
+use flockwork_model::notes::{Note, or_of_remark};
 use flockwork_model::round::RankPhase;
 use flockwork_model::time::Timestamp;
 use flockwork_model::time_spent::TimeSpent;
@@ -58,9 +61,12 @@ pub struct AttemptView {
     /// Number of bytes on standard error that the node has reported so far.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stderr_bytes: Option<u64>,
-    /// A note from the node, for instance that the result was lost.
+    /// The `notes` in one line, for people.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remark: Option<String>,
+    /// What the node has noted about the end, for instance that the result was lost.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<Note>,
     /// Processor time and memory that the attempt used, once it has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub usage: Option<UsageView>,
@@ -77,6 +83,13 @@ pub struct AttemptView {
     /// The part of each node, from rank 0 on, if the job has the field `nodes`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ranks: Vec<RankView>,
+}
+
+impl AttemptView {
+    /// The notes, also if the answering node has sent only their remark.
+    pub fn all_notes(&self) -> Cow<'_, [Note]> {
+        or_of_remark(&self.notes, self.remark.as_deref().unwrap_or_default(), self.phase != Phase::Succeeded)
+    }
 }
 
 fn unknown_node() -> NodeId {

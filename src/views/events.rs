@@ -3,6 +3,7 @@
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::JobState;
 use flockwork_model::member::{MemberState, Status};
+use flockwork_model::notes::Note;
 use flockwork_model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -67,6 +68,9 @@ pub enum EventView {
         node_name: Option<String>,
         /// The reason, in a few words.
         reason: String,
+        /// The notes on a success, for programs. `reason` has their text.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        notes: Vec<Note>,
     },
     /// A node was removed from the cluster, because it was away for too long or by request.
     Forgotten {

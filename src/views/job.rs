@@ -8,7 +8,7 @@ use flockwork_model::end_cause::EndCause;
 use flockwork_model::headline::representative_attempt;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{JobState, WaitingFor};
-use flockwork_model::notes::CountedNote;
+use flockwork_model::notes::WordedNote;
 use flockwork_model::placement_notes::PlacementNote;
 use flockwork_model::spec::{Spec, Stdin, TextOrBytes};
 use flockwork_model::time::Timestamp;
@@ -128,9 +128,9 @@ pub struct JobView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tasks: Option<TaskCounts>,
     /// For an array or an ended flow: why successes of its tasks or steps are doubtful, for example because files were
-    /// deleted. Clients should show these notes. Other jobs have theirs in the `remark` of an attempt.
+    /// deleted. Clients should show these notes. Other jobs have theirs in their attempts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub notes: Option<Vec<CountedNote>>,
+    pub notes: Option<Vec<WordedNote>>,
     /// For an array: what the cluster has learnt from its tasks, for example that a node is slow or has run out of memory.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub placement_notes: Vec<PlacementNote>,

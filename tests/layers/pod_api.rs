@@ -18,6 +18,7 @@ use flockwork_model::attempt::Exit;
 use flockwork_model::blob::Blob;
 use flockwork_model::id::{Actor, AttemptKey, Dot, Fence, Generation, NodeId, ObjectId};
 use flockwork_model::job::Submission;
+use flockwork_model::notes::NoteKind;
 use flockwork_model::request::Receipt;
 use flockwork_model::spec::{Driver, Spec};
 use flockwork_model::time::Timestamp;
@@ -250,7 +251,7 @@ async fn result_log_tails_and_progress_are_reported_with_the_end() {
     assert!(tail.size() == 16 << 10 && tail.bytes().ends_with(b"\n100000\n"));
     // Progress within a second of the previous report is sent with the end. On a slow machine it may be sent before.
     assert_eq!(left.progress.or(last_report).unwrap().permille, 900);
-    assert!(left.remark.starts_with("note: 1 file "), "{}", left.remark);
+    assert!(left.notes[0].kind == NoteKind::DeletedFiles && left.notes[0].count == 1, "{:?}", left.notes);
 }
 
 #[tokio::test]
@@ -262,7 +263,7 @@ async fn attempt_fails_if_its_result_cannot_be_stored() {
         test.start(script(writes), None);
         let (end, left) = test.end().await;
         assert_eq!((end, left.result), (PodEnd::ResultLost, None), "{writes}");
-        assert!(left.remark.contains("result is lost") && left.remark.contains(why), "{writes}: {}", left.remark);
+        assert!(left.notes[0].kind == NoteKind::LostResult && left.notes[0].text.contains(why), "{:?}", left.notes);
     }
 }
 

@@ -40,10 +40,23 @@ fn event_view(told_by: NodeId, event: Event, names: Names<'_>) -> EventView {
             EventView::Member { told_by, at, node, name, state, status, was, reason }
         }
         EventKind::Forgotten { node, name } => EventView::Forgotten { told_by, at, node, name },
-        EventKind::Job { job, task_of, title, state, attempt, node, reason } => {
+        EventKind::Job { job, task_of, title, state, attempt, node, reason, notes } => {
             let (array, number) = task_of.map(|task| (task.array, task.number)).unzip();
             let node_name = node.map(|node| names.of(node));
-            EventView::Job { told_by, at, id: job, array, number, title, state, attempt, node, node_name, reason }
+            EventView::Job {
+                told_by,
+                at,
+                id: job,
+                array,
+                number,
+                title,
+                state,
+                attempt,
+                node,
+                node_name,
+                reason,
+                notes,
+            }
         }
         EventKind::Overlap { job, task_of, title, attempts, certain } => {
             let (array, number) = task_of.map(|task| (task.array, task.number)).unzip();

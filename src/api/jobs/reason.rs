@@ -6,7 +6,7 @@ use flockwork_protocol::pending_reason::{PendingReason, wait_for_nodes};
 use flockwork_protocol::snapshot::Snapshot;
 use flockwork_protocol::state_reason;
 
-pub(crate) use flockwork_protocol::state_reason::{Names, with_reason};
+pub(crate) use flockwork_protocol::state_reason::{Names, with_outcome};
 
 /// Returns the reason for the state that the job has at `now`. `pending` says why the job is pending, if it is.
 pub(crate) fn of(record: &Job, pending: Option<&PendingReason>, snapshot: &Snapshot, now: Timestamp) -> String {

@@ -309,7 +309,8 @@ fn job_view(record: &Job, snapshot: &Snapshot, now: Timestamp, most_attempts: us
         result_attempt: record.result().map(|(attempt, _)| attempt.claim.number),
         next_runs: record.next_runs(now, SHOWN_RUNS),
         tasks,
-        notes: matches!(record.kind(), Kind::Array | Kind::Flow).then(|| record.notes()),
+        notes: matches!(record.kind(), Kind::Array | Kind::Flow)
+            .then(|| record.notes().into_iter().map(Into::into).collect()),
         placement_notes: record.placement_notes().to_vec(),
         flow: record.submission.flow,
         hooks: record.hooks().to_vec(),
@@ -406,14 +407,15 @@ fn attempt_view(
         cause: attempt.end_cause().map(Word::Known),
         reason: match (attempt.outcome.exit, attempt.outcome.reason.as_str()) {
             _ if attempt.is_live() && attempt.was_revived() => "continues: its node is back".to_owned(),
-            (Some(exit), note) if note.is_empty() || note.starts_with(flockwork_model::attempt::NOTE_PREFIX) => {
-                reason::with_reason(&exit.text(), note)
+            (Some(exit), reason) if reason.is_empty() || attempt.has_only_circumstances() => {
+                reason::with_outcome(&exit.text(), attempt)
             }
             (_, reason) => reason.to_owned(),
         },
         stdout_bytes: attempt.tails.stdout.map(|tail| tail.end()),
         stderr_bytes: attempt.tails.stderr.map(|tail| tail.end()),
-        remark: attempt.executor_note().map(str::to_owned),
+        remark: attempt.executor_remark().map(str::to_owned),
+        notes: attempt.notes().into_owned(),
         usage: attempt
             .usage
             .as_deref()

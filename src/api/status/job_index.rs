@@ -30,7 +30,7 @@ use super::merges::is_certain;
 use crate::app::App;
 use crate::limits::turns::Work;
 use flockwork_model::array::{ArrayProgress, TaskOf};
-use flockwork_model::attempt::{Attempt, NOTE_PREFIX, Phase};
+use flockwork_model::attempt::{Attempt, Phase};
 use flockwork_model::id::{Dot, NodeId, ObjectId};
 use flockwork_model::job::{CacheKey, Job, JobState, StopKind};
 use flockwork_model::member::ClusterView;
@@ -152,8 +152,9 @@ impl IndexedJob {
             problem: match impossible(record, pending, view) {
                 Some(text) => Some(problem(AttentionKind::NoFittingNode, text)),
                 None if task_of.is_some() && record.state() == JobState::Succeeded => {
-                    let killed = record.notes().into_iter().find(|note| note.kind() == NoteKind::KilledProcesses);
-                    killed.map(|note| problem(AttentionKind::Warning, note.text))
+                    let killed =
+                        record.notes().into_iter().find(|counted| counted.note.kind == NoteKind::KilledProcesses);
+                    killed.map(|counted| problem(AttentionKind::Warning, counted.note.to_string()))
                 }
                 None => failure(record).map(|text| problem(AttentionKind::Failed, text)),
             },
@@ -207,7 +208,7 @@ fn failure(record: &Job) -> Option<String> {
     let Some(last) = record.representative_attempt() else { return Some("no attempt ran".to_owned()) };
     Some(match (last.outcome.phase, last.outcome.exit, last.outcome.reason.as_str()) {
         (Phase::Lost, _, _) => "too many attempts were lost with their nodes".to_owned(),
-        (_, Some(exit), reason) if reason.is_empty() || reason.starts_with(NOTE_PREFIX) => exit.text(),
+        (_, Some(exit), reason) if reason.is_empty() || last.has_only_circumstances() => exit.text(),
         (_, Some(exit), reason) => format!("{}: {}", exit.text(), first_clause(reason)),
         (_, None, "") => "failed without a reason".to_owned(),
         (_, None, reason) => first_clause(reason).to_owned(),

@@ -3,6 +3,7 @@
 use bytes::BytesMut;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_model::notes::Note;
 use serde::Deserialize;
 
 use super::{Client, Request, Stream};
@@ -26,6 +27,8 @@ pub(crate) struct ChangedJob {
     /// After a success, this is the remark of the node.
     #[serde(default)]
     pub(crate) reason: String,
+    #[serde(default)]
+    pub(crate) notes: Vec<Note>,
 }
 
 impl Event {

@@ -10,15 +10,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{LazyLock, Once};
 
-use flockwork_model::attempt::{EMPTY_DIRECTORY_NOTE, NOTE_PREFIX};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
-use flockwork_model::notes::{CountedNote, LEFT_ENVIRONMENT_HINT, NoteKind, Notes};
-use flockwork_model::placement_notes::OUT_OF_MEMORY;
+use flockwork_model::notes::{CountedNote, Note, NoteKind, Notes, OptionNames};
+use flockwork_model::placement_notes::{self, OUT_OF_MEMORY, PlacementNote};
 use flockwork_views::{CHECK_CWD_HEADER, JobView, short_id};
 use parking_lot::Mutex;
 
-use crate::compat::parallel::notes::{adapt, without_missing_options};
+use crate::compat::parallel::specs::{self, enters_other_directory, is_of_parallel};
 use crate::output::error::exit;
 use crate::output::job::exit_code_for_shell;
 use crate::output::render::{note, printable, shortened};
@@ -50,25 +49,28 @@ struct ShownNotes {
 }
 
 impl ShownNotes {
-    fn show(&mut self, level: Level, job: ObjectId, notes: &[CountedNote], has_failed: bool) {
-        let loses_files =
-            notes.iter().any(|counted| matches!(counted.kind(), NoteKind::DeletedFiles | NoteKind::NoMatch));
+    fn show(&mut self, level: Level, job: ObjectId, notes: &[CountedNote], options: &OptionNames, has_failed: bool) {
+        let loses_files = notes
+            .iter()
+            .any(|counted| matches!(counted.note.kind.known(), Some(NoteKind::DeletedFiles | NoteKind::NoMatch)));
         let mut received = 0;
         for counted in notes {
-            if counted.kind() == NoteKind::StartedAgain && self.placement_kinds.contains(OUT_OF_MEMORY) {
+            let kind = counted.note.kind.known();
+            let has_started_again = matches!(kind, Some(NoteKind::StartedAgain | NoteKind::StartedAgainUnreserved));
+            if has_started_again && self.placement_kinds.contains(OUT_OF_MEMORY) {
                 continue;
             }
-            let is_directory = counted.kind() == NoteKind::MissingDirectory;
-            let is_usual = is_directory || counted.text.ends_with(LEFT_ENVIRONMENT_HINT);
+            let is_directory = kind == Some(NoteKind::MissingDirectory);
+            let is_usual = is_directory || kind == Some(NoteKind::UnkeptEnvironment);
             let jobs = if is_usual { 0 } else { u64::from(counted.jobs()) };
             received += jobs;
             let matters =
-                !is_usual || self.is_new_directory(counted.key()) || is_directory && (has_failed || loses_files);
+                !is_usual || self.is_new_directory(counted.note.key()) || is_directory && (has_failed || loses_files);
             if matters && self.printed.add(counted) {
                 self.reported += jobs;
-                note(&format!("warning: {}", line_of(counted)));
+                note(&format!("warning: {}", line_of(counted, options)));
             } else if is_directory && !matters {
-                self.withheld.insert(counted.key().to_owned(), counted.clone());
+                self.withheld.insert(counted.note.key().to_owned(), counted.clone());
             }
         }
         if received > 0 {
@@ -85,27 +87,30 @@ impl ShownNotes {
 pub(crate) fn show(job: &JobView) {
     let notes = if job.state == JobState::Succeeded && job.notes.is_none() { of_attempt(job) } else { of_parts(job) };
     let mut shown = SHOWN.lock();
-    for placement in &job.placement_notes {
+    for placement in of_placement(job) {
         if shown.placement_kinds.insert(placement.kind.clone()) {
-            note(&format!("{}: {}", job.short_id(), printable(without_missing_options(&job.spec, &placement.text))));
+            note(&format!("{}: {}", job.short_id(), printable(&placement.text)));
         }
     }
-    shown.show(level_of(job), job.id, &notes, job.state == JobState::Failed);
+    shown.show(level_of(job), job.id, &notes, options_of(job), job.state == JobState::Failed);
 }
 
 /// Shows the notes of a job that the command knows only from the event of its success.
-pub(super) fn show_remark(job: ObjectId, title: &str, remark: &str) {
-    SHOWN.lock().show(Level::JobOrArray, job, &CountedNote::of_remark(remark, &job.to_string(), Some(title)), false);
+pub(super) fn show_of_event(job: ObjectId, title: &str, notes: &[Note]) {
+    let notes = CountedNote::of_job(notes, &job.to_string(), Some(title));
+    SHOWN.lock().show(Level::JobOrArray, job, &notes, &OptionNames::SUBMIT, false);
+}
+
+/// Whether the attempt that stands for the job has a note of this kind.
+pub(crate) fn has(job: &JobView, kind: NoteKind) -> bool {
+    job.representative_attempt().is_some_and(|attempt| attempt.all_notes().iter().any(|note| note.kind == kind))
 }
 
 /// Says if a failed job ran without its directory, for commands that do not print the whole reason.
 pub(crate) fn show_missing_directory(job: &JobView) {
     let mut notes = of_attempt(job);
-    notes.retain(|counted| counted.kind() == NoteKind::MissingDirectory);
-    for counted in &mut notes {
-        counted.text = counted.text.trim_start_matches(NOTE_PREFIX).to_owned();
-    }
-    SHOWN.lock().show(level_of(job), job.id, &notes, true);
+    notes.retain(|counted| counted.note.kind == NoteKind::MissingDirectory);
+    SHOWN.lock().show(level_of(job), job.id, &notes, options_of(job), true);
     suggest_sync(job);
 }
 
@@ -113,12 +118,12 @@ pub(crate) fn show_missing_directory(job: &JobView) {
 pub(crate) fn suggest_sync(job: &JobView) {
     static HINT: Once = Once::new();
     // `--sync` sends no installed program.
-    let program = job.spec.command.first().filter(|program| !program.contains('/'));
-    let lacks_program =
-        exit_code_for_shell(job) == 127 && program.is_some_and(|it| job.reason.contains(&format!("`{it}`")));
+    let is_installed = job.spec.command.first().is_some_and(|program| !program.contains('/'));
+    let has_started = job.representative_attempt().is_some_and(|attempt| attempt.started_at.is_some());
+    let lacks_program = is_installed && !has_started && exit_code_for_shell(job) == 127;
     let is_other_failure =
         job.state != JobState::Failed || exit_code_for_shell(job) == exit::TIMED_OUT || lacks_program;
-    if job.reason.contains(EMPTY_DIRECTORY_NOTE) && !is_other_failure {
+    if has(job, NoteKind::MissingDirectory) && !is_other_failure {
         HINT.call_once(|| note("hint: --sync sends this directory with the job, and brings its results back"));
     }
 }
@@ -131,7 +136,7 @@ pub(crate) async fn show_withheld(session: &Session) {
         let answer = client.job_checking_cwd(&counted.job).await;
         let is_nowhere = answer.is_err_and(|refusal| refusal.field.as_deref() == Some(CHECK_CWD_HEADER));
         if !is_nowhere && SHOWN.lock().printed.add(&counted) {
-            note(&format!("warning: {}", line_of(&counted)));
+            note(&format!("warning: {}", line_of(&counted, &OptionNames::SUBMIT)));
         }
     }
 }
@@ -148,7 +153,12 @@ pub(crate) fn show_rest() {
 
 /// Describes all notes of the tasks or steps of a job.
 pub(crate) fn lines(job: &JobView) -> Vec<String> {
-    of_parts(job).iter().map(line_of).collect()
+    of_parts(job).iter().map(|counted| line_of(counted, options_of(job))).collect()
+}
+
+/// Returns the notes on the placement of an array, as its user should read them.
+pub(crate) fn of_placement(job: &JobView) -> Vec<PlacementNote> {
+    placement_notes::worded(&job.placement_notes, options_of(job))
 }
 
 /// Returns the reason of a job without the notes that [`show`] prints.
@@ -166,12 +176,27 @@ fn remark_of(job: &JobView) -> Option<&str> {
 }
 
 fn of_attempt(job: &JobView) -> Vec<CountedNote> {
-    let Some(remark) = remark_of(job) else { return Vec::new() };
-    adapt(&job.spec, CountedNote::of_remark(remark, &job.shown_id(), job.name.as_deref()))
+    let Some(attempt) = job.representative_attempt() else { return Vec::new() };
+    relevant(job, CountedNote::of_job(&attempt.all_notes(), &job.shown_id(), job.name.as_deref()))
 }
 
 fn of_parts(job: &JobView) -> Vec<CountedNote> {
-    adapt(&job.spec, job.notes.clone().unwrap_or_default())
+    relevant(job, job.notes.iter().flatten().cloned().map(CountedNote::from).collect())
+}
+
+/// A task that works in another directory has only temporary files in its own one.
+fn relevant(job: &JobView, mut notes: Vec<CountedNote>) -> Vec<CountedNote> {
+    if enters_other_directory(&job.spec) {
+        notes.retain(|counted| {
+            !matches!(counted.note.kind.known(), Some(NoteKind::MissingDirectory | NoteKind::DeletedFiles))
+        });
+    }
+    notes
+}
+
+/// The option names of the command that has submitted the job.
+fn options_of(job: &JobView) -> &'static OptionNames {
+    if is_of_parallel(&job.spec) { &specs::OPTION_NAMES } else { &OptionNames::SUBMIT }
 }
 
 fn level_of(job: &JobView) -> Level {
@@ -183,7 +208,7 @@ fn level_of(job: &JobView) -> Level {
 }
 
 /// Returns a text such as `3f2a9c0417be.1 (count) and 2 more: killed processes ...`.
-fn line_of(CountedNote { text, job, name, count, similar }: &CountedNote) -> String {
+fn line_of(CountedNote { note, job, name, count, similar }: &CountedNote, options: &OptionNames) -> String {
     let mut line = job.split_once('.').map_or_else(|| short_id(job), |(array, task)| short_id(array) + "." + task);
     if let Some(name) = name {
         line += &format!(" ({})", shortened(name, 40));
@@ -191,7 +216,7 @@ fn line_of(CountedNote { text, job, name, count, similar }: &CountedNote) -> Str
     if *count > 1 {
         line += &format!(" and {} more", count - 1);
     }
-    line += &format!(": {text}");
+    line += &format!(": {}", note.sentence(options));
     if *similar > 0 {
         line += &format!(" ({similar} more with a similar note)");
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_model::notes::or_of_remark;
 use flockwork_model::timeouts::LONG_POLL_EXTRA_TIMEOUT;
 use flockwork_views::JobView;
 use futures_util::future::{FutureExt, LocalBoxFuture};
@@ -180,7 +181,7 @@ impl<'a> Watcher<'a> {
     }
 
     fn handle_event(&mut self, event: EventItem) -> Option<Update> {
-        let EventItem::Ended(ChangedJob { id, state, title, reason }) = event else {
+        let EventItem::Ended(ChangedJob { id, state, title, reason, notes }) = event else {
             self.catch_up();
             return None;
         };
@@ -189,7 +190,7 @@ impl<'a> Watcher<'a> {
             self.reads.queued.push_front(id);
             // The caller may forget the job before it is read.
             if state == JobState::Succeeded {
-                notes::show_remark(id, &title, &reason);
+                notes::show_of_event(id, &title, &or_of_remark(&notes, &reason, false));
             }
         }
         Some(Update::Ended(id, state))

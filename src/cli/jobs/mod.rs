@@ -107,7 +107,7 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
             if let Some(warning) = shortfall_of_copies(&job, &tasks) {
                 uses.push(("warning", warning.to_owned()));
             }
-            uses.extend(job.placement_notes.iter().map(|note| ("placement", printable(&note.text).into_owned())));
+            uses.extend(notes::of_placement(&job).iter().map(|note| ("placement", printable(&note.text).into_owned())));
             uses.extend(notes::lines(&job).iter().map(|line| ("warning", printable(line).into_owned())));
             let job = JobView { reason, ..job };
             print_job(session, &job, &answer.body, &uses)?;

@@ -2,6 +2,7 @@
 
 use flockwork_model::file_layers::FEW_COPIES_NOTE;
 use flockwork_model::job::JobState;
+use flockwork_model::notes::{CountedNote, NoteKind};
 use flockwork_views::{JobView, ShortJobView};
 
 use super::error::exit;
@@ -36,8 +37,9 @@ pub(crate) fn gap_in_resumed_files(job: &JobView) -> Option<&'static str> {
 
 /// A warning if the job, or one of these tasks, has stored files with too few copies, unless its reason or a note says so.
 pub(crate) fn shortfall_of_copies(job: &JobView, tasks: &[ShortJobView]) -> Option<&'static str> {
-    let is_said =
-        job.reason.contains(FEW_COPIES_NOTE) || job.notes.iter().flatten().any(|note| note.text == FEW_COPIES_NOTE);
+    let mut of_parts = job.notes.iter().flatten().cloned().map(CountedNote::from);
+    let is_said = crate::client::notes::has(job, NoteKind::FewCopies)
+        || of_parts.any(|counted| counted.note.kind == NoteKind::FewCopies);
     (has_lacked_copies(job, tasks) && !is_said).then_some(FEW_COPIES_NOTE)
 }
 

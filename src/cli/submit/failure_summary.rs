@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use flockwork_model::attempt::Exit;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
-use flockwork_model::notes::{NoteKind, SEPARATOR, split};
+use flockwork_model::notes::{Note, NoteKind, remark};
 use flockwork_model::wire::Stream;
 use flockwork_views::{JobView, short_id};
 use futures_util::future::join_all;
@@ -52,6 +53,28 @@ pub(crate) struct Failures {
     nodes: BTreeMap<String, usize>,
 }
 
+/// Returns the reason of a failure without the note about a missing directory. Only that note names a node, so equal
+/// failures then have equal reasons.
+fn common_reason(job: &JobView) -> String {
+    let Some(attempt) = job.representative_attempt() else { return job.reason.clone() };
+    let mut others = attempt.all_notes().into_owned();
+    let count = others.len();
+    others.retain(|note| note.kind != NoteKind::MissingDirectory);
+    if others.len() == count || job.timed_out && !attempt.timed_out {
+        return if job.timed_out || attempt.reason.is_empty() { &job.reason } else { &attempt.reason }.clone();
+    }
+    let exit = match (attempt.timed_out, attempt.signal, attempt.exit_code) {
+        _ if others.iter().any(Note::is_cause) => None,
+        (true, _, _) => Some(Exit::TimedOut),
+        (false, Some(signal), _) => Some(Exit::Signal(signal)),
+        (false, None, code) => code.map(Exit::Code),
+    };
+    if let Some(exit) = exit {
+        others.insert(0, Note::new(NoteKind::EndReason, exit.text()));
+    }
+    remark(&others, true)
+}
+
 impl Failures {
     pub(crate) fn add(&mut self, job: &JobView) {
         if job.tasks.is_some() && job.array.is_none() && self.arrays.len() < MAX_LISTED {
@@ -69,13 +92,8 @@ impl Failures {
         if self.retry.is_none() {
             self.retry = retry_command(job, &short_id(job.array.unwrap_or(job.id)));
         }
-        let of_attempt = job.representative_attempt().filter(|_| !job.timed_out).map(|attempt| &attempt.reason);
-        let reason = of_attempt.filter(|reason| !reason.is_empty()).unwrap_or(&job.reason);
-        // In the reason of an attempt, only this note names a node. Without it, equal reasons are counted together.
         notes::show_missing_directory(job);
-        let mut parts = split(reason);
-        parts.retain(|part| NoteKind::of(part) != NoteKind::MissingDirectory);
-        self.reasons.entry(parts.join(SEPARATOR)).or_insert_with(|| (0, (job.id, job.short_id()))).0 += 1;
+        self.reasons.entry(common_reason(job)).or_insert_with(|| (0, (job.id, job.short_id()))).0 += 1;
         if self.listed.len() < MAX_LISTED {
             self.listed.push((job.id, job.short_id(), describe(job)));
         }

@@ -75,8 +75,9 @@ use crate::tunnels::entrance::Inside;
 use flockwork_io::crash_points::{self, CrashPoint};
 use flockwork_io::log::{debug, warn};
 use flockwork_io::machine::OwnGroups;
-use flockwork_model::attempt::{Exit, REJECTED_CONTAINER_PREFIX};
+use flockwork_model::attempt::Exit;
 use flockwork_model::blob::Blob;
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::{PodEnd, PodStart};
 use flockwork_model::spec::{Limit, OnPartition, Pull, Spec};
 use flockwork_model::wire::Stream as LogStream;
@@ -162,9 +163,8 @@ pub(crate) async fn run(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart) -> P
     match container.prepare(pod, start).await {
         Ok(Started { attached, warnings }) => {
             let end = container.supervise(pod, start, attached).await;
-            // Only the first note is kept, and the cause of the end matters more.
             if !warnings.is_empty() {
-                pod.note(format!("Docker warns: {}", warnings.join(" ")));
+                pod.add_note(Note::new(NoteKind::DockerWarning, format!("Docker warns: {}", warnings.join(" "))));
             }
             end
         }
@@ -185,7 +185,7 @@ impl Container<'_> {
         tokio::select! {
             biased;
             () = pod.stop.cancelled() => return Err(Cause::Stopped.before_start()),
-            fetched = self.fetch_image(spec, pod.sandbox.isolation()) => fetched?,
+            fetched = self.fetch_image(pod, spec, pod.sandbox.isolation()) => fetched?,
         }
         let Ok(permit) = self.core.launching.permits.acquire().await else {
             return Err(node_cannot_start("this node is shutting down"));
@@ -215,7 +215,7 @@ impl Container<'_> {
         let stdin = body.open_stdin == Some(true);
         let options = CreateContainerOptions { name: Some(self.name.clone()), ..CreateContainerOptions::default() };
         let created = call(self.client.create_container(Some(options), body)).await;
-        let mut warnings = created.map_err(|error| self.failure(&error))?.warnings;
+        let mut warnings = created.map_err(|error| self.failure(pod, &error))?.warnings;
         warnings.retain(|warning| !warning.is_empty());
         for warning in &warnings {
             warn!(job = %self.mark.key.job, warning, "Docker warns about a container");
@@ -226,7 +226,7 @@ impl Container<'_> {
         } else {
             call(self.client.attach_container(&self.name, Some(attach_options(stdin)))).await
         };
-        let attached = attached.map_err(|error| self.failure(&error))?;
+        let attached = attached.map_err(|error| self.failure(pod, &error))?;
         if pod.stop.is_cancelled() {
             return Err(Cause::Stopped.before_start());
         }
@@ -236,7 +236,7 @@ impl Container<'_> {
             return Err(node_cannot_start(NODE_WAS_FROZEN));
         }
         let started = call(self.client.start_container(&self.name, None::<StartContainerOptions>)).await;
-        started.map_err(|error| self.failure(&error))?;
+        started.map_err(|error| self.failure(pod, &error))?;
         if was_frozen() {
             return Err(PodEnd::KilledByGuard);
         }
@@ -245,12 +245,12 @@ impl Container<'_> {
     }
 
     /// Pulls the image if the pull policy requires it.
-    async fn fetch_image(&self, spec: &Spec, isolation: Isolation) -> Result<(), PodEnd> {
+    async fn fetch_image(&self, pod: &Pod, spec: &Spec, isolation: Isolation) -> Result<(), PodEnd> {
         let image = spec.image.as_deref().unwrap_or_default();
         let is_there = match call(self.client.inspect_image(image)).await {
             Ok(_) => true,
             Err(error) if status_of(&error) == Some(404) => false,
-            Err(error) => return Err(self.failure(&error)),
+            Err(error) => return Err(self.failure(pod, &error)),
         };
         match (spec.pull, is_there) {
             (Pull::Missing | Pull::Never, true) => return Ok(()),
@@ -371,7 +371,7 @@ impl Container<'_> {
         }
         if deadlines.cause().is_none() && (was_away || was_asked == Some(true)) {
             let cause = if was_away { "Docker stopped answering on this node" } else { "Docker stopped the container" };
-            pod.note(format!("{cause} while the job ran"));
+            pod.add_note(Note::new(NoteKind::EndReason, format!("{cause} while the job ran")));
             return PodEnd::Stopped(exit);
         }
         if spec.on_partition == OnPartition::Pause
@@ -511,7 +511,7 @@ impl Container<'_> {
                 "out of memory: the kernel killed a process of the container".to_owned()
             });
         } else if !state.error.is_empty() {
-            pod.note(state.error);
+            pod.add_note(Note::new(NoteKind::EndReason, state.error));
         }
         true
     }
@@ -526,9 +526,11 @@ impl Container<'_> {
     }
 
     /// The end of a pod for which Docker cannot create or start a container.
-    fn failure(&self, error: &Error) -> PodEnd {
+    fn failure(&self, pod: &Pod, error: &Error) -> PodEnd {
         self.fault_of_node(Request::Start { has_gpus: self.has_gpus }, error).unwrap_or_else(|| {
-            could_not_start(REJECTED_EXIT_CODE, format!("{REJECTED_CONTAINER_PREFIX}{}", error_text(error)))
+            let reason = format!("Docker rejects the container: {}", error_text(error));
+            pod.add_note(Note::new(NoteKind::RejectedContainer, &reason));
+            could_not_start(REJECTED_EXIT_CODE, reason)
         })
     }
 

@@ -52,6 +52,7 @@ use flockwork_io::log::{debug, error, warn};
 use flockwork_model::attempt::{Exit, Usage};
 use flockwork_model::blob::Blob;
 use flockwork_model::file::listed;
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::{PodEnd, PodStart};
 use flockwork_model::spec::{OnPartition, Spec};
 use flockwork_model::wire::Stream;
@@ -233,7 +234,7 @@ async fn finish_start<T>(pod: &Pod, start: impl Future<Output = T>) -> T {
             ended = &mut start => return ended,
             () = overdue => {
                 if !pod.stop.is_cancelled() {
-                    pod.note("its program did not start within a minute".to_owned());
+                    pod.add_note(Note::new(NoteKind::EndReason, "its program did not start within a minute"));
                 }
                 pod.sandbox.starting.kill();
             }

@@ -30,8 +30,7 @@ use super::search::{Outputs, find_all};
 use super::work_dirs::is_name_of_work_dir;
 use crate::pod::Pod;
 use flockwork_io::clock::BootTime;
-use flockwork_model::file::listed;
-use flockwork_model::notes::{LEFT_ENVIRONMENT_HINT, SYNC_OPTION};
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::stored::local_names::is_cache;
 
 /// The entries that the node makes in a work directory without private mounts.
@@ -45,7 +44,7 @@ const NODE_ENTRIES: [&str; 6] = [
 ];
 
 /// The notes on the entries that a search has seen, and that are not stored.
-pub(super) fn notes_of_search(found: &Outputs, occasion: Occasion) -> Vec<String> {
+pub(super) fn notes_of_search(found: &Outputs, occasion: Occasion) -> Vec<Note> {
     let mut notes = Vec::new();
     if matches!(occasion, Occasion::AtEnd { expects_all: true, .. }) {
         notes.extend(found.note_of_unmatched());
@@ -57,17 +56,19 @@ pub(super) fn notes_of_search(found: &Outputs, occasion: Occasion) -> Vec<String
     }
     let deleted: BTreeSet<&str> = found.deleted.iter().map(|path| path.trim_end_matches('/')).collect();
     let is_outermost = |path: &&str| !path.rsplit_once('/').is_some_and(|(dir, _)| deleted.contains(dir));
-    if let Some(names) = quoted(deleted.iter().copied().filter(is_outermost)) {
-        notes.push(format!("{SYNC_OPTION}keeps your copy of what the job has deleted: {names}"));
-    }
-    if let Some(names) = quoted(found.environments.iter()) {
-        notes.push(format!("{SYNC_OPTION}did not keep {names}: {LEFT_ENVIRONMENT_HINT}"));
-    }
-    if let Some(names) = quoted(found.among_data.iter()) {
-        let cure = "because a directory of --data is only for reading: let the job write elsewhere, or send that \
-                    directory with --in";
-        notes.push(format!("{SYNC_OPTION}did not keep {names}, {cure}"));
-    }
+    let outermost: Vec<&str> = deleted.iter().copied().filter(is_outermost).collect();
+    notes.extend(Note::about(NoteKind::DeletedInputs, &outermost, |names| {
+        format!("--sync keeps your copy of what the job has deleted: {names}")
+    }));
+    notes.extend(Note::about(NoteKind::UnkeptEnvironment, &found.environments, |names| {
+        format!("--sync did not keep {names}")
+    }));
+    notes.extend(Note::about(NoteKind::FilesAmongData, &found.among_data, |names| {
+        format!(
+            "--sync did not keep {names}, because a directory of --data is only for reading: let the job write \
+             elsewhere, or send that directory with --in"
+        )
+    }));
     notes
 }
 
@@ -81,18 +82,19 @@ pub(crate) fn remaining_inputs(pod: &Pod) -> u64 {
 }
 
 /// Names the files that a job has written to `..` and `../..`. Blocks.
-pub(crate) fn note_of_files_above(pod: &Pod) -> Option<String> {
+pub(crate) fn note_of_files_above(pod: &Pod) -> Option<Note> {
     let work_dir = pod.work_dir_path().filter(|_| matches!(View::of(pod), View::OfNode))?;
     let mut paths = files_in(&work_dir, "..", |name| !NODE_ENTRIES.iter().any(|own| name == *own), None);
     // All jobs of the node share this directory, so only the time tells whose file it may be.
     let start = SystemTime::now() - BootTime::now().since(pod.requested_at) - STAMP_TICK;
     paths.extend(files_in(work_dir.parent()?, "../..", |name| !is_name_of_work_dir(name), Some(start)));
-    let subject = if pod.spec().sync { SYNC_OPTION } else { "the node " };
-    Some(format!(
-        "{subject}did not keep {}, because only the current directory returns: \
-         go to the directory above, and run `flockwork run --sync -- env -C SUBDIRECTORY COMMAND`",
-        quoted(paths.iter())?
-    ))
+    let subject = if pod.spec().sync { "--sync" } else { "the node" };
+    Note::about(NoteKind::FilesAbove, &paths, |names| {
+        format!(
+            "{subject} did not keep {names}, because only the current directory returns: \
+             go to the directory above, and run `flockwork run --sync -- env -C SUBDIRECTORY COMMAND`"
+        )
+    })
 }
 
 /// Lists the files in those entries of `dir` that are strays. The job knows `dir` by the path `shown`.
@@ -138,8 +140,4 @@ fn is_later(path: &Path, start: SystemTime) -> bool {
 
 fn time_of_change(file: &Metadata) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::new(file.ctime().max(0).cast_unsigned(), file.ctime_nsec() as u32)
-}
-
-fn quoted(paths: impl Iterator<Item = impl AsRef<str>> + Clone) -> Option<String> {
-    listed(paths.clone().map(|path| format!("`{}`", path.as_ref())), paths.count())
 }

@@ -20,6 +20,7 @@ use super::window::Window;
 use crate::caches::files::{CachedFile, FileCache};
 use flockwork_model::file::{Attributes, DIRECTORY_MODE, TOP, Tree, count_with_directories};
 use flockwork_model::id::ObjectId;
+use flockwork_model::notes::Note;
 use flockwork_model::pod::PodStart;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::{Driver, Spec};
@@ -58,9 +59,9 @@ pub struct JobInputs {
     /// The bytes that were read from the cluster.
     #[doc(hidden)]
     pub fetched_bytes: Arc<AtomicU64>,
-    /// Sentences about surprising files of other jobs, for the remark of the attempt.
+    /// Notes about surprising files of other jobs.
     #[doc(hidden)]
-    pub notes: Mutex<BTreeSet<String>>,
+    pub notes: Mutex<Vec<Note>>,
     files: AtomicUsize,
     /// The number of files and links, without directories.
     written: AtomicUsize,

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use super::outputs::{Collected, NotStored, Occasion};
+use super::outputs::{Collected, NotStored, Occasion, SavedFiles};
 use crate::Executor;
 use crate::PodEvents;
 use crate::context::Core;
@@ -20,6 +20,7 @@ use crate::pod::Pod;
 use flockwork_io::clock;
 use flockwork_io::log::warn;
 use flockwork_model::id::AttemptKey;
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::PodEvent;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::stored::{Purpose, Save, SaveKind};
@@ -65,7 +66,7 @@ pub(crate) async fn keep_storing(core: &Core, pod: &Pod, key: AttemptKey) -> Inf
     {
         let save = pod.session.saves.next_files(key.claim);
         match Box::pin(store(core, pod, key, Purpose::Save(save))).await {
-            Ok(StoredFiles { directory, notes }) => {
+            Ok(SavedFiles { directory, notes }) => {
                 let is_behind = !checkpoints.is_empty() || !notes.is_empty();
                 core.registry.report(PodEvent::CheckpointFiles { key, directory, is_behind });
                 pod.session.saves.note_recorded_files(save);
@@ -84,7 +85,7 @@ pub(crate) async fn keep_storing(core: &Core, pod: &Pod, key: AttemptKey) -> Inf
     std::future::pending().await
 }
 
-async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: Purpose) -> Result<StoredFiles, NotStored> {
+async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: Purpose) -> Result<SavedFiles, NotStored> {
     let (store, cluster) =
         core.files.get().zip(core.cluster.get()).ok_or(NotStored::lasting("this node has no store"))?;
     let store = &store.for_purpose(purpose, Arc::default()).unwrap_or_else(|| Arc::clone(store));
@@ -93,7 +94,7 @@ async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: Purpose) -> Res
         let opened = foreign_files::open_outputs(core, pod).await;
         let mut collected = Collected::of_pod(&**store, pod, Occasion::WhileRunning, purpose).await?;
         if let Err(error) = opened {
-            collected.notes.push(error.reason);
+            collected.notes.push(Note::new(NoteKind::StaleFiles, error.reason));
         }
         if let Some(rank) = &pod.rank {
             rank.add_live_files(&mut collected, &**cluster, key, wanted_for).await?;
@@ -107,7 +108,7 @@ async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: Purpose) -> Res
 }
 
 /// Stores the files of a kept directory for a client. They may still not fit, so they get their lease only after a whole save.
-async fn store_unstored(core: &Core, pod: &Pod, key: AttemptKey) -> Result<StoredFiles, NotStored> {
+async fn store_unstored(core: &Core, pod: &Pod, key: AttemptKey) -> Result<SavedFiles, NotStored> {
     // The series of the files has ended with its last serial. The time is above each serial of a checkpoint.
     let save = Save { series: (key.claim, SaveKind::Checkpoint), serial: clock::wall().unix_ms() };
     let stored = store(core, pod, key, Purpose::Save(save)).await;
@@ -116,6 +117,11 @@ async fn store_unstored(core: &Core, pod: &Pod, key: AttemptKey) -> Result<Store
         files.hold(directory, Purpose::Upload).await?;
     }
     Ok(stored)
+}
+
+/// The receiver only shows the notes.
+fn for_other_node(SavedFiles { directory, notes }: SavedFiles) -> StoredFiles {
+    StoredFiles { directory, notes: notes.iter().map(Note::to_string).collect() }
 }
 
 impl Executor {
@@ -142,13 +148,16 @@ impl Executor {
             let not_running = || refusal("the program of the job has not started yet, or has just ended");
             let Some(pod) = self.core.registry.get(key) else {
                 let pod = self.reopen(key).await.map_err(|_| not_running())?;
-                return store_unstored(&self.core, &pod, key).await.map_err(|error| refusal(&error.reason));
+                return store_unstored(&self.core, &pod, key)
+                    .await
+                    .map(for_other_node)
+                    .map_err(|error| refusal(&error.reason));
             };
             if !pod.session.has_started() {
                 return Err(not_running());
             }
             let stored = pod.entrance.ended().run_until_cancelled(store(&self.core, &pod, key, purpose)).await;
-            stored.ok_or_else(not_running)?.map_err(|error| refusal(&error.reason))
+            stored.ok_or_else(not_running)?.map(for_other_node).map_err(|error| refusal(&error.reason))
         })
     }
 }

@@ -219,9 +219,6 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
     Ok(Some(work_dir))
 }
 
-/// More notes about inputs would crowd out the other remarks of an attempt.
-const MAX_INPUT_NOTES: usize = 3;
-
 /// Writes `files_in` and `files_from` into `dir`.
 async fn write_inputs(
     files: &dyn FileStore,
@@ -245,10 +242,7 @@ async fn write_inputs(
             let stamped = tokio::task::spawn_blocking(|| paths.with_stamps()).await;
             let _ = pod.facts.input_paths.set(stamped.unwrap_or_default());
         }
-        let notes = std::mem::take(&mut *inputs.notes.lock());
-        if let Some(note) = notes.into_iter().take(MAX_INPUT_NOTES).reduce(|all, note| format!("{all}; {note}")) {
-            let _ = pod.facts.input_note.set(note);
-        }
+        pod.facts.notes.lock().append(&mut inputs.notes.lock());
         pod.linked_files.lock().append(&mut inputs.linked.lock());
         pod.mounted_trees.lock().append(&mut inputs.mounted.lock());
         return Ok(());

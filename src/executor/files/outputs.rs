@@ -32,11 +32,11 @@ use crate::sandbox::isolation::Isolation;
 use flockwork_io::clock;
 use flockwork_model::blob::MAX_RESULT_BYTES;
 use flockwork_model::file::{DELETED_FILE, FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, listed, output_file};
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::Spec;
 use flockwork_model::stored::{Contents, Packing, Purpose, Save, SaveKind};
 use flockwork_model::time::Timestamp;
-use flockwork_model::tunnel::StoredFiles;
 use flockwork_model::wire::Stream;
 
 /// The mode with which a result and an output are stored.
@@ -188,8 +188,16 @@ impl PodOutputs {
 #[derive(Debug, Default)]
 pub(crate) struct Collected {
     pub(crate) contents: Contents,
-    /// Notes for people about files that are missing.
-    pub(crate) notes: Vec<String>,
+    /// Notes about files that are missing.
+    pub(crate) notes: Vec<Note>,
+}
+
+/// The files of a pod, as they were stored at one time.
+#[derive(Debug, Default)]
+pub(crate) struct SavedFiles {
+    /// `None` if there are no files.
+    pub(crate) directory: Option<FileRef>,
+    pub(crate) notes: Vec<Note>,
 }
 
 impl Collected {
@@ -234,7 +242,7 @@ impl Collected {
         let mut notes = accounting::notes_of_search(&found, occasion);
         match found.bad_name {
             Some(reason) if occasion != Occasion::WhileRunning => return Err(NotStored::lasting(reason)),
-            reason => notes.extend(reason),
+            reason => notes.extend(reason.map(|text| Note::new(NoteKind::StaleFiles, text))),
         }
         let (mut contents, mut files, mut behind) = (Contents::default(), found.files, Vec::new());
         // After a checkpoint, only the changed files are stored.
@@ -259,7 +267,9 @@ impl Collected {
                 contents.tree.add_file(path, file, mode);
             }
         }
-        notes.extend(listed(behind.iter().cloned(), behind.len()).map(|paths| format!("older or missing: {paths}")));
+        if let Some(paths) = listed(behind.iter().cloned(), behind.len()) {
+            notes.push(Note::new(NoteKind::StaleFiles, format!("older or missing: {paths}")));
+        }
 
         if !found.deleted.is_empty() && occasion != Occasion::WhileRunning {
             let list = store.store(Box::new(io::Cursor::new(found.deleted.join("\0")))).await?;
@@ -292,17 +302,20 @@ impl Collected {
     }
 
     /// Stores the directory.
-    pub(crate) async fn store(&self, store: &dyn FileStore) -> Result<StoredFiles, NotStored> {
+    pub(crate) async fn store(&self, store: &dyn FileStore) -> Result<SavedFiles, NotStored> {
         let mut notes = self.notes.clone();
         let directory = match store.store_contents(&self.contents).await {
             Err(refusal) if refusal.code == ErrorCode::Conflict && !self.contents.needs_shards() => {
                 let paths = || self.contents.tree.paths_that_need_attributes().map(|path| format!("`{path}`"));
-                notes.extend(listed(paths(), paths().count()).map(|paths| format!("{}: {paths}", refusal.message)));
+                notes.extend(
+                    listed(paths(), paths().count())
+                        .map(|paths| Note::new(NoteKind::UnkeptChanges, format!("{}: {paths}", refusal.message))),
+                );
                 store.store_directory(self.contents.tree.files.clone()).await
             }
             stored => stored,
         };
-        Ok(StoredFiles { directory: Some(directory?), notes })
+        Ok(SavedFiles { directory: Some(directory?), notes })
     }
 }
 

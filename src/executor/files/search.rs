@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::access::{View, open_dir, refuse_proc};
 use super::resolve;
 use flockwork_model::file::{check_path, is_within, link_destination, listed, quoted_pattern};
-use flockwork_model::notes::{NO_MATCH, OUT_OPTION, SYNC_OPTION};
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::stored::MAX_TREE_FILES;
 
 /// The sum of the paths among which output files are searched, in bytes. This is enough for a million files.
@@ -44,7 +44,7 @@ pub(super) struct Outputs {
     /// Directories, with their modes.
     pub(super) directories: Vec<(String, u32)>,
     /// Matches that cannot be kept, each with the reason.
-    left_out: Vec<String>,
+    left_out: Vec<LeftOut>,
     /// The directories that could not be opened.
     closed: Vec<PathBuf>,
     /// Why the path of a match cannot be stored. The directory must stay then.
@@ -81,24 +81,49 @@ impl Links {
     }
 }
 
+/// An entry that cannot be kept.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct LeftOut {
+    path: String,
+    /// What the entry is, for people.
+    what: String,
+}
+
+impl LeftOut {
+    fn new(path: impl std::fmt::Display, what: impl Into<String>) -> Self {
+        Self { path: path.to_string(), what: what.into() }
+    }
+}
+
+impl std::fmt::Display for LeftOut {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "`{}` ({})", self.path, self.what)
+    }
+}
+
 impl Outputs {
     /// Names the patterns without a match, and the files that exist.
-    pub(super) fn note_of_unmatched(&self) -> Option<String> {
-        let patterns = listed(self.unmatched.iter().map(|pattern| format!("`{pattern}`")), self.unmatched.len())?;
+    pub(super) fn note_of_unmatched(&self) -> Option<Note> {
         let others = listed(self.others.iter().map(|(_, path)| format!("`{}`", path.display())), self.other_count);
         let others = others.unwrap_or_else(|| "no other file".to_owned());
-        Some(format!("{OUT_OPTION}{patterns}{NO_MATCH}the working directory had {others}"))
+        let text = |patterns| format!("{patterns} matched no file: the working directory had {others}");
+        Note::about(NoteKind::NoMatch, &self.unmatched, text)
     }
 
     /// Names the matches that cannot be kept.
-    pub(super) fn note_of_left_out(&self) -> Option<String> {
-        let option = if self.has_changes { SYNC_OPTION } else { OUT_OPTION };
-        listed(self.left_out.iter().cloned(), self.left_out.len()).map(|paths| format!("{option}did not keep {paths}"))
+    pub(super) fn note_of_left_out(&self) -> Option<Note> {
+        let list = listed(self.left_out.iter().map(LeftOut::to_string), self.left_out.len())?;
+        let note = if self.has_changes {
+            Note::new(NoteKind::UnkeptChanges, format!("--sync did not keep {list}"))
+        } else {
+            Note::new(NoteKind::UnkeptMatches, format!("did not keep {list}"))
+        };
+        Some(note.with_paths(self.left_out.iter().map(|entry| &entry.path)))
     }
 
     /// Describes an entry that cannot be kept, if there is any.
-    pub(super) fn first_loss(&self) -> Option<&String> {
-        self.left_out.first().or(self.bad_name.as_ref())
+    pub(super) fn first_loss(&self) -> Option<String> {
+        self.left_out.first().map(LeftOut::to_string).or_else(|| self.bad_name.clone())
     }
 
     /// The paths of the files, links and directories.
@@ -177,7 +202,8 @@ impl Outputs {
         } else if found.is_ok_and(|found| FileType::from_raw_mode(found.st_mode) == FileType::RegularFile) {
             self.files.push((path, Links::Follow));
         } else {
-            self.left_out.push(format!("`{path}` (a link to `{target}`, which is outside of the kept files)"));
+            self.left_out
+                .push(LeftOut::new(&path, format!("a link to `{target}`, which is outside of the kept files")));
         }
     }
 }
@@ -248,7 +274,7 @@ fn find(
         {
             match opened.as_ref().and_then(|dir| dir.stat().ok()) {
                 Some(directory) => found.directories.push((name, directory.st_mode)),
-                None => found.left_out.push(format!("`{}` (a directory that cannot be read)", below.display())),
+                None => found.left_out.push(LeftOut::new(below.display(), "a directory that cannot be read")),
             }
         }
         for (name, kind) in entries_of(opened) {
@@ -275,7 +301,7 @@ fn find(
             } else if kind == FileType::Symlink {
                 found.text_of(&path).into_iter().for_each(|name| found.add_link(dir, &top, name, &automaton));
             } else {
-                found.left_out.push(format!("`{}` (a pipe, socket or device)", path.display()));
+                found.left_out.push(LeftOut::new(path.display(), "a pipe, socket or device"));
             }
             if found.files.len() + found.links.len() > MAX_TREE_FILES {
                 let message = format!("more than {MAX_TREE_FILES} files match: store an archive instead");
@@ -429,7 +455,7 @@ mod tests {
         let dir = dir_with(&["a", "b", "c", "d", "e", "f", "kept", "results.csv"]);
         assert_eq!(search(dir.path(), &["kept", "*.csv"]).note_of_unmatched(), None);
         assert_eq!(
-            search(dir.path(), &["kept", "result.csv"]).note_of_unmatched().unwrap(),
+            search(dir.path(), &["kept", "result.csv"]).note_of_unmatched().unwrap().to_string(),
             "--out `result.csv` matched no file: the working directory had `results.csv`, `a`, `b`, `c`, `d` and 2 more"
         );
     }
@@ -453,7 +479,7 @@ mod tests {
         symlink(Path::new("..").join(other.path().file_name().unwrap()), dir.path().join("dir")).unwrap();
         let outputs = search(dir.path(), &["**"]);
         assert!(outputs.files.is_empty() && outputs.links.is_empty());
-        let note = outputs.note_of_left_out().unwrap();
+        let note = outputs.note_of_left_out().unwrap().to_string();
         assert!(note.contains("`file` (a link") && note.contains("`dir` (a link"), "{note}");
         assert!(
             open_subdirectory(&open_dir(dir.path()).unwrap(), Path::new("dir"), &View::OfNode, Links::Refuse).is_none()

@@ -85,7 +85,7 @@ async fn matches_of(pod: &Pod) -> io::Result<BTreeMap<String, Match>> {
         for (path, mode) in found.directories {
             matches.insert(path, Match::Other(UnstoredEntry::Directory { mode }));
         }
-        if let Some(reason) = found.bad_name.or(left_out) {
+        if let Some(reason) = found.bad_name.or_else(|| left_out.map(|note| note.to_string())) {
             matches.insert(TOP.to_owned(), Match::Other(UnstoredEntry::Missing { reason }));
         }
     }

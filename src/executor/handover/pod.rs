@@ -35,6 +35,8 @@ use flockwork_io::log::warn;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::id::Fence;
 use flockwork_model::job::Submission;
+use flockwork_model::notes::Note;
+use flockwork_model::old_notes::read_remark;
 use flockwork_model::pod::PodStart;
 use flockwork_model::wire::Stream;
 
@@ -63,12 +65,16 @@ pub(super) struct CarriedPod {
     continues: bool,
     is_swept: bool,
     memory_kills: Option<u64>,
+    #[serde(default)]
+    notes: Vec<Note>,
+    /// Version 0.8.0 hands its notes over in these two texts.
+    #[serde(default, skip_serializing)]
     remark: Option<String>,
+    #[serde(default, skip_serializing)]
+    input_note: Option<String>,
     displaced: Option<String>,
     input_files: Option<u64>,
     lost_checkpoint: Option<String>,
-    #[serde(default)]
-    input_note: Option<String>,
     #[serde(default)]
     fetching_ms: Option<u64>,
 }
@@ -117,11 +123,10 @@ impl CarriedPod {
         } = pod;
         let PodFacts {
             memory_kills,
-            remark,
+            notes,
             displaced,
             input_files,
             lost_checkpoint,
-            input_note,
             cwd: _,
             // Too large to carry. All inputs then count as present.
             input_paths: _,
@@ -162,11 +167,12 @@ impl CarriedPod {
             fetching_ms: *fetching_ms.lock(),
             is_swept: swept.load(Relaxed),
             memory_kills: memory_kills.get().copied(),
-            remark: remark.get().cloned(),
+            notes: notes.lock().clone(),
+            remark: None,
+            input_note: None,
             displaced: displaced.get().cloned(),
             input_files: input_files.get().copied(),
             lost_checkpoint: lost_checkpoint.get().cloned(),
-            input_note: input_note.get().cloned(),
         })
     }
 
@@ -196,14 +202,16 @@ impl CarriedPod {
         };
         let (mut pod, spec) = (core.new_pod(&start), &start.submission.spec);
         (pod.since, pod.continues, pod.swept) = (self.since, self.continues, self.is_swept.into());
+        let mut notes = self.notes;
+        notes.extend(read_remark(&self.remark.unwrap_or_default(), true));
+        notes.extend(read_remark(&self.input_note.unwrap_or_default(), false));
         pod.facts = PodFacts {
             memory_kills: once(self.memory_kills),
-            remark: once(self.remark),
+            notes: notes.into(),
             cwd: self.surroundings.cwd.clone().into(),
             displaced: once(self.displaced),
             input_files: once(self.input_files),
             lost_checkpoint: once(self.lost_checkpoint),
-            input_note: once(self.input_note),
             ..PodFacts::default()
         };
         *pod.fetching_ms.get_mut() = self.fetching_ms;

@@ -68,6 +68,7 @@ use crate::files::unstored::{self, Stage};
 use flockwork_io::crash_points::{self, CrashPoint};
 use flockwork_io::{priority, private};
 use flockwork_model::blob::Blob;
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::{PodEnd, PodStart};
 use flockwork_model::spec::{Driver, ISOLATED_USER, Limit, OnPartition, Spec};
 use flockwork_model::trace::Span;
@@ -165,7 +166,10 @@ pub(super) fn spawn(
             .map_err(|error| node_cannot_start(&format!("this node cannot look up the working directory: {error}")))?,
         None => choose(),
     };
-    let mut start_dir = chosen.map_err(|why| could_not_start(126, why))?;
+    let mut start_dir = chosen.map_err(|why| {
+        pod.add_note(Note::new(NoteKind::UnusableDirectory, &why).with_paths(&spec.cwd));
+        could_not_start(126, why)
+    })?;
     let path = search_path(core, spec, &safe_paths);
     let launch = Launch {
         core,

@@ -2,7 +2,7 @@
 //!
 //! - A job that names a directory starts there, or not at all.
 //! - A job that was submitted from a directory (`cwd_optional`) starts there if this node has the directory. Otherwise
-//!   the job starts in the attempt's own directory, and its remark names the reason.
+//!   the job starts in the attempt's own directory, and a note names the reason.
 //! - A hook also starts in its own directory if only that one has its script.
 //! - Every other job starts in the attempt's own directory.
 //! - A directory that another person may have planted counts as missing (`planted_paths`).
@@ -18,7 +18,6 @@ use super::account::may_execute;
 use super::hook_script;
 use crate::sandbox::planted_paths::OtherUsers;
 use crate::sandbox::private_mounts::PrivateMounts;
-use flockwork_model::notes::ON_NODE;
 use flockwork_model::spec::Spec;
 
 /// The number of directories in `PATH` in which a program is searched. A search in more could take minutes.
@@ -72,7 +71,7 @@ impl StartDir {
 
     /// The attempt's own directory, instead of `cwd`.
     pub(super) fn instead_of(cwd: &str, own: &Path, refusal: &str, node: &str) -> Self {
-        Self { path: own.to_owned(), instead_because: Some(format!("{cwd} {refusal}{ON_NODE}{node}")) }
+        Self { path: own.to_owned(), instead_because: Some(format!("{cwd} {refusal} on node {node}")) }
     }
 }
 

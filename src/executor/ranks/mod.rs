@@ -26,8 +26,9 @@ use super::launch::failure::node_cannot_start;
 use super::output::log::AttemptLog;
 use super::pod::Pod;
 use flockwork_model::attempt::Exit;
-use flockwork_model::file::{FileRef, listed};
+use flockwork_model::file::FileRef;
 use flockwork_model::id::AttemptKey;
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::{PodEnd, PodEvent, PodReport, PodStart, RankStart};
 use flockwork_model::request::RequestError;
 use flockwork_model::spec::Spec;
@@ -107,7 +108,8 @@ impl PodRank {
         for (number, stored) in (1..).zip(storing.await) {
             files.extend(stored.as_ref().ok().and_then(|stored| Some((number, stored.directory?))));
             let notes = stored.map_or_else(|error| vec![error.message], |stored| stored.notes);
-            own.notes.extend(notes.iter().map(|note| format!("rank {number}: {note}")));
+            let of_rank = |text| Note { rank: Some(number as u32), ..Note::new(NoteKind::StaleFiles, text) };
+            own.notes.extend(notes.into_iter().map(of_rank));
         }
         if purpose == FilesFor::Checkpoint {
             self.checkpoint_files.lock().clone_from(&files);
@@ -131,8 +133,8 @@ async fn add_files(
         let left = cluster.read_tree(directory).await.map_err(with_rank)?;
         replaced.extend(own.contents.overlay(&left.moved_below(&format!("rank-{number}"))));
     }
-    let paths = listed(replaced.iter().map(|path| format!("`{path}`")), replaced.len());
-    own.notes.extend(paths.map(|paths| format!("files of other ranks replace those of rank 0: {paths}")));
+    let text = |paths| format!("files of other ranks replace those of rank 0: {paths}");
+    own.notes.extend(Note::about(NoteKind::ReplacedFiles, &replaced, text));
     Ok(())
 }
 
@@ -170,7 +172,10 @@ pub(super) async fn run(
         let has_other_hosts = rank.start.hosts.iter().any(|host| host.address != rank.start.hosts[0].address);
         let has_stayed_here = pod.spec().launcher && has_other_hosts && pod.session.entered_other_rank.get().is_none();
         if has_stayed_here && end == PodEnd::Exited(Exit::Code(0)) {
-            pod.note("the launcher has started nothing on the other nodes, so only rank 0 has worked".to_owned());
+            pod.add_note(Note::new(
+                NoteKind::IdleRanks,
+                "the launcher has started nothing on the other nodes, so only rank 0 has worked",
+            ));
         }
         rank.own_output.iter().for_each(|log| log.close());
         pod.session.report_start();

@@ -30,6 +30,7 @@ use crate::cgroups::open_cgroup::OpenCgroup;
 use crate::pod::Pod;
 use flockwork_io::log::warn;
 use flockwork_model::id::ObjectId;
+use flockwork_model::notes::{Note, NoteKind};
 
 /// The time between two samples. The monitor needs three samples to pause a job. A sample reads a file for each thread.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -187,7 +188,7 @@ impl Sampler {
         let starving = self.jobs.iter().filter(|sampled| sampled.longest_wait >= Some(PAUSE_TIMEOUT));
         if let Some(job) = starving.max_by_key(|sampled| sampled.longest_wait).and_then(|longest| longest.job.upgrade())
         {
-            job.pod.note(BLOCKED_MACHINE.to_owned());
+            job.pod.add_note(Note::new(NoteKind::EndReason, BLOCKED_MACHINE));
             job.group.kill();
             warn!(job = %job.id, "{BLOCKED_MACHINE}");
         }

@@ -16,6 +16,7 @@ use super::conclusion::Circumstances;
 use super::{oom_kills, storing};
 use crate::context::Core;
 use crate::drivers::foreign_files;
+use crate::files::outputs::SavedFiles;
 use crate::files::unstored::{self, Stage};
 use crate::files::work_dirs::WorkDirPool;
 use crate::files::{self, accounting};
@@ -27,10 +28,10 @@ use flockwork_io::log::warn;
 use flockwork_model::attempt::Exit;
 use flockwork_model::blob::{Blob, MAX_RESULT_BYTES};
 use flockwork_model::id::AttemptKey;
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::{PodArtifacts, PodEnd, PodEvent, PodReport, PodStart};
 use flockwork_model::spec::Driver;
 use flockwork_model::time_spent::FileTimes;
-use flockwork_model::tunnel::StoredFiles;
 
 /// A job without `files_out` records the time for storing its log or result only from this duration on.
 const MIN_RECORDED_SAVE: Duration = Duration::from_millis(100);
@@ -62,7 +63,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         saving = begun.elapsed();
         saved
     } else {
-        Ok(StoredFiles::default())
+        Ok(SavedFiles::default())
     };
     report_times(&core, &pod, key, saving);
     let keeps_directory = keeps_files && saved.is_err();
@@ -94,20 +95,20 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         known.unkept_files.extend(files_above);
         known.changed_data = changed_data;
         known.lost_checkpoint = ended.facts.lost_checkpoint.get().cloned();
-        known.input_note = ended.facts.input_note.get().cloned();
         let kills = ended.facts.memory_kills.get().copied();
         let lack_of_memory = ended.facts.out_of_memory.get().cloned();
         if lack_of_memory.is_some() && by_itself.is_some_and(|exit| exit != Exit::Code(0)) {
             clearing.registry.report(PodEvent::OutOfMemory { key });
         }
-        known.remark = lack_of_memory.or_else(|| ended.facts.remark.get().cloned());
-        known.remark = known.remark.or_else(|| match by_itself? {
+        let lack_of_memory = lack_of_memory.or_else(|| match by_itself? {
             Exit::Code(0) => clearing.cgroups.oom_kills.doubt_of_success(kills),
             Exit::Code(_) | Exit::Signal(_) | Exit::TimedOut => clearing.cgroups.oom_kills.kills_since(kills),
         });
+        known.earlier.extend(lack_of_memory.map(|text| Note::new(NoteKind::OutOfMemory, text)));
+        known.earlier.append(&mut ended.facts.notes.lock());
         known.has_format_error = by_itself.is_some_and(|exit| processor::has_format_error(exit, &left.tails));
         known.killed_processes = ended.facts.killed_processes.get().cloned();
-        known.displaced = ended.facts.displaced.get().cloned();
+        known.displaced = ended.facts.displaced.get().cloned().zip(ended.spec().cwd.clone());
         if by_itself.is_some_and(|exit| exit != Exit::Code(0))
             && let (Some(user), Some(dir)) = (ended.sandbox.rights(), ended.facts.cwd.get())
             && !account::may_write(user, dir)
@@ -130,8 +131,8 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         }
         Err(reason) => known.lost_files = Some(reason),
     }
-    let (end, remark) = known.conclude(end);
-    left.remark = remark;
+    let (end, notes) = known.conclude(end);
+    left.notes = notes;
     if driver != Driver::Handler {
         core.reaping.escape_search.notify_one();
     }
@@ -193,7 +194,7 @@ fn collect_artifacts(
     let (progress, sent_result) = pod.session.revoke();
     let usage = pod.facts.usage.get().map(|usage| pod.worker.own_part_of(*usage));
     let (result, tails) = (sent_result.map(Blob::new), pod.log.tails());
-    let mut left = PodArtifacts { progress, result, tails, usage, files: None, remark: String::new() };
+    let mut left = PodArtifacts { progress, result, tails, usage, files: None, notes: Vec::new() };
     let mut known = Circumstances::default();
     if !has_files {
         let work_dir = pod.take_work_dir();

@@ -14,7 +14,7 @@ use crate::Executor;
 use crate::caches::files::outputs::OutputCacher;
 use crate::context::Core;
 use crate::drivers::foreign_files;
-use crate::files::outputs::{Collected, NotStored, Occasion};
+use crate::files::outputs::{Collected, NotStored, Occasion, SavedFiles};
 use crate::files::progress;
 use crate::files::unstored::{self, Stage};
 use crate::pod::Pod;
@@ -24,7 +24,6 @@ use flockwork_model::file_layers::is_interruption;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::pod::{PodEnd, PodEvent};
 use flockwork_model::stored::{Purpose, Save, SaveKind, Transfer};
-use flockwork_model::tunnel::StoredFiles;
 
 /// How long a stopped or lost pod tries at most. A person, a job or the next attempt waits for it.
 const STOPPED_TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,7 +65,7 @@ pub(super) async fn store_files(
     key: AttemptKey,
     end: &PodEnd,
     stage: Stage,
-) -> Result<StoredFiles, String> {
+) -> Result<SavedFiles, String> {
     if has_checkpoint_files(pod) && was_interrupted(pod, end) {
         core.registry.report(PodEvent::Interrupted { key });
     }
@@ -172,8 +171,8 @@ async fn try_to_store(
     key: AttemptKey,
     end: &PodEnd,
     bytes: &Arc<AtomicU64>,
-) -> Result<StoredFiles, NotStored> {
-    let Some(store) = core.files.get() else { return Ok(StoredFiles::default()) };
+) -> Result<SavedFiles, NotStored> {
+    let Some(store) = core.files.get() else { return Ok(SavedFiles::default()) };
     let (store, cluster) = (store.for_outputs().unwrap_or_else(|| Arc::clone(store)), core.cluster.get());
     if let Some(cluster) = cluster.filter(|_| pod.is_recovered)
         && cluster.read_job(key.job).await?.is_final()
@@ -193,7 +192,7 @@ async fn try_to_store(
             rank.add_left_files(&mut collected, &**cluster).await?;
         }
         if collected.contents.tree.entries() == 0 && !has_checkpoint_files(pod) {
-            return Ok(StoredFiles { directory: None, notes: collected.notes });
+            return Ok(SavedFiles { directory: None, notes: collected.notes });
         }
         collected.store(&*store).await
     };

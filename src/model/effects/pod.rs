@@ -8,6 +8,7 @@ use crate::blob::{Blob, BlobRef};
 use crate::file::FileRef;
 use crate::id::{AttemptKey, Fence, NodeId, ObjectId};
 use crate::job::Submission;
+use crate::notes::Note;
 use crate::report::{LogTail, LogTails, Progress, StoredCheckpoint, TailOrder};
 use crate::service::ServiceInstance;
 use crate::stored::{Save, Transfer};
@@ -252,8 +253,8 @@ pub struct PodArtifacts {
     pub usage: Option<Usage>,
     /// The directory with the files that the pod left in the cluster.
     pub files: Option<FileRef>,
-    /// A text for people about the end of the pod. It may be empty.
-    pub remark: String,
+    /// What the user should know about the end of the pod.
+    pub notes: Vec<Note>,
 }
 
 /// How a pod ended.
@@ -261,7 +262,7 @@ pub struct PodArtifacts {
 pub enum PodEnd {
     /// The pod ended by itself or reached its own time limit.
     Exited(Exit),
-    /// The pod ended by itself with exit code 0, but its result cannot be stored. [`PodArtifacts::remark`] contains the
+    /// The pod ended by itself with exit code 0, but its result cannot be stored. [`PodArtifacts::notes`] has the
     /// reason.
     ResultLost,
     /// The pod was killed because it sent no heartbeat for this long, its heartbeat timeout.

@@ -11,6 +11,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::end_cause::EndCause;
+use super::notes::Note;
 use super::report::{LogTails, Progress, ResultRef};
 use super::round::Round;
 use super::saved_work::CheckpointFiles;
@@ -25,17 +26,6 @@ use crate::stored::Transfer;
 use crate::time::Timestamp;
 use crate::unknown::{Extended, Extensible, UnknownFields, keep_unknown_fields};
 use crate::word::Word;
-
-/// The beginning of a reason that names a circumstance of a failure, and not its cause.
-pub const NOTE_PREFIX: &str = "note: ";
-
-/// The beginning of the reason if Docker refuses to start a container, and the cause may lie in the job or in the node.
-#[doc(hidden)]
-pub const REJECTED_CONTAINER_PREFIX: &str = "Docker rejects the container: ";
-
-/// The end of the remark about an attempt whose node lacks the directory of the submit.
-#[doc(hidden)]
-pub const EMPTY_DIRECTORY_NOTE: &str = "so the job ran in an empty directory";
 
 /// The phase of an attempt.
 ///
@@ -228,6 +218,9 @@ pub struct Attempt {
     /// Whether the executor was cut off at some time from a majority that knows the job.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cut_off: bool,
+    /// The notes of the executor about the end. Read them with [`notes`](Self::notes), which also covers earlier records.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub end_notes: Vec<Note>,
     /// Whether the attempt failed while its executor reached no majority, and the job is from before the cut. The missing
     /// network may be the cause, so the failure uses no retry.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -353,7 +346,7 @@ impl Attempt {
     }
 
     /// Whether the attempt can refute a lost mark, and can outlast its replacement. Not so for exclusive jobs, for a
-    /// `lost_after` of zero, and for attempts that were claimed while a member ran version 0.2.0 or older.
+    /// `lost_after` of zero, and for attempts that were stored by version 0.2.0 or older.
     pub fn is_protected(&self) -> bool {
         self.claim.majority.is_some()
     }
@@ -370,9 +363,9 @@ impl Attempt {
     }
 
     /// The executor's remark about how the attempt ended, if it made one.
-    pub fn executor_note(&self) -> Option<&str> {
-        let has_note = !self.is_live() && self.outcome.reported_by_executor && !self.outcome.reason.is_empty();
-        has_note.then_some(self.outcome.reason.as_str())
+    pub fn executor_remark(&self) -> Option<&str> {
+        let has_remark = !self.is_live() && self.outcome.reported_by_executor && !self.outcome.reason.is_empty();
+        has_remark.then_some(self.outcome.reason.as_str())
     }
 
     /// Why the executor stops this attempt so that the job continues later, while the attempt still runs.
@@ -382,7 +375,6 @@ impl Attempt {
     }
 
     /// Whether the program could not start, and the attempt was returned so that another node tries.
-    #[doc(hidden)]
     pub fn has_failed_to_start(&self) -> bool {
         self.outcome.phase == Phase::Returned
             && self.started_at.is_none()
@@ -421,6 +413,7 @@ impl Attempt {
         keep_greater_bytes(&mut self.cause, &other.cause);
         keep_greater_bytes(&mut self.checkpoint_files, &other.checkpoint_files);
         keep_greater_bytes(&mut self.continues, &other.continues);
+        keep_greater_bytes(&mut self.end_notes, &other.end_notes);
         keep_greater_bytes(&mut self.file_times, &other.file_times);
         keep_greater_bytes(&mut self.flow, &other.flow);
         keep_greater_bytes(&mut self.memory_kill, &other.memory_kill);
@@ -433,7 +426,6 @@ impl Attempt {
     }
 
     /// The blobs to which the attempt refers.
-    #[doc(hidden)]
     pub fn blobs(&self) -> impl Iterator<Item = BlobRef> {
         self.result.map(|result| result.blob()).into_iter().chain(self.tails.blobs())
     }

@@ -19,9 +19,6 @@ use crate::id::Dot;
 use crate::job::Job;
 use crate::pod::PodEnd;
 
-/// Ends the note of an attempt whose files were deleted, because its job has no `files_out`.
-pub const DELETED_FILES_HINT: &str = "`--out PATTERN` keeps files";
-
 /// How a pod has used the grace period of its stop.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GraceUse {

@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 use super::array::{ArrayProgress, TaskOf};
 use super::attempt::Attempt;
 use super::hook::{HookOf, Reported};
-use super::notes::CountedNote;
+use super::notes::{CountedNote, WordedNote};
 use super::placement_notes::PlacementNote;
 use super::report::Checkpoint;
 use super::spec::Spec;
@@ -202,6 +202,9 @@ pub struct Job {
     /// The values that replace those of the spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changes: Option<Box<Changes>>,
+    /// For an array or a flow: the notes on the successes of its tasks or steps. The revision is that of `tasks` then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub counted_notes: Option<Revised<Vec<CountedNote>>>,
     /// The attempts up to this number are no longer in the record. Only a job with `restart` drops any.
     #[serde(default, skip_serializing_if = "is_default")]
     pub dropped_attempts: u32,
@@ -214,9 +217,9 @@ pub struct Job {
     /// When a stored file expires, or a job at the earliest. The owners of the jobs that need it postpone this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_until: Option<Timestamp>,
-    /// For an array or a flow: the notes on the successes of its tasks or steps. The revision is that of `tasks` then.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub notes: Option<Revised<Vec<CountedNote>>>,
+    /// The sentences of `counted_notes`. Version 0.8.0 stores and shows only these.
+    #[serde(rename = "notes", default, skip_serializing_if = "Option::is_none")]
+    pub note_texts: Option<Revised<Vec<WordedNote>>>,
     /// For a directory: one pack for each of its [groups](crate::stored::fine_groups), if it was ever stored so.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub packs: Vec<FileRef>,
@@ -299,7 +302,8 @@ impl Job {
             inputs_hash: None,
             reported: None,
             reused: None,
-            notes: None,
+            counted_notes: None,
+            note_texts: None,
             packs: Vec::new(),
             placement_notes: None,
             removed: false,
@@ -379,7 +383,8 @@ impl Job {
         }
         Reported::merge_into(&mut self.reported, other.reported.as_deref());
         Reuse::merge_into(&mut self.reused, other.reused.as_deref());
-        keep_greater_bytes(&mut self.notes, &other.notes);
+        keep_greater_bytes(&mut self.counted_notes, &other.counted_notes);
+        keep_greater_bytes(&mut self.note_texts, &other.note_texts);
         keep_greater_bytes(&mut self.packs, &other.packs);
         keep_greater_bytes(&mut self.placement_notes, &other.placement_notes);
         keep_greater_bytes(&mut self.task_origins, &other.task_origins);

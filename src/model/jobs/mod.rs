@@ -15,6 +15,7 @@ pub mod job;
 pub mod kind;
 pub mod merge_trace;
 pub mod notes;
+pub mod old_notes;
 pub mod old_reasons;
 pub mod output_order;
 pub mod packed;

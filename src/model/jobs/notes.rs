@@ -1,216 +1,287 @@
-//! Defines the words of the nodes' notes, and counts the equal notes of many jobs for clients.
+//! Defines the notes in which a node reports what a user should know about the end of an attempt.
 //!
-//! A note says why a success is doubtful: the node has killed processes, deleted files, or found no file for a pattern.
-//!
-//! - The remark of an attempt is a list of notes. Nodes of all versions write the same words, so these must not change.
-//! - [`Notes`] has a bounded size, and many notes of one kind never hide the only one of another.
+//! - Programs decide by the kind of a note, its paths and its count. The text is only shown.
+//! - The text leaves out the options that clients name differently. [`Note::sentence`] adds them.
+//! - The reason of an ended attempt is the [`remark`] of its notes, for readers that want one line.
+//! - No note displaces another. If the space is short, the longest texts are shortened.
+
+mod counted;
+mod kind;
+
+use std::borrow::Cow;
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::array::ArrayProgress;
-use crate::attempt::{Attempt, EMPTY_DIRECTORY_NOTE};
-use crate::file_layers::{DELETED_FILES_HINT, FEW_COPIES_NOTE};
+use super::old_notes;
+use crate::attempt::{Attempt, AttemptOutcome, Phase};
+use crate::encoding::is_default;
+use crate::file::listed;
 use crate::id::Dot;
-use crate::job::{Job, JobState, MAX_REASON_BYTES};
-use crate::merging::Revised;
+use crate::job::{Job, MAX_REASON_BYTES};
+use crate::merging::keep_greater_bytes;
+use crate::word::Word;
 
-/// Stands between two notes of a remark.
-pub const SEPARATOR: &str = "; ";
-/// The names of the processes follow.
-pub const KILLED_PROCESSES: &str = "killed processes that it left running: ";
-/// Follows the patterns without a match.
-pub const NO_MATCH: &str = " matched no file: ";
-/// Begins each note about the patterns of `files_out`.
-pub const OUT_OPTION: &str = "--out ";
-/// Begins each note about the changes of a job with `sync`.
-pub const SYNC_OPTION: &str = "--sync ";
-/// Ends the note about a new environment or cache, which stays on the node.
-pub const LEFT_ENVIRONMENT_HINT: &str = "to get an environment or cache back, name it with --out";
-/// In the note about a missing directory, the name of the node follows.
-pub const ON_NODE: &str = " on node ";
-/// Begins the note of a job that has succeeded after a kill. The advice follows if the job has reserved no memory.
-pub const STARTED_AGAIN: &str = "it had to start again, because its node ran out of memory";
-pub const MEM_ADVICE: &str = ": `--mem SIZE` reserves memory";
+pub use self::counted::{CountedNote, Notes, WordedNote};
+pub use self::kind::NoteKind;
 
-/// So many different texts of one kind are kept.
-const MAX_TEXTS_OF_KIND: usize = 5;
+/// The number of notes that an attempt stores. Only the ranks of a round can have more.
+const MAX_NOTES: usize = 24;
+/// The length of all stored texts of an attempt together.
+const MAX_TEXT_BYTES: usize = 4 * MAX_REASON_BYTES;
+const MAX_PATHS: usize = 5;
+const MAX_PATH_BYTES: usize = 256;
+const ELLIPSIS: &str = "...";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NoteKind {
-    MissingDirectory,
-    KilledProcesses,
-    DeletedFiles,
-    NoMatch,
-    FewCopies,
-    StartedAgain,
-    Other,
-}
-
-impl NoteKind {
-    pub fn of(note: &str) -> Self {
-        match note {
-            _ if note.ends_with(EMPTY_DIRECTORY_NOTE) => Self::MissingDirectory,
-            _ if note.ends_with(DELETED_FILES_HINT) => Self::DeletedFiles,
-            _ if note.ends_with(FEW_COPIES_NOTE) => Self::FewCopies,
-            _ if note.starts_with(STARTED_AGAIN) => Self::StartedAgain,
-            _ if note.contains(NO_MATCH) => Self::NoMatch,
-            _ if note.contains(KILLED_PROCESSES) => Self::KilledProcesses,
-            _ => Self::Other,
-        }
-    }
-}
-
-/// Returns the notes of a remark. A name in backticks may contain the separator.
-pub fn split(remark: &str) -> Vec<&str> {
-    let mut notes = Vec::new();
-    let mut begin = 0;
-    for (at, _) in remark.match_indices(SEPARATOR) {
-        if remark[begin..at].matches('`').count().is_multiple_of(2) {
-            notes.push(&remark[begin..at]);
-            begin = at + SEPARATOR.len();
-        }
-    }
-    notes.push(&remark[begin..]);
-    notes.retain(|note| !note.is_empty());
-    notes
-}
-
-/// A note of the nodes about jobs that have succeeded, with the number of these jobs.
+/// A fact about the end of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct CountedNote {
-    /// The note, for people.
+pub struct Note {
+    /// What has happened, for programs.
+    #[schema(value_type = NoteKind)]
+    pub kind: Word<NoteKind>,
+    /// What has happened, for people.
     pub text: String,
-    /// ID of one job with this note. A task has the form `ARRAY.NUMBER`.
-    pub job: String,
-    /// Name of that job, if it has one.
-    pub name: Option<String>,
-    /// Number of jobs with this note.
-    pub count: u32,
-    /// Number of further jobs whose notes are of the same kind, and are left out.
-    pub similar: u32,
+    /// Up to five of the files, directories or patterns that the note is about.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub paths: Vec<String>,
+    /// The number of all of them. Absent if the note counts nothing.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub count: u64,
+    /// The rank that the note is about, if the job runs on several nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rank: Option<u32>,
 }
 
-impl CountedNote {
-    /// Returns the notes in the remark of one job.
-    pub fn of_remark(remark: &str, job: &str, name: Option<&str>) -> Vec<Self> {
-        let note = |text: &str| Self {
-            text: text.to_owned(),
-            job: job.to_owned(),
-            name: name.map(str::to_owned),
-            count: 1,
-            similar: 0,
-        };
-        split(remark).into_iter().map(note).collect()
+/// The names that one client has for the options to which notes refer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OptionNames {
+    /// The option that sets `files_out`.
+    pub files_out: &'static str,
+    /// Says how to keep files with that option.
+    pub how_to_keep: &'static str,
+    /// The option that sets `memory`, if the client has one.
+    pub memory: Option<&'static str>,
+}
+
+impl OptionNames {
+    /// The options of `flockwork submit` and `run`. Nodes use them in remarks.
+    pub const SUBMIT: Self =
+        Self { files_out: "--out", how_to_keep: "`--out PATTERN` keeps files", memory: Some("--mem") };
+}
+
+impl Note {
+    pub fn new(kind: NoteKind, text: impl Into<String>) -> Self {
+        Self { kind: kind.into(), text: text.into(), paths: Vec::new(), count: 0, rank: None }
     }
 
-    pub fn kind(&self) -> NoteKind {
-        NoteKind::of(&self.text)
+    /// Creates a note about paths, if there are any. `text` gets a list of the first ones, in backticks.
+    pub fn about(kind: NoteKind, paths: &[impl AsRef<str>], text: impl FnOnce(String) -> String) -> Option<Self> {
+        let list = listed(paths.iter().map(|path| format!("`{}`", path.as_ref())), paths.len())?;
+        Some(Self::new(kind, text(list)).with_paths(paths))
     }
 
-    /// The part of the text that equal notes share. A directory that several nodes lack makes one note.
+    /// Counts the paths, and keeps the first ones that are short enough.
+    #[must_use]
+    pub fn with_paths(mut self, paths: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        for path in paths {
+            self.count += 1;
+            if self.paths.len() < MAX_PATHS && path.as_ref().len() <= MAX_PATH_BYTES {
+                self.paths.push(path.as_ref().to_owned());
+            }
+        }
+        self
+    }
+
+    /// Whether the result of the attempt is whole in spite of this note. A kind of a later version may mean a loss.
+    pub fn leaves_result_whole(&self) -> bool {
+        self.kind.known().is_some_and(NoteKind::leaves_result_whole)
+    }
+
+    /// Whether the note explains a failure, and is more than a circumstance of it.
+    pub fn is_cause(&self) -> bool {
+        self.kind.known().is_some_and(NoteKind::is_cause)
+    }
+
+    /// The part that equal notes of one kind share. A directory that several nodes lack makes one note.
     pub fn key(&self) -> &str {
-        match self.text.rsplit_once(ON_NODE) {
-            Some((directory, _)) if self.kind() == NoteKind::MissingDirectory => directory,
+        match self.paths.first() {
+            Some(directory) if self.kind == NoteKind::MissingDirectory => directory,
             Some(_) | None => &self.text,
         }
     }
 
-    pub fn jobs(&self) -> u32 {
-        self.count.saturating_add(self.similar)
+    fn repeats(&self, other: &Self) -> bool {
+        self.kind == other.kind && self.key() == other.key()
+    }
+
+    /// Words the note for a client with these options.
+    pub fn sentence(&self, options: &OptionNames) -> String {
+        let (text, files_out) = (&self.text, options.files_out);
+        let sentence = match (self.kind.known(), options.memory) {
+            (Some(NoteKind::NoMatch | NoteKind::UnkeptMatches), _) => format!("{files_out} {text}"),
+            (Some(NoteKind::DeletedFiles), _) => format!("{text}: {}", options.how_to_keep),
+            (Some(NoteKind::UnkeptEnvironment), _) => {
+                format!("{text}: to get an environment or cache back, name it with {files_out}")
+            }
+            (Some(NoteKind::StartedAgainUnreserved), Some(memory)) => {
+                format!("{text}: `{memory} SIZE` reserves memory")
+            }
+            _ => text.clone(),
+        };
+        match self.rank {
+            Some(rank) => format!("rank {rank}: {sentence}"),
+            None => sentence,
+        }
     }
 }
 
-/// The notes of many jobs, in the order of their first appearance.
-#[derive(Debug, Clone, Default)]
-pub struct Notes(Vec<CountedNote>);
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.sentence(&OptionNames::SUBMIT))
+    }
+}
 
-impl Notes {
-    pub fn as_slice(&self) -> &[CountedNote] {
-        &self.0
+/// Joins notes to one line of at most [`MAX_REASON_BYTES`]. After a failure, those that are no cause are marked as notes.
+pub fn remark(notes: &[Note], has_failed: bool) -> String {
+    let join = |notes: &[Note]| {
+        let sentence = |note: &Note| match has_failed && !note.is_cause() {
+            true => format!("note: {note}"),
+            false => note.to_string(),
+        };
+        notes.iter().map(sentence).collect::<Vec<_>>().join("; ")
+    };
+    let whole = join(notes);
+    if whole.len() <= MAX_REASON_BYTES {
+        return whole;
+    }
+    let other_bytes = whole.len() - notes.iter().map(|note| note.text.len()).sum::<usize>();
+    let mut notes = notes.to_vec();
+    shorten_texts(&mut notes, MAX_REASON_BYTES.saturating_sub(other_bytes));
+    let mut remark = join(&notes);
+    remark.truncate(remark.floor_char_boundary(MAX_REASON_BYTES));
+    remark
+}
+
+/// Shortens the longest texts to an equal length, so that all together fit into `bytes`.
+fn shorten_texts(notes: &mut [Note], mut bytes: usize) {
+    let mut texts: Vec<&mut String> = notes.iter_mut().map(|note| &mut note.text).collect();
+    texts.sort_by_key(|text| text.len());
+    let count = texts.len();
+    for (done, text) in texts.into_iter().enumerate() {
+        let share = bytes / (count - done);
+        if text.len() > share {
+            text.truncate(text.floor_char_boundary(share.saturating_sub(ELLIPSIS.len())));
+            text.push_str(ELLIPSIS);
+        }
+        bytes = bytes.saturating_sub(text.len());
+    }
+}
+
+/// Returns the notes as an attempt stores them: without repeats, within the limits, and with the causes first.
+fn tidied(notes: &[Note]) -> Vec<Note> {
+    let mut kept: Vec<Note> = Vec::new();
+    for note in notes {
+        if !kept.iter().any(|known| known.repeats(note)) {
+            kept.push(note.clone());
+        }
+    }
+    kept.sort_by_key(|note| !note.is_cause());
+    while kept.len() > MAX_NOTES {
+        // There are more places than one attempt has kinds, so the only note of a kind stays.
+        let has_earlier = |at: &usize| kept[..*at].iter().any(|earlier| earlier.kind == kept[*at].kind);
+        let spare = (0..kept.len()).rev().find(has_earlier).unwrap_or(MAX_NOTES);
+        kept.remove(spare);
+    }
+    shorten_texts(&mut kept, MAX_TEXT_BYTES);
+    kept
+}
+
+/// Returns `notes`, or reads them out of the `remark` if a node without notes as values has written it.
+pub fn or_of_remark<'a>(notes: &'a [Note], remark: &str, has_failed: bool) -> Cow<'a, [Note]> {
+    if notes.is_empty() { old_notes::read_remark(remark, has_failed).into() } else { notes.into() }
+}
+
+impl AttemptOutcome {
+    /// Sets the reason to the remark of these notes.
+    pub fn describe(&mut self, notes: &[Note]) {
+        self.reason = remark(&tidied(notes), self.phase != Phase::Succeeded);
+    }
+}
+
+impl Attempt {
+    /// The notes of the executor about the end of the attempt.
+    pub fn notes(&self) -> Cow<'_, [Note]> {
+        match self.executor_remark() {
+            Some(remark) => or_of_remark(&self.end_notes, remark, self.outcome.phase != Phase::Succeeded),
+            None => Cow::Borrowed(&[]),
+        }
     }
 
-    /// Returns whether the note has got an entry of its own.
-    pub fn add(&mut self, note: &CountedNote) -> bool {
-        if let Some(equal) = self.0.iter_mut().find(|known| known.key() == note.key()) {
-            equal.count = equal.count.saturating_add(note.count);
-            equal.similar = equal.similar.saturating_add(note.similar);
-            return false;
-        }
-        let kind = note.kind();
-        if let Some(last) = self.0.iter_mut().filter(|known| known.kind() == kind).nth(MAX_TEXTS_OF_KIND - 1) {
-            last.similar = last.similar.saturating_add(note.jobs());
-            return false;
-        }
-        self.0.push(note.clone());
-        true
+    /// Whether the attempt has not succeeded, and its reason names only circumstances. Its exit is then the cause.
+    pub fn has_only_circumstances(&self) -> bool {
+        let notes = self.notes();
+        self.outcome.phase != Phase::Succeeded && !notes.is_empty() && !notes.iter().any(Note::is_cause)
     }
 }
 
 impl Job {
-    /// The notes on the success of this job, or on the successes of its tasks or steps.
-    #[doc(hidden)]
-    pub fn notes(&self) -> Vec<CountedNote> {
-        if let Some(notes) = &self.notes {
-            return notes.value.clone();
+    /// Records the end of an attempt like [`advance`](Self::advance), with its notes. They become its reason too.
+    pub fn advance_with_notes(&mut self, claim: Dot, mut outcome: AttemptOutcome, notes: &[Note]) {
+        outcome.describe(notes);
+        if !self.is_final()
+            && let Some(attempt) = self.attempts.get_mut(&claim)
+            && outcome > *attempt.outcome
+        {
+            keep_greater_bytes(&mut attempt.end_notes, &tidied(notes));
         }
-        match self.representative_attempt().and_then(Attempt::executor_note) {
-            Some(remark) if self.state() == JobState::Succeeded => {
-                CountedNote::of_remark(remark, &self.shown_id(), self.spec().name.as_deref())
-            }
-            Some(_) | None => Vec::new(),
-        }
-    }
-
-    /// Joins as many [notes](Self::notes) as fit into a remark.
-    #[doc(hidden)]
-    pub fn notes_as_remark(&self) -> String {
-        let texts: Vec<String> = self.notes().into_iter().map(|note| note.text).collect();
-        let mut remark = texts.join(SEPARATOR);
-        remark.truncate(remark.floor_char_boundary(MAX_REASON_BYTES));
-        remark
-    }
-
-    /// Like [`count_tasks`](Self::count_tasks). One write has both, so a reader that sees the end also sees all notes.
-    #[doc(hidden)]
-    pub fn count_tasks_with_notes(&mut self, dot: Dot, progress: ArrayProgress, Notes(notes): Notes) {
-        let before = self.clock.clone();
-        self.count_tasks(dot, progress);
-        if self.clock != before && !notes.is_empty() {
-            self.notes = Some(Revised { revision: progress.revision, value: notes });
-        }
+        self.advance(claim, outcome);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::encoding;
 
     #[test]
-    fn words_of_released_nodes_are_understood() {
-        let remark = "/a does not exist on node b, so the job ran in an empty directory; \
-            killed processes that it left running: `sleep`; \
-            1 file that it left in its own directory was deleted: `--out PATTERN` keeps files; \
-            --out `a; b` matched no file: the working directory had no other file; \
-            some of its files or checkpoints were stored with fewer copies than wanted: \
-            `flockwork status` shows whether they have been copied since; Docker warns: no swap";
-        let notes = CountedNote::of_remark(remark, "id", None);
-        let kinds: Vec<NoteKind> = notes.iter().map(CountedNote::kind).collect();
-        use NoteKind::{DeletedFiles, FewCopies, KilledProcesses, MissingDirectory, NoMatch, Other};
-        assert_eq!(kinds, [MissingDirectory, KilledProcesses, DeletedFiles, NoMatch, FewCopies, Other]);
-        assert_eq!(notes[0].key(), "/a does not exist");
-        assert!(notes[3].text.starts_with(OUT_OPTION));
+    fn long_note_cuts_off_no_other() {
+        let long = Note::new(NoteKind::DockerWarning, "é".repeat(5_000));
+        let loss = Note::new(NoteKind::UnkeptMatches, "did not keep `pipe`");
+        let notes = tidied(&[long, loss.clone()]);
+        assert!(notes[1] == loss && notes[0].text.len() < MAX_TEXT_BYTES);
+        let remark = remark(&notes, false);
+        assert!(remark.len() <= MAX_REASON_BYTES && remark.ends_with("é...; --out did not keep `pipe`"), "{remark}");
     }
 
     #[test]
-    fn many_notes_stay_few_and_hide_no_other_kind() {
-        let common = |task| format!("/a is missing{ON_NODE}{task}, {EMPTY_DIRECTORY_NOTE}; `{task}`{NO_MATCH}none");
-        let mut notes = Notes::default();
-        for remark in (0..1_000).map(common).chain([format!("{KILLED_PROCESSES}`a`")]) {
-            for note in CountedNote::of_remark(&remark, "id", None) {
-                notes.add(&note);
-            }
-        }
-        let counts: Vec<(u32, u32)> = notes.0.iter().map(|note| (note.count, note.similar)).collect();
-        assert_eq!(counts, [(1_000, 0), (1, 0), (1, 0), (1, 0), (1, 0), (1, 995), (1, 0)]);
+    fn many_notes_of_one_kind_displace_no_other_kind() {
+        let mut notes: Vec<Note> = (0..256).map(|rank| Note::new(NoteKind::NoMatch, rank.to_string())).collect();
+        notes.push(Note::new(NoteKind::DeletedFiles, "deleted"));
+        let notes = tidied(&notes);
+        assert!(notes.len() == MAX_NOTES && notes[MAX_NOTES - 1].kind == NoteKind::DeletedFiles);
+    }
+
+    #[test]
+    fn cause_of_a_failure_comes_before_its_circumstances() {
+        let notes = tidied(&[Note::new(NoteKind::Other, "it rained"), Note::new(NoteKind::OutOfMemory, "no memory")]);
+        assert_eq!(remark(&notes, true), "no memory; note: it rained");
+        assert_eq!(remark(&notes, false), "no memory; it rained");
+    }
+
+    #[test]
+    fn client_words_a_note_with_its_own_options() {
+        let options = OptionNames { files_out: "--return", how_to_keep: "use --return", memory: None };
+        let sentence = |kind| Note::new(kind, "text").sentence(&options);
+        assert_eq!(sentence(NoteKind::NoMatch), "--return text");
+        assert_eq!(sentence(NoteKind::DeletedFiles), "text: use --return");
+        assert_eq!(sentence(NoteKind::StartedAgainUnreserved), "text");
+    }
+
+    #[test]
+    fn kind_of_a_later_version_is_kept_and_counts_as_a_loss() {
+        let bytes = encoding::to_vec(&serde_json::json!({"kind": "flooded", "text": "wet"})).unwrap();
+        let note: Note = rmp_serde::from_slice(&bytes).unwrap();
+        assert_eq!((note.to_string(), note.leaves_result_whole()), ("wet".to_owned(), false));
+        assert_eq!(encoding::to_vec(&note).unwrap(), bytes);
     }
 }

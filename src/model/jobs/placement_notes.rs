@@ -8,9 +8,12 @@ use serde::{Deserialize, Serialize};
 use crate::id::Dot;
 use crate::job::Job;
 use crate::merging::Revised;
+use crate::notes::OptionNames;
 
 /// A node has run out of memory, and runs fewer tasks.
 pub const OUT_OF_MEMORY: &str = "out_of_memory";
+/// The advice that follows a note about [`OUT_OF_MEMORY`].
+pub const RESERVE_MEMORY: &str = "reserve_memory";
 /// Tasks wait for memory now.
 pub const MEMORY_WAIT: &str = "memory_wait";
 pub const FAILING_NODE: &str = "failing_node";
@@ -18,14 +21,11 @@ pub const SLOW_NODE: &str = "slow_node";
 /// A task that still runs has taken much longer than the others.
 pub const SLOW_TASK: &str = "slow_task";
 
-/// Begins the advice at the end of a note about memory. `parallel` has no such option, and leaves it out.
-pub const MEM_ADVICE_START: &str = ". With --mem ";
-
 /// A fact that the cluster has learnt from the tasks of an array.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PlacementNote {
-    /// One of `out_of_memory`, `failing_node` and `slow_node`, which stay, or `memory_wait` and `slow_task`, which end with
-    /// their cause. Later versions may add kinds.
+    /// One of `out_of_memory`, `reserve_memory`, `failing_node` and `slow_node`, which stay, or `memory_wait` and `slow_task`,
+    /// which end with their cause. Later versions may add kinds.
     pub kind: String,
     /// The note, for people.
     pub text: String,
@@ -37,8 +37,20 @@ impl PlacementNote {
     }
 
     fn stays(&self) -> bool {
-        [OUT_OF_MEMORY, FAILING_NODE, SLOW_NODE].contains(&self.kind.as_str())
+        [OUT_OF_MEMORY, RESERVE_MEMORY, FAILING_NODE, SLOW_NODE].contains(&self.kind.as_str())
     }
+}
+
+/// Returns the notes as a client with these options shows them. The advice about memory continues the note that it belongs to.
+pub fn worded(notes: &[PlacementNote], options: &OptionNames) -> Vec<PlacementNote> {
+    let (advice, mut facts): (Vec<_>, Vec<_>) = notes.iter().cloned().partition(|note| note.kind == RESERVE_MEMORY);
+    if options.memory.is_some()
+        && let Some(advice) = advice.first()
+        && let Some(kills) = facts.iter_mut().find(|note| note.kind == OUT_OF_MEMORY)
+    {
+        kills.text = format!("{}. {}", kills.text, advice.text);
+    }
+    facts
 }
 
 impl Job {

@@ -98,7 +98,6 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::attempt::{NOTE_PREFIX, REJECTED_CONTAINER_PREFIX};
     use crate::file_layers::FEW_COPIES_NOTE;
 
     fn received<T: serde::de::DeserializeOwned>(fields: &Value) -> T {
@@ -166,8 +165,6 @@ mod tests {
         assert_eq!(LATE_WRITE, "to its disk in time");
         assert_eq!(FREED, "freed");
         assert_eq!(STEP_PREFIX, "step ");
-        assert_eq!(NOTE_PREFIX, "note: ");
-        assert_eq!(REJECTED_CONTAINER_PREFIX, "Docker rejects the container: ");
         assert_eq!(unknown_parameter("user"), "parameter `user` does not exist");
         assert_eq!(paused_queue_reason("db"), "waits in queue db, which is paused until `flockwork queue resume db`");
         assert_eq!(

@@ -20,6 +20,7 @@ use crate::id::{JobIdPrefix, KeyId, NodeId, ObjectId};
 use crate::job::{CacheKey, EqualJob, Job, JobState, Submission, Update, Version, WaitingFor};
 use crate::member::{DrainOrder, DrainProgress};
 use crate::member::{MemberState, PartitionSet, Status};
+use crate::notes::Note;
 use crate::phrases::LATE_WRITE;
 use crate::queue::QueueStatus;
 use crate::ring::Placement;
@@ -805,6 +806,9 @@ pub enum EventKind {
         node: Option<NodeId>,
         /// The reason, as a short text for users.
         reason: String,
+        /// The notes on a success.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        notes: Vec<Note>,
     },
     /// Two attempts of a job ran, or may have run, at the same time. The owner sends this event.
     Overlap {

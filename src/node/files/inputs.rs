@@ -20,6 +20,7 @@ use flockwork_model::file::{FileRef, TOP, check_path, listed, usual_mode};
 use flockwork_model::file_layers::FileLayers;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::stored::{Contents, MAX_JOB_PATHS, TimeOrder};
 use flockwork_model::work::{Fact, Reach};
@@ -168,9 +169,11 @@ impl ClusterFiles {
         };
         if let Some((task, paths)) = self.first_omission(&left).await {
             let source = if found.record.has_tasks() { format!("{job}.{task}") } else { found.record.shown_id() };
-            inputs.notes.lock().insert(format!(
-                "its input lacks {paths}, which an interrupted attempt of {source} wrote after its last checkpoint"
-            ));
+            inputs.notes.lock().extend(Note::about(NoteKind::IncompleteInput, &paths, |paths| {
+                format!(
+                    "its input lacks {paths}, which an interrupted attempt of {source} wrote after its last checkpoint"
+                )
+            }));
         }
         let left: BTreeMap<u32, Vec<FileRef>> =
             left.into_iter().map(|(task, layers)| (task, layers.stacked())).collect();
@@ -206,7 +209,7 @@ impl ClusterFiles {
     }
 
     /// Returns a task, and the paths that only an interrupted attempt of it has. A read that fails only costs the note.
-    async fn first_omission(&self, left: &BTreeMap<u32, FileLayers>) -> Option<(u32, String)> {
+    async fn first_omission(&self, left: &BTreeMap<u32, FileLayers>) -> Option<(u32, Vec<String>)> {
         let mut omitted = Vec::new();
         for (task, layers) in left {
             omitted.extend(layers.leftovers.iter().filter(|left| !left.fills_gaps).map(|left| (*task, left.directory)));
@@ -216,8 +219,8 @@ impl ClusterFiles {
             let Ok(Some(written)) = self.contents(directory).await else { continue };
             let (counted, _) = self.combined(left[&task].stacked()).await.ok()?;
             let lacking = written.named_files().filter(|(path, _)| !counted.tree.files.contains_key(*path));
-            let paths: Vec<String> = lacking.map(|(path, _)| format!("`{path}`")).collect();
-            if let Some(paths) = listed(paths.iter().cloned(), paths.len()) {
+            let paths: Vec<String> = lacking.map(|(path, _)| path.to_owned()).collect();
+            if !paths.is_empty() {
                 return Some((task, paths));
             }
         }
@@ -301,7 +304,8 @@ impl ClusterFiles {
         }
         for (which, numbers) in redone {
             let numbers = listed(numbers.iter().map(u32::to_string), numbers.len()).unwrap_or_default();
-            inputs.notes.lock().insert(format!("it got {which} for these tasks of {}: {numbers}", array.id));
+            let text = format!("it got {which} for these tasks of {}: {numbers}", array.id);
+            inputs.notes.lock().push(Note::new(NoteKind::RedoneInput, text));
         }
         Ok(left)
     }

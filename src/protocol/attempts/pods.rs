@@ -7,6 +7,7 @@ use flockwork_model::blob::BlobRef;
 use flockwork_model::crowding::MemoryKill;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{AttemptKey, Dot, ObjectId};
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::report::Checkpoint;
 use flockwork_model::service::{MAX_SERVICES, ServiceInstance};
 use flockwork_model::time::Moment;
@@ -159,12 +160,11 @@ impl Pods {
         }
     }
 
-    /// Returns a note for people about the start of a pod; empty if there is nothing to note.
-    pub fn start_note(&self, claim: Dot) -> String {
-        match self.pods.get(&claim).and_then(|pod| pod.began_without) {
-            Some(number) => format!("started from the beginning: no live node has the checkpoint of attempt {number}"),
-            None => String::new(),
-        }
+    /// Returns a note if the pod starts without the checkpoint of its job.
+    pub fn start_note(&self, claim: Dot) -> Option<Note> {
+        let number = self.pods.get(&claim)?.began_without?;
+        let text = format!("started from the beginning: no live node has the checkpoint of attempt {number}");
+        Some(Note::new(NoteKind::LostCheckpoint, text))
     }
 
     /// Whether an attempt must wait for its checkpoint: the checkpoint may still arrive, and the attempt has not waited

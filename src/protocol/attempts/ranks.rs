@@ -14,11 +14,13 @@ use std::time::Duration;
 
 use crate::absences::Absences;
 use crate::lifecycle::PodState;
-use flockwork_model::attempt::{Attempt, AttemptOutcome, Exit, NOTE_PREFIX, Phase};
+use flockwork_model::attempt::{Attempt, AttemptOutcome, Exit, Phase};
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::Dot;
 use flockwork_model::job::Job;
 use flockwork_model::member::{ClusterView, MemberState};
+use flockwork_model::notes::{Note, NoteKind};
+use flockwork_model::old_notes::read_remark;
 use flockwork_model::round::{Rank, RankEnd, RankPhase, Round};
 use flockwork_model::time::{Moment, Timestamp};
 
@@ -161,36 +163,44 @@ pub fn lost(at: Timestamp, reason: String) -> RankEnd {
 }
 
 /// Returns the outcome of a round. `own` is that of the pod of rank 0, whose end the round has already. `is_over` says that
-/// the job was stopped, or continues in another attempt.
-pub fn outcome_of_round(round: &Round, own: AttemptOutcome, is_over: bool) -> AttemptOutcome {
+/// the job was stopped, or continues in another attempt. `notes` are those of rank 0, and become those of the round.
+pub fn outcome_of_round(round: &Round, own: AttemptOutcome, notes: &mut Vec<Note>, is_over: bool) -> AttemptOutcome {
     let Some((number, worst)) = round.worst_end().filter(|_| own.phase != Phase::Lost) else { return own };
-    let of_rank = |number: usize, reason: &str| match reason.strip_prefix(NOTE_PREFIX) {
-        _ if round.ranks.len() == 1 => reason.to_owned(),
-        _ if reason.is_empty() && worst.exit == Some(Exit::TimedOut) => String::new(),
-        _ if reason.is_empty() => format!("{NOTE_PREFIX}rank {number} failed first"),
-        Some(note) => format!("{NOTE_PREFIX}rank {number}: {note}"),
-        None => format!("rank {number}: {reason}"),
+    let own_notes = std::mem::take(notes);
+    let has_followers = round.ranks.len() > 1;
+    let of_rank = |number: usize, note: Note| Note { rank: has_followers.then_some(number as u32), ..note };
+    let notes_of = |number: usize, end: &RankEnd| {
+        let is_own = number == 0 && end.reason == own.reason;
+        let notes =
+            if is_own { own_notes.clone() } else { read_remark(&end.reason, end.phase != RankPhase::Succeeded) };
+        notes.into_iter().map(|note| of_rank(number, note)).collect::<Vec<_>>()
     };
-    let phase = match worst.phase {
+    let end_reason = |text: &str| vec![Note::new(NoteKind::EndReason, text)];
+    let (phase, exit, of_round) = match worst.phase {
         RankPhase::Succeeded if round.ranks.iter().all(|rank| rank.end.is_some()) => {
-            let mut remarks = round.ranks.iter().enumerate().filter_map(|(number, rank)| {
-                let reason = &rank.end.as_ref()?.reason;
-                (!reason.is_empty()).then(|| of_rank(number, reason))
-            });
-            return AttemptOutcome { reason: remarks.next().unwrap_or_default(), ..own };
+            let ends = round.ranks.iter().filter_map(|rank| rank.end.as_ref());
+            (own.phase, own.exit, ends.enumerate().flat_map(|(number, end)| notes_of(number, end)).collect())
         }
-        RankPhase::Failed => Phase::Failed,
+        RankPhase::Failed => (Phase::Failed, worst.exit, notes_of(number, worst)),
         RankPhase::Succeeded | RankPhase::Stopped | RankPhase::Returned | RankPhase::Lost if is_over => {
-            return AttemptOutcome { phase: Phase::Stopped, reason: "the job was stopped or had ended".into(), ..own };
+            (Phase::Stopped, own.exit, end_reason("the job was stopped or had ended"))
         }
         RankPhase::Succeeded | RankPhase::Stopped => {
-            let reason = "a node stopped its rank before the others had ended".to_owned();
-            return AttemptOutcome { phase: Phase::Returned, exit: None, reason, ..own };
+            (Phase::Returned, None, end_reason("a node stopped its rank before the others had ended"))
         }
-        RankPhase::Returned => Phase::Returned,
-        RankPhase::Lost => Phase::Lost,
+        RankPhase::Returned => (Phase::Returned, worst.exit, notes_of(number, worst)),
+        RankPhase::Lost => (Phase::Lost, worst.exit, notes_of(number, worst)),
     };
-    AttemptOutcome { phase, exit: worst.exit, reason: of_rank(number, &worst.reason), ..own }
+    *notes = of_round;
+    if notes.is_empty() && has_followers && worst.phase != RankPhase::Succeeded && exit != Some(Exit::TimedOut) {
+        notes.push(Note::new(NoteKind::Other, format!("rank {number} failed first")));
+    }
+    // Rank 0 stores the files of all ranks, so its losses count whichever rank has ended the round.
+    let is_loss = |note: &Note| !note.leaves_result_whole() && note.kind != NoteKind::EndReason;
+    notes.extend(own_notes.into_iter().filter(is_loss).map(|note| of_rank(0, note)));
+    let mut outcome = AttemptOutcome { phase, exit, ..own };
+    outcome.describe(notes);
+    outcome
 }
 
 #[cfg(test)]
@@ -207,7 +217,8 @@ mod tests {
         };
         let (dot, reason) = (Dot { actor: executor, counter: 1 }, String::new());
         let own = AttemptOutcome { phase: Phase::Succeeded, reported_by_executor: true, dot, at, exit, reason };
-        let outcome = outcome_of_round(&Round { ranks: phases.iter().map(rank).collect() }, own, false);
+        let outcome =
+            outcome_of_round(&Round { ranks: phases.iter().map(rank).collect() }, own, &mut Vec::new(), false);
         (outcome.phase, outcome.reason)
     }
 

@@ -5,7 +5,7 @@
 
 use crate::pending_reason::{PendingReason, obstacle_of_tasks};
 use flockwork_model::array::TaskCounts;
-use flockwork_model::attempt::{Attempt, Exit, NOTE_PREFIX, Phase};
+use flockwork_model::attempt::{Attempt, Exit, Phase};
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::NodeId;
 use flockwork_model::job::{Job, JobState, StopKind};
@@ -182,15 +182,17 @@ fn end_of(attempt: &Attempt, names: Names<'_>) -> String {
         (_, Some(exit)) => format!("attempt {number}: {} on {node}", exit.text()),
         (_, None) => format!("attempt {number} failed on {node}"),
     };
-    with_reason(&what, &outcome.reason)
+    with_outcome(&what, attempt)
 }
 
-pub fn with_reason(what: &str, reason: &str) -> String {
-    match reason {
-        "" => what.to_owned(),
-        _ if reason.starts_with(NOTE_PREFIX) => format!("{what}; {reason}"),
-        _ => format!("{what}: {reason}"),
-    }
+/// Adds the reason of an ended attempt to `what`. A colon introduces a cause, so mere circumstances follow a semicolon.
+pub fn with_outcome(what: &str, attempt: &Attempt) -> String {
+    let reason = &attempt.outcome.reason;
+    if attempt.has_only_circumstances() { format!("{what}; {reason}") } else { with_reason(what, reason) }
+}
+
+fn with_reason(what: &str, reason: &str) -> String {
+    if reason.is_empty() { what.to_owned() } else { format!("{what}: {reason}") }
 }
 
 fn retries_used(record: &Job) -> String {

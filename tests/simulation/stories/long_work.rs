@@ -107,6 +107,6 @@ fn job_with_files_that_repeats_much_work_hears_of_checkpoint() {
         let job = world.submit(0, spec);
         world.run_for(Duration::from_mins(2 * minutes));
         let notes = world.wait_for(job, JobState::Succeeded).notes();
-        assert_eq!(notes.iter().any(|note| note.text.contains("--checkpoint")), is_advised, "{notes:?}");
+        assert_eq!(notes.iter().any(|note| note.note.text.contains("--checkpoint")), is_advised, "{notes:?}");
     }
 }

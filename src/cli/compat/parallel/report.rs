@@ -3,6 +3,7 @@
 use std::io;
 
 use flockwork_model::job::JobState;
+use flockwork_model::notes::NoteKind;
 use flockwork_model::wire::Stream;
 use flockwork_views::JobView;
 
@@ -121,8 +122,7 @@ fn explain(task: &Task, job: &JobView) {
     let attempt = job.representative_attempt();
     let reason = attempt.map_or("", |attempt| &attempt.reason);
     if attempt.is_none_or(|attempt| attempt.started_at.is_none()) && !reason.is_empty() {
-        let lacks_dir =
-            job.spec.cwd.as_ref().is_some_and(|dir| !job.spec.cwd_optional && reason.contains(&format!(" {dir} ")));
+        let lacks_dir = notes::has(job, NoteKind::UnusableDirectory);
         let cure = if lacks_dir { "; with `--wd ...` or --trc, a task gets a directory of its own" } else { "" };
         note(&format!("task {} did not start: {reason}{cure}", task.number));
     } else if job.timed_out {

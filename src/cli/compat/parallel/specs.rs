@@ -6,6 +6,7 @@ use std::sync::Once;
 use std::time::{Duration, SystemTime};
 
 use flockwork_model::array::{Array, MAX_TASKS, range_text, with_literal_braces};
+use flockwork_model::notes::OptionNames;
 use flockwork_model::spec::{Backoff, Driver, MAX_SPEC_BYTES, Spec, Stdin};
 
 use super::environment::{Environment, may_hold_function, umask};
@@ -46,7 +47,7 @@ const AWAIT_PROCESSES: &str = r#"trap : TERM; exec 8>&1; exit "$(trap : TERM; "$
 /// Creates and enters the directory `$1` unless the node has started the task there, and runs the other arguments.
 ///
 /// A node also avoids a path that another user has prepared in a directory like `/tmp`. The script must not enter it either.
-pub(super) const ENTER_DIR: &str = r#"[ . -ef "$1" ] || (
+const ENTER_DIR: &str = r#"[ . -ef "$1" ] || (
     mkdir -p "$1" || exit
     while [ "$1" != "$(dirname "$1")" ]; do
         if [ -n "$(find -H "$(dirname "$1")" -prune -perm -0002)" ]; then
@@ -57,10 +58,24 @@ pub(super) const ENTER_DIR: &str = r#"[ . -ef "$1" ] || (
 ) && cd "$1" || exit 255; shift; exec "$@""#;
 
 /// The variable with the value of `{#}`.
-pub(super) const NUMBER_VARIABLE: &str = "PARALLEL_SEQ";
+const NUMBER_VARIABLE: &str = "PARALLEL_SEQ";
 
 /// The variable with the value of `{%}`.
 pub(super) const SLOT_VARIABLE: &str = "PARALLEL_JOBSLOT";
+
+/// The options with which notes about the tasks are worded.
+pub(crate) const OPTION_NAMES: OptionNames =
+    OptionNames { files_out: "--return", how_to_keep: "`--return FILE` keeps a file", memory: None };
+
+/// Whether `parallel` has submitted this job.
+pub(crate) fn is_of_parallel(spec: &Spec) -> bool {
+    spec.env.contains_key(NUMBER_VARIABLE)
+}
+
+/// Whether the task creates and enters the directory of `--wd` itself.
+pub(crate) fn enters_other_directory(spec: &Spec) -> bool {
+    is_of_parallel(spec) && spec.command.iter().any(|word| word == ENTER_DIR)
+}
 
 /// The common part of all arrays of one command.
 #[derive(Debug)]

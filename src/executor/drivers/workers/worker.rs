@@ -28,6 +28,7 @@ use flockwork_io::log::{debug, warn};
 use flockwork_io::priority::set_oom_score_adj;
 use flockwork_io::procfs::{Stat, Status};
 use flockwork_model::attempt::Usage;
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::PodStart;
 use flockwork_model::spec::Spec;
 
@@ -148,7 +149,7 @@ pub(super) async fn conclude(
     let concluding = spawn_blocking(move || {
         let moved = worker.move_result(&shared, &pod, &submission.spec);
         if let Err(error) = &moved {
-            pod.note(format!("its result is lost: {error}"));
+            pod.add_note(Note::new(NoteKind::LostResult, format!("its result is lost: {error}")));
         }
         pod.linked_files.lock().extend(worker.linked_files.iter().cloned());
         let may_stay = moved.is_ok() && worker.is_up_to_date(&shared);

@@ -22,8 +22,9 @@ use tokio_util::sync::CancellationToken;
 use self::copy::{LocalCopy, Obstacle, Place, StoredFiles, Version};
 use crate::context::Core;
 use crate::pod::Pod;
-use flockwork_model::attempt::{Exit, NOTE_PREFIX};
+use flockwork_model::attempt::Exit;
 use flockwork_model::id::AttemptKey;
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::{PodEnd, PodEvent};
 
 pub(super) use restore::{note_first_version, restore};
@@ -94,7 +95,7 @@ pub(crate) async fn save_beside(
     }
     if has_exited_well && !pod.spec().restart {
         if let Some(warning) = saver.state.warning.filter(|_| !pod.session.has_sent_checkpoint()) {
-            pod.note(warning);
+            pod.add_note(Note::new(NoteKind::UnsavedCheckpoint, warning));
         }
     } else if pod.session.has_started() {
         core.storing.closed.run_until_cancelled(core.storing.first_tries.track_future(saver.save_last())).await;
@@ -264,7 +265,10 @@ impl Saver<'_> {
             self.state.unsent = Some(copy);
         }
         if let Err(obstacle) = self.send().await {
-            pod.note(format!("{NOTE_PREFIX}its last checkpoint is not saved: {}", obstacle.describe(self.path)));
+            pod.add_note(Note::new(
+                NoteKind::UnsavedCheckpoint,
+                format!("its last checkpoint is not saved: {}", obstacle.describe(self.path)),
+            ));
         } else if new.is_some() && !counts {
             let kept = if self.saved().is_some() { ", so the one before stays the checkpoint" } else { "" };
             let cause = match pod.session.stopping.is_cancelled() {
@@ -273,7 +277,10 @@ impl Saver<'_> {
                 }
                 false => "the job has ended right after it",
             };
-            pod.note(format!("{NOTE_PREFIX}the last version of `{}` may be torn{kept} ({cause})", self.path));
+            pod.add_note(Note::new(
+                NoteKind::UnsavedCheckpoint,
+                format!("the last version of `{}` may be torn{kept} ({cause})", self.path),
+            ));
             if self.saved().is_some() {
                 pod.checkpoint_path.is_withheld.get_or_init(|| ());
             }

@@ -64,6 +64,7 @@ impl Job {
             cause: None,
             checkpoint_files: None,
             continues: None,
+            end_notes: Vec::new(),
             file_times: None,
             flow: None,
             has_unstored_files: false,

@@ -8,6 +8,7 @@
 use flockwork_model::attempt::{Attempt, Phase};
 use flockwork_model::id::NodeId;
 use flockwork_model::job::{Job, JobState};
+use flockwork_model::notes::{Note, remark};
 use flockwork_model::request::{Event, EventKind, Response};
 use flockwork_model::time::{Moment, Now};
 
@@ -82,6 +83,9 @@ impl Clients {
             return;
         }
         let shown = record.representative_attempt();
+        let counted =
+            if after.state == JobState::Succeeded && !record.has_tasks() { record.notes() } else { Vec::new() };
+        let notes: Vec<Note> = counted.into_iter().map(|counted| counted.note).collect();
         let kind = EventKind::Job {
             job,
             task_of: record.submission.task_of,
@@ -92,9 +96,9 @@ impl Clients {
             reason: match shown {
                 Some(attempt) => attempt.outcome.reason.clone(),
                 // A client that waits for many flows reads only those that fail.
-                None if record.is_flow() && after.state == JobState::Succeeded => record.notes_as_remark(),
-                None => String::new(),
+                None => remark(&notes, false),
             },
+            notes,
         };
         self.publish_event(base, now, kind);
     }

@@ -6,6 +6,7 @@ use flockwork_model::attempt::Attempt;
 use flockwork_model::id::{AttemptKey, Dot};
 use flockwork_model::job::Job;
 use flockwork_model::merging::Revised;
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::time::Now;
 
 use crate::parts::base::Base;
@@ -20,24 +21,25 @@ pub(super) fn note_unsaved(base: &mut Base, now: Now, key: AttemptKey, reason: O
     });
 }
 
-/// Returns a note that names `--checkpoint` if the attempt repeats much work of an earlier one, and else an empty text.
-pub(super) fn advice(record: &Job, claim: Dot) -> String {
+/// Returns a note that names `--checkpoint` if the attempt repeats much work of an earlier one.
+pub(super) fn advice(record: &Job, claim: Dot) -> Option<Note> {
     let spec = record.spec();
     let has_own_files = spec.cwd.is_none() && (spec.has_input_files() || spec.keeps_files());
     let saves_work = spec.checkpoint.is_some() || record.checkpoint().is_some();
     if !has_own_files || saves_work || spec.is_service() {
-        return String::new();
+        return None;
     }
     let earlier = record.attempts.iter().filter(|(other, _)| **other != claim).map(|(_, attempt)| work_of(attempt));
     let longest = earlier.max().unwrap_or_default();
     if longest < MIN_REPEATED_WORK {
-        return String::new();
+        return None;
     }
-    format!(
+    let text = format!(
         "it started again from the beginning after {} minutes of work: if the program saves its state in a file, \
          `--checkpoint PATH` lets it continue",
         longest.as_secs() / 60
-    )
+    );
+    Some(Note::new(NoteKind::RepeatedWork, text))
 }
 
 fn work_of(attempt: &Attempt) -> Duration {

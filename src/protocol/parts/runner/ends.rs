@@ -6,6 +6,7 @@ use flockwork_model::end_cause::EndCause;
 use flockwork_model::file_layers::FEW_COPIES_NOTE;
 use flockwork_model::id::{AttemptKey, Dot, ObjectId};
 use flockwork_model::job::{Job, JobState};
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::previous_run::PreviousRunEnd;
 use flockwork_model::resources::Resources;
 use flockwork_model::time::{Now, Timestamp};
@@ -99,8 +100,9 @@ impl Runner {
         };
         base.replica.write(&base.cluster, now, key.job, |record, dot| {
             left.files.into_iter().for_each(|files| record.save_files(dot, key.claim, files));
-            let (phase, reason) = (Phase::Lost, with_remark(reason, &left.remark));
-            record.advance(key.claim, AttemptOutcome { phase, reported_by_executor: true, dot, at, exit, reason });
+            let (phase, notes) = (Phase::Lost, [vec![Note::new(NoteKind::EndReason, reason)], left.notes].concat());
+            let outcome = AttemptOutcome { phase, reported_by_executor: true, dot, at, exit, reason: String::new() };
+            record.advance_with_notes(key.claim, outcome, &notes);
         });
     }
 
@@ -164,8 +166,9 @@ pub(super) fn report_not_started(base: &mut Base, now: Now, key: AttemptKey) {
     let end = PodEnd::NodeCannotStart { reason: "its node was away when it should start".to_owned() };
     let ending = EndedPod { at: now.wall, end, because: "", cause: None, file_times: None, memory_kill: None };
     base.replica.write(&base.cluster, now, key.job, |record, dot| {
-        let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
-        record.advance(key.claim, outcome);
+        let mut notes = Vec::new();
+        let outcome = attempt_outcome(record, key.claim, dot, ending, &mut notes);
+        record.advance_with_notes(key.claim, outcome, &notes);
     });
 }
 
@@ -186,8 +189,14 @@ pub(super) fn would_fail_cut_off(base: &Base, key: AttemptKey) -> bool {
 }
 
 /// Returns the outcome of an attempt whose pod ended, as its executor reports it. An attempt that was told to end
-/// although the job is not over is returned: it counts against no limit.
-pub(super) fn attempt_outcome(record: &Job, claim: Dot, dot: Dot, ending: EndedPod, remark: String) -> AttemptOutcome {
+/// although the job is not over is returned: it counts against no limit. Adds the reason of the end to the pod's `notes`.
+pub(super) fn attempt_outcome(
+    record: &Job,
+    claim: Dot,
+    dot: Dot,
+    ending: EndedPod,
+    notes: &mut Vec<Note>,
+) -> AttemptOutcome {
     let EndedPod { at, end, because, .. } = ending;
     let is_lost = record.attempts.get(&claim).is_some_and(|attempt| attempt.phase() == Phase::Lost);
     // The job failed because this attempt was lost, and must not begin again now that its node is back.
@@ -197,28 +206,28 @@ pub(super) fn attempt_outcome(record: &Job, claim: Dot, dot: Dot, ending: EndedP
         PodEnd::Stopped(_) | PodEnd::KilledByGuard | PodEnd::NodeCannotStart { .. } if has_failed => {
             (Phase::Lost, None, "its node was away, and the job had failed when it returned".to_owned())
         }
-        PodEnd::Exited(Exit::Code(0)) if lacked_copies => {
-            (Phase::Succeeded, Some(Exit::Code(0)), with_remark(&remark, FEW_COPIES_NOTE))
+        PodEnd::Exited(Exit::Code(0)) => (Phase::Succeeded, Some(Exit::Code(0)), String::new()),
+        PodEnd::Exited(exit) => (Phase::Failed, Some(exit), String::new()),
+        PodEnd::ResultLost => (Phase::Failed, Some(Exit::Code(0)), String::new()),
+        PodEnd::Silent(limit) => {
+            (Phase::Failed, None, format!("no heartbeat for {}", humantime::format_duration(limit)))
         }
-        PodEnd::Exited(Exit::Code(0)) => (Phase::Succeeded, Some(Exit::Code(0)), remark),
-        PodEnd::Exited(exit) => (Phase::Failed, Some(exit), remark),
-        PodEnd::ResultLost => (Phase::Failed, Some(Exit::Code(0)), remark),
-        PodEnd::Silent(limit) => (
-            Phase::Failed,
-            None,
-            with_remark(&format!("no heartbeat for {}", humantime::format_duration(limit)), &remark),
-        ),
         PodEnd::Stopped(exit) => {
             let over = record.stop.is_some() || record.is_superseded(claim) || record.state().is_terminal();
-            (if over { Phase::Stopped } else { Phase::Returned }, Some(exit), with_remark(because, &remark))
+            (if over { Phase::Stopped } else { Phase::Returned }, Some(exit), because.to_owned())
         }
-        PodEnd::KilledByGuard => (Phase::Returned, Some(Exit::KILLED), with_remark(NODE_WAS_FROZEN, &remark)),
+        PodEnd::KilledByGuard => (Phase::Returned, Some(Exit::KILLED), NODE_WAS_FROZEN.to_owned()),
         PodEnd::CouldNotStart { code, reason } => (Phase::Failed, Some(Exit::Code(code)), reason),
         PodEnd::NodeCannotStart { reason } => (Phase::Returned, None, reason),
     };
-    AttemptOutcome { phase, reported_by_executor: true, dot, at, exit, reason }
-}
-
-pub(super) fn with_remark(reason: &str, remark: &str) -> String {
-    [reason, remark].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ")
+    // The executor may have given the same reason with a more exact kind.
+    if !reason.is_empty() && notes.iter().all(|note| note.text != reason) {
+        notes.insert(0, Note::new(NoteKind::EndReason, reason));
+    }
+    if phase == Phase::Succeeded && lacked_copies {
+        notes.push(Note::new(NoteKind::FewCopies, FEW_COPIES_NOTE));
+    }
+    let mut outcome = AttemptOutcome { phase, reported_by_executor: true, dot, at, exit, reason: String::new() };
+    outcome.describe(notes);
+    outcome
 }

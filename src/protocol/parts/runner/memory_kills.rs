@@ -8,13 +8,12 @@ use flockwork_model::attempt::{AttemptOutcome, Exit, Phase};
 use flockwork_model::crowding::{MemoryKill, has_more_room};
 use flockwork_model::id::{AttemptKey, Dot};
 use flockwork_model::job::Job;
-use flockwork_model::notes::{MEM_ADVICE, STARTED_AGAIN};
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::Shortage;
 use flockwork_model::shape::Shape;
 use flockwork_model::time::Now;
 
 use super::Runner;
-use super::ends::with_remark;
 use crate::parts::base::Base;
 use crate::sabotage::Bug;
 
@@ -47,6 +46,7 @@ pub(super) fn add_kill(
     record: &mut Job,
     claim: Dot,
     outcome: &mut AttemptOutcome,
+    notes: &mut Vec<Note>,
     kill: MemoryKill,
     is_forgiven: bool,
 ) {
@@ -54,7 +54,7 @@ pub(super) fn add_kill(
     if is_forgiven && outcome.phase == Phase::Failed && !is_final_code {
         outcome.phase = Phase::Returned;
         let why = if kill.was_alone() { "another node has more memory" } else { "other jobs ran beside it" };
-        outcome.reason = with_remark(&outcome.reason, &format!("{why}, so it starts again without using a retry"));
+        notes.push(Note::new(NoteKind::EndReason, format!("{why}, so it starts again without using a retry")));
     }
     // A job with several tasks has returned itself.
     if outcome.phase == Phase::Returned {
@@ -63,9 +63,8 @@ pub(super) fn add_kill(
 }
 
 /// Tells the user of a job that has succeeded in the end how to avoid the lost time.
-pub(super) fn note_earlier_kills(record: &Job, outcome: &mut AttemptOutcome) {
-    if outcome.phase == Phase::Succeeded && record.memory_kills().next().is_some() {
-        let advice = if record.spec().memory.bytes == 0 { MEM_ADVICE } else { "" };
-        outcome.reason = with_remark(&outcome.reason, &format!("{STARTED_AGAIN}{advice}"));
-    }
+pub(super) fn note_of_earlier_kills(record: &Job) -> Option<Note> {
+    record.memory_kills().next()?;
+    let kind = if record.spec().memory.bytes == 0 { NoteKind::StartedAgainUnreserved } else { NoteKind::StartedAgain };
+    Some(Note::new(kind, "it had to start again, because its node ran out of memory"))
 }

@@ -16,6 +16,7 @@ mod tests;
 use std::time::Duration;
 
 use flockwork_model::end_cause::EndCause;
+use flockwork_model::notes::remark;
 use flockwork_model::previous_run::PreviousRunOutcomes;
 use flockwork_model::time::{Moment, Now};
 use flockwork_model::wire::Message;
@@ -59,11 +60,12 @@ impl Runner {
                 base.dispatcher.handle_program_start(now.moment, key.job);
                 self.release_start_checkpoint(base, key);
                 if self.follower_number(base, key).is_none() {
-                    let remark = self.pods.start_note(key.claim);
+                    let start_note = self.pods.start_note(key.claim);
                     let continues = self.pods.get(key.claim).and_then(|pod| pod.continues);
                     base.replica.write(&base.cluster, now, key.job, |record, dot| {
-                        let remark = ends::with_remark(&remark, &checkpoint_notes::advice(record, key.claim));
-                        record.start_with_note(dot, key.claim, at, remark);
+                        let notes: Vec<_> =
+                            start_note.into_iter().chain(checkpoint_notes::advice(record, key.claim)).collect();
+                        record.start_with_note(dot, key.claim, at, remark(&notes, false));
                         if continues.is_some() && record.spec().keeps_files() {
                             record.update_attempt(dot, key.claim, |attempt| attempt.continues = continues);
                         }

@@ -10,6 +10,7 @@ use flockwork_model::attempt::{AttemptOutcome, Usage};
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{AttemptKey, Dot, ObjectId};
 use flockwork_model::job::Job;
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::report::Checkpoint;
 use flockwork_model::round::{RankEnd, Ready, Round, port_of};
 use flockwork_model::time::{Moment, Now};
@@ -247,7 +248,7 @@ impl Runner {
         self.own_ranks.entry(now.moment, key).has_exited = true;
         let ending @ EndedPod { cause, .. } = self.ended_pod(key, now.wall, end);
         base.replica.write(&base.cluster, now, key.job, |record, dot| {
-            let outcome = attempt_outcome(record, key.claim, dot, ending, String::new());
+            let outcome = attempt_outcome(record, key.claim, dot, ending, &mut Vec::new());
             record.change_rank(dot, key.claim, 0, |rank| rank.note_end(end_of_rank(&outcome, cause)));
         });
         base.agenda.reconsider(key.job);
@@ -263,8 +264,10 @@ pub(super) fn handle_end_of_follower(
     ending: EndedPod,
     left: PodArtifacts,
 ) {
-    let PodArtifacts { usage, files, remark, result, .. } = left;
-    let remark = if result.is_some() { "its result is dropped: only rank 0 has one".to_owned() } else { remark };
+    let PodArtifacts { usage, files, mut notes, result, .. } = left;
+    if result.is_some() {
+        notes.push(Note::new(NoteKind::LostResult, "its result is dropped: only rank 0 has one"));
+    }
     let cause = ending.cause;
     let concerns_attempt = matches!(cause, Some(EndCause::OutOfMemory | EndCause::Preemption));
     base.replica.write(&base.cluster, now, key.job, |record, dot| {
@@ -273,7 +276,7 @@ pub(super) fn handle_end_of_follower(
                 attempt.rank_cause = attempt.rank_cause.take().or(cause.map(Into::into))
             });
         }
-        let end = end_of_rank(&attempt_outcome(record, key.claim, dot, ending, remark), cause);
+        let end = end_of_rank(&attempt_outcome(record, key.claim, dot, ending, &mut notes), cause);
         record.change_rank(dot, key.claim, number, |rank| {
             rank.note_end(end);
             (rank.reported, rank.files, rank.usage) = (Some(dot), files, usage);
@@ -288,9 +291,11 @@ pub(super) fn handle_end_of_follower(
 pub(super) fn conclude_attempt(
     record: &mut Job,
     claim: Dot,
-    own: AttemptOutcome,
+    mut own: AttemptOutcome,
+    notes: &mut Vec<Note>,
     cause: Option<EndCause>,
 ) -> AttemptOutcome {
+    own.describe(notes);
     record.change_rank(own.dot, claim, 0, |rank| {
         let end = end_of_rank(&own, cause);
         // The rank has ended when its command did.
@@ -305,5 +310,5 @@ pub(super) fn conclude_attempt(
     if used().next().is_some() {
         record.record_usage(own.dot, claim, Usage { cpu_ms, peak_memory_bytes });
     }
-    outcome_of_round(&round, own, record.stop.is_some() || record.is_superseded(claim))
+    outcome_of_round(&round, own, notes, record.stop.is_some() || record.is_superseded(claim))
 }

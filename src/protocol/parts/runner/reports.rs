@@ -10,6 +10,7 @@ use flockwork_model::attempt::Phase;
 use flockwork_model::blob::Blob;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::AttemptKey;
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::PodEnd;
 use flockwork_model::report::{Checkpoint, LogTails, ResultRef, StoredCheckpoint};
 use flockwork_model::time::{Now, Timestamp};
@@ -17,7 +18,7 @@ use flockwork_model::time::{Now, Timestamp};
 use super::Runner;
 use super::ends::{EndedPod, attempt_outcome, would_fail_cut_off};
 use super::kept_work::note_failed_ranks;
-use super::memory_kills::{add_kill, note_earlier_kills, starts_again};
+use super::memory_kills::{add_kill, note_of_earlier_kills, starts_again};
 use super::ranks::conclude_attempt;
 use crate::effect::{Effect, OutputTails, PodArtifacts, PodReport, Rejected};
 use crate::parts::base::Base;
@@ -142,7 +143,7 @@ impl Runner {
         mut ending: EndedPod,
         left: PodArtifacts,
     ) {
-        let PodArtifacts { progress, mut result, tails: mut contents, usage, files, mut remark } = left;
+        let PodArtifacts { progress, mut result, tails: mut contents, usage, files, mut notes } = left;
         if files.is_some() {
             note_failed_ranks(base, now, key);
         }
@@ -151,7 +152,7 @@ impl Runner {
             contents = OutputTails::default();
             if result.take().is_some() {
                 ending.lose_result();
-                remark = format!("its result is lost: {}", Rejected::NoSpace);
+                notes.push(Note::new(NoteKind::LostResult, format!("its result is lost: {}", Rejected::NoSpace)));
             }
         }
         let tails = contents.references(None);
@@ -186,23 +187,22 @@ impl Runner {
             if file_times.is_some() {
                 record.update_attempt(dot, key.claim, |attempt| attempt.file_times = file_times);
             }
-            let mut outcome = attempt_outcome(record, key.claim, dot, ending, remark);
+            let mut outcome = attempt_outcome(record, key.claim, dot, ending, &mut notes);
             if moves_on {
                 outcome.phase = Phase::Returned;
             }
             if let Some((kill, _)) = memory_kill {
-                add_kill(record, key.claim, &mut outcome, kill, is_forgiven);
+                add_kill(record, key.claim, &mut outcome, &mut notes, kill, is_forgiven);
             }
-            note_earlier_kills(record, &mut outcome);
             if outcome.phase == Phase::Succeeded {
-                outcome.reason =
-                    super::ends::with_remark(&outcome.reason, &super::checkpoint_notes::advice(record, key.claim));
+                notes.extend(note_of_earlier_kills(record));
+                notes.extend(super::checkpoint_notes::advice(record, key.claim));
             }
             if cause.is_some() {
                 record.update_attempt(dot, key.claim, |attempt| attempt.cause = cause.map(Into::into));
             }
-            let outcome = conclude_attempt(record, key.claim, outcome, cause);
-            record.advance(key.claim, outcome);
+            let outcome = conclude_attempt(record, key.claim, outcome, &mut notes, cause);
+            record.advance_with_notes(key.claim, outcome, &notes);
             if is_cut_off {
                 record.note_failure_while_cut_off(dot, key.claim);
             }

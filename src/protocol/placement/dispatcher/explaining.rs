@@ -9,6 +9,8 @@ use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::load::Share;
 use flockwork_model::member::{Member, NodeInfo};
+use flockwork_model::notes::OptionNames;
+use flockwork_model::placement_notes;
 use flockwork_model::resources::Resources;
 use flockwork_model::shape::Shape;
 use flockwork_model::sharing::{Lane, PersonUse};
@@ -39,7 +41,7 @@ impl Dispatcher {
         sentences.extend(self.explain_choice(cx, record, name));
         let is_over = record.state().is_terminal();
         let notes = if is_over { record.placement_notes().to_vec() } else { self.placement_notes(cx, record.id) };
-        sentences.extend(notes.into_iter().map(|note| note.text));
+        sentences.extend(placement_notes::worded(&notes, &OptionNames::SUBMIT).into_iter().map(|note| note.text));
         let tasks = record.has_tasks().then(|| cx.records.open_tasks(record.id)).into_iter().flatten();
         let waiting = [record.id].into_iter().chain(tasks).find_map(|job| Some((job, self.scheduler.ticket_of(job)?)));
         let Some((job, ticket)) = waiting else { return sentences };

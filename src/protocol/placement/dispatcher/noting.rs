@@ -7,7 +7,7 @@ use flockwork_model::attempt::{Attempt, Phase};
 use flockwork_model::crowding::MemoryKill;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::placement_notes::{
-    FAILING_NODE, MEM_ADVICE_START, MEMORY_WAIT, OUT_OF_MEMORY, PlacementNote, SLOW_NODE, SLOW_TASK,
+    FAILING_NODE, MEMORY_WAIT, OUT_OF_MEMORY, PlacementNote, RESERVE_MEMORY, SLOW_NODE, SLOW_TASK,
 };
 use flockwork_model::resources::Memory;
 use flockwork_model::time::Moment;
@@ -49,7 +49,7 @@ impl ArrayNotes {
         }
     }
 
-    fn describe_kills(&self, names: Names<'_>, has_reservation: bool) -> Option<String> {
+    fn describe_kills(&self, names: Names<'_>) -> Option<String> {
         let (node, kill) = self.kills.iter().max_by_key(|(_, kill)| kill.room_bytes)?;
         let name = names.of(*node);
         let mut text = match kill.limit {
@@ -68,16 +68,17 @@ impl ArrayNotes {
         if !others.is_empty() {
             text.push_str(&format!(" ({} ran out too)", names.list(&others)));
         }
-        if has_reservation {
-            return Some(text);
-        }
+        Some(text)
+    }
+
+    fn advise_reservation(&self) -> String {
         // A victim never shows its full size, so only a success gives a number.
         if self.peak_bytes == 0 {
-            return Some(format!("{text}{MEM_ADVICE_START}SIZE, the nodes would know how many tasks fit"));
+            return "With --mem SIZE, the nodes would know how many tasks fit".to_owned();
         }
         let bytes = self.peak_bytes + self.peak_bytes / 5;
         let size = Memory { bytes: bytes.next_multiple_of(if bytes > 4 << 30 { 1 << 30 } else { 16 << 20 }) };
-        Some(format!("{text}{MEM_ADVICE_START}{size}, no task would have to start again"))
+        format!("With --mem {size}, no task would have to start again")
     }
 }
 
@@ -88,7 +89,8 @@ impl Dispatcher {
         let has_reservation = || cx.records.get(array.id).is_some_and(|held| held.record().spec().memory.bytes > 0);
         let has_kills = !array.notes.kills.is_empty();
         let notes = [
-            (OUT_OF_MEMORY, array.notes.describe_kills(Names(cx.view), has_kills && has_reservation())),
+            (OUT_OF_MEMORY, array.notes.describe_kills(Names(cx.view))),
+            (RESERVE_MEMORY, (has_kills && !has_reservation()).then(|| array.notes.advise_reservation())),
             // The note about the kills also explains the waits that follow.
             (MEMORY_WAIT, if has_kills { None } else { self.describe_memory_wait_of(cx, array) }),
             (FAILING_NODE, self.describe_failing_nodes(cx, array)),

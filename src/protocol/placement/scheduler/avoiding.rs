@@ -5,11 +5,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flockwork_model::attempt::{Attempt, Phase, REJECTED_CONTAINER_PREFIX};
+use flockwork_model::attempt::{Attempt, Phase};
 use flockwork_model::crowding::{Program, has_more_room};
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::member::{ClusterView, NodeInfo};
+use flockwork_model::notes::NoteKind;
 use flockwork_model::shape::Shape;
 use flockwork_model::time::Moment;
 
@@ -80,7 +81,7 @@ impl Preference {
 }
 
 fn is_rejected_container(attempt: &Attempt) -> bool {
-    attempt.has_failed_to_start() && attempt.outcome.reason.starts_with(REJECTED_CONTAINER_PREFIX)
+    attempt.has_failed_to_start() && attempt.notes().iter().any(|note| note.kind == NoteKind::RejectedContainer)
 }
 
 /// Whether a job whose program could not start on `node` tries another one, instead of failing.

@@ -9,7 +9,7 @@ use flockwork_io::written::sync_paths;
 use flockwork_model::file::listed;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
-use flockwork_model::notes::NO_MATCH;
+use flockwork_model::notes::NoteKind;
 use flockwork_views::JobView;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -173,7 +173,7 @@ async fn copy(client: &Client, id: ObjectId, task: &Task, shared: &Shared) -> Re
 
 /// Whether the node of the task has noted for each of these names that there was no such file.
 fn confirms_absence(job: &JobView, names: &[String]) -> bool {
-    let remark = job.representative_attempt().and_then(|attempt| attempt.remark.as_deref()).unwrap_or_default();
-    let Some((patterns, _)) = remark.split_once(NO_MATCH) else { return false };
-    names.iter().all(|name| patterns.contains(&format!("`{name}`")))
+    let Some(attempt) = job.representative_attempt() else { return false };
+    let notes = attempt.all_notes();
+    names.iter().all(|name| notes.iter().any(|note| note.kind == NoteKind::NoMatch && note.paths.contains(name)))
 }

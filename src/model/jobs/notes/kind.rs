@@ -1,0 +1,132 @@
+//! Lists the kinds of notes, and says what each means for the result of its attempt.
+
+use serde::{Deserialize, Serialize};
+
+/// What a note is about. Later versions may add kinds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum NoteKind {
+    /// Why the node has ended the attempt, or could not start it, if no other kind fits.
+    EndReason,
+    /// The node lacks the directory in which the job must run.
+    UnusableDirectory,
+    /// Docker has refused the container. The cause may lie in the job or in the node.
+    RejectedContainer,
+    /// The user of a failed job may not write to its directory.
+    ReadOnlyDirectory,
+    /// The kernel has killed a process that was, or may have been, one of the job.
+    OutOfMemory,
+    /// Shared data was changed while the job read it.
+    ChangedData,
+    LostOutput,
+    LostResult,
+    /// The files of the job cannot be stored.
+    LostFiles,
+    /// The checkpoint of an earlier attempt cannot be read, so the job has started from the beginning.
+    LostCheckpoint,
+
+    /// An input from another job lacks files.
+    IncompleteInput,
+    /// The launcher has started nothing on the other nodes.
+    IdleRanks,
+    /// The job has left files in its own directory, and has not asked to keep any.
+    DeletedFiles,
+    /// Entries that match `files_out` cannot be stored, such as pipes.
+    UnkeptMatches,
+    /// Entries that a job with `sync` has made cannot be stored.
+    UnkeptChanges,
+    /// A job with `sync` has made files in a directory of `data`.
+    FilesAmongData,
+    /// The job has made files above its working directory.
+    FilesAbove,
+    /// A job with `sync` has deleted files, of which the user still has a copy.
+    DeletedInputs,
+    /// Files of a running job are missing from a save, or older than it.
+    StaleFiles,
+    /// Files of one rank have replaced those of another.
+    ReplacedFiles,
+
+    /// The node lacks the directory of the submit, so the job ran in an empty one.
+    MissingDirectory,
+    /// The node has killed processes that still ran after the job's exit.
+    KilledProcesses,
+    /// Patterns of `files_out` have matched nothing.
+    NoMatch,
+    /// A new environment or cache stays on the node.
+    UnkeptEnvironment,
+    /// Files or checkpoints were stored with fewer copies than wanted.
+    FewCopies,
+    UnsavedCheckpoint,
+    /// An input has the files of tasks that were run again.
+    RedoneInput,
+    /// The program may have been built for another processor.
+    WrongProcessor,
+    DockerWarning,
+    /// The job has started again, because a node ran out of memory.
+    StartedAgain,
+    /// The same, for a job that has reserved no memory.
+    StartedAgainUnreserved,
+    /// The job has repeated much work, because it saves no checkpoint.
+    RepeatedWork,
+    /// A text that no other kind fits.
+    Other,
+}
+
+/// What a note says about its attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Meaning {
+    /// The result is missing or damaged. This also explains a failure.
+    Damage,
+    /// The result is as it should be. But if the attempt has failed, this is why.
+    Obstacle,
+    /// A part of the result is missing or doubtful, whatever the exit was.
+    Loss,
+    Harmless,
+}
+
+impl NoteKind {
+    pub fn leaves_result_whole(self) -> bool {
+        matches!(self.meaning(), Meaning::Obstacle | Meaning::Harmless)
+    }
+
+    pub(super) fn is_cause(self) -> bool {
+        matches!(self.meaning(), Meaning::Damage | Meaning::Obstacle)
+    }
+
+    fn meaning(self) -> Meaning {
+        match self {
+            Self::EndReason
+            | Self::UnusableDirectory
+            | Self::RejectedContainer
+            | Self::OutOfMemory
+            | Self::ChangedData
+            | Self::LostOutput
+            | Self::LostResult
+            | Self::LostFiles => Meaning::Damage,
+            Self::ReadOnlyDirectory | Self::LostCheckpoint => Meaning::Obstacle,
+            Self::IncompleteInput
+            | Self::IdleRanks
+            | Self::DeletedFiles
+            | Self::UnkeptMatches
+            | Self::UnkeptChanges
+            | Self::FilesAmongData
+            | Self::FilesAbove
+            | Self::DeletedInputs
+            | Self::StaleFiles
+            | Self::ReplacedFiles => Meaning::Loss,
+            Self::MissingDirectory
+            | Self::KilledProcesses
+            | Self::NoMatch
+            | Self::UnkeptEnvironment
+            | Self::FewCopies
+            | Self::UnsavedCheckpoint
+            | Self::RedoneInput
+            | Self::WrongProcessor
+            | Self::DockerWarning
+            | Self::StartedAgain
+            | Self::StartedAgainUnreserved
+            | Self::RepeatedWork
+            | Self::Other => Meaning::Harmless,
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! Reads notes out of stored remarks, which is the only form that they had up to version 0.8.0.
+//!
+//! - The words here are those of 0.8.0, and must not follow later changes of wording. Other sentences are only shown.
+//! - A rank above 0 also has only a remark, because its entry in the record cannot get further fields.
+
+use crate::notes::{Note, NoteKind};
+
+const SEPARATOR: &str = "; ";
+/// In the remark of a failure, this begins the first note that is no cause.
+const CIRCUMSTANCE: &str = "note: ";
+
+/// Returns the notes of a remark.
+pub fn read_remark(remark: &str, has_failed: bool) -> Vec<Note> {
+    let mut may_be_cause = has_failed;
+    let mut notes = Vec::new();
+    for part in split(remark) {
+        let circumstance = part.strip_prefix(CIRCUMSTANCE);
+        may_be_cause &= circumstance.is_none();
+        let mut note = read_sentence(circumstance.unwrap_or(part));
+        if may_be_cause && note.kind == NoteKind::Other {
+            note.kind = NoteKind::EndReason.into();
+        }
+        may_be_cause &= note.is_cause();
+        notes.push(note);
+    }
+    notes
+}
+
+/// Splits a remark into its sentences. A name in backticks may contain the separator.
+fn split(remark: &str) -> Vec<&str> {
+    let mut parts = Vec::new();
+    let mut begin = 0;
+    for (at, _) in remark.match_indices(SEPARATOR) {
+        if remark[begin..at].matches('`').count().is_multiple_of(2) {
+            parts.push(&remark[begin..at]);
+            begin = at + SEPARATOR.len();
+        }
+    }
+    parts.push(&remark[begin..]);
+    parts.retain(|part| !part.is_empty());
+    parts
+}
+
+/// Returns the note whose sentence this is.
+pub fn read_sentence(sentence: &str) -> Note {
+    let of_rank = sentence.strip_prefix("rank ").and_then(|rest| rest.split_once(": "));
+    match of_rank.and_then(|(rank, rest)| Some((rank.parse().ok()?, rest))) {
+        Some((rank, rest)) => Note { rank: Some(rank), ..read_without_rank(rest) },
+        None => read_without_rank(sentence),
+    }
+}
+
+fn read_without_rank(sentence: &str) -> Note {
+    for (advice, kind) in [
+        (": `--out PATTERN` keeps files", NoteKind::DeletedFiles),
+        (": to get an environment or cache back, name it with --out", NoteKind::UnkeptEnvironment),
+        (": `--mem SIZE` reserves memory", NoteKind::StartedAgainUnreserved),
+    ] {
+        if let Some(text) = sentence.strip_suffix(advice) {
+            return Note::new(kind, text);
+        }
+    }
+    if let Some(text) = sentence.strip_prefix("--out ") {
+        return match text.split_once(" matched no file: ") {
+            Some((patterns, _)) => {
+                Note::new(NoteKind::NoMatch, text).with_paths(patterns.split('`').skip(1).step_by(2))
+            }
+            None => Note::new(NoteKind::UnkeptMatches, text),
+        };
+    }
+    if let Some(why) = sentence.strip_suffix(", so the job ran in an empty directory") {
+        let why = why.rsplit_once(" on node ").map_or(why, |(why, _)| why);
+        let directory = why.strip_suffix(" does not exist").unwrap_or(why);
+        return Note::new(NoteKind::MissingDirectory, sentence).with_paths([directory]);
+    }
+    let kind = if sentence.contains(", because only the current directory returns: ") {
+        NoteKind::FilesAbove
+    } else if sentence.contains(", because a directory of --data is only for reading: ") {
+        NoteKind::FilesAmongData
+    } else {
+        let known = BEGINNINGS.iter().find(|(beginning, _)| sentence.starts_with(beginning));
+        known.map_or(NoteKind::Other, |(_, kind)| *kind)
+    };
+    Note::new(kind, sentence)
+}
+
+const BEGINNINGS: [(&str, NoteKind); 15] = [
+    ("killed processes that it left running: ", NoteKind::KilledProcesses),
+    ("some of its files or checkpoints were stored with fewer copies", NoteKind::FewCopies),
+    ("it had to start again, because its node ran out of memory", NoteKind::StartedAgain),
+    ("Docker rejects the container: ", NoteKind::RejectedContainer),
+    ("the working directory ", NoteKind::UnusableDirectory),
+    ("out of memory: ", NoteKind::OutOfMemory),
+    ("the kernel killed ", NoteKind::OutOfMemory),
+    ("a job on this node changed a file of --data", NoteKind::ChangedData),
+    ("its result is lost: ", NoteKind::LostResult),
+    ("its result is dropped: ", NoteKind::LostResult),
+    ("its input lacks ", NoteKind::IncompleteInput),
+    ("the launcher has started nothing", NoteKind::IdleRanks),
+    ("files of other ranks replace ", NoteKind::ReplacedFiles),
+    ("--sync keeps your copy of ", NoteKind::DeletedInputs),
+    ("--sync did not keep ", NoteKind::UnkeptChanges),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::notes::remark;
+
+    #[test]
+    fn remark_of_a_success_is_read_and_worded_the_same_again() {
+        use NoteKind::{DeletedFiles, FewCopies, KilledProcesses, MissingDirectory, NoMatch, Other};
+        let stored = "/a does not exist on node b, so the job ran in an empty directory; \
+            killed processes that it left running: `sleep`; \
+            rank 2: 1 file that it left in its own directory was deleted: `--out PATTERN` keeps files; \
+            --out `a; b`, `c` matched no file: the working directory had `d`; \
+            some of its files or checkpoints were stored with fewer copies than wanted: \
+            `flockwork status` shows whether they have been copied since; Docker warns: no swap";
+        let notes = read_remark(stored, false);
+        let kinds: Vec<NoteKind> = notes.iter().filter_map(|note| note.kind.known()).collect();
+        assert_eq!(kinds, [MissingDirectory, KilledProcesses, DeletedFiles, NoMatch, FewCopies, Other]);
+        assert_eq!((notes[0].key(), notes[2].rank), ("/a", Some(2)));
+        assert_eq!(notes[3].paths, ["a; b", "c"]);
+        assert_eq!(remark(&notes, false), stored);
+    }
+
+    #[test]
+    fn remark_of_a_failure_begins_with_its_causes() {
+        let causes = |remark| read_remark(remark, true).iter().map(Note::is_cause).collect::<Vec<_>>();
+        assert_eq!(causes("no program `a`; searched in /bin; note: it rained; it snowed"), [true, true, false, false]);
+        assert_eq!(causes("note: rank 1 failed first"), [false]);
+    }
+}
