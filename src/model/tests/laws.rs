@@ -17,23 +17,35 @@ use std::time::Duration;
 
 use crdts::CmRDT;
 use flockwork_model::array::{Array, ArrayProgress, TaskCounts};
-use flockwork_model::attempt::{AttemptOutcome, Claim, Exit, LostMark, Overlap, Phase, Usage};
+use flockwork_model::attempt::{Attempt, AttemptOutcome, Claim, Exit, LostMark, Overlap, Phase, Usage};
 use flockwork_model::blob::{Blob, BlobRef};
+use flockwork_model::crowding::MemoryKill;
 use flockwork_model::daily_usage::{DailyUsage, UsageCounts};
+use flockwork_model::end_cause::EndCause;
 use flockwork_model::features::FEATURE_LEVEL;
+use flockwork_model::file::FileRef;
 use flockwork_model::id::{Actor, Dot, Generation, Incarnation, KeyId, NodeId, ObjectId, Partition};
-use flockwork_model::job::{Job, JobState, Seal, StopKind, StopRequest, Submission};
+use flockwork_model::job::{CacheKey, Job, JobState, Seal, StopKind, StopRequest, Submission, Version};
 use flockwork_model::member::{
     ClusterSettings, ClusterView, Fingerprint, Load, Member, MemberState, NodeInfo, PartitionSet, Status, WIRE_VERSION,
 };
+use flockwork_model::merging::Revised;
+use flockwork_model::notes::{CountedNote, Note, NoteKind, WordedNote};
+use flockwork_model::placement_notes::PlacementNote;
 use flockwork_model::report::{Checkpoint, LogTail, LogTails, Progress, ResultRef, TailOrder};
 use flockwork_model::resources::Resources;
 use flockwork_model::ring::Placement;
 use flockwork_model::roster::{Content, Roster, Statement};
+use flockwork_model::saved_work::CheckpointFiles;
 use flockwork_model::spec::{Driver, Spec};
+use flockwork_model::stored::{FileRequest, Purpose, Save, SaveKind, TimeOrder, Transfer};
 use flockwork_model::time::{Moment, Timestamp};
+use flockwork_model::time_spent::FileTimes;
 use flockwork_model::unknown::{Extended, UnknownFields};
+use flockwork_model::word::Word;
+use flockwork_model::work::Origins;
 use proptest::prelude::*;
+use serde_bytes::ByteBuf;
 
 fn merge_cases() -> ProptestConfig {
     let asked = std::env::var("LAW_CASES").ok().and_then(|cases| cases.parse().ok());
@@ -337,12 +349,131 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(any::<Step>(), 0..14)
 }
 
+/// Chooses values for the fields that merge by their encoding. The values are few, so that copies often agree on a part of one.
+#[derive(Debug, Clone)]
+struct Choices(Vec<u8>);
+
+fn choices() -> impl Strategy<Value = Choices> {
+    prop::collection::vec(any::<u8>(), 251).prop_map(Choices)
+}
+
+impl Choices {
+    fn of<T: Clone>(&mut self, values: &[T]) -> T {
+        self.0.rotate_left(1);
+        values[usize::from(self.0[0]) % values.len()].clone()
+    }
+
+    fn flag(&mut self) -> bool {
+        self.of(&[false, true])
+    }
+
+    /// Their encodings have different lengths.
+    fn number(&mut self) -> u32 {
+        self.of(&[0, 1, 1, 1, 128, 300, 70_000])
+    }
+
+    /// The order of their encodings is not that of the alphabet.
+    fn text(&mut self) -> String {
+        self.of(&["", "b", "aa", "a text that has more than thirty-two bytes"]).to_owned()
+    }
+
+    fn time(&mut self) -> Timestamp {
+        Timestamp(self.number().into())
+    }
+
+    fn dot(&mut self) -> Dot {
+        Dot { actor: actor(self.of(&[0, 1]), 1), counter: self.of(&[1, 200]) }
+    }
+
+    fn file(&mut self) -> FileRef {
+        FileRef { id: ObjectId(self.number().into()), size: self.number().into(), executable: self.flag() }
+    }
+
+    fn cause(&mut self) -> Word<EndCause> {
+        self.of(&[EndCause::Drain.into(), EndCause::Cancel.into(), Word::Unknown("flood".to_owned())])
+    }
+
+    fn note(&mut self) -> Note {
+        let kind = self.of(&[NoteKind::NoMatch.into(), NoteKind::Other.into(), Word::Unknown("flood".to_owned())]);
+        Note { kind, ..Note::new(NoteKind::Other, self.text()).with_paths(self.list(Self::text)) }
+    }
+
+    fn counted_note(&mut self) -> CountedNote {
+        let name = self.maybe(Self::text);
+        CountedNote { note: self.note(), job: self.text(), name, count: self.number(), similar: self.number() }
+    }
+
+    fn maybe<T>(&mut self, value: impl FnOnce(&mut Self) -> T) -> Option<T> {
+        self.of(&[false, true, true]).then(|| value(self))
+    }
+
+    fn list<T>(&mut self, value: impl Fn(&mut Self) -> T) -> Vec<T> {
+        (0..self.of(&[0, 1, 1, 2])).map(|_| value(self)).collect()
+    }
+
+    fn revised<T>(&mut self, value: impl FnOnce(&mut Self) -> T) -> Option<Revised<T>> {
+        self.maybe(|choose| Revised { revision: choose.number().into(), value: value(choose) })
+    }
+
+    fn fill_attempt(&mut self, attempt: &mut Attempt) {
+        attempt.cause = self.maybe(Self::cause);
+        attempt.checkpoint_files = self.maybe(|choose| CheckpointFiles {
+            serial: choose.number().into(),
+            directory: choose.maybe(Self::file),
+            is_behind: choose.flag(),
+        });
+        attempt.continues = self.maybe(Self::dot);
+        attempt.end_notes = self.list(Self::note);
+        attempt.file_times = self.maybe(|choose| FileTimes {
+            exited_at: choose.time(),
+            fetching_ms: choose.of(&[None, Some(1), Some(300)]),
+            saving_ms: choose.of(&[None, Some(1), Some(300)]),
+        });
+        attempt.flow = self.maybe(|choose| ObjectId(choose.number().into()));
+        attempt.has_unstored_files = self.flag();
+        attempt.is_straggler = self.flag();
+        attempt.lacked_copies = self.flag();
+        attempt.memory_kill =
+            self.maybe(|choose| MemoryKill { jobs: choose.number(), limit: choose.number(), room_bytes: 1 });
+        attempt.rank_cause = self.maybe(Self::cause);
+        attempt.reused_files = self.list(Self::file);
+        attempt.shares_cpus = self.flag();
+        attempt.stopping = self.revised(Self::text);
+        let transfers = [None, Some(Transfer::Fetching { bytes: 1 }), Some(Transfer::Storing { bytes: 300 })];
+        attempt.transfer = self.revised(|choose| choose.of(&transfers));
+        attempt.unsaved_checkpoint = self.revised(|choose| choose.maybe(Self::text));
+        attempt.was_interrupted = self.flag();
+    }
+
+    fn fill_job(&mut self, job: &mut Job) {
+        let save = |choose: &mut Self| Save { series: (choose.dot(), SaveKind::Files), serial: choose.number().into() };
+        for save in self.list(save) {
+            let request =
+                FileRequest { purpose: self.of(&[Purpose::Upload, Purpose::Save(save)]), ..Default::default() };
+            job.add_use(self.dot(), self.time(), Duration::from_secs(1), &request);
+            job.end_saves(|_| self.flag());
+            if self.flag() {
+                job.end_shared_uses();
+            }
+        }
+        job.counted_notes = self.revised(|choose| choose.list(Self::counted_note));
+        let text = |choose: &mut Self| WordedNote { note: None, ..choose.counted_note().into() };
+        job.note_texts = self.revised(|choose| choose.list(text));
+        job.packs = self.list(Self::file);
+        job.placement_notes = self.revised(|choose| choose.list(|choose| PlacementNote::new("slow", choose.text())));
+        job.removed = self.flag();
+        job.task_origins = self.maybe(|choose| Origins { key: CacheKey::of(&choose.flag()), ended_at: choose.time() });
+        job.time_order = self.revised(|choose| TimeOrder::of(choose.of(&[&[2, 1][..], &[1, 2], &[1, 1, 1]])).unwrap());
+        job.tombstone = self.maybe(|choose| (choose.time(), choose.number()));
+    }
+}
+
 /// Copies that need not result from any history, as a faulty peer may send them: any write ids, outcomes and
 /// submissions. The merge rules hold for them as well.
 fn arbitrary_record() -> impl Strategy<Value = Job> {
     let attempt = (0_u8..4, 0_u8..3, any::<u16>(), any::<bool>());
-    (prop::collection::vec(attempt, 0..4), any::<u8>(), prop::option::of(any::<u8>())).prop_map(
-        |(attempts, flavour, stop)| {
+    (prop::collection::vec(attempt, 0..4), any::<u8>(), prop::option::of(any::<u8>()), choices()).prop_map(
+        |(attempts, flavour, stop, mut choices)| {
             let mut record = new_record();
             if flavour.is_multiple_of(3) {
                 let mut other = Submission::clone(&record.submission);
@@ -368,6 +499,7 @@ fn arbitrary_record() -> impl Strategy<Value = Job> {
                 attempt.claim = Extended::new(Claim::clone(&attempt.claim), unknown(usize::from(bits / 13)));
                 attempt.unknown = unknown(usize::from(bits / 17));
                 attempt.started_at = (bits % 7 > 2).then_some(Timestamp(u64::from(bits % 7)));
+                choices.fill_attempt(attempt);
             }
             if let Some((claim, attempt)) = record.attempts.last_key_value().filter(|_| flavour % 5 < 3) {
                 let (chain, number, node) =
@@ -389,6 +521,7 @@ fn arbitrary_record() -> impl Strategy<Value = Job> {
                 };
                 record.request_stop(Extended::new(asked, unknown(usize::from(stop / 4))));
             }
+            choices.fill_job(&mut record);
             if flavour.is_multiple_of(7) {
                 let seal = Seal { expires_hour: 9, dot: first_dot(), at: Timestamp(u64::from(flavour % 2)) };
                 record.seal(seal);
@@ -423,6 +556,22 @@ fn check_laws([a, b, c]: &[Job; 3]) {
     );
     if a != b {
         assert_ne!(a.version(), b.version(), "different records have different versions");
+    }
+}
+
+/// The file has pairs of records that version 0.8.0 has written, each with the version that its merge had there.
+#[test]
+fn stored_records_keep_their_bytes_and_their_merges() {
+    let pairs: Vec<(ByteBuf, ByteBuf, Version)> =
+        rmp_serde::from_slice(include_bytes!("merges-0.8.0.msgpack")).unwrap();
+    assert_eq!(pairs.len(), 12);
+    for (first, second, version) in pairs {
+        let [first, second] = [first, second].map(|bytes| {
+            let record: Job = rmp_serde::from_slice(&bytes).unwrap();
+            assert_eq!(record.version(), Version::of(&bytes), "{record:?}");
+            record
+        });
+        assert_eq!((merged(&first, &second).version(), merged(&second, &first).version()), (version, version));
     }
 }
 
