@@ -4,7 +4,7 @@
 
 use crate::end_cause::EndCause;
 
-/// The beginning of the reason of a running attempt that its executor returns. Older members still look for it.
+/// The beginning of the reason of a running attempt that its executor returns.
 pub const STOPPING_PREFIX: &str = "stopping: ";
 
 /// Finds in the reason of a running attempt why it is being stopped.

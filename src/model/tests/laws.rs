@@ -579,7 +579,7 @@ fn known_part<T: Clone>(value: &Extended<T>) -> Box<Extended<T>> {
     Box::new(Extended::from(T::clone(value)))
 }
 
-/// The record as an older version writes it that drops unknown fields. Version 0.1.0 did so.
+/// The record as it was stored by a version that dropped unknown fields.
 fn without_unknown(record: &Job) -> Job {
     let mut stripped = record.clone();
     let mut submission = Submission::clone(&record.submission);
