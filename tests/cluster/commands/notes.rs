@@ -79,7 +79,9 @@ async fn array_counts_its_notes_across_a_restart_and_a_wait_lists_no_tasks() {
     cluster.leave(0).await;
     std::fs::write(go, "").unwrap();
     cluster.restart(&[0]).await;
-    cluster.ended(0, &id).await;
+    let counted = &cluster.ended(0, &id).await["notes"][0];
+    assert!(counted["note"]["kind"] == "deleted_files" && counted["note"]["count"] == 1, "{counted}");
+    assert!(counted["text"].as_str().unwrap().ends_with("`--out PATTERN` keeps files"), "{counted}");
     cluster.get(0, "/v1/jobs").await;
     let before = list_requests(&cluster).await;
     let said = said(&Desk::at(&cluster), &format!("flockwork wait {id}")).await;

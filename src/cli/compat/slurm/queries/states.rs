@@ -3,7 +3,6 @@
 use flockwork_model::attempt::Phase;
 use flockwork_model::end_cause::EndCause;
 use flockwork_model::job::{JobState, WaitingFor};
-use flockwork_model::old_reasons;
 use flockwork_views::{JobView, Word};
 
 use crate::output::error::Failure;
@@ -98,9 +97,7 @@ impl SlurmState {
     }
 
     pub(crate) fn of(job: &JobView) -> Self {
-        let reason = &job.reason;
-        let is_out_of_memory =
-            job.end_cause().or_else(|| old_reasons::end_cause(reason)) == Some(EndCause::OutOfMemory);
+        let is_out_of_memory = job.end_cause() == Some(EndCause::OutOfMemory);
         match job.state {
             JobState::Pending => Self::Pending,
             JobState::Running if job.stopping == Some(true) => Self::Completing,
@@ -139,7 +136,7 @@ mod tests {
             (json!({"state": "running", "stopping": false, "reason": "stopping"}), "RUNNING", "R"),
             (json!({"state": "succeeded"}), "COMPLETED", "CD"),
             (json!({"exit_code": 1}), "FAILED", "F"),
-            (json!({"reason": "attempt 1: ended by signal 9 on b: out of memory"}), "OUT_OF_MEMORY", "OOM"),
+            (json!({"attempts": [{"number": 1, "phase": "failed", "cause": "out_of_memory"}]}), "OUT_OF_MEMORY", "OOM"),
             (json!({"timed_out": true}), "TIMEOUT", "TO"),
             (json!({"attempts": lost}), "NODE_FAIL", "NF"),
             (json!({"state": "cancelled"}), "CANCELLED", "CA"),
