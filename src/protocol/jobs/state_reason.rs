@@ -191,7 +191,7 @@ pub fn with_outcome(what: &str, attempt: &Attempt) -> String {
     if attempt.has_only_circumstances() { format!("{what}; {reason}") } else { with_reason(what, reason) }
 }
 
-fn with_reason(what: &str, reason: &str) -> String {
+pub fn with_reason(what: &str, reason: &str) -> String {
     if reason.is_empty() { what.to_owned() } else { format!("{what}: {reason}") }
 }
 
