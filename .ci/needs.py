@@ -47,7 +47,7 @@ RUN_NEEDS = {
     "src/io/ src/executor/ src/node/ src/views/ src/api/ src/node_command/": Needs(PROGRAM_STEPS, UPPER_TESTS),
     "src/api/console/": Needs(tests="flockwork_api api cluster::access cluster::commands"),
     # The code that several commands share. Two files of `parallel` belong to it.
-    "src/cli/ src/cli/compat/parallel/termination src/cli/compat/parallel/notes": Needs(
+    "src/cli/ src/cli/compat/parallel/termination src/cli/compat/parallel/specs": Needs(
         PROGRAM_STEPS, f"{COMMAND_TESTS} examples cluster"
     ),
     "src/cli/access/secrets": command("secret"),
