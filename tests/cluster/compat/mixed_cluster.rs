@@ -133,11 +133,12 @@ async fn records_with_the_newest_fields_have_the_same_versions_on_both_nodes() {
         let script = format!(
             r#"on="--require node=node-{executor}"; f() {{ flockwork "$@" >&2; }}
             mkdir d; cd d; printf '#!/bin/sh\ntrue' > notify; chmod +x notify
-            saves='test -e state && exec touch end; echo 1 > state; echo file > out; exit 3'
+            saves='test $FLOCKWORK_ATTEMPT = 1 || exec touch end; echo 1 > state; echo file > out; exit 3'
             for run in 1 2; do
                 f submit $on --wait --cache --sync --checkpoint state --retries 1 --on-end ./notify -- sh -c "$saves # {via}"
                 rm -f state out end
             done
+            f submit $on --wait --own-dir --out out --retries 1 -- sh -c "echo > out; echo 1 | flockwork pod checkpoint -; $saves"
             f submit $on --wait --own-dir --out missing -- true
             f rm last
             f submit $on --wait --timeout 100ms -- sleep 600 || :
