@@ -24,7 +24,7 @@ DAY = 24 * HOUR
 
 # Everything that ends with time, with the default settings. Each age lies a little after these ends.
 AGES = [
-    # The invite of `add`, the tombstone of a file, the time between two saves of a node's clock, and measured link speeds.
+    # The invite of `add`, the tombstone of a file, a node's saved clock, and measured link speeds (10 minutes).
     11 * MINUTE,
     # The clock error that nodes tolerate (65 minutes), pauses of failing nodes, and idle workers (an hour).
     3 * HOUR,
@@ -34,7 +34,7 @@ AGES = [
     9 * DAY,
     # A token, and so the login of `add` and `login --ssh` (90 days). The `last` of a job (30 days).
     91 * DAY,
-    # Nothing else ends within a year. Usage counters last 400 days. Keys, certificates, secrets and schedules never end.
+    # Usage counters last 400 days. Keys, certificates, secrets and schedules never end.
     366 * DAY,
 ]
 
