@@ -9,14 +9,16 @@ use flockwork_model::array::{differs_between_tasks, fill_text};
 use flockwork_model::call::LacksDirectory;
 use flockwork_model::roster::Role;
 use flockwork_model::spec::Spec;
+use flockwork_model::timeouts::ANSWER_TIMEOUT;
 use flockwork_views::CHECK_CWD_HEADER;
 
 use crate::app::App;
 use crate::auth::requester::Requester;
 use crate::http::errors::ApiError;
 
-/// How long the check may delay a submit. After that time, the job is accepted.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the check may delay a submit. After that time, the job is accepted. It is long enough for a silent member to be
+/// found down, and ends before the client gives up.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(ANSWER_TIMEOUT.as_secs() * 3 / 4);
 
 pub(super) async fn check(app: &App, headers: &HeaderMap, spec: &Spec) -> Result<(), ApiError> {
     let (Some(value), Some(cwd)) = (headers.get(CHECK_CWD_HEADER), &spec.cwd) else { return Ok(()) };

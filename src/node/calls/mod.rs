@@ -5,9 +5,11 @@
 mod server;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::watch;
+use tokio::time::sleep;
 
 pub(crate) use self::server::{CallServer, unsupported};
 use flockwork_io::calls::{CallConnection, CallError, Caller, PeerAddress, output_of};
@@ -17,12 +19,15 @@ use flockwork_io::tunnel::MAX_CONTENT_BYTES;
 use flockwork_model::activity::NodeActivity;
 use flockwork_model::call::{Arguments, EndWorkers, LacksDirectory, ReadActivity, StoreLiveFiles};
 use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
-use flockwork_model::member::NodeInfo;
+use flockwork_model::member::{Member, NodeInfo};
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::restart::{RestartOrder, RestartState};
 use flockwork_model::tunnel::{FilesFor, StoredFiles, TunnelRequest};
 use flockwork_model::wire::{LogChunk, LogRequest};
 use flockwork_protocol::snapshot::Snapshot;
+
+/// The pause before a member that has not answered is asked again.
+const REPEAT_DELAY: Duration = Duration::from_millis(500);
 
 /// Calls the executors and the programs of all members.
 #[derive(Debug)]
@@ -118,14 +123,34 @@ impl Calls {
             if !member.is_live() || member.info.node == self.me {
                 continue;
             }
-            answers.push(self.call_member(&member.info, question.clone()));
+            answers.push(self.cannot_provide_directory(&member.info, &question));
         }
-        while let Some(answer) = answers.next().await {
-            if !matches!(answer, Ok(true)) {
+        while let Some(lacks) = answers.next().await {
+            if !lacks {
                 return false;
             }
         }
         true
+    }
+
+    /// Whether a member lacks a directory, or is down. Silence alone means neither, so this waits for one of them.
+    async fn cannot_provide_directory(&self, info: &NodeInfo, question: &LacksDirectory) -> bool {
+        let answer = async {
+            loop {
+                match self.call((info.node, info.cluster_addr), question.clone()).await {
+                    Ok(lacks) => return lacks,
+                    Err(CallError::Refused(_)) => return false,
+                    Err(CallError::Unreachable(_) | CallError::NoAnswer(_)) => sleep(REPEAT_DELAY).await,
+                }
+            }
+        };
+        let mut snapshots = self.snapshots.clone();
+        let is_gone = |snapshot: &Arc<Snapshot>| !snapshot.view.get(&info.node).is_some_and(Member::is_live);
+        let gone = async { snapshots.wait_for(is_gone).await.is_ok() };
+        tokio::select! {
+            lacks = answer => lacks,
+            has_gone = gone => has_gone,
+        }
     }
 
     /// Passes an order on to the program of a member. This takes as long as the member needs to fetch and check a binary.

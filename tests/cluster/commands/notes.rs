@@ -229,6 +229,22 @@ async fn parallel_runs_without_its_directory_unless_a_task_leaves_files() {
 }
 
 #[tokio::test]
+#[ignore = ".ci/run"]
+async fn parallel_runs_without_its_directory_just_after_a_node_falls_silent() {
+    let mut cluster = Cluster::of(3).await;
+    let (frozen, killed) = (cluster.pid(2), cluster.pid(1));
+    let script = format!(
+        "export FLOCKWORK_ADDR={}
+        kill -STOP {frozen}; flockwork parallel -k echo ::: 1 2
+        kill -KILL {killed}; flockwork parallel -k echo ::: 3 4",
+        cluster.node(0).http_addr()
+    );
+    let Some(ran) = on_laptop(&cluster, &script).await else { return };
+    assert_eq!(ran.success(), "1\n2\n3\n4\n");
+    cluster.kill_all(&[1, 2]).await;
+}
+
+#[tokio::test]
 #[ignore = ".ci/long"]
 async fn tasks_of_parallel_move_to_the_only_node_with_their_directory() {
     let cluster = Cluster::of(1).await;
