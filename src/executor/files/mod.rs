@@ -42,7 +42,7 @@ use self::work_dirs::WorkDir;
 use super::context::Core;
 use super::launch::failure::{could_not_start, node_cannot_start};
 use super::pod::Pod;
-pub(super) use flockwork_io::removal;
+use flockwork_io::removal;
 
 use super::supervision::pod_deadlines::Cause;
 use flockwork_model::file::{ATTRIBUTES_FILE, FileRef, Tree};

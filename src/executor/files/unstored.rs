@@ -19,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::access::View;
 use super::outputs::Stamp;
-use super::removal;
 use super::search::find_with_fallback;
 use super::work_dirs::{self, WorkDir};
 use crate::Executor;
@@ -32,6 +31,7 @@ use crate::sandbox::isolation::Isolation;
 use crate::supervision::ending;
 use flockwork_io::log::warn;
 use flockwork_io::private::{self};
+use flockwork_io::removal;
 use flockwork_model::attempt::Exit;
 use flockwork_model::id::{AttemptKey, Fence, ObjectId};
 use flockwork_model::job::Submission;

@@ -6,10 +6,10 @@ use std::path::{Component, Path};
 
 use super::copy::Place;
 use crate::files::access::with_rights_of;
-use crate::files::removal;
 use crate::files::work_dirs::WorkDir;
 use crate::launch::failure::could_not_start;
 use crate::pod::Pod;
+use flockwork_io::removal;
 use flockwork_model::pod::PodEnd;
 
 /// Replaces an input at that path, because the checkpoint is newer. Does nothing for a job without `--checkpoint`.
