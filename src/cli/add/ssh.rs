@@ -41,7 +41,7 @@ if [ "$size" -gt 0 ]; then
 fi;
 version=$("$program" --version) || exit;
 case $version in flockwork*) ;; *) echo "it is not flockwork" >&2; exit 1;; esac;
-say "${version#flockwork }";
+say "$version";
 FLOCKWORK_NEW_DIR=$new "$program" added-node install
 "#;
 
@@ -208,8 +208,9 @@ impl Connection {
             host.build_hint()
         );
         let version = version.map_err(|failure| failure.with_hint(hint))?;
-        if is_too_old(&version) {
-            return Err(Failure::new(Kind::Refused, explain_too_old("the host", version.trim())));
+        let version = version.trim_start_matches("flockwork").trim();
+        if is_too_old(version) {
+            return Err(Failure::new(Kind::Refused, explain_too_old("the host", version)));
         }
         Ok(())
     }
