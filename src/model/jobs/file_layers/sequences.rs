@@ -150,8 +150,8 @@ impl Recorded {
     fn resume(mut self) -> Self {
         let checkpoint = StoredCheckpoint { content: self.store(&Files::new()), is_directory: true };
         let saver = self.saver.and_then(|claim| self.job.attempts.get(&claim)).map(|attempt| &**attempt);
-        let mut spec = Spec::default();
-        spec.resume = vec![ResumedWork::new(checkpoint, self.job.file_layers_up_to(saver))];
+        let resume = vec![ResumedWork::new(checkpoint, self.job.file_layers_up_to(saver))];
+        let spec = Spec { resume, ..Spec::default() };
         Self::submit(spec, self.directories)
     }
 }

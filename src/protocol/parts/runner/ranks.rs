@@ -273,7 +273,7 @@ pub(super) fn handle_end_of_follower(
     base.replica.write(&base.cluster, now, key.job, |record, dot| {
         if concerns_attempt {
             record.update_attempt(dot, key.claim, |attempt| {
-                attempt.rank_cause = attempt.rank_cause.take().or(cause.map(Into::into))
+                attempt.rank_cause = attempt.rank_cause.take().or(cause.map(Into::into));
             });
         }
         let end = end_of_rank(&attempt_outcome(record, key.claim, dot, ending, &mut notes), cause);
