@@ -79,7 +79,9 @@ pub fn write(path: &Path, bytes: impl AsRef<[u8]>) -> io::Result<()> {
 /// # Errors
 /// The file cannot be written. Its old content stays.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut temporary = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(path))?;
+    let next = path.with_extension(format!("{}.new", std::process::id()));
+    let file = file_options().write(true).create(true).truncate(true).open(&next)?;
+    let mut temporary = tempfile::NamedTempFile::from_parts(file, tempfile::TempPath::try_from_path(next)?);
     io::Write::write_all(temporary.as_file_mut(), bytes)?;
     temporary.as_file().sync_data()?;
     temporary.persist(path)?;
