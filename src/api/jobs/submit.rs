@@ -259,36 +259,42 @@ async fn check_dependencies<'a>(app: &App, specs: impl Iterator<Item = &'a Spec>
         let record = app.job(job.into()).await?.record;
         let removed =
             if sources.contains(&job) { super::removal::removed_part(app, works, &record).await } else { None };
-        Ok((record.kind(), removed, record.spec().restart))
+        Ok(Awaited { kind: record.kind(), removed_part: removed, has_restart: record.spec().restart })
     };
     let kinds =
         stream::iter(jobs).map(|job| async move { (job, read(job).await) }).buffer_unordered(MAX_CONCURRENT_JOBS);
-    let kinds: BTreeMap<ObjectId, Result<(Kind, Option<String>, bool), ApiError>> = kinds.collect().await;
+    let kinds: BTreeMap<ObjectId, Result<Awaited, ApiError>> = kinds.collect().await;
     let check = |(at, Dependency { job, condition }): (usize, &Dependency)| {
         let invalid = |message: String| ApiError::invalid(format!("after[{at}]"), message);
         match &kinds[job] {
-            Err(error) if error.status == StatusCode::NOT_FOUND => Err(invalid(format!("there is no job {job}"))),
+            Err(error) if error.status == StatusCode::NOT_FOUND => {
+                let mut unknown = invalid(format!("there is no job {job}"));
+                // The hint names the absent members that may have the job.
+                unknown.view.hint.clone_from(&error.view.hint);
+                Err(unknown)
+            }
             Err(error) => Err(error.clone()),
-            Ok((Kind::Schedule, ..)) if *condition != Condition::Ended => Err(invalid(format!(
+            Ok(Awaited { kind: Kind::Schedule, .. }) if *condition != Condition::Ended => Err(invalid(format!(
                 "{job} is a schedule: its runs succeed or fail, but it does not"
             ))
             .with_hint(
                 "to act after each run, schedule sh -c 'CMD && NEXT' or sh -c 'CMD || HANDLER'; to wait for one run, \
                      name its id from `flockwork ps SCHEDULE`; SCHEDULE:any waits until the schedule is cancelled",
             )),
-            Ok((_, _, true)) if *condition == Condition::Succeeded => {
-                Err(invalid(format!("{job} has `restart`, so it never succeeds")).with_hint(
-                    "ID:any waits until it is cancelled; to wait until it serves, let the job ask `flockwork services NAME`",
+            Ok(Awaited { has_restart: true, .. }) => {
+                Err(invalid(format!("{job} has `restart`, so it does not end by itself")).with_hint(
+                    "to wait until it serves, let the job ask `flockwork services NAME`; to act after its cancel, give \
+                     it `on_end`",
                 ))
             }
             Ok(_) => Ok(()),
         }
     };
     let check_source = |job: ObjectId| match kinds.get(&job) {
-        Some(Ok((Kind::Flow, ..))) => {
+        Some(Ok(Awaited { kind: Kind::Flow, .. })) => {
             Err(ApiError::invalid("files_from", format!("{job} is a flow, and only its steps have files")))
         }
-        Some(Ok((_, Some(part), _))) => {
+        Some(Ok(Awaited { removed_part: Some(part), .. })) => {
             Err(ApiError::invalid("files_from", format!("the files of {part} were removed by `flockwork rm`"))
                 .with_hint("name a retry that has the files, or submit that job or its flow again"))
         }
@@ -299,6 +305,14 @@ async fn check_dependencies<'a>(app: &App, specs: impl Iterator<Item = &'a Spec>
             spec.after.iter().enumerate().try_for_each(check).and_then(|()| spec.sources().try_for_each(check_source))
         })
         .collect()
+}
+
+/// The facts about a job that decide whether another one may wait for it.
+struct Awaited {
+    kind: Kind,
+    /// The part of the job whose files `rm` has removed.
+    removed_part: Option<String>,
+    has_restart: bool,
 }
 
 /// Adds to a draft who submits it, and checks that its secrets exist.

@@ -498,6 +498,10 @@ fn service(text: &str) -> Result<(String, u16), String> {
 /// Validates a spec like a node does. An invalid option is thus a usage error, and no request is sent.
 pub(crate) fn check(spec: &Spec) -> Result<(), Failure> {
     let Err(InvalidField { field, message }) = spec.validate() else { return Ok(()) };
+    // The field of a step, such as `steps.train.restart`, has no option.
+    if field.starts_with("steps.") {
+        return Err(Failure::usage(format!("{field}: {message}")));
+    }
     let option = match field.strip_prefix("schedule.").unwrap_or(&field).split('.').next().unwrap_or_default() {
         "array" if field == "array.tasks_per_job" => "--tasks-per-job".to_owned(),
         "command" => "CMD".to_owned(),

@@ -120,13 +120,13 @@ async fn job_with_restart_starts_again_after_any_end_until_its_cancel() {
     while logs.line().await.trim() != "start 4" {}
     wait_for_attention(&cluster, "The service `web` keeps crashing").await;
 
-    let (status, error) = cluster.post(0, &json!({"command": ["true"], "after": [id]})).await;
-    assert_eq!((status, &error["error"]["field"]), (422, &json!("after[0]")), "{error}");
-    let follower = cluster.submit(0, json!({"command": ["true"], "after": [format!("{id}:any")]})).await;
+    for condition in ["ok", "failed", "any"] {
+        let (status, error) = cluster.post(0, &json!({"command": ["true"], "after": [format!("{id}:{condition}")]})).await;
+        assert_eq!((status, &error["error"]["field"]), (422, &json!("after[0]")), "{error}");
+    }
     cluster.cancel(0, &id, "").await;
     let job = cluster.ended(0, &id).await;
     assert_eq!((&job["state"], &job["attempts"][0]["exit_code"]), (&json!("cancelled"), &json!(0)), "{job}");
-    assert_eq!(cluster.ended(0, &follower).await["state"], "succeeded");
 
     cluster.flockwork(&[0], &["retry", &id]).await.success();
     wait_for_attention(&cluster, "The service `web` keeps crashing").await;

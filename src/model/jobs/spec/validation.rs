@@ -248,6 +248,7 @@ impl Spec {
             ),
             ("cache", self.cache, no_end),
             ("halt", self.halt.is_some(), no_end),
+            ("parallel", self.parallel.is_some(), no_end),
             ("array.tasks_per_job", self.array.as_ref().is_some_and(|array| array.tasks_per_job() > 1), no_end),
         ];
         if let Some((field, _, why)) = excluded.into_iter().find(|(_, is_set, _)| *is_set) {
@@ -416,6 +417,7 @@ mod tests {
             (json!({"on_failure": "true"}), "on_failure"),
             (json!({"cache": true}), "cache"),
             (json!({"array": {"range": "1-4"}, "halt": "now,fail=1"}), "halt"),
+            (json!({"array": {"range": "1-4"}, "parallel": 1}), "parallel"),
             (json!({"array": {"range": "1-4", "tasks_per_job": 2}}), "array.tasks_per_job"),
             (json!({"schedule": {"every": "1h"}}), "restart"),
             (json!({"terminal": true}), "restart"),
