@@ -30,8 +30,12 @@ const PRINTED_DIGITS: [usize; 2] = [12, 32];
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Intent {
     Read,
+    /// The end of the job decides what happens next, so a name must not mean an older job because the newer is out of reach.
+    Await,
     /// A name means a whole array, also after the retry of one task.
     Results,
+    /// The rules of both `Results` and `Await` apply.
+    Source,
     /// A name must not fit several unfinished jobs.
     Change,
     /// The rules of both `Results` and `Change` apply.
@@ -43,6 +47,11 @@ pub(crate) enum Intent {
 impl Intent {
     fn changes(self) -> bool {
         matches!(self, Self::Change | Self::Keep | Self::Remove)
+    }
+
+    /// Whether a name is refused while absent nodes have the only copies of some jobs.
+    fn needs_all_jobs(self) -> bool {
+        matches!(self, Self::Await | Self::Source | Self::Remove)
     }
 }
 
@@ -258,7 +267,8 @@ fn part_of(array: &JobView) -> ListPart {
 /// Returns the meaning of a name, after it has reported the doubts.
 async fn find_name(client: &Client, name: &str, intent: Intent, for_task: bool) -> Result<Option<Named>, Failure> {
     let candidates = candidates_of(client, name, intent, None).await?;
-    let wants_all_rows = for_task && intent == Intent::Change || matches!(intent, Intent::Results | Intent::Keep);
+    let wants_all_rows =
+        for_task && intent == Intent::Change || matches!(intent, Intent::Results | Intent::Source | Intent::Keep);
     let whole = pick(candidates.clone(), &user(), true);
     let Some(pick) = pick(candidates, &user(), wants_all_rows) else { return Ok(None) };
     if let Some(whole) = whole.filter(|whole| !for_task && whole.target != pick.target) {
@@ -268,7 +278,7 @@ async fn find_name(client: &Client, name: &str, intent: Intent, for_task: bool) 
     report_doubts(&pick, name, intent)?;
     match pick.target {
         Target::Group(id) => find_group(client, &id).await,
-        Target::Flow(id) if intent == Intent::Results => {
+        Target::Flow(id) if matches!(intent, Intent::Results | Intent::Source) => {
             Ok(Some(Named::Job(pick.first_flow.unwrap_or(id).to_string())))
         }
         Target::Job(id) | Target::Array(id) | Target::Schedule(id) | Target::Flow(id) => {
@@ -284,7 +294,7 @@ async fn candidates_of(
     intent: Intent,
     by_id: Option<&JobView>,
 ) -> Result<Vec<Candidate>, Failure> {
-    let (mine, prefix) = (client.jobs().mine(true).needing_all(intent == Intent::Remove), format!("{name}/"));
+    let (mine, prefix) = (client.jobs().mine(true).needing_all(intent.needs_all_jobs()), format!("{name}/"));
     let (mut jobs, mut steps) = (Vec::new(), Vec::new());
     let of_jobs = mine.clone().named(Some(name)).exact(true).for_each(|job| {
         jobs.push(candidate_of(&job, None));
@@ -300,7 +310,7 @@ async fn candidates_of(
     });
     let missing = with_spinner("finding the job", async { tokio::try_join!(of_jobs, of_steps) }).await?;
     let missing = if missing.0.is_empty() { missing.1 } else { missing.0 };
-    if intent.changes() {
+    if intent.changes() || intent.needs_all_jobs() {
         let by_name = jobs.iter().chain(&steps).map(|candidate| shown(&candidate.target));
         check_complete(client, &missing, by_name.chain(by_id.map(JobView::short_id)).collect()).await?;
     }

@@ -334,7 +334,7 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
     let client = session.client()?.persistent();
     let (mut ids, mut gap) = (Vec::new(), None);
     for text in &args.jobs {
-        let named = session.find(&client, text, Intent::Read).await?;
+        let named = session.find(&client, text, Intent::Await).await?;
         gap = gap.or(named.missing_arrays());
         for id in named.ids() {
             ids.push(full_id(&client, &id).await?);

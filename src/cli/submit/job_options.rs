@@ -259,7 +259,7 @@ impl JobOptions {
     pub(crate) async fn resolve_dependencies(&mut self, session: &Session) -> Result<(), Failure> {
         for text in std::mem::take(&mut self.after) {
             let (job, condition) = text.split_once(':').unwrap_or((&text, "ok"));
-            let jobs = find_whole(session, job, Intent::Read).await?.ids();
+            let jobs = find_whole(session, job, Intent::Await).await?.ids();
             if jobs.len() > 1 && condition == "failed" {
                 return Err(Failure::usage(format!("--after {text}: `{job}` is a list in {} arrays", jobs.len()))
                     .with_hint(format!("name the id of one array, or use {job}:any")));
@@ -272,7 +272,7 @@ impl JobOptions {
         for (name, job) in &mut self.files_from {
             let client = session.client()?;
             let mut works = Works::new(&client);
-            let mut ids = find_whole(session, job, Intent::Results).await?.with_all_rows(&mut works).await?;
+            let mut ids = find_whole(session, job, Intent::Source).await?.with_all_rows(&mut works).await?;
             ids[0] = full_id(&client, &ids[0]).await?.to_string();
             (*name, *job) = (plain_path(name), ids[0].clone());
             if sources.insert(name.clone(), job.clone()).is_some_and(|other| other != *job) {

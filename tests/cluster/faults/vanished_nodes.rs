@@ -33,7 +33,15 @@ async fn lists_status_and_forget_tell_of_the_jobs_of_vanished_nodes() {
     let listed = cluster.flockwork(&[0], &["ps", "--all", "-o", "id"]).await;
     assert!(listed.out.lines().count() < 200 && listed.err.contains("the list is incomplete"), "{listed:?}");
     assert_eq!(cluster.get(0, "/v1/jobs").await.1["partial"], true);
-    assert_eq!(cluster.flockwork(&[0], &["rm", "old"]).await.code, Some(5));
+    for by_name in [
+        &["rm", "old"][..],
+        &["wait", "old"],
+        &["submit", "--after", "old", "--", "true"],
+        &["submit", "--files-from", "in=old", "--", "true"],
+    ] {
+        let refused = cluster.flockwork(&[0], by_name).await;
+        assert!(refused.code == Some(5) && refused.err.contains("may have this name too"), "{refused:?}");
+    }
     let status = cluster.flockwork(&[0], &["status"]).await.success();
     for part in ["split: ", "% of the jobs", "may be more jobs", "only if you know", "forget node-2 node-3 node-4"] {
         assert!(status.contains(part), "{part} is missing in:\n{status}");

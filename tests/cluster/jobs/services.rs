@@ -121,7 +121,8 @@ async fn job_with_restart_starts_again_after_any_end_until_its_cancel() {
     wait_for_attention(&cluster, "The service `web` keeps crashing").await;
 
     for condition in ["ok", "failed", "any"] {
-        let (status, error) = cluster.post(0, &json!({"command": ["true"], "after": [format!("{id}:{condition}")]})).await;
+        let (status, error) =
+            cluster.post(0, &json!({"command": ["true"], "after": [format!("{id}:{condition}")]})).await;
         assert_eq!((status, &error["error"]["field"]), (422, &json!("after[0]")), "{error}");
     }
     cluster.cancel(0, &id, "").await;
