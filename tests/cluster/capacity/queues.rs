@@ -6,8 +6,8 @@ use crate::cluster::Cluster;
 
 const LIMIT: usize = 3;
 
-/// Appends `+` to the ledger when the job begins, and `-` when it ends.
-const SCRIPT: &str = "echo + $FLOCKWORK_JOB_ID >> $1; sleep 0.1; echo - $FLOCKWORK_JOB_ID >> $1";
+/// Appends `+` and the name of the node to the ledger when the job begins, and `-` when it ends.
+const SCRIPT: &str = "echo + $FLOCKWORK_NODE >> $1; sleep 0.1; echo - $FLOCKWORK_NODE >> $1";
 
 #[tokio::test]
 #[ignore = ".ci/run"]
@@ -20,6 +20,9 @@ async fn queue_keeps_its_limit_while_its_owner_is_killed_twice() {
         cluster.ended(cluster.live()[0], &ids[ended]).await;
         let (_, place) = cluster.get(cluster.live()[0], &format!("/v1/jobs/{}/where", ids[0])).await;
         let owner = cluster.place_of(&place["owner"]["name"]);
+        let line = format!("killed {}\n", place["owner"]["name"].as_str().unwrap());
+        let mut appender = std::fs::File::options().append(true).open(ledger.path()).unwrap();
+        std::io::Write::write_all(&mut appender, line.as_bytes()).unwrap();
         cluster.kill(owner).await;
         cluster.sees(cluster.live()[0], owner, "down").await;
     }
@@ -29,14 +32,18 @@ async fn queue_keeps_its_limit_while_its_owner_is_killed_twice() {
     for job in cluster.all_ended(via, &ids).await {
         assert_eq!(job["state"], "succeeded", "{job}");
     }
-    let (mut running, mut most) = (std::collections::BTreeSet::new(), 0);
-    for line in std::fs::read_to_string(ledger.path()).unwrap().lines() {
+    let (mut running, mut killed, mut most) = (Vec::new(), Vec::new(), 0);
+    let lines = std::fs::read_to_string(ledger.path()).unwrap();
+    for line in lines.lines() {
         match line.split_once(' ').unwrap() {
-            // A job of a killed node has no end in the ledger. It begins again.
-            ("+", job) => running.insert(job.to_owned()),
-            (_, job) => running.remove(job),
-        };
-        most = most.max(running.len());
+            ("+", node) => running.push(node),
+            ("-", node) => {
+                running.remove(running.iter().position(|other| *other == node).unwrap());
+            }
+            // The jobs of a killed node end with it, without a line of their own.
+            (_, node) => killed.push(node),
+        }
+        most = most.max(running.iter().filter(|node| !killed.contains(node)).count());
     }
     assert!((2..=LIMIT).contains(&most), "{most} jobs ran at the same time");
 }
