@@ -64,7 +64,7 @@ pub struct AttemptView {
     /// The `notes` in one line, for people.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remark: Option<String>,
-    /// What the node has noted about the end, for instance that the result was lost.
+    /// The node's notes about the end, for instance that the result was lost.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<Note>,
     /// Processor time and memory that the attempt used, once it has ended.

@@ -20,7 +20,7 @@ pub struct ExplanationView {
     pub state: JobState,
     /// The reason, in a sentence.
     pub reason: String,
-    /// What the job waits for, if it is pending or its queue is paused. Null if only `reason` can say that.
+    /// The thing for which the job waits, if it is pending or its queue is paused. Null if only `reason` can say that.
     #[schema(value_type = Option<WaitingFor>)]
     pub waiting_for: Option<Word<WaitingFor>>,
     /// The node that decides when and where the job runs. This answer is from that node.

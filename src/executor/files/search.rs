@@ -85,7 +85,7 @@ impl Links {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct LeftOut {
     path: String,
-    /// What the entry is, for people.
+    /// The kind of the entry, as text for people.
     what: String,
 }
 

@@ -253,7 +253,7 @@ pub struct PodArtifacts {
     pub usage: Option<Usage>,
     /// The directory with the files that the pod left in the cluster.
     pub files: Option<FileRef>,
-    /// What the user should know about the end of the pod.
+    /// The facts that the user should know about the end of the pod.
     pub notes: Vec<Note>,
 }
 

@@ -36,10 +36,10 @@ const ELLIPSIS: &str = "...";
 /// A fact about the end of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Note {
-    /// What has happened, for programs.
+    /// The event, as a value by which programs decide.
     #[schema(value_type = NoteKind)]
     pub kind: Word<NoteKind>,
-    /// What has happened, for people.
+    /// The event, as text for people.
     pub text: String,
     /// Up to five of the files, directories or patterns that the note is about.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

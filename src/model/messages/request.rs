@@ -691,7 +691,7 @@ pub struct Explanation {
     pub state: JobState,
     /// The reason, as a sentence for users.
     pub reason: String,
-    /// What a pending job waits for, or the pause of the queue that holds the tasks of an array back.
+    /// The thing for which a pending job waits, or the pause of the queue that holds the tasks of an array back.
     #[serde(default, deserialize_with = "known_condition")]
     pub waiting_for: Option<WaitingFor>,
     /// The owner of the job.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What a note is about. Later versions may add kinds.
+/// The subject of a note. Later versions may add kinds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NoteKind {
@@ -72,7 +72,7 @@ pub enum NoteKind {
     Other,
 }
 
-/// What a note says about its attempt.
+/// The meaning of a note for its attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Meaning {
     /// The result is missing or damaged. This also explains a failure.
