@@ -43,11 +43,6 @@ impl World {
         for record in numbers.iter().map(|number| self.merged(array.id.of_task(*number))) {
             match record {
                 Some(record) => *counts.of(record.state()) += 1,
-                // The tasks expire by the clock of their node, which may have been wrong.
-                None if progress.tasks.unfinished() == 0 && self.faults.wrong_clocks > 0 => {
-                    return self
-                        .record_exception(CHECKER, format!("a task of {} has expired early", short(array.id.0)));
-                }
                 // A stopped array does not create its last tasks.
                 None if array.stop.is_some() || progress.is_halted || array.is_final() => absent += 1,
                 None => counts.pending += 1,
@@ -59,6 +54,11 @@ impl World {
             && told.cancelled >= counts.cancelled
             && told.total() == counts.total() + absent
             && counts.unfinished() == 0;
+        // The tasks expire by the clock of their node, which may have been wrong.
+        let lacks_tasks = numbers.iter().any(|number| self.merged(array.id.of_task(*number)).is_none());
+        if !is_kept && lacks_tasks && told.unfinished() == 0 && self.faults.wrong_clocks > 0 {
+            return self.record_exception(CHECKER, format!("a task of {} has expired early", short(array.id.0)));
+        }
         self.check(CHECKER, is_kept, || {
             format!("{} counts {told:?}, and its tasks are {counts:?}, {absent} are absent", short(array.id.0))
         });
