@@ -58,7 +58,7 @@ async fn upgrade_is_refused_until_the_previous_release_has_made_its_own() {
 
 #[tokio::test]
 #[ignore = ".ci/long versions"]
-async fn node_refuses_to_start_beside_an_old_one_until_all_have_stopped() {
+async fn node_refuses_to_serve_beside_an_old_one_until_all_have_stopped() {
     let mut cluster = Cluster::of_program(2, &program_of(TOO_OLD), "").await;
     let ended = cluster.shell(0, "echo kept").await;
     cluster.ended(0, &ended).await;
@@ -66,9 +66,9 @@ async fn node_refuses_to_start_beside_an_old_one_until_all_have_stopped() {
 
     cluster.leave(1).await;
     cluster.use_program(1, None);
-    let log = cluster.start_error(1).await;
-    assert!(log.contains(&format!("node node-0 {}", refusal())), "{log}");
+    cluster.start_refused_by_members(1, &format!("node node-0 {}", refusal())).await;
 
+    cluster.kill(1).await;
     cluster.leave(0).await;
     cluster.use_program(0, None);
     cluster.restart(&[0, 1]).await;

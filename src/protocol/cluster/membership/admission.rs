@@ -42,11 +42,12 @@ pub(super) fn gives_way(me: (Generation, NodeId), other: (Generation, NodeId)) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::Membership;
+    use crate::membership::{Membership, MembershipOutput};
     use flockwork_model::config::{Config, Profile};
     use flockwork_model::features::{MIN_FEATURE_LEVEL, explain_too_old};
     use flockwork_model::resources::Resources;
     use flockwork_model::time::{Now, Timestamp};
+    use flockwork_model::wire::{Probe, ProbeBody};
 
     const NOW: Now = Now { moment: Moment::START, wall: Timestamp(1_700_000_000_000) };
     const OTHER: NodeId = NodeId(2);
@@ -75,6 +76,34 @@ mod tests {
             assert_eq!(node.conflict(), Some(refusal));
             assert!(node.view().get(&OTHER).is_none_or(|member| !member.is_live()));
         }
+    }
+
+    /// Answers each ping that the node has sent to this run, and returns their number.
+    fn answer_pings(node: &mut Membership, run: &NodeInfo) -> usize {
+        let mut count = 0;
+        for output in Vec::from_iter(std::iter::from_fn(|| node.poll_output())) {
+            if let MembershipOutput::Probe {
+                probe: Probe { cluster, from, body: ProbeBody::Ping { seq, .. }, .. },
+                ..
+            } = output
+            {
+                let body = ProbeBody::Ack { seq, generation: run.generation, incarnation: run.incarnation };
+                let answer = Probe { cluster, from: run.node, generation: run.generation, to: from, body };
+                node.handle_probe(NOW, run.cluster_addr, answer, false);
+                count += 1;
+            }
+        }
+        count
+    }
+
+    #[test]
+    fn answers_of_a_node_that_is_too_old_do_not_revive_it() {
+        let mut node = starting_node(vec![old_run()]);
+        node.handle_timeout(NOW);
+        node.handle_node_infos(NOW, vec![old_run()]);
+        node.handle_link_up(NOW, OTHER);
+        assert!(answer_pings(&mut node, &old_run()) > 0);
+        assert!(!node.is_live(OTHER));
     }
 
     #[test]

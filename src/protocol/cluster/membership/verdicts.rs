@@ -105,7 +105,9 @@ impl Membership {
         self.votes.mark_changed(node);
         let (Some(member), Some(known)) = (self.view.get_mut(&node), self.known.get_mut(&node)) else { return };
         let (generation, incarnation) = reported;
-        if generation < member.info.generation {
+        // A run that cannot be a member still answers probes.
+        let is_refused = self.incompatible_nodes.get(&node).is_some_and(|other| other.generation == generation);
+        if generation < member.info.generation || is_refused {
             return;
         }
         if generation > member.info.generation {
