@@ -62,6 +62,8 @@ OUTAGE_NOTICE_AFTER = BUSY_RETRY_TIMEOUT
 REPLICA_WAIT_SHARE = 0.75
 # A node refuses a larger body unread and closes the connection, so its answer could be lost.
 MAX_JSON_BYTES = 16 << 20
+# The exit code of `flockwork run` for a success whose result is not whole.
+INCOMPLETE_EXIT_CODE = 125
 
 # Whether the requests of the current task have no `RETRY_TIMEOUT`.
 _outlasts_outages = ContextVar("outlasts_outages", default=False)
@@ -95,6 +97,11 @@ class JobInfo:
     @property
     def exit_code(self) -> int | None:
         return self._answer.get("exit_code")
+
+    @property
+    def incomplete(self) -> bool:
+        """Whether the job has succeeded, but its result is not whole. `flockwork wait` then exits with 125."""
+        return bool(self._answer.get("incomplete"))
 
     @property
     def user(self) -> str | None:
@@ -349,15 +356,15 @@ class AsyncClient:
     async def run(
         self, command: Sequence[str], *, check: bool = True, project: Directory | None = None, **spec: Unpack[SpecArgs]
     ) -> CompletedJob:
-        """Submits a job, and waits for its end. Raises `JobFailed` if it fails, unless `check` is false."""
+        """Submits a job, and waits. Raises `JobFailed` if it fails or is incomplete, unless `check` is false."""
         job = await (await self.submit(command, project=project, **spec)).wait()
         output = {"stdout": "", "stderr": ""}
         if job.attempts:
             async for source, text in self._output(job.id):
                 output[source] += text
-        if check and job.state != "succeeded":
+        if check and (job.state != "succeeded" or job.incomplete):
             raise JobFailed(job, output["stderr"])
-        return CompletedJob(job.id, job.exit_code, **output)
+        return CompletedJob(job.id, INCOMPLETE_EXIT_CODE if job.incomplete else job.exit_code, **output)
 
     async def job(self, id: str) -> AsyncJob:
         """Returns the job with this id, or the beginning of an id."""
@@ -614,7 +621,7 @@ class Client:
     def run(
         self, command: Sequence[str], *, check: bool = True, project: Directory | None = None, **spec: Unpack[SpecArgs]
     ) -> CompletedJob:
-        """Submits a job, and waits for its end. Raises `JobFailed` if it fails, unless `check` is false."""
+        """Submits a job, and waits. Raises `JobFailed` if it fails or is incomplete, unless `check` is false."""
         return run(self._async.run(command, check=check, project=project, **spec))
 
     def job(self, id: str) -> Job:

@@ -20,11 +20,12 @@ class ClusterUnreachable(FlockworkError, ConnectionError):
 
 
 class JobFailed(FlockworkError):
-    """A job failed or was cancelled. The text ends with the last line of its standard error."""
+    """A job failed, was cancelled, or has an incomplete result. The text ends with its last line on standard error."""
 
     def __init__(self, job: JobInfo, stderr: str = "") -> None:
         last_line = stderr.strip().rpartition("\n")[2]
-        super().__init__(f"job {job.id[:12]} {job.state}: {job.reason}" + (f"\n{last_line}" if last_line else ""))
+        outcome = "has an incomplete result" if job.incomplete else job.state
+        super().__init__(f"job {job.id[:12]} {outcome}: {job.reason}" + (f"\n{last_line}" if last_line else ""))
         self.job = job
         self.reason = job.reason
         self.stderr = stderr

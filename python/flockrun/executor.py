@@ -451,7 +451,10 @@ class Executor(StandardExecutor):
             self._warn_of_files(job, journal.summary.doomed_files)
             self._warn_of_globals(journal.ignored_globals)
         for call, (succeeded, pickled) in zip(bundle.calls, journal.outcomes, strict=False):
-            self._settle(call.future, succeeded, pickled)
+            if succeeded and job.incomplete:
+                _fail(call.future, JobFailed(job))
+            else:
+                self._settle(call.future, succeeded, pickled)
         rest = bundle.calls[len(journal.outcomes) :]
         if journal.summary is not None or bundle.is_interrupted or not rest:
             return

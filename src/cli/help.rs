@@ -24,7 +24,7 @@ Exit codes:
   5    no node answered
   6    accepted, but stored on fewer nodes than --durability asks for
   124  timed out
-  125  internal error, or the output could not be written
+  125  the job succeeded, but its result is incomplete; or an internal error
   130  cancelled
 
 `run` and `wait` exit with the exit code of the job, including 126 and 127, which mean the same as in a shell.

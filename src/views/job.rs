@@ -35,6 +35,10 @@ pub struct JobView {
     #[serde(default, rename = "final")]
     #[schema(required)]
     pub is_final: bool,
+    /// True if the job has succeeded, but its result is not whole, or that of one of its tasks or steps. The `notes` say
+    /// why. A client should report this as a failure, as the commands do with the exit code 125. Left out otherwise.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub incomplete: bool,
     /// ID of the old job, if this job is a retry.
     #[schema(value_type = Option<String>)]
     pub retry_of: Option<ObjectId>,

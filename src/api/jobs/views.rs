@@ -272,6 +272,7 @@ fn job_view(record: &Job, snapshot: &Snapshot, now: Timestamp, most_attempts: us
         name: record.spec().name.clone(),
         state,
         is_final: record.is_final(),
+        incomplete: record.is_incomplete(),
         retry_of: record.submission.retry_of,
         group: record.spec().group(),
         reused_from: record.representative_reuse().map(Reuse::shown_origin),

@@ -152,9 +152,10 @@ impl IndexedJob {
             problem: match impossible(record, pending, view) {
                 Some(text) => Some(problem(AttentionKind::NoFittingNode, text)),
                 None if task_of.is_some() && record.state() == JobState::Succeeded => {
-                    let killed =
-                        record.notes().into_iter().find(|counted| counted.note.kind == NoteKind::KilledProcesses);
-                    killed.map(|counted| problem(AttentionKind::Warning, counted.note.to_string()))
+                    let mut notes = record.notes().into_iter().map(|counted| counted.note);
+                    let doubt =
+                        notes.find(|note| note.kind == NoteKind::KilledProcesses || !note.leaves_result_whole());
+                    doubt.map(|note| problem(AttentionKind::Warning, note.to_string()))
                 }
                 None => failure(record).map(|text| problem(AttentionKind::Failed, text)),
             },

@@ -68,7 +68,8 @@ impl ShownNotes {
                 !is_usual || self.is_new_directory(counted.note.key()) || is_directory && (has_failed || loses_files);
             if matters && self.printed.add(counted) {
                 self.reported += jobs;
-                note(&format!("warning: {}", line_of(counted, options)));
+                let label = if counted.note.leaves_result_whole() { "warning" } else { "incomplete result" };
+                note(&format!("{label}: {}", line_of(counted, options)));
             } else if is_directory && !matters {
                 self.withheld.insert(counted.note.key().to_owned(), counted.clone());
             }

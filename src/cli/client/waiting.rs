@@ -26,7 +26,7 @@ const ARRAY_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) enum Wanted {
     /// All jobs. Their state before the call is unknown.
     All,
-    /// At least the jobs that have not succeeded.
+    /// At least the jobs that have not succeeded, or whose result is incomplete.
     Unsuccessful,
 }
 

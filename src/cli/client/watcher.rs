@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
-use flockwork_model::notes::or_of_remark;
+use flockwork_model::notes::{Note, or_of_remark};
 use flockwork_model::timeouts::LONG_POLL_EXTRA_TIMEOUT;
 use flockwork_views::JobView;
 use futures_util::future::{FutureExt, LocalBoxFuture};
@@ -190,7 +190,12 @@ impl<'a> Watcher<'a> {
             self.reads.queued.push_front(id);
             // The caller may forget the job before it is read.
             if state == JobState::Succeeded {
-                notes::show_of_event(id, &title, &or_of_remark(&notes, &reason, false));
+                let notes = or_of_remark(&notes, &reason, false);
+                if !notes.iter().all(Note::leaves_result_whole) {
+                    // This is no plain success, so the caller must get the job itself.
+                    return None;
+                }
+                notes::show_of_event(id, &title, &notes);
             }
         }
         Some(Update::Ended(id, state))

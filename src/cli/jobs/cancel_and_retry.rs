@@ -389,7 +389,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     }
     if args.wait && !new.is_empty() {
         let client = client.persistent();
-        code = code.max(super::wait_and_report(&client, &new).await?);
+        code = exit::combined(super::wait_and_report(&client, &new).await?, code);
         if samples.iter().any(|job| job.spec.sync) {
             return bring_back_retries(&client, &new, code, args.inputs.sync).await;
         }

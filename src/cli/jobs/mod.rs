@@ -149,6 +149,9 @@ fn print_job(session: &Session, job: &JobView, raw: &Value, uses: &[(&str, Strin
     let id = |id: Option<ObjectId>| id.map(|id| id.to_string()).unwrap_or_default();
     let time = |at: Option<Timestamp>| at.map(|at| at.to_string()).unwrap_or_default();
     let mut state = printer.paint(job.state.as_str(), Tone::of_job(job.state));
+    if job.incomplete {
+        state.push_str(", incomplete");
+    }
     if job.is_final {
         state.push_str(", final");
     }
@@ -375,7 +378,7 @@ pub(crate) async fn wait(session: &Session, args: &WaitArgs) -> Outcome {
     }
     if let Some(gap) = gap {
         note(&format!("{gap}, so it has not succeeded"));
-        return Ok(exit_code_of(&jobs).max(exit::FAILED));
+        return Ok(exit::combined(exit_code_of(&jobs), exit::FAILED));
     }
     Ok(exit_code_of(&jobs))
 }
@@ -385,8 +388,12 @@ fn exit_code_of(jobs: &[(JobView, Value)]) -> u8 {
         [(job, _)] => exit_code_for_shell(job),
         several => {
             let judged = several.iter().map(|(job, _)| job.id).collect();
-            let is_well = |job: &JobView| job.state == JobState::Succeeded || is_skipped_within(job, &judged);
-            if several.iter().all(|(job, _)| is_well(job)) { exit::SUCCESS } else { exit::FAILED }
+            let code_of = |(job, _): &(JobView, Value)| match job.state {
+                JobState::Succeeded => exit_code_for_shell(job),
+                _ if is_skipped_within(job, &judged) => exit::SUCCESS,
+                JobState::Failed | JobState::Cancelled | JobState::Pending | JobState::Running => exit::FAILED,
+            };
+            several.iter().map(code_of).fold(exit::SUCCESS, exit::combined)
         }
     }
 }

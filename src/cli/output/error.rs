@@ -24,8 +24,15 @@ pub mod exit {
     pub(crate) const LESS_DURABLE: u8 = 6;
     pub(crate) const TIMED_OUT: u8 = 124;
     pub(crate) const INTERNAL: u8 = 125;
+    /// The work has succeeded, but its result is not whole.
+    pub(crate) const INCOMPLETE: u8 = INTERNAL;
     pub const CANCELLED: u8 = 130;
     pub(crate) const DISCONNECTED: u8 = 255;
+
+    /// Returns the code of a command that has two outcomes. [`INCOMPLETE`] replaces only 0. Of other failures, the first counts.
+    pub(crate) fn combined(first: u8, second: u8) -> u8 {
+        if matches!(first, SUCCESS | INCOMPLETE) && second != SUCCESS { second } else { first }
+    }
 }
 
 /// The class of a failure. It decides the exit code.

@@ -7,9 +7,10 @@ use flockwork_views::{JobView, ShortJobView};
 
 use super::error::exit;
 
-/// Returns the exit code of `run` and `wait` for a job that has ended.
+/// Returns the exit code for a job that has ended. Each command that waits for a job uses it.
 pub(crate) fn exit_code_for_shell(job: &JobView) -> u8 {
     match job.state {
+        JobState::Succeeded if job.incomplete => exit::INCOMPLETE,
         JobState::Succeeded => exit::SUCCESS,
         JobState::Cancelled if job.skipped => exit::FAILED,
         JobState::Cancelled => exit::CANCELLED,
@@ -76,9 +77,16 @@ mod tests {
     }
 
     #[test]
+    fn code_of_an_incomplete_result_replaces_only_zero() {
+        let pairs = [(0, 125), (125, 0), (125, 1), (4, 125), (3, 1)];
+        assert_eq!(pairs.map(|(first, second)| exit::combined(first, second)), [125, 125, 1, 4, 3]);
+    }
+
+    #[test]
     fn exit_code_follows_shell_conventions() {
         use serde_json::json;
         assert_eq!(exit_code(json!({"state": "succeeded", "exit_code": 0})), 0);
+        assert_eq!(exit_code(json!({"state": "succeeded", "exit_code": 0, "incomplete": true})), 125);
         assert_eq!(exit_code(json!({"exit_code": 3})), 3);
         assert_eq!(exit_code(json!({"exit_code": 127})), 127);
         assert_eq!(exit_code(json!({"signal": 9})), 137);

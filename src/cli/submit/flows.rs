@@ -28,6 +28,7 @@ use crate::client::watcher::{Watcher, wait_once};
 use crate::client::{Client, random_key};
 use crate::jobs::with_spinner;
 use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::job::exit_code_for_shell;
 use crate::output::render::{note, printable};
 use crate::session::Session;
 use crate::settings::text;
@@ -170,12 +171,12 @@ pub(super) async fn submit(session: &Session, args: &SubmitArgs, file: &str, tex
         note(&reuse);
     }
     let Some(id) = id else {
-        with_spinner("reading the notes of the steps", show_notes_of_steps(&client, &ids)).await;
-        return Ok(of_steps);
+        let of_notes = with_spinner("reading the notes of the steps", show_notes_of_steps(&client, &ids)).await?;
+        return Ok(exit::combined(of_steps, of_notes));
     };
     // Only the flow knows why a step was skipped that also waits for a job outside of it.
     let (flow, _) = wait_once(&client, id, None).await.map_err(|failure| failure.while_waiting_for(&[id]))?;
-    Ok(if flow.state == JobState::Succeeded { code } else { exit::FAILED })
+    Ok(if flow.state == JobState::Succeeded { exit::combined(code, exit_code_for_shell(&flow)) } else { exit::FAILED })
 }
 
 /// Submits the flow as one job. Returns its id, the name and the id of each step, and the exit code.

@@ -13,7 +13,7 @@ use crate::client::waiting::{Wanted, wait_for, wait_for_each};
 use crate::client::watcher::Watcher;
 use crate::client::{Client, notes};
 use crate::jobs::flow_steps::is_skipped_within;
-use crate::output::error::{Outcome, exit};
+use crate::output::error::{Kind, Outcome, exit};
 use crate::output::job::exit_code_for_shell;
 use crate::output::render::note;
 
@@ -22,7 +22,7 @@ pub(super) const READS_AT_ONCE: usize = 16;
 /// Returns the exit code for a job that has ended. Prints the reason if the job did not succeed.
 pub(super) fn report_end(job: &JobView) -> u8 {
     let code = exit_code_for_shell(job);
-    if code != exit::SUCCESS {
+    if job.state != JobState::Succeeded {
         let (state, reason) = (job.state.as_str(), job.reason.as_str());
         note(&match reason {
             "" => format!("{} {state}: no reason was given", job.id),
@@ -54,7 +54,7 @@ pub(super) async fn report_schedule(client: &Client, id: ObjectId) {
 /// Waits until the arrays have ended, and reports how. `code` is the exit code if all of them succeed.
 pub(super) async fn report_arrays(client: &Client, arrays: &[ObjectId], code: u8) -> Outcome {
     // The first failure is the cause if later arrays were skipped.
-    let mut first_failure = None;
+    let mut of_arrays = exit::SUCCESS;
     for &id in arrays {
         let (job, _) = wait_for(client, &[id], None).await?.remove(0);
         let (state, reason) = (job.state.as_str(), job.reason.as_str());
@@ -63,21 +63,31 @@ pub(super) async fn report_arrays(client: &Client, arrays: &[ObjectId], code: u8
         note(&format!("{} {state}: {reason}{reused}", short_id(id)));
         if job.state != JobState::Succeeded {
             Failures::of_array(client, id).await?.explain(client, &short_id(id)).await;
-            first_failure.get_or_insert(exit_code_for_shell(&job));
         }
+        of_arrays = exit::combined(of_arrays, exit_code_for_shell(&job));
     }
-    Ok(first_failure.unwrap_or(code))
+    Ok(exit::combined(of_arrays, code))
 }
 
-/// Shows the notes of the steps of a flow without an id, for which no node collects them.
-pub(super) async fn show_notes_of_steps(client: &Client, ids: &[ObjectId]) {
+/// Shows the notes of the steps of a flow without an id, for which no node collects them. Returns the exit code that they
+/// call for.
+pub(super) async fn show_notes_of_steps(client: &Client, ids: &[ObjectId]) -> Outcome {
+    let mut code = exit::SUCCESS;
     let mut reads = stream::iter(ids.to_vec()).map(|id| async move { client.job(id).await }).buffered(READS_AT_ONCE);
     while let Some(read) = reads.next().await {
         match read {
-            Ok(step) => notes::show(&step),
-            Err(failure) => return note(&format!("cannot read the notes of all steps: {failure}")),
+            Ok(step) => {
+                notes::show(&step);
+                if step.incomplete {
+                    code = exit::INCOMPLETE;
+                }
+            }
+            // A step with a short `ttl` expires before the end of its flow.
+            Err(failure) if failure.kind == Kind::NotFound => {}
+            Err(failure) => return Err(failure),
         }
     }
+    Ok(code)
 }
 
 /// Counts the jobs that did not run because of `--cache`.
@@ -132,9 +142,13 @@ pub(super) async fn report_many(
     let (client, judged) = (watcher.client, ids.iter().copied().collect());
     let (mut unsuccessful, mut skipped, mut cancelled, mut failures) = (BTreeSet::new(), 0, 0, Failures::default());
     let mut failed = 0;
+    let mut of_successes = exit::SUCCESS;
     let mut count = |job: JobView, _| {
         match job.state {
-            JobState::Succeeded => return,
+            JobState::Succeeded => {
+                of_successes = exit::combined(of_successes, exit_code_for_shell(&job));
+                return;
+            }
             JobState::Failed => {
                 failed += 1;
                 failures.add(&job);
@@ -156,5 +170,5 @@ pub(super) async fn report_many(
     note(&counted);
     let selection = selection.unwrap_or_else(|| format!("-n {failed}"));
     failures.explain(client, &selection).await;
-    Ok(if failed + cancelled > 0 { exit::FAILED } else { code })
+    Ok(if failed + cancelled > 0 { exit::FAILED } else { exit::combined(code, of_successes) })
 }

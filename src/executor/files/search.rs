@@ -31,6 +31,8 @@ const MAX_SEEN_BYTES: usize = 128 << 20;
 /// The number of files without a match that are remembered for a note.
 const MAX_OTHERS: usize = 5;
 
+const SPECIAL_FILE: &str = "a pipe, socket or device";
+
 /// The pattern that matches every path.
 pub(super) const EVERYTHING: &str = "**";
 
@@ -113,7 +115,9 @@ impl Outputs {
     /// Names the matches that cannot be kept.
     pub(super) fn note_of_left_out(&self) -> Option<Note> {
         let list = listed(self.left_out.iter().map(LeftOut::to_string), self.left_out.len())?;
-        let note = if self.has_changes {
+        let note = if self.left_out.iter().all(|entry| entry.what == SPECIAL_FILE) {
+            Note::new(NoteKind::UnkeptSpecialFiles, format!("did not keep {list}"))
+        } else if self.has_changes {
             Note::new(NoteKind::UnkeptChanges, format!("--sync did not keep {list}"))
         } else {
             Note::new(NoteKind::UnkeptMatches, format!("did not keep {list}"))
@@ -301,7 +305,7 @@ fn find(
             } else if kind == FileType::Symlink {
                 found.text_of(&path).into_iter().for_each(|name| found.add_link(dir, &top, name, &automaton));
             } else {
-                found.left_out.push(LeftOut::new(path.display(), "a pipe, socket or device"));
+                found.left_out.push(LeftOut::new(path.display(), SPECIAL_FILE));
             }
             if found.files.len() + found.links.len() > MAX_TREE_FILES {
                 let message = format!("more than {MAX_TREE_FILES} files match: store an archive instead");

@@ -100,11 +100,13 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         if lack_of_memory.is_some() && by_itself.is_some_and(|exit| exit != Exit::Code(0)) {
             clearing.registry.report(PodEvent::OutOfMemory { key });
         }
-        let lack_of_memory = lack_of_memory.or_else(|| match by_itself? {
-            Exit::Code(0) => clearing.cgroups.oom_kills.doubt_of_success(kills),
-            Exit::Code(_) | Exit::Signal(_) | Exit::TimedOut => clearing.cgroups.oom_kills.kills_since(kills),
-        });
-        known.earlier.extend(lack_of_memory.map(|text| Note::new(NoteKind::OutOfMemory, text)));
+        let watch = &clearing.cgroups.oom_kills;
+        let (kind, text) = match (lack_of_memory, by_itself) {
+            (None, Some(Exit::Code(0))) => (NoteKind::UnexplainedKill, watch.doubt_of_success(kills)),
+            (None, Some(_)) => (NoteKind::OutOfMemory, watch.kills_since(kills)),
+            (proof, _) => (NoteKind::OutOfMemory, proof),
+        };
+        known.earlier.extend(text.map(|text| Note::new(kind, text)));
         known.earlier.append(&mut ended.facts.notes.lock());
         known.has_format_error = by_itself.is_some_and(|exit| processor::has_format_error(exit, &left.tails));
         known.killed_processes = ended.facts.killed_processes.get().cloned();

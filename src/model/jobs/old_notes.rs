@@ -77,6 +77,8 @@ fn read_without_rank(sentence: &str) -> Note {
         NoteKind::FilesAbove
     } else if sentence.contains(", because a directory of --data is only for reading: ") {
         NoteKind::FilesAmongData
+    } else if sentence.ends_with(", so its result may be incomplete") {
+        NoteKind::UnexplainedKill
     } else {
         let known = BEGINNINGS.iter().find(|(beginning, _)| sentence.starts_with(beginning));
         known.map_or(NoteKind::Other, |(_, kind)| *kind)

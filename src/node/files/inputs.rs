@@ -165,6 +165,9 @@ impl ClusterFiles {
             reader.check_complete()?;
             (Some(turn), left)
         } else {
+            if found.record.is_incomplete() {
+                inputs.notes.lock().push(note_of_incomplete_source(&found.record.shown_id()));
+            }
             (None, BTreeMap::from([(0, found.record.left_files())]))
         };
         if let Some((task, paths)) = self.first_omission(&left).await {
@@ -259,12 +262,19 @@ impl ClusterFiles {
     ) -> Result<BTreeMap<u32, FileLayers>, RequestError> {
         let _turn = self.task_list.acquire().await;
         let mut of_tasks = BTreeMap::new();
+        let mut incomplete = BTreeSet::new();
+        let mut remember = |task: &Job| {
+            of_tasks.insert(task.id, task.left_files());
+            if task.is_incomplete() {
+                incomplete.insert(task.id);
+            }
+        };
         // Each row with its number, and the id and the state of the job that the reader names.
         let mut rows = Vec::new();
         if array.spec().schedule.is_some() {
             let mut runs = Vec::new();
             let mut note = |run: &Job| {
-                of_tasks.insert(run.id, run.left_files());
+                remember(run);
                 runs.push(Fact::of(run, None));
             };
             reader.for_each_task(array.id, &mut note).await?;
@@ -274,8 +284,7 @@ impl ClusterFiles {
                 rows.extend(reader.row_of_run(run).await?.map(|row| (row, id.task_number(), id, state)));
             }
         } else {
-            let mut note = |task: &Job| _ = of_tasks.insert(task.id, task.left_files());
-            let work = reader.with_tasks(array, Reach::Retries, &mut note).await?;
+            let work = reader.with_tasks(array, Reach::Retries, &mut remember).await?;
             if let Some(earlier) = work.expired_source() {
                 let message = format!("array {} repeats some tasks of {earlier}, which has expired", array.id);
                 return Err(RequestError::new(ErrorCode::NotFound, message));
@@ -286,6 +295,7 @@ impl ClusterFiles {
             }
         }
         let mut left = BTreeMap::new();
+        let mut has_incomplete_task = false;
         let mut redone: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
         for (row, number, named, state) in rows {
             let run = row.for_reader(named, state);
@@ -301,6 +311,10 @@ impl ClusterFiles {
                 None => self.look_up(run.job).await?.record.left_files(),
             };
             left.insert(number, layers);
+            has_incomplete_task |= incomplete.contains(&run.job);
+        }
+        if has_incomplete_task {
+            inputs.notes.lock().push(note_of_incomplete_source(&array.shown_id()));
         }
         for (which, numbers) in redone {
             let numbers = listed(numbers.iter().map(u32::to_string), numbers.len()).unwrap_or_default();
@@ -315,4 +329,10 @@ impl ClusterFiles {
         let parts = stream::once(async move { this.read(file, 0).await }).try_flatten();
         parts.inspect_ok(move |part| _ = bytes.fetch_add(part.len() as u64, Ordering::Relaxed)).boxed()
     }
+}
+
+/// Makes the result of a job incomplete, because it has read one that is.
+fn note_of_incomplete_source(source: &str) -> Note {
+    let text = format!("its input is the incomplete result of {source}: `flockwork job {source}` says what is missing");
+    Note::new(NoteKind::IncompleteInput, text)
 }

@@ -196,8 +196,7 @@ pub fn outcome_of_round(round: &Round, own: AttemptOutcome, notes: &mut Vec<Note
         notes.push(Note::new(NoteKind::Other, format!("rank {number} failed first")));
     }
     // Rank 0 stores the files of all ranks, so its losses count whichever rank has ended the round.
-    let is_loss = |note: &Note| !note.leaves_result_whole() && note.kind != NoteKind::EndReason;
-    notes.extend(own_notes.into_iter().filter(is_loss).map(|note| of_rank(0, note)));
+    notes.extend(own_notes.into_iter().filter(|note| !note.leaves_result_whole()).map(|note| of_rank(0, note)));
     let mut outcome = AttemptOutcome { phase, exit, ..own };
     outcome.describe(notes);
     outcome

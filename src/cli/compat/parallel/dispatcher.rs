@@ -451,6 +451,8 @@ impl Dispatcher<'_> {
             News::Output(ended) => {
                 let number = ended.task.number;
                 let delivery = match &ended.missing {
+                    // `--cleanup` must leave the files that the nodes have kept.
+                    None if ended.job.incomplete => Delivery::Partial,
                     None => Delivery::Whole,
                     Some(failure) if failure.kind != Kind::Failed => Delivery::Broken,
                     Some(_) => Delivery::Partial,
@@ -513,7 +515,8 @@ impl Dispatcher<'_> {
         if !self.report.is_incomplete && !self.is_stopped {
             self.plan.journal.delete();
         }
+        let of_results = if self.report.is_incomplete { OTHER_ERROR } else { self.report.code_of_successes };
         let code = self.tally.exit_code();
-        Ok(if code == exit::SUCCESS && self.report.is_incomplete { OTHER_ERROR } else { code })
+        Ok(if code == exit::SUCCESS { of_results } else { code })
     }
 }

@@ -268,7 +268,7 @@ async fn collectable_of(
     let mut listed = BTreeMap::new();
     let note = |task: JobView| {
         let is_usable = match task.state {
-            JobState::Succeeded => true,
+            JobState::Succeeded => !(task.incomplete && repeats_failed),
             JobState::Failed => !repeats_failed,
             JobState::Pending | JobState::Running => goes_on(&task) && goes_on(&array),
             JobState::Cancelled => false,

@@ -14,7 +14,7 @@ use super::results::ResultTable;
 use super::task::Task;
 use crate::client::notes;
 use crate::jobs::logs::write_now;
-use crate::output::error::{Failure, print_failure};
+use crate::output::error::{Failure, exit, print_failure};
 use crate::output::job::exit_code_for_shell;
 use crate::output::render::{beside_bars, note, now};
 
@@ -30,6 +30,8 @@ pub(super) struct Report {
     prints_paths: bool,
     /// Whether some output of a task is missing.
     pub(super) is_incomplete: bool,
+    /// The exit code that the successful tasks call for.
+    pub(super) code_of_successes: u8,
 }
 
 impl Report {
@@ -55,6 +57,7 @@ impl Report {
             log: log.transpose()?,
             table: table.transpose()?.flatten(),
             is_incomplete: false,
+            code_of_successes: exit::SUCCESS,
         })
     }
 
@@ -75,6 +78,9 @@ impl Report {
             self.write_output(&task, &entry, [task.echo(), stdout].concat(), stderr).await?;
         }
         explain(&task, &job);
+        if job.state == JobState::Succeeded {
+            self.code_of_successes = exit::combined(self.code_of_successes, exit_code_for_shell(&job));
+        }
         if let Some(missing) = &missing {
             self.is_incomplete = true;
             print_failure(missing);
@@ -138,6 +144,8 @@ fn entry_of(task: &Task, job: &JobView) -> Entry {
     let ended_at = attempt.and_then(|attempt| attempt.ended_at).unwrap_or(started_at);
     let (exit_code, signal) = match (job.timed_out, job.exit_code, job.signal) {
         (true, _, _) => (-1, 15),
+        // With this code, `--resume-failed` runs the task again.
+        _ if job.incomplete => (exit_code_for_shell(job).into(), 0),
         // The task has failed without an exit code, for instance because its nodes were lost.
         (false, None, None) => (exit_code_for_shell(job).into(), 0),
         (false, code, signal) => (code.unwrap_or_default(), signal.unwrap_or_default()),

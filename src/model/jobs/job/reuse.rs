@@ -105,7 +105,8 @@ impl Job {
 
     /// Whether equal jobs may reuse the attempt of this one.
     pub fn is_reusable(&self) -> bool {
-        self.spec().cache && self.kind() == Kind::Job && self.state() == JobState::Succeeded && !self.is_removed()
+        let is_cached = self.spec().cache && self.kind() == Kind::Job;
+        is_cached && self.state() == JobState::Succeeded && !self.is_removed() && !self.is_incomplete()
     }
 
     /// Returns the attempt that equal jobs may reuse. `key` is that of the job, and `holder` a node that has its blobs.

@@ -118,6 +118,13 @@ impl Job {
         }
     }
 
+    /// Whether the job has succeeded, but its result is not whole, or that of one of its tasks or steps.
+    ///
+    /// The exit codes of all clients follow from this value, and so does reuse by `cache`.
+    pub fn is_incomplete(&self) -> bool {
+        self.state() == JobState::Succeeded && self.notes().iter().any(|counted| !counted.note.leaves_result_whole())
+    }
+
     /// Like [`count_tasks`](Self::count_tasks). One write has both, so a reader that sees the end also sees all notes.
     pub fn count_tasks_with_notes(&mut self, dot: Dot, progress: ArrayProgress, Notes(notes): Notes) {
         let before = self.clock.clone();

@@ -14,7 +14,7 @@ pub enum NoteKind {
     RejectedContainer,
     /// The user of a failed job may not write to its directory.
     ReadOnlyDirectory,
-    /// The kernel has killed a process that was, or may have been, one of the job.
+    /// The kernel has killed a process of the job. After a failure, it may also have been that of another one.
     OutOfMemory,
     /// Shared data was changed while the job read it.
     ChangedData,
@@ -25,13 +25,13 @@ pub enum NoteKind {
     /// The checkpoint of an earlier attempt cannot be read, so the job has started from the beginning.
     LostCheckpoint,
 
-    /// An input from another job lacks files.
+    /// An input from another job lacks files, or the result of that job is incomplete.
     IncompleteInput,
     /// The launcher has started nothing on the other nodes.
     IdleRanks,
     /// The job has left files in its own directory, and has not asked to keep any.
     DeletedFiles,
-    /// Entries that match `files_out` cannot be stored, such as pipes.
+    /// Entries that match `files_out` cannot be stored, such as links to other directories.
     UnkeptMatches,
     /// Entries that a job with `sync` has made cannot be stored.
     UnkeptChanges,
@@ -62,6 +62,10 @@ pub enum NoteKind {
     /// The program may have been built for another processor.
     WrongProcessor,
     DockerWarning,
+    /// The job has succeeded while the kernel killed a process on its node. Nothing shows that it was one of this job.
+    UnexplainedKill,
+    /// Pipes, sockets or devices were not stored. They have no content.
+    UnkeptSpecialFiles,
     /// The job has started again, because a node ran out of memory.
     StartedAgain,
     /// The same, for a job that has reserved no memory.
@@ -95,17 +99,15 @@ impl NoteKind {
 
     fn meaning(self) -> Meaning {
         match self {
-            Self::EndReason
-            | Self::UnusableDirectory
+            Self::UnusableDirectory
             | Self::RejectedContainer
             | Self::OutOfMemory
             | Self::ChangedData
             | Self::LostOutput
             | Self::LostResult
             | Self::LostFiles => Meaning::Damage,
-            Self::ReadOnlyDirectory | Self::LostCheckpoint => Meaning::Obstacle,
+            Self::EndReason | Self::ReadOnlyDirectory | Self::LostCheckpoint => Meaning::Obstacle,
             Self::IncompleteInput
-            | Self::IdleRanks
             | Self::DeletedFiles
             | Self::UnkeptMatches
             | Self::UnkeptChanges
@@ -123,6 +125,9 @@ impl NoteKind {
             | Self::RedoneInput
             | Self::WrongProcessor
             | Self::DockerWarning
+            | Self::UnexplainedKill
+            | Self::UnkeptSpecialFiles
+            | Self::IdleRanks
             | Self::StartedAgain
             | Self::StartedAgainUnreserved
             | Self::RepeatedWork
