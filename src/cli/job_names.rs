@@ -29,8 +29,11 @@ const PRINTED_DIGITS: [usize; 2] = [12, 32];
 /// What a command does with the jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Intent {
+    /// The command describes the job, and shows its id.
     Read,
-    /// The end of the job decides what happens next, so a name must not mean an older job because the newer is out of reach.
+    /// The command prints the output of the job, which does not show whose it is.
+    Output,
+    /// The end of the job decides what happens next, so a name must cover all unfinished work that has it.
     Await,
     /// A name means a whole array, also after the retry of one task.
     Results,
@@ -49,9 +52,13 @@ impl Intent {
         matches!(self, Self::Change | Self::Keep | Self::Remove)
     }
 
-    /// Whether a name is refused while absent nodes have the only copies of some jobs.
+    fn awaits(self) -> bool {
+        matches!(self, Self::Await | Self::Source)
+    }
+
+    /// Whether a name is refused while some jobs are out of reach, because it could then mean an older job unnoticed.
     fn needs_all_jobs(self) -> bool {
-        matches!(self, Self::Await | Self::Source | Self::Remove)
+        !matches!(self, Self::Read | Self::Change)
     }
 }
 
@@ -273,7 +280,12 @@ async fn find_name(client: &Client, name: &str, intent: Intent, for_task: bool) 
     let Some(pick) = pick(candidates, &user(), wants_all_rows) else { return Ok(None) };
     if let Some(whole) = whole.filter(|whole| !for_task && whole.target != pick.target) {
         let (retry, array) = (shown(&pick.target), shown(&whole.target));
-        note(&format!("warning: `{name}` means only {retry} here, the retry of one task. Its array is {array}"));
+        let message = format!("`{name}` means only {retry} here, the retry of one task. Its array is {array}");
+        if intent.awaits() {
+            let hint = format!("to wait only for that task, use {retry}; `flockwork results {array}` shows all tasks");
+            return Err(Failure::new(Kind::Refused, message).with_hint(hint));
+        }
+        note(&format!("warning: {message}"));
     }
     report_doubts(&pick, name, intent)?;
     match pick.target {
@@ -367,14 +379,17 @@ fn report_doubts(
         note(&format!("warning: {message}"));
     }
     if unfinished.iter().any(|other| other != target) {
-        note(&if intent.changes() {
-            format!("warning: {id} has ended; {all} has the same name and has not, and is left alone")
-        } else {
-            format!(
-                "warning: the name `{name}` means only {id}. Unfinished jobs with this name: {all}. \
-                 To wait for all, give each id to `wait` or `--after`"
-            )
-        });
+        if intent.changes() {
+            note(&format!("warning: {id} has ended; {all} has the same name and has not, and is left alone"));
+            return Ok(());
+        }
+        let message = format!("the name `{name}` means only {id}. Unfinished jobs with this name: {all}");
+        if intent.awaits() {
+            return Err(
+                Failure::new(Kind::Refused, message).with_hint("give the id of each job that you want to wait for")
+            );
+        }
+        note(&format!("warning: {message}"));
     }
     Ok(())
 }
@@ -411,10 +426,11 @@ async fn check_complete(client: &Client, missing: &[NodeId], found: BTreeSet<Str
     };
     let names: Vec<String> = missing.iter().map(name_of).collect();
     let message = format!("no node answered for the jobs of {}, which may have this name too", names.join(", "));
-    let ids = listed(found.iter().cloned(), found.len()).map(|ids| format!(" ({ids})")).unwrap_or_default();
+    let ids = listed(found.iter().cloned(), found.len());
+    let in_reach = ids.map(|ids| format!(" The jobs in reach may be older ones: {ids}.")).unwrap_or_default();
     let hint = format!(
-        "use the whole id of the job{ids}, or wait until these nodes are back. If a node will not return, run \
-         `flockwork forget {}`",
+        "wait until these nodes are back, or use the whole id that the submit has printed.{in_reach} If a node will \
+         not return, run `flockwork forget {}`",
         names[0]
     );
     Err(Failure::new(Kind::Unreachable, message).with_hint(hint))

@@ -55,7 +55,7 @@ use self::settings::config::Sources;
 use self::settings::login::Login;
 use self::settings::state::StateFolder;
 use self::submit::args::SubmitArgs;
-use self::submit::{run, warnings};
+use self::submit::run;
 use self::tunnels::{exec, port_forward};
 
 // For `NodeCommands::node`.
@@ -413,7 +413,6 @@ fn start(node_commands: NodeCommands) -> Outcome {
     };
     let cli = Cli::from_arg_matches(&matches).map_err(|error| Failure::usage(error.to_string()))?;
     let matches = innermost_matches(&matches);
-    warnings::of_options(matches);
     dispatch(cli, matches, node_commands)
 }
 

@@ -229,20 +229,21 @@ pub mod duration {
         }
     }
 
-    /// Parses "1m30s", "90", "1.5", "01:30:00" or "1H30M". Unless another unit is in upper case too, `M` means months.
+    /// Parses "1m30s", "90", "1.5", "01:30:00" or "1H30M".
     ///
     /// # Errors
-    /// The text is not a duration. The message gives examples.
+    /// The text is not a duration, or its only unit in upper case is `M`, as in "30M". The message gives examples.
     pub fn parse(text: &str) -> Result<Duration, String> {
         if let Ok(seconds) = text.parse::<f64>() {
             return from_seconds(seconds);
         }
         // Version 2.4 of the library panics if the sum is exactly 2^64 seconds.
-        let parsed = std::panic::catch_unwind(|| {
-            let with_units = |text: &str| humantime::parse_duration(text).ok();
-            with_units(text).or_else(|| with_units(&text.to_ascii_lowercase())).or_else(|| from_clock(text))
-        });
-        parsed.ok().flatten().ok_or_else(|| {
+        let with_units = |text: &str| std::panic::catch_unwind(|| humantime::parse_duration(text).ok()).ok().flatten();
+        if text.contains('M') && with_units(text).is_some() {
+            let (minutes, months) = (text.replace('M', "m"), text.replace('M', "months"));
+            return Err(format!("`{text}` can mean minutes or months: write {minutes} or {months}"));
+        }
+        with_units(&text.to_ascii_lowercase()).or_else(|| from_clock(text)).ok_or_else(|| {
             format!("`{text}` is not a duration: write \"1m30s\", \"500ms\", \"01:30:00\" or a number of seconds")
         })
     }

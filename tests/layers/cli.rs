@@ -19,6 +19,8 @@ mod old_nodes;
 mod terminal;
 #[path = "cli/text.rs"]
 mod text;
+#[path = "cli/words.rs"]
+mod words;
 
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 
 use super::call::Call;
 use super::{Client, Request};
-use crate::output::error::Failure;
+use crate::output::error::{Failure, Kind};
 use crate::output::render::{joined, note, printable};
 use crate::submit::warnings::warn;
 
@@ -147,6 +147,11 @@ impl<'a, J: DeserializeOwned + 'a> JobList<'a, J> {
         let (mut missing, mut cursor) = (Vec::new(), None);
         loop {
             let page = self.whole_page(PAGE_SIZE, cursor.as_deref()).await?;
+            if self.needs_all && page.partial && page.missing.is_empty() && page.absent.is_empty() {
+                let message = "the node has not reached its cluster, so it may lack newer jobs";
+                let hint = "use the whole id that the submit has printed; `flockwork status` says what is wrong";
+                return Err(Failure::new(Kind::Unreachable, message).with_hint(hint));
+            }
             missing.extend(page.missing);
             if self.needs_all {
                 missing.extend(page.absent.iter().map(|holder| holder.node));

@@ -286,7 +286,6 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
     }
     let is_selection = ids.is_empty();
     let is_flow = args.flow || matches!(ids.as_slice(), [id] if flow_steps::is_flow(&client, id).await);
-    crate::submit::warnings::of_memory("--mem", args.limits.memory.unwrap_or_default());
     let (mut body, mut samples) = (serde_json::to_value(&args.limits)?, Vec::new());
     body["resume"] = args.resume.then_some(true).into();
     // Only the given options are sent.

@@ -78,7 +78,7 @@ fn stream_named(name: &str) -> Stream {
 pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
     let client = session.client()?.persistent();
     let mut code = exit::SUCCESS;
-    for job in &session.find_all(&client, &args.jobs, Intent::Read).await? {
+    for job in &session.find_all(&client, &args.jobs, Intent::Output).await? {
         let job = client.job(job).await?;
         let id = job.id;
         if args.jobs.len() > 1 {

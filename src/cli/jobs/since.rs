@@ -7,7 +7,7 @@ use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::TimeZone;
 
 use crate::output::render::{local_date_and_time, now, span};
-use crate::submit::warnings::{of_written_duration, warn};
+use crate::submit::warnings::warn;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Since {
@@ -19,6 +19,9 @@ pub(super) enum Since {
 impl Since {
     /// Also says how an ambiguous text was read.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
+        if text.trim_end_matches('M').parse::<u32>().is_ok() {
+            duration::parse(text)?;
+        }
         let now = now();
         let since = Self::read(text, now, &TimeZone::system())
             .ok_or("write a duration such as 10m, or a time such as 18:00, yesterday or 2026-12-24T10:00")?;
@@ -33,11 +36,10 @@ impl Since {
                 let time = text.replace('.', ":");
                 warn(format!("--since {text} means the last {}; for a time of day, write {time}", span(period)));
             }
-            Self::Period(period) => of_written_duration("since", text, period),
             Self::Time(time) if time > now => {
                 warn(format!("--since {text} means {}, which is in the future", local_date_and_time(time)));
             }
-            Self::Time(_) => {}
+            Self::Period(_) | Self::Time(_) => {}
         }
         Ok(since)
     }

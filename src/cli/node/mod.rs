@@ -2,6 +2,7 @@
 
 pub(super) mod addresses;
 pub(super) mod options;
+mod period;
 pub(super) mod remembered;
 pub(crate) mod settings;
 pub(super) mod show_config;

@@ -187,8 +187,6 @@ impl NodePlan {
         crate::submit::warnings::of_memory("memory", plan.settings.memory.value.unwrap_or_default());
         crate::submit::warnings::of_memory("log_limit", plan.settings.log_limit.value);
         crate::submit::warnings::of_memory("cache_limit", plan.settings.cache_limit.value);
-        crate::submit::warnings::of_duration("retention", plan.settings.retention.value);
-        crate::submit::warnings::of_duration("forget_after", plan.settings.forget_after.value);
         Ok(plan)
     }
 

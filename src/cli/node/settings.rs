@@ -8,6 +8,7 @@ use clap::Args;
 use clap::builder::FalseyValueParser;
 use serde::{Deserialize, Serialize};
 
+use super::period;
 use crate::access::invites;
 use crate::settings::config::{Setting, Source, Sources};
 use crate::submit::job_options::{key_value, named_resource};
@@ -152,17 +153,17 @@ node_options! {
     #[arg(long, value_name = "NAME", env = "FLOCKWORK_CLUSTER")]
     cluster: Option<String> => String = "flockwork".to_owned();
     /// Time until a node that is down is forgotten; must be equal on all nodes [default: 1day]
-    #[arg(long, value_name = "TIME", env = "FLOCKWORK_FORGET_AFTER", value_parser = duration::parse)]
-    forget_after: Option<Duration> => Duration as "duration" = Duration::from_hours(24);
+    #[arg(long, value_name = "TIME", env = "FLOCKWORK_FORGET_AFTER", value_parser = period::parse)]
+    forget_after: Option<Duration> => Duration as "period" = Duration::from_hours(24);
     /// How long ended jobs are kept after all replicas agree on their end [default: 7days]
-    #[arg(long, value_name = "TIME", env = "FLOCKWORK_RETENTION", value_parser = duration::parse)]
-    retention: Option<Duration> => Duration as "duration" = DEFAULT_RETENTION;
+    #[arg(long, value_name = "TIME", env = "FLOCKWORK_RETENTION", value_parser = period::parse)]
+    retention: Option<Duration> => Duration as "period" = DEFAULT_RETENTION;
     /// Longest --ttl that the role submit may ask for; --retention is always allowed [default: 1day]
-    #[arg(long, value_name = "TIME", env = "FLOCKWORK_MAX_TTL", value_parser = duration::parse)]
-    max_ttl: Option<Duration> => Duration as "duration" = DEFAULT_MAX_TTL;
+    #[arg(long, value_name = "TIME", env = "FLOCKWORK_MAX_TTL", value_parser = period::parse)]
+    max_ttl: Option<Duration> => Duration as "period" = DEFAULT_MAX_TTL;
     /// How long to try to store the files of an ended attempt; then it fails, and they stay on this node [default: 30m]
-    #[arg(long, value_name = "TIME", env = "FLOCKWORK_STORE_TIMEOUT", value_parser = duration::parse)]
-    store_timeout: Option<Duration> => Duration as "duration" = DEFAULT_STORE_TIMEOUT;
+    #[arg(long, value_name = "TIME", env = "FLOCKWORK_STORE_TIMEOUT", value_parser = period::parse)]
+    store_timeout: Option<Duration> => Duration as "period" = DEFAULT_STORE_TIMEOUT;
     /// How much of each output stream of an attempt is kept [default: 64MiB]
     #[arg(long, value_name = "SIZE", env = "FLOCKWORK_LOG_LIMIT")]
     log_limit: Option<Memory> => Memory = Memory { bytes: DEFAULT_LOG_LIMIT_BYTES };

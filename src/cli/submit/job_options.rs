@@ -24,6 +24,7 @@ use flockwork_model::time::duration;
 use serde_json::Value;
 
 use super::context::SubmitContext;
+use super::doubts::job_memory;
 use super::hooks::Hooks;
 use super::input_files::leases::with_short_lease;
 use super::input_files::{self, InputFile, LocalInputs, Project, ProjectKind, TakenOut, Task};
@@ -124,7 +125,7 @@ pub(crate) struct JobOptions {
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     cpus: Option<Cpus>,
     /// Memory to reserve, such as 512MiB; also the limit on nodes with the label limits=enforced
-    #[arg(long, visible_alias = "memory", value_name = "SIZE", allow_negative_numbers = true)]
+    #[arg(long, visible_alias = "memory", value_name = "SIZE", allow_negative_numbers = true, value_parser = job_memory)]
     mem: Option<Memory>,
     /// Slots to reserve; `flockwork node --slots` sets how many a node has
     #[arg(long, value_name = "N", default_value_t = 1, allow_negative_numbers = true)]
@@ -133,7 +134,7 @@ pub(crate) struct JobOptions {
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     gpus: Option<Gpus>,
     /// Use only GPUs with at least this memory, such as 24G. Without --gpus, the job gets one
-    #[arg(long, value_name = "SIZE", allow_negative_numbers = true)]
+    #[arg(long, value_name = "SIZE", allow_negative_numbers = true, value_parser = job_memory)]
     gpu_mem: Option<Memory>,
     /// Another resource to reserve, such as license=1; `flockwork node --resource` sets what a node has. May be repeated
     #[arg(long = "resource", value_name = "NAME=N", value_parser = named_resource)]
@@ -473,7 +474,7 @@ impl JobOptions {
             payload: None,
             files_from: self.files_from.iter().map(source).collect::<Result<_, _>>()?,
             files_in: self.stored.files_in.clone(),
-            files_out: self.files_out.iter().map(|pattern| plain_pattern(pattern)).collect(),
+            files_out: self.files_out.clone(),
             cache: self.cache,
             data: self.stored.data.clone(),
             keep_output: self.keep_output.clone(),
@@ -483,9 +484,16 @@ impl JobOptions {
         spec.gpu_memory = self.gpu_mem;
         spec.source_groups.clone_from(&self.source_groups);
         spec.sync = self.sync;
-        spec.checkpoint = self.checkpoint.as_deref().map(flockwork_model::file::plain_path);
+        spec.checkpoint.clone_from(&self.checkpoint);
+        tidy_paths(&mut spec);
         Ok(spec)
     }
+}
+
+/// Gives the paths of a job's results the only spelling that a node accepts, such as `model` for `./model/`.
+pub(super) fn tidy_paths(spec: &mut Spec) {
+    spec.files_out = spec.files_out.iter().map(|pattern| plain_pattern(pattern)).collect();
+    spec.checkpoint = spec.checkpoint.as_deref().map(plain_path);
 }
 
 /// Reads `NAME=PORT`.

@@ -2,11 +2,11 @@
 //!
 //! With `--key K`, the job of line N has the key `K/N`.
 
-use flockwork_model::array::{fill_text, has_line, task_spec};
+use flockwork_model::array::{fill_text, has_line};
 use flockwork_model::spec::{Spec, Stdin};
 use serde_json::Value;
 
-use super::lines::has_line_in_option;
+use super::lines::{has_line_in_option, job_of_line};
 use crate::output::error::Failure;
 use crate::submit::job_options::check;
 
@@ -18,7 +18,7 @@ fn input_text(template: &Spec) -> Option<&str> {
 /// Returns a spec for each line that is not blank.
 pub(super) fn specs(template: &Spec, lines: &[String]) -> Result<Vec<Value>, Failure> {
     let checked = |at: usize| {
-        let spec = spec_of_line(template, lines, at);
+        let spec = spec_of_line(template, lines, at)?;
         check(&spec)?;
         Ok(serde_json::to_value(&spec)?)
     };
@@ -26,10 +26,10 @@ pub(super) fn specs(template: &Spec, lines: &[String]) -> Result<Vec<Value>, Fai
 }
 
 /// Returns the spec for the line with the index `at`.
-fn spec_of_line(template: &Spec, lines: &[String], at: usize) -> Spec {
+fn spec_of_line(template: &Spec, lines: &[String], at: usize) -> Result<Spec, Failure> {
     let (line, number) = (&lines[at], u32::try_from(at + 1).unwrap_or(u32::MAX));
     let fill = |text: &str| fill_text(text, line, &number.to_string());
-    let mut spec = task_spec(template, number, line);
+    let mut spec = job_of_line(template, number, line)?;
     // Only tasks get variables with their line and number.
     spec.env = template.env.iter().map(|(name, value)| (fill(name), fill(value))).collect();
     spec.key = template.key.as_ref().map(|key| format!("{key}/{number}"));
@@ -40,5 +40,5 @@ fn spec_of_line(template: &Spec, lines: &[String], at: usize) -> Spec {
     if !texts.chain(input_text(template)).any(has_line) && !has_line_in_option(template) {
         spec.command.push(line.clone());
     }
-    spec
+    Ok(spec)
 }

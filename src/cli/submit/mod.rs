@@ -3,6 +3,7 @@
 pub(super) mod args;
 pub(super) mod context;
 pub(super) mod ctrl_c;
+pub(super) mod doubts;
 pub(crate) mod failure_summary;
 mod file_defaults;
 mod flow_file;
@@ -60,7 +61,8 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
             .with_hint(format!("write one of them to a file, and use {list} FILE or --stdin FILE")));
     }
     if schedule(args).is_none() && (args.overlap != "skip" || args.missed != "last") {
-        note("warning: --overlap and --missed have no effect without --cron or --every");
+        return Err(Failure::usage("--overlap and --missed are options of a schedule")
+            .with_hint("add --cron or --every, or leave them out to run the job once"));
     }
     let reads_list_from_input = lists.iter().any(|(_, from)| from.as_deref() == Some("-"));
     let is_list = args.arg_file.is_some() || args.table.is_some();

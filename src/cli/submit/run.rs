@@ -16,7 +16,7 @@ use super::job_options::{JobOptions, check};
 use super::report::report_end;
 use super::send::{SubmittedJob, dry_run, print_submitted, submit_all};
 use super::sigterm::{OnSigterm, cancel_and_die};
-use super::{stdin_hint, task_dirs, terminal_job, warnings};
+use super::{doubts, stdin_hint, task_dirs, terminal_job};
 use crate::client::Client;
 use crate::client::job_status::{show_status, spinner_text};
 use crate::client::waiting::wait_for;
@@ -70,7 +70,7 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
     args.options.pass_input &= !args.tty;
     let mut spec = Spec { terminal: args.tty, ..args.options.spec(args.command.clone())? };
     check(&spec)?;
-    warnings::of_spec(&spec);
+    doubts::check_spec(&spec).map_err(Failure::usage)?;
     if args.each_node {
         task_dirs::settle(&mut spec, args.options.cwd.as_deref(), &[])?;
         return run_on_each_node(session, spec).await;

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::args::{SubmitArgs, file_defaults, schedule, with_limits};
 use super::job_options::check;
 use super::replace::Replaced;
-use super::{spec_file, warnings};
+use super::{doubts, spec_file};
 use crate::json::spec_of;
 use crate::output::error::Failure;
 
@@ -20,7 +20,7 @@ pub(super) fn spec_of_command(args: &SubmitArgs, replaced: Option<&mut Replaced>
         old.prepare(&mut spec);
     }
     check(&spec)?;
-    warnings::of_spec(&spec);
+    doubts::check_spec(&spec).map_err(Failure::usage)?;
     Ok(serde_json::to_value(&spec)?)
 }
 
@@ -43,8 +43,8 @@ pub(super) fn specs_of_file(
         let Value::Object(fields) = document else {
             return Err(wrong(&place, &"not an object such as {\"command\": [\"echo\", \"hi\"]}"));
         };
-        let spec = defaults.spec(&(at + 1).to_string(), fields);
-        spec_file::check_spec(&spec).map_err(|error| wrong(&place, &error))?;
+        let mut spec = defaults.spec(&(at + 1).to_string(), fields);
+        spec_file::prepare_spec(&mut spec).map_err(|error| wrong(&place, &error))?;
         specs.push(spec);
     }
     if !specs.is_empty() {

@@ -6,11 +6,10 @@ use flockwork_model::array::{COLUMN_PREFIX, differs_between_tasks, fill_text, wi
 use flockwork_model::spec::Spec;
 
 use crate::output::error::Failure;
-use crate::output::render::{note, printable};
+use crate::output::render::printable;
 
-/// Warns if tasks in one directory keep files with the same names: each would get those of the others. With `is_strict`,
-/// this is an error.
-pub(super) fn check_outputs(template: &Spec, is_strict: bool) -> Result<(), Failure> {
+/// Refuses tasks in one directory that keep files with the same names: each would get those of the others.
+pub(super) fn check_outputs(template: &Spec) -> Result<(), Failure> {
     let is_shared = |dir: &String| template.cwd_optional || !differs_between_tasks(dir);
     let shares_dir = template.image.is_none() && template.cwd.as_ref().is_some_and(is_shared);
     let Some(pattern) = template.files_out.iter().find(|pattern| shares_dir && !differs_between_tasks(pattern)) else {
@@ -18,11 +17,7 @@ pub(super) fn check_outputs(template: &Spec, is_strict: bool) -> Result<(), Fail
     };
     let message = format!("--out {}: tasks in one directory would get each other's files", printable(pattern));
     let hint = "give each task a directory with --project, --in or --own-dir, or put {#} into the file's name";
-    if is_strict {
-        return Err(Failure::usage(message).with_hint(hint));
-    }
-    note(&format!("warning: {message}; {hint}"));
-    Ok(())
+    Err(Failure::usage(message).with_hint(hint))
 }
 
 /// Turns the `cwd` of `template` into a path in which only the placeholders of the user are replaced. It is `given` after

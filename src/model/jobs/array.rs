@@ -12,7 +12,8 @@ pub mod group;
 mod placeholders;
 mod row;
 #[doc(hidden)]
-pub mod step_line;
+pub mod shell_line;
+pub(crate) mod written_line;
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

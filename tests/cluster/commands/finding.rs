@@ -130,9 +130,7 @@ async fn since_takes_the_same_forms_in_all_commands_and_explains_the_ambiguous_o
     let cluster = Cluster::of(1).await;
     cluster.flockwork(&[0], &["run", "--name", "early", "--", "true"]).await.success();
     for command in [&["ps"][..], &["usage"], &["logs", "early"]] {
-        for (time, warning) in
-            [("yesterday", ""), ("1month", ""), ("1M", "M means months"), ("18:00:00", "the last 18h")]
-        {
+        for (time, warning) in [("yesterday", ""), ("1month", ""), ("18:00:00", "the last 18h")] {
             let result = cluster.flockwork(&[0], &[command, &["--since", time]].concat()).await;
             assert_eq!((result.code, result.err.contains("warning")), (Some(0), !warning.is_empty()), "{result:?}");
             assert!(result.err.contains(warning), "{result:?}");

@@ -36,6 +36,10 @@ async fn lists_status_and_forget_tell_of_the_jobs_of_vanished_nodes() {
     for by_name in [
         &["rm", "old"][..],
         &["wait", "old"],
+        &["fetch", "old"],
+        &["results", "old"],
+        &["logs", "old"],
+        &["update", "old", "--ttl", "30days"],
         &["submit", "--after", "old", "--", "true"],
         &["submit", "--files-from", "in=old", "--", "true"],
     ] {

@@ -9,6 +9,7 @@ mod random_flows;
 pub mod rounds;
 mod services;
 mod settings;
+mod shell_lines;
 mod specs;
 mod sweeps;
 mod work;

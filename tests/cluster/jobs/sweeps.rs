@@ -185,9 +185,9 @@ async fn fetch_names_the_directories_of_an_earlier_sweep() {
 async fn near_names_lose_nothing_silently() {
     let desk = Desk::new(1).await;
     let submit = r#"printf 'lr,learning rate\n1,2\n' | f submit --table - --wait -- \
-        sh -c 'echo "$0" >$FLOCKWORK_RESULT_FILE' '{"a":{"b":1},"a.b":2}' '{learning rat}' '{lr:.3f}' '{print $1}' {lr}"#;
+        sh -c 'echo "$0" >$FLOCKWORK_RESULT_FILE' '{"a":{"b":1},"a.b":2}' '{optim.lr}' '{print $1}' {lr}"#;
     let run = desk.run(submit).await;
-    assert_eq!(run.err.matches("names no column, and stays text").count(), 2, "{run:?}");
+    assert_eq!(run.err.matches("names no column, and stays text").count(), 1, "{run:?}");
     assert_eq!(desk.results("last", &["a.b", "result.a.b"]).await, json!([[1, 2]]));
 }
 

@@ -20,9 +20,8 @@ fn only_a_failed_connection_means_that_no_node_answers() {
 }
 
 #[test]
-fn months_get_one_warning_in_each_command() {
+fn capital_m_is_refused_by_commands_and_means_months_for_a_node() {
     let (home, addr) = (Home::new(), unused_address());
-    home.write_settings("node.retention = '30M'");
     for line in [
         "submit --dry-run --timeout 30M true",
         "submit --dry-run --lost-after 30M true",
@@ -31,12 +30,15 @@ fn months_get_one_warning_in_each_command() {
         "wait --timeout 30M abcdef",
         "token create ana --for 30M",
         "invite --for 30M",
-        "config show",
+        "ps --since 30M",
     ] {
-        let error =
-            stderr_of(&home.flockwork(&line.split(' ').collect::<Vec<_>>()).env("FLOCKWORK_ADDR", &addr).assert());
-        assert_eq!(error.matches("is 30 months").count(), 1, "{line}: {error}");
+        let refused =
+            home.flockwork(&line.split(' ').collect::<Vec<_>>()).env("FLOCKWORK_ADDR", &addr).assert().code(2);
+        assert!(stderr_of(&refused).contains("write 30m or 30months"), "{line}: {refused:?}");
     }
+    home.write_settings("node.retention = '3M'\nnode.max_ttl = 60");
+    let shown = home.flockwork(&["config", "show"]).assert().success();
+    assert_eq!(stderr_of(&shown).matches("reads `3M` as 3months").count(), 1, "{shown:?}");
 }
 
 #[test]

@@ -57,33 +57,6 @@ fn errors_name_line_field_and_format() {
 }
 
 #[test]
-fn surprising_values_get_a_warning() {
-    for (content, arguments, expected) in [
-        ("", "--timeout 30M -- true", "timeout is 30 months"),
-        ("", "--mem 4096 -- true", "memory is 4KiB"),
-        ("", "--array 1:10 -- true", "is the one task 1"),
-        ("{\"command\": [\"a\"], \"delay\": \"5M\"}", "-f f", "delay is 5 months"),
-        ("a.wav", "-a f -- cp {} {.}.mp3", "{.} stays text; for its meaning in GNU parallel, write {#dir}/{#stem}"),
-        ("a;b.wav", "-a f -- sh -c echo\t{#stem}", "reads `a;b` as code"),
-        ("a;b", "-a f -- bash -ec echo\t{}", "reads the line `a;b` as code"),
-    ] {
-        let (code, _, warning) = with_file("f", content.as_bytes(), &format!("submit --dry-run {arguments}"));
-        assert!(code == Some(0) && warning.contains(expected), "{warning}");
-    }
-    assert_eq!(with_file("f", b"a.txt", "submit --dry-run --timeout 30m --mem 4g -a f -- sh -c echo\t{}").2, "");
-}
-
-#[test]
-fn line_of_a_flow_is_no_shell_code() {
-    let flow = |line: &str| format!("[steps.a]\nrun = 'wc {{}}'\narray = {{ lines = ['{line}'] }}");
-    let script = |line| {
-        let (_, spec, _) = with_file("f", flow(line).as_bytes(), "submit --dry-run -f f");
-        serde_json::from_str::<Value>(&spec).unwrap()["command"][2].clone()
-    };
-    assert_eq!([script("$(touch mark)"), script("a.txt")], ["wc \"${FLOCKWORK_INPUT}\"", "wc {}"]);
-}
-
-#[test]
 fn tilde_in_the_data_directory_is_the_home_directory() {
     let (_, shown, _) = with_file("f", b"[node]\ndata_dir = '~/x'", "config show --config f");
     assert!(shown.contains("HOME/x"), "{shown}");

@@ -18,7 +18,8 @@ pub(super) struct RetryLimits {
     cpus: Option<Cpus>,
     /// Memory to reserve, instead of that of the old job
     #[arg(long = "mem", visible_alias = "memory", value_name = "SIZE", allow_negative_numbers = true)]
-    pub(super) memory: Option<Memory>,
+    #[arg(value_parser = crate::submit::doubts::job_memory)]
+    memory: Option<Memory>,
     /// GPUs to reserve, instead of those of the old job
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     gpus: Option<Gpus>,

@@ -4,7 +4,6 @@
 //! another one names it.
 
 mod inputs;
-mod shell_line;
 mod task_list;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +22,7 @@ use super::file_defaults::FileDefaults;
 use super::hooks::Hooks;
 use super::job_options::JobOptions;
 use super::send::submit_all;
-use super::spec_file::{check_spec, read_spec};
+use super::spec_file::{prepare_spec, read_spec};
 use crate::client::{Client, random_key};
 use crate::json::spec_of;
 use crate::output::error::{Failure, Kind};
@@ -89,17 +88,12 @@ impl Flow {
             task_list::warn_of_missing_table(&name, &fields);
             let first_word = fields.get("run").and_then(|run| run.as_str()?.split_whitespace().next());
             let program = first_word.or_else(|| fields.get("command")?[0].as_str()).map(str::to_owned);
-            let mut commands = None;
             if let Some(run) = fields.remove("run") {
                 if fields.contains_key("command") {
                     return Err(wrong("`run` and `command` exclude each other".to_owned()));
                 }
                 let run: String = serde_json::from_value(run).map_err(|error| wrong(format!("run: {error}")))?;
-                let lines = fields.get("array").and_then(|array| array["lines"].as_array());
-                let lines: Vec<&str> = lines.into_iter().flatten().filter_map(Value::as_str).collect();
-                let forms = shell_line::commands_of(&name, &run, &lines).map_err(|why| wrong(format!("run: {why}")))?;
-                fields.insert("command".to_owned(), json!(forms.uncached));
-                commands = Some(forms);
+                fields.insert("command".to_owned(), json!(["sh", "-c", run]));
             }
             let after = fields.remove("after").map_or(Ok(Vec::new()), serde_json::from_value::<Vec<String>>);
             let after = after.map_err(|error| wrong(format!("after: {error}")))?;
@@ -120,12 +114,7 @@ impl Flow {
             let title = flow.name.as_ref().map_or_else(|| name.clone(), |flow| format!("{flow}/{name}"));
             fields.entry("name").or_insert(Value::String(title));
             let mut spec = defaults.spec(&name, fields);
-            check_spec(&spec).map_err(wrong)?;
-            if let Some(commands) = commands
-                && spec["cache"] == true
-            {
-                spec["command"] = json!(commands.cached);
-            }
+            prepare_spec(&mut spec).map_err(wrong)?;
             if let Some(program) = program {
                 inputs.add_program(&program, &spec, &files_from);
             }

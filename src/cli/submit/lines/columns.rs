@@ -13,6 +13,7 @@ use crate::output::error::Failure;
 use crate::output::render::{note, printable, shortened};
 use crate::settings::text;
 use crate::submit::args::SubmitArgs;
+use crate::submit::warnings::warn;
 
 /// The endings of the files of spreadsheets that are no text.
 const WORKBOOKS: [&str; 4] = [".xlsx", ".xls", ".ods", ".numbers"];
@@ -45,14 +46,8 @@ pub(in crate::submit) fn read_rows(file: &str, mut texts: Vec<&mut String>) -> R
         texts.iter().try_for_each(|text| rewritten(text, &sample).map(drop))?;
     }
     let table = parse(usize::MAX)?;
-    let names: BTreeSet<&str> = texts.iter().flat_map(|text| names_in(text).map(|(_, name)| name)).collect();
-    for name in names.into_iter().filter(|name| table.columns.iter().all(|it| it.to_lowercase() != name.to_lowercase()))
-    {
-        if let Some(column) = similar_column(name, &table.columns) {
-            note(&format!("warning: {{{name}}} names no column, and stays text; the cell is {{{column}}}"));
-        } else if name.contains(['.', '/']) && name.split(['.', '/']).all(is_word) {
-            note(&format!("warning: {{{name}}} names no column, and stays text"));
-        }
+    for text in &texts {
+        check_near_names(text, &table.columns)?;
     }
     for text in &mut texts {
         **text = rewritten(text, &table)?;
@@ -92,19 +87,54 @@ pub(in crate::submit) fn with_names_of_columns(failure: Failure) -> Failure {
     Failure { message: shown(&failure.message), hint: failure.hint.as_deref().map(shown), ..failure }
 }
 
-/// Returns the column that a text in braces probably means: it has a format, as in `lr:.3f`, or several words of which
-/// one is in the name of the column.
-fn similar_column<'a>(name: &str, columns: &'a [String]) -> Option<&'a String> {
-    let name = name.to_lowercase();
-    if name.starts_with(' ') || columns.iter().any(|column| column.to_lowercase() == name) {
-        return None;
+/// Refuses a text in braces that is probably meant as a column, but would stay text.
+fn check_near_names(text: &str, columns: &[String]) -> Result<(), Failure> {
+    for (place, written) in names_in(text) {
+        let name = written.to_lowercase();
+        let is_column = columns.iter().any(|column| column.to_lowercase() == name);
+        if is_column || is_word(&name) || is_in_python_format(text, place.start) {
+            continue;
+        }
+        if let Some(column) = columns.iter().find(|column| is_meant(&name, &column.to_lowercase())) {
+            let hint = format!(
+                "write {{{column}}} for the cell as it is in the table. For braces that belong to the command, add a \
+                 space: {{ {written}}}"
+            );
+            return Err(Failure::usage(format!("{{{written}}} names no column, and would stay text")).with_hint(hint));
+        }
+        if name.contains(['.', '/']) && name.split(['.', '/']).all(is_word) {
+            warn(format!("{{{written}}} names no column, and stays text"));
+        }
     }
-    let is_words = name.contains(' ') && name.chars().all(|char| char.is_alphanumeric() || " _-".contains(char));
-    columns.iter().find(|column| {
-        let column = column.to_lowercase();
-        name.strip_prefix(&column).is_some_and(|format| format.starts_with([':', '!']))
-            || is_words && name.split_whitespace().any(|word| column.split([' ', '_', '-']).any(|part| part == word))
-    })
+    Ok(())
+}
+
+/// Whether the position follows the beginning of an f-string, or the text calls `format`.
+fn is_in_python_format(text: &str, at: usize) -> bool {
+    let has_prefix = |(quote, _): (usize, &str)| {
+        let before = text[..quote].trim_end_matches('\\');
+        let prefix = before.rsplit(|char: char| !char.is_alphanumeric() && !"-_.".contains(char)).next();
+        matches!(prefix, Some("f" | "rf" | "fr"))
+    };
+    text[..at].match_indices(['"', '\'']).any(has_prefix) || text.contains(".format(")
+}
+
+/// A heuristic: the name is the column with a format, as in `lr:.3f`, or both have several words and begin with the same.
+fn is_meant(name: &str, column: &str) -> bool {
+    const BETWEEN_WORDS: [char; 5] = [' ', '_', '-', '.', '/'];
+    let is_format = |format: &str| {
+        let is_sign = |char: char| char.is_ascii_digit() || "<>^+.,".contains(char);
+        // `{lr:.d}` is an object of jq.
+        let is_field_of_jq = format.len() == 2 && format.starts_with('.');
+        format.strip_suffix(['d', 'e', 'f', 'g', 's', 'x', '%']).is_some_and(|signs| signs.chars().all(is_sign))
+            && !is_field_of_jq
+    };
+    if let Some(rest) = name.strip_prefix(column).filter(|rest| rest.starts_with([':', '!'])) {
+        return matches!(rest, "!r" | "!s") || is_format(&rest[1..]);
+    }
+    let is_words = name.chars().all(|char| char.is_alphanumeric() || BETWEEN_WORDS.contains(&char));
+    let firsts = name.split_once(BETWEEN_WORDS).zip(column.split_once(BETWEEN_WORDS));
+    is_words && firsts.is_some_and(|((own, _), (other, _))| !own.is_empty() && own == other)
 }
 
 /// Warns of cells that the command probably cannot use: empty ones, and numbers with a decimal comma.

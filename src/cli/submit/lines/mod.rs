@@ -7,6 +7,7 @@ mod table;
 
 use std::path::Path;
 
+use flockwork_model::array::shell_line::quote_placeholders;
 use flockwork_model::array::{
     Array, MAX_TASKS, differs_between_tasks, fill_text, has_line, range_text, repeated_cached_line, task_spec,
 };
@@ -19,7 +20,7 @@ pub(super) use self::columns::{read_rows, read_table, with_names_of_columns};
 use super::args::{SubmitArgs, with_limits};
 use super::input_files::{Task, hook_scripts};
 use super::job_options::{check, read_stdin};
-use super::{line_jobs, long_lists, task_dirs, warnings};
+use super::{doubts, line_jobs, long_lists, task_dirs};
 use crate::output::error::Failure;
 use crate::session::Session;
 use crate::settings::text;
@@ -88,8 +89,8 @@ pub(super) fn specs_of_numbers(args: &SubmitArgs, range: &str) -> Result<Vec<Val
     array.choose_tasks_per_job();
     let whole = Spec { array: Some(Box::new(array)), ..spec.clone() };
     check(&whole)?;
-    warnings::of_spec(&whole);
-    task_dirs::check_outputs(&spec, false)?;
+    doubts::check_spec(&whole).map_err(Failure::usage)?;
+    task_dirs::check_outputs(&spec)?;
     if let Some(file) = input_of_each {
         return specs_with_own_inputs(args, &spec, &file, tasks_of(args, &[])?);
     }
@@ -105,12 +106,8 @@ pub(super) fn specs_of_lines(session: &Session, args: &SubmitArgs, lines: Vec<St
     let mut template = with_limits(args, options.spec(args.command.clone())?);
     task_dirs::settle(&mut template, options.cwd.as_deref(), &lines)?;
     check_repeats(&template, &lines)?;
-    warnings::of_spec(&template);
-    if args.table.is_none() {
-        warnings::of_parallel_placeholders(&Spec { array: Some(Box::default()), ..template.clone() });
-    }
-    warnings::of_shell_command(&template.command, &lines);
-    task_dirs::check_outputs(&template, args.table.is_some())?;
+    doubts::check_spec(&template).and_then(|()| doubts::check_tasks(&template, &lines)).map_err(Failure::usage)?;
+    task_dirs::check_outputs(&template)?;
     if args.job_per_line {
         if input_of_each.is_some() {
             return Err(Failure::usage("--job-per-line cannot be used with {} in the file name of --stdin")
@@ -125,6 +122,8 @@ pub(super) fn specs_of_lines(session: &Session, args: &SubmitArgs, lines: Vec<St
     if args.table.is_none() && !uses_line && !has_line_in_option(&template) {
         template.command.push("{}".to_owned());
     }
+    let inputs: Vec<&str> = lines.iter().map(String::as_str).filter(|line| !line.trim().is_empty()).collect();
+    quote_placeholders(&mut template.command, &inputs, template.cache).map_err(Failure::usage)?;
     // A repeated key must find the same arrays, so a list with a key is divided without space for scripts.
     let sends_scripts = template.key.is_none() && !options.hooks.or(&session.hooks).scripts().is_empty();
     let spare = if sends_scripts { hook_scripts::RESERVED_BYTES } else { 0 };
@@ -147,6 +146,13 @@ fn check_repeats(template: &Spec, lines: &[String]) -> Result<(), Failure> {
         .with_hint("make the rows differ, as with a column `replicate`, or let their numbers count: -e 'ROW={#}'"))
 }
 
+/// Returns the spec of a task that is a job of its own. Its command depends on no other line.
+pub(super) fn job_of_line(template: &Spec, number: u32, line: &str) -> Result<Spec, Failure> {
+    let mut template = template.clone();
+    quote_placeholders(&mut template.command, &[line], false).map_err(Failure::usage)?;
+    Ok(task_spec(&template, number, line))
+}
+
 /// Returns a spec for each task, with the content of its own file as standard input.
 fn specs_with_own_inputs(
     args: &SubmitArgs,
@@ -165,7 +171,7 @@ fn specs_with_own_inputs(
         return Err(Failure::usage(message));
     }
     let with_input = |(number, line): Task| {
-        let mut spec = task_spec(template, number, &line);
+        let mut spec = job_of_line(template, number, &line)?;
         spec.key = template.key.as_ref().map(|key| format!("{key}/{number}"));
         spec.stdin = Some(read_stdin(&fill_text(file, &line, &number.to_string()))?);
         check(&spec)?;

@@ -161,10 +161,17 @@ impl Table {
         doubts.extend(missing.map(|at| format!("line {}: its only cell is empty, so it is no task", at + 1)));
         // A header such as `lr, seed` shows that spaces only align the columns.
         let Record { line, cells: names, has_spaces: is_aligned, .. } = header;
+        // Some programs end each row with a separator.
+        let are_all_longer = rows.iter().all(|row| row.cells.len() > names.len() && !row.divides_brackets());
         for row in &mut rows {
-            if row.cells.iter().skip(names.len()).any(|cell| !cell.trim().is_empty()) {
+            let extra = row.cells.get(names.len()..).unwrap_or_default();
+            if extra.iter().any(|cell| !are_all_longer || !cell.trim().is_empty()) {
                 let (cells, columns) = (row.cells.len(), names.len());
-                return Err(format!("line {}: it has {cells} cells, but the header has {columns}", row.line));
+                return Err(format!(
+                    "line {}: it has {cells} cells, but the header has {columns}: put quotes around a value that \
+                     contains the separator, or delete the further cells",
+                    row.line
+                ));
             }
             row.cells.resize(names.len(), String::new());
         }
@@ -225,16 +232,13 @@ fn doubts_about(reading: &Reading, rows: &[Record], wanted: &BTreeSet<String>) -
     };
     let is_like_header =
         |row: &&Record| repeats_names(row) || reading.matches > 0 && matches_in(row, wanted) >= reading.matches;
-    // Some programs end each row with a separator.
-    let is_longer = |row: &&Record| row.cells.len() > header.cells.len();
-    let longer = rows.iter().find(is_longer).filter(|_| !rows.iter().all(|row| is_longer(&row)));
     let mut found = vec![
         (
             Some(header).filter(|header| reading.matches == 0 && header.has_number_at(0)),
             "it begins with a number, but counts as the header",
         ),
         (
-            rows.iter().find(|row| row.divides_brackets()).or(longer),
+            rows.iter().find(|row| row.divides_brackets()),
             "its cells may have shifted; put quotes around a value that contains the separator",
         ),
         (
@@ -394,7 +398,7 @@ mod tests {
 
     #[test]
     fn doubtful_rows_run_with_a_warning() {
-        for row in ["#2,3", "[64,64],", "[64,64]", "1,5,", "b,a", "\"x\" y,1", "1,\"x\n2,y\""] {
+        for row in ["#2,3", "[64,64]", "b,a", "\"x\" y,1", "1,\"x\n2,y\""] {
             let table = Table::parse(&format!("a,b\n0,1\n{row}\n"), &["a".to_owned()].into(), usize::MAX).unwrap();
             assert!(table.rows.len() == 2 && table.doubts.concat().starts_with("line 3: "), "{table:?}");
         }
@@ -425,7 +429,9 @@ mod tests {
     #[test]
     fn errors_name_their_line() {
         let error = |text| rows(text, &["a"]).unwrap_err();
-        assert_eq!(error("a,b\n\n1,2,3\n"), "line 3: it has 3 cells, but the header has 2");
+        for text in ["a,b\n\n1,2,3\n", "a,b\n0,1\n1,5,\n", "a,b\n\n[64,64],\n"] {
+            assert!(error(text).starts_with("line 3: it has 3 cells, but the header has 2: put quotes"), "{text:?}");
+        }
         assert_eq!(error("a,b\n1,\"2\n3,4\n"), "line 2: a quote is not closed");
         assert_eq!(error("a,b,a\n1,2,3\n"), "line 1: two columns have the name `a`");
         assert_eq!(error("\n\n"), "it is empty");

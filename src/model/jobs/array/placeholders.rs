@@ -40,6 +40,20 @@ pub fn path_parts_in(text: &str) -> impl Iterator<Item = (usize, &'static str)> 
     text.match_indices("{#").filter_map(|(at, _)| Some((at, path_part_at(text, at)?)))
 }
 
+/// Returns the placeholder that begins at `at`, if it stands for the input or a part of it.
+pub(super) fn input_placeholder_at(text: &str, at: usize) -> Option<&str> {
+    let rest = &text[at..];
+    if rest.starts_with("{}") || rest.starts_with(COLUMN_PREFIX) {
+        return Some(&rest[..=rest.find('}')?]);
+    }
+    path_part_at(text, at)
+}
+
+/// Returns the placeholders in the text that stand for the input or a part of it.
+pub(super) fn input_placeholders_in(text: &str) -> impl Iterator<Item = &str> {
+    text.match_indices('{').filter_map(|(at, _)| input_placeholder_at(text, at))
+}
+
 /// No part of a line is empty, because that would turn `rm -r {#dir}/tmp` into `rm -r /tmp`.
 fn path_part<'a>(placeholder: &str, input: &'a str) -> &'a str {
     let path = Path::new(input);

@@ -10,7 +10,7 @@ use crdts::CmRDT;
 use serde::{Deserialize, Serialize};
 
 use super::{Job, JobState};
-use crate::array::{TaskOf, step_line};
+use crate::array::{TaskOf, written_line};
 use crate::attempt::Attempt;
 use crate::encoding;
 use crate::id::{Dot, NodeId, ObjectId};
@@ -81,7 +81,7 @@ impl Job {
     pub fn cache_key(&self) -> Option<CacheKey> {
         let spec = Some(self.spec()).filter(|spec| spec.cache && spec.secret_versions.keys().eq(&spec.secrets))?;
         let mut spec = spec.with_only(|field| field.decides_result);
-        if let Some(command) = step_line::command_for_key(&spec) {
+        if let Some(command) = written_line::command_for_key(&spec) {
             spec.command = command;
         }
         for name in WORKER_VARIABLES {

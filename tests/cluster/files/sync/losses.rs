@@ -71,12 +71,9 @@ async fn files_after_a_conflict_or_a_refusal_arrive_with_an_old_time() {
 async fn files_that_cannot_return_are_named() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
-    let job =
-        r#"mkdir ../results d; touch ../results/model epoch; ln -s "$PWD/epoch" d/best; test -e ../input || true"#;
-    let run = desk
-        .shell(&format!("mkdir src; touch input; cd src; flockwork run --sync -- sh -c '{job}'; readlink d/best"))
-        .await;
-    assert!(run.err.contains("did not keep `../results/model`") && run.err.contains("`env -C src sh -c"), "{run:?}");
+    let job = r#"mkdir ../results d; touch ../results/model epoch; ln -s "$PWD/epoch" d/best"#;
+    let run = desk.shell(&format!("mkdir src; cd src; flockwork run --sync -- sh -c '{job}'; readlink d/best")).await;
+    assert!(run.err.contains("did not keep `../results/model`"), "{run:?}");
     assert_eq!(run.success(), "../epoch\n");
 
     let run = desk.shell("mkdir ref; touch ref/genome; flockwork run --sync --data ref -- touch ref/index").await;

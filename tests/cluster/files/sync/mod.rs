@@ -50,8 +50,8 @@ async fn ignored_files_are_named_once_and_secrets_stay() {
     assert!(unsent.code == Some(1) && unsent.err.contains("version is `notes.flockwork-"), "{unsent:?}");
     assert!(unsent.err.contains("the job never saw your version"), "{unsent:?}");
     assert_eq!(desk.shell("cat notes notes.*").await.success(), "job\n");
-    let doubtful = desk.shell(r"printf '\351' >.flockworkignore; flockwork run --sync --dry-run -- cat $PWD/a").await;
-    assert!(doubtful.err.contains("is not UTF-8") && doubtful.err.contains("use relative paths"), "{doubtful:?}");
+    let doubtful = desk.shell(r"printf '\351' >.flockworkignore; flockwork run --sync --dry-run -- cat a").await;
+    assert!(doubtful.err.contains("is not UTF-8"), "{doubtful:?}");
 }
 
 #[tokio::test]

@@ -1,0 +1,152 @@
+//! Refuses valid values that people usually mean in another way, before any job starts.
+//!
+//! Each check is a heuristic, so its message shows a spelling for each meaning. A doubt without one is only a warning.
+
+use std::path::Path;
+
+use flockwork_model::array::any_text_of_array;
+use flockwork_model::array::shell_line::{quote_placeholders, scripts_in};
+use flockwork_model::resources::Memory;
+use flockwork_model::spec::Spec;
+
+use super::warnings;
+use crate::output::render::shortened;
+
+/// Checks a new spec, and prints its warnings.
+pub(super) fn check_spec(spec: &Spec) -> Result<(), String> {
+    if spec.sync {
+        check_paths_of_synced_job(&spec.command)?;
+    }
+    if let Some(path) = spec.checkpoint.as_ref().filter(|path| path.contains(['*', '?', '$']) || path.starts_with('~'))
+    {
+        return Err(format!(
+            "checkpoint: `{path}` would be taken literally: name one file, or a directory with all such files, by its \
+             path within the job's directory"
+        ));
+    }
+    let array = spec.array.as_deref();
+    let parts = array.iter().flat_map(|array| &array.range).flat_map(|range| range.split(','));
+    if let Some((first, step)) = parts.filter(|part| !part.contains('-')).find_map(|part| part.split_once(':')) {
+        return Err(format!(
+            "array: `{first}:{step}` would be one task: write {first}-{step} for a range, or {first} for that task"
+        ));
+    }
+    let lines = array.map_or(&[][..], |array| &array.lines);
+    check_tasks(spec, lines)?;
+    warnings::of_spec(spec);
+    Ok(())
+}
+
+/// The checks that depend on the lines of the tasks. A job without tasks has none.
+pub(super) fn check_tasks(template: &Spec, lines: &[String]) -> Result<(), String> {
+    for (_, at) in scripts_in(&template.command).filter(|(shell, _)| matches!(*shell, "sh" | "dash")) {
+        let script = &template.command[at];
+        let scripts = if script.trim() == "{}" { lines } else { std::slice::from_ref(script) };
+        scripts.iter().try_for_each(|script| check_redirections(script))?;
+    }
+    if lines.is_empty() { Ok(()) } else { check_parallel_placeholders(template) }
+}
+
+/// Lets each placeholder in the script of a shell stand for one word, if the spec is an array.
+pub(super) fn quote_lines(spec: &mut Spec) -> Result<(), String> {
+    let lines: Vec<&str> = spec.array.iter().flat_map(|array| &array.lines).map(String::as_str).collect();
+    quote_placeholders(&mut spec.command, &lines, spec.cache)
+}
+
+/// Reads the memory of a job. Slurm counts a number without a unit in MiB, and the HTTP interface in bytes.
+pub(crate) fn job_memory(text: &str) -> Result<Memory, String> {
+    let memory: Memory = text.parse()?;
+    if text.parse::<f64>().is_ok() && (1..1 << 20).contains(&memory.bytes) {
+        return Err(format!("{text} needs a unit: write {text}MiB, {text}GiB, or {text}B for bytes"));
+    }
+    Ok(memory)
+}
+
+/// Refuses the paths of local files that the copy of the directory does not have.
+fn check_paths_of_synced_job(command: &[String]) -> Result<(), String> {
+    let Ok(here) = std::env::current_dir() else { return Ok(()) };
+    let words = || command.iter().flat_map(|word| word.split([' ', '\t', '\n', '=', '<', '>', '"', '\'', ';', '(']));
+    let top = format!("{}/", here.display());
+    for word in command {
+        for (at, _) in word.match_indices(&top) {
+            let rest = word[at + top.len()..].split([' ', '\n', '"', '\'', ';']).next().unwrap_or_default();
+            let is_in_longer_path = word[..at].contains('/') && word[..at].ends_with(char::is_alphanumeric);
+            // An environment is not sent, so its programs are meant to be those of the node.
+            if !is_in_longer_path && !rest.starts_with('/') && !rest.contains("/bin/") {
+                return Err(format!(
+                    "--sync gives the job a copy of this directory at another path, so {top}{rest} is not in it: write \
+                     ./{rest} for the copy, or {top}/{rest} with two slashes for the path on the node"
+                ));
+            }
+        }
+    }
+    // After these words, `..` is no longer the directory above this one.
+    if words().any(|word| matches!(word, "cd" | "pushd" | "-C" | "--chdir")) {
+        return Ok(());
+    }
+    let has_content = |path: &Path| path.is_file() || path.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+    match words().find(|word| word.starts_with("../") && has_content(Path::new(word))) {
+        Some(path) => Err(format!(
+            "--sync sends only the current directory, so the job lacks {path}: go to the directory above, and begin the \
+             command with `env -C {}`. If the job does not read this path, write ./{path}",
+            crate::local::node_process::quoted(&here.file_name().unwrap_or_default().to_string_lossy())
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Refuses the placeholders of GNU parallel, unless the command starts a program that has them too.
+fn check_parallel_placeholders(template: &Spec) -> Result<(), String> {
+    let mut words = template.command.iter().flat_map(|word| word.split([' ', '\n', '/', '|', ';']));
+    if words.any(|word| matches!(word, "parallel" | "fd" | "fdfind" | "rush")) {
+        return Ok(());
+    }
+    let array = Spec { array: Some(Box::default()), stdin: None, ..template.clone() };
+    for (theirs, ours) in [("{.}", "{#dir}/{#stem}"), ("{/.}", "{#stem}"), ("{/}", "{#base}"), ("{//}", "{#dir}")] {
+        // `{{.}}` belongs to the templates of Go.
+        let has_theirs = |text: &str| text.match_indices(theirs).any(|(at, _)| !text[..at].ends_with(['{', '$']));
+        if any_text_of_array(&array, has_theirs) {
+            return Err(format!(
+                "{theirs} is no placeholder here: write {ours} for its meaning in GNU parallel. For the text itself, \
+                 use `sh -c`, and divide it by empty quotes: {{''{}",
+                &theirs[1..]
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Dash reads `&>` as `&` and `>`, so the next command would start too early. A node fails the job if none follows.
+fn check_redirections(script: &str) -> Result<(), String> {
+    let Some(at) = bash_redirection_in(script) else { return Ok(()) };
+    let begin = script[..at].rfind('\n').map_or(0, |end| end + 1);
+    let line = shortened(script[begin..].lines().next().unwrap_or_default().trim(), 80);
+    let text = format!(
+        "`{line}`: if sh is dash, `&>` starts the program in the background: write `>FILE 2>&1` or `>>FILE 2>&1`, \
+         or `& >` if you mean that"
+    );
+    if script[at + 1..].trim_end().contains([';', '&', '|', '\n']) {
+        return Err(text);
+    }
+    warnings::of_bash_redirection(text);
+    Ok(())
+}
+
+/// Returns the position of the first `&>` outside of quotes and comments.
+fn bash_redirection_in(script: &str) -> Option<usize> {
+    let mut closing = None;
+    let mut signs = script.char_indices();
+    while let Some((at, sign)) = signs.next() {
+        match (closing, sign) {
+            (Some(end), _) if end == sign => closing = None,
+            (None | Some('"'), '\\') => _ = signs.next(),
+            (None, '\'' | '"') => closing = Some(sign),
+            (None, '#') if at == 0 || script[..at].ends_with([' ', '\t', '\n', ';']) => closing = Some('\n'),
+            // The text of a here-document is no code, and the rest cannot be told from it without a parser.
+            (None, '<') if script[at..].starts_with("<<") => return None,
+            (None, '&') if script[at..].starts_with("&>") && !script[..at].ends_with('&') => return Some(at),
+            _ => {}
+        }
+    }
+    None
+}

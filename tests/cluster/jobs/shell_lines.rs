@@ -1,0 +1,40 @@
+//! Tests lines with special characters in the script of a shell, and names that could mean the wrong job.
+
+use crate::cluster::Cluster;
+use crate::files::Desk;
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn name_with_a_blank_harms_no_other_file() {
+    let cluster = Cluster::of(1).await;
+    let script = r"printf 'b\na\n' >reads; printf 'd\nc\n' >'reads copy'
+        ls | flockwork submit --sync -a - --wait -- env -i sh -c 'sort <{} >{}.sorted' >&2
+        cat reads reads.sorted 'reads copy.sorted'";
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "b\na\na\nb\nc\nd\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn awkward_line_lets_the_others_be_reused() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    for (lines, reused) in [("a b", 0), ("a b 'c d'", 2), ("'c d' 'e;f' a", 2)] {
+        let submit = "flockwork submit -a - --own-dir --cache --wait -- bash -c 'echo {} $1' me {#base}";
+        let run = desk.shell(&format!("printf '%s\\n' {lines} | {submit}")).await;
+        assert!(run.code == Some(0) && run.err.contains(&format!("; {reused} reused")), "{run:?}");
+    }
+    assert_eq!(desk.shell("flockwork logs last").await.success(), "c d c d\ne;f e;f\na a\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn name_of_several_unfinished_jobs_cannot_be_awaited() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let ids = desk.shell("for n in 1 2; do flockwork submit --hold --name align true; done").await.success();
+    for command in ["wait align", "submit --after align true", "submit --files-from in=align true"] {
+        let refused = desk.shell(&format!("flockwork {command}")).await;
+        assert!(refused.code == Some(4) && ids.lines().all(|id| refused.err.contains(&id[..12])), "{refused:?}");
+    }
+    desk.shell("flockwork job align").await.success();
+}
