@@ -66,6 +66,7 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(pieces::join))
         .routes(routes!(crate::jobs::leases::renew))
         .routes(routes!(files::list, removal::remove))
+        .routes(routes!(crate::jobs::keeping::collect))
         .routes(routes!(disks::usage))
         .routes(routes!(summary::summary))
         .routes(routes!(top::list))

@@ -206,6 +206,13 @@ impl Handle {
         submitted(self.request(Request::Remove { jobs: jobs.to_vec() }).await?)
     }
 
+    pub(crate) async fn collect(
+        &self,
+        jobs: &[ObjectId],
+    ) -> Result<Vec<Result<Submitted, RequestError>>, RequestError> {
+        submitted(self.request(Request::Collect { jobs: jobs.to_vec() }).await?)
+    }
+
     /// Stores the jobs of an export under their own ids. Jobs that exist stay as they are.
     ///
     /// # Errors

@@ -968,6 +968,7 @@ impl World {
                 forget_after: self.options.forget_after,
             },
             retention: self.options.retention,
+            uncollected_retention: None,
             file_retention: self.options.file_retention,
             labels,
             timing: Timing { repair_after: self.options.repair_after, ..self.options.timing() },

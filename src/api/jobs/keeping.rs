@@ -1,8 +1,9 @@
-//! Keeps a job for longer, with its tasks, steps and retries. The owners of these records keep their files.
+//! Changes how long a job stays, with its tasks, steps and retries. The owners of these records keep their files.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use axum::extract::State;
 use flockwork_model::config::MIN_RETENTION;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
@@ -10,12 +11,17 @@ use flockwork_model::kind::Kind;
 use flockwork_model::spec::Spec;
 use flockwork_model::time::{MAX_DURATION, Timestamp};
 use flockwork_model::work::{Fact, Reach, Row};
+use flockwork_node::work;
 use flockwork_node::work::keep_records;
+use serde::Serialize;
 
 use super::work::Works;
 use crate::app::App;
 use crate::auth::requester::Requester;
 use crate::http::errors::ApiError;
+use crate::http::input::{JobPath, NoQuery};
+use crate::http::json::Json;
+use crate::limits::turns;
 
 const MS_PER_HOUR: u64 = 3_600_000;
 
@@ -23,6 +29,33 @@ const MS_PER_HOUR: u64 = 3_600_000;
 pub(crate) fn kept_until(job: &Job, retention: Option<Duration>) -> Option<Timestamp> {
     let last_hour = job.last_hour(retention)?;
     Some(Timestamp((u64::from(last_hour) + 1) * MS_PER_HOUR))
+}
+
+/// The confirmation that some work counts as collected.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub(crate) struct CollectedView {
+    /// ID of the job that the request has named.
+    #[schema(value_type = String)]
+    id: ObjectId,
+}
+
+/// Mark the files of a job as collected
+///
+/// Successful work with files stays for 90 days, unless a client says that it has copied them. The mark covers the whole array
+/// or flow, with its retries. Only the submitter and administrators may set it.
+#[utoipa::path(post, path = "/v1/jobs/{id}/collect", tag = "files", operation_id = "collect_job_files", security(("token" = ["submit"])),
+    params(("id" = String, Path, description = "ID of the job, or its first digits")),
+    responses((status = 200, body = CollectedView)))]
+pub(crate) async fn collect(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+) -> Result<Json<CollectedView>, ApiError> {
+    let job = app.job(prefix).await?.record;
+    Requester::current().check_change(job.shown_id(), job.spec())?;
+    let _turn = if job.kind() == Kind::Job { None } else { Some(app.turn(turns::Work::ManyJobs).await) };
+    app.in_time(work::collect(app.handle(), &job)).await?;
+    Ok(Json(CollectedView { id: job.id }))
 }
 
 /// Keeps the job for at least `ttl` from now. The caller has checked that the client may change it.

@@ -287,6 +287,7 @@ fn job_view(record: &Job, snapshot: &Snapshot, now: Timestamp, most_attempts: us
         ended_at: record.ended_at(),
         kept_until: super::keeping::kept_until(record, None),
         removed: record.is_removed(),
+        uncollected: record.is_uncollected(),
         starts_by: (record.state() == JobState::Pending).then(|| latest_start(&snapshot.view, record.id)).flatten(),
         exit_code: exit.exit_code,
         signal: exit.signal,

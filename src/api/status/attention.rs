@@ -14,6 +14,7 @@ use super::job_index::{IndexedJob, Jobs, Overlapping};
 use crate::cluster::nodes::since;
 use crate::jobs::reason::Names;
 use crate::jobs::views::node_ref;
+use flockwork_model::file::listed;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::{Member, MemberState, Status, majority_in_reach};
 use flockwork_model::part_time::full_time_members;
@@ -49,6 +50,7 @@ pub(crate) fn list(
     let (mut of_jobs, mut entries) = (of_jobs(jobs), of_nodes(snapshot, assessment));
     entries.extend(jobs.iter().filter_map(of_outage));
     entries.extend(of_services(jobs, snapshot));
+    entries.extend(of_uncollected(jobs));
     entries.extend(queues.iter().filter(|queue| queue.limit == 0 && queue.set_by.is_some()).map(of_paused_queue));
     let omitted = (entries.len() + of_jobs.len()).saturating_sub(MAX_ENTRIES);
     // The failures of a week must not hide a node that is down.
@@ -187,6 +189,27 @@ fn of_services(jobs: &Jobs, snapshot: &Snapshot) -> Vec<AttentionView> {
         }
     }
     entries
+}
+
+/// Names the work whose files nobody has collected for a week. The oldest comes first, because it expires first.
+fn of_uncollected(jobs: &Jobs) -> Option<AttentionView> {
+    let mut forgotten: Vec<&IndexedJob> = jobs.iter().filter(|job| job.is_forgotten).collect();
+    forgotten.sort_by_key(|job| job.ended_at);
+    let oldest = forgotten.first()?;
+    let names =
+        listed(forgotten.iter().map(|job| format!("{} (`{}`)", job.short_id(), short_title(job))), forgotten.len())?;
+    Some(AttentionView {
+        kind: Word::Known(AttentionKind::Warning),
+        text: format!(
+            "For over a week, nobody has fetched the files of {names}. Fetch or remove them before they expire."
+        ),
+        count: Some(forgotten.len()),
+        job: Some(oldest.id),
+        examples: Vec::new(),
+        array: None,
+        node: None,
+        command: format!("flockwork fetch {}", oldest.short_id()),
+    })
 }
 
 fn of_paused_queue(queue: &QueueStatus) -> AttentionView {
@@ -468,6 +491,24 @@ mod tests {
         let text = "The service `web` keeps crashing: exit code 0 | flockwork logs 00000001";
         assert_eq!(entry(&record, Timestamp(9)).unwrap(), text);
         assert_eq!(entry(&record, Timestamp(5) + flockwork_model::job::STABLE_TIME), None);
+    }
+
+    #[test]
+    fn uncollected_work_is_named_after_a_week() {
+        let mut array = job(ObjectId(1 << 96), "fit", None);
+        let spec = &mut Arc::make_mut(&mut array.submission).spec;
+        spec.array = Some(Box::new(Array::of_range("1-2")));
+        spec.files_out = vec!["model".into()];
+        let tasks = TaskCounts { succeeded: 2, ..TaskCounts::default() };
+        let at = Timestamp(5);
+        array.count_tasks(dot(2), ArrayProgress { revision: 1, at, started_at: at, is_halted: false, tasks });
+        let command = |array: &Job, days: u64| {
+            let now = at + Duration::from_hours(24 * days);
+            of_uncollected(&Jobs::of(std::slice::from_ref(array), &ClusterView::new(), now)).map(|entry| entry.command)
+        };
+        assert_eq!([command(&array, 6), command(&array, 7)], [None, Some("flockwork fetch 00000001".to_owned())]);
+        array.collected = true;
+        assert_eq!(command(&array, 7), None);
     }
 
     #[test]

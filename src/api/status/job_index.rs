@@ -31,6 +31,7 @@ use crate::app::App;
 use crate::limits::turns::Work;
 use flockwork_model::array::{ArrayProgress, TaskOf};
 use flockwork_model::attempt::{Attempt, Phase};
+use flockwork_model::config::DEFAULT_RETENTION;
 use flockwork_model::id::{Dot, NodeId, ObjectId};
 use flockwork_model::job::{CacheKey, Job, JobState, StopKind};
 use flockwork_model::member::ClusterView;
@@ -91,6 +92,8 @@ pub(crate) struct IndexedJob {
     /// The array to which the job belongs as a task.
     pub(crate) task_of: Option<TaskOf>,
     pub(super) is_schedule: bool,
+    /// Whether its files have waited for longer than ended jobs usually stay.
+    pub(super) is_forgotten: bool,
     pub(super) retry_of: Option<ObjectId>,
     /// Equal for ended jobs that did equal work.
     work: Option<CacheKey>,
@@ -165,6 +168,8 @@ impl IndexedJob {
             work: equal_work::key_of(record),
             retry_of: record.submission.retry_of.filter(|_| task_of.is_none()),
             task_of,
+            is_forgotten: record.is_uncollected()
+                && record.ended_at().is_some_and(|end| end + DEFAULT_RETENTION <= now),
             is_schedule: record.spec().schedule.is_some(),
             tasks,
             claimed_on: claimed.map(|(_, attempt)| attempt.claim.executor.node),

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use clap::{ArgMatches, Args, FromArgMatches};
 use flockwork_io::node_options::NodeOptions;
 use flockwork_io::telemetry::LogFormat;
-use flockwork_model::config::Config;
+use flockwork_model::config::{Config, UNCOLLECTED_RETENTION};
 use flockwork_model::gpu::Gpu;
 use flockwork_model::invite::Invite;
 use flockwork_model::member::ClusterSettings;
@@ -293,6 +293,8 @@ impl NodePlan {
             invite: self.join.clone(),
             config: Config {
                 retention: self.settings.retention.value,
+                uncollected_retention: (self.settings.retention.source == Source::Default)
+                    .then_some(UNCOLLECTED_RETENTION),
                 cluster: ClusterSettings {
                     name: self.settings.cluster.value.clone(),
                     partitions: self.settings.partitions.value,

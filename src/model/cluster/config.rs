@@ -249,6 +249,11 @@ pub struct Config {
     /// longer (see `protocol/parts/retention/seals.rs`). If a node agreed but missed the seal and the whole retention, the
     /// node brings back the ended job. The job is then visible until it is sealed and expires again.
     pub retention: Duration,
+    /// How long work stays after its end if nobody has collected its files. With `None`, it stays only for `retention`.
+    ///
+    /// - Higher: forgotten results take disk space for longer.
+    /// - Lower: a long absence of their user loses them.
+    pub uncollected_retention: Option<Duration>,
     /// How long stored files are kept after the last job that needs them has expired, and after an upload that no job
     /// has used yet.
     pub file_retention: Duration,
@@ -259,6 +264,9 @@ pub struct Config {
 
 /// The default of [`Config::retention`]: 7 days.
 pub const DEFAULT_RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
+
+/// The default of [`Config::uncollected_retention`]: 90 days.
+pub const UNCOLLECTED_RETENTION: Duration = Duration::from_secs(90 * 24 * 3_600);
 
 /// The minimum retention: 10 minutes. No message and no client request is under way for longer.
 pub const MIN_RETENTION: Duration = Duration::from_secs(600);
@@ -285,6 +293,7 @@ impl Config {
             labels: BTreeMap::new(),
             drivers: BTreeSet::from([Driver::Process]),
             retention: DEFAULT_RETENTION,
+            uncollected_retention: Some(UNCOLLECTED_RETENTION),
             file_retention: Duration::from_secs(24 * 3_600),
             leaves_when_idle: false,
         }

@@ -6,7 +6,7 @@
 //! - Merging is commutative, associative and idempotent: every field merges by a maximum, a union or a vector clock. So
 //!   equal sets of writes give equal records (Shapiro et al., "A comprehensive study of Convergent and Commutative
 //!   Replicated Data Types", 2011).
-//! - The owner **seals** an ended record when no node can add anything. Only its expiry and its mark of removal can change then. In a merge it
+//! - The owner **seals** an ended record when no node can add anything. Only its expiry and its marks `removed` and `collected` can change then. In a merge it
 //!   replaces an unsealed one, and of two sealed ones the higher seal counts.
 //! - The state of the job ([`Job::state`]) depends only on the merged record and on no clock. So equal records give
 //!   equal states on machines whose clocks differ.
@@ -14,6 +14,7 @@
 mod arrays;
 mod attempts;
 mod changes;
+mod collecting;
 mod dependencies;
 mod files;
 mod flows;
@@ -202,6 +203,9 @@ pub struct Job {
     /// The values that replace those of the spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changes: Option<Box<Changes>>,
+    /// A client or another job has got the files of this work. A sealed record can still get this mark.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub collected: bool,
     /// For an array or a flow: the notes on the successes of its tasks or steps. The revision is that of `tasks` then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub counted_notes: Option<Revised<Vec<CountedNote>>>,
@@ -293,6 +297,7 @@ impl Job {
             checkpoint: None,
             seal: None,
             changes: None,
+            collected: false,
             dropped_attempts: 0,
             tasks: None,
             pauses: 0,
@@ -329,7 +334,7 @@ impl Job {
     ///
     /// The operation is commutative, associative and idempotent, because each part merges by such a rule:
     ///
-    /// - Submission, stop request, checkpoint, count of tasks, reuse, hooks, hash of the inputs, and the times and pauses of
+    /// - Submission, stop request, checkpoint, count of tasks, reuse, hooks, hash of the inputs, `collected`, and the times and pauses of
     ///   schedules and dependencies: the maximum of a total order. Two copies have different submissions only if a client
     ///   used one idempotency key on both sides of a network partition.
     /// - Notes, packs, origins, the order of times and the tombstone: the [greater encoded value](crate::merging).
@@ -349,8 +354,8 @@ impl Job {
             let replaced = match other.seal.cmp(&self.seal) {
                 Ordering::Less => false,
                 Ordering::Greater => true,
-                // One write seals one content. So these copies differ only if one was stored by a version that dropped
-                // unknown fields. The copy with more fields has the greater bytes, and counts.
+                // One write seals one content. So these copies differ only if one was collected, or was stored by a version
+                // that dropped unknown fields. The copy with more fields has the greater bytes, and counts.
                 Ordering::Equal => self != other && candidate().canonical() > self.canonical(),
             };
             if replaced {
@@ -374,6 +379,7 @@ impl Job {
         self.released_at = self.released_at.max(other.released_at);
         self.handled_until = self.handled_until.max(other.handled_until);
         self.pauses = self.pauses.max(other.pauses);
+        self.collected |= other.collected;
         self.kept_until = self.kept_until.max(other.kept_until);
         if other.inputs_hash > self.inputs_hash {
             self.inputs_hash.clone_from(&other.inputs_hash);

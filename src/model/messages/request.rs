@@ -112,6 +112,11 @@ pub enum Request {
         #[serde(deserialize_with = "at_most::<_, _, MAX_SUBMIT_JOBS>")]
         jobs: Vec<ObjectId>,
     },
+    /// Mark the files of these jobs as collected. The answer is the same as for `Keep`.
+    Collect {
+        #[serde(deserialize_with = "at_most::<_, _, MAX_SUBMIT_JOBS>")]
+        jobs: Vec<ObjectId>,
+    },
     /// Read a job. The answer is [`Response::Job`].
     Job(JobIdPrefix),
     /// Read a job as soon as its version differs from `known`, or after `patience`. The answer is [`Response::Job`].
@@ -319,7 +324,7 @@ impl Request {
     pub fn written_ids(&self) -> Vec<ObjectId> {
         match self {
             Self::UseFile { file, .. } => vec![*file],
-            Self::Keep { jobs, .. } | Self::Remove { jobs } => jobs.clone(),
+            Self::Keep { jobs, .. } | Self::Remove { jobs } | Self::Collect { jobs } => jobs.clone(),
             _ => self.new_records().iter().map(|record| record.id).collect(),
         }
     }
@@ -348,6 +353,7 @@ impl Request {
             }
             Self::Keep { jobs, ttl, token } => Self::Keep { jobs: select(jobs, positions), ttl: *ttl, token: *token },
             Self::Remove { jobs } => Self::Remove { jobs: select(jobs, positions) },
+            Self::Collect { jobs } => Self::Collect { jobs: select(jobs, positions) },
             _ => self.clone(),
         }
     }
@@ -361,6 +367,7 @@ impl Request {
             | Self::UseFile { .. }
             | Self::Keep { .. }
             | Self::Remove { .. }
+            | Self::Collect { .. }
             | Self::Job(_)
             | Self::Cancel { .. }
             | Self::Pause { .. }

@@ -462,6 +462,7 @@ impl Choices {
         job.packs = self.list(Self::file);
         job.placement_notes = self.revised(|choose| choose.list(|choose| PlacementNote::new("slow", choose.text())));
         job.removed = self.flag();
+        job.collected = self.flag();
         job.task_origins = self.maybe(|choose| Origins { key: CacheKey::of(&choose.flag()), ended_at: choose.time() });
         job.time_order = self.revised(|choose| TimeOrder::of(choose.of(&[&[2, 1][..], &[1, 2], &[1, 1, 1]])).unwrap());
         job.tombstone = self.maybe(|choose| (choose.time(), choose.number()));

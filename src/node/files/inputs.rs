@@ -11,7 +11,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::ClusterFiles;
 use super::directories::Directory;
-use crate::work::WorkReader;
+use crate::work::{WorkReader, collect_input};
 use flockwork_executor::{InputFile, JobInputs, Parts};
 use flockwork_io::log::warn;
 use flockwork_model::array::Row;
@@ -208,7 +208,9 @@ impl ClusterFiles {
         }
         inputs.add_tree(&all.tree, dir)?;
         drop(turn);
-        self.write_counted_tree(&all, dir, false, Newest::of(&all), inputs).await
+        self.write_counted_tree(&all, dir, false, Newest::of(&all), inputs).await?;
+        collect_input(&self.handle, found.record);
+        Ok(())
     }
 
     /// Returns a task, and the paths that only an interrupted attempt of it has. A read that fails only costs the note.

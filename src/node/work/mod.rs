@@ -1,5 +1,6 @@
 //! `WorkReader` reads the records of a [`Work`] for the API, the executor, exports and expiry.
 
+mod collecting;
 mod keeping;
 
 use futures_util::{StreamExt, stream};
@@ -13,6 +14,8 @@ use flockwork_model::work::{Fact, Need, Reach, Row, Search, Work};
 
 use crate::handle::Handle;
 
+pub use self::collecting::collect;
+pub(crate) use self::collecting::collect_input;
 pub(crate) use self::keeping::keep_all_hourly;
 pub use self::keeping::{MAX_JOBS_PER_CALL, NewRetries, keep_records};
 

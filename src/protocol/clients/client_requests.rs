@@ -118,7 +118,9 @@ fn route(request: &Request, routing: Routing<'_>) -> (Part, Duration, Option<Res
     };
     let replicas = |empty| (Part::Partitions(placement.all().collect()), GATHER_TIMEOUT, Some(empty));
     match request {
-        Request::Submit { .. } | Request::Keep { .. } | Request::Remove { .. } => owners(SUBMIT_TIMEOUT),
+        Request::Submit { .. } | Request::Keep { .. } | Request::Remove { .. } | Request::Collect { .. } => {
+            owners(SUBMIT_TIMEOUT)
+        }
         Request::StoreFile { .. } | Request::UseFile { .. } => owners(FILE_TIMEOUT),
         Request::Job(job)
         | Request::Cancel { job, .. }
@@ -506,7 +508,8 @@ impl ClientRequests {
             | Request::StoreFile { .. }
             | Request::UseFile { .. }
             | Request::Keep { .. }
-            | Request::Remove { .. } => self.acknowledge_timeout,
+            | Request::Remove { .. }
+            | Request::Collect { .. } => self.acknowledge_timeout,
             Request::EqualJobs { .. } => EQUAL_JOBS_PATIENCE,
             // The answer can be large.
             Request::List { .. } | Request::NodeImpact(_) | Request::Queues { .. } => self.resend_after,

@@ -83,7 +83,8 @@ impl Peer {
             self.repair.compare_with_random_member(&mut self.base, now);
             self.base.replica.resend_overdue_objects(&self.base.cluster, &mut self.base.agenda, moment);
             self.base.replica.review_unlisted_holders(&self.base.cluster, moment);
-            self.retention.review(&mut self.base, self.owner.flows(), now);
+            let submit_limit = self.clients.longest_ttl(&self.base);
+            self.retention.review(&mut self.base, self.owner.flows(), submit_limit, now);
             self.base.replica.evict_idle(self.base.cluster.census().slots().all as usize);
         }
     }

@@ -272,6 +272,7 @@ async fn openapi_document_has_every_route() {
         "post /v1/jobs",
         "post /v1/jobs/cancel",
         "post /v1/jobs/retry",
+        "post /v1/jobs/{id}/collect",
         "post /v1/jobs/{id}/pause",
         "post /v1/jobs/{id}/resume",
         "post /v1/jobs/{id}/retire",

@@ -445,6 +445,7 @@ impl State {
             | Request::UseFile { .. }
             | Request::Keep { .. }
             | Request::Remove { .. }
+            | Request::Collect { .. }
             | Request::Watch { .. }
             | Request::Events { .. }
             | Request::EqualJobs { .. } => {

@@ -29,7 +29,7 @@ use flockwork_model::wire::{MAX_LIST_RECORDS, Message};
 use self::explaining::explain;
 use self::jobs::{act_on_schedule, find, job_answer, pause_schedule, update_job};
 use self::node_impact::node_impact;
-use self::submits::remove_jobs;
+use self::submits::{mark_collected, remove_jobs};
 use self::uncreated_tasks::task_without_record;
 use crate::effect::Effect;
 use crate::event_follower::EventFollower;
@@ -148,6 +148,10 @@ impl Clients {
                 let written = remove_jobs(base, now, &jobs);
                 return self.await_copies(base, now, caller, written);
             }
+            Request::Collect { jobs } => {
+                let written = jobs.into_iter().map(|job| mark_collected(base, now, job)).collect();
+                return self.await_copies(base, now, caller, written);
+            }
             Request::Job(prefix) => find(base, prefix).map(|job| job_answer(base, now, job)),
             request @ Request::Watch { job, known, patience } => {
                 let found = find(base, JobIdPrefix::from(job));
@@ -264,6 +268,7 @@ fn weight_if_heavy(base: &Base, request: &Request) -> Option<usize> {
         | Request::UseFile { .. }
         | Request::Keep { .. }
         | Request::Remove { .. }
+        | Request::Collect { .. }
         | Request::Events { .. }
         | Request::Drain(_) => {
             return None;

@@ -258,9 +258,14 @@ impl Clients {
         self.allowed_ttl = ttl;
     }
 
+    /// The longest time for which the role `submit` may keep a job.
+    pub(crate) fn longest_ttl(&self, base: &Base) -> Duration {
+        base.cluster.config().retention.max(ALWAYS_ALLOWED_TTL).max(self.allowed_ttl)
+    }
+
     /// Limits the `ttl` of the role `submit`. The space of a kept job is lost to all others.
     fn check_ttl(&self, base: &Base, ttl: Option<Duration>, token: Option<KeyId>) -> Result<(), RequestError> {
-        let most = base.cluster.config().retention.max(ALWAYS_ALLOWED_TTL).max(self.allowed_ttl);
+        let most = self.longest_ttl(base);
         if token.is_none() || ttl <= Some(most) {
             return Ok(());
         }
@@ -268,6 +273,15 @@ impl Clients {
         let hint = "`flockwork update ID --ttl` can be repeated later, and the node option --max-ttl raises the limit";
         Err(RequestError::from(InvalidField::new("ttl", message)).with_hint(hint))
     }
+}
+
+/// The answer waits for only one copy, because work that loses the mark just stays for longer.
+pub(super) fn mark_collected(base: &mut Base, now: Now, job: ObjectId) -> Result<WrittenRecord, SubmitOutcome> {
+    let record = base.replica.owned_job(&base.cluster, job)?;
+    if record.needs_collected_mark() {
+        base.replica.save_and_push(&base.cluster, now, Job { collected: true, ..Arc::unwrap_or_clone(record) });
+    }
+    Ok(base.replica.ensure_pushed(&base.cluster, now, job, 1, true))
 }
 
 /// Removes ended jobs, and tells all members to delete their logs.

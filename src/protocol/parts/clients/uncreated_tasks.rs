@@ -87,6 +87,7 @@ pub(super) fn task_without_record(base: &Base, request: &Request) -> Option<Task
         | Request::UseFile { .. }
         | Request::Keep { .. }
         | Request::Remove { .. }
+        | Request::Collect { .. }
         | Request::List { .. }
         | Request::Queues { .. }
         | Request::Drain(_)

@@ -6,6 +6,9 @@ mod needed_jobs;
 pub(crate) mod seals;
 #[cfg(test)]
 mod tests;
+mod uncollected;
+
+use std::time::Duration;
 
 use flockwork_model::config::Config;
 use flockwork_model::id::{Actor, ObjectId};
@@ -13,6 +16,7 @@ use flockwork_model::time::{Moment, Now};
 
 use self::files::KeptFiles;
 use self::needed_jobs::NeededJobs;
+use self::uncollected::Uncollected;
 use crate::agreement::Agreement;
 use crate::copies::sweep::Sweep;
 use crate::flows::Flows;
@@ -26,6 +30,7 @@ pub(crate) struct Retention {
     kept_files: KeptFiles,
     needed_jobs: NeededJobs,
     sweep: Sweep,
+    uncollected: Uncollected,
 }
 
 impl Retention {
@@ -39,15 +44,17 @@ impl Retention {
             kept_files: KeptFiles::new(now.moment, config.file_retention),
             needed_jobs: NeededJobs::default(),
             sweep,
+            uncollected: Uncollected::new(now.moment),
         }
     }
 
     /// Does the work that is due once in each `compare_interval`.
-    pub(crate) fn review(&mut self, base: &mut Base, flows: &Flows, now: Now) {
+    pub(crate) fn review(&mut self, base: &mut Base, flows: &Flows, submit_limit: Duration, now: Now) {
         self.ask_for_agreement(base, now);
         self.expire_objects(base, now);
         self.keep_needed_files(base, now);
         self.name_needed_jobs(base, flows, now);
+        self.keep_uncollected(base, submit_limit, now);
     }
 
     /// Keeps one file or job for longer. Returns `false` if none is left.

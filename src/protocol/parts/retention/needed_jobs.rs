@@ -76,7 +76,7 @@ impl Retention {
         self.ask_to_keep(base, needed);
     }
 
-    fn ask_to_keep(&mut self, base: &mut Base, needed: BTreeSet<(ObjectId, bool)>) {
+    pub(super) fn ask_to_keep(&mut self, base: &mut Base, needed: BTreeSet<(ObjectId, bool)>) {
         let mut by_owner: BTreeMap<(NodeId, bool), Vec<ObjectId>> = BTreeMap::new();
         for (job, with_files) in needed {
             if let Some(owner) = base.cluster.ring().owner(base.replica.records().partition_of(job)) {

@@ -1,0 +1,54 @@
+//! Marks a whole work as collected, so that it expires after its usual retention.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use flockwork_model::features::require_level;
+use flockwork_model::job::Job;
+use flockwork_model::kind::Kind;
+use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::work::Reach;
+
+use super::{MAX_JOBS_PER_CALL, WorkReader};
+use crate::handle::Handle;
+
+/// The feature level of the request for the mark.
+const LEVEL: u16 = 8;
+
+/// Marks `job`, and the ended arrays, flows and retries of its work that the same user has submitted.
+///
+/// # Errors
+/// The work cannot be read, or a node is too old or refuses.
+pub async fn collect(handle: &Handle, job: &Job) -> Result<(), RequestError> {
+    // A client would repeat its request after `Unavailable`.
+    require_level(&handle.snapshot().view, LEVEL, "marking results as collected")
+        .map_err(|error| RequestError::new(ErrorCode::Conflict, error.message))?;
+    let submission = &job.submission;
+    let has_links = submission.task_of.is_some() || submission.flow.is_some() || submission.retry_of.is_some();
+    let mut jobs = BTreeSet::from([job.id]);
+    // A single job is the usual case, and needs no list of retries.
+    if has_links || job.kind() != Kind::Job {
+        let work = Box::pin(WorkReader::new(handle).members(job, Reach::Whole)).await?;
+        for fact in work.members().iter().map(|member| &member.fact) {
+            if fact.state.is_terminal() && fact.flow.is_none() && fact.submitted_by == job.spec().submitted_by {
+                jobs.insert(fact.id);
+            }
+        }
+    }
+    for jobs in Vec::from_iter(jobs).chunks(MAX_JOBS_PER_CALL) {
+        handle.collect(jobs).await?.into_iter().try_for_each(|outcome| outcome.map(drop))?;
+    }
+    Ok(())
+}
+
+/// Collects the work whose files a job gets as its input, in the background. After an error it only stays for longer.
+pub(crate) fn collect_input(handle: &Handle, mut source: Arc<Job>) {
+    let handle = handle.clone();
+    tokio::spawn(async move {
+        while let Some(whole) = source.submission.task_of.map(|task| task.array).or(source.submission.flow) {
+            source = handle.job(whole.into()).await?.record;
+        }
+        // The flow of a step still runs if the reader is a later step. Its results are then still to come.
+        if source.state().is_terminal() && source.is_uncollected() { collect(&handle, &source).await } else { Ok(()) }
+    });
+}
