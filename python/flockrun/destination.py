@@ -12,7 +12,7 @@ import os
 import stat
 import sys
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
@@ -28,8 +28,9 @@ class Destination:
         self._to_restrict: list[str] = []
 
     @contextmanager
-    def file(self, name: str, mode: int, modified: float) -> Iterator[BinaryIO]:
-        with self._replacing(name) as (parent, partial, final):
+    def file(self, name: str, mode: int, modified: float, place: Callable[[], str]) -> Iterator[BinaryIO]:
+        """When the file is complete, `place` gives its path: `name`, or another one in the same directory."""
+        with self._replacing(name, place) as (parent, partial, final):
             with suppress(FileNotFoundError):
                 if stat.S_ISREG(old := os.lstat(final, dir_fd=parent).st_mode):
                     mode &= old | stat.S_IRWXU
@@ -39,7 +40,7 @@ class Destination:
                 os.utime(partial, (modified, modified), dir_fd=parent)
 
     def link(self, name: str, target: str) -> None:
-        with self._replacing(name) as (parent, partial, _):
+        with self._replacing(name, lambda: name) as (parent, partial, _):
             os.symlink(target, partial, dir_fd=parent)
 
     def directory(self, name: str) -> None:
@@ -57,13 +58,13 @@ class Destination:
                     os.chmod(directory, os.stat(directory).st_mode & (self._modes[name] | ~stat.S_IRWXU))
 
     @contextmanager
-    def _replacing(self, name: str) -> Iterator[tuple[int | None, Path, Path]]:
+    def _replacing(self, name: str, place: Callable[[], str]) -> Iterator[tuple[int | None, Path, Path]]:
         above, _, last = name.rpartition("/")
         with self._opened(above) as (parent, base):
             partial = base / f".flockwork-{uuid.uuid4().hex}"
             try:
                 yield parent, partial, base / last
-                os.replace(partial, base / last, src_dir_fd=parent, dst_dir_fd=parent)
+                os.replace(partial, base / place().rpartition("/")[2], src_dir_fd=parent, dst_dir_fd=parent)
             finally:
                 with suppress(FileNotFoundError):
                     os.unlink(partial, dir_fd=parent)

@@ -3,25 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import io
 import logging
 import shutil
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import aclosing
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import aclosing, contextmanager, suppress
+from datetime import datetime
+from functools import partial
 from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any, BinaryIO
 from urllib.parse import quote
 
-import msgpack
-from blake3 import blake3
-
+from . import system
 from .background import in_thread
 from .destination import Destination
+from .edits import Edits, content_id
 from .errors import ClusterUnreachable, FlockworkError
 from .file_lists import RemoteFile, Tree, merged, need_own_directories, select, tree_of
 from .project import _listed, noting_written
 from .transport import NoAnswer
-from .uploads import TIMEOUT, _for_each, _pieces_of, _Progress
+from .uploads import TIMEOUT, _for_each, _Progress
 
 if TYPE_CHECKING:
     from .client import AsyncClient
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
 MAX_DOWNLOADS = 8
 # A download fails if it breaks off so often in a row without a new byte.
 MAX_STALLS = 30
+# Without the mark `collected` the work only stays for longer, so a fetch waits at most so many seconds for it.
+MARK_TIMEOUT = 5
 
 _log = logging.getLogger("flockrun")
 
@@ -54,29 +58,58 @@ async def fetch(client: AsyncClient, id: str, paths: Sequence[str], to: Path, ve
     is_array = bool(job.get("tasks"))
     if is_array and version:
         raise FlockworkError(f'{", ".join(version)} needs one task of the array, such as client.job("{id[:12]}.1")')
+    submits = [job["submitted_at"]]
     if is_array:
-        trees = await _trees_of_tasks(client, id, losses)
+        rows = (await client._read("GET", f"/v1/jobs/{id}/rows", timeout=TIMEOUT))["rows"]
+        trees = await _trees_of_tasks(client, rows, losses)
+        # A retry also delivers the tasks of its earlier runs.
+        for source in {row["source"] for row in rows if row["job"]} - {job["id"]}:
+            with suppress(FlockworkError):
+                submits.append((await client.job(source))._answer["submitted_at"])
     else:
         trees = {0: tree_of(id, version, await client._file_list(id, version))}
     existing = {name for tree in trees.values() for name in [*tree.files, *tree.links]}
     select(paths or (["checkpoint"] if "checkpoint" in version else []), list(trees.values()))
     tree = merged(trees, is_array and need_own_directories(spec, list(trees.values())))
+    if system.IS_WINDOWS:
+        losses += _remove_names_with_colons(tree)
+    conflicts: dict[str, str] = {}
     copied = [to / name for name in sorted([*tree.files, *tree.links])]
     if tree.paths():
         try:
             with noting_written(to, tree.paths()):
-                losses += await _Copier(client, tree, to).copy()
+                first = min(datetime.fromisoformat(at.replace("Z", "+00:00")) for at in submits)
+                edits = Edits(to, job, first.timestamp())
+                losses += await _Copier(client, tree, to, edits, spec.get("data", [])).copy()
+                conflicts = edits.conflicts
         except FlockworkError:
             raise
         except OSError as error:
             raise FlockworkError(f"cannot write to {to}: {error}") from error
-    if losses:
-        raise FlockworkError(f"not copied: {_listed(losses)}")
+    if tree.paths() and not losses and not version and job["state"] not in ("pending", "running"):
+        with suppress(FlockworkError, asyncio.TimeoutError):
+            await asyncio.wait_for(client._read("POST", f"/v1/jobs/{id}/collect"), MARK_TIMEOUT)
+    problems = [f"not copied: {_listed(losses)}"] if losses else []
+    if conflicts:
+        both = [f"`{name}` (the job's version is `{beside}`)" for name, beside in conflicts.items()]
+        problems.append(f"not replaced, because you or another job changed them after the submit: {_listed(both)}")
+    if problems:
+        raise FlockworkError("; ".join(problems))
     if not tree.paths():
         wanted = f" as {_listed([f'`{path}`' for path in paths])}" if paths else ""
         hints = "; ".join(_hints(job, version, existing))
         raise FlockworkError(f"job {id[:12]} ({job['state']}) has left no such files{wanted}; {hints}")
     return copied
+
+
+def _remove_names_with_colons(tree: Tree) -> list[str]:
+    """On Windows, a colon names a drive or a stream. Returns descriptions of the removed entries."""
+    names = [name for name in tree.paths() if ":" in name + tree.links.get(name, "")]
+    for name in names:
+        tree.files.pop(name, None)
+        tree.links.pop(name, None)
+        tree.directories.discard(name)
+    return [f"{name} (Windows allows no colon in a name)" for name in names]
 
 
 def _hints(job: Mapping[str, Any], version: Mapping[str, int], existing: set[str]) -> list[str]:
@@ -89,8 +122,7 @@ def _hints(job: Mapping[str, Any], version: Mapping[str, int], existing: set[str
     return hints
 
 
-async def _trees_of_tasks(client: AsyncClient, array: str, losses: list[str]) -> dict[int, Tree]:
-    rows = (await client._read("GET", f"/v1/jobs/{array}/rows", timeout=TIMEOUT))["rows"]
+async def _trees_of_tasks(client: AsyncClient, rows: Sequence[Mapping[str, Any]], losses: list[str]) -> dict[int, Tree]:
     trees = {}
 
     async def read(row: Mapping[str, Any]) -> None:
@@ -126,7 +158,10 @@ def route_of(job: str, version: Mapping[str, int], view: Mapping[str, Any]) -> t
 
 
 class _Copier:
-    def __init__(self, client: AsyncClient, tree: Tree, to: Path) -> None:
+    def __init__(self, client: AsyncClient, tree: Tree, to: Path, edits: Edits, data: Sequence[str]) -> None:
+        """`data` has the paths of the job's read-only inputs."""
+        self._edits = edits
+        self._data = data
         self._client = client
         self._tree = tree
         self._destination = Destination(to, tree.directory_modes)
@@ -134,7 +169,8 @@ class _Copier:
         self._losses: list[str] = []
 
     async def copy(self) -> list[str]:
-        """Goes on after files that no node can give, and returns their descriptions."""
+        """Goes on after files that no node can give or that the disk refuses, and returns their descriptions."""
+        self._edits.note_fetched({name: file.view["id"] for name, file in self._tree.files.items()})
         groups: dict[object, list[str]] = {}
         for name, file in self._tree.files.items():
             place = file.view.get("place")
@@ -145,20 +181,33 @@ class _Copier:
             self._progress.clear()
         top = self._destination.top
         for name in self._tree.directories:
-            if not (top / name).is_dir():
-                self._destination.directory(name)
+            with self._noting_refusal(name):
+                if not (top / name).is_dir():
+                    self._destination.directory(name)
         for name, target in self._tree.links.items():
-            if not (top / name).is_symlink() or (top / name).readlink() != Path(target):
-                self._destination.link(name, target)
+            with self._noting_refusal(name):
+                if not (top / name).is_symlink() or (top / name).readlink() != Path(target):
+                    self._destination.link(self._edits.place_of(name, None), target)
         self._destination.complete()
         return self._losses
+
+    @contextmanager
+    def _noting_refusal(self, name: str) -> Iterator[None]:
+        """Only a full disk stops the other files."""
+        try:
+            yield
+        except OSError as error:
+            if isinstance(error, FlockworkError) or error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            self._losses.append(f"{name} ({error.strerror or error})")
 
     async def _copy_group(self, names: list[str]) -> None:
         """Copies one file, or the files of one pack."""
         pack = io.BytesIO()
         try:
             for name in names:
-                await self._copy_file(name, pack)
+                with self._noting_refusal(name):
+                    await self._copy_file(name, pack)
         except FlockworkError as error:
             self._losses.append(_loss(_listed(names), error))
 
@@ -166,9 +215,12 @@ class _Copier:
         file = self._tree.files[name]
         local = self._destination.top / name
         is_equal = local.is_file() and await in_thread(_has_content, local, file.view)
-        if is_equal and self._destination.is_behind_link(name):
+        # A copy of read-only data would make its original read-only too.
+        is_data = any(PurePath(file.view["path"]).is_relative_to(path) for path in self._data)
+        if is_equal and (is_data or self._destination.is_behind_link(name)):
             return
-        with self._destination.file(name, file.mode, file.modified) as target:
+        place_of = partial(self._edits.place_of, name, file.view["id"])
+        with self._destination.file(name, file.mode, file.modified, place_of) as target:
             if is_equal:
                 with local.open("rb") as old:
                     await in_thread(shutil.copyfileobj, old, target)
@@ -203,12 +255,4 @@ class _Copier:
 
 
 def _has_content(path: Path, view: Mapping[str, Any]) -> bool:
-    """Compares with the id of a stored file, which `FileContent::id` defines."""
-    try:
-        pieces = _pieces_of(path) if path.stat().st_size == view["size"] else []
-    except FlockworkError:
-        return False
-    if len(pieces) == 1:
-        return bool(view["id"] == pieces[0].id)
-    encoded = msgpack.packb({"pieces": [{"id": bytes.fromhex(piece.id), "size": piece.size} for piece in pieces]})
-    return bool(view["id"] == blake3(encoded, derive_key_context="flockwork 2026 list of files").hexdigest()[:32])
+    return bool(path.stat().st_size == view["size"] and content_id(path) == view["id"])

@@ -50,7 +50,7 @@ def tree_of(job: str, version: Mapping[str, int], answer: Mapping[str, Any]) -> 
     for view, rank in zip(answer["files"], ranks, strict=True):
         mode = attributes.get("modes", {}).get(view["path"], 0o755 if view.get("executable") else 0o644)
         tree.files[view["path"]] = RemoteFile(job, version, view, mode & 0o777, now - (newest - rank) / 1000)
-    forbidden = set("\0\\:" if system.IS_WINDOWS else "\0")
+    forbidden = set("\0\\" if system.IS_WINDOWS else "\0")
     for path in tree.paths():
         target = tree.links.get(path, "")
         is_plain = {"", ".", ".."}.isdisjoint(path.split("/")) and forbidden.isdisjoint(path + target)

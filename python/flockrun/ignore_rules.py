@@ -30,7 +30,7 @@ SUPPOSED_SECRETS = """
 
 # Version control, installed packages, caches, and the lock files of editors.
 USUALLY_LOCAL = """
-    .git .hg .jj .svn
+    .git .hg .jj .svn .flockwork-trash
     node_modules/ .nox/ .pixi/ .tox/ .venv/
     .cache/ __pycache__/ .ipynb_checkpoints/ .mypy_cache/ .pytest_cache/ .ruff_cache/
     .DS_Store .*.swp .~lock.*# ~$*""".split()

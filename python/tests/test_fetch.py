@@ -112,3 +112,54 @@ def test_no_byte_is_downloaded_twice(client, tmp_path, monkeypatch):
     for _ in range(2):
         assert job.fetch(to=tmp_path)[0].read_bytes() == content
     assert received < len(content) + 100_000
+
+
+def fetch_with(tool, job, to):
+    """Returns whether the fetch has succeeded."""
+    if tool == "command":
+        return subprocess.run(["flockwork", "fetch", job.id, "--to", to], check=False).returncode == 0
+    try:
+        job.fetch(to=to)
+    except flockrun.FlockworkError:
+        return False
+    return True
+
+
+def texts(top):
+    return {path.name: path.read_text().strip() for path in top.iterdir() if path.is_file()}
+
+
+@pytest.mark.parametrize("first", ["command", "python"])
+@pytest.mark.parametrize("second", ["command", "python"])
+def test_edit_stays_and_other_files_are_replaced(client, first, second, tmp_path):
+    (tmp_path / "old").write_text("mine")
+    one, two = (
+        client.submit(["sh", "-c", f"echo {text} | tee old é edited"], files_in={}, files_out=["*"]).wait()
+        for text in "12"
+    )
+    assert fetch_with(first, one, tmp_path)
+    (tmp_path / "edited").write_text("mine")
+    for _ in range(2):
+        assert not fetch_with(second, two, tmp_path)
+        assert texts(tmp_path) == {"old": "2", "é": "2", "edited": "mine", f"edited.flockwork-{two.id[:12]}": "2"}
+
+
+@pytest.mark.parametrize("tool", ["command", "python"])
+def test_refused_name_stops_no_other_file(client, tool, tmp_path):
+    job = client.submit(["sh", "-c", "touch $(seq 99); ln -s 1 link"], files_in={}, files_out=["*"]).wait()
+    (tmp_path / "1").mkdir()
+    assert not fetch_with(tool, job, tmp_path)
+    assert len(texts(tmp_path)) == 98
+    assert (tmp_path / "link").is_symlink()
+    assert client.job(job.id)._answer["uncollected"]
+    (tmp_path / "1").rmdir()
+    assert fetch_with(tool, job, tmp_path)
+    assert "uncollected" not in client.job(job.id)._answer
+
+
+@pytest.mark.parametrize("tool", ["command", "python"])
+def test_original_of_data_stays_writable(client, tool, tmp_path):
+    (tmp_path / "big").write_text("data")
+    job = client.submit(["true"], files_in={"big": client.store(tmp_path / "big")}, data=["big"], files_out=["big"])
+    assert fetch_with(tool, job.wait(), tmp_path)
+    assert (tmp_path / "big").stat().st_mode & 0o200

@@ -390,7 +390,7 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
         let client = client.persistent();
         code = exit::combined(super::wait_and_report(&client, &new).await?, code);
         if samples.iter().any(|job| job.spec.sync) {
-            return bring_back_retries(&client, &new, code, args.inputs.sync).await;
+            return bring_back_retries(&client, &new, code).await;
         }
     }
     Ok(code)

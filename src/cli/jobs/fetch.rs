@@ -8,11 +8,15 @@ mod destination;
 mod follow;
 pub(crate) mod named;
 mod parts;
+mod placing;
+mod report;
 mod selection;
 mod staging;
 pub(crate) mod sync;
+mod verdict;
 mod version;
 
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,15 +29,20 @@ use flockwork_model::file::{Attributes, FileRef, TOP, Tree, check_path, listed};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::stored::{Contents, TimeOrder};
+use flockwork_model::time::Timestamp;
 use flockwork_views::{FileView, FilesView, JobView, OriginalsView};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 
-use self::copying::{Copier, Wanted};
+use self::copying::Wanted;
 pub(crate) use self::destination::{is_temporary_name, temporary_name};
+use self::placing::Placer;
+use self::report::Arrived;
 use self::selection::select;
 use self::staging::Staging;
+use self::verdict::Entry;
 use self::version::Version;
+use super::collecting::mark_if_ended;
 use super::losses::{Losses, has_no_copy};
 use super::results::counted_jobs;
 use crate::client::work::{Works, note_newer_retry};
@@ -99,6 +108,19 @@ struct FileList {
     originals: OriginalsView,
 }
 
+impl FileList {
+    /// What a job with `sync` got at this path.
+    fn sent(&self, name: &str) -> Option<Entry> {
+        Entry::of(&self.originals.files, &self.originals.links, name)
+    }
+
+    /// The files and links that a job with `sync` has deleted. This is true only as long as no files are deselected.
+    fn deleted_files(&self) -> impl Iterator<Item = &str> {
+        let sent = self.originals.files.keys().chain(self.originals.links.keys());
+        sent.map(String::as_str).filter(|name| self.contents.tree.select(name).is_none())
+    }
+}
+
 /// One run of the command.
 #[derive(Debug, Clone, Copy)]
 struct Fetch<'a> {
@@ -107,6 +129,9 @@ struct Fetch<'a> {
     args: &'a FetchArgs,
     staging: Option<&'a Staging>,
     losses: &'a Losses,
+    arrived: &'a RefCell<Arrived>,
+    /// The exit code that the state of the work calls for.
+    code: &'a Cell<u8>,
 }
 
 /// Whether the tasks share a directory.
@@ -128,6 +153,9 @@ struct Source {
     earlier_versions: &'static str,
     is_removed: bool,
     has_succeeded: bool,
+    /// Whether it has succeeded, but its files are not its whole result.
+    is_incomplete: bool,
+    submitted_at: Timestamp,
     /// The directory that it got. The tasks of a retry may have got a newer one than the others of their array.
     project: Option<ObjectId>,
     /// Whether each list that was read after the end of the job has the same files.
@@ -149,6 +177,8 @@ impl Source {
             short_id: job.short_id(),
             is_removed: job.removed,
             has_succeeded: job.state == JobState::Succeeded,
+            is_incomplete: job.incomplete,
+            submitted_at: job.submitted_at,
             project: job.spec.files_in.get(crate::submit::input_files::PROJECT).map(|project| project.id),
             has_one_list: job.state == JobState::Succeeded
                 && job.attempts.len() == 1
@@ -174,9 +204,17 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     if args.newest && !job.is_schedule() {
         return Err(Failure::usage(format!("--newest: {} is no schedule", job.short_id())));
     }
-    let fetch = Fetch { session, client: &client, args, staging: None, losses: &Losses::default() };
+    let fetch = Fetch {
+        session,
+        client: &client,
+        args,
+        staging: None,
+        losses: &Losses::default(),
+        arrived: &RefCell::default(),
+        code: &Cell::new(exit::SUCCESS),
+    };
     if !args.follow {
-        return fetch.copy_jobs(&job, &ids[1..]).await.map(|()| exit::SUCCESS);
+        return fetch.copy_jobs(&job, &ids[1..]).await;
     }
     // A signal drops the command, which deletes its early downloads.
     let mut termination = Termination::listen(true)?;
@@ -188,7 +226,7 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
 
 impl Fetch<'_> {
     /// Copies the files of `job`, and of the further arrays of its list.
-    async fn copy_jobs(self, job: &JobView, further: &[String]) -> Result<(), Failure> {
+    async fn copy_jobs(self, job: &JobView, further: &[String]) -> Outcome {
         let Self { client, args, .. } = self;
         let has_copied = if job.is_schedule() {
             self.runs(job).await?
@@ -200,16 +238,59 @@ impl Fetch<'_> {
             }
             let mut works = Works::new(client);
             let mut sources = self.sources(&mut works, job).await?;
+            self.judge(job, &sources);
             for id in further {
                 match client.job(id).await {
-                    Ok(array) => sources.extend(self.sources(&mut works, &array).await?),
+                    Ok(array) => {
+                        let of_array = self.sources(&mut works, &array).await?;
+                        self.judge(&array, &of_array);
+                        sources.extend(of_array);
+                    }
                     Err(failure) => self.losses.add(client, format!("the files of {id}"), None, failure).await?,
                 }
             }
             copy(self, job, &sources, &args.to).await?.is_some()
         };
-        self.losses.report("not copied")?;
-        if has_copied { Ok(()) } else { Err(args.version.nothing_in(job)) }
+        let arrived = self.arrived.take();
+        if has_copied && args.version == Version::default() && arrived.has_all(self.losses) {
+            mark_if_ended(client, job).await;
+        }
+        arrived.check(self.losses)?;
+        if !has_copied {
+            return Err(args.version.nothing_in(job));
+        }
+        // These options ask for unfinished files, and a schedule has no end.
+        if args.version != Version::default() || job.is_schedule() {
+            return Ok(exit::SUCCESS);
+        }
+        if self.code.get() == exit::FAILED && !args.follow {
+            note(&format!("{} has not succeeded as a whole, so these files may be incomplete", job.short_id()));
+        }
+        Ok(self.code.get())
+    }
+
+    /// Sets the exit code if the `sources` of a job or array do not have its whole result.
+    fn judge(self, job: &JobView, sources: &[Source]) {
+        let is_stopped_service = job.state == JobState::Cancelled && (job.spec.restart || !job.spec.serve.is_empty());
+        let is_halted = job.state == JobState::Succeeded && job.tasks.is_some_and(|it| it.succeeded < it.total());
+        // A task that is not created yet is no source.
+        let has_each_task =
+            job.state == JobState::Succeeded || sources.len() >= job.tasks.map_or(1, |it| it.total()) as usize;
+        let has_succeeded = has_each_task && sources.iter().all(|source| source.has_succeeded);
+        if !has_succeeded && !is_stopped_service && !is_halted {
+            self.raise_code(exit::FAILED);
+        }
+        self.judge_notes(sources);
+    }
+
+    fn judge_notes(self, sources: &[Source]) {
+        if sources.iter().any(|source| source.is_incomplete) {
+            self.raise_code(exit::INCOMPLETE);
+        }
+    }
+
+    fn raise_code(self, code: u8) {
+        self.code.set(exit::combined(self.code.get(), code));
     }
 
     /// Returns the jobs in reach that have the files of `job`, and notes the others as losses.
@@ -269,7 +350,7 @@ async fn lists_of(
 
 /// Copies the files of `job`, which `sources` have. Returns `None` if there are none.
 async fn copy(fetch: Fetch<'_>, job: &JobView, sources: &[Source], to: &Path) -> Result<Option<Layout>, Failure> {
-    let Fetch { session, client, args, staging, losses } = fetch;
+    let Fetch { session, client, args, staging, losses, .. } = fetch;
     // Each step of a flow has a directory of its own.
     let has_others = job.tasks.is_some() || to != args.to;
     let mut lists = lists_of(client, job, sources, has_others, staging, losses).await?;
@@ -314,26 +395,15 @@ async fn copy(fetch: Fetch<'_>, job: &JobView, sources: &[Source], to: &Path) ->
     files.retain(|Wanted { path, .. }| !is_behind_link(to, path) || !has_content(&to.join(path), all.files[path]));
     files.retain(|Wanted { name, path, .. }| !named::is_unchanged_data(job, name, &to.join(path), all.files[path]));
     all.attributes.directories.retain(|path, _| !is_behind_link(to, path) || !to.join(path).is_dir());
-    let is_there = |path: &str, target: &str| to.join(path).read_link().is_ok_and(|found| found == Path::new(target));
     let _written = Written::to_paths(paths_of(&all).map(|path| to.join(path)));
     let destination = Destination::open(to, &directory_modes).map_err(|error| cannot_write(to, &error))?;
     let bar = progress_bar(all.files.values().map(|file| file.size).sum());
-    let copier = Copier { client, all: &all, destination: &destination, dir: to, bar: &bar, complete: None };
-    let lost = copier.copy_available(files, staging, losses).await?;
-    all.files.retain(|path, _| !lost.contains(path));
+    let arrived = Placer::new(job, sources, destination, to).write(fetch, &all, files, &bar).await?;
     bar.finish_and_clear();
-    for path in all.attributes.directories.keys() {
-        destination.directory(Path::new(path)).map_err(|error| cannot_write(&to.join(path), &error))?;
-    }
-    for (path, target) in all.attributes.links.iter().filter(|(path, target)| !is_there(path, target)) {
-        destination.link(Path::new(path), target).map_err(|error| cannot_write(&to.join(path), &error))?;
-    }
-    destination.complete().map_err(|error| cannot_write(to, &error))?;
-    let mut copied: Vec<&String> = all.files.keys().chain(all.attributes.links.keys()).collect();
-    copied.sort();
-    for path in copied {
+    for path in &arrived.paths {
         print_path(session, &to.join(path))?;
     }
+    fetch.arrived.borrow_mut().merge(arrived);
     if job.tasks.is_some() {
         warn_of_other_directories(to, &all, is_apart);
     }

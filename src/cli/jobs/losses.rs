@@ -45,6 +45,10 @@ impl Losses {
         Ok(())
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.borrow().is_empty()
+    }
+
     /// Names each loss after `label`, and fails like the first one.
     pub(super) fn report(&self, label: &str) -> Result<(), Failure> {
         let losses = self.0.take();

@@ -4,6 +4,7 @@
 
 pub(super) mod backup;
 pub(super) mod cancel_and_retry;
+pub(crate) mod collecting;
 pub(super) mod events;
 pub(super) mod fetch;
 pub(super) mod flow_steps;

@@ -19,6 +19,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use self::sheet::{Sheet, read_json};
 use self::tasks::{Task, check_kind, tasks_of};
+use super::collecting::mark_if_ended;
 use super::fetch::{MAX_PARALLEL_READS, tasks_bar};
 use super::losses::{Losses, has_no_copy};
 use crate::client::Client;
@@ -64,10 +65,12 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
     let _written = Written::to_stdout();
     let client = session.client()?.persistent();
     let (mut works, mut tasks) = (Works::new(&client), Vec::new());
+    let mut arrays = Vec::new();
     for id in session.find(&client, &args.array, Intent::Results).await?.with_all_rows(&mut works).await? {
         let array = client.job(&id).await?;
         check_kind(&array)?;
         tasks.extend(tasks_of(&mut works, &array, false).await?);
+        arrays.push(array);
     }
     if session.printer.form == OutputForm::Id {
         tasks.iter().try_for_each(|task| session.printer.line(&task.id))?;
@@ -96,6 +99,10 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
     }
     note_gaps(&tasks, &found);
     losses.report("not read")?;
+    // The mark covers the other arrays of a long list.
+    if let Some(array) = arrays.last().filter(|array| array.spec.keeps_files()) {
+        mark_if_ended(&client, array).await;
+    }
     Ok(exit::SUCCESS)
 }
 

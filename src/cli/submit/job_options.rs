@@ -80,7 +80,7 @@ pub(crate) struct JobOptions {
     #[arg(long, conflicts_with = "cwd")]
     pub(crate) project: bool,
     /// Run in a copy of the current directory, and bring back the files that the command creates or changes. Also sends
-    /// what Git ignores. Deletes nothing here, and overwrites no change that was made here meanwhile
+    /// what Git ignores. Moves deleted files to .flockwork-trash, and overwrites no change made here meanwhile
     #[arg(long, conflicts_with = "cwd")]
     pub(crate) sync: bool,
     #[arg(skip)]

@@ -54,12 +54,6 @@ pub(super) fn notes_of_search(found: &Outputs, occasion: Occasion) -> Vec<Note> 
     if occasion == Occasion::WhileRunning {
         return notes;
     }
-    let deleted: BTreeSet<&str> = found.deleted.iter().map(|path| path.trim_end_matches('/')).collect();
-    let is_outermost = |path: &&str| !path.rsplit_once('/').is_some_and(|(dir, _)| deleted.contains(dir));
-    let outermost: Vec<&str> = deleted.iter().copied().filter(is_outermost).collect();
-    notes.extend(Note::about(NoteKind::DeletedInputs, &outermost, |names| {
-        format!("--sync keeps your copy of what the job has deleted: {names}")
-    }));
     notes.extend(Note::about(NoteKind::UnkeptEnvironment, &found.environments, |names| {
         format!("--sync did not keep {names}")
     }));

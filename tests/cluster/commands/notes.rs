@@ -269,7 +269,7 @@ async fn fetch_names_the_missing_file_of_a_step_and_the_tasks_that_have_not_ende
     assert_eq!(of_flow.matches("`typo` matched no file").count(), 1, "{of_flow}");
 
     let script = "flockwork submit --array 1-2 --own-dir --out z -- sh -c 'test {} = 1 || sleep 600; touch z'
-        until flockwork fetch last --to tasks 2>said; do sleep .1; done; cat said >&2";
+        until flockwork fetch last --to tasks 2>said; test $? = 1; do sleep .1; done; cat said >&2";
     let of_array = said(&desk, script).await;
     assert!(of_array.contains("2; `fetch --follow` waits for their files"), "{of_array}");
 }

@@ -188,9 +188,9 @@ async fn start(cluster: &Cluster, kind: Kind, row: &Row, shared: &str) -> String
 async fn await_file(cluster: &Cluster, kind: Kind, arguments: &str, shared: &str, name: &str) {
     let script = match kind {
         Kind::Sbatch => format!("test -s {shared}/{name}"),
-        Kind::Rank => format!("flockwork fetch {arguments}; test -s {name}; test -s rank-1/{name}"),
+        Kind::Rank => format!("flockwork fetch {arguments} || test $? = 1; test -s {name}; test -s rank-1/{name}"),
         Kind::BehindScript | Kind::Container | Kind::Task | Kind::Step => {
-            format!("flockwork fetch {arguments}; test -s {name}")
+            format!("flockwork fetch {arguments} || test $? = 1; test -s {name}")
         }
     };
     eventually(&format!("{kind:?} has the file `{name}`"), seconds(45), async || {

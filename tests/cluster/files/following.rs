@@ -9,7 +9,7 @@ use crate::seconds;
 const FUNCTIONS: &str = r#"gate="until test -e $PWD/go; do sleep 0.1; done"
     staged() { until test $(find got -path '*/.flockwork-fetch-*' -type f -size +2c | wc -l) -ge $1; do sleep 0.1; done; }
     modes() { find $1 -printf '%P %y %m %n\n' | sort; }
-    same() { flockwork fetch --to plain "$@" >&2; diff -r got plain >&2; test "$(modes got)" = "$(modes plain)"; rm -r plain; }
+    same() { flockwork fetch --to plain "$@" >&2 || test $? = "${code-0}"; diff -r got plain >&2; test "$(modes got)" = "$(modes plain)"; rm -r plain; }
 "#;
 
 async fn run(script: &str) -> String {
@@ -46,7 +46,7 @@ async fn failure_gives_files_and_exit_code_and_a_retry_replaces_them() {
     let script = r#"flockwork submit --array 1-3 --own-dir --out '*' -- sh -c "echo bad {} > {}.txt; echo log > log
             if test {} = 2; then test -e $PWD/fixed || exit 7; $gate; fi; echo good {} > {}.txt" >&2
         flockwork fetch last --follow --to got >&2 || echo $?
-        same last; cat got/2.txt; rm -r got
+        (code=1; same last); cat got/2.txt; rm -r got
         touch fixed; flockwork retry last >&2
         flockwork fetch last '*.txt' --follow --to got >&2 & staged 2
         touch go; wait $!; same last '*.txt'; cat got/*

@@ -27,8 +27,10 @@ async fn idle_training(cluster: &Cluster, first: &str, retries: u32) -> String {
 
 /// Returns the contents of the files, and the warnings.
 async fn fetch(cluster: &Cluster, id: &str, options: &str) -> (String, String) {
-    cluster.ended(0, id).await;
-    let result = Desk::at(cluster).shell(&format!("flockwork fetch {id} {options} >&2; echo $(cat out/*)")).await;
+    let code = u8::from(cluster.ended(0, id).await["state"] != "succeeded" && options.is_empty());
+    let script =
+        format!("code=0; flockwork fetch {id} {options} >&2 || code=$?; test $code = {code}; echo $(cat out/*)");
+    let result = Desk::at(cluster).shell(&script).await;
     let warnings = result.err.clone();
     (result.success().trim().to_owned(), warnings)
 }

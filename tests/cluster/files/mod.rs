@@ -3,6 +3,7 @@
 mod checkpoint_path;
 mod checkpoints;
 mod cleanup;
+mod collecting;
 mod compression;
 mod ends;
 mod following;

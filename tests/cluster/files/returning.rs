@@ -14,8 +14,8 @@ async fn last_covers_all_arrays_of_a_run() {
     let script = r"touch a b c
         flockwork parallel -j1 --transfer --return {}.o 'echo {} | tee {}.o; test {} != a' ::: a b c >&2 || echo $?
         flockwork wait last >&2 || echo $?
-        flockwork logs last.1; flockwork fetch last --to got";
-    assert_eq!(run(script).await, "1\n1\na\ngot/a.o\ngot/b.o\ngot/c.o\n");
+        flockwork logs last.1; flockwork fetch last --to got || echo $?";
+    assert_eq!(run(script).await, "1\n1\na\ngot/a.o\ngot/b.o\ngot/c.o\n1\n");
 }
 
 #[tokio::test]

@@ -68,7 +68,8 @@ async fn failed_round_keeps_the_files_of_all_ranks() {
              until [ -e {ready} ]; do sleep 0.1; done; exit 3"
         );
         let run = format!("flockwork run --nodes 2 --own-dir --out log -- sh -c '{script}'");
-        let fetched = desk.shell(&format!("{run} || flockwork fetch last >&2; cat log rank-1/log")).await;
+        let fetched =
+            desk.shell(&format!("{run} || flockwork fetch last >&2 || test $? = 1; cat log rank-1/log")).await;
         assert_eq!(fetched.success(), "0\n1\n");
     }
 }

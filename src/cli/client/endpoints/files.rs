@@ -154,6 +154,10 @@ impl Client {
         self.call(Request::delete(format!("/v1/jobs/{job}/files"), Freely))
     }
 
+    pub(crate) fn collect(&self, job: ObjectId) -> Call<'_, serde_json::Value> {
+        self.call(Request::post(format!("/v1/jobs/{job}/collect"), Freely))
+    }
+
     pub(crate) fn disks(&self) -> Call<'_, SpaceView> {
         self.call(Request::get("/v1/disks"))
     }

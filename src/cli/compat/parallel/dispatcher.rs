@@ -504,6 +504,7 @@ impl Dispatcher<'_> {
         if self.is_cancelled {
             return Ok(exit::CANCELLED);
         }
+        self.follower.returns.mark_collected().await;
         self.tell_cleanup(Event::End);
         if let Some((events, cleaned)) = self.cleanup {
             drop(events);

@@ -49,6 +49,8 @@ pub(super) struct Copier<'a> {
     pub(super) destination: &'a Destination<'a>,
     pub(super) dir: &'a Path,
     pub(super) bar: &'a ProgressBar,
+    /// Whether a file that is here already may only get its time, without a call of `complete`.
+    pub(super) keeps_equal: bool,
     /// Without it, each file replaces what is at its path.
     pub(super) complete: Option<&'a Complete<'a>>,
 }
@@ -101,7 +103,7 @@ impl Copier<'_> {
             };
             if let Some(equal) = equal {
                 self.bar.inc(if pack.is_some() { 0 } else { file.size });
-                if self.complete.is_none()
+                if self.keeps_equal
                     && can_stand_for(&equal, &written).map_err(failed)?
                     && equal.set_modified(modified.unwrap_or_else(SystemTime::now)).is_ok()
                 {

@@ -23,6 +23,9 @@ const OWNER_BITS: u32 = 0o700;
 
 const PARTIAL_PREFIX: &str = ".flockwork-";
 
+/// The directory for the files that jobs with `--sync` have deleted.
+pub(super) const TRASH: &str = ".flockwork-trash";
+
 const DIRECTORY_FLAGS: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
 
 /// The directory into which files are copied.
@@ -89,6 +92,13 @@ impl<'a> Destination<'a> {
         Ok(rustix::fs::renameat(&partial.parent, &partial.temporary, parent, name)?)
     }
 
+    /// Moves an entry within the directory.
+    pub(super) fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let old = self.partial(from)?;
+        let new = self.partial(to)?;
+        Ok(rustix::fs::renameat(&old.parent, &old.name, &new.parent, &new.name)?)
+    }
+
     /// Sets the time of a file or directory.
     pub(super) fn touch(&self, path: &Path, time: SystemTime, mode: Option<u32>) -> io::Result<()> {
         let Partial { parent, name, .. } = &self.partial(path)?;
@@ -132,11 +142,13 @@ pub(crate) fn temporary_name() -> String {
     format!("{PARTIAL_PREFIX}{:032x}", rand::random::<u128>())
 }
 
-/// Whether this is the name of an unfinished download, or of a directory of such.
+/// Whether this is the name of an unfinished download, of a directory of such, or of the trash.
 pub(crate) fn is_temporary_name(name: &OsStr) -> bool {
     let name = name.to_string_lossy();
     let is_random = |text: &str| text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    name.strip_prefix(PARTIAL_PREFIX).is_some_and(is_random) || name.starts_with(super::staging::PREFIX)
+    name.strip_prefix(PARTIAL_PREFIX).is_some_and(is_random)
+        || name.starts_with(super::staging::PREFIX)
+        || name == TRASH
 }
 
 /// A file that does not have its final name yet. It is deleted if it is dropped before.

@@ -10,6 +10,7 @@ use std::rc::Rc;
 
 use flockwork_model::file::{FileRef, check_path};
 use flockwork_model::id::ObjectId;
+use flockwork_model::job::JobState;
 use flockwork_model::work::Reach;
 use flockwork_views::JobView;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -91,10 +92,17 @@ impl<'a> Fetch<'a> {
         let staging = self.staging_for(job)?;
         let fetch = Fetch { staging: staging.as_ref(), ..self };
         let (code, copied) = match fetch.wait_and_stage(job, ids).await {
+            // The copy may deliver the files whose absence has made the result incomplete, so it judges again.
+            Ok((exit::INCOMPLETE, ended)) if ended.state == JobState::Succeeded => {
+                (exit::SUCCESS, fetch.copy_jobs(&ended, &ids[1..]).await)
+            }
             Ok((code, ended)) => (code, fetch.copy_jobs(&ended, &ids[1..]).await),
             Err(failure) => (exit::SUCCESS, Err(advise_repeating(failure))),
         };
-        let Err(failure) = copied else { return Ok(code) };
+        let failure = match copied {
+            Ok(of_copy) => return Ok(if code == exit::SUCCESS { of_copy } else { code }),
+            Err(failure) => failure,
+        };
         if let (Kind::Unreachable, Some(staging)) = (failure.kind, staging) {
             staging.keep();
         }
@@ -173,7 +181,7 @@ impl<'a> Fetch<'a> {
         let code = wait_and_report(self.client, &ids).await?;
         let Some(gap) = named.missing_arrays() else { return Ok(code) };
         note(&format!("{gap}, so it has not succeeded"));
-        Ok(code.max(exit::FAILED))
+        Ok(exit::combined(code, exit::FAILED))
     }
 
     /// Sends each job of the scope once, when it has ended.

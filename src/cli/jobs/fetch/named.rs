@@ -107,7 +107,9 @@ async fn write_tree(
     bar: &ProgressBar,
 ) -> Result<(), Failure> {
     let destination = Destination::open(to, &all.attributes.directories).map_err(|error| cannot_write(to, &error))?;
-    Copier { client, all: &all, destination: &destination, dir: to, bar, complete: None }.copy_all(files).await?;
+    Copier { client, all: &all, destination: &destination, dir: to, bar, keeps_equal: true, complete: None }
+        .copy_all(files)
+        .await?;
     for path in all.attributes.directories.keys() {
         destination.directory(Path::new(path)).map_err(|error| cannot_write(&to.join(path), &error))?;
     }

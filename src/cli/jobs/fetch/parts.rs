@@ -12,7 +12,7 @@ use crate::client::job_list::note_missing_jobs;
 use crate::client::notes;
 use crate::client::work::Works;
 use crate::jobs::flow_steps::{counted_steps, flow_of};
-use crate::output::error::{Failure, Kind};
+use crate::output::error::{Failure, Kind, exit};
 use crate::output::render::note;
 
 /// One of the newest runs has mostly succeeded.
@@ -36,7 +36,15 @@ impl Fetch<'_> {
     /// Gives each step a directory. Returns whether there were files.
     pub(super) async fn steps(self, job: &JobView) -> Result<bool, Failure> {
         let (mut works, mut has_copied) = (Works::new(self.client), false);
-        for (name, step) in counted_steps(&mut works, flow_of(self.client, job.id).await?).await? {
+        let flow = flow_of(self.client, job.id).await?;
+        let steps = counted_steps(&mut works, flow).await?;
+        // A flow can succeed although a step was skipped, so its own state decides.
+        if let Some(flow) = works.job(flow).cloned()
+            && !works.has_succeeded(&flow).await?
+        {
+            self.raise_code(exit::FAILED);
+        }
+        for (name, step) in steps {
             let directory = self.directory_of_step(&name, step.id);
             if step.removed {
                 note(&format!("warning: the files of step {name} were removed"));
@@ -53,6 +61,7 @@ impl Fetch<'_> {
                     Vec::from_iter(super::Source::of_task(&step, self.args.version))
                 }
             };
+            self.judge_notes(&sources);
             has_copied |= copy(self, &step, &sources, &directory).await?.is_some();
         }
         Ok(has_copied)

@@ -1,14 +1,13 @@
 //! Brings the changes of jobs with `--sync` back, for `run`, `submit --wait`, `parallel` and `fetch`.
 //!
-//! - No local file is deleted, and no local change is overwritten: see [`verdict`].
+//! - No local change is overwritten: see [`verdict`](super::verdict). A deleted file goes to the [`trash`].
 //! - Nothing is written into the directories of version control.
 //! - Hidden files return unasked only to the directory that has sent the job. Another user's job could otherwise plant
 //!   a file such as `.envrc`.
 
 mod arrival;
 mod in_use;
-mod report;
-mod verdict;
+mod trash;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -25,8 +24,10 @@ use indicatif::{ProgressBar, ProgressFinish};
 
 use self::arrival::Arrival;
 use self::in_use::OpenFiles;
-use self::report::Arrived;
+use self::trash::Trash;
+use super::destination::TRASH;
 use super::named::Copied;
+use super::report::Arrived;
 use super::staging::Staging;
 use super::version::Version;
 use super::{
@@ -36,12 +37,13 @@ use crate::client::Client;
 use crate::client::watcher::wait_once;
 use crate::client::work::Works;
 use crate::compat::parallel::termination::Termination;
+use crate::jobs::collecting::mark_if_ended;
 use crate::jobs::losses::Losses;
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
 use crate::output::job::exit_code_for_shell;
 use crate::output::render::note;
 use crate::submit::ctrl_c::CtrlC;
-use crate::submit::input_files::{Fact, Ledger, PROJECT, progress_bar};
+use crate::submit::input_files::{Deletions, Fact, Ledger, PROJECT, progress_bar};
 use crate::submit::warnings::warn;
 
 /// A local directory that takes changes.
@@ -51,7 +53,10 @@ pub(crate) struct SyncedDir {
     ledger: Ledger,
     /// Whether this very command has sent the directory.
     has_sent_job: bool,
+    /// Whether the command takes all changes of each job, and so also its deletions.
+    takes_all: bool,
     open_files: OpenFiles,
+    trash: Trash,
 }
 
 impl SyncedDir {
@@ -60,12 +65,29 @@ impl SyncedDir {
     }
 
     fn at(path: &Path) -> Self {
-        Self { path: path.to_owned(), ledger: Ledger::of(path), has_sent_job: false, open_files: OpenFiles::default() }
+        Self {
+            path: path.to_owned(),
+            ledger: Ledger::of(path),
+            has_sent_job: false,
+            takes_all: true,
+            open_files: OpenFiles::default(),
+            trash: Trash::of(path),
+        }
     }
 
     /// When this directory was listed for the job. `None` if another directory has sent it.
     pub(crate) fn sent_at(&self, spec: &Spec) -> Option<SystemTime> {
         self.ledger.time_of(&Fact::Sent(spec.files_in.get(PROJECT)?.id))
+    }
+
+    /// The same for one task, which may have got a newer directory than its array.
+    fn listed_at(&self, spec: &Spec, source: &Source) -> Option<SystemTime> {
+        source.project.map_or_else(|| self.sent_at(spec), |id| self.ledger.time_of(&Fact::Sent(id)))
+    }
+
+    /// `fetch` may have selected some files, and may write to another directory.
+    fn deletions(&self) -> Option<Deletions<'_>> {
+        Deletions::of_make(&self.ledger).filter(|_| self.has_sent_job)
     }
 
     /// Writes the changes of a task that has ended. For `before_write`, see [`copy_named`](super::named::copy_named).
@@ -78,7 +100,8 @@ impl SyncedDir {
         let source = Source::of(task, Version::at_end_of(task));
         let (list, _) = files_of(client, &source, false).await?;
         let bytes = bytes_in(&list);
-        let _guard = before_write(list.contents.tree.paths().map(|path| self.path.join(path)).collect(), bytes).await;
+        let changed = list.contents.tree.paths().chain(list.deleted_files());
+        let _guard = before_write(changed.map(|path| self.path.join(path)).collect(), bytes).await;
         let losses = Losses::default();
         let arrived = self.write(client, task, &[source], vec![list], None, &losses).await?;
         arrived.check(&losses)?;
@@ -99,7 +122,11 @@ impl SyncedDir {
         // The command has printed the reason of a failure.
         sources.iter_mut().for_each(|source| source.note = None);
         let lists = lists_of(client, job, &sources, job.is_array(), None, losses).await?;
-        self.write(client, job, &sources, lists, None, losses).await
+        let arrived = self.write(client, job, &sources, lists, None, losses).await?;
+        if job.uncollected && arrived.has_all(losses) {
+            mark_if_ended(client, job).await;
+        }
+        Ok(arrived)
     }
 
     async fn write(
@@ -111,7 +138,7 @@ impl SyncedDir {
         staging: Option<&Staging>,
         losses: &Losses,
     ) -> Result<Arrived, Failure> {
-        lists.iter_mut().for_each(|list| remove_version_control(&mut list.contents.tree));
+        lists.iter_mut().for_each(remove_reserved);
         let bytes: u64 = lists.iter().map(bytes_in).sum();
         // `parallel` has a bar of its own for its many small tasks.
         let is_brief = bytes == 0 || job.number.is_some() && bytes <= PIECE_BYTES as u64;
@@ -127,6 +154,14 @@ impl SyncedDir {
         while let Some(arrived) = written.try_next().await? {
             all.merge(arrived);
         }
+        // After `mv`, the old file is the only local copy as long as the new one is not in its place.
+        let may_delete = self.takes_all && all.has_all(losses) && !all.has_conflicts();
+        for (source, list) in sources.iter().zip(&lists) {
+            if may_delete && source.has_succeeded && !source.is_incomplete {
+                self.delete(&job.spec, source, list, &mut all)?;
+            }
+            self.hide_from_make(list);
+        }
         Ok(all)
     }
 }
@@ -135,17 +170,22 @@ fn bytes_in(list: &FileList) -> u64 {
     list.contents.tree.files.values().map(|file| file.size).sum()
 }
 
-/// Some file systems ignore the case of names.
-fn remove_version_control(tree: &mut Tree) {
+/// Drops the changes in the directories of version control and in the trash. Some file systems ignore the case of names.
+fn remove_reserved(FileList { contents, originals, .. }: &mut FileList) {
     let is_reserved = |part: &&Path| {
-        part.file_name().is_some_and(|name| VERSION_CONTROL.iter().any(|reserved| name.eq_ignore_ascii_case(reserved)))
+        let name = part.file_name().unwrap_or_default();
+        VERSION_CONTROL.iter().chain(&[TRASH]).any(|reserved| name.eq_ignore_ascii_case(reserved))
     };
-    let reserved = tree.paths().filter_map(|path| Path::new(path).ancestors().find(is_reserved));
+    let reserved = contents.tree.paths().filter_map(|path| Path::new(path).ancestors().find(is_reserved));
     let reserved: BTreeSet<String> = reserved.map(|path| path.to_string_lossy().into_owned()).collect();
     if let Some(paths) = listed(reserved.iter().cloned(), reserved.len()) {
         warn(format!("--sync writes nothing into {paths}"));
     }
-    tree.remove_all(&reserved);
+    contents.tree.remove_all(&reserved);
+    let is_free = |path: &String| !Path::new(path).ancestors().any(|part| is_reserved(&part));
+    originals.files.retain(|path, _| is_free(path));
+    originals.links.retain(|path, _| is_free(path));
+    originals.directories.retain(is_free);
 }
 
 impl Fetch<'_> {
@@ -156,11 +196,13 @@ impl Fetch<'_> {
         sources: &[Source],
         mut lists: Vec<FileList>,
     ) -> Result<bool, Failure> {
-        let Self { session, client, args, staging, losses } = self;
-        let local = SyncedDir::at(&args.to);
+        let Self { session, client, args, staging, losses, .. } = self;
+        let takes_all = args.paths.is_empty() && args.version == Version::default();
+        let local = SyncedDir { takes_all, ..SyncedDir::at(&args.to) };
         let is_sender = local.sent_at(&job.spec).is_some();
         let is_unchanged = lists.iter().all(|list| list.contents.tree.entries() == 0)
             && !sources.iter().any(|source| source.is_removed);
+        let has_deleted = lists.iter().any(|list| list.deleted_files().next().is_some());
         if !is_sender || !args.paths.is_empty() {
             let mut trees: Vec<Tree> = lists.iter_mut().map(|list| std::mem::take(&mut list.contents.tree)).collect();
             select(&args.paths, &mut trees)?;
@@ -169,9 +211,11 @@ impl Fetch<'_> {
         let has_files = lists.iter().any(|list| list.contents.tree.entries() > 0);
         let arrived = local.write(client, job, sources, lists, staging, losses).await?;
         arrived.paths.iter().try_for_each(|path| print_path(session, &args.to.join(path)))?;
-        arrived.check(losses)?;
+        self.arrived.borrow_mut().merge(arrived);
         if is_unchanged && args.paths.is_empty() && job.state == JobState::Succeeded {
-            note(&format!("{} has changed no file", job.short_id()));
+            if !has_deleted {
+                note(&format!("{} has changed no file", job.short_id()));
+            }
             return Ok(true);
         }
         Ok(has_files)
@@ -234,22 +278,14 @@ pub(crate) async fn bring_back(client: &Client, ids: &[ObjectId], ended: Option<
 }
 
 /// Ends a `retry` that has waited for its jobs with the exit `code`. Those that this directory has sent return their files.
-///
-/// Without `--sync`, the user has not asked for the files, so a failed copy does not change the exit code.
-pub(crate) async fn bring_back_retries(client: &Client, ids: &[ObjectId], code: u8, is_asked_for: bool) -> Outcome {
+pub(crate) async fn bring_back_retries(client: &Client, ids: &[ObjectId], code: u8) -> Outcome {
     let local = SyncedDir::current();
     let jobs = stream::iter(ids).map(|id| wait_once(client, *id, None)).buffered(MAX_PARALLEL_READS);
     let jobs: Vec<JobView> = jobs.map_ok(|(job, _)| job).try_collect().await?;
     let (ours, others): (Vec<_>, Vec<_>) = jobs.iter().partition(|job| local.sent_at(&job.spec).is_some());
     note_waiting_files(others);
     let ids: Vec<ObjectId> = ours.iter().map(|job| job.id).collect();
-    match bring_back(client, &ids, None, Ok(code)).await {
-        Err(Failure { message, hint, .. }) if !is_asked_for => {
-            warn([message].into_iter().chain(hint).collect::<Vec<_>>().join("; "));
-            Ok(code)
-        }
-        outcome => outcome,
-    }
+    bring_back(client, &ids, None, Ok(code)).await
 }
 
 /// Says how to get the changes of ended jobs with `--sync`, for a command that does not return them.

@@ -1,7 +1,8 @@
 //! `Deletions` hides a file that one command of a run of make has deleted from the later commands of that run.
 //!
-//! `--sync` deletes no local file. But a recipe may be `rm -f lib.a`, and then `ar cq lib.a *.o` in a line of its own. If
-//! the second line got the old archive, it would append to it, and the program would be linked with stale code.
+//! Most deleted files go to the trash. But those of a failed command stay here, and so does a directory with files that were
+//! not sent. A recipe may be `-rm lib.a lib.so`, and then `ar cq lib.a *.o` in a line of its own. If the second line got the
+//! old archive, it would append to it, and the program would be linked with stale code.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! `Ledger` remembers facts about one directory of `--sync` for later commands, as hashes in the user's state directory.
+//! `Ledger` remembers facts about the files of one directory for later commands, as hashes in the user's state directory.
 //!
 //! Commands that run at the same time only append. A lost fact never costs a local file.
 
@@ -40,6 +40,23 @@ pub(crate) enum Fact<'a> {
         task: &'a str,
         path: &'a str,
         content: ObjectId,
+    },
+    /// `fetch` has written this content to this absolute path. The Python client hashes the same JSON.
+    Fetched(String, ObjectId),
+    /// A task has returned a file that it got. `listing` is the time of [`Sent`](Self::Sent), which all tasks share.
+    Rewritten {
+        listing: SystemTime,
+        path: &'a str,
+    },
+    /// The deletion of a task has moved this file into the trash.
+    Trashed {
+        listing: SystemTime,
+        path: &'a str,
+    },
+    /// This deletion of a job has taken effect here, and must not do so again.
+    DeletionDone {
+        job: ObjectId,
+        path: &'a str,
     },
     /// See [`Deletions`](super::Deletions).
     Deleted {

@@ -39,7 +39,7 @@ pub enum NoteKind {
     FilesAmongData,
     /// The job has made files above its working directory.
     FilesAbove,
-    /// A job with `sync` has deleted files, of which the user still has a copy.
+    /// A job with `sync` has deleted files. Only stored jobs have this note, because the client now deletes them too.
     DeletedInputs,
     /// Files of a running job are missing from a save, or older than it.
     StaleFiles,
@@ -113,12 +113,12 @@ impl NoteKind {
             | Self::UnkeptChanges
             | Self::FilesAmongData
             | Self::FilesAbove
-            | Self::DeletedInputs
             | Self::StaleFiles
             | Self::ReplacedFiles => Meaning::Loss,
             Self::MissingDirectory
             | Self::KilledProcesses
             | Self::NoMatch
+            | Self::DeletedInputs
             | Self::UnkeptEnvironment
             | Self::FewCopies
             | Self::UnsavedCheckpoint

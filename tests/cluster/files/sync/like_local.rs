@@ -103,6 +103,7 @@ async fn check(cluster: &Cluster, seed: u64) -> usize {
     let run = desk.shell(&format!("umask 022; cd here; {command}")).await;
 
     let mut here = list(&desk.path("here"));
+    let trash: Listing = here.extract_if(.., |path, _| path.starts_with(".flockwork-trash")).collect();
     let mut expected = before.clone();
     expected.extend(local.clone());
     let mut conflicts = 0;
@@ -113,6 +114,15 @@ async fn check(cluster: &Cluster, seed: u64) -> usize {
         assert_eq!(content_of(beside.as_ref()), change, "{name:?}: {context}");
         conflicts += usize::from(change.is_some());
         expected.remove(name);
+    }
+    // After a conflict, nothing is deleted.
+    if conflicts == 0 {
+        let holds_edit = |name: &str| edited.iter().any(|edit| Path::new(edit).starts_with(name));
+        for (name, (entry, _)) in expected.extract_if(.., |name, _| !local.contains_key(name) && !holds_edit(name)) {
+            let is_kept = trash.iter().any(|(path, kept)| path.ends_with(&format!("/{name}")) && kept.0 == entry);
+            assert!(is_kept || entry == Entry::Directory, "{name:?} is not in the trash: {context}");
+        }
+        conflicts += edited.iter().filter(|name| before.contains_key(**name) && !local.contains_key(**name)).count();
     }
     assert_eq!(run.code, Some((conflicts > 0).into()), "{run:?}: {context}");
     let entries =
@@ -128,11 +138,6 @@ async fn check(cluster: &Cluster, seed: u64) -> usize {
         let has_changed = before.get(name) != Some(entry);
         assert!(is_new == has_changed || is_new && may_be_replaced, "the time of {name:?}: {context}");
     }
-    assert_eq!(
-        run.err.contains("has deleted"),
-        before.keys().any(|name| !local.contains_key(name)),
-        "{run:?}: {context}"
-    );
     conflicts
 }
 

@@ -99,7 +99,7 @@ async fn retry_returns_its_files_and_may_send_the_directory_again() {
     assert!(retried.err.contains("to send the current files, use `retry --sync`"), "{retried:?}");
     assert_eq!(retried.success(), "old\n");
     let conflict = desk.shell("echo mine >result; flockwork retry last --wait").await;
-    assert!(conflict.code == Some(0) && conflict.err.contains("warning: not replaced: `result`"), "{conflict:?}");
+    assert!(conflict.code == Some(1) && conflict.err.contains("error: not replaced: `result`"), "{conflict:?}");
     assert_eq!(desk.shell("flockwork retry last --sync --wait >/dev/null; cat result").await.success(), "new\n");
     let refused = desk.shell("flockwork run -- true; flockwork retry last --sync").await;
     assert!(refused.code == Some(2) && refused.err.contains("submitted with --sync"), "{refused:?}");

@@ -14,11 +14,11 @@ async fn line_of_a_recipe_does_not_get_what_an_earlier_one_has_deleted() {
     let cluster = Cluster::of(1).await;
     for make in [MAKE, "make -s SHELL=flockwork .SHELLFLAGS='run --sync -- sh -ec'"] {
         let desk = Desk::at(&cluster);
-        let makefile = "all: part\n\trm -rf all link d\n\tmkdir d\n\tcat part >>all; ln -s all link; touch d/a\n";
+        let makefile = "all: part\n\t-rm -r all link d none\n\tmkdir d\n\tcat part >>all; ln -s all link; touch d/a\n";
         fs::write(desk.path("Makefile"), makefile).unwrap();
         let make = format!("{make}; make -q; cat link");
         assert_eq!(desk.shell(&format!("echo 1 >part; {make}; echo 2 >part; {make}")).await.success(), "1\n2\n");
-        let later = desk.shell("flockwork run --sync -- rm all; flockwork run --sync -- cat all").await;
+        let later = desk.shell("! flockwork run --sync -- rm all none; flockwork run --sync -- cat all").await;
         assert_eq!(later.success(), "2\n");
     }
 }

@@ -58,10 +58,21 @@ impl Terminal {
 
     /// Returns the sorted contents of the fetched files.
     pub async fn fetch(&self, user: u8, words: &str) -> Response {
-        let (code, paths) = self.run_as(user, &format!("fetch {words} --to fetched"), None).await;
+        let paths = self.fetch_paths(user, words).await?;
         let mut contents: Vec<String> = paths.iter().flat_map(|path| self.take_lines(path)).collect();
         contents.sort();
-        (code == 0).then_some(contents)
+        for path in paths {
+            fs::remove_file(self.home.path().join(path)).unwrap();
+        }
+        Some(contents)
+    }
+
+    /// The files of work that has not succeeded come with the exit code 1. The models and the previous release know only the files.
+    pub async fn fetch_paths(&self, user: u8, words: &str) -> Response {
+        let (code, paths) = self.run_as(user, &format!("fetch {words} --to fetched"), None).await;
+        let code = if code == 1 && !paths.is_empty() { 0 } else { code };
+        *self.exit_codes.borrow_mut().last_mut().unwrap() = code;
+        (code == 0).then_some(paths)
     }
 
     pub fn write(&self, file: &str, text: &str) {

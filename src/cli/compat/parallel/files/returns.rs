@@ -1,7 +1,7 @@
 //! Copies the files of `--return` and `--sync` to this machine when their task has ended.
 
-use std::cell::{LazyCell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::cell::{Cell, LazyCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -19,6 +19,7 @@ use crate::client::Client;
 use crate::client::watcher::wait_once;
 use crate::compat::parallel::journal::Journal;
 use crate::compat::parallel::task::Task;
+use crate::jobs::collecting::mark_collected;
 use crate::jobs::fetch::named::{Copied, copy_named};
 use crate::jobs::fetch::sync::SyncedDir;
 use crate::output::error::{Failure, Kind};
@@ -41,6 +42,7 @@ struct Shared {
     written: RefCell<WrittenInParts>,
     synced_dir: LazyCell<SyncedDir>,
     cleans_up: bool,
+    has_failure: Cell<bool>,
 }
 
 /// The number of a task, its job, and the size of its copied files.
@@ -56,6 +58,8 @@ pub(in crate::compat::parallel) struct Returns<'a> {
     copying: FuturesUnordered<LocalBoxFuture<'a, Returned>>,
     /// The downloads that have ended [`during`](Self::during) other work.
     ended: VecDeque<Returned>,
+    /// The arrays of all tasks so far.
+    arrays: BTreeSet<ObjectId>,
 }
 
 impl<'a> Returns<'a> {
@@ -71,15 +75,26 @@ impl<'a> Returns<'a> {
                 written: RefCell::default(),
                 synced_dir: LazyCell::new(SyncedDir::current),
                 cleans_up,
+                has_failure: Cell::new(false),
             }),
             waiting: BTreeMap::new(),
             copying: FuturesUnordered::new(),
             ended: VecDeque::new(),
+            arrays: BTreeSet::new(),
         }
     }
 
     pub(crate) fn add(&mut self, array: ObjectId, task: Rc<Task>) {
         self.waiting.insert(task.number, (array, task));
+        self.arrays.insert(array);
+    }
+
+    /// Call this after the last task.
+    pub(crate) async fn mark_collected(&self) {
+        // The cleanup removes the files anyway.
+        if !self.shared.has_failure.get() && !self.shared.cleans_up {
+            mark_collected(self.client, self.arrays.iter().copied()).await;
+        }
     }
 
     /// Returns `None` if no task is left.
@@ -109,6 +124,7 @@ impl<'a> Returns<'a> {
             let shared = Rc::clone(&self.shared);
             let copying = async move {
                 let copied = copy(client, array.of_task(number), &task, &shared).await;
+                shared.has_failure.update(|has_failure| has_failure || copied.is_err());
                 let option = if task.syncs { "--sync" } else { "--return" };
                 let message = |why| format!("{option} of task {number}: {why}");
                 (number, copied.map_err(|failure| Failure { message: message(failure.message), ..failure }))

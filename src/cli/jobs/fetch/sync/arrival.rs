@@ -7,8 +7,8 @@
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::io::{self, ErrorKind};
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -21,16 +21,16 @@ use indicatif::ProgressBar;
 
 use super::SyncedDir;
 use super::in_use::{is_void, partners_of};
-use super::report::{Arrived, Cause};
-use super::verdict::{Change, Entry, Verdict, obstacle_above};
 use crate::client::Client;
 use crate::jobs::fetch::copying::{Copier, Wanted};
 use crate::jobs::fetch::destination::{Destination, Parked, Partial};
+use crate::jobs::fetch::report::{Arrived, Cause};
 use crate::jobs::fetch::staging::Staging;
+use crate::jobs::fetch::verdict::{Change, Entry, Verdict, obstacle_above};
 use crate::jobs::fetch::{FileList, Source, cannot_write};
 use crate::jobs::losses::Losses;
 use crate::output::error::Failure;
-use crate::submit::input_files::{Deletions, Fact, PROJECT};
+use crate::submit::input_files::{Fact, PROJECT};
 
 /// File systems take their times from a clock that can be so far behind. The next local write must still be newer.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
@@ -78,7 +78,7 @@ impl<'a> Arrival<'a> {
         let destination = Destination::open(&local.path, &list.contents.tree.attributes.directories)?;
         let ranks = list.contents.times.values().max().map_or(0, |rank| rank.unsigned_abs());
         // With the time of the listing, a source that was edited here meanwhile is newer than the job's product.
-        let sent_at = source.project.map_or_else(|| local.sent_at(spec), |id| local.ledger.time_of(&Fact::Sent(id)));
+        let sent_at = local.listed_at(spec, source);
         let oldest = sent_at.unwrap_or_else(|| SystemTime::now() - CLOCK_TICK - Duration::from_micros(ranks));
         Ok(Self {
             local,
@@ -103,7 +103,6 @@ impl<'a> Arrival<'a> {
     ) -> Result<Arrived, Failure> {
         let tree = &self.list.contents.tree;
         self.add_to_ledger();
-        self.note_deletions();
         self.misfits = self.find_misfits();
         self.write_files(client, staging, losses, bar).await?;
         for name in tree.attributes.directories.keys().chain(tree.attributes.links.keys()) {
@@ -161,7 +160,8 @@ impl<'a> Arrival<'a> {
             self.take_turns(&mut turns.borrow_mut(), false)
         };
         let (destination, dir) = (&self.destination, &self.local.path);
-        let copier = Copier { client, all: &downloads, destination, dir, bar, complete: Some(&complete) };
+        let copier =
+            Copier { client, all: &downloads, destination, dir, bar, keeps_equal: false, complete: Some(&complete) };
         copier.copy_available(wanted, staging, losses).await?;
         self.take_turns(&mut turns.borrow_mut(), true)
     }
@@ -187,14 +187,9 @@ impl<'a> Arrival<'a> {
         Ok(())
     }
 
-    /// Notes that one path cannot be written. Fails if the disk is full, because then no later file should get its name.
     fn refuse(&self, name: &str, error: &io::Error) -> Result<(), Failure> {
-        if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
-            return Err(cannot_write(&self.local.path.join(name), error));
-        }
         self.has_gap.set(true);
-        self.arrived.borrow_mut().add_refusal(name, error.to_string());
-        Ok(())
+        self.arrived.borrow_mut().add_refusal(&self.local.path, name, error)
     }
 
     fn modified(&self, path: &str) -> Option<SystemTime> {
@@ -236,22 +231,9 @@ impl<'a> Arrival<'a> {
         let unfinished = tree.files.iter().filter(|(path, file)| !self.source.has_succeeded && is_new(path, file));
         let unfinished = unfinished.map(|(path, file)| self.unfinished(path, file.id));
         self.local.ledger.add(new.map(Fact::MayBeSent).chain(unfinished));
-    }
-
-    /// `fetch` may have selected some files, and may write to another directory.
-    fn deletions(&self) -> Option<Deletions<'_>> {
-        Deletions::of_make(&self.local.ledger).filter(|_| self.local.has_sent_job)
-    }
-
-    fn note_deletions(&self) {
-        let Some(deletions) = self.deletions() else { return };
-        let FileList { contents, originals, .. } = self.list;
-        originals.directories.iter().for_each(|name| deletions.add(name));
-        for name in originals.files.keys().chain(originals.links.keys()) {
-            let sent = entry_in(&originals.files, &originals.links, name);
-            if contents.tree.select(name).is_none() && Entry::at(Path::new(name)).is_ok_and(|local| local == sent) {
-                deletions.add(name);
-            }
+        if self.is_sender && self.source.has_succeeded {
+            let rewritten = tree.paths().filter(|path| self.list.sent(path).is_some());
+            self.local.ledger.add(rewritten.map(|path| Fact::Rewritten { listing: self.oldest, path }));
         }
     }
 
@@ -262,18 +244,19 @@ impl<'a> Arrival<'a> {
     }
 
     fn verdict(&self, name: &str) -> io::Result<Verdict> {
-        let FileList { contents, originals, .. } = self.list;
-        let sent = entry_in(&originals.files, &originals.links, name);
-        let left = entry_in(&contents.tree.files, &contents.tree.attributes.links, name);
+        let tree = &self.list.contents.tree;
+        let sent = self.list.sent(name);
+        let left = Entry::of(&tree.files, &tree.attributes.links, name);
         let is_same_kind =
             || left.is_none() == self.local.path.join(name).symlink_metadata().is_ok_and(|found| found.is_dir());
-        if self.deletions().is_some_and(|deletions| deletions.contains(name) && is_same_kind()) {
+        if self.local.deletions().is_some_and(|deletions| deletions.contains(name) && is_same_kind()) {
             return Ok(Verdict::Write(name.to_owned()));
         }
         let is_old_product = sent.is_none() && self.is_in_cache(name) && self.modified(name) <= Some(self.oldest);
+        let is_deleted_by_task = || self.local.ledger.has(&Fact::Trashed { listing: self.oldest, path: name });
         let change = Change {
             path: name,
-            was_here: self.is_sender && sent.is_some(),
+            was_here: self.is_sender && sent.is_some() && !is_deleted_by_task(),
             sent,
             left: left.unwrap_or(Entry::Directory),
         };
@@ -344,7 +327,7 @@ impl<'a> Arrival<'a> {
             Some(link) => Cause::BehindLink(link.to_owned()),
             None if self.is_open(name) => Cause::Open,
             None if self.misfits.contains(name) => Cause::Journal,
-            None if entry_in(&self.list.originals.files, &self.list.originals.links, name).is_some() => Cause::Edited,
+            None if self.list.sent(name).is_some() => Cause::Edited,
             None => Cause::Unsent,
         };
         self.has_gap.set(true);
@@ -369,8 +352,4 @@ impl<'a> Arrival<'a> {
         let changed = sent ^ left;
         Some((local & !changed | left & changed) & MODE_BITS)
     }
-}
-
-fn entry_in(files: &BTreeMap<String, FileRef>, links: &BTreeMap<String, String>, name: &str) -> Option<Entry> {
-    files.get(name).map(|file| Entry::File(file.id)).or_else(|| links.get(name).cloned().map(Entry::Link))
 }

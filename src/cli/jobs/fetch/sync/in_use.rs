@@ -25,26 +25,40 @@ const WRITES: u32 = 0o200;
 
 /// The files that other processes of this user have open for writing.
 #[derive(Debug, Default)]
-pub(super) struct OpenFiles(Mutex<Option<(Instant, BTreeSet<PathBuf>)>>);
+pub(super) struct OpenFiles {
+    /// Whether the files that they only read count too.
+    with_readers: bool,
+    latest: Mutex<Option<(Instant, BTreeSet<PathBuf>)>>,
+}
 
 impl OpenFiles {
+    pub(super) fn with_readers() -> Self {
+        Self { with_readers: true, ..Self::default() }
+    }
+
     pub(super) fn has(&self, file: &Path) -> bool {
         let Ok(file) = fs::canonicalize(file) else { return false };
-        let mut latest = self.0.lock();
+        let mut latest = self.latest.lock();
         latest.take_if(|(at, open)| at.elapsed() > if open.contains(&file) { MAX_AGE_IF_OPEN } else { MAX_AGE });
         let look = || {
-            let open = files_open_for_writing();
+            let open = open_files(self.with_readers);
             (Instant::now(), open)
         };
         latest.get_or_insert_with(look).1.contains(&file)
     }
 }
 
-fn files_open_for_writing() -> BTreeSet<PathBuf> {
-    let others = procfs::processes().filter(|(process, _)| *process != rustix::process::getpid());
-    let descriptors = others.flat_map(|(process, _)| procfs::descriptors(process));
-    let writing = descriptors.filter(|link| link.symlink_metadata().is_ok_and(|link| link.mode() & WRITES != 0));
-    writing.filter_map(|link| fs::read_link(link).ok()).collect()
+fn open_files(with_readers: bool) -> BTreeSet<PathBuf> {
+    let own_binary = std::env::current_exe().ok();
+    let mut open = BTreeSet::new();
+    for (process, _) in procfs::processes().filter(|(process, _)| *process != rustix::process::getpid()) {
+        // Under make, other commands read the files all the time, to send them.
+        let counts_reads = with_readers && fs::read_link(format!("/proc/{process}/exe")).ok() != own_binary;
+        let counts =
+            |link: &PathBuf| counts_reads || link.symlink_metadata().is_ok_and(|link| link.mode() & WRITES != 0);
+        open.extend(procfs::descriptors(process).filter(counts).filter_map(|link| fs::read_link(link).ok()));
+    }
+    open
 }
 
 /// The databases and journals that belong together with `name`, if they exist.

@@ -116,7 +116,7 @@ impl System<(Command, usize)> for User {
             }
             Command::Results => return self.rows(&id, 0).await,
             Command::Fetch => {
-                let paths = self.flockwork(&format!("fetch {id} --to fetched"), None).await.unwrap_or_default();
+                let paths = self.terminal.fetch_paths(0, &id).await.unwrap_or_default();
                 let content =
                     |path| fs::read_to_string(self.terminal.home.path().join(path)).unwrap().trim().to_owned();
                 return Some(paths.iter().map(content).collect());

@@ -5,11 +5,13 @@
 //! | as it was when the job was sent | takes its place |
 //! | equal to the job's version | gives it a new time |
 //! | something else, and the job has only touched it | is dropped |
-//! | something else, is [in use](super::in_use), or lies behind a file or link | goes beside it |
+//! | something else, is in use, or lies behind a file or link | goes beside it |
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use flockwork_model::file::FileRef;
 use flockwork_model::id::ObjectId;
 
 use crate::submit::input_files::{FileVersion, reference_of};
@@ -28,6 +30,10 @@ pub(super) enum Entry {
 }
 
 impl Entry {
+    pub(super) fn of(files: &BTreeMap<String, FileRef>, links: &BTreeMap<String, String>, name: &str) -> Option<Self> {
+        files.get(name).map(|file| Self::File(file.id)).or_else(|| links.get(name).cloned().map(Self::Link))
+    }
+
     pub(super) fn at(path: &Path) -> io::Result<Option<Self>> {
         let found = match path.symlink_metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -76,8 +82,7 @@ impl Change<'_> {
         is_superseded: impl Fn(ObjectId) -> bool,
         is_in_use: impl FnOnce() -> bool,
     ) -> io::Result<Verdict> {
-        let obstacle = obstacle_above(dir, self.path);
-        if obstacle.is_none() {
+        if obstacle_above(dir, self.path).is_none() {
             let path = self.path.to_owned();
             let may_replace = match Entry::at(&dir.join(self.path))? {
                 None => !self.was_here,
@@ -95,22 +100,28 @@ impl Change<'_> {
         if self.sent.as_ref() == Some(&self.left) {
             return Ok(Verdict::Drop);
         }
-        let (taken, rest) = self.path.split_at(obstacle.unwrap_or(self.path).len());
-        let mut suffix = format!(".flockwork-{job}");
-        // The user may have edited the copy from an earlier `fetch`.
-        for number in 2_u32.. {
-            let beside = with_suffix(taken, &suffix) + rest;
-            if obstacle_above(dir, &beside).is_none() {
-                match Entry::at(&dir.join(&beside))? {
-                    None => return Ok(Verdict::Write(beside)),
-                    Some(local) if local == self.left => return Ok(Verdict::Touch(beside)),
-                    Some(_) => {}
-                }
-            }
-            suffix = format!(".flockwork-{job}-{number}");
-        }
-        Err(ErrorKind::AlreadyExists.into())
+        let (beside, is_there) = place_beside(dir, self.path, job, &self.left)?;
+        Ok(if is_there { Verdict::Touch(beside) } else { Verdict::Write(beside) })
     }
+}
+
+/// Returns the path for the job's entry `left` in a conflict, and whether that entry is there already.
+pub(super) fn place_beside(dir: &Path, path: &str, job: &str, left: &Entry) -> io::Result<(String, bool)> {
+    let (taken, rest) = path.split_at(obstacle_above(dir, path).unwrap_or(path).len());
+    let mut suffix = format!(".flockwork-{job}");
+    // The user may have edited the copy from an earlier `fetch`.
+    for number in 2_u32.. {
+        let beside = with_suffix(taken, &suffix) + rest;
+        if obstacle_above(dir, &beside).is_none() {
+            match Entry::at(&dir.join(&beside))? {
+                None => return Ok((beside, false)),
+                Some(local) if local == *left => return Ok((beside, true)),
+                Some(_) => {}
+            }
+        }
+        suffix = format!(".flockwork-{job}-{number}");
+    }
+    Err(ErrorKind::AlreadyExists.into())
 }
 
 /// The file or link that stands where `path` needs a directory.

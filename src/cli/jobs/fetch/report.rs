@@ -1,10 +1,12 @@
-//! `Arrived` collects what became of the changes of jobs with `--sync`, and tells the user of those that are not in their places.
+//! `Arrived` collects what became of the files of jobs, and tells the user of those that are not in their places.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use flockwork_model::file::listed;
 
+use super::cannot_write;
 use crate::jobs::losses::Losses;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
@@ -50,6 +52,8 @@ pub(super) struct Arrived {
     cause: Option<Cause>,
     /// The paths that the file system has refused, with its reasons.
     refused: BTreeMap<String, String>,
+    /// The paths that a job has deleted and that stay here, with the reasons.
+    undeleted: BTreeMap<String, &'static str>,
     /// Whether files have arrived that the job wrote after a missing one.
     pub(super) has_files_after_gap: bool,
 }
@@ -58,11 +62,31 @@ impl Arrived {
     pub(super) fn add_conflict(&mut self, name: &str, beside: String, cause: Cause) {
         self.cause = self.cause.take().max(Some(cause));
         self.conflicts.insert((name.to_owned(), beside.clone()));
+        self.paths.remove(name);
         self.paths.insert(beside);
     }
 
-    pub(super) fn add_refusal(&mut self, name: &str, why: String) {
-        self.refused.insert(name.to_owned(), why);
+    /// Notes that one path in `dir` cannot be written. Fails if the disk is full, because then no later file should get its name.
+    pub(super) fn add_refusal(&mut self, dir: &Path, name: &str, error: &io::Error) -> Result<(), Failure> {
+        if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
+            return Err(cannot_write(&dir.join(name), error));
+        }
+        self.paths.remove(name);
+        self.refused.insert(name.to_owned(), error.to_string());
+        Ok(())
+    }
+
+    pub(super) fn add_undeleted(&mut self, name: &str, why: &'static str) {
+        self.undeleted.insert(name.to_owned(), why);
+    }
+
+    /// Whether each file is here, at least beside its place.
+    pub(super) fn has_all(&self, losses: &Losses) -> bool {
+        self.refused.is_empty() && losses.is_empty()
+    }
+
+    pub(super) fn has_conflicts(&self) -> bool {
+        !self.conflicts.is_empty()
     }
 
     pub(super) fn merge(&mut self, other: Self) {
@@ -70,6 +94,7 @@ impl Arrived {
         self.conflicts.extend(other.conflicts);
         self.cause = self.cause.take().max(other.cause);
         self.refused.extend(other.refused);
+        self.undeleted.extend(other.undeleted);
         self.has_files_after_gap |= other.has_files_after_gap;
     }
 
@@ -84,6 +109,9 @@ impl Arrived {
             };
             note(&format!("conflict: `{path}` {state}; the job's version is `{beside}`"));
         }
+        for (path, why) in &self.undeleted {
+            note(&format!("conflict: the job has deleted `{path}`, but {why}"));
+        }
         losses.report("not copied")?;
         let conflicts: BTreeSet<String> = self.conflicts.iter().map(|(path, _)| format!("`{path}`")).collect();
         let conflicts =
@@ -91,6 +119,9 @@ impl Arrived {
         let refused = listed(self.refused.iter().map(|(path, why)| format!("`{path}` ({why})")), self.refused.len());
         let mut parts: Vec<String> =
             conflicts.into_iter().chain(refused.map(|paths| format!("cannot write {paths}"))).collect();
+        if let Some(paths) = listed(self.undeleted.keys().map(|path| format!("`{path}`")), self.undeleted.len()) {
+            parts.push(format!("not deleted: {paths}; delete or keep these yourself"));
+        }
         if parts.is_empty() {
             return Ok(());
         }

@@ -1,0 +1,69 @@
+//! What `fetch` says about unfinished work, what it leaves alone, and which work counts as collected.
+//!
+//! `python/tests/test_fetch.py` runs the cases of edits and refused names against both clients.
+
+use std::fs;
+
+use super::Desk;
+use crate::cluster::Cluster;
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn fetch_delivers_the_files_of_unsuccessful_work_and_fails() {
+    let cluster = Cluster::with(1, |_| "--slots 4".to_owned()).await;
+    let flow = "[steps.a]\nrun = 'touch f'\nfiles_out = ['f']\n[steps.b]\nrun = 'false'\n";
+    for (submit, options, code) in [
+        ("--out f -- sh -c 'touch f; false'", "", 1),
+        ("--out f -- sh -c 'touch f; false'", "--attempt 1", 0),
+        ("--sync -- sh -c 'touch f; false'", "", 1),
+        ("--out f --array 1-2 -- sh -c 'touch f; test {} = 1'", "", 1),
+        ("--out f --array 1-2 -- touch f", "", 0),
+        ("-f flow.toml", "", 1),
+    ] {
+        let desk = Desk::at(&cluster);
+        fs::write(desk.path("flow.toml"), flow).unwrap();
+        let own_dir = if submit.starts_with("--out") { "--own-dir" } else { "" };
+        let script =
+            format!("id=$(flockwork submit -o id {own_dir} {submit} | head -1); flockwork wait $id >&2 || true");
+        let run = desk.shell(&format!("{script}; flockwork fetch $id {options}")).await;
+        assert!(run.code == Some(code) && run.out.ends_with("f\n"), "{submit} {options}: {run:?}");
+    }
+}
+
+#[tokio::test]
+async fn fetch_keeps_an_edit_and_replaces_its_own_files() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let script = r#"echo old >a
+        job() { flockwork submit --wait --own-dir --out '*' -- sh -c "echo $1 | tee a b >c"; }
+        first=$(job 1); second=$(job 2)
+        flockwork fetch $first >&2; echo mine >b
+        flockwork fetch $second >&2 || echo $?
+        cat a b b.flockwork-* c"#;
+    assert_eq!(desk.shell(script).await.success(), "1\n2\nmine\n2\n2\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn one_use_collects_the_whole_work() {
+    let cluster = Cluster::of(2).await;
+    let array = "id=$(flockwork submit --wait --own-dir --array 1-2 --out '*.json' -- sh -c 'echo 1 >{}.json')";
+    let flow = r#"printf '%s\n' '[steps.a]' 'run = "touch f"' 'files_out = ["f"]' '[steps.b]' 'run = "cp a/f g"' \
+        'files_from = ["a"]' 'files_out = ["g"]' >flow.toml; id=$(flockwork submit -f flow.toml --wait -o id | head -1)"#;
+    let synced = "id=$(flockwork submit --sync -- touch f); flockwork wait $id >&2";
+    for (submit, reader) in [
+        (array, "flockwork fetch $id.1"),
+        (array, "flockwork results $id"),
+        (array, "flockwork run --files-from d=$id -- true"),
+        (flow, "flockwork fetch $id"),
+        (synced, "flockwork fetch $id"),
+    ] {
+        let desk = Desk::at(&cluster);
+        let id = desk.shell(&format!("{submit}; echo $id")).await.success().trim().to_owned();
+        assert_eq!(cluster.job_where(0, &id, |job| job["final"] == true).await["uncollected"], true, "{reader}");
+        desk.shell(&format!("id={id}; {reader}")).await.success();
+        for node in 0..2 {
+            cluster.job_where(node, &id, |job| job["uncollected"].is_null()).await;
+        }
+    }
+}
