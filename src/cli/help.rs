@@ -44,7 +44,8 @@ While the cluster runs, your other commands find it without --addr, unless anoth
 
 pub(crate) const DOWN: &str = "\
 Examples:
-  flockwork down  # stop all nodes of `flockwork up`, and wait for their end
+  flockwork down        # stop all nodes of `flockwork up`, and wait for their end
+  flockwork down --yes  # also if that deletes files which nobody has fetched
 
 Running jobs are stopped. The data stays if `up` was started with --dir; the next `up` with this directory continues with it.";
 
@@ -260,7 +261,8 @@ Examples:
   flockwork fetch last --to results      # of an array: the files of all tasks
   flockwork fetch last --follow          # wait, and download while tasks run
 
-If tasks have files with the same name, each task gets a directory with its number.";
+If tasks have files with the same name, each task gets a directory with its number.
+The exit code is 1 if the work has not succeeded, or if you have edited a file since the submit.";
 
 pub(crate) const RESULTS: &str = "\
 Examples:

@@ -129,7 +129,7 @@ enum ClusterCommand {
     Up(up::UpArgs),
     /// Stop the local cluster that `up` has started
     #[command(after_help = help::DOWN)]
-    Down,
+    Down(background_cluster::DownArgs),
     /// See a cluster lose a node but no job, in under a minute
     #[command(after_help = help::DEMO)]
     Demo(demo::DemoArgs),
@@ -542,7 +542,7 @@ fn perform<'a>(
 ) -> LocalBoxFuture<'a, Outcome> {
     match command {
         ClusterCommand::Up(args) => up::up(session, args).boxed_local(),
-        ClusterCommand::Down => background_cluster::down(session).boxed_local(),
+        ClusterCommand::Down(args) => background_cluster::down(session, args).boxed_local(),
         ClusterCommand::Demo(args) => demo::demo(session, args).boxed_local(),
         ClusterCommand::Node(args) => async move {
             if args.uninstall {

@@ -9,7 +9,9 @@ use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
 
+use clap::Args;
 use flockwork_io::procfs;
+use flockwork_model::file::listed;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal};
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -17,9 +19,19 @@ use tokio::process::Command;
 
 use super::signals::Interrupts;
 use super::up::{ReadyCluster, UpArgs};
+use crate::client::Client;
 use crate::output::error::{Failure, Kind, Outcome, exit};
-use crate::output::render::{note, write_stderr};
+use crate::output::question;
+use crate::output::render::{note, printable, shortened, write_stderr};
 use crate::session::Session;
+
+/// The arguments of `flockwork down`.
+#[derive(Debug, Args)]
+pub(crate) struct DownArgs {
+    /// Do not ask before deleting files that nobody has fetched
+    #[arg(short, long)]
+    yes: bool,
+}
 
 /// Starts the background process, and returns when its cluster is ready.
 pub(crate) async fn start(session: &Session, args: &UpArgs) -> Outcome {
@@ -97,15 +109,51 @@ fn has_open(pid: i32, file: &File) -> bool {
         && open.any(|open| (open.dev(), open.ino()) == (wanted.dev(), wanted.ino()))
 }
 
+/// Names the jobs whose files nobody has collected.
+async fn uncollected_jobs(addresses: &[String]) -> Result<Option<String>, Failure> {
+    let mut names = Vec::new();
+    let client = Client::new(addresses, None)?;
+    let listing = client.jobs().for_each(|job| {
+        if job.uncollected {
+            names.push(format!("{} ({})", job.short_id(), printable(&shortened(&job.spec.title(), 30))));
+        }
+    });
+    listing.await?;
+    Ok(listed(names.iter().cloned(), names.len()))
+}
+
+/// Fails if the end of a temporary cluster would delete results, unless the user agrees.
+async fn confirm_deletion(addresses: &[String]) -> Result<(), Failure> {
+    let loss = match uncollected_jobs(addresses).await {
+        Ok(None) => return Ok(()),
+        Ok(Some(jobs)) => format!("nobody has fetched the files of {jobs}, and `down` deletes them"),
+        Err(failure) => format!("`down` deletes all jobs, and cannot check for files to fetch: {}", failure.message),
+    };
+    if !question::can_ask() {
+        return Err(Failure::usage(loss).with_hint("`flockwork fetch ID` copies them; to delete them, add --yes"));
+    }
+    note(&loss);
+    if question::confirm("Stop the cluster, and delete them?")? {
+        Ok(())
+    } else {
+        Err(Failure::new(Kind::Failed, "the local cluster still runs")
+            .with_hint("`flockwork fetch ID` copies the files"))
+    }
+}
+
 /// Stops the local cluster, and returns when its last process has ended.
-pub(crate) async fn down(session: &Session) -> Outcome {
+pub(crate) async fn down(session: &Session, args: &DownArgs) -> Outcome {
     let Some((cluster, file)) = session.state.open_local_cluster() else {
         return Err(Failure::new(Kind::Failed, "you have no local cluster that runs")
             .with_hint("`flockwork up -d` starts one; a node that was started otherwise stops with SIGTERM"));
     };
     let pid = Pid::from_raw(cluster.pid).ok_or_else(|| Failure::internal("the local cluster has no process id"))?;
     let signalled = if has_open(cluster.pid, &file) {
-        rustix::process::kill_process(pid, Signal::TERM)
+        if cluster.is_temporary && !args.yes {
+            confirm_deletion(&cluster.addresses).await?;
+        }
+        // The process may have ended while the question was open, and another one may have its id.
+        if has_open(cluster.pid, &file) { rustix::process::kill_process(pid, Signal::TERM) } else { Ok(()) }
     } else if file.try_lock_shared().is_ok() {
         Ok(())
     } else {

@@ -132,7 +132,8 @@ pub(crate) async fn up(session: &Session, args: &UpArgs) -> Outcome {
     refuse_second_cluster(session)?;
     let pid = i32::try_from(std::process::id()).map_err(|_| Failure::internal("this process has no usable id"))?;
     let addresses: Vec<String> = nodes.iter().map(|node| node.announcement.http_addr.clone()).collect();
-    let local_cluster = LocalCluster { pid, addresses, dir: folder.path().to_owned() };
+    let local_cluster =
+        LocalCluster { pid, addresses, dir: folder.path().to_owned(), is_temporary: args.dir.is_none() };
     let is_running = session.state.write_local_cluster(&local_cluster);
     if let Err(error) = &is_running {
         if args.in_background {

@@ -65,6 +65,9 @@ pub(crate) struct LocalCluster {
     pub(crate) addresses: Vec<String>,
     /// Directory with the data of the nodes.
     pub(crate) dir: PathBuf,
+    /// Whether that directory is deleted when the cluster stops.
+    #[serde(default)]
+    pub(crate) is_temporary: bool,
 }
 
 /// A cluster that `flockwork add --new-cluster` has begun to found from this machine.
@@ -388,8 +391,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let state = StateFolder(Some(folder.path().join("deeper")));
         assert_eq!(state.local_cluster(), None);
-        let cluster =
-            LocalCluster { pid: std::process::id() as i32, addresses: vec!["127.0.0.1:1".into()], dir: "/tmp".into() };
+        let cluster = LocalCluster {
+            pid: std::process::id() as i32,
+            addresses: vec!["127.0.0.1:1".into()],
+            dir: "/tmp".into(),
+            is_temporary: false,
+        };
         let lock = state.write_local_cluster(&cluster).unwrap();
         assert_eq!(state.local_cluster(), Some(cluster.clone()));
         let _copy_of_a_child = lock.try_clone().unwrap();

@@ -130,3 +130,32 @@ async fn background_cluster_that_cannot_start_is_an_error() {
     assert!(result.err.contains("cannot use --dir"), "{result:?}");
     wait_until_none_in(home.path(), seconds(5)).await;
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn down_deletes_unfetched_results_only_with_consent() {
+    if !is_default_port_free() {
+        return;
+    }
+    let home = TempDir::new().unwrap();
+    let work = home.path().join("work");
+    std::fs::create_dir(&work).unwrap();
+    let run = async |line: &str| {
+        let mut command = program(home.path());
+        command.current_dir(&work);
+        Running::start(command, line.split(' ')).finish().await
+    };
+    for (before, down) in [("fetch unread", "down"), ("ps", "down --yes")] {
+        run("up -d --nodes 1").await.success();
+        run("submit --sync --name unread -- touch a").await.success();
+        run("wait unread").await.success();
+        let refused = run("down").await;
+        for line in [before, "run --sync -- touch b", "parallel --sync touch ::: c d", "run --sync -- true"] {
+            run(line).await.success();
+        }
+        let stopped = run(down).await;
+        run("down --yes").await;
+        assert!(refused.code == Some(2) && refused.err.contains("(unread)"), "{refused:?}");
+        stopped.success();
+    }
+}
