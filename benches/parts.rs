@@ -109,6 +109,7 @@ fn node_info(node: u32, config: &Config) -> NodeInfo {
         load: Load::default(),
         idle_since: None,
         leaves_when_idle: false,
+        lacks_root: false,
         waiting: Vec::new(),
         services: Vec::new(),
         labels: BTreeMap::new(),

@@ -15,6 +15,7 @@ import dataclasses
 import html
 import os
 import stat
+import subprocess
 import time
 import uuid
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
@@ -33,9 +34,10 @@ from .directories import store_directory
 from .errors import ClusterUnreachable, FlockworkError, JobFailed
 from .notices import Notices
 from .outage import Outage
+from .program import installed_program
 from .project import PROJECT, Project, mode_of, plain_path
 from .seen import Seen
-from .settings import named_addresses, read_settings, store_token
+from .settings import has_own_token, named_addresses, read_settings, store_token, stored_token
 from .tokens import Token
 from .transport import Content, NoAnswer, Request, Response
 from .types import Attempt, Node, RetryArgs, SpecArgs, State, StoredFile, Stream
@@ -667,13 +669,22 @@ def login(token: str) -> None:
     addresses = parsed.addresses or tuple(named_addresses(None))
     if not addresses:
         raise FlockworkError("the token names no node\nhint: copy the part after the `@` too, or set FLOCKWORK_ADDR")
+    stored = stored_token()
+    if stored is not None and stored.cluster != parsed.cluster:
+        raise FlockworkError(
+            f"this machine is logged in to another cluster, at {', '.join(stored.addresses)}\n"
+            "hint: to give up that login, run `python -m flockrun logout` first"
+        )
     with Client(addresses, token=token) as client:
         run(client._async._read("GET", "/v1/summary"))
     store_token(dataclasses.replace(parsed, addresses=addresses))
 
 
 def logout() -> None:
-    """Removes the token that `login` has stored."""
+    """Removes the stored token. Like `flockwork logout`, it also revokes one that was made over SSH."""
+    # Only the binary makes such tokens. It also says if no node has answered.
+    if has_own_token() and (program := installed_program()):
+        subprocess.run([program, "logout"], check=False)
     store_token(None)
 
 

@@ -61,7 +61,7 @@ class Settings:
 def read_settings(addr: str | None, token_text: str | None) -> Settings:
     given = token_text or os.environ.get("FLOCKWORK_TOKEN")
     try:
-        token = Token.parse(given) if given else _stored_token()
+        token = Token.parse(given) if given else stored_token()
     except FlockworkError as error:
         raise FlockworkError(str(error) if token_text else f"FLOCKWORK_TOKEN: {error}") from None
     texts = named_addresses(addr) or (token and token.addresses) or local_addresses(given)
@@ -114,12 +114,18 @@ def store_token(token: Token | None) -> None:
         raise FlockworkError(f"cannot change the login: {error}") from None
 
 
+def has_own_token() -> bool:
+    """Whether `flockwork add` or `flockwork login --ssh` has made a token for this machine."""
+    folder = state_folder()
+    return folder is not None and (folder / "own-token").exists()
+
+
 def decode_text(content: bytes) -> str:
     """Reads UTF-8, or UTF-16 with a byte order mark, as editors and PowerShell write them."""
     return content.decode("utf-16" if content[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE) else "utf-8-sig")
 
 
-def _stored_token() -> Token | None:
+def stored_token() -> Token | None:
     """Returns the token of the last login. A damaged file counts as none."""
     folder = state_folder()
     try:

@@ -102,7 +102,7 @@ done
 are_all_alive() { [[ $(on_node nodes | grep -c ' alive  *serving ') == 2 ]]; }
 await "all nodes serve" are_all_alive
 
-token=$(on_node token create ana -o id)
+token=$(on_node token create ana --role submit -o id)
 knows_token() { HOME=/mnt/b FLOCKWORK_TOKEN=$token flockwork --addr 10.9.0.1:7072 nodes; }
 await "node b knows the token" knows_token
 laptop "echo $token | python -m flockrun login"

@@ -340,3 +340,19 @@ def test_changed_bytes_admit_no_other_key_and_raise_nothing() -> None:
         assert not (roster.is_member(FOUNDER.id, changed) and at in places), at
     for length in range(0, len(proof), 7):
         assert not roster.is_member(FOUNDER.id, certificate(NODE, proof[:length]))
+
+
+def test_login_keeps_that_of_another_cluster(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    other = bytes(32)
+    stored = "fwt_" + base64.b32encode(other + zlib.crc32(other).to_bytes(4, "big")).decode().lower().rstrip("=")
+    file = tmp_path / "flockwork/login"
+    file.parent.mkdir()
+    file.write_text(stored)
+    with serve(tls_with(certificate(NODE, next(iter(ACCEPTED.values()))))) as server:
+        with pytest.raises(FlockworkError, match="another cluster"):
+            flockrun.login(f"{SECRET}@{server.address}")
+        assert file.read_text() == stored
+        flockrun.logout()
+        flockrun.login(f"{SECRET}@{server.address}")
+    assert file.read_text().startswith(SECRET)

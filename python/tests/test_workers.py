@@ -405,7 +405,7 @@ def test_people_share_no_worker(tmp_path: Path, project: Path) -> None:
     if not os.path.exists(python):
         pytest.skip(f"other users have no {python}")
     with started_node(tmp_path / ".cache") as node, ExitStack() as stack:
-        tokens = [json.loads(node.command("token", "create", name, "-o", "json"))["token"] for name in ["ana", "bob"]]
+        tokens = [json.loads(node.command("token", "create", name, "--role", "submit", "-o", "json"))["token"] for name in ["ana", "bob"]]
         clients = [Client(node.address, token=token) for token in tokens]
         options = {"python": python, "project": project, "keep_warm": 3600, "env": shared_by("people")}
         ana, bob = (stack.enter_context(Executor(client, **options)) for client in clients)

@@ -98,6 +98,7 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(invites::revoke))
         .routes(routes!(tokens::create, tokens::list))
         .routes(routes!(tokens::revoke))
+        .routes(routes!(tokens::revoke_own))
         .routes(routes!(secrets::set, secrets::list))
         .routes(routes!(secrets::remove))
         .routes(routes!(nodes::drain, nodes::undrain, nodes::drain_progress))

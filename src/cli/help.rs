@@ -377,14 +377,14 @@ Use this for a machine that was stolen. The other nodes close their connections 
 
 pub(crate) const TOKEN: &str = "\
 Examples:
-  flockwork token create alice              # alice may submit jobs
+  flockwork token create alice --role submit
   flockwork token create grafana --role read --for 365days
   flockwork token ls
   flockwork token revoke alice              # also cancels her jobs
 
-Roles: `read` sees jobs, nodes and outputs. `submit` can also submit jobs, and change its own. `admin` can do everything. On the machine of a node, the OS user who started it needs no token.
+Roles: `read` sees jobs, nodes and outputs, except the outputs of jobs with a secret. `submit` can also submit jobs, and change its own. `admin` can do everything. On the machine of a node, the OS user who started it needs no token.
 
-On nodes that run as root, jobs of a token with the role `submit` run as an OS user of their own, or as --os-user. On other nodes, all jobs run as the user of the node. Who may submit jobs there can control the cluster.";
+On nodes that run as root, jobs of a token with the role `submit` run as an OS user of their own, or as --os-user. On other nodes, all jobs run as the user of the node. Such a job can control the cluster, so `token create` then needs --role.";
 
 pub(crate) const SECRET: &str = "\
 Examples:
@@ -400,7 +400,7 @@ Examples:
   flockwork export jobs.backup            # the cluster continues meanwhile
   flockwork export jobs.backup --partial  # save what the nodes in reach have
 
-The file has the input files and checkpoints of the jobs, and the ended jobs and tasks that they need. It has no values of secrets and no tokens, but it has the values of --env and --stdin. So only you can read it.
+The file has the input files and checkpoints of the jobs, and the ended jobs and tasks that they need. It has no values of secrets and no tokens, but it has the values of --env and --stdin, and the variables that `parallel` and `sbatch` have inherited. So only you can read it.
 
 If a job or a file cannot be read, the command fails and an earlier file stays. It needs the role admin.";
 
@@ -420,7 +420,9 @@ Examples:
   flockwork run -- hostname
   flockwork logout                          # use the nodes of this machine
 
-The token is stored in ~/.local/state/flockwork/login, which only you can read. Programs can set FLOCKWORK_TOKEN instead. It is sent only over HTTPS, and only to nodes of its cluster.";
+The token is stored in ~/.local/state/flockwork/login, which only you can read. Programs can set FLOCKWORK_TOKEN instead. It is sent only over HTTPS, and only to nodes of its cluster.
+
+`logout` revokes a token that `add` or `login --ssh` has made. Any other token stays valid.";
 
 pub(crate) fn curl_config() -> String {
     format!("\

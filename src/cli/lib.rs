@@ -268,7 +268,7 @@ enum ClusterCommand {
     /// Use a cluster on other machines
     #[command(after_help = help::LOGIN)]
     Login(login::LoginArgs),
-    /// Forget the token of `login`
+    /// Forget the token of `login`, and end it if it was made over SSH
     #[command(after_help = help::LOGIN)]
     Logout,
     /// Print a configuration with which curl can use the cluster
@@ -604,7 +604,7 @@ fn perform<'a>(
         ClusterCommand::Token(command) => login::token(session, command).boxed_local(),
         ClusterCommand::Secret(command) => secrets::secret(session, command).boxed_local(),
         ClusterCommand::Login(args) => login::login(session, args).boxed_local(),
-        ClusterCommand::Logout => async move { login::logout(session) }.boxed_local(),
+        ClusterCommand::Logout => login::logout(session).boxed_local(),
         ClusterCommand::ClientConfig => login::client_config(session).boxed_local(),
         ClusterCommand::CurlConfig => login::curl_config(session).boxed_local(),
         ClusterCommand::Cut(args) => cut::cut(session, args).boxed_local(),

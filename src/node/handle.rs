@@ -27,7 +27,7 @@ use flockwork_model::request::{
     EncodedJob, ErrorCode, Event, Explanation, JobDraft, JobFilter, JobPage, JobSnapshot, JobToCreate, ListCursor,
     NodeImpact, Receipt, Request, RequestError, Response, SubmitOutcome, Submitted,
 };
-use flockwork_model::roster::Permission;
+use flockwork_model::roster::{Permission, TokenSelection};
 use flockwork_model::schedule::ScheduleAction;
 use flockwork_model::spec::Spec;
 use flockwork_model::stored::{FileRequest, MAX_SMALL_BLOB_BYTES};
@@ -87,7 +87,7 @@ pub enum Command {
     /// Make a token that contains these addresses of nodes.
     CreateToken(Permission, Vec<String>, ReplySender<Token>),
     /// Revoke all tokens with this name. The flag says whether their jobs are cancelled.
-    RevokeToken(String, bool, ReplySender<()>),
+    RevokeToken(TokenSelection, bool, ReplySender<()>),
     /// Set the value of a secret. `None` removes it.
     SetSecret(String, Option<Vec<u8>>, ReplySender<()>),
     /// Read a new snapshot.
@@ -611,12 +611,12 @@ impl Handle {
         self.send(|answer| Command::CreateToken(permission, addresses, answer)).await
     }
 
-    /// Revokes all tokens with this name. With `cancels_jobs`, the nodes cancel the jobs of those with the role `submit`.
+    /// Revokes the selected tokens. With `cancels_jobs`, the nodes cancel the jobs of those with the role `submit`.
     ///
     /// # Errors
     /// There is no such token. The node runs without security, is too busy, or shutting down.
-    pub async fn revoke_token(&self, name: String, cancels_jobs: bool) -> Result<(), RequestError> {
-        self.send(|answer| Command::RevokeToken(name, cancels_jobs, answer)).await
+    pub async fn revoke_token(&self, tokens: TokenSelection, cancels_jobs: bool) -> Result<(), RequestError> {
+        self.send(|answer| Command::RevokeToken(tokens, cancels_jobs, answer)).await
     }
 
     /// Sets the value of a secret. `None` removes it.

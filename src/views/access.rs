@@ -35,7 +35,7 @@ pub struct NewTokenView {
     pub login: String,
     /// The token alone, for the header `Authorization: Bearer`.
     pub token: String,
-    /// Whether this node runs jobs of the token as another OS user than its own. If not, its owner can control the cluster.
+    /// Whether all nodes run jobs of the token as another OS user than their own. If not, its owner can control the cluster.
     pub is_isolated: bool,
     #[serde(flatten)]
     pub permission: TokenView,

@@ -282,7 +282,7 @@ def submit_waiting_jobs(cluster: LocalCluster) -> None:
     cron = {"cron": "0 0 29 2 *", "time_zone": "Europe/Berlin", "overlap": "allow", "missed": "none"}
     cluster.submit("-f", "-", stdin=json.dumps({"name": "cron", "command": ["true"], "schedule": cron}))
     cluster.output("pause", "last")
-    token = cluster.json("token", "create", "bob", "--for", LIFETIME)["login"]
+    token = cluster.json("token", "create", "bob", "--role", "submit", "--for", LIFETIME)["login"]
     spec = {"name": "with the role submit", "command": ["true"], "delay": LIFETIME}
     cluster.submit("-f", "-", stdin=json.dumps(spec), FLOCKWORK_TOKEN=token)
 

@@ -1008,6 +1008,7 @@ impl World {
             load: Load::default(),
             idle_since: None,
             leaves_when_idle: place.leaves_when_idle,
+            lacks_root: false,
             waiting: Vec::new(),
             services: Vec::new(),
             labels: config.labels.clone(),

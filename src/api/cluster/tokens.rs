@@ -7,13 +7,15 @@ use axum::extract::State;
 use axum::http::StatusCode;
 
 use crate::app::App;
+use crate::auth::requester::Requester;
 use crate::http::errors::ApiError;
 use crate::http::input::{NoQuery, NodePath, Query};
 use crate::http::json::Json;
 use flockwork_io::clock;
+use flockwork_model::file::listed;
 use flockwork_model::invite::Token;
 use flockwork_model::member::Member;
-use flockwork_model::roster::{Permission, Role};
+use flockwork_model::roster::{Permission, Role, TokenSelection};
 use flockwork_model::spec::check_user;
 use flockwork_model::time::{Timestamp, duration};
 use flockwork_protocol::schedules::clock_lead;
@@ -34,18 +36,24 @@ const MAX_ADDRESSES: usize = 3;
 /// A person or program on another machine needs it to use the cluster. It is valid on all nodes.
 #[utoipa::path(post, path = "/v1/tokens", tag = "nodes", operation_id = "create_token", security(("token" = ["admin"])),
     params(("name" = String, Query, description = "Name of the person or program"),
-        ("role" = Option<Role>, Query, description = "What the token permits. The default is `submit`"),
+        ("role" = Option<Role>, Query, description = "What the token permits. The default is `submit`. Required while a node runs without root"),
         ("valid_for" = Option<String>, Query, description = "How long the token is valid. The default is `90days`"),
         ("os_user" = Option<String>, Query, description = "The OS user of jobs that were submitted with the token, on nodes that run as root. By default, each attempt has a user of its own")),
     responses((status = 200, body = NewTokenView),
         (status = 409, description = "The node runs with --insecure", body = ErrorBody)))]
 pub(crate) async fn create(State(app): State<App>, mut query: Query) -> Result<Json<NewTokenView>, ApiError> {
     let name = query.take("name", check_name)?.ok_or_else(|| ApiError::invalid("name", "it must be set"))?;
-    let role = query.take("role", str::parse)?.unwrap_or(Role::Submit);
+    let role = query.take("role", str::parse)?;
     let valid_for = query.take("valid_for", duration::parse)?.unwrap_or(DEFAULT_VALIDITY);
     let os_user = query.take("os_user", |text| check_user(text).map(|()| text.to_owned()))?;
     query.finish()?;
     let snapshot = app.answer(app.handle().fresh_snapshot()).await?;
+    let without_root = nodes_without_root(&snapshot);
+    let role = match (role, &without_root) {
+        (Some(role), _) => role,
+        (None, None) => Role::Submit,
+        (None, Some(nodes)) => return Err(missing_role(&name, nodes)),
+    };
     let ends_at = time_of_cluster(clock::wall(), &snapshot) + valid_for;
     let permission = Permission { name, role, ends_at, os_user, token_id: None };
     let created = app.handle().create_token(permission.clone(), client_addresses(&snapshot));
@@ -53,9 +61,25 @@ pub(crate) async fn create(State(app): State<App>, mut query: Query) -> Result<J
     Ok(Json(NewTokenView {
         login: token.to_string(),
         token: token.to_header(),
-        is_isolated: permission.role < Role::Admin && rustix::process::geteuid().is_root(),
+        is_isolated: permission.role < Role::Admin && without_root.is_none(),
         permission: permission.into(),
     }))
+}
+
+/// Names the members whose jobs share the OS user of the node. An absent member counts, because it can return.
+fn nodes_without_root(snapshot: &Snapshot) -> Option<String> {
+    let members = snapshot.view.values().filter(|member| member.info.lacks_root);
+    listed(members.clone().map(|member| member.info.name.clone()), members.count())
+}
+
+fn missing_role(name: &str, nodes: &str) -> ApiError {
+    let message = format!(
+        "must be named, because these nodes run without root: {nodes}. A job there has the account of the node's owner, \
+         so it can read the owner's files and control the cluster"
+    );
+    ApiError::invalid("role", message).with_hint(format!(
+        "if you trust {name} with that, add `--role submit`. With `--role read`, {name} can run no jobs"
+    ))
 }
 
 /// List the tokens
@@ -84,7 +108,21 @@ pub(crate) async fn revoke(
 ) -> Result<StatusCode, ApiError> {
     let keeps_jobs = query.take_flag("keep_jobs")?;
     query.finish()?;
-    app.answer(app.handle().revoke_token(name, !keeps_jobs)).await?;
+    app.answer(app.handle().revoke_token(TokenSelection::Named(name), !keeps_jobs)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Revoke the token of this request
+///
+/// Other tokens with the same name stay valid, and the jobs of this one continue. `flockwork logout` sends this request.
+#[utoipa::path(delete, path = "/v1/token", tag = "nodes", operation_id = "revoke_own_token", security(("token" = ["admin"])),
+    responses((status = 204, description = "The token is not valid any more"),
+        (status = 409, description = "The request has no token", body = ErrorBody)))]
+pub(crate) async fn revoke_own(State(app): State<App>, _: NoQuery) -> Result<StatusCode, ApiError> {
+    let Requester::Token(Permission { token_id: Some(id), .. }) = Requester::current() else {
+        return Err(ApiError::conflict("this request has no token that could be revoked"));
+    };
+    app.answer(app.handle().revoke_token(TokenSelection::WithId(id), false)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

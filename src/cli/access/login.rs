@@ -22,10 +22,14 @@ use crate::client::Client;
 use crate::client::job_list::JOBS_PATH;
 use crate::cluster::nodes::members;
 use crate::output::error::{Failure, Kind, Outcome, exit};
+use crate::output::question;
 use crate::output::render::{OutputForm, note, printable};
 use crate::session::Session;
 use crate::settings::config::{Setting, Source};
 use crate::settings::login::{Login, TOKEN_VARIABLE};
+
+/// How long a command waits for a node that revokes the token of this machine.
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `flockwork login`.
 #[derive(Debug, Clone, Args)]
@@ -48,7 +52,15 @@ pub(crate) async fn login(session: &Session, args: &LoginArgs) -> Outcome {
         token.addresses.clone_from(&session.addresses.value);
     }
     client_with(&token)?.summary().raw().await?;
-    store(session, &token)?;
+    if let Some(other) = session.state.login().filter(|stored| stored.cluster != token.cluster)
+        && let Err(refusal) = ask_to_replace(&other).await
+    {
+        if args.ssh.is_some() {
+            revoke(&token).await;
+        }
+        return Err(refusal);
+    }
+    store(session, &token, args.ssh.is_some()).await?;
     announce(session, &token);
     Ok(exit::SUCCESS)
 }
@@ -58,8 +70,49 @@ pub(crate) fn client_with(token: &Token) -> Result<Client, Failure> {
     Client::new(&token.addresses, Some(&Login { token: token.clone(), is_from_environment: true }))
 }
 
-pub(crate) fn store(session: &Session, token: &Token) -> Result<(), Failure> {
-    session.state.write_login(token).map_err(|error| Failure::internal(format!("cannot store the token: {error}")))
+/// Fails unless the user agrees to lose the login of another cluster, which may be their only token for it.
+pub(crate) async fn ask_to_replace(other: &Token) -> Result<(), Failure> {
+    let state = format!(
+        "this machine is logged in to another cluster, {} at {}",
+        other.cluster.short(),
+        other.addresses.join(", ")
+    );
+    if !question::can_ask() {
+        return Err(Failure::usage(state).with_hint("to give up that login, run `flockwork logout` first"));
+    }
+    note(&state);
+    // Ctrl-C must end the command while it waits for the answer.
+    match tokio::task::spawn_blocking(|| question::confirm("Replace that login?")).await {
+        Ok(Ok(true)) => Ok(()),
+        Ok(_) | Err(_) => Err(Failure::new(Kind::Failed, "your login is unchanged, and so are the hosts")),
+    }
+}
+
+/// Stores a login. `is_own` says that a new token was made for this machine, so that it ends with its login.
+pub(crate) async fn store(session: &Session, token: &Token, is_own: bool) -> Result<(), Failure> {
+    let failed = |error| Failure::internal(format!("cannot store the token: {error}"));
+    let is_new = session.state.login().is_none_or(|stored| stored.id() != token.id());
+    let replaced = session.state.own_login();
+    session.state.write_login(token).map_err(failed)?;
+    if is_new && is_own {
+        session.state.mark_login_as_own(token).map_err(failed)?;
+    }
+    if is_new && let Some(replaced) = replaced {
+        revoke(&replaced).await;
+    }
+    Ok(())
+}
+
+/// Ends a token that was made for this machine. A failure stops no command, because the cluster may be gone.
+async fn revoke(token: &Token) {
+    let request = async { client_with(token)?.revoke_own_token().await };
+    let reason = match tokio::time::timeout(REVOKE_TIMEOUT, request).await {
+        Ok(Ok(_)) => return note(&format!("revoked the token of this machine for cluster {}", token.cluster.short())),
+        Ok(Err(failure)) => failure.message,
+        Err(_) => "no node has answered".to_owned(),
+    };
+    note(&format!("the token of this machine for cluster {} was not revoked: {reason}", token.cluster.short()));
+    note("on a node of that cluster, `flockwork token revoke NAME` ends all tokens with its name");
 }
 
 /// Tells the user of a new login, and of the settings that override it.
@@ -79,7 +132,16 @@ pub(crate) fn announce(session: &Session, token: &Token) {
     }
 }
 
-pub(crate) fn logout(session: &Session) -> Outcome {
+/// A token that the user has passed to `login` stays valid, because other machines may use it too.
+pub(crate) async fn logout(session: &Session) -> Outcome {
+    if let Some(token) = session.state.own_login() {
+        revoke(&token).await;
+    }
+    forget(session)
+}
+
+/// Removes the login from this machine.
+pub(crate) fn forget(session: &Session) -> Outcome {
     let removed = session.state.remove_login();
     removed.map_err(|error| Failure::internal(format!("cannot remove the token: {error}")))?;
     note("logged out");
@@ -94,9 +156,9 @@ pub(crate) enum TokenCommand {
     Create {
         /// Name of the person or program
         name: String,
-        /// Role of the person or program: read, submit or admin
-        #[arg(long, value_name = "ROLE", default_value = "submit")]
-        role: Role,
+        /// Role of the person or program: read, submit or admin [default: submit, if all nodes run as root]
+        #[arg(long, value_name = "ROLE")]
+        role: Option<Role>,
         /// How long the token is valid [default: 90days]
         #[arg(long = "for", value_name = "TIME", value_parser = duration::parse)]
         valid_for: Option<Duration>,
@@ -124,6 +186,14 @@ pub(crate) async fn token(session: &Session, command: &TokenCommand) -> Outcome 
         TokenCommand::Create { name, role, valid_for, os_user } => {
             let answer = client.create_token(name, *role, *valid_for, os_user.as_deref()).raw().await?;
             let created = answer.read()?;
+            let role = &created.permission.role;
+            if *role == Role::Submit && !created.is_isolated {
+                note(&format!(
+                    "a node does not run as root, so a job of {} there has the account of the node's owner, and can \
+                     control the cluster",
+                    printable(name)
+                ));
+            }
             match printer.form {
                 OutputForm::Json | OutputForm::Jsonl => printer.json(&answer.body)?,
                 OutputForm::Id => printer.line(&created.login)?,
@@ -138,12 +208,6 @@ pub(crate) async fn token(session: &Session, command: &TokenCommand) -> Outcome 
                 }
             }
             explain_loopback(created.login.split_once('@').map_or("", |(_, addresses)| addresses));
-            if *role == Role::Submit && !created.is_isolated {
-                note(&format!(
-                    "warning: this node does not run as root, so jobs of {} run as its own user, and can control the cluster",
-                    printable(name)
-                ));
-            }
         }
         TokenCommand::Ls => {
             let answer = client.tokens().raw().await?;

@@ -22,7 +22,6 @@ use super::ssh_login::find_address;
 use crate::access::login::{self, client_with};
 use crate::client::known_nodes::MAX_ADDRESSES;
 use crate::output::error::{Failure, Kind};
-use crate::output::question;
 use crate::output::render::note;
 use crate::session::Session;
 use crate::settings::state::FoundedCluster;
@@ -57,7 +56,7 @@ pub(super) async fn found(
     let continued = repeat::continued_cluster(&session.state.founded_clusters(), &hosts);
     refuse_other_clusters(&mut candidates, continued, report)?;
     if let Some(other) = session.state.login().filter(|token| Some(token.cluster) != continued) {
-        ask_to_replace(&other).await?;
+        login::ask_to_replace(&other).await?;
     }
     let founding =
         Founding { session, args, ssh_ips: candidates.iter().filter_map(|found| found.survey.ssh_ip).collect() };
@@ -70,9 +69,9 @@ pub(super) async fn found(
     };
     let mut token = founding.get_token(id, &mut candidates, report).boxed_local().await?;
     let cluster = Cluster::inspect(client_with(&token)?.persistent()).await?;
-    login::store(session, &token)?;
+    login::store(session, &token, true).await?;
     token.addresses = founding.add_all(candidates, &cluster, &token, report).boxed_local().await?;
-    login::store(session, &token)?;
+    login::store(session, &token, true).await?;
     login::announce(session, &token);
     note("`flockwork console` shows the cluster in your browser");
     Ok(())
@@ -122,24 +121,6 @@ fn refuse_other_clusters(
             )))
         }
         Some(_) | None => Ok(()),
-    }
-}
-
-async fn ask_to_replace(other: &Token) -> Result<(), Failure> {
-    let state = format!(
-        "this machine is logged in to another cluster, {} at {}",
-        other.cluster.short(),
-        other.addresses.join(", ")
-    );
-    if !question::can_ask() {
-        return Err(Failure::usage(state)
-            .with_hint("to replace that login, repeat the command at a terminal, or run `flockwork logout` first"));
-    }
-    note(&state);
-    // Ctrl-C must end the command while it waits for the answer.
-    match tokio::task::spawn_blocking(|| question::confirm("Replace that login?")).await {
-        Ok(Ok(true)) => Ok(()),
-        Ok(_) | Err(_) => Err(Failure::new(Kind::Failed, "your login and the hosts are unchanged")),
     }
 }
 

@@ -16,7 +16,7 @@ use crate::session::Session;
 pub(super) fn admin_token(name: &str, session: &dyn Fn() -> Result<Session, Failure>) -> Result<String, Failure> {
     block_on(async {
         let client = client_of_service()?.map_or_else(|| session()?.client(), Ok)?;
-        match client.create_token(name, Role::Admin, None, None).await {
+        match client.create_token(name, Some(Role::Admin), None, None).await {
             Err(failure) if failure.kind == Kind::Unreachable => Err(Failure::new(Kind::Failed, "no node runs there")
                 .with_hint("name another host, or start the nodes with `flockwork add --new-cluster HOST...`")),
             answer => Ok(answer?.login),

@@ -38,6 +38,8 @@ const SSH_OPTIONS: &str = "ssh-options.json";
 /// An empty file. It is written whenever a node has answered slowly.
 const SLOW_NODES: &str = "slow-nodes";
 const LOGIN: &str = "login";
+/// The id of the token that `add` or `login --ssh` has made for this machine.
+const OWN_TOKEN: &str = "own-token";
 /// An empty file. It is written whenever the addresses of the login were compared with the nodes.
 const LOGIN_CHECKED: &str = "login-checked";
 /// The notes that appear only once, as far as the user has seen them. Most are about directories that nodes lack.
@@ -252,6 +254,16 @@ impl StateFolder {
         self.write(LOGIN, token.to_string().as_bytes())
     }
 
+    pub(crate) fn mark_login_as_own(&self, token: &Token) -> io::Result<()> {
+        self.write(OWN_TOKEN, &serde_json::to_vec(&token.id())?)
+    }
+
+    /// Returns the stored login if its token was made for this machine.
+    pub(crate) fn own_login(&self) -> Option<Token> {
+        let id: KeyId = serde_json::from_slice(&std::fs::read(self.path(OWN_TOKEN)?).ok()?).ok()?;
+        self.login().filter(|token| token.id() == id)
+    }
+
     /// Replaces the addresses of the stored login, unless the login is no longer `token`.
     pub(crate) fn renew_login(&self, token: &Token, addresses: Vec<String>) -> io::Result<()> {
         if self.login().as_ref() != Some(token) {
@@ -283,7 +295,7 @@ impl StateFolder {
 
     /// Removes the stored token. It is no error if there is none.
     pub(crate) fn remove_login(&self) -> io::Result<()> {
-        self.remove(LOGIN).and_then(|()| self.remove(LOGIN_CHECKED))
+        [LOGIN, LOGIN_CHECKED, OWN_TOKEN].into_iter().try_for_each(|name| self.remove(name))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {

@@ -29,10 +29,15 @@ impl Access {
     /// The permission bits of a directory with this access.
     pub fn mode(self) -> u32 {
         match self {
-            Self::Passage if rustix::process::geteuid().is_root() => 0o711,
+            Self::Passage if runs_as_root() => 0o711,
             Self::Owner | Self::Passage => 0o700,
         }
     }
+}
+
+/// Whether this process can give jobs other OS users than its own.
+pub fn runs_as_root() -> bool {
+    rustix::process::geteuid().is_root()
 }
 
 /// Creates a directory and its missing parents, or corrects the mode of a directory that exists.

@@ -19,7 +19,7 @@ use flockwork_model::encoding;
 use flockwork_model::id::{KeyId, NodeId};
 use flockwork_model::invite::{Invite, Secret, Token};
 use flockwork_model::job::Version;
-use flockwork_model::roster::{Content, MAX_SECRETS, NotAdmitted, Permission, Role, Roster, Statement};
+use flockwork_model::roster::{Content, MAX_SECRETS, NotAdmitted, Permission, Role, Roster, Statement, TokenSelection};
 use flockwork_model::scale::Scale;
 use flockwork_model::time::Timestamp;
 use flockwork_model::wire::{Credential, MAX_PROOF_STATEMENTS};
@@ -383,12 +383,16 @@ impl Credentials {
         Ok((token, self.add(&mut roster, vec![statement])))
     }
 
-    /// Revokes all tokens with this name. `cancels_jobs` also applies to those that were revoked earlier without their jobs.
+    /// Revokes the selected tokens. `cancels_jobs` also applies to those that were revoked earlier without their jobs.
     /// Returns the statements that the other members must get. `None` if this changes nothing.
     ///
     /// # Errors
     /// The cryptography library has failed.
-    pub(crate) fn revoke_token(&self, name: &str, cancels_jobs: bool) -> Result<Option<Vec<Statement>>, KeyError> {
+    pub(crate) fn revoke_token(
+        &self,
+        tokens: &TokenSelection,
+        cancels_jobs: bool,
+    ) -> Result<Option<Vec<Statement>>, KeyError> {
         let mut roster = self.roster();
         let is_changed = |key: KeyId, permission: &Permission| {
             let keeps_jobs = permission.role == Role::Submit && !roster.revoked_with_jobs().contains(&key);
@@ -396,7 +400,7 @@ impl Credentials {
         };
         let named = roster
             .tokens_ever_made()
-            .filter(|(key, permission)| permission.name == name && is_changed(*key, permission));
+            .filter(|(key, permission)| tokens.includes(*key, permission) && is_changed(*key, permission));
         let contents: Vec<Content> =
             named.map(|(key, _)| Content::Revoke { key, keep: BTreeSet::new(), cancels_jobs }).collect();
         if contents.is_empty() {
@@ -810,10 +814,10 @@ mod tests {
         );
         assert_eq!(other.credentials.permission(&Token { secret: Secret([0; 16]), ..alice.clone() }), None);
         assert_eq!(one.credentials.tokens(), [permission("alice"), permission("ci")]);
-        assert_eq!(one.credentials.revoke_token("bob", true).unwrap(), None);
+        assert_eq!(one.credentials.revoke_token(&TokenSelection::Named("bob".into()), true).unwrap(), None);
         let of_attempt = one.credentials.admit_attempt(one.credentials.permission(&alice).unwrap(), true);
         assert!(one.credentials.permission(&of_attempt).is_some());
-        one.credentials.revoke_token("alice", true).unwrap().unwrap();
+        one.credentials.revoke_token(&TokenSelection::Named("alice".into()), true).unwrap().unwrap();
         assert_eq!((one.credentials.permission(&alice), one.credentials.tokens()), (None, vec![permission("ci")]));
         // The end of all invites does not concern tokens. A stolen node may know them.
         one.credentials.revoke(None).unwrap().unwrap();

@@ -10,7 +10,7 @@ use super::keys::KeyError;
 use crate::clock;
 use flockwork_model::id::NodeId;
 use flockwork_model::invite::{Invite, Token};
-use flockwork_model::roster::{MAX_SECRETS, Permission, Statement};
+use flockwork_model::roster::{MAX_SECRETS, Permission, Statement, TokenSelection};
 use flockwork_model::time::Timestamp;
 
 /// The reason why this node cannot change the roster.
@@ -68,12 +68,12 @@ impl<Spread: Fn(&[Statement])> RosterEditor<'_, Spread> {
         Ok(token)
     }
 
-    /// Revokes all tokens with this name. With `cancels_jobs`, the nodes cancel the jobs of those with the role `submit`.
-    pub(crate) fn revoke_token(&self, name: &str, cancels_jobs: bool) -> Result<(), RosterError> {
+    /// Revokes the selected tokens. With `cancels_jobs`, the nodes cancel the jobs of those with the role `submit`.
+    pub(crate) fn revoke_token(&self, tokens: &TokenSelection, cancels_jobs: bool) -> Result<(), RosterError> {
         let news = self
             .credentials
-            .revoke_token(name, cancels_jobs)?
-            .ok_or_else(|| RosterError::UnknownToken(name.to_owned()))?;
+            .revoke_token(tokens, cancels_jobs)?
+            .ok_or_else(|| RosterError::UnknownToken(tokens.to_string()))?;
         (self.spread)(&news);
         self.credentials.store().map_err(|_| RosterError::NotStored)
     }

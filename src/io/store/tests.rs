@@ -88,6 +88,7 @@ fn member(node: u32) -> NodeInfo {
         load: Load::default(),
         idle_since: None,
         leaves_when_idle: false,
+        lacks_root: false,
         waiting: Vec::new(),
         services: Vec::new(),
         labels: BTreeMap::new(),

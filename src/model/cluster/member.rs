@@ -95,7 +95,7 @@ pub struct DrainProgress {
     pub status: Status,
     /// The number of jobs that run on the node.
     pub running: u64,
-    /// The number of records that the node has not handed off.
+    /// The number of records that the node has not handed off. Its long logs together count as one more.
     pub to_hand_off: u32,
     /// The number of partitions that the node still serves.
     pub partitions: u32,
@@ -174,6 +174,9 @@ pub struct NodeInfo {
     /// Whether the node leaves the cluster by itself when it has been idle for some time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leaves_when_idle: bool,
+    /// Whether the node runs without root, so that all its jobs have its own OS user.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_root: bool,
     /// The resources for which jobs wait that this node owns, the largest number of jobs first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting: Vec<WaitingDemand>,
@@ -247,6 +250,7 @@ impl NodeInfo {
             load: Load::default(),
             idle_since: None,
             leaves_when_idle: false,
+            lacks_root: false,
             waiting: Vec::new(),
             services: Vec::new(),
             labels: BTreeMap::new(),

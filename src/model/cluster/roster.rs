@@ -65,7 +65,7 @@ pub type StatementId = Version;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// See jobs, nodes and outputs. Environment variables and standard input of jobs are hidden.
+    /// See jobs, nodes and outputs. Environment variables and standard input are hidden, and so is all that a job with a secret has written.
     Read,
     /// Also submit, cancel and retry jobs.
     Submit,
@@ -119,6 +119,31 @@ pub struct Permission {
     /// job. It is set when a token is checked, and is no part of a statement.
     #[serde(skip)]
     pub token_id: Option<KeyId>,
+}
+
+/// The tokens that a revocation ends.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TokenSelection {
+    Named(String),
+    WithId(KeyId),
+}
+
+impl TokenSelection {
+    pub fn includes(&self, id: KeyId, permission: &Permission) -> bool {
+        match self {
+            Self::Named(name) => permission.name == *name,
+            Self::WithId(selected) => id == *selected,
+        }
+    }
+}
+
+impl std::fmt::Display for TokenSelection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Named(name) => f.write_str(name),
+            Self::WithId(id) => write!(f, "{}", id.short()),
+        }
+    }
 }
 
 /// The largest value of a secret, in bytes.

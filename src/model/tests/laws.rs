@@ -820,6 +820,7 @@ fn node_info(node: u32, weight: u16) -> NodeInfo {
         load: Load::default(),
         idle_since: None,
         leaves_when_idle: false,
+        lacks_root: false,
         waiting: Vec::new(),
         services: Vec::new(),
         labels: BTreeMap::new(),

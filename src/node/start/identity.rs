@@ -125,6 +125,7 @@ impl Identity {
             load: Load { sharing: data.earlier_shares.clone(), ..Load::default() },
             idle_since: None,
             leaves_when_idle: config.leaves_when_idle,
+            lacks_root: !flockwork_io::private::runs_as_root(),
             waiting: Vec::new(),
             services: Vec::new(),
             labels: config.labels.clone(),

@@ -161,10 +161,13 @@ async fn token_works_on_all_nodes_until_it_ends_or_is_revoked() {
         })
         .await;
     }
-    cluster.flockwork(&[1], &["token", "create", "short", "--for", "1ms"]).await.success();
+    cluster.flockwork(&[1], &["token", "create", "short", "--role", "submit", "--for", "1ms"]).await.success();
     let listed = cluster.flockwork(&[1], &["token", "ls", "-o", "id"]).await.success();
     assert_eq!(listed, "alice\nshort\n");
-    let ended = cluster.flockwork(&[0], &["token", "create", "ended", "--for", "1ms", "-o", "id"]).await.success();
+    let ended = cluster
+        .flockwork(&[0], &["token", "create", "ended", "--role", "submit", "--for", "1ms", "-o", "id"])
+        .await
+        .success();
     assert_eq!(status_of(&cluster, 0, &ended.trim().parse().unwrap(), "GET", "/v1/jobs").await, 401);
 
     cluster.flockwork(&[1], &["token", "revoke", "alice"]).await.success();
@@ -547,7 +550,7 @@ async fn both_sides_of_a_network_partition_can_revoke_nodes_and_create_tokens() 
     cluster.cut_off(&[0, 1]).await;
     cluster.sees(0, 3, "down").await;
     cluster.flockwork(&[0], &["revoke", "node-3"]).await.success();
-    cluster.flockwork(&[2], &["token", "create", "alice"]).await.success();
+    cluster.flockwork(&[2], &["token", "create", "alice", "--role", "submit"]).await.success();
     cluster.heal().await;
     assert_eq!(cluster.wait_for_exit(3).await.code(), Some(REFUSED));
     cluster.agree().await;
@@ -828,7 +831,8 @@ async fn no_other_program_can_answer_for_localhost_and_get_the_rights_of_the_use
 #[ignore = ".ci/run"]
 async fn request_that_was_meant_for_another_server_creates_no_token() {
     let cluster = Cluster::of(1).await;
-    let redirected = cluster.request(0, Method::POST, "/v1/tokens?name=eve").json(&json!({"resourceSpans": []}));
+    let redirected =
+        cluster.request(0, Method::POST, "/v1/tokens?name=eve&role=submit").json(&json!({"resourceSpans": []}));
     assert_eq!(send_request(redirected).await.0, 400);
 }
 
@@ -866,7 +870,7 @@ async fn job_of_another_person_shares_neither_temporary_files_nor_the_list_of_pr
     let shared = tempfile::tempdir_in("/tmp").unwrap();
     let script =
         format!("touch /tmp/a /var/tmp/b /dev/shm/c; ls /tmp /var/tmp /dev/shm; test ! -e /proc/{}", cluster.pid(0));
-    let create = ["token", "create", "bea", "--os-user", &OTHER_USER.to_string(), "-o", "id"];
+    let create = ["token", "create", "bea", "--role", "submit", "--os-user", &OTHER_USER.to_string(), "-o", "id"];
     let bea: Token = cluster.flockwork(&[0], &create).await.success().trim().parse().unwrap();
     for user in [None, Some("isolated")] {
         let id =
@@ -929,7 +933,7 @@ async fn job_cannot_read_other_processes_of_its_os_user() {
         return;
     }
     let cluster = Cluster::of(1).await;
-    let create = ["token", "create", "bea", "--os-user", &OTHER_USER.to_string(), "-o", "id"];
+    let create = ["token", "create", "bea", "--role", "submit", "--os-user", &OTHER_USER.to_string(), "-o", "id"];
     let bea: Token = cluster.flockwork(&[0], &create).await.success().trim().parse().unwrap();
     let mut other = Command::new("sleep").arg("600").uid(OTHER_USER).gid(OTHER_USER).spawn().unwrap();
     let move_file = "mkdir a b; touch a/file; ln a/file b/";

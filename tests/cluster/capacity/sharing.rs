@@ -36,7 +36,7 @@ async fn priority_and_second_person_pass_a_backlog() {
     // The backlog takes a quarter of an hour, which is longer than the test may wait.
     cluster.submit_all(0, &vec![json!({"command": ["sleep", "3"]}); 900], true).await;
     let script = r#"
-        export bo=$(flockwork token create bo -o id)
+        export bo=$(flockwork token create bo --role submit -o id)
         for node in node-0 node-1 node-2; do
             flockwork submit --priority 1000 --require node=$node -- true >> ids
             FLOCKWORK_TOKEN=$bo flockwork submit --own-dir --require node=$node -- true >> ids
@@ -74,7 +74,7 @@ async fn usage_of_a_node_outlasts_its_leave() {
 async fn list_selects_by_end_and_user_and_reveals_nothing_more() {
     let cluster = Cluster::of(1).await;
     let script = r#"
-        al=$(flockwork token create al -o id); bo=$(flockwork token create bo -o id)
+        al=$(flockwork token create al --role submit -o id); bo=$(flockwork token create bo --role submit -o id)
         flockwork wait $(FLOCKWORK_TOKEN=$al flockwork submit --own-dir --env WORD=private -- false) >&2 || true
         flockwork submit --name waits --require no=node -- true >&2
         for job in 1 2 3; do flockwork run -- true; done

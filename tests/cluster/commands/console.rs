@@ -281,7 +281,7 @@ async fn console_shows_the_next_runs_of_a_schedule_and_what_a_job_waits_for() {
 async fn page_from_the_time_before_a_restart_has_no_rights_if_other_people_run_jobs() {
     let Some(mut browser) = Browser::start().await else { return };
     let mut cluster = Cluster::of(1).await;
-    cluster.flockwork(&[0], &["token", "create", "eve"]).await.success();
+    cluster.flockwork(&[0], &["token", "create", "eve", "--role", "submit"]).await.success();
     browser.open(&cluster.node(0).url("/#/nodes")).await;
     browser.wait_for_text("this page").await;
     let first_host = browser.evaluate("location.host").await;
@@ -373,7 +373,7 @@ async fn console_has_buttons_only_for_what_the_token_may_do() {
     let cluster = Cluster::of(1).await;
     let other = cluster.submit(0, json!({"command": ["true"], "name": "other", "delay": "1h"})).await;
     // With this token, the node serves its console to its own machine under another name.
-    cluster.flockwork(&[0], &["token", "create", "eve"]).await.success();
+    cluster.flockwork(&[0], &["token", "create", "eve", "--role", "submit"]).await.success();
     browser.open(&cluster.node(0).url("/")).await;
     browser.wait_for_text("sees it").await;
     let origin = text(&browser.evaluate("location.origin").await);

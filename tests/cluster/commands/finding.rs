@@ -34,7 +34,7 @@ async fn long_table_is_one_thing_also_after_retries() {
 async fn partly_refused_list_says_what_it_lacks() {
     let cluster = Cluster::of(1).await;
     let script = r#"{ yes $(printf %055000d 0) | head -20; printf %0100000d 0; } > list
-        export FLOCKWORK_TOKEN=$(flockwork token create ana -o id)
+        export FLOCKWORK_TOKEN=$(flockwork token create ana --role submit -o id)
         flockwork submit -a list --hold --name late -- true || flockwork ps late"#;
     let notes = Desk::at(&cluster).shell(script).await.err;
     assert!(notes.contains("on are missing") && notes.contains("only 1 of its 2 arrays"), "{notes}");
@@ -47,7 +47,7 @@ async fn name_is_the_newest_own_job_unless_it_is_an_id_or_in_doubt() {
         old=$(job train -- echo old | cut -c1-8)
         { job train -- echo new; job $old -- echo name; job 2024 -- echo year; job 'lr*0.1' -- echo point
           job fit --array 1-2 -- echo 'task {}'
-          FLOCKWORK_TOKEN=$(flockwork token create ana -o id) flockwork submit --name train --hold -- true
+          FLOCKWORK_TOKEN=$(flockwork token create ana --role submit -o id) flockwork submit --name train --hold -- true
           flockwork submit --name twin --hold -- true; flockwork submit --name twin --hold -- true; } >&2
         flockwork logs train $old 2024 'lr*0.1' fit.2
         flockwork logs 'tr*' || echo $?

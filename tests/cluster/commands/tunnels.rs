@@ -51,7 +51,7 @@ async fn command_shares_the_sandbox_of_its_job_and_only_the_submitter_may_run_on
         "id; pwd; umask; cat /proc/self/limits /proc/self/cgroup; readlink /proc/self/ns/*; grep Seccomp /proc/self/status",
     );
     let script = format!(
-        "flockwork token create ana -o id > ana
+        "flockwork token create ana --role submit -o id > ana
         {ana} submit {THERE} --api submit -e COLOR=red --mem 200MiB --umask 027 --limit open_files=99 -- \
             sh -c 'echo $$ > pid; ({describe}) > new; mv new first; exec sleep 600'"
     );
@@ -63,8 +63,9 @@ async fn command_shares_the_sandbox_of_its_job_and_only_the_submitter_may_run_on
     assert_eq!(desk.shell(&format!("{exec} -- no-such-program")).await.code, Some(127));
     check_shell(Terminal::start(&desk, &format!("{exec} -it -- env 'PS1=ready>' sh"))).await;
 
-    let refused =
-        desk.shell(&format!("FLOCKWORK_TOKEN=$(flockwork token create bo -o id) flockwork exec {id} -- id")).await;
+    let refused = desk
+        .shell(&format!("FLOCKWORK_TOKEN=$(flockwork token create bo --role submit -o id) flockwork exec {id} -- id"))
+        .await;
     assert!(refused.code == Some(4) && refused.err.contains("belongs to ana"), "{refused:?}");
     // Only an isolated job gets a token.
     if rustix::process::geteuid().is_root() {

@@ -105,7 +105,7 @@ impl OldClient {
     }
 
     async fn create_token(&self, name: &str) -> String {
-        text(&self.json(&["token", "create", name]).await["login"])
+        text(&self.json(&["token", "create", name, "--role", "submit"]).await["login"])
     }
 
     /// Submits an array, jobs of a queue, jobs that pass a file on, and a job with a token and a secret.
@@ -268,7 +268,7 @@ async fn command_works_with_nodes_of_the_previous_release() {
         f submit --every 1day true >&2; f pause last >&2; f resume last >&2; f cancel last >&2
         f queue set q --rate 4/1s; f queue pause q; f queue resume q; f run --queue q echo queue; f queue unset q
         echo secret | f secret set WORD >&2; f run --secret WORD printenv WORD
-        f token create ana >/dev/null
+        f token create ana --role submit >/dev/null
         for line in ps nodes status version merges autoscale services 'queue ls' 'token ls' 'secret ls' 'job last' \
             'explain last' 'where last' 'impact node-1' 'drain node-1' 'undrain node-1' 'nodes -o wide' 'debug last' \
             'ps --all -o wide' invite; do f $line >&2; done

@@ -112,7 +112,8 @@ async fn lone_node_takes_an_invite_and_a_member_does_not() {
 async fn lone_node_with_a_job_a_token_or_a_secret_refuses_an_invite() {
     let Some(mut hosts) = Hosts::connect(3) else { return };
     let line = founding_command(&hosts, SEED).await;
-    let uses = ["flockwork run -- true", "flockwork token create ada", "echo x | flockwork secret set KEY"];
+    let uses =
+        ["flockwork run -- true", "flockwork token create ada --role submit", "echo x | flockwork secret set KEY"];
     for (host, command) in uses.into_iter().enumerate() {
         hosts.start(host, "flockwork node").await;
         hosts.run(host, command).await.success();
@@ -138,12 +139,15 @@ async fn node_that_waits_for_its_seed_tells_clients_why() {
 
 #[tokio::test]
 #[ignore = ".ci/long"]
-async fn token_of_a_node_without_root_warns_in_each_output_form() {
+async fn token_of_a_node_without_root_needs_a_role_and_says_why_in_each_output_form() {
     let Some(mut hosts) = Hosts::connect(1) else { return };
     let as_user = "unshare --map-user=1000 --map-group=1000 flockwork";
     hosts.start(0, &format!("{as_user} node")).await;
+    let refused = hosts.run(0, &format!("{as_user} token create bob")).await;
+    assert!(refused.code != Some(0) && refused.err.contains("--role submit"), "{refused:?}");
+    assert_eq!(hosts.run(0, &format!("{as_user} token ls -o id")).await.success(), "");
     for form in ["id", "json", "table"] {
-        let created = hosts.run(0, &format!("{as_user} token create ana-{form} -o {form}")).await;
+        let created = hosts.run(0, &format!("{as_user} token create ana-{form} --role submit -o {form}")).await;
         assert!(created.err.contains("does not run as root"), "{form}: {}", created.err);
         assert!(created.out.contains("fwt_") && !created.out.contains("warning"), "{}", created.out);
     }

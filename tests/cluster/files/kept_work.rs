@@ -115,7 +115,7 @@ async fn flow_resumes_its_step_from_a_directory_with_the_suggested_limit() {
 async fn live_files_checkpoints_and_ttl_are_only_for_the_submitter() {
     let cluster = Cluster::with(1, |_| "--slots 2 --max-ttl 30days".to_owned()).await;
     let script = r#"
-        bo=$(flockwork token create bo -o id); export FLOCKWORK_TOKEN=$(flockwork token create ana -o id)
+        bo=$(flockwork token create bo --role submit -o id); export FLOCKWORK_TOKEN=$(flockwork token create ana --role submit -o id)
         id=$(flockwork submit --own-dir --out model -- sh -c 'echo w > model; sleep 600')
         until flockwork fetch $id --running; do sleep 0.2; done
         for request in "fetch --running" "fetch --checkpoint" "fetch --attempt 1" "update --ttl 9d"; do
@@ -216,7 +216,7 @@ async fn files_that_cannot_be_stored_stay_at_the_named_path() {
 async fn submitter_fetches_files_that_stay_on_a_node_and_a_drain_names_them() {
     let cluster = Cluster::of(2).await;
     let script = r#"
-        ana=$(flockwork token create ana -o id)
+        ana=$(flockwork token create ana --role submit -o id)
         as_ana() { FLOCKWORK_TOKEN=$ana flockwork "$@"; }
         as_ana submit --own-dir --array 1 --out out --wait -- bash -c "mkdir out; echo w > out/model; > out/$'\xff'" > id || :
         task=$(cat id).1; node=$(flockwork job $task -o json | grep -o -m 1 'stay on node node-.' | head -n 1 | cut -d ' ' -f 4)

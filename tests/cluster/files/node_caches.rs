@@ -189,10 +189,10 @@ async fn each_person_has_a_cache_directory_until_the_token_is_revoked() {
     let script = r#"
         note() { FLOCKWORK_TOKEN=$1 flockwork run --own-dir -- sh -ec \
             "cd \$FLOCKWORK_CACHE_DIR; umask 077; mkdir -p d; echo $2 >> d/$3; chmod 600 d/$3; cat d/* | xargs"; }
-        ana=$(flockwork token create ana -o id); bob=$(flockwork token create bob -o id)
+        ana=$(flockwork token create ana --role submit -o id); bob=$(flockwork token create bob --role submit -o id)
         note $ana a1 first; note $bob b1 other; note $ana a2 first; note "" admin other
         flockwork token revoke ana >&2
-        note $(flockwork token create ana -o id) a3 second; note $bob b2 other
+        note $(flockwork token create ana --role submit -o id) a3 second; note $bob b2 other
     "#;
     let printed = Desk::at(&cluster).shell(script).await.success();
     let is_temporary = rustix::process::geteuid().is_root()

@@ -209,7 +209,7 @@ async fn only_node_reads_and_deletes_after_another_program_has_filled_its_disk()
 async fn submitter_fetches_files_that_fit_on_no_disk() {
     let mut cluster = Cluster::with(1, |_| "--store-timeout 0s".to_owned()).await;
     let Some(_disk) = TinyDisk::of_node(&mut cluster, 0, "100m").await else { return };
-    let script = "bo=$(flockwork token create bo -o id)
+    let script = "bo=$(flockwork token create bo --role submit -o id)
         make='mkdir -p o/empty; head -c 50M /dev/urandom > o/model; ln -s model o/link; cksum o/link > o/sum'
         id=$(flockwork submit --wait --own-dir --out o -- sh -c \"$make\") || echo failed
         flockwork fetch $id --running; cksum o/link | cmp - o/sum; test -d o/empty

@@ -91,7 +91,7 @@ async fn hook_gets_the_outcome_as_text_from_each_source() {
 async fn hook_keeps_the_rights_of_its_author_when_an_administrator_retries_the_flow() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
-    let submit = "echo 'steps.a.run = \"false\"' >flow.toml; export FLOCKWORK_TOKEN=$(flockwork token create bo -o id)
+    let submit = "echo 'steps.a.run = \"false\"' >flow.toml; export FLOCKWORK_TOKEN=$(flockwork token create bo --role submit -o id)
         flockwork submit -f flow.toml --on-failure 'id -u'";
     for script in [submit, "flockwork retry --flow last"] {
         let step = cluster.job(0, &printed_id(&desk, script).await).await;
@@ -151,7 +151,8 @@ async fn hook_runs_a_copy_of_its_script_only_if_the_node_lacks_it() {
     let again =
         desk.shell("seq 20000 >bin/tell; flockwork submit --on-failure bin/tell --key k ls job.json missing").await;
     assert!(again.out.trim() == id && again.err.contains("every node needs the script bin/tell"), "{again:?}");
-    let of_other = format!("FLOCKWORK_TOKEN=$(flockwork token create bo -o id) flockwork job {id} -o json");
+    let of_other =
+        format!("FLOCKWORK_TOKEN=$(flockwork token create bo --role submit -o id) flockwork job {id} -o json");
     assert!(!desk.shell(&of_other).await.success().contains("echo told"));
     let (status, answer) = cluster.post(0, &json!({"command": ["true"], "hook_scripts": {"../a": ""}})).await;
     assert_eq!((status, &answer["error"]["field"]), (422, &json!("hook_scripts")));

@@ -163,7 +163,7 @@ async fn homes_with_the_same_address_work_together_through_a_member() {
     network.agree().await;
     network.run_job(3, 4).await;
 
-    let token = network.run(0, "token create laptop -o id").await.success();
+    let token = network.run(0, "token create laptop --role submit -o id").await.success();
     assert_eq!(token.matches("192.168.1.2").count(), 1, "{token}");
     network.run(1, &format!("login {}", token.trim())).await.success();
     network.end(0, Signal::KILL).await;
@@ -255,7 +255,7 @@ async fn first_node_follows_a_new_address_and_keeps_its_job() {
     // The node of m1 has joined by an invite, so it serves clients at its address too.
     network.machines.renumber(1, "10.77.0.8");
     network.sees(2, 1, |node| node["addresses"]["http"] == "10.77.0.8:7070").await;
-    let token = network.run(0, "token create laptop -o id").await.success();
+    let token = network.run(0, "token create laptop --role submit -o id").await.success();
     let mut client = network.machines.at_home(2, "host2", env!("CARGO_BIN_EXE_flockwork").as_ref());
     client.env("FLOCKWORK_TOKEN", token.trim());
     Running::start(client, ["--addr", "10.77.0.8:7070", "nodes"]).finish().await.success();

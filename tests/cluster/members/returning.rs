@@ -264,7 +264,7 @@ async fn login_learns_new_nodes_and_outlives_the_first() {
 
     machines.disconnect(0);
     // This request has no idempotency key.
-    run(&machines, 2, "token create bob").await.success();
+    run(&machines, 2, "token create bob --role submit").await.success();
     assert_eq!(addresses(), "10.77.0.2:7070,10.77.0.1:7070");
     assert_eq!(run(&machines, 2, "token ls -o id").await.success().matches("bob").count(), 1);
 }

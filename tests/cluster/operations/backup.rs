@@ -145,7 +145,7 @@ async fn job_of_a_person_keeps_its_submitter_and_needs_its_secrets() {
     };
     set_secret(&old, "DB").await;
     set_secret(&old, "KEY").await;
-    let token = old.flockwork(&[0], &["token", "create", "alice", "-o", "id"]).await.success();
+    let token = old.flockwork(&[0], &["token", "create", "alice", "--role", "submit", "-o", "id"]).await.success();
     let as_alice = async |arguments: &[&str]| {
         let mut command = program(place.0.path());
         command.env("FLOCKWORK_TOKEN", token.trim());

@@ -109,7 +109,7 @@ async fn job_keeps_its_gpu_files_input_and_token() {
     let script = r#"mkdir d; echo data > d/a; seq 30000 > input
         first=$(flockwork submit --gpus 1 -- sleep 600)
         until flockwork exec $first -- true; do sleep 0.1; done
-        id=$(FLOCKWORK_TOKEN=$(flockwork token create ana -o id) flockwork submit --gpus 1 --api read --data d --out out -- sh -ec '
+        id=$(FLOCKWORK_TOKEN=$(flockwork token create ana --role submit -o id) flockwork submit --gpus 1 --api read --data d --out out -- sh -ec '
             until [ -e go ]; do sleep 0.1; done; cat d/a > out; echo $CUDA_VISIBLE_DEVICES; touch $FLOCKWORK_CACHE_DIR/x
             curl -fso /dev/null -H "Authorization: Bearer $FLOCKWORK_TOKEN" $FLOCKWORK_ADDR/v1/nodes || [ -z "$FLOCKWORK_TOKEN" ]')
         reads=$(flockwork submit --stdin input -- sh -c 'until [ -e go ]; do sleep 0.1; done; cmp - input')
@@ -179,7 +179,7 @@ async fn new_settings_apply_and_wrong_ones_are_refused() {
         assert!(refused.code == Some(4) && refused.err.contains(field), "{refused:?}");
     }
     fs::write(&file, "[node]\ninherit_env = [\"HTTPS_PROXY\"]").unwrap();
-    let script = "FLOCKWORK_TOKEN=$(flockwork token create ana -o id) flockwork restart --all || echo $?; flockwork restart --all >&2
+    let script = "FLOCKWORK_TOKEN=$(flockwork token create ana --role submit -o id) flockwork restart --all || echo $?; flockwork restart --all >&2
         for own in A=b HTTPS_PROXY=own; do flockwork run --require place=1 -e $own -- printenv HTTPS_PROXY; done";
     assert_eq!(Desk::at(&cluster).shell(script).await.success(), "4\nproxy.example\nown\n");
 }

@@ -221,7 +221,7 @@ flockwork debug last; flockwork explain last; flockwork ps --all; flockwork auto
 timeout 2 flockwork events || (($? == 124))
 flockwork export jobs.backup; flockwork import jobs.backup; rm jobs.backup; flockwork rm last
 flockwork queue set db --limit 5; flockwork invite
-flockwork token create "for-$HOSTNAME"; flockwork token ls; flockwork token revoke "for-$HOSTNAME"
+flockwork token create "for-$HOSTNAME" --role submit; flockwork token ls; flockwork token revoke "for-$HOSTNAME"
 flockwork impact c; flockwork drain c --deadline 2m; flockwork undrain c; flockwork restart c; flockwork restart --all
 flockwork upgrade
 """

@@ -177,7 +177,8 @@ def second_login(laptop: Machine, hosts: Hosts) -> None:
     shutil.copy(laptop.root / "local/bin/flockwork", hosts["d"].root / "local/bin")
     hosts["d"].run("setsid flockwork node --listen 10.79.0.4:7071 --http 10.79.0.4:7070 &>log &")
     wait_until("the node runs", lambda: hosts["d"].run("flockwork nodes", expect=None).returncode == 0)
-    laptop.run("flockwork login --ssh ana@d")
+    assert "another cluster" in laptop.run("flockwork login --ssh ana@d", expect=2).stderr
+    laptop.run("flockwork logout; flockwork login --ssh ana@d")
     assert live_nodes(laptop) == ["d"]
     assert laptop.run("flockwork uninstall --purge --yes ana@d").stdout == "ana@d: nothing to remove\n"
     assert live_nodes(laptop) == ["d"]

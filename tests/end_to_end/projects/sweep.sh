@@ -79,7 +79,7 @@ for name in a b c; do
 done
 are_all_alive() { [[ $(on_node a nodes | grep -c ' alive  *serving ') == 3 ]]; }
 await "all nodes serve" are_all_alive
-laptop "$(on_node a token create ana 2>/dev/null | grep -o 'fwt_[^ ]*' | sed 's/.*/echo & | flockwork login/')"
+laptop "$(on_node a token create ana --role submit 2>/dev/null | grep -o 'fwt_[^ ]*' | sed 's/.*/echo & | flockwork login/')"
 
 laptop 'head -c 9000000 /dev/urandom >corpus.bin; echo KEY=secret >.env; mkdir .venv; touch .venv/pyvenv.cfg
     printf "lr,seed\n0.5,1\n0.5,2\n0.5,3\n0.25,1\n0.25,2\n0.25,3\n" >params.csv'

@@ -218,6 +218,7 @@ async fn openapi_document_has_every_route() {
         "delete /v1/nodes/{id}/drain",
         "delete /v1/nodes/{id}/key",
         "delete /v1/secrets/{name}",
+        "delete /v1/token",
         "delete /v1/tokens/{id}",
         "get /",
         "get /debug",

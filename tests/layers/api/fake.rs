@@ -592,6 +592,7 @@ fn node_info(node: NodeId, name: &str, http_port: u16) -> NodeInfo {
         load: Load { used: Resources { slots: 1, ..Resources::default() }, cpu_permille: 250, ..Load::default() },
         idle_since: None,
         leaves_when_idle: false,
+        lacks_root: false,
         waiting: Vec::new(),
         services: Vec::new(),
         labels: [("zone".to_owned(), "east".to_owned())].into(),

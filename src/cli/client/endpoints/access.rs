@@ -29,11 +29,11 @@ impl Client {
     pub(crate) fn create_token(
         &self,
         name: &str,
-        role: Role,
+        role: Option<Role>,
         valid_for: Option<Duration>,
         os_user: Option<&str>,
     ) -> Call<'_, NewTokenView> {
-        let request = Request::post("/v1/tokens", OnlyIfUnsent).query("name", name).query("role", role);
+        let request = Request::post("/v1/tokens", OnlyIfUnsent).query("name", name).optional("role", role);
         self.call(request.optional("valid_for", valid_for.map(format_duration)).optional("os_user", os_user))
     }
 
@@ -43,6 +43,10 @@ impl Client {
 
     pub(crate) fn revoke_token(&self, name: &str, keep_jobs: bool) -> Call<'_, Value> {
         self.call(Request::delete(format!("/v1/tokens/{}", encoded(name)), Freely).flag("keep_jobs", keep_jobs))
+    }
+
+    pub(crate) fn revoke_own_token(&self) -> Call<'_, Value> {
+        self.call(Request::delete("/v1/token", OnlyIfUnsent))
     }
 
     pub(crate) fn set_secret(&self, name: &str, value: &str) -> Call<'_, Value> {

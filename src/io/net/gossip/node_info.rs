@@ -88,6 +88,8 @@ struct Identity {
     feature_level: u16,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     leaves_when_idle: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    lacks_root: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -161,6 +163,7 @@ pub(super) fn encode(info: &NodeInfo) -> Result<Keys, EncodeNodeInfoError> {
         version: info.version.clone(),
         feature_level: info.feature_level,
         leaves_when_idle: info.leaves_when_idle,
+        lacks_root: info.lacks_root,
     };
     let current = CurrentStatus {
         status: info.status,
@@ -329,6 +332,7 @@ pub(super) fn decode(node: NodeId, generation: Generation, keys: &Keys) -> Resul
         load,
         idle_since,
         leaves_when_idle: identity.leaves_when_idle,
+        lacks_root: identity.lacks_root,
         waiting,
         services,
         labels,
@@ -431,6 +435,7 @@ pub(super) mod tests {
             load: Load { backlog: 9, cpu_permille: 250, ..Load::default() },
             idle_since: Some(Timestamp(1_700_000_000_123)),
             leaves_when_idle: true,
+            lacks_root: true,
             waiting: vec![WaitingDemand {
                 need: Resources { memory: Memory { bytes: 7_777 }, slots: 2, ..Resources::default() },
                 jobs: 41,

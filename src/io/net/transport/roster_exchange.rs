@@ -21,7 +21,7 @@ use crate::security::roster_editor::{RosterEditor, RosterError};
 use flockwork_model::id::NodeId;
 use flockwork_model::invite::{Invite, Token};
 use flockwork_model::job::Version;
-use flockwork_model::roster::{Permission, Statement, StatementId};
+use flockwork_model::roster::{Permission, Statement, StatementId, TokenSelection};
 use flockwork_model::time::Timestamp;
 use flockwork_model::wire::{Frame, MAX_ROSTER_STATEMENTS};
 
@@ -157,12 +157,12 @@ impl Transport {
         self.roster_editor()?.create_token(permission, addresses)
     }
 
-    /// Revokes all tokens with this name. With `cancels_jobs`, the nodes cancel the jobs of those with the role `submit`.
+    /// Revokes the selected tokens. With `cancels_jobs`, the nodes cancel the jobs of those with the role `submit`.
     ///
     /// # Errors
     /// See [`RosterError`].
-    pub fn revoke_token(&self, name: &str, cancels_jobs: bool) -> Result<(), RosterError> {
-        self.roster_editor()?.revoke_token(name, cancels_jobs)
+    pub fn revoke_token(&self, tokens: &TokenSelection, cancels_jobs: bool) -> Result<(), RosterError> {
+        self.roster_editor()?.revoke_token(tokens, cancels_jobs)
     }
 
     /// Sets the value of a secret. `None` removes it.

@@ -272,6 +272,7 @@ impl World {
             load: Load::default(),
             idle_since: None,
             leaves_when_idle: false,
+            lacks_root: false,
             waiting: Vec::new(),
             services: Vec::new(),
             labels: BTreeMap::new(),
