@@ -7,6 +7,7 @@
 //!   node nor the jobs of others.
 //! - Their containers use only official images, and images that the node has already.
 //! - They cannot set the limit of a whole queue, because it also holds for the jobs of others.
+//! - The role `read` sees nothing that a job with a secret has written. The role `submit` can print any secret anyway.
 
 use std::fmt::Display;
 
@@ -79,6 +80,24 @@ impl Requester {
     /// Whether the sender may see the environment variables and the standard input of a job. They can contain passwords.
     pub(crate) fn sees_input_of(&self, spec: &Spec) -> bool {
         self.owns(spec)
+    }
+
+    /// Whether the sender may see the output, the files, the result and the progress messages of a job.
+    pub(crate) fn sees_output_of(&self, spec: &Spec) -> bool {
+        spec.secrets.is_empty() || self.role() >= Some(Role::Submit)
+    }
+
+    /// Checks that the sender may read what a job has written.
+    ///
+    /// # Errors
+    /// The job may have written a secret, and the sender has no other way to that secret.
+    pub(crate) fn check_output(&self, job: &Job) -> Result<(), ApiError> {
+        if self.sees_output_of(job.spec()) {
+            return Ok(());
+        }
+        let message =
+            format!("job {} has a secret, so its output, files and result need the role submit", job.shown_id());
+        Err(ApiError::forbidden(message).with_hint("use a token with the role submit or admin"))
     }
 
     /// Checks that the sender may change a job.

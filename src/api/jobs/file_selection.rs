@@ -87,6 +87,7 @@ impl Selection {
     }
 
     pub(crate) async fn files_of(self, app: &App, job: &Job) -> Result<Selected, ApiError> {
+        Requester::current().check_output(job)?;
         super::removal::refuse_removed(job)?;
         let (layers, notes) = match self {
             Self::Left => (job.file_layers(), gaps_of_job(job)),

@@ -18,6 +18,7 @@ use super::leases::Lease;
 use super::monotonic_reads::read_files;
 use super::unstored::Unstored;
 use crate::app::App;
+use crate::auth::requester::Requester;
 use crate::http::compression;
 use crate::http::errors::ApiError;
 use crate::http::input::{self, JobPath, NoQuery, Query};
@@ -241,6 +242,7 @@ pub(crate) async fn result(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let answer = app.job(prefix).await?;
+    Requester::current().check_output(&answer.record)?;
     if let Some((_, result)) = answer.record.result() {
         return send_blob(&app, &answer, result.blob()).await;
     }

@@ -329,6 +329,7 @@ impl LogReadState {
         slot: Arc<RequestSlot>,
     ) -> Result<Self, ApiError> {
         let answer = app.job(prefix).await?;
+        Requester::current().check_output(&answer.record)?;
         super::flows::refuse_flow(&answer.record, "output")?;
         super::removal::refuse_removed(&answer.record)?;
         if answer.record.has_tasks() {

@@ -571,6 +571,9 @@ pub(super) async fn view_with_result(app: &App, answer: &JobSnapshot) -> JobView
     let (view, warning) =
         tokio::join!(with_queue_setting(app, view(app, answer)), warnings::of_job(app, &answer.record));
     let view = JobView { warning, ..view };
+    if !Requester::current().sees_output_of(answer.record.spec()) {
+        return view;
+    }
     let Some((_, result)) = answer.record.result() else {
         let Ok(Some(large)) = super::files::large_result(app, &answer.record).await else { return view };
         let result_attempt = answer.record.representative_attempt().map(|attempt| attempt.claim.number);

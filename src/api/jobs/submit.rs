@@ -326,6 +326,7 @@ fn signed(app: &App, draft: JobDraft) -> Result<JobDraft, ApiError> {
         return Err(ApiError::conflict("the token with which the job was submitted is revoked")
             .with_hint("if you trust its command, submit it as a new job"));
     }
+    draft.spec.check_inherited_values()?;
     let mut spec = Requester::current().sign(draft.spec)?;
     for step in &mut spec.steps {
         let of_step = JobDraft { spec: std::mem::take(&mut step.spec), retry_of: step.retry_of.or(draft.retry_of) };

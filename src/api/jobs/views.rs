@@ -158,7 +158,8 @@ fn silent_node_of(record: &Job, snapshot: &Snapshot) -> Option<SilentNodeView> {
 fn progress_of(record: &Job) -> Option<ProgressView> {
     if let Some(progress) = record.representative_attempt().and_then(|attempt| attempt.progress.as_ref()) {
         let fraction = f64::from(progress.permille) / 1_000.0;
-        return Some(ProgressView { fraction, message: progress.message.clone() });
+        let is_shown = Requester::current().sees_output_of(record.spec());
+        return Some(ProgressView { fraction, message: if is_shown { &progress.message } else { HIDDEN }.to_owned() });
     }
     let (tasks, message) = (record.tasks.as_ref()?.tasks, record.counts_text()?);
     Some(ProgressView { fraction: f64::from(tasks.ended()) / f64::from(tasks.total().max(1)), message })
@@ -200,14 +201,16 @@ fn hide_input(spec: &mut Spec) {
     }
 }
 
-/// Returns the spec with the values that count now, without the input that the sender of the request must not see.
+/// Returns the spec with the values that count now, without inherited values, and without the input that the sender of
+/// the request must not see.
 fn spec_view(record: &Job) -> SpecView {
     let spec = record.current_spec();
     let has_hidden = is_hidden(&spec) || spec.steps.iter().any(|step| is_hidden(&step.spec));
-    if matches!(spec, Cow::Borrowed(_)) && !has_hidden {
+    if matches!(spec, Cow::Borrowed(_)) && !has_hidden && !spec.has_inherited_values() {
         return SpecView::Shared(Arc::clone(&record.submission));
     }
     let mut spec = spec.into_owned();
+    spec.replace_inherited_values(HIDDEN);
     hide_input(&mut spec);
     spec.steps.iter_mut().for_each(|step| hide_input(&mut step.spec));
     SpecView::Owned(Box::new(spec))

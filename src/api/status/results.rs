@@ -11,6 +11,7 @@ use flockwork_views::{Gap, ResultView, ResultsView};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::app::App;
+use crate::auth::requester::Requester;
 use crate::http::errors::ApiError;
 use crate::http::input::Query;
 use crate::http::json::Json;
@@ -74,6 +75,7 @@ async fn read(app: &App, job: JobIdPrefix) -> Result<ResultView, ApiError> {
 
 async fn find(app: &App, answer: &JobSnapshot) -> Result<ResultView, ApiError> {
     let job = &answer.record;
+    Requester::current().check_output(job)?;
     if let Some((attempt, result)) = job.result()
         && (job.state(), attempt.phase()) != (JobState::Succeeded, Phase::Failed)
     {

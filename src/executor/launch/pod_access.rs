@@ -46,6 +46,8 @@ pub(crate) fn variables(
     spec: &Spec,
     needs_token: bool,
 ) -> Result<Vec<(String, String)>, PodEnd> {
+    // A copy with a later attempt can revive a job that `rm` has removed.
+    spec.check_inherited_values().map_err(|invalid| could_not_start(126, invalid.to_string()))?;
     let Some(credentials) = &config.credentials else {
         return if spec.secrets.is_empty() {
             Ok(Vec::new())

@@ -55,7 +55,7 @@ pub use self::services::{DROPPED_ATTEMPTS_LEVEL, KEPT_ATTEMPTS, STABLE_TIME};
 pub use super::state::{JobState, WaitingFor};
 pub use crate::version::Version;
 
-/// The part of a record that never changes after the submit.
+/// The part of a record that is fixed at the submit. Only [`Job::remove`] changes it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(remote = "Self")]
 pub struct Submission {
@@ -348,6 +348,21 @@ impl Job {
     pub fn merge(&mut self, other: &Self) {
         debug_assert_eq!(self.id, other.id, "only copies of one job can be merged");
         self.removed |= other.removed;
+        self.merge_fields(other);
+        if self.removed {
+            self.remove();
+        }
+    }
+
+    /// Marks the job as removed, and erases the values of its inherited variables.
+    pub fn remove(&mut self) {
+        self.removed = true;
+        if self.spec().has_inherited_values() {
+            Arc::make_mut(&mut self.submission).spec.replace_inherited_values("");
+        }
+    }
+
+    fn merge_fields(&mut self, other: &Self) {
         if self.seal.is_some() || other.seal.is_some() {
             let removed = self.removed;
             let candidate = || Self { removed, ..other.clone() };

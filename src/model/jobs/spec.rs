@@ -1,11 +1,12 @@
 //! Defines the spec of a job: the command and the conditions that the user asked for.
 //!
-//! - A spec never changes after the submit. Later [changes](super::job::Changes) are stored beside it.
+//! - A spec never changes after the submit, until `rm` erases its inherited variables. Later [changes](super::job::Changes) are stored beside it.
 //! - A field that is not set is left out of the encoding, because keys hash these bytes. [`unknown`](crate::unknown) has the rules.
 //! - [`Spec::validate`] checks every field that can be checked without knowing the cluster.
 
 mod backoff;
 pub mod fields;
+mod inherited;
 mod nodes;
 mod stdin;
 mod validation;
@@ -465,7 +466,8 @@ impl Spec {
 
     /// The variables of `env` that a process gets. A row that is too long for Linux is left out, unless the command names it.
     pub fn variables(&self) -> impl Iterator<Item = (&String, &String)> {
-        self.env.iter().filter(|(name, value)| {
+        let of_job = self.env.iter().filter(|(name, _)| *name != inherited::NAMES_VARIABLE);
+        of_job.filter(|(name, value)| {
             value.len() <= MAX_ROW_VARIABLE_BYTES
                 || *name != "FLOCKWORK_INPUT"
                 || Row::parse(value).is_none()

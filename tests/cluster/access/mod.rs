@@ -3,4 +3,5 @@
 mod bad_input;
 mod logins;
 pub mod peer_input;
+mod secrecy;
 mod security;

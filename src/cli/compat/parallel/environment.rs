@@ -1,6 +1,6 @@
 //! Collects the variables, functions, shell and umask of the caller for the tasks.
 //!
-//! - All values travel in `env` of the spec. Nodes show that field only to those who may see the input of the job.
+//! - All values travel in `env` of the spec. Those of the caller's shell are marked as inherited, so nodes never show them.
 //! - Variables that describe the caller's machine stay behind, because a task runs on another one.
 //! - Nodes replace `{}` and `{#}` in values, and a spec holds only UTF-8. Values with such parts are therefore escaped, and
 //!   the shell of the task restores them before the command.
@@ -76,6 +76,8 @@ const ESCAPED: &str = "PARALLEL_ESCAPED_";
 pub(super) struct Environment {
     pub(super) shell: String,
     pub(super) variables: BTreeMap<String, String>,
+    /// The names in `variables` whose values are not on the command line.
+    pub(super) inherited: Vec<String>,
     /// Shell code that restores the escaped variables. It contains no values.
     pub(super) prelude: String,
     /// Leaves out the variables of the terminal, unless the command line names them.
@@ -104,7 +106,7 @@ impl Environment {
         }
         let assigned = assigned.iter().filter_map(|text| text.split_once('='));
         let assigned = assigned.chain(args.tmpdir.as_deref().map(|dir| ("TMPDIR", dir)));
-        values.extend(assigned.map(|(name, value)| (name.to_owned(), value.into())));
+        values.extend(assigned.clone().map(|(name, value)| (name.to_owned(), value.into())));
         let of_terminal: Vec<&str> = OF_TERMINAL.split(' ').collect();
         let is_asked_for = |name: &str| {
             named.contains(&name)
@@ -116,6 +118,8 @@ impl Environment {
         let mut environment = Self { shell: shell(), variables_hash, ..Self::default() };
         values.into_iter().for_each(|(name, value)| environment.add(name, value.into_vec()));
         environment.check_size()?;
+        environment.inherited = environment.variables.keys().cloned().collect();
+        environment.inherited.retain(|name| assigned.clone().all(|(own, _)| own != name));
         Ok(environment)
     }
 

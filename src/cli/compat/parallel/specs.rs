@@ -101,7 +101,7 @@ impl Specs {
     pub(super) fn new(args: &ParallelArgs, command: &[String], has_dirs: bool) -> Result<Self, Failure> {
         let environment = Environment::of_caller(args, &command.join(" "))?;
         let posix_shell = if environment.has_posix_shell() { &environment.shell } else { "/bin/sh" }.to_owned();
-        let Environment { shell, variables: mut env, prelude, variables_hash } = environment;
+        let Environment { shell, variables: mut env, inherited, prelude, variables_hash } = environment;
         env.insert(NUMBER_VARIABLE.to_owned(), "{#}".to_owned());
         let dir = args.work_dir();
         let dir = dir.as_deref().filter(|_| !has_dirs).unwrap_or(".");
@@ -112,7 +112,7 @@ impl Specs {
         let program = program_of(command).unwrap_or("commands");
         let nice = args.nice.into_iter().flat_map(|nice| ["nice".to_owned(), "-n".to_owned(), nice.to_string()]);
         let [initial, max] = RETRY_DELAYS;
-        let template = Spec {
+        let mut template = Spec {
             command: nice.chain([shell.clone(), "-c".to_owned(), prelude]).collect(),
             name: Some(format!("parallel {}", program.replace(['{', '}'], "")).chars().take(64).collect()),
             env,
@@ -126,6 +126,7 @@ impl Specs {
             timeout: args.timeout.filter(|timeout| !timeout.is_zero()),
             ..Spec::default()
         };
+        template.mark_inherited(&inherited);
         Ok(Self {
             template,
             shell,

@@ -34,7 +34,7 @@ pub(super) struct BatchJob {
     /// The path of the script on the machine of the submitter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) command: Option<String>,
-    /// The environment of the script, besides that of the node.
+    /// The environment of the script, besides that of the node. `Spec::replace_inherited_values` finds it by this name.
     pub(super) environment: BTreeMap<String, String>,
     /// Name of the file for standard output, with placeholders. Without one, the node keeps the output.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -133,12 +133,6 @@ pub(super) fn exported(
     environment.retain(|name, _| export.names(name) || export.all && !belongs_to_submitter(name));
     environment.extend(export.values().map(|(name, value)| (name.to_owned(), value.to_owned())));
     (environment, export.all)
-}
-
-/// Returns the first variable whose name says that its value is secret.
-pub(super) fn first_secret(environment: &BTreeMap<String, String>) -> Option<&str> {
-    let is_secret = |name: &&String| ["PASSWORD", "SECRET", "TOKEN", "KEY"].iter().any(|word| name.contains(word));
-    environment.keys().find(is_secret).map(String::as_str)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use jiff::ZonedDateTime;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::allocation::Allocation;
-use super::batch_job::{BatchJob, COMMAND, Export, NO_REQUEUE_VARIABLE, exported, first_secret};
+use super::batch_job::{BatchJob, COMMAND, Export, NO_REQUEUE_VARIABLE, exported};
 use super::dependencies::dependencies;
 use super::names::CLUSTER_NAME;
 use super::numbers::JobNumber;
@@ -213,11 +213,7 @@ async fn spec_of(
     default_name: &str,
 ) -> Result<Spec, Failure> {
     let (environment, has_path) = exported(flags.export.as_deref(), std::env::vars_os().filter_map(in_text));
-    if let Some(name) = first_secret(&environment).filter(|_| std::io::stderr().is_terminal()) {
-        crate::output::render::note(&format!(
-            "the cluster stores the environment of the job, with {name}; --export=NONE leaves it out"
-        ));
-    }
+    let mut inherited: Vec<String> = environment.keys().cloned().collect();
     let name = flags.job_name.clone().unwrap_or_else(|| default_name.to_owned());
     let timeout = flags.time.and_then(|limit| limit.0);
     let delay = time_until("begin", flags.begin.as_deref())?;
@@ -264,15 +260,18 @@ async fn spec_of(
     if flags.partition.is_some() {
         env.insert("SLURM_JOB_PARTITION".to_owned(), placement.partition.clone());
     }
-    environment.append(&mut job.environment);
-    environment.extend(need.variables(flags));
-    environment.extend(flags.no_requeue.then(|| (NO_REQUEUE_VARIABLE.to_owned(), "1".to_owned())));
-    environment.extend(submit_variables(flags, &name, &placement.partition));
+    let mut own = std::mem::take(&mut job.environment);
+    own.extend(need.variables(flags));
+    own.extend(flags.no_requeue.then(|| (NO_REQUEUE_VARIABLE.to_owned(), "1".to_owned())));
+    own.extend(submit_variables(flags, &name, &placement.partition));
+    // `squeue` and `scontrol` read the variables that describe the job.
+    inherited.retain(|name| !own.contains_key(name) && name != "SLURM_JOB_USER");
+    environment.append(&mut own);
     (job.environment, job.appends) = (environment, flags.appends());
     (job.signal, job.time_limit_seconds) = (flags.signal, timeout.map(|limit| limit.as_secs()));
     let nodes = (need.nodes > 1).then_some(need.nodes);
     job.tasks_on_nodes = nodes.map(|_| need.tasks_on_nodes()).unwrap_or_default();
-    Ok(Spec {
+    let mut spec = Spec {
         nodes,
         launcher: nodes.is_some(),
         command: COMMAND.map(str::to_owned).to_vec(),
@@ -296,7 +295,9 @@ async fn spec_of(
         queue,
         hold: flags.hold,
         ..Spec::default()
-    })
+    };
+    spec.mark_inherited(&inherited);
+    Ok(spec)
 }
 
 /// Returns the variables that describe the submit of a job.

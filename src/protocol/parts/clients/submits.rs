@@ -299,7 +299,7 @@ fn remove_on_request(base: &mut Base, now: Now, job: ObjectId) -> Result<Written
         let message = format!("job {} has not ended", record.shown_id());
         return Err(SubmitOutcome::Refused(RequestError::new(ErrorCode::Conflict, message)));
     }
-    record.removed = true;
+    record.remove();
     base.replica.save_and_push(&base.cluster, now, record);
     base.agenda.defer(Action::FreeFilesOf(job));
     Ok(base.replica.ensure_pushed(

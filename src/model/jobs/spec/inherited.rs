@@ -1,0 +1,127 @@
+//! Marks the variables that `parallel` and the Slurm commands take from the user's shell, so that nodes can withhold their values.
+//!
+//! - The user has not chosen these variables, and some hold passwords. So no response shows a value, and `rm` erases them.
+//! - The values lie in `env`, or for a Slurm job in the `environment` of the description in its standard input.
+//! - A spec without its values can neither be submitted nor run.
+//!
+//! Both marks are entries of `env`. So each node can start the job, and a start reads nothing but the record.
+
+use serde_json::Value;
+
+use super::{InvalidField, Spec};
+
+/// Holds the names of the inherited variables.
+pub(super) const NAMES_VARIABLE: &str = "FLOCKWORK_INHERITED";
+
+/// No name of a variable contains this.
+const SEPARATOR: &str = "=";
+
+/// Present if the values are missing. This further entry makes the encoded spec greater, so an erased copy of a record
+/// replaces a whole one in a merge.
+const WITHHELD_VARIABLE: &str = "FLOCKWORK_WITHHELD";
+
+impl Spec {
+    /// Marks these variables as inherited.
+    pub fn mark_inherited(&mut self, names: &[String]) {
+        if !names.is_empty() {
+            self.env.insert(NAMES_VARIABLE.to_owned(), names.join(SEPARATOR));
+        }
+    }
+
+    pub fn has_inherited_values(&self) -> bool {
+        self.env.contains_key(NAMES_VARIABLE) && !self.env.contains_key(WITHHELD_VARIABLE)
+    }
+
+    /// Puts `text` in the place of each inherited value.
+    pub fn replace_inherited_values(&mut self, text: &str) {
+        if !self.has_inherited_values() {
+            return;
+        }
+        let names = self.env[NAMES_VARIABLE].clone();
+        for name in names.split(SEPARATOR) {
+            if let Some(value) = self.env.get_mut(name) {
+                text.clone_into(value);
+            }
+        }
+        if self.env.contains_key("SLURM_JOB_USER")
+            && let Some(stdin) = &mut self.stdin
+            && let Ok(mut description) = serde_json::from_slice::<Value>(&stdin.0)
+            && let Some(environment) = description.get_mut("environment")
+        {
+            for name in names.split(SEPARATOR) {
+                if let Some(value) = environment.get_mut(name) {
+                    *value = text.into();
+                }
+            }
+            stdin.0 = description.to_string().into_bytes();
+        }
+        self.env.insert(WITHHELD_VARIABLE.to_owned(), "1".to_owned());
+    }
+
+    /// Checks that the job would get the values of its inherited variables.
+    ///
+    /// # Errors
+    /// The spec comes from a removed job, or from a response.
+    pub fn check_inherited_values(&self) -> Result<(), InvalidField> {
+        if self.env.contains_key(WITHHELD_VARIABLE) {
+            let message = "lacks the values of the inherited variables, which `rm` erases and no response shows: run \
+                           `parallel` or `sbatch` again";
+            return Err(InvalidField::new("env", message));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::id::{Actor, Dot, Generation, NodeId, ObjectId};
+    use crate::job::{Job, Seal, Submission};
+    use crate::time::Timestamp;
+
+    const DOT: Dot = Dot { actor: Actor { node: NodeId(1), generation: Generation(1) }, counter: 1 };
+
+    fn batch_job() -> Spec {
+        let stdin = json!({"environment": {"KEY": "hunter2", "SLURM_NTASKS": "3"}}).to_string();
+        let env = json!({"PYTHONPATH": "hunter2", "SLURM_JOB_USER": "ana"});
+        let mut spec: Spec = serde_json::from_value(json!({"command": ["true"], "env": env, "stdin": stdin})).unwrap();
+        spec.mark_inherited(&["KEY".into(), "PYTHONPATH".into()]);
+        spec
+    }
+
+    #[test]
+    fn only_inherited_values_are_replaced() {
+        let mut spec = batch_job();
+        assert!(spec.check_inherited_values().is_ok());
+        assert_eq!(spec.variables().count(), 2);
+        spec.replace_inherited_values("x");
+        assert_eq!([&spec.env["PYTHONPATH"], &spec.env["SLURM_JOB_USER"]], ["x", "ana"]);
+        let description: Value = serde_json::from_slice(&spec.stdin.as_ref().unwrap().0).unwrap();
+        assert_eq!(description, json!({"environment": {"KEY": "x", "SLURM_NTASKS": "3"}}));
+        assert!(spec.check_inherited_values().is_err());
+    }
+
+    #[test]
+    fn no_merge_brings_erased_values_back() {
+        let submission = Arc::new(Submission::new(batch_job(), Timestamp(0), NodeId(1), Vec::new()));
+        let mut copies = Vec::new();
+        for hour in [None, Some(1), Some(2)] {
+            let seal = hour.map(|expires_hour| Box::new(Seal { expires_hour, dot: DOT, at: Timestamp(0) }.into()));
+            copies.push(Job { seal, ..Job::new(ObjectId(1), Arc::clone(&submission), DOT) });
+        }
+        for whole in &copies {
+            for mut removed in copies.clone() {
+                removed.remove();
+                let mut merged = whole.clone();
+                merged.merge(&removed);
+                removed.merge(whole);
+                assert_eq!(merged, removed);
+                assert!(!serde_json::to_string(merged.spec()).unwrap().contains("hunter2"));
+            }
+        }
+    }
+}
