@@ -33,6 +33,7 @@ use super::launch::environment::{chosen_environment, inherited_environment};
 use super::launch::name_service::NameService;
 use super::launch::permits::MAX_PARALLEL_SPAWNS;
 use super::layout::{Layout, directory_id};
+use super::output::handoff::LogHandoff;
 use super::output::log::AttemptLog;
 use super::output::streams::OutputThreads;
 use super::pod::Pod;
@@ -89,6 +90,7 @@ pub(super) struct Core {
     pub(super) sandboxing: Sandboxing,
     pub(super) reaping: Reaping,
     pub(super) gate: Gate,
+    pub(super) log_handoff: LogHandoff,
 }
 
 /// Runs the tasks of the executor.
@@ -265,6 +267,7 @@ impl Core {
                 output_threads: OutputThreads::default(),
                 shares,
             },
+            log_handoff: LogHandoff::default(),
             reaping: Reaping {
                 guard: GuardLink::new(guard.clone()),
                 guard_reports,

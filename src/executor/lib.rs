@@ -27,7 +27,7 @@
 //!
 //! Files below the configured directory:
 //! - `id`: a number that identifies this directory in markers, control groups and container labels.
-//! - `<job>/<claim>/`: the logs of an attempt.
+//! - `<job>/<claim>/`: the logs of an attempt. With `.copy`, those that a draining node has handed off.
 //! - `tmp/<n>/`: the work directory of a running attempt. It holds the job's own files and the files for its checkpoint
 //!   and result.
 //! - `cached-files/`, `caches/`: input files, and the directories of people, which stay between jobs.
@@ -64,6 +64,7 @@ mod supervision;
 mod tunnels;
 
 use std::io::{self, ErrorKind};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -81,6 +82,7 @@ pub use files::download::Parts;
 pub use files::placing::InputFile;
 pub use files::{FileReader, FileStore, JobInputs};
 pub use handover::{Adoption, FreezeError, Frozen};
+pub use output::handoff::LogOnDisk;
 pub use pod_api::ReportError;
 pub use processor::architecture;
 pub use reaping::cleanup::remove_work_dirs_of;
@@ -222,19 +224,19 @@ impl Executor {
         let wait = Duration::from_millis(request.wait_ms.into()).min(MAX_LOG_WAIT);
         let log = match self.core.registry.log_of(key) {
             Some(log) => log,
-            None => {
-                let (dir, limit) = (self.core.layout.attempt(key), self.core.config.log_limit_bytes);
-                let opening = tokio::task::spawn_blocking(move || AttemptLog::open_ended(dir, limit));
-                match opening.await.map_err(|_| "this node is shutting down".to_owned())? {
-                    Ok(log) => Arc::new(log),
-                    Err(error) if error.kind() == ErrorKind::NotFound => {
-                        return Err("this node has no log of this attempt".to_owned());
-                    }
-                    Err(error) => return Err(format!("the log cannot be read: {error}")),
-                }
-            }
+            None => self.open_ended_log(self.core.layout.attempt(key)).await?,
         };
         log.read(&request, Instant::now() + wait).await
+    }
+
+    async fn open_ended_log(&self, dir: PathBuf) -> Result<Arc<AttemptLog>, String> {
+        let limit = self.core.config.log_limit_bytes;
+        let opening = tokio::task::spawn_blocking(move || AttemptLog::open_ended(dir, limit));
+        match opening.await.map_err(|_| "this node is shutting down".to_owned())? {
+            Ok(log) => Ok(Arc::new(log)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Err("this node has no log of this attempt".to_owned()),
+            Err(error) => Err(format!("the log cannot be read: {error}")),
+        }
     }
 
     /// Returns what the running pods use: all of them, or those of `job` and its tasks.

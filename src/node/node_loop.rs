@@ -7,6 +7,7 @@
 
 mod blobs;
 mod calls;
+mod drain;
 mod handover;
 mod other_use;
 mod protocol_log;
@@ -20,7 +21,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use self::blobs::BlobNews;
 use self::other_use::OtherUseMeter;
@@ -159,6 +160,8 @@ pub(super) struct NodeLoop {
     /// The epoch of the cluster view in the published snapshot.
     snapshot_epoch: u64,
     retention: Duration,
+    /// The task that hands off the long logs. It stays after its end, for as long as the node drains.
+    log_handoff: Option<AbortOnDropHandle<()>>,
 }
 
 /// Whether the loop continues.
@@ -188,6 +191,7 @@ impl NodeLoop {
             logged_quarantined: Vec::new(),
             snapshot_is_stale: false,
             snapshot_epoch: 0,
+            log_handoff: None,
             retention,
         }
     }
@@ -212,6 +216,7 @@ impl NodeLoop {
             if let LoopAction::Stop(why) = self.carry_out_effects() {
                 break why;
             }
+            self.hand_off_logs();
             if self.leave_deadline.is_some() && self.committing_since.is_none() && self.is_last_to_leave() {
                 break self.announce_leaving().await;
             }
@@ -461,8 +466,8 @@ impl NodeLoop {
             Command::CreateToken(permission, addresses, answer) => {
                 self.change_roster(answer, move |transport| transport.create_token(permission, addresses));
             }
-            Command::RevokeToken(name, cancels_jobs, answer) => {
-                self.change_roster(answer, move |transport| transport.revoke_token(&name, cancels_jobs));
+            Command::RevokeToken(tokens, cancels_jobs, answer) => {
+                self.change_roster(answer, move |transport| transport.revoke_token(&tokens, cancels_jobs));
             }
             Command::SetSecret(name, value, answer) => {
                 self.change_roster(answer, move |transport| transport.set_secret(name, value));

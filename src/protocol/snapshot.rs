@@ -139,7 +139,8 @@ impl Snapshot {
 
     /// The work that the node has left until it has drained.
     pub fn drain_progress(&self) -> DrainProgress {
-        let Convergence { misplaced_copies: to_hand_off, replicated_partitions: partitions, .. } = self.convergence;
+        let Convergence { misplaced_copies, replicated_partitions: partitions, .. } = self.convergence;
+        let to_hand_off = misplaced_copies.saturating_add(self.jobs.has_logs_to_hand_off.into());
         DrainProgress { status: self.node_info.status, running: self.jobs.pods, to_hand_off, partitions }
     }
 }
@@ -179,4 +180,6 @@ pub struct JobCounts {
     /// Waiting jobs that no live node can run.
     pub impossible: u64,
     pub pods: u64,
+    /// Whether a drain still waits for the long logs of ended jobs.
+    pub has_logs_to_hand_off: bool,
 }

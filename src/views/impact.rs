@@ -48,6 +48,10 @@ pub struct JobsAtStake {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub unstored: Vec<ObjectId>,
+    /// IDs of up to 100 ended jobs of whose output only the node has the beginning. A drain hands these logs off.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub long_logs: Vec<ObjectId>,
 }
 
 /// The work of a running job since its start, or since its last checkpoint.

@@ -263,7 +263,7 @@ pub struct DrainView {
     pub done: bool,
     /// Number of jobs that run on the node.
     pub running: u64,
-    /// Number of job records that the node has not handed off yet.
+    /// Number of job records that the node has not handed off yet. Its long logs together count as one more.
     pub to_hand_over: u32,
     /// Number of partitions that the node still serves. It keeps a partition as long as no other node can take it.
     pub partitions: u32,

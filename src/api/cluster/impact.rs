@@ -1,9 +1,12 @@
 //! Answers what would happen if a node went down now.
 //!
-//! The answer covers the jobs that run on the node, and the job records that it stores. For both it says whether other
+//! The answer covers the jobs that run on the node, and the job records and long logs that it stores. It says whether other
 //! nodes could replace the node.
 
+use std::collections::BTreeSet;
+
 use axum::extract::State;
+use tokio::time::timeout;
 
 use super::nodes::{find_node, state_word};
 use crate::app::App;
@@ -50,7 +53,14 @@ fn impact_view(
         state: state.to_owned(),
         safe: only_here == 0 && stuck == 0 && unknown == 0,
         warning: None,
-        jobs: JobsAtStake { running, stuck, stuck_jobs, unsaved: Vec::new(), unstored: Vec::new() },
+        jobs: JobsAtStake {
+            running,
+            stuck,
+            stuck_jobs,
+            unsaved: Vec::new(),
+            unstored: Vec::new(),
+            long_logs: Vec::new(),
+        },
         partitions: PartitionsAtStake { total, owned: owned as u32, kept: kept as u32, unknown },
         records: RecordsAtStake { kept: held, below_majority: thin, only_here },
         members: MembersLeft { alive, majority: majority_in_reach(&left) },
@@ -80,7 +90,16 @@ pub(crate) async fn impact(
         view.jobs.unsaved.extend(running.iter().filter_map(|job| unsaved_work(job, snapshot.now.wall)));
         view.jobs.unsaved.sort_by_key(|work| std::cmp::Reverse(work.seconds));
     }
-    view.jobs.unstored = crate::status::top::ask(&app, member, None).await.unwrap_or_default().unstored;
+    let long_logs = async {
+        // A handle without a node has no executor, and so no logs.
+        let Ok(calls) = app.handle().calls() else { return Some(BTreeSet::new()) };
+        timeout(app.config().answer_timeout / 2, calls.jobs_with_long_logs(member)).await.ok()?.ok()
+    };
+    let (activity, long_logs) = tokio::join!(crate::status::top::ask(&app, member, None), long_logs);
+    view.jobs.unstored = activity.unwrap_or_default().unstored;
+    // A node that does not answer in time may have such logs.
+    view.safe &= long_logs.as_ref().is_some_and(BTreeSet::is_empty);
+    view.jobs.long_logs.extend(long_logs.unwrap_or_default());
     // The owners count only the records that they have.
     view.warning = snapshot.assessment.unreached.loss_without(node);
     view.safe &= view.jobs.unstored.is_empty() && view.warning.is_none();

@@ -191,7 +191,7 @@ fn metrics_text(app: &App, snapshot: &Snapshot) -> String {
         text.sample("flockwork_members", &[("state", state)], members);
     }
 
-    let JobCounts { held, open, owned, waiting, impossible, pods } = snapshot.jobs;
+    let JobCounts { held, open, owned, waiting, impossible, pods, .. } = snapshot.jobs;
     text.family(
         "flockwork_jobs",
         "gauge",

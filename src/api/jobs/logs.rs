@@ -2,7 +2,7 @@
 //!
 //! - When an attempt has ended, the last 16 KiB of each output are stored with the job record. If this is the whole
 //!   output, any replica has it. Otherwise this node requests the output from the node that ran the attempt, chunk by
-//!   chunk.
+//!   chunk. After a drain of that node, it reads the copy that another node has taken.
 //! - Both outputs come in the order in which they were written, with their times, as far as the executor recorded them.
 //! - With `follow`, the answer continues with the next attempt. It ends when the job has ended and all output was read.
 //! - If bytes are missing, the answer says how many and why. Lost output of one attempt is no reason to stop: the
@@ -459,6 +459,7 @@ impl LogReadState {
             ready_parts: VecDeque::new(),
             is_over: false,
             stored: None,
+            copy: LogCopy::NotSought,
             await_end_until: None,
         }
     }
@@ -489,8 +490,17 @@ struct AttemptReader {
     is_over: bool,
     /// The output that outlives the executor, if this reads from there.
     stored: Option<StoredOutput>,
+    copy: LogCopy,
     /// Time until which to wait for the end of the attempt in the job record.
     await_end_until: Option<Instant>,
+}
+
+/// The copy of a log that its executor has handed off in a drain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LogCopy {
+    NotSought,
+    At(NodeId),
+    Absent,
 }
 
 /// The rest of an output that the executor has stored in the cluster.
@@ -571,16 +581,32 @@ impl AttemptReader {
             Err(error) => {
                 // Get the latest job record: it may contain the end of the attempt.
                 let _ = self.wait_for_change(Duration::ZERO).await;
-                if !self.open_stored_output(&error).await {
+                // The search for a copy asks many nodes, so it comes after an output that is stored whole.
+                let continues = self.open_stored_output(&error, false).await
+                    || self.find_copy(&error).await
+                    || self.open_stored_output(&error, true).await;
+                if !continues {
                     self.read_tails(error, false).await;
                 }
             }
         }
     }
 
+    /// Looks once for a node that has taken the log from its executor. Returns whether one has.
+    async fn find_copy(&mut self, reason: &RequestError) -> bool {
+        let may_have_drained = reason.code == ErrorCode::Unavailable && !self.is_live();
+        if self.copy != LogCopy::NotSought || !may_have_drained {
+            return false;
+        }
+        let Ok(calls) = self.app.handle().calls() else { return false };
+        let request = self.log_request(Duration::ZERO);
+        self.copy = calls.find_log_copy(request).await.map_or(LogCopy::Absent, LogCopy::At);
+        self.copy != LogCopy::Absent
+    }
+
     /// Opens the next output that the executor has stored in the cluster, because the executor cannot be reached.
     /// Returns false if there is none with unread bytes before those in the job record.
-    async fn open_stored_output(&mut self, reason: &RequestError) -> bool {
+    async fn open_stored_output(&mut self, reason: &RequestError, allows_gap: bool) -> bool {
         let stored = self.attempt().and_then(|attempt| Some((attempt.tails, attempt.files?)));
         let Some((tails, directory)) = stored else { return false };
         let files = self.app.files();
@@ -589,7 +615,7 @@ impl AttemptReader {
             let unread = tails.of(stream).filter(|tail| tail.offset > self.at[stream as usize]);
             let Some((tail, file)) = unread.zip(stored.get(output_file(stream))) else { continue };
             let first = tail.end().saturating_sub(file.size);
-            if first >= tail.offset {
+            if first >= tail.offset || !allows_gap && first > self.at[stream as usize] {
                 continue;
             }
             self.skip(stream, first, reason.clone());
@@ -618,9 +644,27 @@ impl AttemptReader {
             (true, true) => NEW_OUTPUT_TIMEOUT,
             (true, false) => LAST_OUTPUT_TIMEOUT,
         };
+        let request = self.log_request(wait);
+        let copy = self.copy;
+        let (app, node) = (self.app.clone(), self.node);
+        async move {
+            let deadline = wait + app.config().answer_timeout;
+            let reading = async {
+                match copy {
+                    LogCopy::At(holder) => app.handle().calls()?.read_log_copy(holder, request).await,
+                    LogCopy::NotSought | LogCopy::Absent => app.handle().read_log(node, request).await,
+                }
+            };
+            timeout(deadline, reading).await.unwrap_or_else(|_| {
+                Err(RequestError::new(ErrorCode::Unavailable, "the node that has the output did not answer in time"))
+            })
+        }
+    }
+
+    fn log_request(&self, wait: Duration) -> LogRequest {
         let stream = self.streams[0];
         let other = self.streams.iter().find(|other| **other != stream);
-        let request = LogRequest {
+        LogRequest {
             job: self.answer.record.reuse_of(self.claim).map_or(self.answer.record.id, |reuse| reuse.origin),
             claim: self.claim,
             stream,
@@ -629,13 +673,6 @@ impl AttemptReader {
             wait_ms: wait.as_millis() as u32,
             in_pieces: true,
             other_offset: other.map(|other| self.at[*other as usize]),
-        };
-        let (app, node) = (self.app.clone(), self.node);
-        async move {
-            let deadline = wait + app.config().answer_timeout;
-            timeout(deadline, app.handle().read_log(node, request)).await.unwrap_or_else(|_| {
-                Err(RequestError::new(ErrorCode::Unavailable, "the node that has the output did not answer in time"))
-            })
         }
     }
 

@@ -218,7 +218,7 @@ fn drain_summary(progress: &DrainView) -> String {
         left.push(format!("{} still running", progress.running));
     }
     if progress.to_hand_over > 0 {
-        left.push(format!("{} records to hand off", progress.to_hand_over));
+        left.push(format!("{} records or logs to hand off", progress.to_hand_over));
     }
     if progress.partitions > 0 {
         left.push(format!("{} partitions that no other node has taken over", progress.partitions));

@@ -65,6 +65,8 @@ const UNTIMED_OUTPUT: Duration = Duration::from_secs(1);
 /// Number of bytes of each output that are kept in memory.
 const MEMORY_BYTES: usize = MAX_TAIL_BYTES as usize;
 
+const ORDER_FILE: &str = "order";
+
 /// The log of one attempt, with both outputs.
 #[derive(Debug)]
 pub(crate) struct AttemptLog {
@@ -695,7 +697,14 @@ fn segment_path(dir: &Path, stream: Stream, start: u64) -> PathBuf {
 }
 
 fn order_path(dir: &Path) -> PathBuf {
-    dir.join("order")
+    dir.join(ORDER_FILE)
+}
+
+/// Whether a log can have a file with this name.
+pub(super) fn is_log_file(name: &str) -> bool {
+    let is_segment =
+        |(stream, start): (&str, &str)| Stream::BOTH.map(stream_name).contains(&stream) && start.parse::<u64>().is_ok();
+    name == ORDER_FILE || name.split_once('.').is_some_and(is_segment)
 }
 
 fn segments_on_disk(dir: &Path, stream: Stream) -> io::Result<VecDeque<Segment>> {

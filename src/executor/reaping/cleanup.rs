@@ -253,7 +253,7 @@ pub(crate) async fn watch_for_leftover_containers(core: Arc<Core>) {
 
 /// Removes a directory and its content. Succeeds if the directory does not exist. Tries the cheap call for an empty
 /// directory first, which is the common case.
-pub(super) fn remove_all(dir: &Path) -> io::Result<()> {
+pub(crate) fn remove_all(dir: &Path) -> io::Result<()> {
     match removal::remove(dir) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(()),

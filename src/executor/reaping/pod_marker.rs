@@ -81,7 +81,7 @@ pub(crate) fn claim_name(claim: Dot) -> String {
     format!("{}-{}-{}", claim.actor.node, claim.actor.generation.0, claim.counter)
 }
 
-fn parse_claim(text: &str) -> Option<Dot> {
+pub(crate) fn parse_claim(text: &str) -> Option<Dot> {
     let mut parts = text.split('-');
     let node: NodeId = parts.next()?.parse().ok()?;
     let generation = Generation(parts.next()?.parse().ok()?);

@@ -14,7 +14,7 @@ use crate::activity::NodeActivity;
 use crate::blob::{BlobId, BlobRef};
 use crate::daily_usage::UsageExchange;
 use crate::file::FileRef;
-use crate::id::{AttemptKey, ObjectId};
+use crate::id::{AttemptKey, NodeId, ObjectId};
 use crate::job::CacheKey;
 use crate::merge_trace::MergeTrace;
 use crate::request::{Receipt, RequestError};
@@ -99,6 +99,12 @@ calls! {
     ExchangeUsage(UsageExchange) -> UsageExchange;
     /// Asks whether the node certainly lacks a working directory.
     LacksDirectory(LacksDirectory) -> bool;
+    /// Lists some jobs that would lose output with the node.
+    ListLongLogs(ListLongLogs) -> Vec<ObjectId>;
+    /// Stores a part of a log that a draining node hands off.
+    StoreLogPart(LogFilePart) -> ();
+    /// Like `ReadLog`, for a log that another node has handed off.
+    ReadLogCopy(ReadLogCopy) -> Result<LogChunk, String>;
 }
 
 /// How a call travels, and how long its caller waits.
@@ -116,7 +122,7 @@ pub enum Route {
 impl Call {
     pub fn route(&self) -> Route {
         match self {
-            Self::ReadLog(request) => {
+            Self::ReadLog(request) | Self::ReadLogCopy(ReadLogCopy { request }) => {
                 Route::Link { timeout: Duration::from_millis(request.wait_ms.into()) + LOG_TIMEOUT }
             }
             Self::ReadActivity(_) | Self::ExchangeUsage(_) => Route::Link { timeout: ACTIVITY_TIMEOUT },
@@ -128,6 +134,8 @@ impl Call {
             Self::StorePiece(_)
             | Self::StoreLiveFiles(_)
             | Self::ListUnstored(_)
+            | Self::ListLongLogs(_)
+            | Self::StoreLogPart(_)
             | Self::ReadUnstored(_)
             | Self::Restart(_) => Route::PatientConnection,
         }
@@ -267,4 +275,27 @@ pub struct ReadUnstored {
 pub struct UnstoredPart {
     pub file_size: u64,
     pub bytes: Bytes,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListLongLogs {
+    /// The called node.
+    pub node: NodeId,
+}
+
+/// The parts of a log come in order, file by file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogFilePart {
+    pub attempt: AttemptKey,
+    /// The name of the file in the directory of the log.
+    pub file: String,
+    pub offset: u64,
+    pub bytes: Bytes,
+    /// Whether the log is complete with this part. The answer then waits until all its files are synced.
+    pub is_last: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadLogCopy {
+    pub request: LogRequest,
 }

@@ -2,6 +2,7 @@
 //!
 //! The coordinator has checked the rights of the client. Each method explains a missing answer in its own words.
 
+mod log_copies;
 mod server;
 
 use std::sync::Arc;
@@ -53,6 +54,13 @@ impl Calls {
     }
 
     pub(crate) async fn read_log(&self, to: PeerAddress, request: LogRequest) -> Result<LogChunk, RequestError> {
+        self.call_for_log(to, request).await
+    }
+
+    async fn call_for_log<A>(&self, to: PeerAddress, request: A) -> Result<LogChunk, RequestError>
+    where
+        A: Arguments<Output = Result<LogChunk, String>>,
+    {
         let reason = match self.call(to, request).await {
             // A chunk whose end overflows is refused, so that later sums are safe.
             Ok(Ok(chunk)) if chunk.offset.checked_add(chunk.bytes.len() as u64).is_some() => return Ok(chunk),

@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::{Arc, Weak};
 
+use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -16,7 +17,7 @@ use flockwork_io::http_connection::Stream;
 use flockwork_io::log::debug;
 use flockwork_io::transport::TunnelServer;
 use flockwork_io::tunnel::Tunnel;
-use flockwork_model::call::{Answer, Call};
+use flockwork_model::call::{Answer, Call, ListLongLogs, ReadLogCopy};
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::restart::{RestartOrder, RestartState};
 use flockwork_model::wire::{LogChunk, LogRequest};
@@ -26,6 +27,8 @@ const MAX_LOG_READERS: usize = 256;
 /// The maximum number of open calls for logs. Most of them wait for new output, and take little memory.
 const MAX_LOG_CALLS: usize = 65_536;
 const MAX_LOG_CHUNK_BYTES: u32 = 4 << 20;
+/// The search for long logs ends after so many, because each costs a read of its record.
+const MAX_LISTED_LOGS: usize = 100;
 /// The maximum number of open calls for the activity of this node.
 const MAX_ACTIVITY_CALLS: usize = 64;
 /// The maximum number of threads that look for a directory. A network file system can block each of them for ever.
@@ -81,6 +84,19 @@ impl CallServer {
         Box::pin(async move {
             Ok(match call {
                 Call::ReadLog(request) => Answer::ReadLog(self.read_log(request).await),
+                Call::ReadLogCopy(ReadLogCopy { request }) => {
+                    let _reader = self.places.log_readers.acquire().await;
+                    Answer::ReadLogCopy(self.executor.read_log_copy(request).await)
+                }
+                Call::ListLongLogs(ListLongLogs { node }) => {
+                    let jobs = self.executor.long_logs(node).map(|log| log.attempt.job);
+                    Answer::ListLongLogs(jobs.take(MAX_LISTED_LOGS).collect().await)
+                }
+                Call::StoreLogPart(part) => {
+                    let refusal = |error: io::Error| RequestError::new(ErrorCode::Unavailable, error.to_string());
+                    self.executor.store_log_part(part).await.map_err(refusal)?;
+                    Answer::StoreLogPart(())
+                }
                 Call::ReadActivity(wanted) => {
                     let busy = |_| RequestError::new(ErrorCode::SlowDown, "too many clients ask what its jobs use");
                     let _place = self.places.activity_calls.try_acquire().map_err(busy)?;

@@ -105,6 +105,8 @@ pub struct Peer {
     verdict: VerdictMonitor,
     /// When the work is due that repeats once in each `compare_interval`.
     next_routine: Moment,
+    /// Whether the node may have logs that a drain must hand off. The node loop sets it, because `Peer` has no disk.
+    has_logs: bool,
 }
 
 impl Peer {
@@ -131,7 +133,7 @@ impl Peer {
         let cluster = Cluster::new(now, config, node_info, members, has_seeds, replica.records(), rng.next_u64());
         let base =
             Base { agenda, cluster, replica, dispatcher, client_requests, rng, counters: PeerCounters::default() };
-        Self { base, retention, repair, runner, owner, clients, verdict, next_routine }
+        Self { base, retention, repair, runner, owner, clients, verdict, next_routine, has_logs: false }
     }
 
     /// Activates planted bugs, to test that the simulator's checkers find them.

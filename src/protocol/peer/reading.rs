@@ -57,6 +57,7 @@ impl Peer {
             waiting: self.base.dispatcher.queue().backlog() as u64,
             impossible: self.base.dispatcher.queue().unplaceable() as u64,
             pods: self.runner.pods().iter().count() as u64,
+            has_logs_to_hand_off: self.has_logs && self.drains_without_pods(),
         };
         let not_ready = self.base.cluster.membership().conflict().or_else(|| match self.base.cluster.status() {
             Status::Joining | Status::Restarting => Some("looking for the other nodes of the cluster".to_owned()),

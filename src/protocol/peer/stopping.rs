@@ -1,6 +1,6 @@
 //! `Peer` drains this node, lets it leave, and prepares its restart.
 //!
-//! - **Drain:** the node accepts no new jobs or copies and hands off its records. Its pods run on. `drain` can be undone.
+//! - **Drain:** the node accepts no new jobs or copies and hands off its records and long logs. Its pods run on. `drain` can be undone.
 //! - **Leave:** the node also stops its pods, which continue on other nodes. It keeps its copies, because the other
 //!   nodes may be stopped next. It may stop when `has_handed_off` is true.
 
@@ -17,6 +17,16 @@ impl Peer {
     /// Starts a drain (`true`) or ends it (`false`). Has no effect once the node leaves.
     pub fn drain(&mut self, now: Now, on: bool) {
         self.base.cluster.set_draining(now, on);
+    }
+
+    /// Whether the node drains, and its last pod has ended.
+    pub fn drains_without_pods(&self) -> bool {
+        self.base.cluster.is_draining() && self.runner.pods().iter().next().is_none()
+    }
+
+    /// Sets whether the node may have long logs that no other node has. A drain is not done until it has none.
+    pub fn set_has_logs(&mut self, has_logs: bool) {
+        self.has_logs = has_logs;
     }
 
     /// Starts a drain, and returns the attempts of this node instead of waiting for their end.

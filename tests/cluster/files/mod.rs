@@ -11,6 +11,7 @@ mod kept_work;
 mod large_trees;
 mod leftovers;
 mod links;
+mod long_logs;
 mod node_caches;
 mod projects;
 mod proxies;

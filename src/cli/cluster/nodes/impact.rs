@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use flockwork_model::file::listed;
-use flockwork_views::ImpactView;
+use flockwork_views::{ImpactView, short_id};
 
 use crate::output::render::{Printer, Tone, printable, shortened, span};
 
@@ -58,6 +58,10 @@ pub(super) fn print_impact(printer: Printer, report: &ImpactView) -> io::Result<
             bad(records.only_here),
         ),
     ];
+    if let Some(named) = listed(jobs.long_logs.iter().copied().map(short_id), jobs.long_logs.len()) {
+        let then = format!("would lose their beginning: {named}");
+        rows.push(row("long logs", jobs.long_logs.len() as u64, &then, Tone::Bad));
+    }
     if report.warning.is_some() {
         let then = printer.paint("no live node can count them", Tone::Bad);
         rows.push(vec!["only on absent nodes".to_owned(), "?".to_owned(), then]);
