@@ -1,4 +1,4 @@
-"""Asks Git which files below a directory it ignores, as `src/cli/submit/input_files/git.rs` does."""
+"""Asks Git which files below a directory it ignores or tracks, as `src/cli/submit/input_files/git.rs` does."""
 
 from __future__ import annotations
 
@@ -29,6 +29,14 @@ def ignored_below(directory: Path) -> set[Path] | None:
         warnings.warn(f"Git cannot list {directory}, so only the patterns in .gitignore count: {why}", stacklevel=1)
         return None
     return {path for answer in answers for path in _paths_in(answer.stdout, directory)}
+
+
+def tracked_below(directory: Path) -> set[Path]:
+    """Returns no paths if Git is missing, or the directory is in no repository."""
+    try:
+        return _paths_in(_git(directory, "ls-files -z").stdout, directory)
+    except (FileNotFoundError, PermissionError):
+        return set()
 
 
 def _paths_in(listed: bytes, directory: Path) -> set[Path]:

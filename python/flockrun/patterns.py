@@ -65,6 +65,11 @@ def last_match(rules: list[Rule], path: str, is_dir: bool) -> bool | None:
     return next((rule.ignores for rule in applicable if rule.expression.fullmatch(text)), None)
 
 
+def quoted(name: str) -> str:
+    """Returns a pattern that matches only this name."""
+    return re.sub(r"[\\*?\[\]{},]", r"\\\g<0>", name)
+
+
 def as_bytes(text: str) -> str:
     """Returns one character for each byte of UTF-8, because `?` stands for one byte."""
     return text if text.isascii() else text.encode(errors="surrogatepass").decode("latin-1")

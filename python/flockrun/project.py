@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import logging
 import os
@@ -25,6 +26,7 @@ from . import system
 from .errors import FlockworkError
 from .ignore_rules import IgnoreRules
 from .patterns import as_bytes, compile_pattern
+from .secret_filter import SecretFilter
 from .types import StoredFile
 
 # The key of the project in `files_in`.
@@ -34,9 +36,8 @@ MAX_BYTES = 1 << 30
 MAX_DIRECTORIES = 1_000_000
 MAX_PATH_BYTES = 1_024
 MAX_BYTES_OF_ALL_PATHS = 256 << 20
-# These remarks name each entry only once for a directory, because they apply to ordinary projects.
+# This remark names each entry only once for a directory, because it applies to ordinary projects.
 HIDDEN_IN_HOME = "leaves out the hidden files of your home directory"
-SUPPOSED_SECRETS = "has files that may be secret (to leave one out, add it to .flockworkignore)"
 # The listing ends after this many files. It continues beyond the limit to find the largest directories.
 MAX_COUNTED_FILES = 1_200_000
 
@@ -74,19 +75,27 @@ class Project:
             raise FlockworkError(f"project: {self.root} is the data directory of a node, with its private key")
         # The state directory has the user's token.
         self._own = set(_identities([1, 2, system.state_folder()]))
+        self._secrets = SecretFilter(self.root, self._was_returned)
         try:
-            self._rules = None if is_data else IgnoreRules(self.root, _collected(self.root))
+            self._fetched = set() if is_data else _collected(self.root)
+            self._rules = None if is_data else IgnoreRules(self.root, self._fetched)
             self._add_directory("", self.root, "", [_identity(self.root.stat())])
         except OSError as error:
             raise FlockworkError(f"project: cannot read {error.filename}: {error.strerror}") from None
+        if self._rules:
+            self._rules.untidy_lines.check()
         self._check_limits()
+        self._secrets.refuse_undecided()
+        if self._secrets.withheld:
+            withheld = _listed(self._secrets.withheld)
+            advice = "to send one, add `!NAME` to .flockworkignore; to end this message, add `NAME`"
+            warnings.warn(f"not sent, because of a private key or a token: {withheld} ({advice})", stacklevel=1)
         if not is_data:
             self._warn_of_missing_files()
         for remark, names in self._remarks.items():
-            if remark not in (HIDDEN_IN_HOME, SUPPOSED_SECRETS):
+            if remark != HIDDEN_IN_HOME:
                 warnings.warn(f"the project {remark}: {_listed(names)}", stacklevel=1)
             elif new := _not_named_before(self.root, names):
-                # Any of these could be a secret, so the list is never cut.
                 warnings.warn(f"the project {remark}: {', '.join(new)}", stacklevel=1)
         _log.info("the project has %s", _amount(len(self.files), sum(file.size for file in self.files.values())))
         if self._ignored:
@@ -167,13 +176,13 @@ class Project:
             if entry_name in self._skipped or len(self.files) + len(self._links) >= MAX_COUNTED_FILES:
                 continue
             found, is_dir = os.lstat(entry_path), os.path.isdir(entry_path)
+            if self._rules:
+                self._rules.untidy_lines.handle_entry(entry_path, is_dir)
             if _identity(found) in self._own or self._rules and self._rules.excludes(entry_name, entry_path, is_dir):
                 self._ignored.append(entry_name + "/" * is_dir)
                 if self._rules and self._rules.is_hidden_in_home(entry_path):
                     self._remarks[HIDDEN_IN_HOME].append(entry_name)
                 continue
-            if self._rules and self._rules.is_supposed_secret(entry_name, entry_path, is_dir):
-                self._remarks[SUPPOSED_SECRETS].append(entry_name)
             if is_dir and _is_directory_of_node(entry_path):
                 self._remarks["leaves out the data directory of a node, with its private key"].append(entry_name)
             elif stat.S_ISLNK(found.st_mode):
@@ -185,7 +194,9 @@ class Project:
 
     def _add(self, name: str, path: Path, found: os.stat_result, within: str, above: list[tuple[int, int]]) -> None:
         if stat.S_ISREG(found.st_mode):
-            self.files[_checked(name)] = File(path, found.st_size, mode_of(path, found), found.st_mtime_ns)
+            # `within` is empty for the target of a link.
+            if self._admits(name, path, found, is_followed_link=not within):
+                self.files[_checked(name)] = File(path, found.st_size, mode_of(path, found), found.st_mtime_ns)
         elif not stat.S_ISDIR(found.st_mode):
             self._remarks["leaves out pipes, sockets and devices"].append(name)
         elif found.st_ino and _identity(found) in above:
@@ -195,6 +206,23 @@ class Project:
         else:
             self._directories[_checked(name)] = mode_of(path, found)
             self._add_directory(name, path, within, [*above, _identity(found)])
+
+    def _admits(self, name: str, path: Path, found: os.stat_result, is_followed_link: bool) -> bool:
+        """Whether a file that no rule excludes is free of suspicion."""
+        suspicion = self._rules.suspicion_of(name, path, is_followed_link) if self._rules else None
+        return suspicion is None or self._secrets.admits(name, found, suspicion)
+
+    def _was_returned(self, name: str) -> bool:
+        fact = json.dumps({"CameFromJob": _checked(name)}, ensure_ascii=False, separators=(",", ":"))
+        return name in self._fetched or blake3(fact.encode()).digest()[:16] in self._facts
+
+    @functools.cached_property
+    def _facts(self) -> set[bytes]:
+        """The hashes of the facts that `--sync` has noted (`src/cli/submit/input_files/ledger.rs`)."""
+        ledger, records = _notes(self.root, ".ledger"), b""
+        with contextlib.suppress(OSError):
+            records = ledger.read_bytes() if ledger else b""
+        return {records[at : at + 16] for at in range(0, len(records), 32)}
 
     def _add_link(self, name: str, link: Path, within: str, above: list[tuple[int, int]]) -> None:
         target = os.readlink(link)

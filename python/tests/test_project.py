@@ -23,7 +23,7 @@ PROJECTS = {
     "large": {**{f"é{it % 7}/{it}": str(it % 9000) for it in range(10_100)}, "big": "x" * 300_000, "l/l": "-> ../big"},
     "modes": {"private": 0o600, "shared": 0o664, "own.sh": 0o700, "setuid": 0o4755},
     "credentials": {
-        **dict.fromkeys([".env", "a/.env.local", "prod.env", "id_rsa.pub", ".ssh/config", "a/.aws/key", ".kube"], "s"),
+        **dict.fromkeys([".env", "a/.env.local", "id_rsa.pub", ".ssh/config", "a/.aws/key", ".kube"], "s"),
         **{"../.aws/key": "s", "alias": "-> .env", "far": "-> ../.aws/key", "keys": "-> .ssh", "chain": "-> alias"},
     },
     "environments": dict.fromkeys(
@@ -36,7 +36,7 @@ PROJECTS = {
         **dict.fromkeys(["a.log", "keep.log", "top", "sub/top", "sub/a.log", "build/x", "a.pem", "trailing", "#a"], ""),
         **dict.fromkeys([".env", "notes/a", "sub/data/a", "data/a", "{open"], ""),
     },
-    "dot and slash": {".flockworkignore": "./a.pem\n*.txt\n!./b.txt\n", "a.pem": "", "d/a.pem": "", "b.txt": ""},
+    "dot and slash": {".flockworkignore": "./a.bin\n*.txt\n!./b.txt\n", "a.bin": "", "d/a.bin": "", "b.txt": ""},
     "node": {"a": "", "n/node.db": "", "n/node-key": "s"},
     "old line ends": {".flockworkignore": "a\rb\r", "a": "", "b": "", "c": ""},
     "repository above": {
@@ -109,22 +109,19 @@ def names_in(path: str, constant: str) -> list[str]:
 
 
 def test_lists_of_names_are_those_of_the_program() -> None:
-    rules, model = "cli/submit/input_files/ignore_rules.rs", "model/stored/local_names.rs"
-    assert names_in(rules, "CREDENTIALS") == ignore_rules.CREDENTIALS
-    assert names_in(rules, "PROBABLE_SECRETS") + names_in(rules, "FURTHER_SECRETS") == ignore_rules.SUPPOSED_SECRETS
+    model = "model/stored/local_names.rs"
     assert names_in("model/file.rs", "MARKERS") == ignore_rules.MARKERS
     directories = [f"{name}/" for name in names_in(model, "ENVIRONMENTS") + names_in(model, "CACHES")]
-    local = names_in(model, "VERSION_CONTROL") + directories + names_in(rules, "USUALLY_LOCAL")
-    assert local == ignore_rules.USUALLY_LOCAL
+    assert names_in(model, "VERSION_CONTROL") + directories == ignore_rules.USUALLY_LOCAL
 
 
-def test_hidden_entries_of_the_home_stay_and_secrets_are_named_once(tmp_path, monkeypatch):
-    home = create(tmp_path / "home", {".bash_history": "s", ".config/token": "s", "aws.pem": "s", "d/.hidden": ""})
+def test_hidden_entries_of_the_home_stay_and_are_named_once(tmp_path, monkeypatch):
+    home = create(tmp_path / "home", {".bash_history": "s", ".config/token": "s", "d/.hidden": ""})
     monkeypatch.setenv("HOME", str(home))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     with pytest.warns(UserWarning, match="the project") as caught:
-        assert sorted(Project(home).files) == ["aws.pem", "d/.hidden"]
-    assert [str(warning.message).rpartition(": ")[2] for warning in caught] == [".bash_history, .config", "aws.pem"]
+        assert sorted(Project(home).files) == ["d/.hidden"]
+    assert [str(warning.message).rpartition(": ")[2] for warning in caught] == [".bash_history, .config"]
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         Project(home)
@@ -213,12 +210,12 @@ def files_of_git(directory: Path) -> set[str]:
 
 
 def random_patterns(rng: random.Random) -> str:
-    patterns = "*.log *.{log,key} !a.log /a.log b.key d/ d/* !d/ e/** **/e/a.log é* in/ !b.key [ab].* x\\?".split()
+    patterns = "*.log *.{log,bin} !a.log /a.log b.bin d/ d/* !d/ e/** **/e/a.log é* in/ !b.bin [ab].* x\\?".split()
     return "".join(f"{pattern}\n" for pattern in rng.sample(patterns, rng.randint(0, 3)))
 
 
 def random_repository(rng: random.Random, root: Path, depth: int = 2) -> None:
-    names = ["a.log", "b.key", "c.py", "é ü", "x?", "new\nline", ".env"]
+    names = ["a.log", "b.bin", "c.py", "é ü", "x?", "new\nline", ".env"]
     files = rng.sample([directory + name for directory in ["", "d/", "d/e/", "e/"] for name in names], 12)
     if rng.random() < 0.3:
         main = create(Path(os.environ["XDG_CONFIG_HOME"], str(rng.random())), {})

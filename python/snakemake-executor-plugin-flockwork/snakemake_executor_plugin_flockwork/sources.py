@@ -9,11 +9,10 @@ from typing import Any
 
 from ._flockrun.project import _listed
 from .accesses import RECORDER, Scope
-from .transfers import Listing
+from .transfers import MAX_FILE_BYTES, Listing
 from .volatile import VolatileValues
 
 # The limits for files that the workflow neither declares nor reads while parsing. Each job gets a copy of them.
-MAX_FILE_BYTES = 1 << 20
 MAX_BYTES = 32 << 20
 MAX_FILES = 1_000
 # The limit for placeholders outside of the directories that the Snakefile lists.

@@ -19,6 +19,8 @@ from .runner import OUTPUTS, UNDECLARED
 
 # The cluster keeps an upload for at least twice as long.
 UPLOAD_REUSE_SECONDS = 6 * 3600
+# A larger file is sent only if the workflow declares it, or reads it while parsing.
+MAX_FILE_BYTES = 1 << 20
 
 
 def upload_period() -> int:
@@ -35,9 +37,13 @@ class Listing(Project):
 
     def _add_link(self, name: str, link: Path, within: str, above: list[tuple[int, int]]) -> None:
         if os.path.exists(link) and not link.parent.resolve().is_relative_to(link.resolve()):
-            self._add(name, link, link.stat(), within, above)
+            self._add(name, link, link.stat(), "", above)
         elif not self._rules:
             self._remarks["leaves out links to nothing, or to a directory above them"].append(name)
+
+    def _admits(self, name: str, path: Path, found: os.stat_result, is_followed_link: bool) -> bool:
+        """A large file needs no decision, because `Sources` does not send it."""
+        return found.st_size > MAX_FILE_BYTES or super()._admits(name, path, found, is_followed_link)
 
     def _check_limits(self) -> None:
         """`Sources` takes only a part of the files."""

@@ -51,7 +51,8 @@ async fn project_arrives_without_ignored_and_local_files() {
 async fn credentials_stay_at_home_also_behind_links() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
-    let secret = ".envrc prod.env .pypirc .npmrc .git-credentials id_rsa a/id_ed25519 .kube/config .docker/config.json";
+    let secret =
+        ".envrc .env.prod .pypirc .npmrc .git-credentials id_rsa a/id_ed25519 .kube/config .docker/config.json";
     secret.split(' ').for_each(|name| write(&desk, &[(&format!("p/{name}"), "")]));
     write(&desk, &[("p/main.py", ""), ("outside/.ssh/work", ""), ("outside/.cache/set", "")]);
     let links = "ln -s ../outside/.ssh keys; ln -s ../outside/.ssh/work key; ln -s ../outside/.cache data";

@@ -1,4 +1,4 @@
-//! Asks Git which files below a directory it ignores. It never ignores a file that it tracks.
+//! Asks Git which files below a directory it ignores or tracks. It never ignores a file that it tracks.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -47,6 +47,11 @@ impl IgnoredPaths {
     pub(super) fn has(&self, path: &Path) -> bool {
         self.0.contains(path) && !self.0.range(path.to_owned()..).nth(1).is_some_and(|next| next.starts_with(path))
     }
+}
+
+/// Returns absolute paths, and none if Git is missing or `dir` is in no repository.
+pub(super) fn tracked_below(dir: &Path) -> BTreeSet<PathBuf> {
+    git(dir, "ls-files -z").map(|listed| paths_in(dir, &listed)).unwrap_or_default()
 }
 
 fn paths_in(dir: &Path, listed: &Output) -> BTreeSet<PathBuf> {

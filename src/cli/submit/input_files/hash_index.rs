@@ -44,7 +44,12 @@ impl FileVersion {
         }
     }
 
-    fn is_settled_at(self, now: Duration) -> bool {
+    pub(super) fn bytes(self) -> [[u8; 16]; 5] {
+        let Self { device, inode, size, modified, changed } = self;
+        [device.into(), inode.into(), size.into(), modified.as_nanos(), changed.as_nanos()].map(u128::to_le_bytes)
+    }
+
+    pub(super) fn is_settled_at(self, now: Duration) -> bool {
         // sshfs and exFAT report their coarse mtime as the ctime, so `cp -p` can give another content the same times.
         let lacks_ctime = self.changed == self.modified && self.changed.subsec_nanos().is_multiple_of(EXFAT_TICK_NANOS);
         let age = if self.changed.subsec_nanos() == 0 { COARSE_SETTLED_AGE } else { SETTLED_AGE };
@@ -89,9 +94,7 @@ impl HashIndex {
     fn key_of(&self, source: &Source<'_>) -> Option<String> {
         let mut bytes = vec![u8::from(matches!(source, Source::Pack(..)))];
         for (_, file) in source.files() {
-            let FileVersion { device, inode, size, modified, changed } = file.version;
-            let numbers = [device.into(), inode.into(), size.into(), modified.as_nanos(), changed.as_nanos()];
-            bytes.extend(numbers.map(u128::to_le_bytes).as_flattened());
+            bytes.extend(file.version.bytes().as_flattened());
         }
         let is_settled = source.files().iter().all(|(_, file)| file.version.is_settled_at(self.opened_at));
         is_settled.then(|| blake3::hash(&bytes).to_hex()[..32].to_owned())

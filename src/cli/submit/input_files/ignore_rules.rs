@@ -2,9 +2,10 @@
 //!
 //! - In a repository, Git decides. Where it gives no answer, the patterns of `.gitignore` and `.git/info/exclude` do.
 //! - These patterns also apply to a link to a directory, because a project may follow the link, and Git does not.
-//! - `.flockworkignore` has the same syntax. It overrides `.gitignore`, [`CREDENTIALS`] and [`USUALLY_LOCAL`], and
-//!   brings back collected results.
-//! - `--sync` also sends what Git ignores, because data and build products are just that. [`PROBABLE_SECRETS`] stay.
+//! - `.flockworkignore` has the same syntax. It overrides `.gitignore` and the names of [`FILE_RULES`], and brings back
+//!   collected results.
+//! - `--sync` also sends what Git ignores, because data and build products are just that.
+//! - Only a certain name leaves a file out. A guess goes to `secrets.rs`, as a [`Suspicion`].
 //! - The hidden entries of the home directory stay, because they have the logins and histories of all programs.
 
 use std::collections::BTreeSet;
@@ -19,28 +20,15 @@ use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use super::git::IgnoredPaths;
 use super::project::ProjectKind;
 use super::scan::unreadable;
+use super::secrets::{FILE_RULES, Suspicion};
+use super::untidy_lines::UntidyLines;
 use super::written::real_path;
 use crate::output::error::Failure;
 use crate::output::render::note;
 use crate::settings::text;
 use flockwork_model::stored::local_names::{VERSION_CONTROL, is_local_directory};
 
-/// Files and directories that usually have secrets. Links to them, or into them, are left out too.
-const CREDENTIALS: &str = "\
-    .env .env.* *.env .envrc .git-credentials .netrc .npmrc .pgpass .pypirc \
-    id_dsa* id_ecdsa* id_ed25519* id_rsa* *.ppk \
-    .aws/ .azure/ .docker/ .gnupg/ .kube/ .ssh/";
-
-/// Names that count as secrets where Git ignores them, in any case of their letters.
-const PROBABLE_SECRETS: &str = "\
-    .env* *.pem *.pem.* *.key *.key.* *.p12 *.pfx *.jks *.keystore *.kdbx *.tfstate *.tfstate.* *.tfvars *.tfvars.* \
-    *secret* *credential* *password* *api_key* *apikey* token .token *.token token.txt token.json";
-
-/// Further names that get a warning when they are sent. They do not stay, because scripts may rely on them.
-const FURTHER_SECRETS: &str = ".renviron **/.dvc/config.local kubeconfig *.kubeconfig *.curl";
-
-/// The files of desktops and editors. The model names the directories that each machine makes for itself.
-const USUALLY_LOCAL: &str = ".DS_Store .*.swp .~lock.*# ~$*";
+const OWN_FILE: &str = ".flockworkignore";
 
 /// The rules of the directories from the top one to the one that is being read.
 #[derive(Debug)]
@@ -49,8 +37,10 @@ pub(super) struct IgnoreRules {
     root: PathBuf,
     kind: ProjectKind,
     credentials: Gitignore,
-    probable_secrets: Gitignore,
-    further_secrets: Gitignore,
+    suspicious: Gitignore,
+    always_suspicious: Gitignore,
+    /// For each directory that is being read, its path if its name suggests a secret.
+    suspicious_dirs: Vec<Option<String>>,
     /// The real path of the user's home directory, if it is in the project.
     home: Option<PathBuf>,
     usually_local: Gitignore,
@@ -60,6 +50,7 @@ pub(super) struct IgnoreRules {
     /// For each of these directories, whether Git ignores it or one above it.
     within_ignored: Vec<bool>,
     of_flockwork: Vec<Gitignore>,
+    untidy_lines: UntidyLines,
     /// Paths in the project that are left out whatever the rules say.
     always: BTreeSet<String>,
     /// The files that `fetch` and `results` have written.
@@ -73,38 +64,40 @@ impl IgnoreRules {
         always: BTreeSet<String>,
         collected: BTreeSet<String>,
     ) -> Result<Self, Failure> {
-        let credentials = rules_of(root, root, CREDENTIALS.split(' '))?;
-        let usually_local = rules_of(root, root, USUALLY_LOCAL.split(' ').chain(VERSION_CONTROL))?;
+        let named = |names: &[String]| rules_of(root, root, names.iter().map(String::as_str));
+        let usually_local =
+            rules_of(root, root, FILE_RULES.of_editors.iter().map(String::as_str).chain(VERSION_CONTROL))?;
         let mut of_git = Vec::new();
+        let mut of_flockwork = Vec::new();
+        let mut untidy_lines = UntidyLines::default();
         if let Some(depth) = root.ancestors().position(|dir| dir.join(".git").exists()) {
             let dirs: Vec<&Path> = root.ancestors().take(depth + 1).collect();
-            of_git.push(read(dirs[depth], ".git/info/exclude")?);
+            of_git.push(read_of_git(dirs[depth], ".git/info/exclude")?);
             for dir in dirs[1..].iter().rev() {
-                of_git.push(read(dir, ".gitignore")?);
-                if dir.join(".flockworkignore").exists() && !root.join(".flockworkignore").exists() {
-                    note(&format!(
-                        "warning: {}/.flockworkignore is above the project, so it has no effect",
-                        dir.display()
-                    ));
-                }
+                of_git.push(read_of_git(dir, ".gitignore")?);
+                of_flockwork.push(read_own(dir, &mut untidy_lines)?);
             }
-            // A repository that ignores the whole project, such as one of a home directory, says nothing about it.
-            if dirs[..depth].iter().any(|dir| verdict(&of_git, dir, true) == Some(true)) {
-                of_git.clear();
+            // Rules that ignore the whole project, such as those of a home directory, say nothing about its files.
+            for files in [&mut of_git, &mut of_flockwork] {
+                if dirs[..depth].iter().any(|dir| verdict(files, dir, true) == Some(true)) {
+                    files.clear();
+                }
             }
         }
         Ok(Self {
             root: root.to_owned(),
             kind,
-            credentials,
-            probable_secrets: rules_of(root, root, PROBABLE_SECRETS.split(' '))?,
-            further_secrets: rules_of(root, root, FURTHER_SECRETS.split(' '))?,
+            credentials: named(&FILE_RULES.credentials)?,
+            suspicious: named(&FILE_RULES.suspicious)?,
+            always_suspicious: named(&FILE_RULES.always_suspicious)?,
+            suspicious_dirs: Vec::new(),
             home: std::env::home_dir().and_then(|home| home.canonicalize().ok()).filter(|home| home.starts_with(root)),
             within_ignored: Vec::new(),
             usually_local,
             of_git,
             listed: Vec::new(),
-            of_flockwork: Vec::new(),
+            of_flockwork,
+            untidy_lines,
             always,
             collected,
         })
@@ -115,6 +108,10 @@ impl IgnoreRules {
         let dir: PathBuf = self.root.join(name).components().collect();
         let is_top = self.listed.is_empty();
         self.within_ignored.push(!is_top && (self.is_within_ignored() || self.is_ignored_by_git(&dir, true)));
+        let is_suspicious = !is_top
+            && (self.has_name_in(&self.suspicious, name, true) || self.is_link_to(&self.suspicious, &dir, true))
+            && verdict(&self.of_flockwork, &dir, true).is_none();
+        self.suspicious_dirs.push(is_suspicious.then(|| format!("{name}/")));
         let has_repository =
             dir.ancestors().take(if is_top { usize::MAX } else { 1 }).any(|dir| dir.join(".git").exists());
         let is_brought_back =
@@ -130,8 +127,8 @@ impl IgnoreRules {
         } else {
             of_parent
         });
-        self.of_git.push(read(&dir, ".gitignore")?);
-        self.of_flockwork.push(read(&dir, ".flockworkignore")?);
+        self.of_git.push(read_of_git(&dir, ".gitignore")?);
+        self.of_flockwork.push(read_own(&dir, &mut self.untidy_lines)?);
         Ok(())
     }
 
@@ -140,6 +137,17 @@ impl IgnoreRules {
         self.within_ignored.pop();
         self.of_git.pop();
         self.of_flockwork.pop();
+        self.suspicious_dirs.pop();
+    }
+
+    /// Call this for each entry of a directory, and then [`check_lines`](Self::check_lines).
+    pub(super) fn handle_entry(&mut self, name: &str, is_dir: bool) {
+        self.untidy_lines.handle_entry(&self.root, name, is_dir);
+    }
+
+    /// Refuses a line of `.flockworkignore` that misses its path.
+    pub(super) fn check_lines(&self) -> Result<(), Failure> {
+        self.untidy_lines.check()
     }
 
     pub(super) fn excludes(&self, name: &str, is_dir: bool) -> bool {
@@ -152,13 +160,7 @@ impl IgnoreRules {
                 || self.is_hidden_in_home(name)
                 || is_dir && is_local_directory(&path, Path::exists)
         };
-        let follows_git = || match self.kind {
-            ProjectKind::Plain => self.is_ignored_by_git(&path, is_dir),
-            ProjectKind::Synced => {
-                (self.is_within_ignored() || self.is_ignored_by_git(&path, is_dir))
-                    && (self.is_probable_secret(name, is_dir) || self.is_link_to(&self.probable_secrets, &path, is_dir))
-            }
-        };
+        let follows_git = || self.kind == ProjectKind::Plain && self.is_ignored_by_git(&path, is_dir);
         self.always.contains(name)
             || verdict(&self.of_flockwork, &path, is_dir).unwrap_or_else(|| follows_git() || is_local())
     }
@@ -168,11 +170,23 @@ impl IgnoreRules {
         is_hidden && self.home.as_ref().is_some_and(|home| self.root.join(name).parent() == Some(home))
     }
 
-    /// Whether the name suggests a secret, and `.flockworkignore` says nothing about it.
-    pub(super) fn is_supposed_secret(&self, name: &str, is_dir: bool) -> bool {
-        let is_further = || self.further_secrets.matched(self.root.join(name.to_lowercase()), is_dir).is_ignore();
-        (self.is_probable_secret(name, is_dir) || is_further())
-            && verdict(&self.of_flockwork, &self.root.join(name), is_dir).is_none()
+    /// Judges the path of a file that no rule excludes. Returns `None` if `.flockworkignore` sends it.
+    pub(super) fn suspicion_of(&self, name: &str, is_followed_link: bool) -> Option<Suspicion> {
+        let path = self.root.join(name);
+        if verdict(&self.of_flockwork, &path, false).is_some() {
+            return None;
+        }
+        let matches = |names: &Gitignore| {
+            self.has_name_in(names, name, false) || is_followed_link && self.is_link_to(names, &path, false)
+        };
+        let mut paths: Vec<String> = self.suspicious_dirs.iter().flatten().cloned().collect();
+        if matches(&self.suspicious) {
+            paths.push(name.to_owned());
+        }
+        // The user may have put a real secret in the place of a file that a job has once returned.
+        let is_ignored = || self.is_within_ignored() || self.is_ignored_by_git(&path, false);
+        let stays_suspicious = !paths.is_empty() && (matches(&self.always_suspicious) || is_ignored());
+        Some(Suspicion { paths, trusts_origin: !stays_suspicious && !is_followed_link })
     }
 
     /// Whether a path that is sent is the outermost one that Git ignores.
@@ -186,14 +200,9 @@ impl IgnoreRules {
         self.within_ignored.last() == Some(&true)
     }
 
-    /// The compiled form of a source such as `secret.c` is no secret, and the linker needs it.
-    fn is_probable_secret(&self, name: &str, is_dir: bool) -> bool {
-        let is_compiled = [".o", ".lo", ".a", ".so", ".d", ".class"].iter().any(|ending| name.ends_with(ending));
-        (is_dir || !is_compiled)
-            && self
-                .probable_secrets
-                .matched(self.root.join(name.trim_end_matches('~').to_lowercase()), is_dir)
-                .is_ignore()
+    /// Also finds the backup of an editor, and a name in capitals.
+    fn has_name_in(&self, names: &Gitignore, name: &str, is_dir: bool) -> bool {
+        names.matched(self.root.join(name.trim_end_matches('~').to_lowercase()), is_dir).is_ignore()
     }
 
     fn is_ignored_by_git(&self, path: &Path, is_dir: bool) -> bool {
@@ -234,39 +243,47 @@ fn verdict(files: &[Gitignore], path: &Path, is_dir: bool) -> Option<bool> {
     })
 }
 
-/// Reads a file of rules for `dir`. A file that cannot be read is an error, because it may protect secrets.
-fn read(dir: &Path, name: &str) -> Result<Gitignore, Failure> {
-    let file = dir.join(name);
-    let bytes = match fs::read(&file) {
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
-            return Ok(Gitignore::empty());
-        }
-        read => read.map_err(|error| unreadable(&file, &error))?,
+/// Reads the lines of a file of rules. A file that cannot be read is an error, because it may protect secrets.
+fn read_lines(file: &Path) -> Result<Vec<String>, Failure> {
+    let bytes = match fs::read(file) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(Vec::new()),
+        read => read.map_err(|error| unreadable(file, &error))?,
     };
     let bytes = text::read_from(&file.display().to_string(), &bytes[..], text::LIST)?.script();
-    if bytes.contains(&0) {
+    let lines: Vec<String> = String::from_utf8_lossy(&bytes).lines().map(str::to_owned).collect();
+    // Git reads its own files as bytes. In ours, such a pattern would miss its path.
+    let is_garbled = |line: &String| !line.starts_with('#') && line.contains(char::REPLACEMENT_CHARACTER);
+    if bytes.contains(&0) || file.ends_with(OWN_FILE) && lines.iter().any(is_garbled) {
         return Err(Failure::usage(format!("--in: {} is not UTF-8", file.display())).with_hint("save it as UTF-8"));
     }
-    // Git reads its own files as bytes.
-    if name == ".flockworkignore" && str::from_utf8(&bytes).is_err() {
-        note(&format!(
-            "warning: {} is not UTF-8, so its patterns with letters such as é may match nothing",
-            file.display()
-        ));
-    }
+    Ok(lines)
+}
+
+fn read_of_git(dir: &Path, name: &str) -> Result<Gitignore, Failure> {
+    let file = dir.join(name);
+    rules_of(dir, &file, read_lines(&file)?.iter().map(String::as_str))
+}
+
+fn read_own(dir: &Path, untidy_lines: &mut UntidyLines) -> Result<Gitignore, Failure> {
+    let file = dir.join(OWN_FILE);
+    let mut lines = read_lines(&file)?;
     // For Git, a pattern that begins with `./` matches nothing. People who write it mean the file in this directory.
-    let anchored = |line: &str| match line.split_once("./") {
-        Some((sign @ ("" | "!"), path)) if name == ".flockworkignore" => format!("{sign}/{path}"),
-        Some(_) | None => line.to_owned(),
-    };
-    let lines: Vec<String> = String::from_utf8_lossy(&bytes).lines().map(anchored).collect();
+    for line in &mut lines {
+        if let Some((sign @ ("" | "!"), path)) = line.split_once("./") {
+            *line = format!("{sign}/{path}");
+        }
+    }
+    untidy_lines.add(dir, &file, &lines);
     rules_of(dir, &file, lines.iter().map(String::as_str))
 }
 
 fn rules_of<'a>(dir: &Path, file: &Path, lines: impl Iterator<Item = &'a str>) -> Result<Gitignore, Failure> {
     let mut builder = GitignoreBuilder::new(dir);
     for (line, number) in lines.zip(1..) {
-        if let Err(error) = builder.add_line(None, line) {
+        // `UntidyLines` refuses such a line of our own file.
+        if let Err(error) = builder.add_line(None, line)
+            && !file.ends_with(OWN_FILE)
+        {
             note(&format!("warning: {}, line {number} has no effect: {error}", file.display()));
         }
     }

@@ -28,8 +28,10 @@ pub(crate) enum Fact<'a> {
     Sent(ObjectId),
     /// The changes of this job or task have arrived here.
     Returned(ObjectId),
-    /// The user knows that this path goes to the cluster, or it came from there.
+    /// The user knows that this path goes to the cluster.
     MayBeSent(&'a str),
+    /// A job has created this path. The Python package computes the hash of this fact too.
+    CameFromJob(&'a str),
     /// The user knows that this path stays here.
     LeftOut(&'a str),
     /// This content came from a job that had failed or still ran. A later version of the same work may replace it.

@@ -15,10 +15,12 @@ mod places;
 mod project;
 mod python_project;
 mod scan;
+mod secrets;
 mod shared_upload;
 pub(crate) mod sources;
 mod task_inputs;
 mod turn;
+mod untidy_lines;
 mod upload;
 mod written;
 

@@ -31,6 +31,7 @@ use super::hash_index::HashIndex;
 use super::ignore_rules::IgnoreRules;
 use super::ledger::{Fact, Ledger};
 use super::scan::{Listing, MAX_COUNTED_FILES};
+use super::secrets::SecretFilter;
 use super::sources::LocalFile;
 use super::written::{Notes, real_path, redirected_to, state_dir};
 use super::{of_option, send_tree, warn_of_entries};
@@ -132,7 +133,8 @@ impl Project {
         always.extend(taken_out.clone());
         let written = notes.iter().filter(|_| kind == ProjectKind::Plain).flat_map(|notes| notes.written().into_keys());
         let collected = written.filter(|name| !always.contains(name)).collect();
-        let mut listing = Listing::of_project(IgnoreRules::new(root, kind, always, collected)?);
+        let mut listing =
+            Listing::of_project(IgnoreRules::new(root, kind, always, collected)?, SecretFilter::new(root));
         listing.skipped.clone_from(&options.inputs);
         listing.earlier_files = options.files;
         if kind == ProjectKind::Synced {
@@ -141,6 +143,8 @@ impl Project {
         listing.spinner = Some(listing_spinner());
         listing.add(TOP, Path::new(TOP))?;
         listing.spinner = None;
+        listing.secrets.save();
+        listing.rules.as_ref().map(IgnoreRules::check_lines).transpose()?;
         match kind {
             ProjectKind::Plain => listing.drop_empty_directories(),
             ProjectKind::Synced => {
@@ -153,6 +157,7 @@ impl Project {
         }
         check_limits(&listing)?;
         listing.check_size()?;
+        refuse_undecided(&listing.secrets.undecided)?;
         super::python_project::warn_of_missing_files(root, listing.has(".git/HEAD"));
         Ok(Self { kind, options: options.clone(), listed_at, listing, notes, taken_out, is_cached: false })
     }
@@ -262,7 +267,7 @@ impl Project {
     fn note_left_out(&self, is_dry_run: bool) {
         let (ledger, Listing { ignored, collected, .. }) = (Ledger::of(Path::new(TOP)), &self.listing);
         let is_new = |path: &&String| is_dry_run || !ledger.has(&Fact::LeftOut(path));
-        if let Some(paths) = path_list(ignored.iter().filter(is_new), &BTreeSet::new()) {
+        if let Some(paths) = path_list(ignored.iter().filter(is_new)) {
             note(&format!("left out of the project: {paths}"));
         }
         // Each fetch writes other names.
@@ -279,13 +284,20 @@ impl Project {
     }
 }
 
-/// Names the outer paths first. All `doubtful` ones are named, because the job may need them.
-fn path_list<'a>(paths: impl Iterator<Item = &'a String>, doubtful: &BTreeSet<String>) -> Option<String> {
+/// Refuses a project with paths whose names suggest a secret.
+fn refuse_undecided(paths: &BTreeSet<String>) -> Result<(), Failure> {
+    let (Some(names), Some(first)) = (path_list(paths.iter()), paths.first()) else { return Ok(()) };
+    let line = format!("/{}", quoted_pattern(first));
+    Err(Failure::usage(format!("--in: these may be secret, so nothing was sent: {names}"))
+        .with_hint(format!("add a line for each to .flockworkignore: `{line}` keeps it here, and `!{line}` sends it")))
+}
+
+/// Names the outer paths first.
+fn path_list<'a>(paths: impl Iterator<Item = &'a String>) -> Option<String> {
     let mut names: Vec<&str> = paths.map(String::as_str).collect();
-    names.sort_by_key(|name| (!doubtful.contains(*name), name.trim_end_matches('/').matches('/').count(), *name));
-    let named = MAX_NAMED.max(names.partition_point(|name| doubtful.contains(*name)));
-    let more = names.len().saturating_sub(named);
-    names.truncate(named);
+    names.sort_by_key(|name| (name.trim_end_matches('/').matches('/').count(), *name));
+    let more = names.len().saturating_sub(MAX_NAMED);
+    names.truncate(MAX_NAMED);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     (!names.is_empty()).then(|| format!("{}{more}", names.join(", ")))
 }

@@ -20,6 +20,7 @@ use indicatif::ProgressBar;
 
 use super::hash_index::HashIndex;
 use super::ignore_rules::IgnoreRules;
+use super::secrets::SecretFilter;
 use super::sources::LocalFile;
 use crate::jobs::fetch::is_temporary_name;
 use crate::output::error::Failure;
@@ -48,16 +49,14 @@ pub(super) struct Listing {
     /// The number of files in the inputs that were listed before this one.
     pub(super) earlier_files: usize,
     /// Present for a project.
-    rules: Option<IgnoreRules>,
+    pub(super) rules: Option<IgnoreRules>,
     /// The paths that a project leaves out. Those of directories end with `/`.
     pub(super) ignored: Vec<String>,
     /// The files that a project leaves out because flockwork has written them.
     pub(super) collected: BTreeSet<String>,
     /// The outermost paths that `--sync` sends although Git ignores them.
     pub(super) ignored_by_git: Vec<String>,
-    /// The paths of a project whose names suggest a secret: those that stay here, and those that are sent.
-    pub(super) kept_secrets: BTreeSet<String>,
-    pub(super) sent_secrets: BTreeSet<String>,
+    pub(super) secrets: SecretFilter,
     /// Whether hidden entries of the home directory are left out. They are not among `ignored`.
     pub(super) has_home: bool,
     pub(super) index: Option<HashIndex>,
@@ -66,8 +65,8 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    pub(super) fn of_project(rules: IgnoreRules) -> Self {
-        Self { rules: Some(rules), ..Self::default() }
+    pub(super) fn of_project(rules: IgnoreRules, secrets: SecretFilter) -> Self {
+        Self { rules: Some(rules), secrets, ..Self::default() }
     }
 
     /// Adds the file or directory `path` under `name`. If `path` is a link, it is followed.
@@ -92,6 +91,13 @@ impl Listing {
         // With `{}`, one line can name a link that is also in the directory of another line.
         self.links.remove(name);
         if !found.is_dir() {
+            // `within` is empty for the target of a link.
+            if let Some(suspicion) = self.rules.as_ref().and_then(|rules| rules.suspicion_of(name, within.is_empty()))
+                && !self.secrets.admits(name, found, suspicion)
+            {
+                self.ignored_by_git.pop_if(|last| last == name);
+                return Ok(());
+            }
             if found.len() > MAX_FILE_BYTES {
                 let (size, most) = (found.len(), MAX_FILE_BYTES >> 30);
                 let message = format!("--in: {} has {size} bytes: a file may have {most} GiB", path.display());
@@ -147,21 +153,15 @@ impl Listing {
         if self.skipped.contains(name) || self.file_count() >= MAX_COUNTED_FILES {
             return true;
         }
-        let Some(rules) = &self.rules else { return false };
+        let Some(rules) = &mut self.rules else { return false };
         let is_dir = path.is_dir();
+        rules.handle_entry(name, is_dir);
         let is_ignored = rules.excludes(name, is_dir);
         if is_ignored && rules.is_hidden_in_home(name) {
             self.has_home = true;
             return true;
         }
         let shown = || format!("{name}{}", if is_dir { "/" } else { "" });
-        if rules.is_supposed_secret(name, is_dir) {
-            if is_ignored {
-                self.kept_secrets.insert(shown())
-            } else {
-                self.sent_secrets.insert(name.to_owned())
-            };
-        }
         self.ignored.extend(is_ignored.then(shown));
         self.collected.extend((is_ignored && rules.is_collected(name)).then(|| name.to_owned()));
         self.ignored_by_git.extend((!is_ignored && rules.overrides_git(name, is_dir)).then(|| name.to_owned()));

@@ -36,9 +36,9 @@ async fn ignored_files_are_named_once_and_secrets_stay() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
     let files = "mkdir data empty; touch data/a data/TLS.KEY my-secret.txt secret.c secret.o test.pem .env notes";
-    let rules = r"printf 'data/\n*.txt\n*.o\n' >.gitignore; echo notes >.flockworkignore";
+    let rules = r"printf 'data/\n*.txt\n*.o\n' >.gitignore; printf 'notes\n*.KEY\nmy-*\n!*.pem' >.flockworkignore";
     let run = desk.shell(&format!("{files}; {rules}; flockwork run --sync -- {LIST}")).await;
-    assert!(run.err.contains("leaves out: .env, my-secret.txt, data/TLS.KEY, notes"), "{run:?}");
+    assert!(run.err.contains("leaves out: .env, my-secret.txt, notes, data/TLS.KEY"), "{run:?}");
     assert!(run.err.contains("that Git ignores: data, secret.o ("), "{run:?}");
     assert_eq!(
         run.success(),
@@ -51,8 +51,6 @@ async fn ignored_files_are_named_once_and_secrets_stay() {
     assert!(unsent.code == Some(1) && unsent.err.contains("version is `notes.flockwork-"), "{unsent:?}");
     assert!(unsent.err.contains("the job never saw your version"), "{unsent:?}");
     assert_eq!(desk.shell("cat notes notes.*").await.success(), "job\n");
-    let doubtful = desk.shell(r"printf '\351' >.flockworkignore; flockwork run --sync --dry-run -- cat a").await;
-    assert!(doubtful.err.contains("is not UTF-8"), "{doubtful:?}");
 }
 
 #[tokio::test]

@@ -1,4 +1,8 @@
-//! Secrets stay here, or the user is told.
+//! Secrets stay here, and no guess leaves a file out.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
 
 use super::LIST;
 use crate::cluster::Cluster;
@@ -20,25 +24,69 @@ async fn hidden_entries_of_the_home_and_the_directory_of_a_node_stay() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn supposed_secrets_and_cut_links_are_named_once() {
+async fn cut_link_is_named_once_and_a_key_each_time() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
-    let files =
-        "git init -q; mkdir .dvc; touch .Renviron .dvc/config.local aws.pem deploy.pem fw.curl kubeconfig .git/annexed";
-    let rest = "ln -s .git/annexed big; echo ./deploy.pem >.flockworkignore";
-    let run = desk.shell(&format!("{files}; {rest}; flockwork run --sync -- ls")).await;
-    assert!(run.err.contains("secret: .Renviron, .dvc/config.local, aws.pem, fw.curl, kubeconfig ("), "{run:?}");
+    let files = "git init -q; touch .git/annexed notes; ln -s .git/annexed big";
+    let run = desk.shell(&format!("{files}; flockwork run --sync -- ls")).await;
     assert!(run.err.contains("cannot read them: big;"), "{run:?}");
-    assert_eq!(run.success(), "aws.pem\nbig\nfw.curl\nkubeconfig\n");
+    assert_eq!(run.success(), "big\nnotes\n");
     assert_eq!(desk.shell("flockwork run --sync -- true").await.err, "");
+    desk.shell(&format!("{}key notes", cases().prelude)).await.success();
+    for _ in 0..2 {
+        let run = desk.shell("flockwork run --sync -- ls").await;
+        assert!(run.err.contains("private key or a token: notes ("), "{run:?}");
+        assert_eq!(run.success(), "big\n");
+    }
 }
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn many_caches_do_not_hide_a_file_that_is_left_out_as_a_secret() {
+async fn named_and_returned_files_are_sent() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
-    let files = "for n in $(seq 20); do mkdir -p $n/__pycache__; done; touch 9/secretion.csv; echo '*.csv' >.gitignore";
-    let run = desk.shell(&format!("{files}; flockwork run --sync -- true")).await;
-    assert!(run.err.contains("leaves out: 9/secretion.csv, 1/__pycache__/"), "{run:?}");
+    let named = "key aws.pem; touch secretome.csv; flockwork run --sync --in aws.pem --data secretome.csv -- ls; rm *";
+    let create = "key ../key; flockwork run --sync --stdin ../key -- sh -c 'cat >test.key; touch passwords.txt .env'";
+    let script = format!("{}{named}; {create}; flockwork run --sync -- ls -A", cases().prelude);
+    assert_eq!(desk.shell(&script).await.success(), "aws.pem\nsecretome.csv\npasswords.txt\ntest.key\n");
+}
+
+#[derive(Deserialize)]
+struct Cases {
+    prelude: String,
+    cases: BTreeMap<String, Case>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Case {
+    setup: String,
+    sent: Option<String>,
+    #[serde(default)]
+    says: Vec<String>,
+    #[serde(default)]
+    only_sync: bool,
+}
+
+fn cases() -> Cases {
+    toml::from_str(include_str!("cases.toml")).unwrap()
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn each_case_sends_its_files_or_is_refused() {
+    let cluster = Cluster::of(1).await;
+    let Cases { prelude, cases } = cases();
+    let list = "sh -c \"find . -type f ! -name '.*ignore' | cut -c3- | LC_ALL=C sort | xargs\"";
+    for (name, case) in cases {
+        for option in if case.only_sync { &["--sync"][..] } else { &["--sync", "--project"] } {
+            let script = format!("{prelude}{}\nflockwork run {option} -- {list}", case.setup);
+            let run = Desk::at(&cluster).shell(&script).await;
+            assert_eq!(run.code, Some(if case.sent.is_some() { 0 } else { 2 }), "{name} {option}: {run:?}");
+            assert!(case.says.iter().all(|text| run.err.contains(text)), "{name} {option}: {run:?}");
+            if let Some(sent) = &case.sent {
+                assert_eq!(run.success().trim(), sent, "{name} {option}");
+            }
+        }
+    }
 }

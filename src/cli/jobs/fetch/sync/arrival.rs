@@ -230,7 +230,7 @@ impl<'a> Arrival<'a> {
             |path: &str, file: &FileRef| self.list.originals.files.get(path).is_none_or(|sent| sent.id != file.id);
         let unfinished = tree.files.iter().filter(|(path, file)| !self.source.has_succeeded && is_new(path, file));
         let unfinished = unfinished.map(|(path, file)| self.unfinished(path, file.id));
-        self.local.ledger.add(new.map(Fact::MayBeSent).chain(unfinished));
+        self.local.ledger.add(new.map(Fact::CameFromJob).chain(unfinished));
         if self.is_sender && self.source.has_succeeded {
             let rewritten = tree.paths().filter(|path| self.list.sent(path).is_some());
             self.local.ledger.add(rewritten.map(|path| Fact::Rewritten { listing: self.oldest, path }));

@@ -14,15 +14,17 @@ use crate::submit::input_files::{Fact, Ledger, send_tree, store_files, warn_of_e
 impl Project {
     /// Names each path only once, because make runs a command for each line of a recipe. A dry run names all.
     pub(super) async fn store_synced(&self, client: Option<&Client>) -> Result<FileRef, Failure> {
-        let Listing { ignored, ignored_by_git, kept_secrets, index, .. } = &self.listing;
+        let Listing { ignored, ignored_by_git, index, .. } = &self.listing;
         self.warn_once(client.is_none());
         let ledger = Ledger::of(Path::new(TOP));
         let is_new = |fact: Fact<'_>| client.is_none() || !ledger.has(&fact);
         warn_of_entries("--sync", &self.listing);
-        if let Some(paths) = path_list(ignored.iter().filter(|path| is_new(Fact::LeftOut(path))), kept_secrets) {
+        if let Some(paths) = path_list(ignored.iter().filter(|path| is_new(Fact::LeftOut(path)))) {
             note(&format!("--sync leaves out: {paths} (to send one, add `!NAME` to .flockworkignore)"));
         }
-        note_ignored_by_git(ignored_by_git.iter().filter(|path| is_new(Fact::MayBeSent(path))));
+        note_ignored_by_git(
+            ignored_by_git.iter().filter(|path| is_new(Fact::MayBeSent(path)) && is_new(Fact::CameFromJob(path))),
+        );
         if client.is_some() {
             ledger.add(ignored.iter().map(|path| Fact::LeftOut(path)));
             ledger.add(ignored_by_git.iter().map(|path| Fact::MayBeSent(path)));

@@ -1,10 +1,10 @@
-//! Warns of the entries of a project that deserve a second look. Each is named once, or people would stop reading.
+//! Warns of the entries of a project that deserve a second look. Most are named once, or people would stop reading.
 
 use std::path::Path;
 
 use flockwork_model::file::{TOP, listed};
 
-use super::{Listing, Project};
+use super::{Listing, Project, path_list};
 use crate::output::render::note;
 use crate::submit::input_files::{Fact, Ledger};
 
@@ -14,9 +14,16 @@ const HIDDEN_IN_HOME: &str = "~/.*";
 impl Project {
     /// A dry run names all entries, and remembers none.
     pub(super) fn warn_once(&self, is_dry_run: bool) {
-        let Listing { sent_secrets, has_home, .. } = &self.listing;
+        let Listing { secrets, has_home, .. } = &self.listing;
+        // A job may need such a file, so each run names it.
+        if let Some(names) = path_list(secrets.withheld.iter()) {
+            note(&format!(
+                "not sent, because of a private key or a token: {names} (to send one, add `!NAME` to .flockworkignore; \
+                 to end this message, add `NAME`)"
+            ));
+        }
         let links = self.listing.links_to_ignored();
-        if sent_secrets.is_empty() && links.is_empty() && !has_home {
+        if links.is_empty() && !has_home {
             return;
         }
         let (ledger, option) = (Ledger::of(Path::new(TOP)), self.kind.option());
@@ -28,15 +35,6 @@ impl Project {
         if *has_home && is_new(Fact::LeftOut(HIDDEN_IN_HOME)) {
             note(&format!(
                 "{option} leaves out the hidden files of your home directory (to send one, add `!NAME` to .flockworkignore)"
-            ));
-        }
-        // Any of these could be a secret, so the list is never cut.
-        let secrets: Vec<&str> =
-            sent_secrets.iter().map(String::as_str).filter(|path| is_new(Fact::MayBeSent(path))).collect();
-        if !secrets.is_empty() {
-            let names = secrets.join(", ");
-            note(&format!(
-                "warning: {option} sends files that may be secret: {names} (to leave one out, add it to .flockworkignore)"
             ));
         }
         let links: Vec<&String> = links.into_iter().filter(|link| is_new(Fact::LeftOut(link))).collect();
