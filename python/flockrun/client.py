@@ -12,6 +12,7 @@ import asyncio
 import base64
 import codecs
 import dataclasses
+import functools
 import html
 import os
 import stat
@@ -19,15 +20,15 @@ import subprocess
 import time
 import uuid
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from contextvars import ContextVar
 from datetime import timedelta
 from json import dumps, loads
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote, urlencode
 
-from . import downloads, system
+from . import downloads, leases, system
 from .background import in_thread, iterate, run
 from .connection import Behind, Busy, Connection, message_of
 from .directories import store_directory
@@ -41,7 +42,7 @@ from .settings import has_own_token, named_addresses, read_settings, store_token
 from .tokens import Token
 from .transport import Content, NoAnswer, Request, Response
 from .types import Attempt, Node, RetryArgs, SpecArgs, State, StoredFile, Stream
-from .uploads import Uploader
+from .uploads import Source, Uploader
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
@@ -351,7 +352,8 @@ class AsyncClient:
         headers = {} if spec.get("key") else _random_key()  # a job has only one key
         if spec.get("name"):
             headers["Flockwork-Os-User"] = system.os_user()
-        answer = await self._read("POST", "/v1/jobs", json=_body(command, spec), headers=headers)
+        send = functools.partial(self._read, "POST", "/v1/jobs", json=_body(command, spec), headers=headers)
+        answer = await leases.submit_with(self, spec.get("files_in", {}).values(), send)
         self._notices.handle_job(answer)
         return AsyncJob(self, {"name": spec.get("name"), **answer})
 
@@ -405,13 +407,29 @@ class AsyncClient:
     async def store(self, content: Content | os.PathLike[str]) -> StoredFile:
         """Stores bytes, or the file at a `Path`, and returns a value for `files_in`. Sends only what the cluster lacks.
 
-        The cluster keeps the file for at least 12 hours, and while a job needs it.
+        The value works for at least 12 hours, and while a job needs the file. If `flockwork rm` has deleted the file
+        meanwhile, a submit with this value stores it again.
         """
         if isinstance(content, str):
             raise TypeError("content must be bytes, or a pathlib.Path")
-        source = Path(content) if isinstance(content, os.PathLike) else memoryview(content).cast("B")
+        if isinstance(content, os.PathLike):
+            return await self._store_leased(Path(content).absolute())
+        source = memoryview(content).cast("B")
+        if len(source) <= leases.MAX_KEPT_BYTES:
+            return await self._store_leased(bytes(source))
         await self._connect(None)
+        return await self._upload(source)
+
+    async def _store_leased(self, content: Content | Path) -> StoredFile:
+        """The result refers to `content`, which must not change."""
+        source = content if isinstance(content, Path) else memoryview(content).cast("B")
+        return await leases.store_leased(self, lambda client: client._upload(source))
+
+    async def _upload(self, source: Source) -> StoredFile:
         return (await self._uploader.store([source]))[0]
+
+    async def _store_directory(self, listed: Project) -> StoredFile:
+        return await leases.store_leased(self, lambda client: store_directory(listed, client._uploader, client._read))
 
     _store = store
 
@@ -423,8 +441,7 @@ class AsyncClient:
         return await self._store_project(await in_thread(Project, directory, without))
 
     async def _store_project(self, project: Project) -> StoredFile:
-        await self._connect(None)
-        stored = await store_directory(project, self._uploader, self._read)
+        stored = await self._store_directory(project)
         project.note_submit()
         return stored
 
@@ -445,16 +462,17 @@ class AsyncClient:
                 if name in map(plain_path, [*inputs, ".", ".."]):
                     raise FlockworkError(f"data: {path} needs another name in the job than `{name}`")
                 if path.is_dir():
-                    await self._connect(None)
                     name, listed = f"{name}/", await in_thread(Project, path, (), True)
-                    inputs[name] = await store_directory(listed, self._uploader, self._read)
+                    inputs[name] = await self._store_directory(listed)
                 else:
                     inputs[name] = await self._store_with_mode(path)
             names.append(name)
         spec["files_in"], spec["data"] = inputs, names
 
     async def _store_with_mode(self, path: Path) -> dict[str, Any]:
-        return {**await self.store(path), "executable": bool(mode_of(path, path.stat()) & stat.S_IXUSR)}
+        stored = cast("dict[str, Any]", await self.store(path))
+        stored["executable"] = bool(mode_of(path, path.stat()) & stat.S_IXUSR)
+        return stored
 
     async def _inputs_with(self, directory: Directory, command: Sequence[str], spec: SpecArgs) -> dict[str, Any]:
         """Stores a project, and returns the field `files_in` of its job."""
@@ -549,6 +567,7 @@ class AsyncClient:
             headers = {"Content-Type": "application/json", **(headers or {})}
         if method == "POST":  # routes that store no job or file ignore this header
             headers = {"Flockwork-Wait": str(int(timeout * REPLICA_WAIT_SHARE)), **(headers or {})}
+            headers |= leases.lease_header()
         headers = {**self._seen.header_for(path, json), **(headers or {})}
         request = Request(method, f"{path}?{urlencode(params)}" if params else path, headers, content, timeout)
         connection, failing_since, delay = None, None, 0.1
@@ -582,6 +601,8 @@ class AsyncClient:
         if response.status >= 300:
             refusal = FlockworkError(message_of(response))
             refusal.status = response.status
+            with suppress(ValueError, LookupError, TypeError):
+                refusal._cause = response.json()["error"]["cause"]
             raise refusal
         return response
 
@@ -651,7 +672,8 @@ class Client:
     def store(self, content: Content | os.PathLike[str]) -> StoredFile:
         """Stores bytes, or the file at a `Path`, and returns a value for `files_in`. Sends only what the cluster lacks.
 
-        The cluster keeps the file for at least 12 hours, and while a job needs it.
+        The value works for at least 12 hours, and while a job needs the file. If `flockwork rm` has deleted the file
+        meanwhile, a submit with this value stores it again.
         """
         return run(self._async.store(content))
 

@@ -13,6 +13,8 @@ class FlockworkError(Exception):
 
     # The HTTP status with which a node has refused the request.
     status: int | None = None
+    # The field `cause` of that answer.
+    _cause: str | None = None
 
 
 class ClusterUnreachable(FlockworkError, ConnectionError):

@@ -219,7 +219,7 @@ class Launcher:
         inputs = {names[part]: file for part, file in stored.items()}
         batch: list[pickles.SentCall] | str = [pickles.with_names(call, names) for call in calls]
         if sum(map(pickles.inline_bytes, calls)) + 8 * len(calls) > MAX_STDIN_BYTES:
-            inputs["calls"] = await self._client.store(pickle.dumps(batch, protocol=4))
+            inputs["calls"] = await self._client._store_leased(pickle.dumps(batch, protocol=4))
             batch = "calls"
         work, spec = self._describe(name, seconds)
         # `cache` and `key` compare these bytes with those of earlier versions.
@@ -264,7 +264,7 @@ class Launcher:
         begun_at, upload = self._uploads.get(part, (0.0, None))
         has_failed = upload is not None and upload.done() and (upload.cancelled() or upload.exception() is not None)
         if upload is None or has_failed or time.time() > begun_at + STORED_FOR:
-            upload = asyncio.create_task(self._client.store(part.content))
+            upload = asyncio.create_task(self._client._store_leased(part.content))
             self._uploads[part] = time.time(), upload
         return upload
 
@@ -289,6 +289,6 @@ def _runtime() -> bytes:
         main += "exit_unless_python_is(sys.argv[1])\nfrom flockrun.worker import main\nsys.exit(main(sys.argv[2]))\n"
         archive.writestr(zipfile.ZipInfo("__main__.py"), main)
         for package in [Path(__file__).parent, Path(cloudpickle.__file__).parent]:
-            for source in sorted(package.rglob("*.py")):
+            for source in sorted([*package.rglob("*.py"), *package.glob("*.toml")]):
                 archive.writestr(zipfile.ZipInfo(source.relative_to(package.parent).as_posix()), source.read_bytes())
     return content.getvalue()

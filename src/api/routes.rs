@@ -64,7 +64,7 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(files::store_directory))
         .routes(routes!(pieces::missing))
         .routes(routes!(pieces::join))
-        .routes(routes!(crate::jobs::leases::renew))
+        .routes(routes!(crate::jobs::leases::renew, crate::jobs::leases::release))
         .routes(routes!(files::list, removal::remove))
         .routes(routes!(crate::jobs::keeping::collect))
         .routes(routes!(disks::usage))

@@ -487,7 +487,9 @@ fn dispatch(cli: Cli, matches: &ArgMatches, node_commands: NodeCommands) -> Outc
                 tokio::runtime::Builder::new_current_thread()
             };
             let performing = async {
-                let code = perform(&session, &command, matches, &sources, node_commands).await?;
+                let outcome = perform(&session, &command, matches, &sources, node_commands).await;
+                submit::input_files::leases::release_after_failure(&session, &outcome).await;
+                let code = outcome?;
                 client::notes::show_withheld(&session).await;
                 Ok(code)
             };

@@ -80,6 +80,8 @@ pub enum Command {
     SetOpen(bool, ReplySender<()>),
     /// Forget a member that is down or has left.
     Forget(NodeId, ReplySender<()>),
+    /// Free a stored file when its leases have ended, unless a job needs it.
+    ReleaseFile(ObjectId, ReplySender<()>),
     /// Make an invite that is valid for this time. The answer also has its end.
     Invite(Duration, ReplySender<(Invite, Timestamp)>),
     /// End all invites, and remove the keys of a node from the cluster if one is given.
@@ -585,6 +587,15 @@ impl Handle {
     /// The member is alive or unknown, or this node is too busy or shutting down.
     pub async fn forget(&self, node: NodeId) -> Result<(), RequestError> {
         self.send(|answer| Command::Forget(node, answer)).await
+    }
+
+    /// Frees a stored file when its leases have ended, unless a job needs it.
+    ///
+    /// # Errors
+    /// The node is too busy, or shutting down.
+    #[doc(hidden)]
+    pub async fn release_file(&self, file: ObjectId) -> Result<(), RequestError> {
+        self.send(|answer| Command::ReleaseFile(file, answer)).await
     }
 
     /// Makes an invite that admits further nodes. Returns it with its end.

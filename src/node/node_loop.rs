@@ -459,6 +459,10 @@ impl NodeLoop {
             }
             Command::NoteScalingRequest { min_nodes } => self.peer.handle_scaling_request(now, min_nodes),
             Command::Forget(node, answer) => send_reply(answer, self.peer.forget(now, node)),
+            Command::ReleaseFile(file, answer) => {
+                self.peer.release_file(file);
+                send_reply(answer, Ok(()));
+            }
             Command::Invite(valid_for, answer) => {
                 self.change_roster(answer, move |transport| transport.invite(valid_for));
             }
@@ -627,6 +631,7 @@ impl NodeLoop {
                     let _ = self.outputs.events.send((node, event));
                 }
                 Effect::DeleteJobFiles(job) => self.services.executor.sweep(job),
+                Effect::DeleteCachedFiles(files) => self.services.executor.delete_cached_files(&files),
                 Effect::ReleaseLog { key, has_tails } => self.services.executor.release_log(key, has_tails),
                 Effect::LogEvent(event) => self.log_event(&event),
             }

@@ -102,6 +102,8 @@ pub enum Effect {
     LogEvent(Event),
     /// Delete the local logs and work directories of a job, because its record was deleted from the cluster.
     DeleteJobFiles(ObjectId),
+    /// Delete the copies of these stored files in the cache of inputs, because the cluster has freed them.
+    DeleteCachedFiles(Vec<ObjectId>),
     /// Allow the executor to delete the log of an ended attempt. From now on the log is needed only for output that the
     /// record does not contain.
     ReleaseLog {

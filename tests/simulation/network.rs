@@ -303,6 +303,7 @@ pub fn describe(packet: &Packet) -> String {
         | Message::RemovedJobs { .. }
         | Message::RemovedAttempts { .. }
         | Message::ReleasedFiles { .. }
+        | Message::FreedFiles { .. }
         | Message::AskNeeded { .. }
         | Message::Needed { .. }
         | Message::Verify { .. }

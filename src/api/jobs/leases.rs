@@ -1,10 +1,10 @@
-//! Lets a client choose and renew the lease of its uploads: the time in which no removal of a job frees them.
+//! Lets a client choose, renew and give up the lease of its uploads: the time in which no removal of a job frees them.
 //!
 //! A file keeps the longest of its leases, so one client cannot shorten that of another.
 
 use std::time::Duration;
 
-use axum::extract::FromRequestParts;
+use axum::extract::{FromRequestParts, State};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 
@@ -88,4 +88,19 @@ pub(crate) async fn renew(
         Ok::<_, ApiError>(Json(file))
     };
     renewal.await.map_err(|error| if error.status == StatusCode::NOT_FOUND { error.with_field("id") } else { error })
+}
+
+/// Release a stored file
+///
+/// The nodes delete the file or directory when its leases have ended, unless a job needs it. Use this after a refused submit.
+#[utoipa::path(delete, path = "/v1/files/{id}/lease", tag = "files", operation_id = "release_file", security(("token" = ["submit"])),
+    params(("id" = String, Path, description = "The whole ID of the file")),
+    responses((status = 204, description = "The nodes were told, also if the file is unknown")))]
+pub(crate) async fn release(
+    State(app): State<App>,
+    JobPath(prefix): JobPath,
+    _: NoQuery,
+) -> Result<StatusCode, ApiError> {
+    app.answer(app.handle().release_file(prefix.low)).await?;
+    Ok(StatusCode::NO_CONTENT)
 }

@@ -2,6 +2,7 @@
 //!
 //! - Jobs that need a file at the same time wait for one download.
 //! - A file stays while a job uses it. Of the others, the least recently used ones are removed first.
+//! - A file that the cluster has freed goes at once, because a user may have sent it by mistake.
 //! - A file that was changed on the disk is never handed out again.
 //! - Only files that an orderly stop has [`saved`] reach the next start. So a download needs no sync.
 
@@ -270,8 +271,7 @@ impl FileCache {
         directory: FileRef,
         build: impl FnOnce(PathBuf) -> F,
     ) -> Result<Arc<CachedFile>, RequestError> {
-        // A client may name the id of a directory as a file, too.
-        let mut slot = self.lock_entry((ObjectId(!directory.id.0), false)).await;
+        let mut slot = self.lock_entry(key_of_tree(directory.id)).await;
         if let Some(cached) = slot.as_ref().filter(|cached| !cached.is_damaged.load(Ordering::Relaxed)) {
             return Ok(Arc::clone(cached));
         }
@@ -297,6 +297,13 @@ impl FileCache {
             })
         });
         Ok(Arc::clone(slot.insert(Arc::new(completed.await?))))
+    }
+
+    /// Takes files and directories out of the cache. Dropping the result deletes those that no job uses, and blocks.
+    pub(super) fn take(&self, files: &[ObjectId]) -> Vec<impl Send + use<>> {
+        let mut entries = self.entries.lock();
+        let keys = files.iter().flat_map(|file| [(*file, false), (*file, true), key_of_tree(*file)]);
+        keys.filter_map(|key| entries.remove(&key)).collect::<Vec<Entry>>()
     }
 
     fn new_place(&self) -> Place {
@@ -377,6 +384,11 @@ impl FileCache {
     }
 }
 
+/// A client may name the id of a directory as a file, too.
+fn key_of_tree(directory: ObjectId) -> (ObjectId, bool) {
+    (ObjectId(!directory.0), false)
+}
+
 fn bytes_on_disk(size: u64) -> u64 {
     size.clamp(1, flockwork_model::file::MAX_FILE_BYTES).next_multiple_of(BLOCK_BYTES)
 }
@@ -450,6 +462,19 @@ mod tests {
         assert!(!test.cache.make_space(0) && data.check());
         drop(data);
         assert!(test.cache.make_space(0) && test.files() == 0);
+    }
+
+    #[tokio::test]
+    async fn freed_file_goes_when_its_last_job_has_ended() {
+        let test = Test::new();
+        let used = test.get(1, 1, Use::Link { is_executable: true }).await.unwrap();
+        for id in [2, 3] {
+            test.get(id, 1, Use::Copy).await.unwrap();
+        }
+        drop(test.cache.take(&[ObjectId(1), ObjectId(2)]));
+        assert_eq!((test.files(), used.check()), (2, true));
+        drop(used);
+        assert_eq!(test.files(), 1);
     }
 
     #[tokio::test]

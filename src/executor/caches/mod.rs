@@ -17,6 +17,7 @@ use super::config::ExecutorConfig;
 use super::layout::Layout;
 use flockwork_io::log::{debug, warn};
 use flockwork_io::removal;
+use flockwork_model::id::ObjectId;
 
 /// The time between two checks of the limits, of the free space, and of revoked tokens.
 const TRIM_INTERVAL: Duration = Duration::from_secs(3);
@@ -63,6 +64,14 @@ impl crate::Executor {
     /// Makes the shutdown save the cached inputs for the next start.
     pub fn keep_cached_inputs(&self) {
         self.core.caches.files.keep();
+    }
+
+    /// Deletes the cached copies of stored files. A job that uses one keeps it until its end.
+    pub fn delete_cached_files(&self, files: &[ObjectId]) {
+        let taken = self.core.caches.files.take(files);
+        if !taken.is_empty() {
+            self.core.tasks.spawn(async move { _ = tokio::task::spawn_blocking(move || drop(taken)).await });
+        }
     }
 
     /// The size of the cached inputs.

@@ -16,6 +16,9 @@ pub const FEATURE_LEVEL: u16 = 8;
 /// The lowest feature level of a member: that of [`MIN_VERSION`].
 pub const MIN_FEATURE_LEVEL: u16 = 7;
 
+/// The lowest feature level of nodes that know the message `FreedFiles`.
+pub const FREED_FILES_LEVEL: u16 = 8;
+
 /// The oldest release with which this program works.
 pub const MIN_VERSION: &str = "0.8.0";
 

@@ -383,6 +383,11 @@ pub enum Message {
         #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
         files: Vec<ObjectId>,
     },
+    /// Says that these files were freed, so their cached copies must go. Nodes know it from `FREED_FILES_LEVEL` on.
+    FreedFiles {
+        #[serde(deserialize_with = "at_most::<_, _, MAX_KEPT_FILES>")]
+        files: Vec<ObjectId>,
+    },
     /// Asks to which of these files or jobs the receiver refers. The answer repeats `round`.
     AskNeeded {
         round: u64,

@@ -152,7 +152,9 @@ fn subjects_of_message(peer: &Peer, message: &Message) -> Vec<Subject> {
         | Message::Verified { jobs, .. }
         | Message::AskKnown { jobs, .. }
         | Message::Known { jobs, .. } => named(jobs),
-        Message::KeepFiles { files, .. } | Message::ReleasedFiles { files, .. } => named(files),
+        Message::KeepFiles { files, .. } | Message::ReleasedFiles { files, .. } | Message::FreedFiles { files } => {
+            named(files)
+        }
         Message::AskNeeded { ids, .. } | Message::Needed { ids, .. } => named(ids),
         Message::Offer { job, .. }
         | Message::OfferAnswer { job, .. }

@@ -65,6 +65,7 @@ impl Peer {
             }
             Message::RemovedAttempts { claims } => self.retention.handle_removed_attempts(&self.base, now, &claims),
             Message::ReleasedFiles { files } => self.retention.handle_released_files(&self.base, now, &files),
+            Message::FreedFiles { files } => self.base.replica.emit(Effect::DeleteCachedFiles(files)),
             Message::AskNeeded { round, ids } => answer_sweep(&mut self.base, from, round, ids),
             Message::Needed { round, ids } => self.retention.handle_needed(&mut self.base, now, from, round, &ids),
             Message::AskKnown { round, jobs } => answer_old_disk(&mut self.base, now, from, round, jobs),

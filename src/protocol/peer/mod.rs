@@ -53,7 +53,7 @@ use flockwork_model::spec::Driver;
 use flockwork_model::stored::Disk;
 use flockwork_model::sync_report::SyncReport;
 use flockwork_model::time::{Moment, Now, Timestamp};
-use flockwork_model::wire::Probe;
+use flockwork_model::wire::{Message, Probe};
 
 use crate::client_requests::{ClientRequests, RequestId, Requester};
 use crate::counters::PeerCounters;
@@ -273,6 +273,11 @@ impl Peer {
     /// If the member is alive or suspect, or if no such member is known.
     pub fn forget(&mut self, now: Now, node: NodeId) -> Result<(), RequestError> {
         self.base.cluster.forget(now, node)
+    }
+
+    /// Frees a stored file when its leases have ended, unless a job needs it.
+    pub fn release_file(&mut self, file: ObjectId) {
+        self.base.tell_all(&Message::ReleasedFiles { files: vec![file] });
     }
 
     /// Updates the load of the machine: CPU load in thousandths, and free memory in bytes.

@@ -9,6 +9,7 @@ mod ends;
 mod following;
 mod kept_work;
 mod large_trees;
+mod leases;
 mod leftovers;
 mod links;
 mod long_logs;

@@ -210,6 +210,7 @@ async fn openapi_document_has_every_route() {
     }
     named.sort();
     let expected = [
+        "delete /v1/files/{id}/lease",
         "delete /v1/invites",
         "delete /v1/jobs/{id}",
         "delete /v1/jobs/{id}/files",

@@ -546,7 +546,7 @@ async fn answer_commands(mut requests: mpsc::Receiver<Command>, state: Arc<Mutex
                     lock().draining = on;
                     let _ = answer.send(Ok(()));
                 }
-                Command::DrainNow(answer) | Command::SetOpen(_, answer) => {
+                Command::DrainNow(answer) | Command::SetOpen(_, answer) | Command::ReleaseFile(_, answer) => {
                     let _ = answer.send(Ok(()));
                 }
                 Command::Forget(_, answer) => {

@@ -64,6 +64,10 @@ impl Client {
         self.call(self.upload_request(&format!("/v1/files/{file}/lease"))).patient()
     }
 
+    pub(crate) fn release_file(&self, file: ObjectId) -> Call<'_, ()> {
+        self.call(Request::delete(format!("/v1/files/{file}/lease"), Freely))
+    }
+
     pub(crate) fn store_bytes(&self, bytes: Vec<u8>) -> Call<'_, FileRef> {
         self.call(self.upload_request("/v1/files").bytes(bytes).moving_file()).patient()
     }

@@ -9,6 +9,7 @@ use flockwork_model::spec::InvalidField;
 use flockwork_model::stored::shards::{self, Assembly};
 use flockwork_model::stored::{Contents, DirectoryBody};
 
+use super::leases::remember;
 use super::scan::Listing;
 use super::sources::Source;
 use super::turn::Turn;
@@ -72,7 +73,8 @@ pub(super) async fn send_tree(
             upload(Some(client), &shards.into_iter().map(Source::Shard).collect::<Vec<_>>(), None, None).await?;
         let storing =
             client.store_directory(&DirectoryBody::of(&contents, stored.iter().map(|shard| shard.file).collect()));
-        return with_spinner("storing the list of files", storing.within(LARGE_LIST_TIMEOUT)).await;
+        let stored = with_spinner("storing the list of files", storing.within(LARGE_LIST_TIMEOUT)).await?;
+        return Ok(remember(Some(client), stored));
     }
     let body = DirectoryBody::of(&contents, Vec::new());
     let mut storing = client.store_directory(&body);
@@ -80,7 +82,7 @@ pub(super) async fn send_tree(
     if !body.packs.is_empty() {
         storing = storing.within(LARGE_LIST_TIMEOUT);
     }
-    with_spinner("storing the list of files", storing).await
+    Ok(remember(Some(client), with_spinner("storing the list of files", storing).await?))
 }
 
 fn reference_of(tree: &Tree, shards: Vec<Bytes>) -> Result<FileRef, InvalidField> {

@@ -2,20 +2,53 @@
 //!
 //! The end of a lease deletes nothing by itself. But from then on, the removal of any job with equal bytes may free them.
 //! So a slow upload, or one that has waited for its submit, is checked before the first job names it.
+//!
+//! No job exists that could be removed after a refused submit. So a command that fails releases its uploads itself.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use flockwork_model::file::FileRef;
+use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 
+use crate::Session;
 use crate::client::Client;
-use crate::output::error::{Failure, Kind};
+use crate::output::error::{Failure, Kind, Outcome, exit};
 
 /// A longer lease keeps the disks full for longer. With a shorter one, the submit adds a lease of its own.
 pub(crate) const SHORT_LEASE: Duration = Duration::from_secs(25);
 
 /// How long a node may take to renew all parts of a large directory.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// How long the release may delay the end of a command. A file that it misses expires after a day.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_PARALLEL_RELEASES: usize = 8;
+
+/// The files and directories that this process has stored with a short lease.
+static UPLOADS: Mutex<BTreeSet<FileRef>> = Mutex::new(BTreeSet::new());
+
+/// Notes an upload for [`release_after_failure`], and returns it.
+pub(super) fn remember(client: Option<&Client>, file: FileRef) -> FileRef {
+    if client.is_some_and(|client| client.lease().is_some()) {
+        UPLOADS.lock().insert(file);
+    }
+    file
+}
+
+/// Asks the nodes to delete the uploads of a command that has failed. They keep each file that a job names.
+pub(crate) async fn release_after_failure(session: &Session, outcome: &Outcome) {
+    let uploads = std::mem::take(&mut *UPLOADS.lock());
+    let code = outcome.as_ref().map_or_else(Failure::exit_code, |code| *code);
+    // After an interruption, the user repeats the command, which continues the upload.
+    if uploads.is_empty() || matches!(code, exit::SUCCESS | exit::UNREACHABLE | exit::CANCELLED) {
+        return;
+    }
+    let Ok(client) = session.client() else { return };
+    let releases = stream::iter(uploads).map(|file| client.release_file(file.id).into_future());
+    releases.buffer_unordered(MAX_PARALLEL_RELEASES).take_until(tokio::time::sleep(RELEASE_TIMEOUT)).count().await;
+}
 
 pub(crate) fn with_short_lease(client: Client) -> Client {
     client.with_lease(Some(SHORT_LEASE))

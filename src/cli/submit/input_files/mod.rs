@@ -199,7 +199,7 @@ impl LocalInputs {
             // Only a directory has modes, so a private file is stored in one. The job finds it there by its fixed name.
             let is_private = || tree.paths_that_need_attributes().next().is_some() && !has_placeholder(name);
             let file = match tree.files.values().next() {
-                Some(file) if *form == Form::File && !is_private() => *file,
+                Some(file) if *form == Form::File && !is_private() => leases::remember(client, *file),
                 _ => send_tree(client, contents, *form == Form::PerTask && !listing.directories.is_empty()).await?,
             };
             stored.files_in.insert(name.clone(), file);

@@ -2,11 +2,13 @@
 //!
 //! - Each replica ends a replaced save by itself. A replica that is off learns of it from the tombstones.
 //! - All other uses end by a [`Sweep`](crate::copies::sweep::Sweep), from the top: job, directory, file, piece.
+//! - All members hear of a file that was freed in this way, because any of them may have a copy in its cache.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flockwork_model::features::FREED_FILES_LEVEL;
 use flockwork_model::file::FileContent;
 use flockwork_model::id::{Dot, NodeId, ObjectId};
 use flockwork_model::job::{Job, Version};
@@ -87,11 +89,15 @@ impl Retention {
             match (record.submission.file.as_deref(), record.promised_until().filter(|until| *until > wall)) {
                 (None, _) if !record.is_removed() => Standing::Gone,
                 (Some(_), _) if record.is_freed() && held.counts_at(horizon) => Standing::Gone,
-                (Some(_), Some(until)) => Standing::Promised(until.since(wall)),
                 // No attempt that can be reused has an expired directory.
-                (Some(FileContent::Directory(_)), None) if held.counts_at(horizon) => {
-                    Standing::Open(held.version, OFFER_TIME)
+                (Some(FileContent::Directory(_)), until) if held.counts_at(horizon) => {
+                    // The time between the two rounds outlasts the rest of the promise, so the waits need not add up.
+                    match until.map(|until| until.since(wall)) {
+                        Some(left) if left > OFFER_TIME => Standing::Promised(left.saturating_sub(OFFER_TIME)),
+                        _ => Standing::Open(held.version, OFFER_TIME),
+                    }
                 }
+                (Some(_), Some(until)) => Standing::Promised(until.since(wall)),
                 _ => Standing::Open(held.version, MIN_PAUSE),
             }
         };
@@ -108,6 +114,7 @@ impl Retention {
     /// Frees what no member needs, and makes candidates of the files to which it referred.
     fn free(&mut self, base: &mut Base, now: Now, unused: Vec<(ObjectId, Version)>) {
         let (mut files, mut claims) = (BTreeSet::new(), Vec::new());
+        let mut freed = Vec::new();
         for (id, version) in unused {
             let Some(held) = base.replica.records().get(id).filter(|held| held.version == version) else {
                 self.sweep.add(now.moment, id);
@@ -121,11 +128,15 @@ impl Retention {
                 record.end_saves(|save| self.sweep.ends(save));
                 record.end_shared_uses();
                 record.shorten_tombstone(base.cluster.clock().latest(now) + TOMBSTONE_TIME);
+                if record.is_freed() {
+                    freed.push(id);
+                }
                 base.replica.save_and_push(&base.cluster, now, record);
             } else {
                 base.replica.expire_record(id);
             }
         }
+        announce_freed(base, &freed);
         release_attempts(base, &claims);
         for files in Vec::from_iter(files).chunks(MAX_KEPT_FILES) {
             base.tell_all(&Message::ReleasedFiles { files: files.to_vec() });
@@ -144,6 +155,16 @@ pub(super) fn release_files_of_expired(base: &mut Base, expired: &[ObjectId]) {
         }
     }
     release_attempts(base, &claims);
+}
+
+fn announce_freed(base: &mut Base, freed: &[ObjectId]) {
+    for files in freed.chunks(MAX_KEPT_FILES) {
+        let members = base.cluster.view().values();
+        let receivers = members.filter(|member| member.is_live() && member.info.feature_level >= FREED_FILES_LEVEL);
+        for node in receivers.map(|member| member.info.node).collect::<Vec<_>>() {
+            base.tell(node, Message::FreedFiles { files: files.to_vec() });
+        }
+    }
 }
 
 fn release_attempts(base: &mut Base, claims: &[Dot]) {
