@@ -43,7 +43,8 @@ fn option_has_its_effect_or_is_refused_with_each_source() {
         ("--retries=4", "/retries", json!(4), "yyyyyyyy"),
         ("--queue=q", "/queue/name", json!("q"), "yyyyyyyy"),
         ("--lost-after=7s", "/lost_after", json!("7s"), "yyyyyyyy"),
-        ("--out=o", "/files_out", json!(["o"]), "yyyyyyyy"),
+        ("--out=o", "/files_out", json!(["o"]), "ynnyyyyy"),
+        ("--out=o --own-dir", "/files_out", json!(["o"]), "yyyyyyyy"),
     ] {
         for (source, effect) in sources.clone().zip(effects.chars()) {
             let found = specs(&FILES, &format!("{option} {source}")).map(|specs| specs[0].pointer(field).cloned());

@@ -123,6 +123,8 @@ fn line_of_options_must_say_how_many_words_it_is() {
 fn doubtful_values_are_refused_with_spellings_that_work() {
     let home = Home::new();
     fs::write(home.path().join("above"), "").unwrap();
+    fs::create_dir(home.path().join("work")).unwrap();
+    fs::write(home.path().join("work/a=f"), "").unwrap();
     let here = home.path().canonicalize().unwrap().join("work").display().to_string();
     let table = "lr,batch size\n1,2\n";
     // In each line, `@` stands for the refused spelling, and then for each accepted one. A tab is a blank within a word.
@@ -143,6 +145,7 @@ fn doubtful_values_are_refused_with_spellings_that_work() {
         (table, "--table f -- echo {lr} @", "{lr:.3f}", "write {lr}", &["{\tlr:.3f}", "f\"{lr:.3f}\"", "{lr:.lr}"]),
         (table, "--table f -- echo @", "{batch\tsise}", "write {batch size}", &["{batch\tsize}", "{print\tlr}"]),
         ("a,b\n0,1\n@\n", "--table f -- echo {a}", "1,5,", "line 3: it has 3 cells", &["\"1,5\",", "1,5"]),
+        ("", "--in @ true", "a=f", "both a=f and f exist", &["./a=f", "a=./f"]),
         ("", "--sync -- cat @", "../above", "env -C work", &["./../above", "../new", "cd\tsub;\tcat\t../above"]),
         ("", "--sync -- cat @", "HERE/f", "write ./f", &["./f", "HERE//f", "HERE/.venv/bin/python"]),
     ] {

@@ -11,7 +11,6 @@ use flockwork_model::file::{TOP, check_path, plain_path};
 
 use super::scan::identity;
 use crate::output::error::Failure;
-use crate::output::render::note;
 
 /// The number and the input of a task.
 pub(crate) type Task = (u32, String);
@@ -99,10 +98,10 @@ fn place_of(base: &Path, value: &str, tasks: &[Task]) -> Result<Place, Failure> 
         Some((name, path)) if exists(value) && !(exists(path) && check_path("in", name).is_ok()) => (None, value),
         Some((name, path)) => {
             if exists(value) {
-                note(&format!(
-                    "warning: --in {value} sends {path} as {name}; for the file {value}, write --in ./{value}"
-                ));
-            } else if !exists(path) && !has_placeholder(path) {
+                return Err(Failure::usage(format!("--in {value}: both {value} and {path} exist"))
+                    .with_hint(format!("write ./{value} for the first, or {name}=./{path} to send {path} as {name}")));
+            }
+            if !exists(path) && !has_placeholder(path) {
                 return Err(Failure::usage(format!("--in: neither {value} nor {path} exists")));
             }
             (Some(name).filter(|name| !name.is_empty()), path)

@@ -117,12 +117,12 @@ async fn rm_refuses_a_name_in_doubt() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn name_finds_a_newer_flow_and_warns_of_unfinished_twins() {
+async fn name_finds_a_newer_flow_and_is_refused_for_unfinished_twins() {
     let script = r#"flockwork submit --name nightly --wait -- true >&2
         printf 'name = "nightly"\n[steps.load]\nrun = "false"\n' > flow.toml; flockwork submit -f flow.toml >&2
         flockwork wait nightly >&2 || echo $?; flockwork rm nightly || echo $?
         older=$(flockwork submit --name align --hold -- true | cut -c1-12); flockwork submit --name align --hold -- true >&2
-        flockwork submit --after align -- true 2>&1 | grep -c "warning.*$older""#;
+        flockwork submit --after align -- true 2>&1 | grep -c "error.*$older""#;
     assert_eq!(output_of(script).await, "1\n4\n1\n");
 }
 
