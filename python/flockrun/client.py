@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote, urlencode
 
-from . import downloads, leases, system
+from . import current_dir, downloads, leases, system
 from .background import in_thread, iterate, run
 from .connection import Behind, Busy, Connection, message_of
 from .directories import store_directory
@@ -54,6 +54,7 @@ Period = str | float | timedelta
 STORING_TIMEOUT = 3600
 
 # How long one request waits for the end of a job, in seconds. A node that no longer answers is noticed after this time.
+CHECK_CWD_HEADER = "Flockwork-Check-Cwd"
 LONG_POLL = 10
 # How long a request is repeated if no node answers, in seconds. It counts after the first answer of a node.
 RETRY_TIMEOUT = 60
@@ -343,7 +344,7 @@ class AsyncClient:
     async def submit(
         self, command: Sequence[str], *, project: Directory | None = None, **spec: Unpack[SpecArgs]
     ) -> AsyncJob:
-        """Submits a job. It starts in a copy of `project`, or else in the current directory, if its node has that."""
+        """Submits a job. It starts in a copy of `project`, or else in the current directory, if its node shares that."""
         if isinstance(command, str):
             raise TypeError(f"command must be a list, for example {command.split()}")
         await self._store_data(spec, project)
@@ -352,8 +353,24 @@ class AsyncClient:
         headers = {} if spec.get("key") else _random_key()  # a job has only one key
         if spec.get("name"):
             headers["Flockwork-Os-User"] = system.os_user()
-        send = functools.partial(self._read, "POST", "/v1/jobs", json=_body(command, spec), headers=headers)
-        answer = await leases.submit_with(self, spec.get("files_in", {}).values(), send)
+        body = _body(command, spec)
+        origin = body.pop("cwd_origin", None)
+        if origin is None and "cwd" in body and "cwd" not in spec:
+            origin = _origin_of(body)
+        if origin is not None:
+            headers["Flockwork-Cwd-Origin"] = dumps(origin)
+            if origin.get("needed_for"):
+                headers[CHECK_CWD_HEADER] = "true"
+        send = functools.partial(self._read, "POST", "/v1/jobs", json=body, headers=headers)
+        try:
+            answer = await leases.submit_with(self, spec.get("files_in", {}).values(), send)
+        except FlockworkError as error:
+            if origin is None or error._field != CHECK_CWD_HEADER:
+                raise
+            raise FlockworkError(
+                f"the job needs `{origin['needed_for']}`, but no node shares the current directory: send it with "
+                'project=".", or pass cwd="." to use a node\'s own copy at this path'
+            ) from None
         self._notices.handle_job(answer)
         return AsyncJob(self, {"name": spec.get("name"), **answer})
 
@@ -601,8 +618,9 @@ class AsyncClient:
         if response.status >= 300:
             refusal = FlockworkError(message_of(response))
             refusal.status = response.status
-            with suppress(ValueError, LookupError, TypeError):
-                refusal._cause = response.json()["error"]["cause"]
+            with suppress(ValueError, LookupError, TypeError, AttributeError):
+                error = response.json()["error"]
+                refusal._cause, refusal._field = error.get("cause"), error.get("field")
             raise refusal
         return response
 
@@ -729,6 +747,16 @@ def _body(command: Sequence[str], spec: SpecArgs) -> dict[str, Any]:
         elif not body.keys() & {"files_in", "files_from", "checkpoint"} and not _is_in_job_directory():
             body |= {"cwd": os.getcwd(), "cwd_optional": True}
     return body
+
+
+def _origin_of(body: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the field `cwd_origin` for a job that starts in the current directory by default."""
+    if body.get("cache"):
+        raise FlockworkError(
+            'cache cannot see changes of the files in the current directory: add project=".", which compares them; '
+            'with cwd=".", the job starts here and an edit does not run it again'
+        )
+    return {"directory": current_dir.directory_id(), "needed_for": current_dir.path_in_spec(body)}
 
 
 def _is_in_job_directory() -> bool:

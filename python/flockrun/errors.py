@@ -13,8 +13,9 @@ class FlockworkError(Exception):
 
     # The HTTP status with which a node has refused the request.
     status: int | None = None
-    # The field `cause` of that answer.
+    # The fields `cause` and `field` of that answer.
     _cause: str | None = None
+    _field: str | None = None
 
 
 class ClusterUnreachable(FlockworkError, ConnectionError):

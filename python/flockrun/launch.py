@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import cloudpickle
 
-from . import pickles, python_version, system
+from . import current_dir, pickles, python_version, system
 from .earlier_jobs import RUNTIME_FILE
 from .pickles import Part, Pickled
 from .reloads import Reloads
@@ -254,6 +254,10 @@ class Launcher:
         spec: SpecArgs = {"name": name, "ttl": "1day", **self._spec}
         if directory := self._cwd or cwd:
             spec["env"] = {**spec.get("env", {}), "FLOCKRUN_PATH": ":".join([directory, *sys_path])}
+        if cwd and not self._cwd:
+            # A node that has another directory at this path removes it from FLOCKRUN_PATH.
+            origin = {"directory": current_dir.directory_id(), "path": cwd}
+            spec["cwd_origin"] = origin  # type: ignore[typeddict-unknown-key]
         return work, spec
 
     def _command(self) -> list[str]:

@@ -6,6 +6,7 @@
 - The product with the number N leaves as `outputs/N/NAME`, because a spec has at most 100 patterns.
 """
 
+import filecmp
 import json
 import logging
 import numbers
@@ -224,6 +225,23 @@ def unshared_output(job: Any, manifest: Manifest) -> str | None:
     return None
 
 
+def unshared_input(job: Any) -> str | None:
+    """Says which input was sent, but would be read at its absolute path, where this node has nothing or another file."""
+    deadline = time.monotonic() + job.dag.workflow.execution_settings.latency_wait
+    for file in map(str, job.input):
+        sent = mirrored(file)
+        if not os.path.isabs(file) or not sent.exists():
+            continue
+        while not (os.path.exists(file) and (sent.is_dir() or filecmp.cmp(file, sent))):
+            if time.monotonic() > deadline:
+                return (
+                    f"rule {job.name}: the input {file} has an absolute path, and the node does not share that disk. "
+                    "Use a relative path, or one from `workflow.basedir`."
+                )
+            time.sleep(0.5)
+    return None
+
+
 def shorten_messages() -> None:
     """Drops the messages that the user's Snakemake prints too, and gives the others the user's paths."""
     import snakemake
@@ -272,7 +290,7 @@ def adapt_snakemake(manifest: Manifest) -> None:
 
     @replaces("jobs:Job.prepare")
     async def checked_prepare(prepare: Any, job: Any) -> None:
-        if why := unshared_output(job, manifest) or difference(job, manifest):
+        if why := unshared_output(job, manifest) or unshared_input(job) or difference(job, manifest):
             raise WorkflowError(why)
         await prepare(job)
 

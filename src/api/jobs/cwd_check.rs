@@ -21,19 +21,21 @@ use crate::http::errors::ApiError;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(ANSWER_TIMEOUT.as_secs() * 3 / 4);
 
 pub(super) async fn check(app: &App, headers: &HeaderMap, spec: &Spec) -> Result<(), ApiError> {
-    let (Some(value), Some(cwd)) = (headers.get(CHECK_CWD_HEADER), &spec.cwd) else { return Ok(()) };
+    let Some(value) = headers.get(CHECK_CWD_HEADER) else { return Ok(()) };
     if value != "true" {
         return Err(ApiError::invalid(CHECK_CWD_HEADER, "must be `true`, or be left out"));
     }
     spec.validate()?;
-    let path = match spec.array {
-        Some(_) if spec.cwd_optional => cwd.clone(),
-        Some(_) if differs_between_tasks(cwd) => return Ok(()),
-        Some(_) => fill_text(cwd, "", ""),
-        None => cwd.clone(),
+    // Beside an older member, the spec lacks the field. The newer members can still compare the directory.
+    let origin = super::origin::cwd_origin(headers)?.or_else(|| spec.cwd_origin.clone());
+    let path = match &spec.cwd {
+        Some(cwd) if spec.array.is_none() || spec.cwd_optional => Some(cwd.clone()),
+        Some(cwd) => (!differs_between_tasks(cwd)).then(|| fill_text(cwd, "", "")),
+        None => origin.as_ref().and_then(|origin| origin.path.clone()),
     };
+    let Some(path) = path else { return Ok(()) };
     let is_restricted = Requester::current().role() != Some(Role::Admin);
-    let question = LacksDirectory { path: path.clone(), is_restricted };
+    let question = LacksDirectory { path: path.clone(), is_restricted, origin };
     if tokio::time::timeout(CHECK_TIMEOUT, app.handle().calls()?.all_lack_directory(question)).await == Ok(true) {
         return Err(ApiError::conflict(format!("no live node has the directory {path}"))
             .with_field(CHECK_CWD_HEADER)

@@ -53,7 +53,7 @@ impl NewInputs {
         }
         spec.data = spec.files_in.keys().filter(|name| data.contains(&plain_path(name))).cloned().collect();
         if spec.cwd_optional {
-            (spec.cwd, spec.cwd_optional) = (None, false);
+            (spec.cwd, spec.cwd_optional, spec.cwd_origin) = (None, false, None);
         }
         if self.has_project {
             spec.submitter_env.clear();

@@ -75,7 +75,8 @@ pub(crate) enum SubmitAnswer {
 /// The answer to one flow waits up to 15 seconds until its steps are stored. Its state is `pending` until then.
 #[utoipa::path(post, path = "/v1/jobs", tag = "jobs", operation_id = "submit_jobs", security(("token" = ["submit"])),
     params(("Idempotency-Key" = Option<String>, Header, description = "The `key` of the job, if the body is a single spec"),
-        ("Flockwork-Check-Cwd" = Option<String>, Header, description = "`true`: a single spec is refused with 409 if each live node says that it lacks `cwd`"),
+        ("Flockwork-Check-Cwd" = Option<String>, Header, description = "`true`: the request is refused with 409 if each live node says that it lacks the `cwd` of the first spec"),
+        ("Flockwork-Cwd-Origin" = Option<String>, Header, description = "The field `cwd_origin` of all specs, as JSON"),
         ("Flockwork-Job" = Option<String>, Header, description = "The ID of the job in which the client runs, for `submitter_jobs`"),
         ("Flockwork-Os-User" = Option<String>, Header, description = "The OS user of a client without a token, for `submitter_os_user`")),
     request_body(content = SubmitBody, description = "One spec, or an array of specs"),
@@ -99,7 +100,7 @@ pub(crate) async fn submit(
             .with_field("Content-Type"));
     };
     let key = key_of(&headers)?;
-    let origin = Origin::of(&app, &headers).await;
+    let origin = Origin::of(&app, &headers).await?;
     if is_list(&body, format) {
         if key.is_some() {
             return Err(ApiError::invalid(
@@ -109,6 +110,9 @@ pub(crate) async fn submit(
         }
         let _turn = app.turn(Work::BulkRequest).await;
         let specs = read_many(&app, &body, format).await?;
+        if let Some(Ok(first)) = specs.first() {
+            Box::pin(super::cwd_check::check(&app, &headers, first)).await?;
+        }
         let drafts = specs.into_iter().map(|spec| spec.map(|spec| origin.draft(spec)));
         return submit_many(&app, drafts.collect()).await;
     }

@@ -44,7 +44,7 @@ pub(crate) struct JobOptions {
     /// Set an environment variable; K alone copies it from this shell. May be repeated
     #[arg(short, long, value_name = "K=V", value_parser = environment_variable)]
     env: Vec<(String, String)>,
-    /// Directory to run in; the node must have it [default: the current directory, if the node has it]
+    /// Directory to run in; the node must have it [default: the current directory, if the node shares it]
     #[arg(short = 'w', long, value_name = "DIR")]
     pub(crate) cwd: Option<String>,
     /// Start the job in a new directory of its own, and not in the current directory
@@ -68,11 +68,12 @@ pub(crate) struct JobOptions {
     /// open_files, or processes (of its user, in total). May be repeated
     #[arg(long, value_name = "NAME=N", value_parser = limit)]
     limit: Vec<(Limit, u64)>,
-    /// File with the job's standard input, at most 1 MiB; - passes this command's standard input [default: empty]
+    /// File with the job's standard input, at most 1 MiB; - passes this command's standard input [default: a pipe or
+    /// file that was given to this command]
     #[arg(long, value_name = "FILE|-")]
     pub(crate) stdin: Option<String>,
-    /// Pass this command's standard input to the job, at most 1 MiB; the same as --stdin -. With `run -t`: pass
-    /// on what you type
+    /// Pass this command's standard input to the job, even if it is a terminal or that of a script; at most 1 MiB. With
+    /// `run -t`: pass on what you type
     #[arg(short = 'i', conflicts_with = "stdin")]
     pub(super) pass_input: bool,
     /// Send the current directory, and start the job in a copy of it. Leaves out what .gitignore and .flockworkignore
@@ -292,6 +293,25 @@ impl JobOptions {
         Ok(())
     }
 
+    /// Refuses `--after` if the job would see this directory without the files of the awaited job.
+    pub(super) async fn check_awaited_files(&self, session: &Session) -> Result<(), Failure> {
+        let starts_elsewhere =
+            self.project || self.own_dir || self.cwd.is_some() || self.image.is_some() || !self.files_from.is_empty();
+        let sends_files = self.sync || !self.project && self.inputs.len() + self.data.len() > 0;
+        if starts_elsewhere && !sends_files {
+            return Ok(());
+        }
+        let mut awaited = Vec::new();
+        for Dependency { job, .. } in self.after.iter().filter_map(|text| text.parse().ok()) {
+            // `--files-from` passes the files on within the cluster.
+            let is_source = self.files_from.iter().any(|(_, source)| *source == job.to_string());
+            if !is_source && !self.source_groups.iter().flatten().any(|source| *source == job) {
+                awaited.push(job);
+            }
+        }
+        super::awaited_files::check(session, &awaited).await
+    }
+
     /// Whether a value of `--in` or `--data` has `{}` or `{#}`.
     pub(crate) fn has_inputs_for_tasks(&self) -> bool {
         self.inputs.iter().chain(&self.data).any(InputFile::is_for_each_task)
@@ -429,6 +449,7 @@ impl JobOptions {
             env,
             cwd,
             cwd_optional,
+            cwd_origin: if cwd_optional { super::current_dir::origin(None) } else { None },
             submitter_env,
             user: self.user.clone(),
             secrets: self.secrets.iter().cloned().collect(),

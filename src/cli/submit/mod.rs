@@ -1,8 +1,10 @@
 //! `flockwork submit` sends jobs to the cluster, one or many at a time. `run` and the commands of `compat` share its parts.
 
 pub(super) mod args;
+mod awaited_files;
 pub(super) mod context;
 pub(super) mod ctrl_c;
+pub(super) mod current_dir;
 pub(super) mod doubts;
 pub(crate) mod failure_summary;
 mod file_defaults;
@@ -15,6 +17,7 @@ pub(super) mod job_options;
 mod line_jobs;
 mod lines;
 pub(crate) mod long_lists;
+pub(super) mod piped_input;
 pub(super) mod replace;
 mod report;
 pub(super) mod run;
@@ -22,7 +25,6 @@ pub(super) mod send;
 pub(super) mod sigterm;
 mod spec_file;
 mod spec_sources;
-mod stdin_hint;
 mod task_dirs;
 mod terminal_job;
 pub(super) mod warnings;
@@ -64,10 +66,22 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         return Err(Failure::usage("--overlap and --missed are options of a schedule")
             .with_hint("add --cron or --every, or leave them out to run the job once"));
     }
-    let reads_list_from_input = lists.iter().any(|(_, from)| from.as_deref() == Some("-"));
+    let is_input = |file: &str| ["-", "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0"].contains(&file);
+    let names_input =
+        args.options.input().is_some() || lists.iter().any(|(_, from)| from.as_deref().is_some_and(is_input));
+    let piped = if names_input { None } else { piped_input::read()? };
+    if piped.is_some() && (args.array.is_some() || lists.iter().any(|(_, from)| from.is_some())) {
+        return Err(Failure::usage("standard input has data, but this command submits several jobs or tasks")
+            .with_hint(
+                "-i gives it to each of them, `-a -` makes a task of each line, and `</dev/null` leaves it out",
+            ));
+    }
     let is_list = args.arg_file.is_some() || args.table.is_some();
     let mut args = args.clone();
     args.options.resolve_dependencies(session).await?;
+    if !args.dry_run {
+        args.options.check_awaited_files(session).await?;
+    }
     let mut replaced = match &args.replace {
         Some(old) if !args.dry_run => Some(Replaced::find(session, old).await?),
         Some(_) | None => None,
@@ -118,7 +132,7 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
             }
             specs.into()
         }
-        (None, false, None) => vec![spec_of_command(args, replaced.as_mut())?].into(),
+        (None, false, None) => vec![spec_of_command(args, piped, replaced.as_mut())?].into(),
     };
     if specs.is_empty() {
         note("nothing to submit: the input is empty");
@@ -163,9 +177,6 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         (Err(refused), Some(old)) => return Err(old.explain(&client, queue.as_deref(), refused).await),
         (submitted, _) => submitted?,
     };
-    if args.options.input().is_none() && !reads_list_from_input {
-        stdin_hint::hint_if_unread();
-    }
     let mut ids = Vec::new();
     let mut code = exit::SUCCESS;
     for outcome in &outcomes {
@@ -187,8 +198,9 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
     if let Some(id) = ids.first().filter(|_| is_schedule && session.printer.is_for_people()) {
         report_schedule(&client, *id).await;
     }
+    let check_input = |code| if names_input { Ok(code) } else { piped_input::fail_for_late_data(code) };
     if !args.wait {
-        return Ok(code);
+        return check_input(code);
     }
     OnSigterm::Continue.watch(&ids);
     let waited = match ids.as_slice() {
@@ -198,9 +210,9 @@ pub(crate) async fn submit(session: &Session, args: &SubmitArgs) -> Outcome {
         _ => report_many(watcher, selection_by_name(args), &ids, outcomes.len(), code).await,
     };
     if syncs {
-        return bring_back(&client, &ids, None, waited).await;
+        return bring_back(&client, &ids, None, waited).await.and_then(check_input);
     }
-    waited.map_err(|failure| failure.while_waiting_for(&ids))
+    waited.map_err(|failure| failure.while_waiting_for(&ids)).and_then(check_input)
 }
 
 /// Counts an array by its tasks.

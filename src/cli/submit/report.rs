@@ -46,7 +46,8 @@ pub(super) async fn report_schedule(client: &Client, id: ObjectId) {
     if let (Some(next), Ok(zone)) = (next, TimeZoneDatabase::bundled().get(name)) {
         note(&format!("the next run is at {} {name}", next.to_zoned_datetime(zone).strftime("%Y-%m-%d %H:%M:%S")));
     }
-    if let Some(dir) = spec.cwd.as_ref().filter(|_| spec.cwd_optional && !spec.require.contains_key("node")) {
+    let may_lack_dir = spec.cwd_optional && !spec.needs_cwd_origin() && !spec.require.contains_key("node");
+    if let Some(dir) = spec.cwd.as_ref().filter(|_| may_lack_dir) {
         note(&format!("on a node without {dir}, a run starts in an empty directory; --require node=NAME chooses one"));
     }
 }

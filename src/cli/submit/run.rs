@@ -6,17 +6,18 @@ use std::time::Duration;
 use clap::Args;
 use flockwork_model::array::Array;
 use flockwork_model::job::JobState;
-use flockwork_model::spec::Spec;
+use flockwork_model::spec::{Spec, Stdin};
 use flockwork_views::{JobView, NodeView, short_id};
 
 use super::ctrl_c::CtrlC;
 use super::failure_summary::Failures;
 use super::input_files::hook_scripts;
 use super::job_options::{JobOptions, check};
+use super::piped_input::Source;
 use super::report::report_end;
 use super::send::{SubmittedJob, dry_run, print_submitted, submit_all};
 use super::sigterm::{OnSigterm, cancel_and_die};
-use super::{doubts, stdin_hint, task_dirs, terminal_job};
+use super::{doubts, piped_input, task_dirs, terminal_job};
 use crate::client::Client;
 use crate::client::job_status::{show_status, spinner_text};
 use crate::client::waiting::wait_for;
@@ -59,16 +60,28 @@ pub(crate) struct RunArgs {
 }
 
 pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
+    if args.options.input().is_some() || args.tty {
+        return Box::pin(run_with_input(session, args, None)).await;
+    }
+    let code = Box::pin(run_with_input(session, args, piped_input::read()?)).await?;
+    piped_input::fail_for_late_data(code)
+}
+
+async fn run_with_input(session: &Session, args: &RunArgs, piped: Option<Stdin>) -> Outcome {
     let mut args = args.clone();
     args.options.resolve_dependencies(session).await?;
+    if !args.dry_run {
+        args.options.check_awaited_files(session).await?;
+    }
     args.options.store_inputs(session, args.dry_run, &args.command, &[]).await?;
     if args.detach {
         args.options.hooks = args.options.hooks.or(&session.hooks.defaults_for(args.options.restart));
     }
-    let has_input = args.options.input().is_some();
+    let has_input = args.options.input().is_some() || args.tty && Source::of_this_command() == Source::Whole;
     // A terminal gets its input while the job runs.
     args.options.pass_input &= !args.tty;
     let mut spec = Spec { terminal: args.tty, ..args.options.spec(args.command.clone())? };
+    spec.stdin = spec.stdin.or(piped);
     check(&spec)?;
     doubts::check_spec(&spec).map_err(Failure::usage)?;
     if args.each_node {
@@ -91,7 +104,7 @@ pub(crate) async fn run(session: &Session, args: &RunArgs) -> Outcome {
     run_spec(session, &spec, has_input, OnSigterm::Continue).await
 }
 
-/// Submits a job, shows its output, and returns its exit code. `has_input` says whether the job gets standard input.
+/// Submits a job, shows its output, and returns its exit code. `has_input` says whether its terminal gets standard input.
 pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool, on_sigterm: OnSigterm) -> Outcome {
     let syncs = spec.sync;
     let (is_held, has_terminal, spec) = (spec.hold, spec.terminal, serde_json::to_value(spec)?);
@@ -123,7 +136,7 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool, on
     } else {
         on_sigterm.watch(&[id]);
         tokio::select! {
-            code = Box::pin(follow(session, &client, outcome, has_input, ctrl_c, &mut ended)) => code,
+            code = Box::pin(follow(session, &client, outcome, ctrl_c, &mut ended)) => code,
             _ = termination.next(), if on_sigterm == OnSigterm::Cancel => match cancel_and_die(&client, id).await {},
         }
     };
@@ -143,7 +156,6 @@ async fn follow(
     session: &Session,
     client: &Client,
     outcome: &SubmittedJob,
-    has_input: bool,
     ctrl_c: CtrlC,
     ended_job: &mut Option<JobView>,
 ) -> Outcome {
@@ -170,15 +182,8 @@ async fn follow(
         reader.spinner = Some(spinner);
     }
     let bar = reader.spinner.clone();
-    let unread_input = async {
-        match has_input {
-            true => std::future::pending().await,
-            false => stdin_hint::watch().await,
-        }
-    };
     tokio::select! {
         never = show_status(client, id, bar.as_ref(), outcome.warning().map(str::to_owned)) => match never {},
-        never = unread_input => match never {},
         ended = reader.follow() => match ended {
             Ok(job) => {
                 let job = ended_job.insert(job);

@@ -6,13 +6,16 @@
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
+use flockwork_model::spec::CwdOrigin;
 use flockwork_views::{OutcomeView, ReceiptView, SubmittedView, short_id};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
+use super::current_dir::{self, is_on_no_node};
 use super::idle_slots;
 use crate::client::{Client, job_warnings, random_key};
 use crate::output::error::{Failure, Outcome, exit};
@@ -70,20 +73,10 @@ type ShowJobs<'a> = dyn Fn(&[SubmittedJob]) -> Result<(), Failure> + 'a;
 pub(crate) async fn submit_all(
     session: &Session,
     client: &Client,
-    specs: Vec<Value>,
-    show: &ShowJobs<'_>,
-) -> Result<Vec<SubmittedJob>, Failure> {
-    submit_with_check(session, client, specs, show, false).await
-}
-
-/// Like [`submit_all`]. With `checks_cwd`, a single job is refused if no node has its directory.
-pub(crate) async fn submit_with_check(
-    session: &Session,
-    client: &Client,
     mut specs: Vec<Value>,
     show: &ShowJobs<'_>,
-    checks_cwd: bool,
 ) -> Result<Vec<SubmittedJob>, Failure> {
+    let origin = current_dir::take_origin(&mut specs)?;
     idle_slots::advise(client, &specs).await;
     for spec in &mut specs {
         ensure_key(spec);
@@ -92,14 +85,17 @@ pub(crate) async fn submit_with_check(
     let is_single = specs.len() == 1;
     let mut outcomes: Vec<SubmittedJob> = Vec::with_capacity(specs.len());
     for batch in batches(specs) {
-        let answers =
-            submit_batch(client, batch, is_single, checks_cwd).await.map_err(|failure| match outcomes.len() {
-                0 => failure,
-                count => {
-                    let message = format!("after {count} jobs were submitted: {}", failure.message);
-                    Failure { message, ..failure }
-                }
-            })?;
+        let sent = match &origin {
+            Some(origin) => Box::pin(submit_from_current_dir(client, batch, is_single, origin)).await,
+            None => submit_batch(client, &Value::Array(batch), is_single, None).await,
+        };
+        let answers = sent.map_err(|failure| match outcomes.len() {
+            0 => failure,
+            count => {
+                let message = format!("after {count} jobs were submitted: {}", failure.message);
+                Failure { message, ..failure }
+            }
+        })?;
         let shown = outcomes.len();
         outcomes.extend(answers);
         show(&outcomes[shown..])?;
@@ -115,17 +111,52 @@ pub(crate) async fn submit_with_check(
     Ok(outcomes)
 }
 
-/// Submits a batch, and returns the answer for each job. Submits those jobs again for which no node answered in time, for
-/// example because a node has just died. This is safe, because each job has a key.
-async fn submit_batch(
+/// Submits a batch by the [rule for the current directory](current_dir).
+async fn submit_from_current_dir(
     client: &Client,
     batch: Vec<Value>,
     is_single: bool,
-    checks_cwd: bool,
+    origin: &CwdOrigin,
+) -> Result<Vec<SubmittedJob>, Failure> {
+    /// Saves the question to all nodes for the further arrays of `parallel`.
+    static IS_ON_NO_NODE: AtomicBool = AtomicBool::new(false);
+    let mut batch = Value::Array(batch);
+    if let Some(path) = &origin.needed_for {
+        return match submit_batch(client, &batch, is_single, Some((origin, true))).await {
+            Err(failure) if is_on_no_node(&failure) => {
+                Err(current_dir::refusal(path, batch[0]["schedule"].is_object()))
+            }
+            sent => sent,
+        };
+    }
+    if batch[0]["cwd_optional"] != true {
+        if !IS_ON_NO_NODE.load(Ordering::Relaxed) {
+            match submit_batch(client, &batch, is_single, Some((origin, true))).await {
+                Err(failure) if is_on_no_node(&failure) => IS_ON_NO_NODE.store(true, Ordering::Relaxed),
+                sent => return sent,
+            }
+        }
+        batch.as_array_mut().into_iter().flatten().for_each(current_dir::make_optional);
+    }
+    submit_batch(client, &batch, is_single, Some((origin, false))).await
+}
+
+/// Submits a batch, and returns the answer for each job. Submits those jobs again for which no node answered in time, for
+/// example because a node has just died. This is safe, because each job has a key.
+///
+/// `dir` is the current directory if the jobs start there, and whether some node must have it.
+async fn submit_batch(
+    client: &Client,
+    body: &Value,
+    is_single: bool,
+    dir: Option<(&CwdOrigin, bool)>,
 ) -> Result<Vec<SubmittedJob>, Failure> {
     let lacks_copies = |job: &SubmittedView| job.receipt.stored < job.receipt.wanted;
-    if let ([only], true) = (batch.as_slice(), is_single) {
-        let call = if checks_cwd { client.submit_checking_cwd(only) } else { client.submit(only) };
+    if is_single {
+        let call = match dir {
+            Some((origin, is_required)) => client.submit_from(&body[0], origin, is_required),
+            None => client.submit(&body[0]),
+        };
         let sent = call.raw().await?;
         let job = sent.read()?;
         // The status 202 says the same as the receipt.
@@ -133,7 +164,11 @@ async fn submit_batch(
         return Ok(vec![SubmittedJob { raw: sent.body, answer: OutcomeView::Submitted(job), is_below_durability }]);
     }
     let ask = async |specs: &Value| -> Result<Vec<SubmittedJob>, Failure> {
-        let sent = client.submit_many(specs).raw().await?;
+        let call = match dir {
+            Some((origin, is_required)) => client.submit_from(specs, origin, is_required),
+            None => client.submit_many(specs),
+        };
+        let sent = call.raw().await?;
         let job_of = |(answer, raw)| SubmittedJob {
             raw,
             is_below_durability: accepted(&answer).is_ok_and(lacks_copies),
@@ -141,8 +176,7 @@ async fn submit_batch(
         };
         Ok(sent.read()?.jobs.into_iter().zip(sent.into_items("jobs")).map(job_of).collect())
     };
-    let body = Value::Array(batch);
-    let mut answers = ask(&body).await?;
+    let mut answers = ask(body).await?;
     for _ in 1..MAX_SUBMITS_OF_JOB {
         let is_unanswered =
             |at: &usize| matches!(&answers[*at].answer, OutcomeView::Refused { error } if error.code == "unavailable");
@@ -229,7 +263,9 @@ pub(super) fn print_submitted(session: &Session, is_single: bool, outcomes: &[Su
 
 /// Prints the specs that would be sent. Several specs are printed one per line.
 pub(super) fn dry_run(session: &Session, specs: &[Value]) -> Outcome {
-    for spec in specs {
+    let mut specs = specs.to_vec();
+    current_dir::take_origin(&mut specs)?;
+    for spec in &specs {
         if specs.len() == 1 || session.json_array.is_some() {
             session.print_result(spec)?;
         } else {

@@ -1,5 +1,6 @@
 //! Creates the specs of `flockwork submit` from a command or from a JSON file.
 
+use flockwork_model::spec::Stdin;
 use serde_json::Value;
 
 use super::args::{SubmitArgs, file_defaults, schedule, with_limits};
@@ -9,12 +10,17 @@ use super::{doubts, spec_file};
 use crate::json::spec_of;
 use crate::output::error::Failure;
 
-/// Returns the spec of one job or schedule with the command of the arguments.
-pub(super) fn spec_of_command(args: &SubmitArgs, replaced: Option<&mut Replaced>) -> Result<Value, Failure> {
+/// Returns the spec of one job or schedule with the command of the arguments, and with the `piped` input.
+pub(super) fn spec_of_command(
+    args: &SubmitArgs,
+    piped: Option<Stdin>,
+    replaced: Option<&mut Replaced>,
+) -> Result<Value, Failure> {
     let mut spec = with_limits(args, args.options.spec(args.command.clone())?);
     if args.tasks_per_job.is_some() {
         return Err(Failure::usage("--tasks-per-job needs the tasks of --array, --arg-file or --table"));
     }
+    spec.stdin = spec.stdin.or(piped);
     spec.schedule = schedule(args).map(Box::new);
     if let Some(old) = replaced {
         old.prepare(&mut spec);

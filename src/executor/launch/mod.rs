@@ -157,7 +157,9 @@ pub(super) fn spawn(
     let choose = || {
         let others = others.as_ref();
         let start_dir = StartDir::choose(spec, &own, node, others, mounts.private.is_some());
-        (start_dir, others.map(|others| others.safe_search_paths(spec)).unwrap_or_default())
+        let mut search_paths = others.map(|others| others.safe_search_paths(spec)).unwrap_or_default();
+        start_dir::hide_lacked_origin(spec, &mut search_paths);
+        (start_dir, search_paths)
     };
     let (chosen, safe_paths) = match &account {
         Some(account) => account
@@ -189,6 +191,7 @@ pub(super) fn spawn(
     let mut launched = launch.start_in(&start_dir.path);
     if let (Err(NotStarted::NoEntry(user)), Some(cwd)) = (&launched, &spec.cwd)
         && spec.cwd_optional
+        && !spec.needs_cwd_origin()
         && start_dir.instead_because.is_none()
     {
         start_dir = StartDir::instead_of(cwd, &own, &format!("cannot be entered by `{user}`"), node);

@@ -3,10 +3,13 @@
 //! - A job that names a directory starts there, or not at all.
 //! - A job that was submitted from a directory (`cwd_optional`) starts there if this node has the directory. Otherwise
 //!   the job starts in the attempt's own directory, and a note names the reason.
+//! - If its command names a file in that directory (`needed_for`), such a job starts there, or not at all.
+//! - A directory counts as missing if the submitter had another one at its path (`cwd_origin`).
 //! - A hook also starts in its own directory if only that one has its script.
 //! - Every other job starts in the attempt's own directory.
 //! - A directory that another person may have planted counts as missing (`planted_paths`).
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::ErrorKind;
@@ -18,7 +21,9 @@ use super::account::may_execute;
 use super::hook_script;
 use crate::sandbox::planted_paths::OtherUsers;
 use crate::sandbox::private_mounts::PrivateMounts;
-use flockwork_model::spec::Spec;
+use flockwork_io::directory_id;
+use flockwork_model::call::LacksDirectory;
+use flockwork_model::spec::{CwdOrigin, Spec};
 
 /// The number of directories in `PATH` in which a program is searched. A search in more could take minutes.
 pub(super) const MAX_PATH_DIRS: usize = 256;
@@ -47,8 +52,15 @@ impl StartDir {
         others: Option<&OtherUsers<'_>>,
         has_private_mounts: bool,
     ) -> Result<Self, String> {
-        let Some(cwd) = &spec.cwd else { return Ok(Self { path: own.to_owned(), instead_because: None }) };
-        let checked = match check(Path::new(cwd)) {
+        let origin = spec.cwd_origin.as_deref();
+        let is_optional = spec.cwd_optional && !spec.needs_cwd_origin();
+        let Some(cwd) = &spec.cwd else {
+            return match lacked_origin(spec) {
+                Some((dir, refusal)) if spec.needs_cwd_origin() => Err(refusal.explain(dir, node)),
+                Some(_) | None => Ok(Self { path: own.to_owned(), instead_because: None }),
+            };
+        };
+        let checked = match check(Path::new(cwd), origin) {
             _ if has_private_mounts && PrivateMounts::hides_path(Path::new(cwd)) => Err(DirError::Hidden),
             Ok(()) | Err(DirError::Forbidden) if others.is_some_and(|others| others.may_control(Path::new(cwd))) => {
                 Err(DirError::Planted)
@@ -64,8 +76,8 @@ impl StartDir {
             Ok(()) => Ok(Self { path: cwd.into(), instead_because: None }),
             // The job's user may be allowed to enter it even if root is not: network file systems can refuse root.
             Err(DirError::Forbidden) if spec.user.is_some() => Ok(Self { path: cwd.into(), instead_because: None }),
-            Err(refusal) if spec.cwd_optional => Ok(Self::instead_of(cwd, own, refusal.in_words(), node)),
-            Err(refusal) => Err(format!("the working directory {cwd} {} on node {node}", refusal.in_words())),
+            Err(refusal) if is_optional => Ok(Self::instead_of(cwd, own, refusal.in_words(), node)),
+            Err(refusal) => Err(refusal.explain(cwd, node)),
         }
     }
 
@@ -82,6 +94,7 @@ enum DirError {
     NoDirectory,
     Forbidden,
     Planted,
+    Different,
     Hidden,
 }
 
@@ -92,21 +105,46 @@ impl DirError {
             Self::NoDirectory => "is not a directory",
             Self::Forbidden => "cannot be entered",
             Self::Planted => "belongs to the jobs of another person",
+            Self::Different => "is another directory than yours",
             Self::Hidden => HIDDEN_PATH_REASON,
         }
     }
+
+    fn explain(self, dir: &str, node: &str) -> String {
+        format!("the working directory {dir} {} on node {node}", self.in_words())
+    }
 }
 
-/// Whether no job can start in `dir` on this machine. For a user who `is_restricted`, each directory within a private one
-/// counts as missing. Blocks.
-pub fn lacks_directory(dir: &Path, is_restricted: bool) -> bool {
+/// For a job that enters the directory of its submit itself: returns that directory if this node lacks it, and why. Blocks.
+fn lacked_origin(spec: &Spec) -> Option<(&str, DirError)> {
+    let origin = spec.cwd_origin.as_deref()?;
+    let dir = origin.path.as_deref()?;
+    Some((dir, check(Path::new(dir), Some(origin)).err()?))
+}
+
+/// Keeps Python's calls out of another directory with the path of their caller's, such as an old clone. Blocks.
+pub(super) fn hide_lacked_origin(spec: &Spec, search_paths: &mut BTreeMap<&'static str, String>) {
+    const VARIABLE: &str = "FLOCKRUN_PATH";
+    if let Some(list) = search_paths.get(VARIABLE).or_else(|| spec.env.get(VARIABLE))
+        && let Some((dir, DirError::Different)) = lacked_origin(spec)
+    {
+        let others: Vec<&str> = list.split(':').filter(|entry| !Path::new(entry).starts_with(dir)).collect();
+        search_paths.insert(VARIABLE, others.join(":"));
+    }
+}
+
+/// Whether no job can start in a directory on this machine. A user who `is_restricted` learns nothing about the
+/// contents of a private directory. Blocks.
+pub fn lacks_directory(question: &LacksDirectory) -> bool {
+    let (dir, origin) = (Path::new(&question.path), question.origin.as_deref());
     let is_root = rustix::process::geteuid().is_root();
     // Without root, jobs have the rights of the node, and can look for themselves.
-    if is_restricted && is_root && dir.ancestors().skip(1).any(is_private) {
-        return true;
+    if question.is_restricted && is_root && dir.ancestors().skip(1).any(is_private) {
+        // Either answer lets the job try the directory with its own rights, and a job that needs it must not be refused.
+        return origin.is_none_or(|origin| origin.needed_for.is_none());
     }
     // A network file system can refuse root, and still admit the user of a job.
-    check(dir).is_err_and(|error| error != DirError::Forbidden || !is_root)
+    check(dir, origin).is_err_and(|error| error != DirError::Forbidden || !is_root)
 }
 
 /// Whether other users may not pass through this directory, or through one on the way to which its links lead.
@@ -115,10 +153,11 @@ fn is_private(dir: &Path) -> bool {
     dir.canonicalize().is_ok_and(|real| real.ancestors().any(is_closed))
 }
 
-fn check(dir: &Path) -> Result<(), DirError> {
+fn check(dir: &Path, origin: Option<&CwdOrigin>) -> Result<(), DirError> {
     // Usually one call is enough. The path ends with `/.`, so the call succeeds only for a directory.
     if may_execute(&dir.join(".")) {
-        return Ok(());
+        let differs = |origin: &CwdOrigin| directory_id::read(dir).is_ok_and(|own| !own.is_same(&origin.directory));
+        return if origin.is_some_and(differs) { Err(DirError::Different) } else { Ok(()) };
     }
     Err(match fs::metadata(dir) {
         Ok(found) if !found.is_dir() => DirError::NoDirectory,

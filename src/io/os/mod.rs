@@ -3,6 +3,7 @@
 pub mod binary;
 pub mod clock;
 pub mod descriptor_table;
+pub mod directory_id;
 pub mod gpu_load;
 pub mod gpu_state;
 pub mod gpus;

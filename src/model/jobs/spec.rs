@@ -5,6 +5,7 @@
 //! - [`Spec::validate`] checks every field that can be checked without knowing the cluster.
 
 mod backoff;
+mod cwd_origin;
 pub mod fields;
 mod inherited;
 mod nodes;
@@ -35,6 +36,7 @@ use crate::time::{Timestamp, duration};
 use crate::unknown::{Extensible, UnknownFields, keep_unknown_fields};
 
 pub use self::backoff::Backoff;
+pub use self::cwd_origin::{CWD_ORIGIN_HEADER, CwdOrigin, DirectoryId, FileSystemKind};
 pub use self::nodes::is_mpi_launcher;
 pub use self::stdin::{Base64Bytes, Stdin, TextOrBytes};
 pub use super::driver::{Driver, Pull};
@@ -286,6 +288,10 @@ pub struct Spec {
     /// without `cwd`. `false`: the attempt fails. The command line sends its own directory with `true`.
     #[serde(skip_serializing_if = "is_default")]
     pub cwd_optional: bool,
+    /// Which directory the client has at the path `cwd`. A node with another one there counts as lacking it. The node copies
+    /// the field from the header `Flockwork-Cwd-Origin`, and `key` and `cache` do not compare it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cwd_origin: Option<Box<CwdOrigin>>,
     /// The paths in `files_in` that the job only reads. One copy on each node serves all jobs.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     #[schema(example = json!(["corpus.bin"]))]
@@ -487,8 +493,9 @@ impl Spec {
         }
     }
 
-    /// The spec without the fields that depend on where and when the job was submitted: an optional `cwd`, `submitter_env`,
-    /// `submitter_jobs`, `submitter_os_user`, `token_id`, `secret_versions`, `hook_scripts`, `renews_cache` and `avoided_nodes`.
+    /// The spec without the fields that depend on where and when the job was submitted: an optional `cwd`, `cwd_origin`,
+    /// `submitter_env`, `submitter_jobs`, `submitter_os_user`, `token_id`, `secret_versions`, `hook_scripts`, `renews_cache` and
+    /// `avoided_nodes`.
     ///
     /// Idempotency keys compare specs in this form. So a script can repeat a submit from another directory.
     pub fn without_submitter_context(&self) -> Self {
@@ -497,6 +504,7 @@ impl Spec {
             avoided_nodes: Vec::new(),
             cwd,
             cwd_optional: false,
+            cwd_origin: None,
             hook_scripts: BTreeMap::new(),
             renews_cache: false,
             secret_versions: BTreeMap::new(),

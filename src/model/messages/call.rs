@@ -19,6 +19,7 @@ use crate::job::CacheKey;
 use crate::merge_trace::MergeTrace;
 use crate::request::{Receipt, RequestError};
 use crate::restart::{RestartOrder, RestartState};
+use crate::spec::CwdOrigin;
 use crate::stored::{FileRequest, RepairPace};
 use crate::timeouts::GATHER_TIMEOUT;
 use crate::tunnel::{FilesFor, StoredFiles, TunnelRequest};
@@ -205,6 +206,9 @@ pub struct LacksDirectory {
     /// The asking user is no administrator, so the answer must not show what a private directory contains.
     #[serde(default)]
     pub is_restricted: bool,
+    /// The directory that the user has at this path. Another one counts as missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Box<CwdOrigin>>,
 }
 
 /// The open transfers of a node for which work waits.

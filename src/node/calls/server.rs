@@ -179,7 +179,7 @@ impl CallServer {
         let Ok(place) = Arc::clone(&self.places.directory_checks).try_acquire_owned() else { return false };
         let checking = tokio::task::spawn_blocking(move || {
             let _place = place;
-            flockwork_executor::lacks_directory(question.path.as_ref(), question.is_restricted)
+            flockwork_executor::lacks_directory(&question)
         });
         checking.await.unwrap_or(false)
     }

@@ -30,7 +30,7 @@ use flockwork_model::time::{CoarseMoment, Moment, Now, Timestamp};
 
 pub use self::avoiding::PATIENCE;
 use self::avoiding::{Avoidance, Preference};
-pub(crate) use self::avoiding::{UNTRIED_NODE_TIMEOUT, tries_another_node};
+pub(crate) use self::avoiding::{UNTRIED_NODE_TIMEOUT, lacks_submit_directory, tries_another_node};
 use self::lanes::{Heads, hash_of};
 use self::late_answers::LateAnswers;
 pub use self::offers::Answer;

@@ -3,6 +3,7 @@
 mod blocking_jobs;
 mod container_faults;
 mod containers;
+mod current_dir;
 mod docker_faults;
 mod job_environment;
 mod limits;

@@ -69,10 +69,13 @@ async fn hook_gets_the_outcome_as_text_from_each_source() {
         ("submit --on-failure 'sh tell' --name a --project --array 0,7 sh -c 'echo {}; exit {}'", "a|failed|7|7"),
         ("retry last", "a|failed|7|7"),
         (
-            "submit --on-end 'sh tell' --name b --cache --queue q sh -c 'echo >>../runs; wc -l <../runs'",
+            "submit --on-end 'sh tell' --name b --cwd . --cache --queue q sh -c 'echo >>../runs; wc -l <../runs'",
             "b|succeeded|0|1",
         ),
-        ("submit --on-end '. ./tell' --name c --cache sh -c 'echo >>../runs; wc -l <../runs'", "c|succeeded|0|1"),
+        (
+            "submit --on-end '. ./tell' --name c --cwd . --cache sh -c 'echo >>../runs; wc -l <../runs'",
+            "c|succeeded|0|1",
+        ),
         (
             "submit --on-failure 'sh tell' --project --image a --require a=b --queue-timeout 1ms --name d true",
             "d|failed||",

@@ -135,7 +135,7 @@ async fn fetch_separates_tasks_only_if_their_files_collide() {
 #[ignore = ".ci/long"]
 async fn equal_rows_keep_their_own_results_if_their_numbers_count() {
     let desk = Desk::new(1).await;
-    let submit = r"printf 'x\na\na\n' | f submit --table - -e 'ROW={#}' -e RUNS --cache --wait -- \
+    let submit = r"printf 'x\na\na\n' | f submit --table - -e 'ROW={#}' -e RUNS --own-dir --cache --wait -- \
         sh -c 'echo $ROW | tee -a $RUNS >$FLOCKWORK_RESULT_FILE'";
     for runs in ["1 2", ""] {
         desk.output(submit).await;

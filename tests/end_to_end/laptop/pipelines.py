@@ -150,6 +150,9 @@ def absolute_outputs(laptop: Machine, hosts: Hosts) -> None:
         assert f"the output {directory}/count would stay on the node, because its path is absolute" in log, log
         assert not any((host.root / directory[1:] / "count").exists() for host in hosts.values())
     assert laptop.run(f"cd absolute_outputs; {REMOTE} >&2; cat results/count").stdout == "42\n"
+    laptop.run("cd absolute_outputs; echo 7 >reads")
+    log = laptop.run(f"cd absolute_outputs; {REMOTE} -w 1 copy", expect=1).stderr
+    assert "the input /home/ana/absolute_outputs/reads has an absolute path" in log, log
     # A node on the laptop shares its disk.
     assert laptop.run(f"""cd absolute_outputs; export XDG_CONFIG_HOME=$PWD/.own XDG_STATE_HOME=$PWD/.own
         export FLOCKWORK_ADDR=127.0.0.1:7070; flockwork node --data-dir .own/node --docker off &>.log &

@@ -229,26 +229,6 @@ fn node_table_fits_a_narrow_terminal() {
 }
 
 #[test]
-fn unread_input_gives_one_hint() {
-    let node = FakeNode::new(|line, _, _| match line {
-        _ if line.starts_with("POST") => submitted(),
-        _ if line.contains("/logs") => reply(200, "{\"end\":true,\"state\":\"succeeded\"}\n"),
-        _ => json_reply(200, &json!({"id": JOB, "state": "succeeded", "exit_code": 0})),
-    });
-    let hint_count = |arguments: &[&str]| {
-        let (reader, mut writer) = std::io::pipe().unwrap();
-        writer.write_all(b"data").unwrap();
-        let addr = node.addr();
-        let (code, lines) =
-            Terminal::start(80, &[arguments, &["--addr", &addr, "--", "wc"]].concat(), reader.into()).end();
-        assert_eq!(code, Some(0));
-        lines.iter().filter(|line| line.contains("-i passes it to the job")).count()
-    };
-    assert_eq!((hint_count(&["run"]), hint_count(&["submit"])), (1, 1));
-    drop(node);
-}
-
-#[test]
 fn messages_wrap_between_words() {
     let words = "abcdefghijk ".repeat(30);
     let warning = words.clone();

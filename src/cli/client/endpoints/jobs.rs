@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use flockwork_model::id::ObjectId;
+use flockwork_model::spec::{CWD_ORIGIN_HEADER, CwdOrigin};
 use flockwork_model::work::names::{JOB_HEADER, OS_USER_HEADER};
 use flockwork_views::{
     BulkView, CHECK_CWD_HEADER, CancelledView, ExplanationView, JobView, QueuesView, ServicesView, SharesView,
@@ -27,9 +28,15 @@ impl Client {
         self.call(submit_request(spec))
     }
 
-    /// Like [`submit`](Self::submit), but the job is refused if no node has its directory.
-    pub(crate) fn submit_checking_cwd(&self, spec: &Value) -> Call<'_, SubmittedView> {
-        self.call(submit_request(spec).header(CHECK_CWD_HEADER, true))
+    /// Like [`submit`](Self::submit), for jobs that start in the current directory. If it `is_required`, the
+    /// request is refused if no node has it.
+    pub(crate) fn submit_from<T>(&self, specs: &Value, origin: &CwdOrigin, is_required: bool) -> Call<'_, T> {
+        let mut request = submit_request(specs);
+        if let Ok(origin) = serde_json::to_string(origin) {
+            // JSON allows the character DEL in a path, but a header does not.
+            request = request.header(CWD_ORIGIN_HEADER, origin.replace('\x7f', "\\u007f"));
+        }
+        self.call(if is_required { request.header(CHECK_CWD_HEADER, true) } else { request })
     }
 
     /// `specs` is a list, in which each spec has a key.

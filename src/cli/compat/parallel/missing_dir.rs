@@ -1,64 +1,63 @@
-//! `DirCheck` lets tasks run in empty directories if no node has the current one, as over ssh.
+//! Submits the tasks of `parallel` by the [rule for the current directory](crate::submit::current_dir).
 //!
-//! - If any node may have the directory, the tasks need it. They then move on from a node that lacks it.
-//! - A task that leaves files in its empty directory fails, because the node deletes them.
+//! A task with a stored block of `--pipe` has no `cwd`, because it starts beside that block. A script enters the directory.
 
-use std::cell::Cell;
+use std::rc::Rc;
 
-use flockwork_model::array::{fill_text, with_literal_braces};
+use flockwork_model::array::fill_text;
 use flockwork_model::spec::Spec;
-use flockwork_views::CHECK_CWD_HEADER;
 
+use super::task::Task;
 use crate::client::Client;
 use crate::output::error::Failure;
 use crate::session::Session;
-use crate::submit::send::{SubmittedJob, submit_all, submit_with_check};
+use crate::submit::current_dir::{is_on_no_node, path_in_scripts};
+use crate::submit::send::{SubmittedJob, submit_all};
 
 /// Runs the arguments after the directory `$1`. Elsewhere than in that directory, it fails if they leave files.
-///
-/// A task with a stored block has no `cwd`, so its node cannot say that the directory was missing.
 const REFUSE_LEFT_FILES: &str = r#"if [ . -ef "$1" ]; then shift; exec "$@"; fi
 trap : TERM; (shift; exec "$@"); code=$?
 left=$(find . ! -type d ! -name .flockwork-block | sed -n '1,5s/^../ /p; 6s/.*/ .../p' | tr -d '\n')
 say="flockwork: task $PARALLEL_SEQ ran in an empty directory, because $FLOCKWORK_NODE lacks $1"
 if [ -n "$left" ]; then
-    printf '%s\n' "$say. These files are lost:$left; --sync brings them back, and so does --trc FILE" >&2
-    [ "$code" != 0 ] || code=126
-elif [ "$code" != 0 ] && [ -e .flockwork-block ]; then printf '%s\n' "$say" >&2; fi
+    printf '%s\n' "$say. These files did not return:$left; --sync brings them back, and so does --trc FILE" >&2
+    [ "$code" != 0 ] || code=125
+elif [ "$code" != 0 ]; then printf '%s\n' "$say" >&2; fi
 exit "$code""#;
 
-#[derive(Debug, Default)]
-pub(super) struct DirCheck {
-    /// Whether all nodes lack the directory. The first submit finds that out.
-    is_missing: Cell<Option<bool>>,
-}
+/// The position of the directory in the command of a task with a stored block: `SHELL -c SCRIPT SHELL DIR`.
+const DIR_ARGUMENT: usize = 4;
 
-impl DirCheck {
-    /// Submits an array. `shell` reads the syntax of `sh`.
-    pub(super) async fn submit(
-        &self,
-        session: &Session,
-        client: &Client,
-        mut spec: Spec,
-        shell: &str,
-    ) -> Result<Vec<SubmittedJob>, Failure> {
-        let needed = if spec.cwd_optional { None } else { spec.cwd.as_deref().map(|dir| fill_text(dir, "", "")) };
-        if needed.is_some() && self.is_missing.get().is_none() {
-            match submit_with_check(session, client, vec![serde_json::to_value(&spec)?], &|_| Ok(()), true).await {
-                Err(refusal) if refusal.field.as_deref() == Some(CHECK_CWD_HEADER) => self.is_missing.set(Some(true)),
-                submitted => return submitted.inspect(|_| self.is_missing.set(Some(false))),
-            }
+/// Submits the array of these tasks.
+pub(super) async fn submit(
+    session: &Session,
+    client: &Client,
+    mut spec: Spec,
+    tasks: &[Rc<Task>],
+) -> Result<Vec<SubmittedJob>, Failure> {
+    let send = async |spec: &Spec| submit_all(session, client, vec![serde_json::to_value(spec)?], &|_| Ok(())).await;
+    let Some(origin) = &mut spec.cwd_origin else { return send(&spec).await };
+    let named = path_in_scripts(tasks.iter().map(|task| task.command.as_str()));
+    // The script would enter any directory with that path, so only the nodes that have the right one may get the task.
+    origin.needed_for = named.clone().or_else(|| origin.path.as_ref().map(|_| ".".to_owned()));
+    match send(&spec).await {
+        Err(refusal) if is_on_no_node(&refusal) && named.is_none() => {
+            spec.cwd_origin = None;
+            ".".clone_into(&mut spec.command[DIR_ARGUMENT]);
+            send(&spec).await
         }
-        if let (Some(dir), Some(true)) = (needed, self.is_missing.get()) {
-            refuse_left_files(&mut spec, shell, &with_literal_braces(&dir));
-            spec.cwd = Some(dir);
-            spec.cwd_optional = true;
-        }
-        submit_all(session, client, vec![serde_json::to_value(spec)?], &|_| Ok(())).await
+        Err(refusal) if is_on_no_node(&refusal) => Err(refusal.with_hint(
+            "add --sync to send it and get the results back, or `--wd ...` to start in an empty one; `--wd .` uses a \
+             node's own copy at this path",
+        )),
+        submitted => submitted,
     }
 }
 
-/// `dir` is a text of an array, in which the nodes replace placeholders.
-pub(super) fn refuse_left_files(spec: &mut Spec, shell: &str, dir: &str) {
+/// Prepares a task that enters the current directory itself. `dir` is its path as a text of an array, with escaped braces.
+pub(super) fn enter_without_cwd(spec: &mut Spec, shell: &str, dir: &str) {
+    if let Some(origin) = &mut spec.cwd_origin {
+        origin.path = Some(fill_text(dir, "", ""));
+    }
     spec.command.splice(..0, [shell, "-c", REFUSE_LEFT_FILES, shell, dir].map(str::to_owned));
 }

@@ -13,13 +13,14 @@ use super::environment::{Environment, may_hold_function, umask};
 use super::files::columns;
 use super::files::paths::PathTemplates;
 use super::fingerprint::Fingerprints;
-use super::missing_dir::{DirCheck, refuse_left_files};
+use super::missing_dir::enter_without_cwd;
 use super::options::ParallelArgs;
 use super::task::Task;
 use super::template::quoted;
 use crate::client::Client;
 use crate::output::error::Failure;
 use crate::submit::context::SubmitContext;
+use crate::submit::current_dir;
 use crate::submit::input_files::{LocalInputs, Project, SharedInputs, Stored};
 use crate::submit::warnings::warn;
 
@@ -85,11 +86,10 @@ pub(super) struct Specs {
     /// The shell of the tasks.
     shell: String,
     /// A shell that reads the syntax of `sh`. It is that of the tasks if possible, because dash drops exported functions.
-    pub(super) posix_shell: String,
+    posix_shell: String,
     /// The name that `--process-slot-var` gives.
     slot_variable: Option<String>,
     variables_hash: u64,
-    pub(super) dir_check: DirCheck,
     /// The files that all tasks get.
     pub(super) stored: Stored,
     /// When the directory of `--sync` had been sent.
@@ -118,6 +118,7 @@ impl Specs {
             env,
             cwd: if cwd_optional { cwd } else { cwd.as_deref().map(with_literal_braces) },
             cwd_optional,
+            cwd_origin: if cwd_optional { None } else { current_dir::origin(None) },
             submitter_env,
             umask: Some(umask()),
             // GNU parallel also counts the first run of a task.
@@ -133,7 +134,6 @@ impl Specs {
             posix_shell,
             slot_variable: args.process_slot_var.clone(),
             variables_hash,
-            dir_check: DirCheck::default(),
             stored: Stored::default(),
             synced_at: None,
         })
@@ -174,6 +174,7 @@ impl Specs {
         self.synced_at = args.sync.then(SystemTime::now);
         (self.template.files_in, self.template.data, self.template.cwd) = (files_in, data, None);
         self.template.cwd_optional = false;
+        self.template.cwd_origin = None;
         if args.project_kind().is_some() {
             self.template.submitter_env.clear();
         }
@@ -279,7 +280,7 @@ impl Specs {
             // `ENTER_DIR` follows.
             dir = with_literal_braces(&dir);
         } else if dir != "." {
-            refuse_left_files(spec, &self.posix_shell, &dir);
+            enter_without_cwd(spec, &self.posix_shell, &dir);
         }
         let script = format!("exec <{BLOCK_FILE}; cd \"$1\" 2>/dev/null; shift; cat | \"$@\"");
         let start = [self.posix_shell.clone(), "-c".to_owned(), script, self.shell.clone()];
@@ -326,7 +327,6 @@ mod tests {
             posix_shell: "sh".into(),
             slot_variable: None,
             variables_hash: 0,
-            dir_check: DirCheck::default(),
             stored: Stored::default(),
             synced_at: None,
         };

@@ -14,7 +14,7 @@ use flockwork_views::NodeView;
 use super::allocation::Allocation;
 use super::names::DEFAULT_PARTITION;
 use super::options::JobFlags;
-use super::queries::host_lists::host_names;
+use super::queries::host_lists::hosts_of_option;
 use crate::client::Client;
 use crate::output::error::Failure;
 
@@ -138,8 +138,9 @@ impl Placement {
             }
             fixed.insert("node".to_owned(), node.clone());
         }
-        if let Some(list) = flags.exclude.as_deref().filter(|list| !list.is_empty()) {
-            fixed.insert("node!".to_owned(), host_names(list)?.join(","));
+        let excluded = hosts_of_option(flags.exclude.as_deref().unwrap_or_default())?;
+        if !excluded.is_empty() {
+            fixed.insert("node!".to_owned(), excluded.join(","));
         }
         let partitions = flags.partition.as_deref().filter(|list| !list.is_empty()).unwrap_or(DEFAULT_PARTITION);
         let features = feature_sets(flags.constraint.as_deref().unwrap_or_default())?;

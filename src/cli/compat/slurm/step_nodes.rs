@@ -1,6 +1,6 @@
 //! Knows the nodes of the running job, and spreads tasks over nodes as Slurm does.
 
-use super::queries::host_lists::host_names;
+use super::queries::host_lists::hosts_of_option;
 use crate::output::error::Failure;
 
 /// The nodes of a job that has several, in the order of their ranks.
@@ -22,7 +22,7 @@ impl JobNodes {
     /// Returns the ranks of the nodes in the value of an option such as `--nodelist`.
     pub(super) fn ranks_of(&self, option: &str, list: &str) -> Result<Vec<usize>, Failure> {
         let mut ranks = Vec::new();
-        for host in host_names(list)? {
+        for host in hosts_of_option(list)? {
             let is_meant = |rank: &usize| self.addresses[*rank] == host || self.names.get(*rank) == Some(&host);
             let meant: Vec<usize> = (0..self.addresses.len()).filter(is_meant).collect();
             if meant.is_empty() {

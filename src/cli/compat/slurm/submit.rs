@@ -27,7 +27,9 @@ use crate::session::Session;
 use crate::settings::os_user::user;
 use crate::settings::text;
 use crate::submit::context::SubmitContext;
+use crate::submit::current_dir::{self, is_on_no_node, path_in_command, path_in_scripts};
 use crate::submit::job_options::{check, read_stdin};
+use crate::submit::piped_input::{Source, fail_for_late_data};
 use crate::submit::run::run_spec;
 use crate::submit::send::submit_all;
 use crate::submit::sigterm::OnSigterm;
@@ -67,6 +69,7 @@ pub(super) async fn run_sbatch(session: &Session, arguments: Vec<String>) -> Res
     }
     let array = args.array.as_deref().map(read_array).transpose()?;
     let output = DEFAULT_OUTPUT[usize::from(array.is_some())];
+    let named_path = path_in_scripts(script_text.lines().filter(|line| !line.starts_with('#')));
     let job = BatchJob {
         script: Some(Stdin(script)),
         arguments: args.script.get(1..).unwrap_or_default().to_vec(),
@@ -80,7 +83,7 @@ pub(super) async fn run_sbatch(session: &Session, arguments: Vec<String>) -> Res
             .and_then(|file| std::path::absolute(file).ok()?.into_os_string().into_string().ok()),
         ..BatchJob::default()
     };
-    let mut spec = spec_of(session, "sbatch", &args.flags, job, default_name).await?;
+    let mut spec = spec_of(session, "sbatch", &args.flags, job, default_name, named_path).await?;
     if let Some((array, parallel)) = array {
         let cwd = spec.cwd.map(|dir| if spec.cwd_optional { dir } else { with_literal_braces(&dir) });
         spec = Spec { array: Some(Box::new(array)), parallel, cwd, ..spec };
@@ -98,8 +101,8 @@ pub(super) async fn run_sbatch(session: &Session, arguments: Vec<String>) -> Res
         say("sbatch", &format!("the job can run on node {}; it was not submitted", names.join(",")));
         return Ok(exit::SUCCESS);
     }
-    let outcomes =
-        submit_all(session, &client, vec![serde_json::to_value(&spec).map_err(Failure::from)?], &|_| Ok(())).await?;
+    let specs = vec![serde_json::to_value(&spec).map_err(Failure::from)?];
+    let outcomes = submit_all(session, &client, specs, &|_| Ok(())).await.map_err(with_slurm_options)?;
     let [outcome] = outcomes.as_slice() else {
         return Err(Failure::internal("the node did not answer with exactly one job").into());
     };
@@ -132,15 +135,16 @@ pub(super) async fn run_srun(session: &Session, args: SrunArgs) -> Outcome {
     args.check(tasks)?;
     note_ignored("srun", &args.flags);
     let name = args.command.first().and_then(|program| Path::new(program).file_name()?.to_str()).unwrap_or("srun");
+    let named_path = path_in_command(&args.command);
     if args.pty {
         if args.flags.ignored.iter().any(|(name, _)| *name == "jobid") {
             return Err(Failure::usage("--pty cannot enter the job of --jobid")
                 .with_hint("use `flockwork exec -it ID -- bash`"));
         }
         let job = BatchJob { arguments: args.command.clone(), has_terminal: true, ..BatchJob::default() };
-        let spec = Spec { terminal: true, ..spec_of(session, "srun", &args.flags, job, name).await? };
+        let spec = Spec { terminal: true, ..spec_of(session, "srun", &args.flags, job, name, named_path).await? };
         check(&spec)?;
-        return run_spec(session, &spec, true, OnSigterm::Cancel).await;
+        return run_spec(session, &spec, true, OnSigterm::Cancel).await.map_err(with_slurm_options);
     }
     // An `srun` within the job starts the tasks. The job already has the exported variables.
     let mut step = vec!["srun".to_owned(), format!("--ntasks={tasks}"), "--export=ALL".to_owned()];
@@ -161,9 +165,22 @@ pub(super) async fn run_srun(session: &Session, args: SrunArgs) -> Outcome {
         Some(file) => Some(read_stdin(file)?),
     };
     let job = BatchJob { arguments: [step, args.command.clone()].concat(), input, ..BatchJob::default() };
-    let spec = spec_of(session, "srun", &args.flags, job, name).await?;
+    let spec = spec_of(session, "srun", &args.flags, job, name, named_path).await?;
     check(&spec)?;
-    run_spec(session, &spec, true, OnSigterm::Cancel).await
+    let code = run_spec(session, &spec, true, OnSigterm::Cancel).await.map_err(with_slurm_options)?;
+    if args.flags.input.is_some() {
+        return Ok(code);
+    }
+    fail_for_late_data(code)
+        .map_err(|failure| failure.with_hint("--input=all waits for it, and --input=none leaves it out"))
+}
+
+/// Words the refusal for a directory that no node has.
+fn with_slurm_options(failure: Failure) -> Failure {
+    if !is_on_no_node(&failure) {
+        return failure;
+    }
+    failure.with_hint("submit from a shared directory, or use `flockwork run --sync`; `--chdir .` uses a node's own copy at this path")
 }
 
 /// Reads all of standard input, which the job gets with its submit. A terminal and a silent pipe give nothing.
@@ -172,7 +189,10 @@ fn piped_input() -> Result<Option<Stdin>, Failure> {
     if input.is_terminal() {
         return Ok(None);
     }
-    if poll(&mut [PollFd::new(&input, PollFlags::IN)], Some(&FIRST_INPUT_TIMEOUT)).is_ok_and(|ready| ready > 0) {
+    let is_whole = Source::of_this_command() == Source::Whole;
+    if is_whole
+        || poll(&mut [PollFd::new(&input, PollFlags::IN)], Some(&FIRST_INPUT_TIMEOUT)).is_ok_and(|ready| ready > 0)
+    {
         return Ok(Some(read_stdin("-")?).filter(|input| !input.0.is_empty()));
     }
     say("srun", "standard input is silent, so the job gets none; --input=all waits for it, --input=none does not");
@@ -205,12 +225,15 @@ fn read_array(text: &str) -> Result<(Array, Option<u32>), Failure> {
 }
 
 /// Returns the spec of a job that runs `job` under the conditions in `flags`. `program` is `sbatch` or `srun`.
+///
+/// `named_path` is a file in the current directory that the command names.
 async fn spec_of(
     session: &Session,
     program: &str,
     flags: &JobFlags,
     mut job: BatchJob,
     default_name: &str,
+    named_path: Option<String>,
 ) -> Result<Spec, Failure> {
     let (environment, has_path) = exported(flags.export.as_deref(), std::env::vars_os().filter_map(in_text));
     let mut inherited: Vec<String> = environment.keys().cloned().collect();
@@ -248,6 +271,9 @@ async fn spec_of(
         advise(program, flags, &format!("no node has {labels}; a node with --label 'partition=*' accepts any name"));
     }
     let context = SubmitContext::read(Driver::Process, Some(flags.chdir.as_deref().unwrap_or(".")), &BTreeMap::new())?;
+    let files = [&job.output, &flags.output, &flags.error, &job.input_file];
+    let file_here = files.into_iter().flatten().find(|file| !file.starts_with('/') && *file != "none");
+    let needed_for = named_path.or_else(|| file_here.cloned());
     let (after, queue) = dependencies(session, flags.dependency.as_deref().unwrap_or_default(), &name).await?;
 
     // The node checks search paths, but sees only those in the spec.
@@ -279,6 +305,7 @@ async fn spec_of(
         env,
         stdin: Some(Stdin(serde_json::to_vec(&job)?)),
         cwd: context.cwd,
+        cwd_origin: if flags.chdir.is_none() { current_dir::origin(needed_for) } else { None },
         submitter_env,
         umask: Some(format!("{:03o}", own_umask())),
         cpus: if need.reserves_cpus { Cpus::whole(need.cpus) } else { Cpus::default() },

@@ -90,6 +90,21 @@ impl SyncedDir {
         Deletions::of_make(&self.ledger).filter(|_| self.has_sent_job)
     }
 
+    /// Whether this directory has sent a job with `sync`, and has not got all of its changes yet.
+    pub(crate) async fn awaits_files_of(&self, client: &Client, job: &JobView) -> Result<bool, Failure> {
+        if self.sent_at(&job.spec).is_none() || job.removed {
+            return Ok(false);
+        }
+        if !job.state.is_terminal() {
+            return Ok(true);
+        }
+        let sources = sources_of(&mut Works::new(client), job, Version::at_end_of(job)).await?;
+        let arrival = |source: &Source| {
+            if source.has_succeeded { Fact::Returned(source.id) } else { Fact::ReturnedUnfinished(source.id) }
+        };
+        Ok(!sources.iter().all(|source| self.ledger.has(&arrival(source))))
+    }
+
     /// Writes the changes of a task that has ended. For `before_write`, see [`copy_named`](super::named::copy_named).
     pub(crate) async fn copy_task<Guard>(
         &self,

@@ -28,6 +28,8 @@ pub(crate) enum Fact<'a> {
     Sent(ObjectId),
     /// The changes of this job or task have arrived here.
     Returned(ObjectId),
+    /// The same for a job or task that had failed or still ran.
+    ReturnedUnfinished(ObjectId),
     /// The user knows that this path goes to the cluster.
     MayBeSent(&'a str),
     /// A job has created this path. The Python package computes the hash of this fact too.

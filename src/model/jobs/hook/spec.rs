@@ -13,7 +13,7 @@ use crate::attempt::Exit;
 use crate::file::{check_path, plain_path};
 use crate::job::Job;
 use crate::jobs::spec::MAX_NAME_BYTES;
-use crate::spec::{Driver, InvalidField, SEARCH_PATH_VARIABLES, Spec};
+use crate::spec::{CwdOrigin, Driver, InvalidField, SEARCH_PATH_VARIABLES, Spec};
 use crate::unknown::UnknownFields;
 
 /// The variable with the end of the job's output. The executor fills it, because the owner cannot read blobs.
@@ -119,9 +119,12 @@ fn context_of_job(job: &Spec, script: Option<&str>) -> Spec {
     let is_process = job.driver == Driver::Process;
     let env = job.env.iter().filter(|(name, _)| is_process || !is_search_path(name));
     let cwd = job.cwd.as_ref().filter(|_| is_process);
+    let origin = cwd.and(job.cwd_origin.as_deref());
     Spec {
         env: env.filter_map(|(name, value)| for_all_tasks(name).zip(for_all_tasks(value))).collect(),
         cwd: if job.cwd_optional { cwd.cloned() } else { cwd.and_then(for_all_tasks) },
+        // A hook also runs on a node that lacks the directory.
+        cwd_origin: origin.map(|origin| Box::new(CwdOrigin { needed_for: None, ..origin.clone() })),
         files_in: job
             .files_in
             .iter()

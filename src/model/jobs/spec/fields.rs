@@ -103,6 +103,7 @@ classify! {
     cpus               NO       YES      NO       YES      YES      YES      YES;
     cwd                YES      YES      YES      YES      YES      YES      YES;
     cwd_optional       YES      YES      NO       YES      YES      YES      YES;
+    cwd_origin         NO       YES      NO       YES      YES      YES      YES, since 8;
     data               YES      YES      NO       YES      YES      YES      YES;
     delay              NO       NO       NO       YES      YES      YES      YES;
     driver             YES      YES      NO       YES      YES      NO       NO;

@@ -160,12 +160,11 @@ impl Runner {
         base.replica.keep_own_blobs(&base.cluster, now, result.into_iter().chain(contents.into_blobs()));
         let cause = ending.cause.filter(|cause| *cause != EndCause::NodeLost);
         let file_times = ending.file_times;
-        let moves_on = matches!(ending.end, PodEnd::CouldNotStart { .. })
-            && base
-                .replica
-                .records()
-                .get(key.job)
-                .is_some_and(|held| tries_another_node(&held.record(), base.cluster.id(), base.cluster.view()));
+        let moves_on =
+            matches!(ending.end, PodEnd::CouldNotStart { .. })
+                && base.replica.records().get(key.job).is_some_and(|held| {
+                    tries_another_node(&held.record(), &notes, base.cluster.id(), base.cluster.view())
+                });
         let memory_kill = ending.memory_kill;
         let is_forgiven = memory_kill.is_some_and(|(kill, is_victim)| is_victim && starts_again(base, key, kill));
         // `write` changes nothing if the record is sealed or was dropped.

@@ -10,7 +10,7 @@ use flockwork_model::crowding::{Program, has_more_room};
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::member::{ClusterView, NodeInfo};
-use flockwork_model::notes::NoteKind;
+use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::shape::Shape;
 use flockwork_model::time::Moment;
 
@@ -63,12 +63,18 @@ pub(super) struct Preference {
     avoided_nodes: Vec<NodeId>,
     /// The job has run out of this much memory, although it was alone.
     too_few_bytes: Option<u64>,
+    /// The job waits for any other node that fits, however long that takes.
+    without_directory: BTreeSet<NodeId>,
 }
 
 impl Preference {
     pub(super) fn of(record: &Job) -> Self {
         let too_few_bytes = record.memory_kills().filter(|kill| kill.was_alone()).map(|kill| kill.room_bytes).max();
-        Self { avoided_nodes: record.spec().avoided_nodes.clone(), too_few_bytes }
+        Self {
+            avoided_nodes: record.spec().avoided_nodes.clone(),
+            too_few_bytes,
+            without_directory: nodes_without_directory(record),
+        }
     }
 
     fn is_empty(&self) -> bool {
@@ -84,14 +90,30 @@ fn is_rejected_container(attempt: &Attempt) -> bool {
     attempt.has_failed_to_start() && attempt.notes().iter().any(|note| note.kind == NoteKind::RejectedContainer)
 }
 
-/// Whether a job whose program could not start on `node` tries another one, instead of failing.
-pub(crate) fn tries_another_node(record: &Job, node: NodeId, view: &ClusterView) -> bool {
-    let (tried, shape) = (record.unsuitable_nodes(), Shape::of_job(record));
+/// Whether a node could not start the job because it lacks the directory of the submit.
+pub(crate) fn lacks_submit_directory(record: &Job, notes: &[Note]) -> bool {
+    record.spec().cwd_origin.is_some() && notes.iter().any(|note| note.kind == NoteKind::UnusableDirectory)
+}
+
+fn nodes_without_directory(record: &Job) -> BTreeSet<NodeId> {
+    let lacks = |attempt: &&Attempt| attempt.started_at.is_none() && lacks_submit_directory(record, &attempt.notes());
+    record.recent_attempts().filter(lacks).map(Attempt::node_of_outcome).collect()
+}
+
+/// Whether a job whose program could not start on `node` tries another one, instead of failing. `notes` say why it could not.
+pub(crate) fn tries_another_node(record: &Job, notes: &[Note], node: NodeId, view: &ClusterView) -> bool {
+    // A wrong command would fail on all nodes, but a single node may have the directory.
+    let (tried, most) = if lacks_submit_directory(record, notes) {
+        (nodes_without_directory(record), usize::MAX)
+    } else {
+        (record.unsuitable_nodes(), MAX_FREE_STARTS)
+    };
+    let shape = Shape::of_job(record);
     record.spec().nodes.is_none()
         && !record.is_hook()
         && record.state() == JobState::Running
         && record.stop.is_none()
-        && tried.len() < MAX_FREE_STARTS
+        && tried.len() < most
         && !tried.contains(&node)
         && view.iter().any(|(other, member)| *other != node && !tried.contains(other) && shape.fits(member))
 }
@@ -111,7 +133,12 @@ impl Scheduler {
     pub fn may_run_on(&self, now: Moment, job: ObjectId, node: NodeId, view: &ClusterView) -> bool {
         let Some(waiting) = self.waiting.get(&job) else { return false };
         let (class, group) = (&waiting.class, waiting.group);
-        let fits = |node: &NodeId| view.get(node).is_some_and(|member| class.shape.fits_rank(class.width(), member));
+        let has_shape =
+            |node: &NodeId| view.get(node).is_some_and(|member| class.shape.fits_rank(class.width(), member));
+        let lacking = &class.preference.without_directory;
+        let is_only_choice =
+            || view.keys().filter(|other| has_shape(other) && !lacking.contains(other)).count() < class.width();
+        let fits = |node: &NodeId| has_shape(node) && (!lacking.contains(node) || is_only_choice());
         let waited = now.since(waiting.due_since.moment());
         let has_preference = !class.preference.is_empty() && waited < PATIENCE_AFTER_LOSSES;
         let avoids = |node: NodeId| {

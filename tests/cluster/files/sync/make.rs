@@ -38,6 +38,20 @@ async fn recipes_keep_the_shell_and_the_variables_of_their_makefile() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
+async fn target_keeps_its_own_shell_and_programs_get_the_variables_of_make() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let makefile = "export RATE = 2\nmodel: export SIZE = 3\nmodel:\n\tsh train.sh >model\n\
+                    broken: SHELL := /bin/bash -o pipefail\nbroken:\n\tfalse | sort\n";
+    fs::write(desk.path("Makefile"), makefile).unwrap();
+    fs::write(desk.path("train.sh"), "echo $SEED $RATE $SIZE $FLOCKWORK_ATTEMPT $PASSWORD").unwrap();
+    let built = desk.shell(&format!("PASSWORD=mine SIZE=0 {MAKE} SEED='5 6'; cat model")).await;
+    assert_eq!(built.success(), "5 6 2 3 1\n");
+    assert_eq!(desk.shell(&format!("{MAKE} broken")).await.code, Some(2));
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
 async fn commands_of_one_make_upload_once_and_leave_no_bars() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);

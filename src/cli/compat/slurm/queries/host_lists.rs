@@ -4,6 +4,7 @@ use flockwork_model::array::numbers_of;
 
 use crate::compat::slurm::numbers::split_list;
 use crate::output::error::Failure;
+use crate::settings::text;
 
 /// Returns the names in a list.
 pub(crate) fn host_names(list: &str) -> Result<Vec<String>, Failure> {
@@ -22,6 +23,29 @@ pub(crate) fn host_names(list: &str) -> Result<Vec<String>, Failure> {
             let width = part.split('-').next().map_or(0, str::len);
             let numbers = numbers_of(part).map_err(|invalid| wrong(&invalid.message))?;
             names.extend(numbers.iter().map(|number| format!("{prefix}{number:0width$}{suffix}")));
+        }
+    }
+    Ok(names)
+}
+
+/// Returns the names for an option such as `--exclude`. As in Slurm, a value with a slash is a file that lists them.
+pub(crate) fn hosts_of_option(value: &str) -> Result<Vec<String>, Failure> {
+    if !value.contains('/') {
+        return host_names(value);
+    }
+    let content = text::read(value, text::SMALL)?.script();
+    let mut names = Vec::new();
+    for line in String::from_utf8_lossy(&content).lines() {
+        for list in line.split('#').next().unwrap_or_default().split_whitespace() {
+            // `a*4` names a node for four tasks.
+            let listed = host_names(list)?;
+            names.extend(
+                listed
+                    .iter()
+                    .filter_map(|name| name.split('*').next())
+                    .filter(|name| !name.is_empty())
+                    .map(str::to_owned),
+            );
         }
     }
     Ok(names)

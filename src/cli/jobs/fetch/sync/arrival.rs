@@ -111,6 +111,8 @@ impl<'a> Arrival<'a> {
         self.destination.complete().map_err(|error| cannot_write(&self.local.path, &error))?;
         if self.source.has_succeeded && !self.has_gap.get() {
             self.local.ledger.add([Fact::Returned(self.source.id)]);
+        } else if !self.source.has_succeeded {
+            self.local.ledger.add([Fact::ReturnedUnfinished(self.source.id)]);
         }
         Ok(self.arrived.into_inner())
     }

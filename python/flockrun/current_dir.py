@@ -1,0 +1,94 @@
+"""Describes the current directory for the nodes, and finds out whether a command needs it.
+
+The rules are those of `src/cli/submit/current_dir.rs`, and the values those of `src/io/os/directory_id.rs`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import os
+import re
+import shlex
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+# The types that statfs(2) gives for ext4, XFS, Btrfs, ZFS, F2FS, bcachefs, eCryptfs, tmpfs, ramfs and overlayfs.
+LOCAL_TYPES = {0xEF53, 0x58465342, 0x9123683E, 0x2FC12FC1, 0xF2F52010, 0xCA451A4E, 0xF15F}
+LOCAL_TYPES |= {0x01021994, 0x858458F6, 0x794C7630}
+# Those for FUSE, 9p, CIFS, SMB2 and the shared folders of VirtualBox.
+OPAQUE_TYPES = {0x65735546, 0x01021997, 0xFF534D42, 0xFE534D42, 0x786F4256}
+
+WORD = re.compile(r"""[^ \t\r<>()"'`=,]+""")
+# As in `sh -ec`, `python -c` and `perl -e`.
+SCRIPT_OPTION = re.compile(r"-(?!-).*[ce]")
+MAX_SEARCHED_LINES = 1_000
+
+
+def directory_id() -> dict[str, Any]:
+    """Returns the values by which a node tells the current directory from another one with its path."""
+    import ctypes
+
+    status = ctypes.create_string_buffer(256)  # `struct statfs` begins with the type, which `os.statvfs` leaves out
+    ctypes.CDLL(None).statfs(b".", status)
+    kind = int.from_bytes(status.raw[:4], sys.byteorder)
+    found, namespace = os.stat("."), Path("/proc/self/ns/mnt")
+    return {
+        "host": _hash(os.fsencode(os.uname().nodename) + _read("/etc/machine-id")),
+        "boot": _hash(_read("/proc/sys/kernel/random/boot_id")),
+        "mounts": namespace.stat().st_ino if namespace.exists() else 0,
+        "device": found.st_dev,
+        "inode": found.st_ino,
+        "file_system": "local" if kind in LOCAL_TYPES else "opaque" if kind in OPAQUE_TYPES else "shared",
+    }
+
+
+def path_in_spec(spec: Mapping[str, Any]) -> str | None:
+    """Returns the first word of a job's command, or of the lines of its array, that names something here."""
+    lines = spec.get("array", {}).get("lines", [])[:MAX_SEARCHED_LINES]
+    commands = [[word.replace("{}", line) for word in spec["command"]] for line in lines] or [spec["command"]]
+    return next(filter(None, map(path_in_command, commands)), None)
+
+
+def path_in_command(command: Sequence[str]) -> str | None:
+    return next(filter(_is_here, _words_of(command)), None)
+
+
+def _words_of(command: Sequence[str]) -> Iterator[str]:
+    # A program without a slash comes from `PATH`, even if a directory here has its name.
+    yield from (program for program in command[:1] if "/" in program)
+    for before, word in pairwise(command):
+        yield from (word, word.partition("=")[2])
+        if SCRIPT_OPTION.fullmatch(before):
+            for part in re.split(r"[;&|\n]", word):
+                yield from _arguments_of(part, WORD.findall(part))
+                with contextlib.suppress(ValueError):  # an open quote
+                    yield from _arguments_of(part, shlex.split(part))
+
+
+def _arguments_of(command: str, words: list[str]) -> list[str]:
+    has_program = bool(words) and "/" not in words[0] and command.lstrip().startswith(words[0])
+    return words[1:] if has_program else words
+
+
+def _is_here(word: str) -> bool:
+    # A lone `*` is more often a multiplication.
+    if word.startswith("/") or not word.strip("*") or "\0" in word:
+        return False
+    return os.path.lexists(word) or next(glob.iglob(word), None) is not None
+
+
+def _read(file: str) -> bytes:
+    try:
+        return Path(file).read_bytes()
+    except OSError:
+        return b""
+
+
+def _hash(data: bytes) -> int:
+    from blake3 import blake3  # workers import this module too, and may lack the library
+
+    return int.from_bytes(blake3(data).digest()[:4], "little")

@@ -1,0 +1,172 @@
+//! Decides for all commands whether a job needs the current directory, and what happens if no node has it.
+//!
+//! | the job | some node has the directory | no node has it |
+//! |---|---|---|
+//! | names a file here | runs only on such nodes | is refused |
+//! | other jobs of `run` and `submit` | runs on any node | starts in an empty directory |
+//! | other jobs of `parallel` and `srun` | runs only on such nodes | starts in an empty directory |
+//!
+//! "Names a file here" is a heuristic: a program such as `make` reads the directory without naming anything.
+
+use std::path::Path;
+
+use flockwork_model::array::fill_text;
+use flockwork_model::spec::{CwdOrigin, Spec};
+use flockwork_views::CHECK_CWD_HEADER;
+use globset::Glob;
+use serde_json::Value;
+
+use crate::json::spec_of;
+use crate::output::error::{Failure, Kind};
+use crate::output::render::printable;
+
+/// The commands of so many tasks or jobs are searched for paths. Each word costs a request to a file server.
+const MAX_SEARCHED_COMMANDS: usize = 1_000;
+
+/// The characters at which a word of a script ends, in a shell or another language.
+const WORD_ENDS: [char; 12] = [' ', '\t', '<', '>', '(', ')', '"', '\'', '`', '=', ',', '\r'];
+
+/// Returns the value of `cwd_origin` for a job that starts in the current directory by default.
+pub(crate) fn origin(needed_for: Option<String>) -> Option<Box<CwdOrigin>> {
+    let directory = flockwork_io::directory_id::read(Path::new(".")).ok()?;
+    Some(Box::new(CwdOrigin { directory, needed_for, path: None }))
+}
+
+/// Takes the `cwd_origin` out of the specs if they all have the same, because it travels in a header.
+pub(super) fn take_origin(specs: &mut [Value]) -> Result<Option<CwdOrigin>, Failure> {
+    let Some(first) = specs.first().filter(|first| first["cwd_origin"].is_object()) else { return Ok(None) };
+    if specs.iter().any(|spec| spec["cwd_origin"] != first["cwd_origin"]) {
+        return Ok(None);
+    }
+    if first["cache"] == true {
+        return Err(Failure::usage("--cache cannot see changes of the files in the current directory").with_hint(
+            "add --sync, which compares them, or --own-dir if the job needs none; with `--cwd .`, the job starts here \
+             and an edit does not run it again",
+        ));
+    }
+    let mut origin: CwdOrigin = serde_json::from_value(first["cwd_origin"].clone())?;
+    if first["cwd_optional"] == true {
+        let mut searched = specs.iter().take(MAX_SEARCHED_COMMANDS);
+        origin.needed_for = searched.find_map(|spec| path_in_spec(&spec_of(spec).ok()?));
+    }
+    for fields in specs.iter_mut().filter_map(Value::as_object_mut) {
+        fields.remove("cwd_origin");
+    }
+    Ok(Some(origin))
+}
+
+/// Whether all nodes have said that they lack the directory.
+pub(crate) fn is_on_no_node(failure: &Failure) -> bool {
+    failure.field.as_deref() == Some(CHECK_CWD_HEADER)
+}
+
+/// Returns the refusal of a job that names `path`. A command with other options replaces the hint.
+pub(super) fn refusal(path: &str, is_schedule: bool) -> Failure {
+    let send = if is_schedule { "--project to send it" } else { "--sync to send it and get the results back" };
+    let message = format!("the job needs `{}`, but no node shares the current directory", printable(path));
+    let hint =
+        format!("add {send}, or --own-dir to start in an empty one; `--cwd .` uses a node's own copy at this path");
+    Failure { field: Some(CHECK_CWD_HEADER.to_owned()), ..Failure::new(Kind::Refused, message).with_hint(hint) }
+}
+
+/// Lets a job start in an empty directory on a node that lacks its `cwd`.
+pub(super) fn make_optional(spec: &mut Value) {
+    // An optional `cwd` has no placeholders, so its braces are not escaped.
+    if let (Some(dir), true) = (spec["cwd"].as_str(), spec["array"].is_object()) {
+        spec["cwd"] = fill_text(dir, "", "").into();
+    }
+    spec["cwd_optional"] = true.into();
+}
+
+fn path_in_spec(spec: &Spec) -> Option<String> {
+    let Some(array) = &spec.array else { return path_in_command(&spec.command) };
+    array.tasks().ok()?.iter().take(MAX_SEARCHED_COMMANDS).find_map(|(number, input)| {
+        let number = number.to_string();
+        path_in_command(&spec.command.iter().map(|word| fill_text(word, input, &number)).collect::<Vec<_>>())
+    })
+}
+
+/// Returns the first word of a command that names something in the current directory.
+pub(crate) fn path_in_command(command: &[String]) -> Option<String> {
+    find_in_command(Path::new("."), command)
+}
+
+/// The same for lines of a shell.
+pub(crate) fn path_in_scripts<'a>(scripts: impl Iterator<Item = &'a str>) -> Option<String> {
+    scripts.take(MAX_SEARCHED_COMMANDS).find_map(|script| find_in_script(Path::new("."), script))
+}
+
+fn find_in_command(dir: &Path, command: &[String]) -> Option<String> {
+    // A program without a slash comes from `PATH`, even if a directory here has its name.
+    if let Some(program) = command.first().filter(|program| program.contains('/') && is_in(dir, program)) {
+        return Some(program.clone());
+    }
+    command.iter().zip(command.iter().skip(1)).find_map(|(before, word)| {
+        // As in `sh -ec`, `python -c` and `perl -e`.
+        let is_script = before.starts_with('-') && !before.starts_with("--") && before.ends_with(['c', 'e']);
+        let value = word.split_once('=').map(|(_, value)| value);
+        match [word.as_str()].into_iter().chain(value).find(|text| is_in(dir, text)) {
+            None if is_script => find_in_script(dir, word),
+            found => found.map(str::to_owned),
+        }
+    })
+}
+
+fn find_in_script(dir: &Path, script: &str) -> Option<String> {
+    script.split([';', '&', '|', '\n']).find_map(|command| {
+        let is_program = |word: &str| !word.contains('/') && command.trim_start().starts_with(word);
+        // The second way finds a quoted name with a space.
+        let quoted = shlex::split(command).unwrap_or_default();
+        let plain = command.split(WORD_ENDS).filter(|word| !word.is_empty());
+        let words = plain.enumerate().chain(quoted.iter().map(String::as_str).enumerate());
+        let mut arguments = words.filter(|(at, word)| *at > 0 || !is_program(word)).map(|(_, word)| word);
+        arguments.find(|word| is_in(dir, word)).map(str::to_owned)
+    })
+}
+
+/// Whether a word is a relative path that exists in `dir`, or a pattern that matches a file there.
+fn is_in(dir: &Path, word: &str) -> bool {
+    // A lone `*` is more often a multiplication.
+    if word.starts_with('/') || word.chars().all(|character| character == '*') {
+        return false;
+    }
+    dir.join(word).symlink_metadata().is_ok() || is_pattern(word) && has_match(dir, word)
+}
+
+fn is_pattern(word: &str) -> bool {
+    word.contains(['*', '?', '['])
+}
+
+fn has_match(dir: &Path, pattern: &str) -> bool {
+    let (first, rest) = pattern.split_once('/').unwrap_or((pattern, ""));
+    let matches_rest = |path: &Path| rest.is_empty() || has_match(path, rest);
+    if !is_pattern(first) {
+        let path = dir.join(first);
+        return path.exists() && matches_rest(&path);
+    }
+    let (Ok(glob), Ok(entries)) = (Glob::new(first), dir.read_dir()) else { return false };
+    let glob = glob.compile_matcher();
+    entries.flatten().any(|entry| glob.is_match(entry.file_name()) && matches_rest(&entry.path()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The Python package runs the same cases.
+    #[test]
+    fn command_needs_the_directory_if_a_word_names_something_there() {
+        let cases: Value =
+            serde_json::from_str(include_str!("../../../tests/common/commands_with_paths.json")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        for file in cases["files"].as_array().unwrap() {
+            let path = dir.path().join(file.as_str().unwrap());
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, "").unwrap();
+        }
+        let commands: Vec<(Vec<String>, Option<String>)> = serde_json::from_value(cases["commands"].clone()).unwrap();
+        for (command, path) in commands {
+            assert_eq!(find_in_command(dir.path(), &command), path, "{command:?}");
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Reads the standard input that was given to this very command, as in `seq 5 | flockwork run -- wc -l`.
+//!
+//! - An input that the caller has too stays unread, because a `while read` loop needs its further lines.
+//! - The pipe of a shell's pipeline is read to its end, however slow its writer is.
+//! - Other programs often leave a pipe open and never write to it. Such a pipe is read only if it has data at once. If
+//!   data arrives later, the command fails.
+
+use std::fs::{self, File};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::Path;
+
+use flockwork_io::procfs;
+use flockwork_model::spec::Stdin;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::Pid;
+
+use super::job_options::read_stdin;
+use crate::output::error::{Failure, Outcome, exit};
+use crate::output::render::note;
+
+/// How long a program that has started this command may take to write its first byte.
+const FIRST_BYTE_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
+
+/// After this time, the user learns why the command has not started its job yet.
+const SILENCE_BEFORE_NOTE: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
+
+/// These programs only hand their input on, so the caller is the process above them.
+const WRAPPERS: [&str; 6] = ["timeout", "time", "sudo", "doas", "flock", "strace"];
+
+const SHELLS: [&str; 8] = ["sh", "bash", "dash", "zsh", "ksh", "mksh", "fish", "busybox"];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// A terminal, `/dev/null`, or the input of the caller.
+    NotGiven,
+    /// A file, or the pipe of a shell's pipeline.
+    Whole,
+    /// A pipe that may stay open and silent for ever.
+    OpenPipe,
+}
+
+impl Source {
+    pub(crate) fn of_this_command() -> Self {
+        let own = std::io::stdin().as_fd().try_clone_to_owned().map(File::from).and_then(|input| input.metadata());
+        let is_data = |own: &fs::Metadata| own.is_file() || own.file_type().is_fifo() || own.file_type().is_socket();
+        let Some(own) = own.ok().filter(is_data) else { return Self::NotGiven };
+        let is_own = |found: fs::Metadata| (found.dev(), found.ino()) == (own.dev(), own.ino());
+        let Some((caller, name)) = find_caller() else { return Self::OpenPipe };
+        // The descriptors of another user's process are hidden. It may be a loop, unless it is the server of SSH.
+        if fs::metadata(format!("/proc/{caller}/fd/0")).map_or(!name.starts_with("sshd"), is_own) {
+            return Self::NotGiven;
+        }
+        // A script gives its own name to its process, so only the program tells a shell.
+        let program = fs::read_link(format!("/proc/{caller}/exe")).unwrap_or_default();
+        let is_shell = SHELLS.iter().any(|shell| program.ends_with(shell));
+        let can_write = |link: &Path| link.symlink_metadata().is_ok_and(|found| found.mode() & 0o200 != 0);
+        let is_writer =
+            || procfs::descriptors(caller).any(|link| link.metadata().is_ok_and(is_own) && can_write(&link));
+        if own.is_file() || is_shell && !is_writer() { Self::Whole } else { Self::OpenPipe }
+    }
+}
+
+/// Returns the process that has started this command, with its name. `None` if it lies outside of this container.
+fn find_caller() -> Option<(Pid, String)> {
+    let mut process = rustix::process::getppid()?;
+    loop {
+        let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
+        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().trim();
+        if !WRAPPERS.contains(&field("Name:")) {
+            return Some((process, field("Name:").to_owned()));
+        }
+        process = Pid::from_raw(field("PPid:").parse().ok()?)?;
+    }
+}
+
+/// Returns the input that was given to this command. `None` if it is empty.
+pub(super) fn read() -> Result<Option<Stdin>, Failure> {
+    let input = std::io::stdin();
+    let is_ready = |limit| poll(&mut [PollFd::new(&input, PollFlags::IN)], Some(limit)).is_ok_and(|ready| ready > 0);
+    match Source::of_this_command() {
+        Source::NotGiven => return Ok(None),
+        Source::OpenPipe if !is_ready(&FIRST_BYTE_TIMEOUT) => return Ok(None),
+        Source::Whole if !is_ready(&SILENCE_BEFORE_NOTE) => {
+            note("waiting for the end of standard input, which the job gets; `</dev/null` starts it without one");
+        }
+        Source::Whole | Source::OpenPipe => {}
+    }
+    Ok(Some(read_stdin("-")?).filter(|input| !input.0.is_empty()))
+}
+
+/// Turns the exit `code` 0 into a failure if a pipe that was silent at the submit has data now.
+pub(crate) fn fail_for_late_data(code: u8) -> Outcome {
+    let has_data = rustix::io::ioctl_fionread(std::io::stdin()).is_ok_and(|bytes| bytes > 0);
+    if code == exit::SUCCESS && has_data && Source::of_this_command() != Source::NotGiven {
+        return Err(Failure::internal("the job did not get the standard input, which arrived after the submit")
+            .with_hint("-i waits for the input, and `</dev/null` leaves it out"));
+    }
+    Ok(code)
+}

@@ -1,0 +1,168 @@
+//! Tests that a job sees the directory and the input that its user sees, or does not start.
+
+use serde_json::{Value, json};
+
+use crate::cluster::Cluster;
+use crate::files::Desk;
+use crate::program::CommandResult;
+use crate::skip::skip;
+
+/// Runs a script in a directory at whose path the nodes have an old clone. Its `fit.sh` prints "old" there, and "new" here.
+async fn beside_old_clone(cluster: &Cluster, script: &str) -> Option<CommandResult> {
+    let desk = Desk::at(cluster);
+    if desk.shell("mkdir clone; echo 'echo old' >clone/fit.sh; unshare -m mount -t tmpfs own clone").await.code
+        != Some(0)
+    {
+        skip("this user cannot mount a file system");
+        return None;
+    }
+    let start = r#"flockwork slurm install bin >/dev/null 2>&1; PATH=$PWD/bin:$PATH
+        mount -t tmpfs own clone; cd clone; echo 'echo new' >fit.sh"#;
+    std::fs::write(desk.path("script"), format!("{start}\n{script}")).unwrap();
+    let ran = desk.shell("unshare -m sh -e script").await;
+    assert_eq!(
+        std::fs::read_dir(desk.path("clone")).unwrap().count(),
+        1,
+        "a job has written to the old clone: {ran:?}"
+    );
+    Some(ran)
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn command_that_names_a_file_is_refused_if_no_node_shares_the_directory() {
+    let cluster = Cluster::of(2).await;
+    for (command, word, cure) in [
+        ("flockwork run -- sh fit.sh", "`fit.sh`", "--own-dir"),
+        ("flockwork run -- sh -c 'cat *.sh | wc -l'", "`*.sh`", "--sync"),
+        ("echo fit.sh | flockwork submit -a - -- sh", "`fit.sh`", "--sync"),
+        ("printf 'a\\nfit.sh\\n' | flockwork submit -a - --job-per-line -- sh", "`fit.sh`", "--sync"),
+        ("flockwork submit --every 1h -- find .", "`.`", "--project"),
+        ("flockwork parallel sh ::: fit.sh", "`fit.sh`", "--wd ..."),
+        ("seq 30000 | flockwork parallel --pipe sh fit.sh", "`fit.sh`", "--wd ..."),
+        ("srun sh fit.sh", "`fit.sh`", "--chdir"),
+        ("sbatch --wrap hostname", "`slurm-%j.out`", "--chdir"),
+    ] {
+        let Some(ran) = beside_old_clone(&cluster, command).await else { return };
+        assert!(ran.code != Some(0) && ran.err.contains(word) && ran.err.contains(cure), "{command}: {ran:?}");
+    }
+    assert_eq!(Desk::at(&cluster).shell("flockwork ps -a -o id").await.success(), "");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn only_an_explicit_directory_means_the_copy_of_the_node() {
+    let cluster = Cluster::of(1).await;
+    let script = "flockwork run -- ls; flockwork parallel 'ls; echo' ::: 1; srun ls
+        seq 30000 | flockwork parallel --pipe 'ls; wc -l'
+        flockwork run --cwd . -- sh fit.sh; flockwork parallel --wd . sh ::: fit.sh; srun --chdir . sh fit.sh
+        flockwork run --sync -- sh fit.sh";
+    let Some(ran) = beside_old_clone(&cluster, script).await else { return };
+    assert_eq!(ran.success(), "1\n30000\nold\nold\nold\nnew\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn job_that_needs_its_directory_tries_each_node_once_and_starts_in_no_other() {
+    let cluster = Cluster::of(4).await;
+    cluster.converge().await;
+    let origin = json!({"directory": {"inode": 1}, "needed_for": "fit.sh"});
+    let spec = json!({"command": ["true"], "cwd": "/no/such/project", "cwd_optional": true, "cwd_origin": origin});
+    let id = cluster.submit(0, spec).await;
+    let job = cluster.ended(0, &id).await;
+    let mut nodes: Vec<&str> =
+        job["attempts"].as_array().unwrap().iter().flat_map(|attempt| attempt["node_name"].as_str()).collect();
+    nodes.sort_unstable();
+    assert!(job["exit_code"] == 126 && nodes == ["node-0", "node-1", "node-2", "node-3"], "{job}");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn shared_directory_works_without_a_word_and_does_not_enter_keys() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let ran = desk
+        .shell("mkdir a b; echo 'echo fit' | tee a/fit.sh >b/fit.sh; cd a; flockwork run --key k -- sh fit.sh")
+        .await;
+    assert_eq!((ran.out.as_str(), ran.err.as_str(), ran.code), ("fit\n", "", Some(0)));
+    let job: Value = serde_json::from_str(&desk.shell("flockwork job last -o json").await.success()).unwrap();
+    assert_eq!(job["spec"]["cwd_origin"]["needed_for"], "fit.sh");
+    let again = desk.shell("cd b; flockwork submit --key k -- sh fit.sh").await.success();
+    assert_eq!(job["id"], again.trim());
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn cache_is_refused_for_the_current_directory_unless_it_is_named() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let refused = desk.shell("echo 'echo one' >fit.sh; flockwork run --cache -- sh fit.sh").await;
+    assert!(refused.code == Some(2) && refused.err.contains("--sync") && refused.err.contains("--cwd"), "{refused:?}");
+    assert_eq!(desk.shell("flockwork run --cache --cwd . -- sh fit.sh").await.success(), "one\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn after_is_refused_until_the_files_of_a_synced_job_have_returned() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    desk.shell("echo old >data; flockwork submit --name first --sync -- sh -c 'echo new >data'").await.success();
+    for options in ["--sync", "--in data", ""] {
+        let refused = desk.shell(&format!("flockwork run {options} --after first -- cat data")).await;
+        assert!(
+            refused.code == Some(2) && refused.err.contains("&&") && refused.err.contains("--project"),
+            "{refused:?}"
+        );
+        desk.shell("flockwork wait first").await.success();
+    }
+    let script = "flockwork run --project --after first -- cat data
+        flockwork fetch first >&2; flockwork run --sync --after first -- cat data
+        flockwork run --sync -- sh -c 'echo half >data; exit 1' || flockwork run --sync --after last:failed -- cat data";
+    assert_eq!(desk.shell(script).await.success(), "old\nnew\nhalf\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn input_that_was_given_to_the_command_reaches_the_job() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let script = "seq 5 | flockwork run -- wc -l; seq 4 >rows; flockwork run -- wc -l <rows
+        seq 3 | timeout 60 flockwork run -- wc -l; { sleep 1; seq 2; } | flockwork run -- wc -l
+        seq 1 | flockwork submit --wait -- wc -l >&2; flockwork logs last";
+    assert_eq!(desk.shell(script).await.success(), "5\n4\n3\n2\n1\n");
+    let refused = desk.shell("seq 2 | flockwork submit --array 1-2 -- cat").await;
+    assert!(refused.code == Some(2) && refused.err.contains("-a -"), "{refused:?}");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn loop_keeps_its_lines_and_a_silent_pipe_delays_nothing() {
+    let cluster = Cluster::of(1).await;
+    let script = "seq 2 | while read n; do flockwork run -- echo $n; done
+        seq 3 4 >rows; while read n; do timeout 60 flockwork run -- echo $n; done <rows
+        mkfifo pipe; exec 3<>pipe; flockwork run -- echo silent <pipe";
+    let ran = Desk::at(&cluster).shell(script).await;
+    assert_eq!((ran.out.as_str(), ran.err.as_str(), ran.code), ("1\n2\n3\n4\nsilent\n", "", Some(0)));
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn input_that_arrives_after_the_submit_fails_the_command() {
+    let cluster = Cluster::of(1).await;
+    let ran = Desk::at(&cluster)
+        .shell("mkfifo pipe; exec 3<>pipe; flockwork run -- sh -c 'echo late >pipe' <pipe || exit")
+        .await;
+    assert!(ran.code == Some(125) && ran.err.contains("-i waits"), "{ran:?}");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn sbatch_reads_the_excluded_nodes_from_a_file() {
+    let cluster = Cluster::of(3).await;
+    let desk = Desk::at(&cluster);
+    let script = r"flockwork slurm install bin >&2; printf '# slow\nnode-0*2\n\nnode-[2]  # broken\n' >bad
+        bin/sbatch --wait --array=1-6 --exclude=./bad -o ran.%a --wrap 'echo $FLOCKWORK_NODE' >&2; sort -u ran.*";
+    assert_eq!(desk.shell(script).await.success(), "node-1\n");
+    let refused = desk.shell("bin/sbatch --exclude=./absent --wrap true").await;
+    assert!(refused.code != Some(0) && refused.err.contains("./absent"), "{refused:?}");
+}
