@@ -1,7 +1,6 @@
 //! Tests that secrets and inherited variables reach their jobs, and no client that must not see them.
 
 use reqwest::Method;
-use serde_json::json;
 
 use crate::cluster::Cluster;
 use crate::files::Desk;
@@ -72,13 +71,15 @@ async fn inherited_values_reach_tasks_and_retries_but_no_response_and_rm_erases_
         let lines = Desk::at(&cluster).shell(&script).await.success();
         let [first, retry, seen @ ..] = &lines.lines().collect::<Vec<_>>()[..] else { panic!("{lines}") };
         assert_eq!(seen, vec![format!("{PASSWORD} {PASSWORD} {{#}} /{PASSWORD}"); 2], "{submit}");
-        for route in ["/v1/jobs", "/v1/jobs?array=ID", "/v1/jobs/ID", "/v1/jobs/ID/events", "/debug/jobs/ID"] {
+        let mut routes = vec!["/v1/jobs", "/v1/jobs/ID", "/v1/jobs/ID/events", "/debug/jobs/ID"];
+        if cluster.job(0, first).await["spec"]["array"].is_object() {
+            routes.extend(["/v1/jobs?array=ID", "/v1/jobs/ID.1"]);
+        }
+        for route in routes {
             let (status, text) = read(&cluster, &route.replace("ID", first), None).await;
             assert!(status == 200 && !text.contains(PASSWORD), "{submit}: {route}: {status} {text}");
         }
-        let mut shown = cluster.job(0, first).await["spec"].clone();
-        shown["key"] = json!(null);
-        let (status, refusal) = cluster.post(0, &shown).await;
+        let (status, refusal) = cluster.post(0, &cluster.job(0, first).await["spec"]).await;
         assert!(status >= 400 && refusal.to_string().contains("inherited variables"), "{refusal}");
 
         // The other node misses the removal, and its copy must not bring the values back.
