@@ -342,6 +342,7 @@ def test_changed_bytes_admit_no_other_key_and_raise_nothing() -> None:
         assert not roster.is_member(FOUNDER.id, certificate(NODE, proof[:length]))
 
 
+@pytest.mark.quick
 def test_login_keeps_that_of_another_cluster(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     other = bytes(32)

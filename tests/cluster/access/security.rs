@@ -132,7 +132,7 @@ async fn each_role_can_use_exactly_its_routes() {
     let cluster = Cluster::of(1).await;
     let document = serde_json::to_value(flockwork_api::openapi()).unwrap();
     for role in Role::ALL {
-        let token = create_token(&cluster, &format!("a-{role}"), role.name()).await;
+        let mut token = create_token(&cluster, &format!("a-{role}"), role.name()).await;
         for (route, methods) in document["paths"].as_object().unwrap() {
             for (method, operation) in methods.as_object().unwrap() {
                 let needed: Option<Role> =
@@ -144,6 +144,11 @@ async fn each_role_can_use_exactly_its_routes() {
                 // Fault injection is disabled, so the answer is the same for every role.
                 if route != "/debug/faults" {
                     assert_eq!(status == 403, Some(role) < needed, "{method} {route} with {role}: {status}");
+                }
+                // This is the one route that needs no name: it revokes the token of the request.
+                if route == "/v1/token" && role == Role::Admin {
+                    assert_eq!(status_of(&cluster, 0, &token, "GET", "/v1/jobs").await, 401);
+                    token = create_token(&cluster, "a-admin", role.name()).await;
                 }
             }
         }
