@@ -6,7 +6,7 @@ hosts=${2:-$(flockwork nodes -o id | wc -l)}
 cd "$(dirname "$0")"
 # Each line begins with the name of its node. Size and time change the row of a changed file, and so its cache key.
 files=$(flockwork run --each-node -- find "$folder" -name '*.fq' -printf '%p\t%s\t%T@\n')
-# That job has a task for each live node only.
+# That command fails if a member is down, but the cluster forgets a host after a day.
 listed=$(flockwork ps last -o id | wc -l)
 if [ "$listed" -ne "$hosts" ]; then
     echo "run.sh: $listed of $hosts hosts have listed their files" >&2

@@ -64,7 +64,7 @@ def main():
         hosts.daemons[2].terminate()
         hosts.daemons[2].wait(timeout=60)
         output = hosts.run("./run.sh /srv 2>&1 || echo failed")
-        assert output.endswith("2 of 3 hosts have listed their files\nfailed\n"), output
+        assert "the command did not run on" in output and output.endswith("\nfailed\n"), output
         print("ok: a host is off")
 
 

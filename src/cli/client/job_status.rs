@@ -37,7 +37,8 @@ pub(crate) async fn show_status(
             shown_fault = Some(fault);
         }
         if job.state == JobState::Pending {
-            let Some(spinner) = bar.filter(|bar| !bar.is_finished() && bar.length().is_none()) else {
+            let Some(spinner) = bar.filter(|bar| !bar.is_hidden() && !bar.is_finished() && bar.length().is_none())
+            else {
                 job_warnings::show(&job);
                 continue;
             };

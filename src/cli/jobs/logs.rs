@@ -1,5 +1,6 @@
 //! `flockwork logs` shows the output of jobs, and of the tasks, steps or runs that belong to them.
 
+mod one_run;
 mod printing;
 mod read_ahead;
 mod reader;
@@ -17,6 +18,7 @@ use flockwork_model::wire::Stream;
 use flockwork_views::{JobView, LogLine};
 use serde_json::json;
 
+pub(crate) use self::one_run::FailedOutput;
 pub(crate) use self::printing::write_now;
 use self::read_ahead::ReadAhead;
 use self::reader::RETRY_DELAY;
@@ -27,8 +29,8 @@ use crate::client::job_status::show_status;
 use crate::client::work::note_newer_retry;
 use crate::client::{Client, notes};
 use crate::job_names::Intent;
-use crate::output::error::{Failure, Outcome, exit};
-use crate::output::render::{OutputForm, note, now, printable};
+use crate::output::error::{Outcome, exit, print_failure};
+use crate::output::render::{OutputForm, note, now, printable, write_stderr};
 use crate::session::Session;
 
 /// The number of tasks that are read at once.
@@ -69,6 +71,8 @@ pub(crate) struct LogsArgs {
     /// Exit with 0 even if some of the output is missing
     #[arg(long)]
     partial: bool,
+    #[arg(skip)]
+    failed_output: FailedOutput,
 }
 
 fn stream_named(name: &str) -> Stream {
@@ -95,7 +99,7 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
             _ if job.is_schedule() => logs_of_runs(session, args, &client, id).await?,
             _ if !job.steps.is_empty() => logs_of_steps(session, args, &client, id, "").await?,
             Some(_) => logs_of_tasks(session, args, &client, job, "").await?,
-            None => logs_of(session, args, &client, id, None, None).await?,
+            None => logs_of(session, args, &client, (id, None), None, None).await?,
         };
         if let Some(warning) = warning
             && !args.follow
@@ -109,6 +113,9 @@ pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Outcome {
             exit::SUCCESS => code,
             incomplete => incomplete,
         };
+    }
+    if code != exit::SUCCESS {
+        write_stderr("hint: with --partial, the exit code is 0 even if output is missing\n");
     }
     Ok(code)
 }
@@ -124,11 +131,13 @@ fn partial_output_warning(job: &JobView) -> Option<String> {
 }
 
 /// Follows the output of all tasks of an array. Each line begins with the input of its task.
-pub(crate) async fn show_output_with_tags(session: &Session, client: &Client, array: ObjectId) -> Result<(), Failure> {
+pub(crate) async fn show_output_with_tags(session: &Session, client: &Client, array: ObjectId) -> Outcome {
     let (jobs, attempt, stream, tail, since) = (Vec::new(), None, None, None, None);
-    let (follow, timestamps, tag, partial) = (true, false, true, true);
-    let args = LogsArgs { jobs, follow, attempt, stream, tail, since, timestamps, tag, partial };
-    logs_of_tasks(session, &args, client, client.job(array).await?, "").await.map(|_| ())
+    let (follow, timestamps, tag, partial) = (true, false, true, false);
+    let job = client.job(array).await?;
+    let failed_output = FailedOutput::of_run(&job.spec);
+    let args = LogsArgs { jobs, follow, attempt, stream, tail, since, timestamps, tag, partial, failed_output };
+    logs_of_tasks(session, &args, client, job, "").await
 }
 
 /// Shows the output of all tasks of an array, one after the other in the order of their numbers. Each tag begins with
@@ -229,7 +238,7 @@ async fn logs_of_runs(session: &Session, args: &LogsArgs, client: &Client, sched
             let tag = args.tag.then(|| format!("{}\t", Timestamp::from_secs(number.unwrap_or_default().into())));
             code = code.max(match !before.spec.steps.is_empty() {
                 true => logs_of_steps(session, args, client, id, &tag.unwrap_or_default()).await?,
-                false => logs_of(session, args, client, id, tag, None).await?,
+                false => logs_of(session, args, client, (id, Some(id.to_string())), tag, None).await?,
             });
         }
         if before.state.is_terminal() || !args.follow {
@@ -252,8 +261,8 @@ async fn logs_of_part(
     ahead: &mut ReadAhead,
 ) -> Outcome {
     if part.removed {
-        note(&format!("warning: the output of {} was removed", part.shown_id()));
-        return Ok(exit::SUCCESS);
+        note(&format!("the output of {} was removed", part.shown_id()));
+        return Ok(if args.partial { exit::SUCCESS } else { exit::FAILED });
     }
     // The list of a flow can be older than its end, so a step is always asked for.
     let has_not_run = part.array.is_some() && part.state == JobState::Pending && part.attempts.is_empty();
@@ -267,15 +276,16 @@ async fn logs_of_part(
     if whole.is_some() && args.follow {
         notes::show(&part);
     }
-    logs_of(session, args, client, part.id, tag, whole).await
+    logs_of(session, args, client, (part.id, Some(part.shown_id())), tag, whole).await
 }
 
-/// `whole` is the complete output, if it has been read already.
+/// Reports missing output, under `name` if the job is a part of another one. `whole` is the complete output, if it has been
+/// read already.
 async fn logs_of(
     session: &Session,
     args: &LogsArgs,
     client: &Client,
-    id: ObjectId,
+    (id, name): (ObjectId, Option<String>),
     tag: Option<String>,
     whole: Option<Vec<LogLine>>,
 ) -> Outcome {
@@ -302,6 +312,10 @@ async fn logs_of(
             None
         }
         OutputForm::Table | OutputForm::Wide | OutputForm::Json | OutputForm::Jsonl if args.follow => {
+            let is_plain = args.attempt.is_none() && args.tail.is_none() && args.since.is_none() && !args.timestamps;
+            if is_plain && session.printer.is_for_people() {
+                reader.keep_to_one_run(args.failed_output);
+            }
             let job = tokio::select! {
                 never = show_status(client, id, None, None) => match never {},
                 job = reader.follow() => job?,
@@ -314,8 +328,12 @@ async fn logs_of(
         }
     };
     match incomplete {
-        Some(failure) if !args.partial => {
-            Err(failure.with_hint("with --partial, the exit code is 0 even if output is missing"))
+        Some(mut failure) if !args.partial => {
+            if let Some(name) = name {
+                failure.message = format!("{name}: {}", failure.message);
+            }
+            print_failure(&failure);
+            Ok(failure.exit_code())
         }
         Some(_) | None => Ok(exit::SUCCESS),
     }

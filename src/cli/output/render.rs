@@ -6,7 +6,6 @@
 
 use std::borrow::Cow;
 use std::io::{self, IsTerminal, Write};
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use console::{Term, measure_text_width};
@@ -16,10 +15,10 @@ use flockwork_model::attempt::Phase;
 use flockwork_model::job::JobState;
 use flockwork_model::time::Timestamp;
 use flockwork_model::verdict::ClusterState;
-use indicatif::{MultiProgress, ProgressBar};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub(crate) use super::bars::{add_bar, beside_bars};
 use super::columns::{Column, GAP, MIN_TEXT_WIDTH, fit_columns, push_row, split_columns, text_width};
 
 /// The format of the output.
@@ -150,7 +149,7 @@ impl Printer {
 
     /// Prints one or several lines. Progress bars are hidden meanwhile.
     pub fn line(self, text: &str) -> io::Result<()> {
-        BARS.suspend(|| {
+        beside_bars(|| {
             let mut out = io::stdout().lock();
             out.write_all(printable_json(text).as_bytes())?;
             out.write_all(b"\n")?;
@@ -288,27 +287,6 @@ pub(crate) fn wants_colour(is_terminal: bool) -> bool {
     is_terminal && !unwanted && !dumb
 }
 
-/// All progress bars and spinners. They are hidden while other text is printed.
-static BARS: LazyLock<MultiProgress> = LazyLock::new(|| {
-    // Under `make -j`, several commands share the terminal, and each would erase the wrong line.
-    let has_rivals = std::env::var("MAKEFLAGS").is_ok_and(|flags| flags.split(' ').any(|flag| flag.starts_with("-j")));
-    if has_rivals {
-        MultiProgress::with_draw_target(indicatif::ProgressDrawTarget::hidden())
-    } else {
-        MultiProgress::new()
-    }
-});
-
-/// Adds a progress bar to the terminal.
-pub(crate) fn add_bar(bar: ProgressBar) -> ProgressBar {
-    BARS.add(bar)
-}
-
-/// Runs `print`, which writes to the terminal. Progress bars are hidden meanwhile.
-pub(crate) fn beside_bars<T>(print: impl FnOnce() -> T) -> T {
-    BARS.suspend(print)
-}
-
 /// Prints a note for the user to standard error.
 pub fn note(text: &str) {
     write_stderr(&format!("flockwork: {}\n", printable(text)));
@@ -324,7 +302,7 @@ pub(crate) fn write_stderr(lines: &str) {
         Some(("warning", _)) => Level::WARN,
         Some(_) | None => Level::INFO,
     };
-    let _ = BARS.suspend(|| Stderr(level).write_all(lines.as_bytes()));
+    let _ = beside_bars(|| Stderr(level).write_all(lines.as_bytes()));
 }
 
 /// Whether a character controls a terminal, or changes the direction of writing so that a text looks like another one.

@@ -24,11 +24,11 @@ use crate::client::waiting::wait_for;
 use crate::client::watcher::wait_once;
 use crate::compat::parallel::termination::Termination;
 use crate::jobs::fetch::sync::{bring_back, fetch_advice};
-use crate::jobs::logs::{LogReader, show_output_with_tags};
+use crate::jobs::logs::{FailedOutput, LogReader, show_output_with_tags};
 use crate::json::spec_of;
 use crate::output::error::{Failure, Kind, Outcome, exit, print_failure};
 use crate::output::job::exit_code_for_shell;
-use crate::output::render::{OutputForm, add_bar, note, printable};
+use crate::output::render::{OutputForm, add_bar, note};
 use crate::session::Session;
 
 /// How long a task of `run --each-node` waits for its node by default.
@@ -107,6 +107,7 @@ async fn run_with_input(session: &Session, args: &RunArgs, piped: Option<Stdin>)
 /// Submits a job, shows its output, and returns its exit code. `has_input` says whether its terminal gets standard input.
 pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool, on_sigterm: OnSigterm) -> Outcome {
     let syncs = spec.sync;
+    let failed_output = FailedOutput::of_run(spec);
     let (is_held, has_terminal, spec) = (spec.hold, spec.terminal, serde_json::to_value(spec)?);
     let client = session.client()?.persistent();
     // Ctrl-C is handled before the submit, because the job may run before the answer arrives.
@@ -136,7 +137,7 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool, on
     } else {
         on_sigterm.watch(&[id]);
         tokio::select! {
-            code = Box::pin(follow(session, &client, outcome, ctrl_c, &mut ended)) => code,
+            code = Box::pin(follow(session, &client, outcome, failed_output, ctrl_c, &mut ended)) => code,
             _ = termination.next(), if on_sigterm == OnSigterm::Cancel => match cancel_and_die(&client, id).await {},
         }
     };
@@ -156,6 +157,7 @@ async fn follow(
     session: &Session,
     client: &Client,
     outcome: &SubmittedJob,
+    failed_output: FailedOutput,
     ctrl_c: CtrlC,
     ended_job: &mut Option<JobView>,
 ) -> Outcome {
@@ -176,6 +178,7 @@ async fn follow(
     }
     let mut reader = LogReader::new(client, id, OutputForm::Table);
     reader.attempts = Some("all".to_owned());
+    reader.keep_to_one_run(failed_output);
     if std::io::stderr().is_terminal() {
         let spinner = add_bar(indicatif::ProgressBar::new_spinner().with_message(spinner_text(id)));
         spinner.enable_steady_tick(Duration::from_millis(120));
@@ -213,16 +216,13 @@ async fn follow(
     }
 }
 
-/// Runs the command of `spec` as an array with one task for each live node. Returns 0 if all tasks succeeded.
+/// Runs the command of `spec` as an array with one task for each live node. Returns 0 if it has succeeded on all members.
 async fn run_on_each_node(session: &Session, spec: Spec) -> Outcome {
     let client = session.client()?.persistent();
     let nodes = client.nodes().await?.nodes;
-    let mut live: Vec<&NodeView> = nodes.iter().filter(|node| node.state == "alive").collect();
+    let takes_work = |node: &&NodeView| matches!(node.state.as_str(), "alive" | "suspect");
+    let (mut live, absent): (Vec<&NodeView>, Vec<&NodeView>) = nodes.iter().partition(takes_work);
     live.sort_by_key(|node| &node.name);
-    for node in nodes.iter().filter(|node| node.state != "alive") {
-        let state = if node.has_left() { "stopped" } else { node.state.as_str() };
-        note(&format!("warning: left out {}, which is {state}", printable(&node.name)));
-    }
     // Two nodes can have the same name.
     let is_unique = |name: &str| live.iter().filter(|node| node.name == name).count() == 1;
     let lines =
@@ -244,15 +244,35 @@ async fn run_on_each_node(session: &Session, spec: Spec) -> Outcome {
         return Err(Failure::internal("the node did not answer with a job"));
     };
     OnSigterm::Continue.watch(&[id]);
-    tokio::select! {
+    let of_output = tokio::select! {
         shown = show_output_with_tags(session, &client, id) => shown.map_err(|failure| failure.while_waiting_for(&[id]))?,
         () = ctrl_c.cancels(&client, std::slice::from_ref(&id)) => return Ok(exit::CANCELLED),
-    }
+    };
     let (job, _) = wait_for(&client, &[id], None).await?.remove(0);
     if job.state != JobState::Succeeded {
         note(&format!("{} {}: {}", short_id(id), job.state.as_str(), job.reason));
         Failures::of_array(&client, id).await?.explain(&client, &short_id(id)).await;
     }
-    let waited = Ok(exit_code_for_shell(&job));
+    let mut code = exit_code_for_shell(&job);
+    if of_output != exit::SUCCESS {
+        code = exit::combined(code, exit::INCOMPLETE);
+    }
+    if let Some(failure) = failure_for_absent(&absent) {
+        print_failure(&failure);
+        code = exit::combined(code, failure.exit_code());
+    }
+    let waited = Ok(code);
     if spec.sync { bring_back(&client, &[id], Some(&job), waited).await } else { waited }
+}
+
+/// Names the members on which `--each-node` has not run. A part-time node may come and go.
+fn failure_for_absent(absent: &[&NodeView]) -> Option<Failure> {
+    let describe =
+        |node: &&NodeView| format!("{} ({})", node.name, if node.has_left() { "stopped" } else { &node.state });
+    let names: Vec<String> = absent.iter().filter(|node| !node.part_time).map(describe).collect();
+    if names.is_empty() {
+        return None;
+    }
+    let hint = "repeat it when they are back, or remove a node that will not return with `flockwork forget NAME`";
+    Some(Failure::new(Kind::Failed, format!("the command did not run on {}", names.join(", "))).with_hint(hint))
 }

@@ -3,6 +3,7 @@
 //! The notes name everything that the job produced and that is lost:
 //!
 //! - If the job's result cannot be stored, the attempt has failed.
+//! - If the node has killed the last command of the job's shell line, the attempt has failed.
 //! - If the job's shared data was changed while it ran, the attempt has failed.
 //! - If files in the attempt's own directory were deleted, a note says how many, and how to keep them.
 //! - If a pattern of `files_out` matched nothing, a note names the files that existed.
@@ -29,6 +30,8 @@ pub(crate) struct Circumstances {
     pub(crate) lost_output: Option<String>,
     /// The names of the processes that still ran after its exit.
     pub(crate) killed_processes: Option<String>,
+    /// Whether the last command of its shell line was among these processes.
+    pub(crate) has_killed_work: bool,
     /// Why its result cannot be stored.
     pub(crate) lost_result: Option<String>,
     /// Why its output files cannot be stored.
@@ -48,7 +51,8 @@ pub(crate) struct Circumstances {
 impl Circumstances {
     /// Returns how the attempt ended, and the notes about its end.
     pub(crate) fn conclude(self, end: PodEnd) -> (PodEnd, Vec<Note>) {
-        let is_spoiled = self.lost_result.is_some() || self.lost_files.is_some() || self.changed_data;
+        let is_spoiled =
+            self.lost_result.is_some() || self.lost_files.is_some() || self.changed_data || self.has_killed_work;
         let is_lost = end == PodEnd::Exited(Exit::Code(0)) && is_spoiled;
         let end = if is_lost { PodEnd::ResultLost } else { end };
         let has_failed = end != PodEnd::Exited(Exit::Code(0));
@@ -86,7 +90,14 @@ impl Circumstances {
             notes.push(Note::new(NoteKind::WrongProcessor, processor::advice()));
         }
         if let Some(names) = self.killed_processes {
-            notes.push(Note::new(NoteKind::KilledProcesses, format!("killed processes that it left running: {names}")));
+            notes.push(if self.has_killed_work {
+                let advice = "add `wait` after the `&`, and write `>FILE 2>&1` for `&>FILE`";
+                let text =
+                    format!("its last command still ran in the background, so the node killed {names}: {advice}");
+                Note::new(NoteKind::KilledWork, text)
+            } else {
+                Note::new(NoteKind::KilledProcesses, format!("killed processes that it left running: {names}"))
+            });
         }
         if self.deleted_files > 0 {
             let text = match self.deleted_files {

@@ -13,7 +13,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use super::conclusion::Circumstances;
-use super::{oom_kills, storing};
+use super::{background, oom_kills, storing};
 use crate::context::Core;
 use crate::drivers::foreign_files;
 use crate::files::outputs::SavedFiles;
@@ -110,6 +110,9 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         known.earlier.append(&mut ended.facts.notes.lock());
         known.has_format_error = by_itself.is_some_and(|exit| processor::has_format_error(exit, &left.tails));
         known.killed_processes = ended.facts.killed_processes.get().cloned();
+        known.has_killed_work = known.killed_processes.is_some()
+            && by_itself == Some(Exit::Code(0))
+            && background::ends_in_background(&ended.spec().command);
         known.displaced = ended.facts.displaced.get().cloned().zip(ended.spec().cwd.clone());
         if by_itself.is_some_and(|exit| exit != Exit::Code(0))
             && let (Some(user), Some(dir)) = (ended.sandbox.rights(), ended.facts.cwd.get())

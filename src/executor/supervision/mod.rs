@@ -1,6 +1,7 @@
 //! Watches a running pod, and concludes how its attempt ended.
 
 pub(super) mod activity;
+mod background;
 pub(super) mod conclusion;
 pub(super) mod cpu_priority;
 pub(super) mod ending;

@@ -253,6 +253,9 @@ pub struct Attempt {
     /// Set if a rank above 0 has run out of memory, or was preempted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rank_cause: Option<Word<EndCause>>,
+    /// The notes of ranks above 0 that make the result incomplete. If ranks write at once, those of one of them stay.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rank_losses: Vec<Note>,
     /// In a reused attempt: the directories of the attempts that it continued in its own job.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reused_files: Vec<FileRef>,
@@ -418,6 +421,7 @@ impl Attempt {
         keep_greater_bytes(&mut self.flow, &other.flow);
         keep_greater_bytes(&mut self.memory_kill, &other.memory_kill);
         keep_greater_bytes(&mut self.rank_cause, &other.rank_cause);
+        keep_greater_bytes(&mut self.rank_losses, &other.rank_losses);
         keep_greater_bytes(&mut self.reused_files, &other.reused_files);
         keep_greater_bytes(&mut self.stopping, &other.stopping);
         keep_greater_bytes(&mut self.transfer, &other.transfer);

@@ -225,6 +225,18 @@ impl Attempt {
 }
 
 impl Job {
+    /// Records the losses among the notes of a rank above 0. The entry of the rank has only their text.
+    pub fn add_rank_losses(&mut self, dot: Dot, claim: Dot, rank: u32, notes: &[Note]) {
+        let losses = notes.iter().filter(|note| !note.leaves_result_whole());
+        let losses: Vec<Note> = losses.map(|note| Note { rank: Some(rank), ..note.clone() }).collect();
+        if !losses.is_empty() {
+            self.update_attempt(dot, claim, |attempt| {
+                let all = tidied(&[attempt.rank_losses.clone(), losses].concat());
+                keep_greater_bytes(&mut attempt.rank_losses, &all);
+            });
+        }
+    }
+
     /// Records the end of an attempt like [`advance`](Self::advance), with its notes. They become its reason too.
     pub fn advance_with_notes(&mut self, claim: Dot, mut outcome: AttemptOutcome, notes: &[Note]) {
         outcome.describe(notes);

@@ -1,7 +1,7 @@
 //! Reads notes out of stored remarks, which is the only form that they had up to version 0.8.0.
 //!
 //! - The words here are those of 0.8.0, and must not follow later changes of wording. Other sentences are only shown.
-//! - A rank above 0 also has only a remark, because its entry in the record cannot get further fields.
+//! - The entry of a rank above 0 also has only a remark, because it cannot get further fields. Its losses are values too.
 
 use crate::notes::{Note, NoteKind};
 

@@ -436,6 +436,7 @@ impl Choices {
         attempt.memory_kill =
             self.maybe(|choose| MemoryKill { jobs: choose.number(), limit: choose.number(), room_bytes: 1 });
         attempt.rank_cause = self.maybe(Self::cause);
+        attempt.rank_losses = self.list(Self::note);
         attempt.reused_files = self.list(Self::file);
         attempt.shares_cpus = self.flag();
         attempt.stopping = self.revised(Self::text);

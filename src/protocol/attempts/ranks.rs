@@ -164,7 +164,14 @@ pub fn lost(at: Timestamp, reason: String) -> RankEnd {
 
 /// Returns the outcome of a round. `own` is that of the pod of rank 0, whose end the round has already. `is_over` says that
 /// the job was stopped, or continues in another attempt. `notes` are those of rank 0, and become those of the round.
-pub fn outcome_of_round(round: &Round, own: AttemptOutcome, notes: &mut Vec<Note>, is_over: bool) -> AttemptOutcome {
+/// `losses` are those of the other ranks.
+pub fn outcome_of_round(
+    round: &Round,
+    losses: &[Note],
+    own: AttemptOutcome,
+    notes: &mut Vec<Note>,
+    is_over: bool,
+) -> AttemptOutcome {
     let Some((number, worst)) = round.worst_end().filter(|_| own.phase != Phase::Lost) else { return own };
     let own_notes = std::mem::take(notes);
     let has_followers = round.ranks.len() > 1;
@@ -173,7 +180,10 @@ pub fn outcome_of_round(round: &Round, own: AttemptOutcome, notes: &mut Vec<Note
         let is_own = number == 0 && end.reason == own.reason;
         let notes =
             if is_own { own_notes.clone() } else { read_remark(&end.reason, end.phase != RankPhase::Succeeded) };
-        notes.into_iter().map(|note| of_rank(number, note)).collect::<Vec<_>>()
+        let losses: Vec<Note> = losses.iter().filter(|loss| loss.rank == Some(number as u32)).cloned().collect();
+        let is_known = |note: &Note| losses.iter().any(|loss| loss.to_string().contains(&note.text));
+        let others: Vec<Note> = notes.into_iter().filter(|note| !is_known(note)).collect();
+        losses.into_iter().chain(others).map(|note| of_rank(number, note)).collect::<Vec<_>>()
     };
     let end_reason = |text: &str| vec![Note::new(NoteKind::EndReason, text)];
     let (phase, exit, of_round) = match worst.phase {
@@ -217,8 +227,24 @@ mod tests {
         let (dot, reason) = (Dot { actor: executor, counter: 1 }, String::new());
         let own = AttemptOutcome { phase: Phase::Succeeded, reported_by_executor: true, dot, at, exit, reason };
         let outcome =
-            outcome_of_round(&Round { ranks: phases.iter().map(rank).collect() }, own, &mut Vec::new(), false);
+            outcome_of_round(&Round { ranks: phases.iter().map(rank).collect() }, &[], own, &mut Vec::new(), false);
         (outcome.phase, outcome.reason)
+    }
+
+    #[test]
+    fn loss_of_a_rank_keeps_its_kind_whatever_its_text_is() {
+        let executor = Actor { node: NodeId(1), generation: Generation(1) };
+        let (at, exit) = (Timestamp(1), Some(Exit::Code(0)));
+        let rank = |reason: &str| Rank {
+            end: Some(RankEnd { phase: RankPhase::Succeeded, at, exit, reason: reason.to_owned() }),
+            ..Rank::new(executor, String::new())
+        };
+        let (dot, reason) = (Dot { actor: executor, counter: 1 }, String::new());
+        let own = AttemptOutcome { phase: Phase::Succeeded, reported_by_executor: true, dot, at, exit, reason };
+        let losses = [Note { rank: Some(1), ..Note::new(NoteKind::LostOutput, "gone") }];
+        let mut notes = Vec::new();
+        outcome_of_round(&Round { ranks: vec![rank(""), rank("gone")] }, &losses, own, &mut notes, false);
+        assert_eq!(notes, losses);
     }
 
     #[test]

@@ -32,11 +32,11 @@ async fn client_with_two_addresses_survives_the_death_of_one_node() {
     let result = cluster.flockwork(&[0, 1], &["run", "--", "echo", "the next call works"]).await;
     assert_eq!(result.success(), "the next call works\n");
     std::fs::write(opened, "").unwrap();
-    // If the dead node ran the job itself, the next attempt prints "before" again.
+    // If the dead node ran the job itself, the next attempt prints "before" again, which is skipped.
     let (run, wait, logs) = tokio::join!(running.finish(), waiting.finish(), following.finish());
     wait.success();
     for out in [run.success(), logs.success()] {
-        assert!(out == "before\nafter\n" || out == "before\nbefore\nafter\n", "{out:?}");
+        assert_eq!(out, "before\nafter\n");
     }
 }
 

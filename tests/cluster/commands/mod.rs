@@ -12,3 +12,4 @@ mod task_names;
 pub mod top;
 mod true_causes;
 mod tunnels;
+mod whole_results;

@@ -51,7 +51,7 @@ async fn lists_status_and_forget_tell_of_the_jobs_of_vanished_nodes() {
         assert!(status.contains(part), "{part} is missing in:\n{status}");
     }
     let each = cluster.flockwork(&[0], &["run", "--each-node", "--", "true"]).await;
-    assert!(each.code == Some(0) && each.err.contains("left out node-3, which is down"), "{each:?}");
+    assert!(each.code == Some(1) && each.err.contains("node-3 (down)"), "{each:?}");
 
     for (wrong, code) in [("node-1", 4), ("unknown", 3)] {
         assert_eq!(cluster.flockwork(&[0], &["forget", "node-2", wrong]).await.code, Some(code));

@@ -23,9 +23,9 @@ pub(super) fn hash_of(value: impl Hash) -> u64 {
 }
 
 /// The hashes of the path and the metadata of a local file or link.
-#[derive(Debug, Clone, Copy, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct FileState {
-    path: u64,
+    pub(super) path: u64,
     /// `None` if there is nothing, or a directory.
     stamp: Option<u64>,
 }
@@ -69,7 +69,7 @@ impl OwnFiles {
     }
 
     /// Returns the state that the file would have without these writes.
-    fn original(&self, file: FileState) -> FileState {
+    pub(super) fn original(&self, file: FileState) -> FileState {
         let Some(write) = self.0.get(&file.path) else { return file };
         // After a kill, a replaced file looks like one that the user has edited. A new file was no input.
         let is_own = if write.after.is_some() { write.after == file.stamp } else { write.before.is_none() };
@@ -98,14 +98,12 @@ impl Fingerprints {
         self.add_common(self.of_files(paths));
     }
 
-    /// The order of the paths does not matter.
+    pub(super) fn add_common_states(&mut self, files: impl Iterator<Item = FileState>) {
+        self.add_common(sum_of(files));
+    }
+
     fn of_files<'a>(&self, paths: impl IntoIterator<Item = &'a Path>) -> u64 {
-        paths
-            .into_iter()
-            .map(|path| self.own_files.original(FileState::read(path)))
-            .filter(|file| file.stamp.is_some())
-            .map(hash_of)
-            .fold(0, u64::wrapping_add)
+        sum_of(paths.into_iter().map(|path| self.own_files.original(FileState::read(path))))
     }
 
     pub(super) fn of_task(&self, builder: &TaskBuilder, input: &TaskInput) -> Result<u64, Failure> {
@@ -120,6 +118,11 @@ impl Fingerprints {
         }
         Ok(hash_of((self.common, &task.command, &task.dir, &input.block, returns, transfers)))
     }
+}
+
+/// The order of the files does not matter.
+fn sum_of(files: impl Iterator<Item = FileState>) -> u64 {
+    files.filter(|file| file.stamp.is_some()).map(hash_of).fold(0, u64::wrapping_add)
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use super::files::returns::{Returned, Returns, SMALL_BYTES};
 use super::task::Task;
 use crate::client::Client;
 use crate::client::watcher::{Update, Watcher, wait_once};
-use crate::jobs::logs::{LogEnd, LogReader};
+use crate::jobs::logs::{FailedOutput, LogEnd, LogReader};
 use crate::output::error::{Failure, Kind};
 use crate::output::render::OutputForm;
 
@@ -401,6 +401,7 @@ async fn read_task(
         // An empty tag makes the reader print complete lines.
         reader.tag = (order == Order::LiveLines).then(|| task.tag.clone());
         reader.adds_last_line_end = false;
+        reader.keep_to_one_run(FailedOutput::Kept);
         let job = reader.follow().await?;
         let missing = reader.incomplete(job.representative_attempt().map(|attempt| attempt.number));
         return Ok(EndedTask { task, job, stdout: Vec::new(), stderr: Vec::new(), returned_bytes: 0, missing });

@@ -16,6 +16,7 @@ use std::sync::{Arc, Once};
 use flockwork_model::file::listed;
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_model::time::Timestamp;
 use flockwork_views::{JobStage, JobView};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::files::cleanup::Event;
 use super::fingerprint::{FileState, Fingerprints, OwnFiles};
 use super::input::TaskInput;
+use super::named_files::NamedFile;
 use super::options::ParallelArgs;
 use super::sources::Items;
 use super::task::TaskBuilder;
@@ -58,6 +60,9 @@ pub(super) enum Line {
     AfterWrite {
         files: Vec<FileState>,
     },
+    Named {
+        files: Vec<NamedFile>,
+    },
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -83,6 +88,8 @@ pub(super) struct EarlierTask {
     pub(super) noted: NotedTask,
     /// How often its delivery has broken. The joblog then has it as a failure.
     pub(super) breaks: u32,
+    /// The end of its array, if [`Journal::collectable`] has found one.
+    ended_at: Option<Timestamp>,
 }
 
 #[derive(Debug, Default)]
@@ -95,6 +102,8 @@ pub(super) struct Journal {
     /// Those of these tasks that lack only the sync, with their arrays.
     unsynced: BTreeMap<u32, ObjectId>,
     own_files: OwnFiles,
+    /// The files of the previous command line.
+    named_files: Vec<NamedFile>,
 }
 
 /// Notes the new state of files when it is dropped, so also after a failed write.
@@ -162,8 +171,11 @@ impl Journal {
                 if cleans_up {
                     self.undelivered.insert(array, tasks.len());
                 }
-                self.open
-                    .extend(tasks.into_iter().map(|noted| (noted.number, EarlierTask { array, noted, breaks: 0 })));
+                self.open.extend(
+                    tasks
+                        .into_iter()
+                        .map(|noted| (noted.number, EarlierTask { array, noted, breaks: 0, ended_at: None })),
+                );
             }
             Line::Reported { task, delivery } => {
                 let Some(earlier) = self.open.remove(&task) else { return };
@@ -184,6 +196,7 @@ impl Journal {
             }
             Line::BeforeWrite { files } => files.into_iter().for_each(|file| self.own_files.begin_write(file)),
             Line::AfterWrite { files } => files.into_iter().for_each(|file| self.own_files.end_write(file)),
+            Line::Named { files } => self.named_files = files,
         }
     }
 
@@ -193,6 +206,29 @@ impl Journal {
 
     pub(super) fn fingerprints(&self) -> Option<Fingerprints> {
         self.is_kept().then(|| Fingerprints::new(self.own_files.clone()))
+    }
+
+    /// Adds the files of the command line to the fingerprints, without what the earlier tasks have appended to them.
+    pub(super) fn add_named_files(
+        &self,
+        fingerprints: &mut Fingerprints,
+        paths: &[PathBuf],
+        earlier_tasks: &BTreeMap<u32, EarlierTask>,
+    ) {
+        let ended_at = earlier_tasks.values().try_fold(Timestamp(0), |last, task| Some(last.max(task.ended_at?)));
+        let read = |path: &PathBuf| {
+            let found = FileState::read(path);
+            let counted = match self.named_files.iter().find(|earlier| earlier.found.path == found.path) {
+                Some(earlier) if earlier.found == found || earlier.is_appended_by_tasks(path, ended_at) => {
+                    earlier.counted
+                }
+                Some(_) | None => self.own_files.original(found),
+            };
+            NamedFile::read(path, found, counted)
+        };
+        let files: Vec<NamedFile> = paths.iter().map(read).collect();
+        fingerprints.add_common_states(files.iter().map(|file| file.counted));
+        self.write(&Line::Named { files });
     }
 
     /// Call this before results are written, so that they do not pass for changed inputs.
@@ -278,7 +314,7 @@ async fn collectable_of(
     client.tasks(array.id).for_each(note).await?;
     // An array creates its tasks bit by bit.
     tasks.retain(|task| listed.get(&task.noted.number).copied().unwrap_or(goes_on(&array)));
-    Ok(tasks)
+    Ok(tasks.into_iter().map(|task| EarlierTask { ended_at: array.ended_at, ..task }).collect())
 }
 
 fn warn_of(error: &io::Error) {

@@ -8,7 +8,7 @@
 //! | submit the commands as lines of arrays | `environment`, `specs`, `dispatcher`, `termination` |
 //! | send and return their files | `files` |
 //! | report the ended tasks | `follower`, `report`, `joblog`, `results`, `halt` |
-//! | find the tasks of an interrupted command | `journal`, `fingerprint` |
+//! | find the tasks of an interrupted command | `journal`, `fingerprint`, `named_files` |
 //!
 //! An option works as in GNU parallel, or is refused. `tests/other_programs/parallel` compares both programs.
 
@@ -24,6 +24,7 @@ mod input;
 mod joblog;
 mod journal;
 mod missing_dir;
+mod named_files;
 mod options;
 mod queue;
 mod refusals;
@@ -93,8 +94,10 @@ pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome 
     let mut fingerprints = journal.fingerprints();
     let shared = specs.store_inputs(of_shared, args, &words.command, &builder.paths, fingerprints.as_mut()).await?;
     if let Some(mut fingerprints) = fingerprints {
-        specs.add_settings_to(&mut fingerprints, &words.command);
+        specs.add_settings_to(&mut fingerprints);
         let collectable = journal.collectable(session, args.resume_failed).await?;
+        // A script on a shared disk is among no inputs.
+        journal.add_named_files(&mut fingerprints, &specs::named_paths(&words.command), &collectable);
         items = journal::match_earlier(items, Arc::clone(&builder), fingerprints, collectable);
     }
     let mut inputs = InputQueue::new(items, args.input.pipe);

@@ -1,6 +1,6 @@
 //! Builds the specs of the arrays that run the tasks. The commands are the lines of an array.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Once;
 use std::time::{Duration, SystemTime};
@@ -182,13 +182,11 @@ impl Specs {
     }
 
     /// Adds the settings on which the results of all tasks depend.
-    pub(super) fn add_settings_to(&self, fingerprints: &mut Fingerprints, command: &[String]) {
+    pub(super) fn add_settings_to(&self, fingerprints: &mut Fingerprints) {
         let Spec { cwd, submitter_env, retries, timeout, files_in, .. } = &self.template;
         let names: Vec<&String> = files_in.keys().collect();
         fingerprints.add_common((&self.shell, self.variables_hash, &self.slot_variable, submitter_env));
         fingerprints.add_common((cwd, retries, timeout, names, self.template.sync));
-        // A script on a shared disk is among no inputs.
-        fingerprints.add_common_files(command.iter().flat_map(|text| paths_in(text)));
     }
 
     /// Whether an option, the command or an exported function uses a variable with the slot.
@@ -301,6 +299,13 @@ fn paths_in(line: &str) -> impl Iterator<Item = &Path> {
         words.filter(|word| !word.is_empty()).skip(at.min(1))
     });
     words.map(Path::new)
+}
+
+/// The paths that the words of a command may name, also those with spaces.
+pub(super) fn named_paths(command: &[String]) -> Vec<PathBuf> {
+    let words = shlex::split(&command.join(" ")).into_iter().flatten().chain(command.iter().cloned());
+    let with_spaces = words.filter(|word| word.contains(' ')).map(PathBuf::from);
+    command.iter().flat_map(|text| paths_in(text)).map(Path::to_owned).chain(with_spaces).collect()
 }
 
 fn line_of(task: &Task) -> String {

@@ -4,6 +4,7 @@ use flockwork_model::time::Timestamp;
 use flockwork_model::wire::Stream;
 use indicatif::ProgressBar;
 
+use super::one_run::OneRun;
 use crate::output::render::note;
 
 /// The next item to print.
@@ -16,7 +17,11 @@ pub(super) enum Output {
 }
 
 /// Blocks while the reader of a pipe is slow. Returns the spinner, unless the output has removed it.
-pub(super) fn print(queued: Vec<Output>, mut spinner: Option<ProgressBar>) -> std::io::Result<Option<ProgressBar>> {
+pub(super) fn print(
+    queued: Vec<Output>,
+    mut spinner: Option<ProgressBar>,
+    mut one_run: Option<&mut OneRun>,
+) -> std::io::Result<Option<ProgressBar>> {
     for output in queued {
         let (stream, bytes) = match output {
             Output::Note(text) => {
@@ -25,18 +30,22 @@ pub(super) fn print(queued: Vec<Output>, mut spinner: Option<ProgressBar>) -> st
             }
             Output::Bytes(stream, _, bytes) => (stream, bytes),
         };
+        let mut write = || match &mut one_run {
+            Some(one_run) if stream == Stream::Stdout => one_run.write(&bytes),
+            Some(_) | None => write_now(stream, &bytes),
+        };
         // The bar is hidden while output is written. It cannot share a line with output, so an incomplete line
         // removes the bar.
         match spinner.take_if(|_| !bytes.ends_with(b"\n")) {
             Some(bar) => {
-                bar.suspend(|| write_now(stream, &bytes))?;
+                bar.suspend(write)?;
                 // A finished bar with a length is not shown again by `show_status`.
                 bar.set_length(1);
                 bar.finish_and_clear();
             }
             None => match &spinner {
-                Some(bar) => bar.suspend(|| write_now(stream, &bytes))?,
-                None => write_now(stream, &bytes)?,
+                Some(bar) => bar.suspend(write)?,
+                None => write()?,
             },
         }
     }

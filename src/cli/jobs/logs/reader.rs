@@ -4,23 +4,26 @@
 //! - The reader remembers how far it has shown each stream. If a node stops answering, another node sends everything
 //!   from the beginning, and the reader skips what it has shown. No output is shown twice or left out.
 //! - Missing output is an error. The reader says on standard error which bytes are missing and why, and the command
-//!   does not exit with 0.
+//!   does not exit with 0. The same holds if a file or pipe has not got [the output of one attempt](OneRun).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::IsTerminal;
 use std::time::Duration;
 
+use flockwork_model::attempt::Phase;
 use flockwork_model::id::ObjectId;
 use flockwork_model::time::Timestamp;
 use flockwork_model::wire::Stream;
 use flockwork_views::{JobView, LogLine, MissingOutput, Word};
 use serde_json::Value;
 
+use super::one_run::{FailedOutput, OneRun};
 use super::printing::{Output, keep_last, print, write_now};
 use crate::client::Client;
 use crate::client::endpoints::LogQuery;
 use crate::client::watcher::{accept_success, wait_once};
 use crate::output::error::{Failure, Kind};
-use crate::output::render::{OutputForm, note};
+use crate::output::render::{OutputForm, beside_bars, note};
 
 /// The longest line of the log stream. A piece of output is far smaller.
 const MAX_LINE_BYTES: usize = 16 << 20;
@@ -118,6 +121,10 @@ pub(crate) struct LogReader<'a> {
     succeeded_job: Option<Value>,
     /// Hidden from the first output on, until the job reports progress.
     pub(crate) spinner: Option<indicatif::ProgressBar>,
+    /// Present while a later attempt replaces the standard output of the earlier ones.
+    one_run: Option<Box<OneRun>>,
+    /// Whether that has failed.
+    is_mixed: bool,
 }
 
 impl<'a> LogReader<'a> {
@@ -145,7 +152,58 @@ impl<'a> LogReader<'a> {
             newest_attempt: None,
             succeeded_job: None,
             spinner: None,
+            one_run: None,
+            is_mixed: false,
         }
+    }
+
+    /// Lets [`follow`](Self::follow) give a file or pipe the standard output of only one attempt.
+    pub(crate) fn keep_to_one_run(&mut self, failed_output: FailedOutput) {
+        self.one_run = OneRun::of_stdout(failed_output);
+    }
+
+    /// Prepares for the standard output of another attempt than before. `job` is at least as new as that attempt.
+    async fn change_attempt(&mut self, attempt: u32, job: Option<&JobView>) -> Result<(), Failure> {
+        self.print_queued().await?;
+        let Some(one_run) = &mut self.one_run else { return Ok(()) };
+        let earlier = job.iter().flat_map(|job| &job.attempts).filter(|earlier| earlier.number < attempt);
+        let failures = earlier.filter(|earlier| earlier.phase == Phase::Failed).count();
+        let continues = job.is_some_and(|job| job.spec.is_service() || job.checkpoint.is_some());
+        if continues || failures > 0 && one_run.failed_output == FailedOutput::Kept {
+            return self.finish_one_run().await;
+        }
+        let is_first = one_run.attempt == 0;
+        one_run.restart(attempt, job.is_some_and(|job| failures >= job.spec.retries as usize))?;
+        if is_first && one_run.holds_back() && std::io::stderr().is_terminal() {
+            note("because of --retries, the pipe gets the output when this attempt is known to be the last");
+        }
+        self.open_lines.remove(&Stream::Stdout);
+        Ok(())
+    }
+
+    /// Changes the attempt if this line begins the standard output of a later one.
+    async fn look_for_next_attempt(&mut self, line: &LogLine) -> Result<(), Failure> {
+        let (LogLine::Text { stream: Stream::Stdout, attempt, .. }
+        | LogLine::Bytes { stream: Stream::Stdout, attempt, .. }) = *line
+        else {
+            return Ok(());
+        };
+        if self.one_run.as_ref().is_some_and(|one_run| one_run.attempt < attempt) {
+            let job = if attempt > 1 { Some(self.client.job(self.job).await?) } else { None };
+            self.change_attempt(attempt, job.as_ref()).await?;
+        }
+        Ok(())
+    }
+
+    async fn finish_one_run(&mut self) -> Result<(), Failure> {
+        let Some(mut one_run) = self.one_run.take() else { return Ok(()) };
+        self.is_mixed = if one_run.holds_back() {
+            let writing = tokio::task::spawn_blocking(move || beside_bars(|| one_run.finish()));
+            writing.await.map_err(|error| Failure::internal(error.to_string()))??
+        } else {
+            one_run.finish()?
+        };
+        Ok(())
     }
 
     /// Shows all output until the job has ended, and returns the ended job.
@@ -173,8 +231,20 @@ impl<'a> LogReader<'a> {
                 }
                 self.broken = Some(why);
             }
+            // The attempt that has decided the job may be an earlier one, or have printed nothing.
+            if let Some(last) = job.representative_attempt().filter(|last| last.started_at.is_some())
+                && matches!(last.phase, Phase::Succeeded | Phase::Failed)
+                && self.broken.is_none()
+                && self.one_run.as_ref().is_some_and(|one_run| ![0, last.number].contains(&one_run.attempt))
+            {
+                self.change_attempt(last.number, Some(&job)).await?;
+                if self.one_run.is_some() && Some(last.number) < self.newest_attempt {
+                    self.shown_until.remove(&(last.number, Stream::Stdout));
+                }
+            }
             self.read_survivor(&job).await?;
             self.clear_spinner();
+            self.finish_one_run().await?;
             return Ok(job);
         }
     }
@@ -242,6 +312,7 @@ impl<'a> LogReader<'a> {
                         LogLine::Error { error } => end = Some(Some(error.message.clone())),
                         LogLine::Text { .. } | LogLine::Bytes { .. } | LogLine::Missing(_) => {}
                     }
+                    self.look_for_next_attempt(&parsed).await?;
                     self.handle_line(parsed, line)?;
                 }
                 self.print_or_keep_tail().await?;
@@ -321,7 +392,9 @@ impl<'a> LogReader<'a> {
     }
 
     fn show(&mut self, piece: &Piece, line: &[u8]) {
-        if self.first_attempt.is_some_and(|first| piece.attempt < first) {
+        let is_replaced =
+            piece.stream == Stream::Stdout && self.one_run.as_ref().is_some_and(|run| piece.attempt < run.attempt);
+        if is_replaced || self.first_attempt.is_some_and(|first| piece.attempt < first) {
             return;
         }
         let bytes = &piece.bytes;
@@ -381,8 +454,11 @@ impl<'a> LogReader<'a> {
             return Ok(());
         }
         let spinner = self.spinner.take();
-        let writing = tokio::task::spawn_blocking(move || print(queued, spinner));
-        self.spinner = writing.await.map_err(|error| Failure::internal(error.to_string()))??;
+        let mut one_run = self.one_run.take();
+        let writing = tokio::task::spawn_blocking(move || (print(queued, spinner, one_run.as_deref_mut()), one_run));
+        let printed;
+        (printed, self.one_run) = writing.await.map_err(|error| Failure::internal(error.to_string()))?;
+        self.spinner = printed?;
         Ok(())
     }
 
@@ -432,6 +508,11 @@ impl<'a> LogReader<'a> {
     pub(crate) fn incomplete(&self, attempt: Option<u32>) -> Option<Failure> {
         if let Some(why) = &self.broken {
             return Some(Failure::new(Kind::Unreachable, format!("the output is incomplete: {why}")));
+        }
+        if self.is_mixed {
+            let message = "the job has started again, and its output differs from what was already printed";
+            let hint = format!("`flockwork logs {}` prints the output of one whole attempt", self.job);
+            return Some(Failure::internal(message).with_hint(hint));
         }
         let (mut texts, mut kind) = (Vec::new(), Kind::Failed);
         for (key, parts) in self.missing.iter().filter(|((number, _), _)| attempt.is_none_or(|only| only == *number)) {

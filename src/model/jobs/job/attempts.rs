@@ -72,6 +72,7 @@ impl Job {
             lacked_copies: false,
             memory_kill: None,
             rank_cause: None,
+            rank_losses: Vec::new(),
             reused_files: Vec::new(),
             shares_cpus: false,
             stopping: None,

@@ -18,6 +18,8 @@ pub enum NoteKind {
     OutOfMemory,
     /// Shared data was changed while the job read it.
     ChangedData,
+    /// The node has killed the last command of a shell line, which still ran in the background.
+    KilledWork,
     LostOutput,
     LostResult,
     /// The files of the job cannot be stored.
@@ -103,6 +105,7 @@ impl NoteKind {
             | Self::RejectedContainer
             | Self::OutOfMemory
             | Self::ChangedData
+            | Self::KilledWork
             | Self::LostOutput
             | Self::LostResult
             | Self::LostFiles => Meaning::Damage,

@@ -277,6 +277,7 @@ pub(super) fn handle_end_of_follower(
             });
         }
         let end = end_of_rank(&attempt_outcome(record, key.claim, dot, ending, &mut notes), cause);
+        record.add_rank_losses(dot, key.claim, number as u32, &notes);
         record.change_rank(dot, key.claim, number, |rank| {
             rank.note_end(end);
             (rank.reported, rank.files, rank.usage) = (Some(dot), files, usage);
@@ -310,5 +311,6 @@ pub(super) fn conclude_attempt(
     if used().next().is_some() {
         record.record_usage(own.dot, claim, Usage { cpu_ms, peak_memory_bytes });
     }
-    outcome_of_round(&round, own, notes, record.stop.is_some() || record.is_superseded(claim))
+    let losses = record.attempts.get(&claim).map_or(&[][..], |attempt| &attempt.rank_losses);
+    outcome_of_round(&round, losses, own, notes, record.stop.is_some() || record.is_superseded(claim))
 }

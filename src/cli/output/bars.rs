@@ -1,0 +1,58 @@
+//! Draws the progress bars and spinners of a command, as long as it has the terminal to itself.
+//!
+//! A bar erases the last line of the terminal. If another command has printed there, its line is erased, and the bar stays.
+//! So each command holds a shared lock on its terminal, and hides its bars for good when it sees the lock of another one.
+
+use std::io::{self, IsTerminal};
+use std::sync::{LazyLock, Once};
+use std::thread;
+use std::time::Duration;
+
+use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
+use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::process::{Flock, FlockType, fcntl_getlk};
+
+/// How often a command that draws looks for other commands.
+const CHECK_INTERVAL: Duration = Duration::from_millis(25);
+
+static BARS: LazyLock<MultiProgress> = LazyLock::new(|| {
+    // Under `make -j`, other programs print too.
+    let is_parallel_make =
+        std::env::var("MAKEFLAGS").is_ok_and(|flags| flags.split(' ').any(|flag| flag.starts_with("-j")));
+    if !is_parallel_make && io::stderr().is_terminal() {
+        if !is_terminal_shared() {
+            return MultiProgress::new();
+        }
+        // The other command erases its bar meanwhile.
+        thread::sleep(2 * CHECK_INTERVAL);
+    }
+    MultiProgress::with_draw_target(ProgressDrawTarget::hidden())
+});
+
+/// Takes the lock each time, because a process loses it when it closes any descriptor of the terminal.
+fn is_terminal_shared() -> bool {
+    let _ = fcntl_lock(io::stderr(), FlockOperation::NonBlockingLockShared);
+    matches!(fcntl_getlk(io::stderr(), &Flock::from(FlockType::WriteLock)), Ok(Some(_)))
+}
+
+fn hide_when_shared() {
+    while !is_terminal_shared() {
+        thread::sleep(CHECK_INTERVAL);
+    }
+    let _ = BARS.clear();
+    BARS.set_draw_target(ProgressDrawTarget::hidden());
+}
+
+/// Adds a progress bar to the terminal.
+pub(crate) fn add_bar(bar: ProgressBar) -> ProgressBar {
+    static WATCH: Once = Once::new();
+    if !BARS.is_hidden() {
+        WATCH.call_once(|| drop(thread::Builder::new().spawn(hide_when_shared)));
+    }
+    BARS.add(bar)
+}
+
+/// Runs `print`, which writes to the terminal. Progress bars are hidden meanwhile.
+pub(crate) fn beside_bars<T>(print: impl FnOnce() -> T) -> T {
+    BARS.suspend(print)
+}

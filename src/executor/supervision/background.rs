@@ -1,0 +1,108 @@
+//! Tells the work of a job that its shell has not waited for from processes that the job has only left behind.
+//!
+//! The node kills both. But `sh -c 'work &'` has no result, whereas a test that leaves its server running has one.
+
+use std::path::Path;
+
+use flockwork_model::array::shell_line::scripts_in;
+
+/// The words that end a compound command, and start nothing.
+const CLOSING_WORDS: [&str; 4] = ["done", "fi", "esac", "}"];
+
+/// Whether the last command of a shell line in `command` runs in the background. Blocks briefly.
+pub(super) fn ends_in_background(command: &[String]) -> bool {
+    scripts_in(command).any(|(shell, at)| {
+        let is_dash =
+            shell == "dash" || Path::new("/bin").join(shell).canonicalize().is_ok_and(|it| it.ends_with("dash"));
+        is_last_in_background(&command[at], is_dash)
+    })
+}
+
+/// Dash reads `&>` as `&` and `>`.
+fn is_last_in_background(script: &str, is_dash: bool) -> bool {
+    let tokens = tokens_of(script);
+    let mut is_in_background = false;
+    for (at, token) in tokens.iter().enumerate() {
+        let (before, after) = (at.checked_sub(1).map(|before| tokens[before]), tokens.get(at + 1).copied());
+        let is_of_redirection = is_redirection(token)
+            || before.is_some_and(is_redirection)
+            || after.is_some_and(is_redirection) && token.bytes().all(|byte| byte.is_ascii_digit());
+        match *token {
+            "&" => is_in_background = true,
+            "&>" | "&>>" if is_dash => is_in_background = true,
+            ";" | "\n" | ")" => {}
+            _ if is_of_redirection || CLOSING_WORDS.contains(token) => {}
+            _ => is_in_background = false,
+        }
+    }
+    is_in_background
+}
+
+fn is_redirection(token: &str) -> bool {
+    token.trim_start_matches('&').starts_with(['<', '>'])
+}
+
+/// Splits a script into words and operators, without its comments.
+fn tokens_of(script: &str) -> Vec<&str> {
+    const OPERATORS: [&str; 17] =
+        ["&>>", "&>", "&&", ">&", "<&", "|&", ";&", ">>", ">|", "&", "|", ";", "<", ">", "(", ")", "\n"];
+    let mut tokens = Vec::new();
+    let mut rest = script.trim_start_matches([' ', '\t']);
+    while !rest.is_empty() {
+        let length = match OPERATORS.iter().find(|operator| rest.starts_with(**operator)) {
+            Some(operator) => operator.len(),
+            None if rest.starts_with('#') => rest.find('\n').unwrap_or(rest.len()),
+            None => length_of_word(rest),
+        };
+        if !rest.starts_with('#') {
+            tokens.push(&rest[..length]);
+        }
+        rest = rest[length..].trim_start_matches([' ', '\t']);
+    }
+    tokens
+}
+
+fn length_of_word(text: &str) -> usize {
+    let mut quote = None;
+    let mut signs = text.char_indices();
+    while let Some((at, sign)) = signs.next() {
+        match (quote, sign) {
+            (Some(open), _) if open == sign => quote = None,
+            (None | Some('"'), '\\') => _ = signs.next(),
+            (None, '\'' | '"') => quote = Some(sign),
+            (None, _) if " \t\n&|;<>()".contains(sign) => return at,
+            _ => {}
+        }
+    }
+    text.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_last_command_counts() {
+        for script in [
+            "work &",
+            "prepare; nohup work >log 2>&1 & # it's slow\n",
+            "(work a &)",
+            "for n in 1 2; do work $n & done >all 2>&1",
+            "if true; then { work & }; fi",
+        ] {
+            assert!(is_last_in_background(script, false), "{script}");
+        }
+        for script in
+            ["work & wait", "server & test 2>&1", "a && b", "echo '&' \\& \"\\\"&\"", "test # &", "a |& b", ""]
+        {
+            assert!(!is_last_in_background(script, true), "{script}");
+        }
+    }
+
+    #[test]
+    fn redirection_of_bash_starts_the_command_in_the_background_only_in_dash() {
+        for script in ["work &> log", "server & work &>>'my log'"] {
+            assert!(is_last_in_background(script, true) && !is_last_in_background(script, false), "{script}");
+        }
+    }
+}
