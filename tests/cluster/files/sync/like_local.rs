@@ -21,7 +21,7 @@ const LINKS: [&str; 2] = ["link", "d/link"];
 const OLD: i64 = 1_600_000_000;
 
 #[derive(Debug, Clone, PartialEq)]
-enum Entry {
+pub(super) enum Entry {
     File { content: String, mode: u32 },
     Link(String),
     Directory,
@@ -29,7 +29,7 @@ enum Entry {
 
 type Listing = BTreeMap<String, (Entry, SystemTime)>;
 
-fn list(dir: &Path) -> Listing {
+pub(super) fn list(dir: &Path) -> Listing {
     let mut all = Listing::new();
     for entry in dir.read_dir().unwrap().map(Result::unwrap) {
         let (name, found) = (entry.file_name().into_string().unwrap(), entry.metadata().unwrap());
@@ -51,7 +51,7 @@ fn pick<'a>(random: &mut StdRng, all: &[&'a str]) -> &'a str {
 }
 
 /// A step may fail, such as the move of a missing file. All lines of content have one length.
-fn script(random: &mut StdRng, steps: usize) -> String {
+pub(super) fn script(random: &mut StdRng, steps: usize) -> String {
     let step = |_| {
         let [file, other] = [(); 2].map(|()| format!("'./{}'", pick(random, &FILES)));
         let text = random.random_range(100..1_000);

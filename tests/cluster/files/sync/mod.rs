@@ -6,6 +6,7 @@ mod losses;
 mod make;
 mod secrets;
 mod trash;
+mod whole_or_failed;
 
 use std::fs;
 
