@@ -55,6 +55,7 @@ def test_local_links_are_not_followed_and_private_files_stay_private(job, tmp_pa
         job.fetch("out", to=tmp_path)
     assert not os.listdir(tmp_path / "mine")
     (tmp_path / ".rc").touch(0o600)
+    os.utime(tmp_path / ".rc", (0, 0))
     assert job.fetch(".rc", to=tmp_path)[0].stat().st_mode & 0o777 == 0o600
 
 
@@ -86,6 +87,7 @@ def test_list_that_leaves_the_directory_is_refused(links):
 
 def test_fetched_files_stay_out_of_the_project(client, job, tmp_path):
     (tmp_path / "x [1]").touch()
+    os.utime(tmp_path / "x [1]", (0, 0))
     client.store_project(tmp_path)
     for _ in range(2):
         job.fetch("many", "x*", to=tmp_path)

@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 #[ignore = ".ci/run"]
 async fn fetch_delivers_the_files_of_unsuccessful_work_and_fails() {
     let cluster = Cluster::with(1, |_| "--slots 4".to_owned()).await;
-    let flow = "[steps.a]\nrun = 'touch f'\nfiles_out = ['f']\n[steps.b]\nrun = 'false'\n";
+    let flow = "name = 'pipe'\n[steps.a]\nrun = 'touch f'\nfiles_out = ['f']\n[steps.b]\nrun = 'false'\n";
     for (submit, options, code) in [
         ("--out f -- sh -c 'touch f; false'", "", 1),
         ("--out f -- sh -c 'touch f; false'", "--attempt 1", 0),
@@ -23,9 +23,9 @@ async fn fetch_delivers_the_files_of_unsuccessful_work_and_fails() {
         let desk = Desk::at(&cluster);
         fs::write(desk.path("flow.toml"), flow).unwrap();
         let own_dir = if submit.starts_with("--out") { "--own-dir" } else { "" };
-        let script =
-            format!("id=$(flockwork submit -o id {own_dir} {submit} | head -1); flockwork wait $id >&2 || true");
-        let run = desk.shell(&format!("{script}; flockwork fetch $id {options}")).await;
+        let name = if submit.starts_with("-f") { "pipe" } else { "last" };
+        let script = format!("flockwork submit --wait {own_dir} {submit} >&2 || true");
+        let run = desk.shell(&format!("{script}; flockwork fetch {name} {options}")).await;
         assert!(run.code == Some(code) && run.out.ends_with("f\n"), "{submit} {options}: {run:?}");
     }
 }
@@ -48,8 +48,8 @@ async fn fetch_keeps_an_edit_and_replaces_its_own_files() {
 async fn one_use_collects_the_whole_work() {
     let cluster = Cluster::of(2).await;
     let array = "id=$(flockwork submit --wait --own-dir --array 1-2 --out '*.json' -- sh -c 'echo 1 >{}.json')";
-    let flow = r#"printf '%s\n' '[steps.a]' 'run = "touch f"' 'files_out = ["f"]' '[steps.b]' 'run = "cp a/f g"' \
-        'files_from = ["a"]' 'files_out = ["g"]' >flow.toml; id=$(flockwork submit -f flow.toml --wait -o id | head -1)"#;
+    let flow = r#"printf '%s\n' 'name = "pipe"' '[steps.a]' 'run = "touch f"' 'files_out = ["f"]' '[steps.b]' 'run = "cp a/f g"' \
+        'files_from = ["a"]' 'files_out = ["g"]' >flow.toml; flockwork submit -f flow.toml --wait >&2; id=$(flockwork job pipe -o id)"#;
     let synced = "id=$(flockwork submit --sync -- touch f); flockwork wait $id >&2";
     for (submit, reader) in [
         (array, "flockwork fetch $id.1"),
