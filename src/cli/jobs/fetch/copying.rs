@@ -51,8 +51,7 @@ pub(super) struct Copier<'a> {
     pub(super) bar: &'a ProgressBar,
     /// Whether a file that is here already may only get its time, without a call of `complete`.
     pub(super) keeps_equal: bool,
-    /// Without it, each file replaces what is at its path.
-    pub(super) complete: Option<&'a Complete<'a>>,
+    pub(super) complete: &'a Complete<'a>,
 }
 
 impl Copier<'_> {
@@ -94,12 +93,12 @@ impl Copier<'_> {
                 pack = Some(self.read_pack(wanted, place.pack, staging).await?);
             }
             let created = self.destination.file(Path::new(path), self.all.mode_of(path, file));
-            let (mut written, partial) = match (created, self.complete) {
-                (Err(error), Some(complete)) => {
-                    complete(wanted, Err(error))?;
+            let (mut written, partial) = match created {
+                Ok(created) => created,
+                Err(error) => {
+                    (self.complete)(wanted, Err(error))?;
                     continue;
                 }
-                (created, _) => created.map_err(failed)?,
             };
             if let Some(equal) = equal {
                 self.bar.inc(if pack.is_some() { 0 } else { file.size });
@@ -137,10 +136,7 @@ impl Copier<'_> {
             // Some shared file systems let nobody set a time.
             modified.map(|time| written.set_modified(time));
             flockwork_io::written::close(written).map_err(failed)?;
-            match self.complete {
-                Some(complete) => complete(wanted, Ok(partial))?,
-                None => partial.complete().map_err(failed)?,
-            }
+            (self.complete)(wanted, Ok(partial))?;
         }
         Ok(())
     }

@@ -2,7 +2,9 @@
 //!
 //! The user has spelled the directories above such a name, so local links among them are followed. No link below it is.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -13,10 +15,12 @@ use flockwork_views::JobView;
 use indicatif::{ProgressBar, ProgressFinish};
 
 use super::copying::{Copier, Wanted};
-use super::destination::Destination;
+use super::destination::{Destination, Partial};
+use super::report::Arrived;
 use super::version::Version;
 use super::{Source, cannot_write, files_of, has_content, paths_of};
 use crate::client::Client;
+use crate::jobs::losses::Losses;
 use crate::output::error::Failure;
 use crate::submit::input_files::progress_bar;
 
@@ -63,6 +67,7 @@ pub(crate) async fn copy_named<Guard>(
     }
     let newest = list.contents.times.values().copied().max().unwrap_or_default();
     let now = SystemTime::now();
+    let arrived = RefCell::new(Arrived::default());
     for ((root, parent), mut part) in by_parent {
         part.tree.files.retain(|name, file| !is_unchanged_data(job, name, &root.join(name), *file));
         let files = part.tree.files.iter().map(|(name, file)| Wanted {
@@ -88,9 +93,10 @@ pub(crate) async fn copy_named<Guard>(
         let _guard = before_write(local, bytes).await;
         let bar = if bytes > PIECE_BYTES as u64 { progress_bar(bytes) } else { ProgressBar::hidden() };
         let bar = bar.with_prefix("returning ").with_finish(ProgressFinish::AndClear);
-        write_tree(client, all, files, to, &bar).await?;
+        write_tree(client, all, files, to, &bar, &arrived).await?;
         copied.bytes += bytes;
     }
+    arrived.into_inner().check(&Losses::default())?;
     Ok(copied)
 }
 
@@ -105,16 +111,21 @@ async fn write_tree(
     files: Vec<Wanted<'_>>,
     to: &Path,
     bar: &ProgressBar,
+    arrived: &RefCell<Arrived>,
 ) -> Result<(), Failure> {
     let destination = Destination::open(to, &all.attributes.directories).map_err(|error| cannot_write(to, &error))?;
-    Copier { client, all: &all, destination: &destination, dir: to, bar, keeps_equal: true, complete: None }
-        .copy_all(files)
-        .await?;
+    let check = |name: &str, written: io::Result<()>| {
+        written.or_else(|error| arrived.borrow_mut().add_refusal(to, name, &error))
+    };
+    let complete = |file: &Wanted<'_>, whole: io::Result<Partial>| check(&file.path, whole.and_then(Partial::complete));
+    let copier =
+        Copier { client, all: &all, destination: &destination, dir: to, bar, keeps_equal: true, complete: &complete };
+    copier.copy_all(files).await?;
     for path in all.attributes.directories.keys() {
-        destination.directory(Path::new(path)).map_err(|error| cannot_write(&to.join(path), &error))?;
+        check(path, destination.directory(Path::new(path)).map(drop))?;
     }
     for (path, target) in &all.attributes.links {
-        destination.link(Path::new(path), target).map_err(|error| cannot_write(&to.join(path), &error))?;
+        check(path, destination.link(Path::new(path), target))?;
     }
     destination.complete().map_err(|error| cannot_write(to, &error))
 }

@@ -75,7 +75,7 @@ impl<'a> Placer<'a> {
             dir: self.dir,
             bar,
             keeps_equal: true,
-            complete: Some(&complete),
+            complete: &complete,
         };
         let lost = copier.copy_available(files, fetch.staging, fetch.losses).await?;
         self.arrived.borrow_mut().paths.retain(|path| !lost.contains(path));

@@ -162,8 +162,7 @@ impl<'a> Arrival<'a> {
             self.take_turns(&mut turns.borrow_mut(), false)
         };
         let (destination, dir) = (&self.destination, &self.local.path);
-        let copier =
-            Copier { client, all: &downloads, destination, dir, bar, keeps_equal: false, complete: Some(&complete) };
+        let copier = Copier { client, all: &downloads, destination, dir, bar, keeps_equal: false, complete: &complete };
         copier.copy_available(wanted, staging, losses).await?;
         self.take_turns(&mut turns.borrow_mut(), true)
     }
