@@ -65,7 +65,7 @@ async fn files_of_a_lost_rank_are_those_of_the_last_checkpoint() {
     .await;
     cluster.kill(3 - cluster.runs_on(0, &id).await).await;
     cluster.ended(0, &id).await;
-    let script = format!("flockwork fetch {id} >&2; cat shard rank-1/shard");
+    let script = format!("flockwork fetch {id} >&2 || test $? = 1; cat shard rank-1/shard");
     assert_eq!(Desk::at(&cluster).shell(&script).await.success(), "0\n1\n");
 }
 
