@@ -44,8 +44,8 @@ While the cluster runs, your other commands find it without --addr, unless anoth
 
 pub(crate) const DOWN: &str = "\
 Examples:
-  flockwork down        # stop all nodes of `flockwork up`, and wait for their end
-  flockwork down --yes  # also if that deletes files which nobody has fetched
+  flockwork down        # stop the nodes of `flockwork up`, and wait for that
+  flockwork down --yes  # also if nobody has fetched some files
 
 Running jobs are stopped. The data stays if `up` was started with --dir; the next `up` with this directory continues with it.";
 
