@@ -112,7 +112,8 @@ def test_lists_of_names_are_those_of_the_program() -> None:
     model = "model/stored/local_names.rs"
     assert names_in("model/file.rs", "MARKERS") == ignore_rules.MARKERS
     directories = [f"{name}/" for name in names_in(model, "ENVIRONMENTS") + names_in(model, "CACHES")]
-    assert names_in(model, "VERSION_CONTROL") + directories == ignore_rules.USUALLY_LOCAL
+    trash = names_in("cli/jobs/fetch/destination.rs", "TRASH")
+    assert names_in(model, "VERSION_CONTROL") + trash + directories == ignore_rules.USUALLY_LOCAL
 
 
 def test_hidden_entries_of_the_home_stay_and_are_named_once(tmp_path, monkeypatch):
