@@ -250,7 +250,7 @@ impl Core {
                 permits: Semaphore::new(MAX_PARALLEL_SPAWNS),
             },
             work_dirs: Arc::new(WorkDirPools::new(&layout, &origin)),
-            caches: Caches::open(&config, &layout, origin.start),
+            caches: Caches::open(&config, &layout, &origin),
             workers: Workers::new(Machine::new(&layout.dir), config.offered_memory),
             storing: Storing::default(),
             files: OnceLock::new(),

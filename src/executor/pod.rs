@@ -13,7 +13,6 @@ use super::caches::files::CachedFile;
 use super::caches::people::CacheDir;
 use super::cgroups::node_cgroup::Tick;
 use super::drivers::workers::WorkerLink;
-use super::files::input_paths::InputPaths;
 use super::files::live::Checkpoints;
 use super::files::outputs::PodOutputs;
 use super::files::work_dirs::WorkDir;
@@ -30,7 +29,7 @@ use flockwork_io::clock::BootTime;
 use flockwork_model::attempt::Usage;
 use flockwork_model::notes::Note;
 use flockwork_model::pod::PodStart;
-use flockwork_model::spec::Spec;
+use flockwork_model::spec::{Driver, Spec};
 use flockwork_model::time::Timestamp;
 
 /// A pod that was started and is not reported as ended yet.
@@ -95,10 +94,6 @@ pub(super) struct PodFacts {
     pub(super) cwd: OnceLock<PathBuf>,
     /// Why the pod does not run in the directory from which its job was submitted.
     pub(super) displaced: OnceLock<String>,
-    /// The number of files and links that the pod got as inputs.
-    pub(super) input_files: OnceLock<u64>,
-    /// Only for a job that keeps no files.
-    pub(super) input_paths: OnceLock<InputPaths>,
     /// Why the pod did not get the checkpoint of an earlier attempt.
     pub(super) lost_checkpoint: OnceLock<String>,
     /// CPU time and peak memory, if a control group counted them.
@@ -171,6 +166,14 @@ impl Pod {
 
     pub(super) fn work_dir_path(&self) -> Option<PathBuf> {
         self.work_dir.lock().as_ref().map(|work_dir| work_dir.path().to_owned())
+    }
+
+    /// Whether the pod has started in its own directory. Otherwise that holds only temporary files.
+    pub(super) fn works_in_own_dir(&self) -> bool {
+        // Without inputs, a container starts where its image says.
+        let may_be_elsewhere = self.spec().driver == Driver::Container && !self.spec().has_input_files();
+        let own = self.work_dir.lock().as_ref().map(WorkDir::own);
+        !may_be_elsewhere && own.is_some_and(|own| self.facts.cwd.get() == Some(&own))
     }
 
     /// Whether the pod may have left files. Checks the time stamps of its work directory without reading the directory.

@@ -151,7 +151,7 @@ pub struct FileView {
     /// Present if the file shares a stored file with others, as in a directory of more than 10,000. Its own id then names no stored file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub place: Option<PackPlace>,
-    /// True if no node has space for the file. Read it by its path, with the parameter `unstored`.
+    /// True if only the node of the job has the file. Read it by its path, with the parameter `unstored`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unstored: bool,
 }

@@ -251,7 +251,7 @@ async fn result_log_tails_and_progress_are_reported_with_the_end() {
     assert!(tail.size() == 16 << 10 && tail.bytes().ends_with(b"\n100000\n"));
     // Progress within a second of the previous report is sent with the end. On a slow machine it may be sent before.
     assert_eq!(left.progress.or(last_report).unwrap().permille, 900);
-    assert!(left.notes[0].kind == NoteKind::DeletedFiles && left.notes[0].count == 1, "{:?}", left.notes);
+    assert!(left.notes[0].kind == NoteKind::KeptFiles && left.notes[0].count == 1, "{:?}", left.notes);
 }
 
 #[tokio::test]

@@ -15,7 +15,7 @@ use flockwork_model::stored::{Contents, Purpose};
 use flockwork_model::tunnel::FilesFor;
 
 use super::tunnels::running_attempt;
-use super::unstored::Unstored;
+use super::unstored::{LeftOnNodes, Unstored};
 use crate::app::{App, shutting_down};
 use crate::auth::requester::Requester;
 use crate::http::errors::ApiError;
@@ -70,9 +70,26 @@ impl Selection {
         }
     }
 
-    /// Returns the files with notes about the leftovers of interrupted attempts, which takes further reads.
+    /// The files of this selection that a job without `files_out` has left on its nodes.
+    pub(super) fn left_on_nodes(self, job: &Job) -> Option<LeftOnNodes> {
+        LeftOnNodes::of(job).filter(|left| match self {
+            Self::Left => true,
+            Self::Attempt(number) => number == left.number,
+            Self::Running | Self::Checkpoint => false,
+        })
+    }
+
+    /// Adds the files that only nodes have, and notes about the leftovers of interrupted attempts. Both take further reads.
     pub(super) async fn explained_files_of(self, app: &App, job: &Job) -> Result<Selected, ApiError> {
         let (mut selected, layers) = (self.files_of(app, job).await?, job.left_files());
+        if let Some(left) = self.left_on_nodes(job) {
+            if check_access(job).is_ok() {
+                let _slot = app.long_slot()?;
+                app.stop().run_until_cancelled(left.add_to(app, &mut selected)).await.ok_or_else(shutting_down)??;
+            } else {
+                selected.notes.push("only the submitter and administrators get the files on its node".to_owned());
+            }
+        }
         if matches!(self, Self::Left) && !layers.leftovers.is_empty() {
             let (finished, replaced) = app.answer(app.files().combined(layers.finished)).await?;
             selected.replaced = replaced;

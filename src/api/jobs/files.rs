@@ -16,7 +16,7 @@ use tokio_util::io::StreamReader;
 use super::file_selection::{CheckpointContent, Selected, Selection, check_access};
 use super::leases::Lease;
 use super::monotonic_reads::read_files;
-use super::unstored::Unstored;
+use super::unstored::{LeftOnNodes, Unstored};
 use crate::app::App;
 use crate::auth::requester::Requester;
 use crate::http::compression;
@@ -130,6 +130,7 @@ pub(crate) async fn store_directory(
 /// List the files of a job
 ///
 /// The job has left them according to `files_out`. Any node can read them, also after the node that ran the job has gone.
+/// Without `files_out`, only that node has the new and changed files, and only the submitter and administrators see them.
 /// The files of the last attempt lie over the finished files of the attempts that it continued.
 ///
 /// Only the submitter and administrators may use `running` and `checkpoint`. `GET /v1/files/{id}` reads those files, and
@@ -189,7 +190,7 @@ pub(crate) async fn list(
     params(("id" = String, Path, description = "ID of the job, or its first digits"),
         ("path" = String, Path, description = "Path of the file below the working directory of the job, with `/` or `%2F` for each slash"),
         ("pack" = Option<bool>, Query, description = "The whole pack, if the file has a `place` in one"),
-        ("unstored" = Option<bool>, Query, description = "A file that the list with `running` marks so. Only for the submitter and administrators"),
+        ("unstored" = Option<bool>, Query, description = "A file that the list marks so. Only for the submitter and administrators"),
         ("attempt" = Option<u32>, Query, description = "Only the files of the attempt with this number"),
         ("Range" = Option<String>, Header, description = "`bytes=N-`")),
     responses(
@@ -208,7 +209,7 @@ pub(crate) async fn read(
     let is_unstored = query.take_flag("unstored")?;
     query.finish()?;
     let job = app.job(prefix).await?.record;
-    if is_unstored {
+    if is_unstored || selection.left_on_nodes(&job).is_some() && !path.starts_with('/') {
         return send_unstored(&app, &job, path, &headers).await;
     }
     let read = || async {
@@ -360,8 +361,10 @@ async fn send_from(
 async fn send_unstored(app: &App, job: &Job, path: String, headers: &HeaderMap) -> Result<Response, ApiError> {
     check_access(job)?;
     super::removal::refuse_removed(job)?;
-    let unstored =
-        Unstored::of(job).ok_or_else(|| ApiError::not_found("the job has no unstored files").with_field("unstored"))?;
+    let left = LeftOnNodes::of(job).and_then(|left| left.source_of(&path));
+    let (unstored, path) = left
+        .or_else(|| Some((Unstored::of(job)?, path)))
+        .ok_or_else(|| ApiError::not_found("the job has no unstored files").with_field("unstored"))?;
     let size = unstored.read_part(app, &path, MAX_FILE_BYTES).await?.file_size;
     send_content(app, size, headers, |first| std::future::ready(Ok(unstored.read(app.clone(), path, first, size))))
         .await

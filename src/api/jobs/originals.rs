@@ -1,7 +1,7 @@
 //! Says what a job with `sync` got at the paths that it has changed. A client replaces a local file only if it is still that.
 
 use axum::http::StatusCode;
-use flockwork_model::file::{DELETED_FILE, TOP, Tree};
+use flockwork_model::file::{DELETED_FILE, TOP, Tree, usual_mode};
 use flockwork_model::spec::Spec;
 use flockwork_views::OriginalsView;
 use futures_util::TryStreamExt;
@@ -28,7 +28,8 @@ async fn read(app: &App, spec: &Spec, changed: &Tree) -> Result<OriginalsView, A
     let directories = deleted.split('\0').filter_map(|path| path.strip_suffix('/')).map(str::to_owned).collect();
     let mut originals = OriginalsView { directories, ..OriginalsView::default() };
     for (name, stored) in &spec.files_in {
-        if spec.data.contains(name) {
+        // Data can have a million files, and seldom changes.
+        if spec.data.contains(name) && paths().all(|path| path_in_input(name, path).is_none()) {
             continue;
         }
         let Some(contents) = app.answer(app.files().contents(*stored)).await? else {
@@ -43,6 +44,10 @@ async fn read(app: &App, spec: &Spec, changed: &Tree) -> Result<OriginalsView, A
             originals.links.extend(attributes.links.get(inner).map(|target| (path.to_owned(), target.clone())));
         }
     }
+    // The job got its data read-only. That is no change of the mode which the local file should follow.
+    let is_data = |path: &str| spec.data.iter().any(|name| path_in_input(name, path).is_some());
+    let data = originals.files.iter().filter(|(path, _)| is_data(path));
+    originals.modes.extend(data.map(|(path, file)| (path.clone(), usual_mode(*file) & 0o555)));
     Ok(originals)
 }
 

@@ -1,14 +1,18 @@
-//! `Unstored` reads files for clients from the node that could not store them.
+//! `Unstored` reads files for clients from the node of their job: those that it could not store, and those of a job without
+//! `files_out`.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
 
+use flockwork_model::attempt::Phase;
 use flockwork_model::call::{ListUnstored, ReadUnstored, UnstoredEntry, UnstoredPart};
 use flockwork_model::id::{AttemptKey, NodeId};
 use flockwork_model::job::{Job, JobState};
+use flockwork_model::notes::{Note, NoteKind, or_of_remark};
 use flockwork_model::request::{ErrorCode, RequestError};
+use flockwork_model::round::RankPhase;
 use flockwork_model::stored::Contents;
 
 use super::file_selection::Selected;
@@ -19,6 +23,81 @@ use crate::app::App;
 pub(super) struct Unstored {
     pub(super) node: NodeId,
     pub(super) attempt: AttemptKey,
+}
+
+/// The files that a job without `files_out` has left on its nodes.
+#[derive(Debug)]
+pub(super) struct LeftOnNodes {
+    /// The number of the attempt.
+    pub(super) number: u32,
+    /// Each node with the directory below which a client sees its files. That is empty for rank 0.
+    parts: Vec<(String, Unstored)>,
+}
+
+impl LeftOnNodes {
+    /// Finds the newest attempt with such files. After a success, the files of a failed attempt must not pass for its own.
+    pub(super) fn of(job: &Job) -> Option<Self> {
+        if job.spec().keeps_files() || !job.state().is_terminal() {
+            return None;
+        }
+        let says_so = |notes: &[Note]| {
+            notes.iter().any(|note| note.kind == NoteKind::KeptFiles || note.kind == NoteKind::StrandedFiles)
+        };
+        let shown = job.representative_attempt()?;
+        let mut attempts: Vec<_> = job.attempts.iter().collect();
+        attempts.retain(|(_, attempt)| shown.phase() != Phase::Succeeded || attempt.claim == shown.claim);
+        attempts.sort_by_key(|(_, attempt)| attempt.fence());
+        attempts.into_iter().rev().find_map(|(claim, attempt)| {
+            let key = AttemptKey { job: job.reuse_of(*claim).map_or(job.id, |reuse| reuse.origin), claim: *claim };
+            let mut parts = Vec::new();
+            for (number, rank) in job.round(*claim).iter().flat_map(|round| &round.ranks).enumerate() {
+                let Some(end) = &rank.end else { continue };
+                if says_so(&or_of_remark(&[], &end.reason, end.phase != RankPhase::Succeeded)) {
+                    let dir = if number == 0 { String::new() } else { format!("rank-{number}") };
+                    parts.push((dir, Unstored { node: rank.executor.node, attempt: key }));
+                }
+            }
+            let is_of_first = |note: &&Note| note.rank.is_none_or(|rank| rank == 0);
+            let of_first: Vec<Note> = attempt.notes().iter().filter(is_of_first).cloned().collect();
+            if says_so(&of_first) && parts.iter().all(|(dir, _)| !dir.is_empty()) {
+                parts.insert(0, (String::new(), Unstored { node: attempt.claim.executor.node, attempt: key }));
+            }
+            (!parts.is_empty()).then_some(Self { number: attempt.claim.number, parts })
+        })
+    }
+
+    /// Adds the files of all nodes to `selected`.
+    pub(super) async fn add_to(&self, app: &App, selected: &mut Selected) -> Result<(), RequestError> {
+        let mut all = Contents::clone(&selected.contents);
+        for (dir, part) in &self.parts {
+            let Selected { contents, notes, .. } = part.list(app, &Contents::default()).await.map_err(explain_loss)?;
+            let moved = (!dir.is_empty()).then(|| contents.moved_below(dir));
+            let contents = moved.as_ref().unwrap_or(&contents);
+            all.overlay(contents);
+            selected.unstored.extend(contents.tree.files.keys().cloned());
+            selected.notes.extend(notes);
+        }
+        selected.contents = all.into();
+        Ok(())
+    }
+
+    /// The node that has a listed file, and the path of the file there.
+    pub(super) fn source_of(&self, path: &str) -> Option<(Unstored, String)> {
+        self.parts.iter().rev().find_map(|(dir, part)| {
+            let inner = if dir.is_empty() { path } else { path.strip_prefix(dir.as_str())?.strip_prefix('/')? };
+            Some((*part, inner.to_owned()))
+        })
+    }
+}
+
+/// A refusal means that the node has deleted the files, or is no member any more.
+fn explain_loss(error: RequestError) -> RequestError {
+    if error.code != ErrorCode::Conflict {
+        return error;
+    }
+    let message =
+        format!("without --out, only its node had the files of the job, within its --cache-limit: {}", error.message);
+    RequestError::new(ErrorCode::NotFound, message)
 }
 
 impl Unstored {

@@ -50,9 +50,12 @@ struct ShownNotes {
 
 impl ShownNotes {
     fn show(&mut self, level: Level, job: ObjectId, notes: &[CountedNote], options: &OptionNames, has_failed: bool) {
-        let loses_files = notes
-            .iter()
-            .any(|counted| matches!(counted.note.kind.known(), Some(NoteKind::DeletedFiles | NoteKind::NoMatch)));
+        let loses_files = notes.iter().any(|counted| {
+            matches!(
+                counted.note.kind.known(),
+                Some(NoteKind::StrandedFiles | NoteKind::DeletedFiles | NoteKind::NoMatch)
+            )
+        });
         let mut received = 0;
         for counted in notes {
             let kind = counted.note.kind.known();
@@ -189,7 +192,10 @@ fn of_parts(job: &JobView) -> Vec<CountedNote> {
 fn relevant(job: &JobView, mut notes: Vec<CountedNote>) -> Vec<CountedNote> {
     if enters_other_directory(&job.spec) {
         notes.retain(|counted| {
-            !matches!(counted.note.kind.known(), Some(NoteKind::MissingDirectory | NoteKind::DeletedFiles))
+            !matches!(
+                counted.note.kind.known(),
+                Some(NoteKind::MissingDirectory | NoteKind::DeletedFiles | NoteKind::KeptFiles)
+            )
         });
     }
     notes

@@ -1,6 +1,6 @@
-//! Keeps files on a node between jobs: the inputs of jobs, and a directory for each person.
+//! Keeps files on a node between jobs: the inputs of jobs, a directory for each person, and the files that jobs have left.
 //!
-//! Both caches have a limit. They give up what no running job uses before the disk gets too full for stored files.
+//! Each cache has a limit. They give up what no running job uses before the disk gets too full for stored files.
 
 pub(super) mod files;
 pub(super) mod people;
@@ -14,7 +14,10 @@ use tokio_util::sync::CancellationToken;
 use self::files::FileCache;
 use self::people::CacheDirs;
 use super::config::ExecutorConfig;
+use super::files::left_files::LeftDirs;
+use super::files::work_dirs::all_pools;
 use super::layout::Layout;
+use super::reaping::pod_marker::NodeRunMarker;
 use flockwork_io::log::{debug, warn};
 use flockwork_io::removal;
 use flockwork_model::id::ObjectId;
@@ -27,21 +30,23 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(3);
 pub(super) struct Caches {
     pub(super) files: Arc<FileCache>,
     pub(super) people: Arc<CacheDirs>,
+    pub(super) left: Arc<LeftDirs>,
 }
 
 impl Caches {
-    /// `start` identifies this start of the node. Blocks.
-    pub(super) fn open(config: &ExecutorConfig, layout: &Layout, start: u64) -> Self {
+    /// Blocks.
+    pub(super) fn open(config: &ExecutorConfig, layout: &Layout, origin: &NodeRunMarker) -> Self {
         let limit = config.cache_limit_bytes;
-        let files = FileCache::new(layout.cached_files().join(format!("{start:016x}")), limit);
+        let files = FileCache::new(layout.cached_files().join(format!("{:016x}", origin.start)), limit);
         files.restore();
         Self {
             files: Arc::new(files),
             people: Arc::new(CacheDirs::open(layout.cache_dirs(), limit, config.credentials.clone())),
+            left: Arc::new(LeftDirs::open(all_pools(layout, origin.directory), layout.dir.clone(), limit)),
         }
     }
 
-    /// Keeps both caches within their limits until `closing` is cancelled.
+    /// Keeps the caches within their limits until `closing` is cancelled.
     pub(super) async fn keep_trimming(self, closing: CancellationToken) {
         while tokio::time::timeout(TRIM_INTERVAL, closing.cancelled()).await.is_err() {
             let (caches, (done, trimmed)) = (self.clone(), tokio::sync::oneshot::channel::<()>());
@@ -49,6 +54,8 @@ impl Caches {
                 caches.files.remove_earlier();
                 caches.files.make_space(0);
                 caches.people.trim();
+                // These files are the only copies, so the other caches make space first.
+                caches.left.trim();
                 drop(done);
             };
             // A job can leave millions of files. A program would wait for a thread of the runtime before it exits.
@@ -86,7 +93,7 @@ fn entries_of(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 /// Removes a directory of a cache. After a failure, the next start of the node tries again.
-fn remove_dir(dir: &Path) {
+pub(crate) fn remove_dir(dir: &Path) {
     if let Err(error) = removal::remove(dir)
         && error.kind() != std::io::ErrorKind::NotFound
     {

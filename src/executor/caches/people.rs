@@ -33,7 +33,7 @@ const MEASURE_IDLE_FACTOR: u32 = 100;
 const MAX_ENTRIES: u64 = 2_000_000;
 
 /// If the disk is full, a smaller directory stays. Its removal would not help.
-const MIN_FREED_BYTES: u64 = 1 << 20;
+pub(crate) const MIN_FREED_BYTES: u64 = 1 << 20;
 
 /// The directories of all people on one node.
 #[derive(Debug)]
@@ -242,7 +242,7 @@ fn parse_name(path: &Path) -> Option<(Key, u64)> {
 }
 
 /// The space that a directory takes on the disk. `u64::MAX` if it has too many entries or levels to measure. Blocks.
-fn size_of_dir(top: PathBuf) -> u64 {
+pub(crate) fn size_of_dir(top: PathBuf) -> u64 {
     let (mut bytes, mut seen, mut unread, mut linked) = (0_u64, 0, vec![top], BTreeSet::new());
     while let Some(dir) = unread.pop() {
         let entries = match fs::read_dir(dir) {

@@ -564,6 +564,8 @@ fn prepare_directories(
     let isolation = pod.sandbox.isolation();
     let account = if isolation >= Isolation::Apart { account_of(core, pod, spec, &work_dir) } else { Ok(None) };
     let checkpoint_file = work_dir.checkpoint_file();
+    // A result in `..` would otherwise go with the container.
+    let above = (spec.sync || spec.has_input_files() && !spec.keeps_files()).then(|| work_dir.above_container());
     // `cwd` is set only here.
     let _ = pod.facts.cwd.set(work_dir.own());
     pod.keep_work_dir(work_dir);
@@ -572,7 +574,12 @@ fn prepare_directories(
     // this machine.
     let open_up = |path: &std::path::Path, mode| fs::set_permissions(path, fs::Permissions::from_mode(mode));
     let opened = dirs.iter().try_for_each(|(dir, _)| open_up(dir, 0o777));
-    opened.map_err(|error| {
+    // Docker would create the places for the mounts as root, and a node without root could not remove them.
+    let make_above = |above: &std::path::PathBuf| {
+        dirs.iter().try_for_each(|(_, name)| fs::create_dir_all(above.join(name)))?;
+        open_up(above, 0o777)
+    };
+    opened.and_then(|()| above.iter().try_for_each(make_above)).map_err(|error| {
         node_cannot_start(&format!("cannot make the work directory accessible to the job: {error}"))
     })?;
     if let Some(saved) = saved {
@@ -605,7 +612,13 @@ fn prepare_directories(
         read_only: Some(true),
         ..Mount::default()
     });
-    let mounts = mounts.chain(data);
+    let above = above.map(|dir| Mount {
+        typ: Some(MountType::BIND),
+        source: Some(dir.to_string_lossy().into_owned()),
+        target: Some(MOUNT_DIR.to_owned()),
+        ..Mount::default()
+    });
+    let mounts = above.into_iter().chain(mounts).chain(data);
     let places = AttemptPaths {
         checkpoint: format!("{MOUNT_DIR}/exchange/checkpoint").into(),
         result: format!("{MOUNT_DIR}/exchange/result").into(),

@@ -1,14 +1,15 @@
-//! Finds what a job with `sync` has created or changed in its working directory.
+//! Finds what a job has created or changed in its working directory.
 //!
 //! - The [`Snapshot`] from before the start is a file beside that directory. So it needs no memory while the job runs, and
 //!   outlasts a restart of the node.
 //! - A write can keep the size and the time of modification, but not the ctime. A new owner or hard link changes the ctime
-//!   too, so in that case the content decides. It always does in a tmpfs.
+//!   too, so in that case the content decides. It always does in a tmpfs. Without `sync`, the size and the time decide alone.
+//! - A directory of `data` can have a million files, so the snapshot does not list them. Their times tell the new ones.
 //! - New environments and caches are not searched. Those that came with the inputs are.
 //! - A directory of the inputs can become a cache, as `target` does if only a binary was in it. Its new files then stay too.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,6 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_below, open_dir};
-use super::accounting;
 use super::outputs::{STAMP_TICK, Version, is_in_memory, version_of};
 use super::search::{Links, Outputs, find_all};
 use super::work_dirs::WorkDir;
@@ -34,12 +34,12 @@ pub(super) const SNAPSHOT_FILE: &str = "snapshot.json";
 const CARGO_MARKER: &str = ".rustc_info.json";
 
 /// The working directory of a job before its start.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Snapshot {
     files: BTreeMap<String, Input>,
     links: BTreeMap<String, String>,
     directories: BTreeSet<String>,
-    /// The paths of read-only inputs, which are not searched.
+    /// The paths of read-only inputs.
     data: BTreeSet<String>,
     /// When the snapshot was saved, by the clock of the file system.
     #[serde(skip)]
@@ -54,11 +54,12 @@ struct Input {
 }
 
 impl Snapshot {
-    /// Saves the snapshot of a work directory. `contents` has the ids of its inputs, by their whole paths. Blocks.
+    /// Saves the snapshot of a work directory. With `sync`, `contents` has the ids of its inputs, by their whole paths.
+    /// Blocks.
     pub(super) fn take(
         work_dir: &Path,
         data: BTreeSet<String>,
-        contents: &BTreeMap<PathBuf, ObjectId>,
+        contents: Option<&BTreeMap<PathBuf, ObjectId>>,
     ) -> io::Result<()> {
         let own = WorkDir::kept(work_dir.to_owned()).own();
         let mut enters = |path: &Path| !path.to_str().is_some_and(|path| data.contains(path));
@@ -67,14 +68,16 @@ impl Snapshot {
         for (name, _) in found.files {
             let path = own.join(&name);
             let file = path.metadata()?;
-            let content = contents.get(&path).copied();
+            let content = contents.and_then(|contents| contents.get(&path)).copied();
             files.insert(name, Input { version: version_of(&file), mode: file.mode(), content });
         }
         let directories = found.directories.into_iter().map(|(path, _)| path).collect();
         let snapshot = Self { files, links: found.links.into_iter().collect(), directories, data, taken_at: None };
         let mut saved = private::file_options().create_new(true).write(true).open(work_dir.join(SNAPSHOT_FILE))?;
         saved.write_all(&serde_json::to_vec(&snapshot)?)?;
-        std::thread::sleep(STAMP_TICK);
+        if contents.is_some() {
+            std::thread::sleep(STAMP_TICK);
+        }
         Ok(())
     }
 
@@ -113,9 +116,6 @@ impl Snapshot {
         let mut all = find_all(dir, view, &mut enters, stop)?;
         outputs.deleted = self.deleted_from(&all);
         outputs.environments = environments;
-        if let Some(start) = self.taken_at {
-            outputs.among_data = accounting::among_data(dir, &self.data, start, view, stop);
-        }
         all.retain(|path| !is_within(path, &converted) || self.has(path));
         outputs.add(all);
         let has_true_times = !open_dir(dir).is_ok_and(is_in_memory);
@@ -123,7 +123,32 @@ impl Snapshot {
         outputs.files.retain(|(path, links)| !is_within(path, &self.data) && !is_input(path, *links));
         outputs.links.retain(|(path, target)| !is_within(path, &self.data) && self.links.get(path) != Some(target));
         outputs.directories.retain(|(path, _)| !is_within(path, &self.data) && !self.directories.contains(path));
+        let changed_data = self.changes_in_data(dir, view, stop);
+        outputs.files.extend(changed_data.files);
+        outputs.links.extend(changed_data.links);
         Ok(())
+    }
+
+    /// Finds the files and links that the job has added to its `data`, or has replaced there. Blocks.
+    fn changes_in_data(&self, dir: &Path, view: &View, stop: &CancellationToken) -> Outputs {
+        let Some(start) = self.taken_at.filter(|_| !self.data.is_empty()) else { return Outputs::default() };
+        let mut enters = |path: &Path| {
+            self.data.iter().any(|name| Path::new(name).starts_with(path) || path.starts_with(name))
+                && !is_environment(path, |marker| dir.join(marker).exists())
+        };
+        // Data with more files than a search lists must not make each job fail.
+        let mut found = find_all(dir, view, &mut enters, stop).unwrap_or_default();
+        let other_inputs = self.files.iter().filter(|(path, _)| !self.data.contains(*path));
+        let other_inputs: BTreeSet<u64> = other_inputs.map(|(_, input)| input.version.0.inode()).collect();
+        let is_new = |file: Metadata| {
+            // `tar` and `cp -p` give a new file an old time of modification, so its birth counts too.
+            let is_later = [file.modified(), file.created()].into_iter().flatten().any(|time| time > start);
+            // Within the tick of the start, only the files that the node has linked from its cache can have that time too.
+            let is_early = file.is_file() && file.nlink() == 1 && file.modified().is_ok_and(|time| time == start);
+            is_later || is_early || other_inputs.contains(&file.ino())
+        };
+        found.retain(|path| is_within(path, &self.data) && dir.join(path).symlink_metadata().is_ok_and(is_new));
+        found
     }
 
     fn has(&self, path: &str) -> bool {
@@ -148,7 +173,8 @@ impl Snapshot {
             return false;
         }
         let has_fine_times = found.ctime_nsec() != 0;
-        version == input.version && has_fine_times && has_true_times
+        input.content.is_none()
+            || version == input.version && has_fine_times && has_true_times
             || open_below(dir, Path::new(path), links).and_then(id_of).is_ok_and(|id| Some(id) == input.content)
     }
 }

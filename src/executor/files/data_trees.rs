@@ -43,20 +43,18 @@ impl JobInputs {
             Ok(if is_mountable && (is_container || DataMounts::can_mount_from_cache()) {
                 Placed::Mount
             } else if source.check() {
-                let mut links = BTreeMap::new();
-                Placed::Links(link_all(source.path(), &target, &mut links)?, links)
+                Placed::Links(link_all(source.path(), &target)?)
             } else {
                 Placed::Nothing
             })
         };
         match self.create(place).await.map_err(|error| cannot_write(path, &error))? {
             Placed::Mount => _ = self.mounted.lock().insert(path.to_owned(), tree),
-            Placed::Links(files, links) => {
+            Placed::Links(links) => {
                 self.add_tree(
                     &Tree { attributes: Attributes { links, ..Attributes::default() }, ..Tree::default() },
                     path,
                 )?;
-                self.count_written(files);
                 self.linked.lock().push(tree);
             }
             Placed::Nothing => write(self, path).await?,
@@ -67,15 +65,16 @@ impl JobInputs {
 
 enum Placed {
     Mount,
-    /// The number of files, and the symbolic links, which are created after all inputs.
-    Links(usize, BTreeMap<String, String>),
+    /// The symbolic links, which are created after all inputs.
+    Links(BTreeMap<String, String>),
     /// A process has changed the cached directory.
     Nothing,
 }
 
-/// Creates hard links to the regular files below `from`, or copies on another file system. Returns their number. Blocks.
-fn link_all(from: &Path, to: &Path, links: &mut BTreeMap<String, String>) -> io::Result<usize> {
-    let (mut files, mut unread) = (0, vec![PathBuf::new()]);
+/// Creates hard links to the regular files below `from`, or copies on another file system. Returns the symbolic
+/// links. Blocks.
+fn link_all(from: &Path, to: &Path) -> io::Result<BTreeMap<String, String>> {
+    let (mut links, mut unread) = (BTreeMap::new(), vec![PathBuf::new()]);
     while let Some(below) = unread.pop() {
         create_directories(&to.join(&below))?;
         for entry in fs::read_dir(from.join(&below))? {
@@ -92,9 +91,8 @@ fn link_all(from: &Path, to: &Path, links: &mut BTreeMap<String, String>) -> io:
                     }
                     linked => linked?,
                 }
-                files += 1;
             }
         }
     }
-    Ok(files)
+    Ok(links)
 }

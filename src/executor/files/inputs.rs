@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
-use super::input_paths::InputPaths;
 use super::window::Window;
 use crate::caches::files::{CachedFile, FileCache};
 use flockwork_model::file::{Attributes, DIRECTORY_MODE, TOP, Tree, count_with_directories};
@@ -63,10 +62,6 @@ pub struct JobInputs {
     #[doc(hidden)]
     pub notes: Mutex<Vec<Note>>,
     files: AtomicUsize,
-    /// The number of files and links, without directories.
-    written: AtomicUsize,
-    /// The written files that the job may remove.
-    pub(super) paths: Mutex<InputPaths>,
     /// For a job with `sync`: the ids of the written files that the job may change.
     pub(super) contents: Option<Mutex<BTreeMap<PathBuf, ObjectId>>>,
     pub(super) threads: TaskTracker,
@@ -157,7 +152,6 @@ impl JobInputs {
     pub fn add_tree(&self, tree: &Tree, dir: &Path) -> Result<(), RequestError> {
         let Attributes { directories, links, .. } = &tree.attributes;
         self.add(tree.paths())?;
-        self.count_written(links.len());
         let later = Attributes { directories: directories.clone(), links: links.clone(), ..Attributes::default() };
         self.postponed.lock().push((dir.to_owned(), later));
         Ok(())
@@ -171,15 +165,6 @@ impl JobInputs {
             (false, true) => mode | for_all,
             (false, false) => mode,
         }
-    }
-
-    pub(super) fn count_written(&self, files: usize) {
-        self.written.fetch_add(files, Ordering::Relaxed);
-    }
-
-    /// The number of files and links that the job got.
-    pub(super) fn written(&self) -> u64 {
-        self.written.load(Ordering::Relaxed) as u64
     }
 
     /// Creates the directories and links, and sets the modes of directories. The job's directory `own` keeps its mode.

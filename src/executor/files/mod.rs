@@ -3,14 +3,15 @@
 //! - The files are stored before the end is reported. So a job that has succeeded has its files on other nodes.
 //! - Output files are found by patterns below the job's working directory. No link leads the node out of that directory.
 
+pub(super) mod above;
 mod access;
-pub(super) mod accounting;
+mod accounting;
 mod changes;
 pub(super) mod checkpoint_path;
 mod data_trees;
 pub(super) mod download;
-pub(super) mod input_paths;
 mod inputs;
+pub(super) mod left_files;
 pub(super) mod live;
 pub(super) mod outputs;
 mod packing;
@@ -36,6 +37,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use tokio::io::AsyncRead;
 
 use self::work_dirs::WorkDir;
@@ -189,12 +191,18 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
     let inputs = JobInputs::of_attempt(start, &bytes).with_cache(spec, Arc::clone(&core.caches.files), may_link);
     let fetching = async {
         write_inputs(&**files, pod, spec, &inputs, work_dir.own()).await?;
-        if let Some(contents) = inputs.contents {
+        // An idle worker gets only some inputs, with a spec that has no command. It writes nothing beside them.
+        let is_for_worker = spec.command != pod.spec().command;
+        if spec.sync || spec.files_out.is_empty() && !is_for_worker {
             let data = inputs::data_names(spec).map(str::to_owned).collect();
-            let dir = work_dir.path().to_owned();
-            let take = move || changes::Snapshot::take(&dir, data, &contents.into_inner());
-            let taken = access::with_rights_of(None, take).await;
-            taken.map_err(|error| node_cannot_start(&format!("the inputs cannot be listed: {error}")))?;
+            let (dir, contents) = (work_dir.path().to_owned(), inputs.contents.map(Mutex::into_inner));
+            let take = move || changes::Snapshot::take(&dir, data, contents.as_ref());
+            // Other jobs can have more inputs than a search lists. They run all the same, but keep no files.
+            if let Err(error) = access::with_rights_of(None, take).await
+                && spec.sync
+            {
+                return Err(node_cannot_start(&format!("the inputs cannot be listed: {error}")));
+            }
         }
         let Some(checkpoint) = start.stored_checkpoint else { return Ok(()) };
         let mut inputs = JobInputs::of_attempt(start, &bytes);
@@ -235,13 +243,6 @@ async fn write_inputs(
     }
     let fetching = stream::iter(all).buffer_unordered(MAX_PARALLEL_FILES).try_collect::<()>();
     let Err((path, error)) = finish_inputs(pod, inputs, &dir, Box::pin(fetching)).await? else {
-        // `input_files` is set only here.
-        let _ = pod.facts.input_files.set(inputs.written());
-        if !spec.keeps_files() {
-            let paths = std::mem::take(&mut *inputs.paths.lock());
-            let stamped = tokio::task::spawn_blocking(|| paths.with_stamps()).await;
-            let _ = pod.facts.input_paths.set(stamped.unwrap_or_default());
-        }
         pod.facts.notes.lock().append(&mut inputs.notes.lock());
         pod.linked_files.lock().append(&mut inputs.linked.lock());
         pod.mounted_trees.lock().append(&mut inputs.mounted.lock());

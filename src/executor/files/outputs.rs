@@ -31,7 +31,9 @@ use crate::pod::Pod;
 use crate::sandbox::isolation::Isolation;
 use flockwork_io::clock;
 use flockwork_model::blob::MAX_RESULT_BYTES;
-use flockwork_model::file::{DELETED_FILE, FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, listed, output_file};
+use flockwork_model::file::{
+    DELETED_FILE, FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, is_within, listed, output_file,
+};
 use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::Spec;
@@ -117,6 +119,10 @@ impl Stamp {
         Self(file.ino(), file.len(), file.mtime(), file.mtime_nsec())
     }
 
+    pub(super) fn inode(&self) -> u64 {
+        self.0
+    }
+
     pub(super) fn size(&self) -> u64 {
         self.1
     }
@@ -178,7 +184,11 @@ impl PodOutputs {
             if !found.files.is_empty() {
                 std::thread::sleep(STAMP_TICK);
             }
-            found.files.into_iter().map(stamped).collect()
+            let links = found
+                .links
+                .into_iter()
+                .map(|(path, _)| dir.join(&path).symlink_metadata().map(|link| (path, Stamp::of(&link))));
+            found.files.into_iter().map(stamped).chain(links).collect()
         });
         let _ = self.inputs.set(stamps.await.unwrap_or_default());
     }
@@ -331,14 +341,34 @@ pub(super) async fn search(pod: &Pod) -> io::Result<Vec<(PathBuf, Outputs)>> {
         Some(work_dir) => Some(with_rights_of(None, move || Snapshot::read(&work_dir)).await?),
         None => None,
     };
+    let of_project = project_matches(pod);
     let find = move || {
         let mut found = find_with_fallback(&dir, tmp, &view, &patterns, &stop)?;
+        let is_untouched = |(path, stamp): &(String, Stamp)| {
+            let has_stamp = |file: io::Result<Metadata>| file.is_ok_and(|file| Stamp::of(&file) == *stamp);
+            has_stamp(dir.join(path).symlink_metadata()) || has_stamp(dir.join(path).metadata())
+        };
+        let old = of_project.into_iter().filter(is_untouched).map(|(path, _)| path).collect();
+        found[0].1.remove_untouched(&old, &patterns)?;
         if let Some(snapshot) = snapshot {
             snapshot.find_changes(&dir, &view, &mut found[0].1, &stop)?;
         }
         Ok(found)
     };
     with_rights_of(pod.sandbox.rights(), find).await
+}
+
+/// The matches of `files_out` that came with the project, and not with another input.
+///
+/// A project has whatever lay in the user's directory, such as the result of an earlier run. Other inputs were named on purpose.
+fn project_matches(pod: &Pod) -> Vec<(String, Stamp)> {
+    let spec = pod.spec();
+    let Some(matches) = pod.outputs.inputs.get().filter(|_| spec.files_in.contains_key("./")) else {
+        return Vec::new();
+    };
+    let names = spec.files_in.keys().chain(spec.files_from.keys());
+    let named = names.map(|name| name.trim_end_matches('/').to_owned()).collect();
+    matches.iter().filter(|(path, _)| !is_within(path, &named)).map(|(path, stamp)| (path.clone(), *stamp)).collect()
 }
 
 /// The matches of `files_out` that the node may not read, and such directories that may hide matches.

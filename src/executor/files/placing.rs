@@ -20,6 +20,7 @@ use tokio_util::task::TaskTracker;
 
 use super::download::{Download, Parts, check_space, close_written, write_parts};
 use super::inputs::{JobInputs, create_file, with_directories};
+use super::outputs::STAMP_TICK;
 use super::{MAX_PARALLEL_FILES, cannot_write};
 use crate::caches::files::{CachedFile, FileCache, Use};
 use crate::sandbox::isolation::Isolation;
@@ -87,14 +88,16 @@ impl JobInputs {
         is_data: bool,
         download: Download<'_>,
     ) -> Result<(), RequestError> {
-        self.count_written(files.len());
-        if !is_data {
-            self.paths.lock().add(files.iter().map(|input| &input.path));
-            if let Some(contents) = &self.contents {
-                contents.lock().extend(files.iter().map(|input| (input.path.clone(), input.file.id)));
-            }
+        if !is_data && let Some(contents) = &self.contents {
+            contents.lock().extend(files.iter().map(|input| (input.path.clone(), input.file.id)));
         }
-        let files = files.into_iter().map(|input| InputFile { mode: self.mode_for(input.mode, is_data), ..input });
+        // A write of the job then gives a file a new time, even within the same tick of the clock.
+        let earlier = SystemTime::now() - STAMP_TICK;
+        let files = files.into_iter().map(|input| InputFile {
+            mode: self.mode_for(input.mode, is_data),
+            modified: input.modified.or(Some(earlier)),
+            ..input
+        });
         let (packed, files): (Vec<_>, Vec<_>) = files.partition(|input| input.place.is_some());
         let download = |file: FileRef| self.within_window(file.size, download(file));
         tokio::try_join!(self.unpack(packed, &download), self.write_unpacked(files, is_data, &download))?;

@@ -12,6 +12,7 @@ use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use globset::GlobBuilder;
 use regex::bytes::{RegexSet, RegexSetBuilder};
@@ -53,6 +54,8 @@ pub(super) struct Outputs {
     pub(super) bad_name: Option<String>,
     /// The patterns without a match.
     unmatched: Vec<String>,
+    /// The patterns that match only files of the project which the job has not touched.
+    untouched: Vec<String>,
     /// The files without a match whose paths begin most like a pattern.
     others: BTreeSet<(Reverse<usize>, PathBuf)>,
     /// The number of all files without a match.
@@ -63,8 +66,6 @@ pub(super) struct Outputs {
     pub(super) deleted: Vec<String>,
     /// The environments that it has created, of which nothing is kept.
     pub(super) environments: Vec<String>,
-    /// The files that it has created among its `data`.
-    pub(super) among_data: Vec<String>,
 }
 
 /// Whether links are followed when a file is opened. They never lead out of the working directory.
@@ -110,6 +111,29 @@ impl Outputs {
         let others = others.unwrap_or_else(|| "no other file".to_owned());
         let text = |patterns| format!("{patterns} matched no file: the working directory had {others}");
         Note::about(NoteKind::NoMatch, &self.unmatched, text)
+    }
+
+    /// Names the patterns that match only old files of the project.
+    pub(super) fn note_of_untouched(&self) -> Option<Note> {
+        let text = |patterns| format!("{patterns} matched no file: the job has not touched the project's old version");
+        Note::about(NoteKind::NoMatch, &self.untouched, text)
+    }
+
+    /// Removes the `old` files and links from the matches of these patterns.
+    pub(super) fn remove_untouched(&mut self, old: &BTreeSet<String>, patterns: &[String]) -> io::Result<()> {
+        if old.is_empty() {
+            return Ok(());
+        }
+        self.retain(|path| !old.contains(path));
+        for pattern in patterns {
+            let automaton = patterns_of(std::slice::from_ref(pattern))?;
+            let mut remaining = self.files.iter().map(|(path, _)| path).chain(self.links.iter().map(|(path, _)| path));
+            let matches = |path: &String| is_matched(path, &automaton);
+            if old.iter().any(matches) && !remaining.any(matches) {
+                self.untouched.push(pattern.clone());
+            }
+        }
+        Ok(())
     }
 
     /// Names the matches that cannot be kept.
@@ -237,7 +261,7 @@ pub(super) fn find_outputs(
     patterns: &[String],
     stop: &CancellationToken,
 ) -> io::Result<Outputs> {
-    find(dir, view, patterns, &mut |_| !patterns.is_empty(), stop)
+    find(dir, view, patterns, &patterns_of(patterns)?, &mut |_| !patterns.is_empty(), stop)
 }
 
 /// Returns all entries below `dir`, except for the directories that `enters` refuses. Blocks.
@@ -247,13 +271,17 @@ pub(super) fn find_all(
     enters: &mut dyn FnMut(&Path) -> bool,
     stop: &CancellationToken,
 ) -> io::Result<Outputs> {
-    find(dir, view, &[EVERYTHING.to_owned()], enters, stop)
+    // Building it takes longer than the search of a small directory.
+    static AUTOMATON: LazyLock<RegexSet> =
+        LazyLock::new(|| patterns_of(&[EVERYTHING.to_owned()]).expect("the pattern is a valid constant"));
+    find(dir, view, &[EVERYTHING.to_owned()], &AUTOMATON, enters, stop)
 }
 
 fn find(
     dir: &Path,
     view: &View,
     patterns: &[String],
+    automaton: &RegexSet,
     enters: &mut dyn FnMut(&Path) -> bool,
     stop: &CancellationToken,
 ) -> io::Result<Outputs> {
@@ -263,7 +291,6 @@ fn find(
         }
         opened => opened?,
     };
-    let automaton = patterns_of(patterns)?;
     let (mut found, mut seen, mut matched) = (Outputs::default(), 0, BTreeSet::new());
     // The directories to read, whether all entries in them match, and whether a link leads to them.
     let mut unread = vec![(PathBuf::new(), automaton.is_match(b""), Links::Refuse)];
@@ -295,7 +322,7 @@ fn find(
             let matches = all_match || matching.matched_any();
             if kind == FileType::Directory {
                 unread.extend(enters(&path).then_some((path, matches, links)));
-            } else if kind == FileType::Symlink && stands_for_directory(&top, &path, view, patterns, &automaton) {
+            } else if kind == FileType::Symlink && stands_for_directory(&top, &path, view, patterns, automaton) {
                 unread.push((path, matches, Links::Follow));
             } else if !matches {
                 found.add_other(path, patterns);
@@ -303,7 +330,7 @@ fn find(
                 let name = found.text_of(&path);
                 found.files.extend(name.map(|name| (name, links)));
             } else if kind == FileType::Symlink {
-                found.text_of(&path).into_iter().for_each(|name| found.add_link(dir, &top, name, &automaton));
+                found.text_of(&path).into_iter().for_each(|name| found.add_link(dir, &top, name, automaton));
             } else {
                 found.left_out.push(LeftOut::new(path.display(), SPECIAL_FILE));
             }

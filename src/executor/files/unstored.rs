@@ -3,6 +3,7 @@
 //! - Such a directory has a [`Manifest`] from the start of its pod on. No cleanup removes a directory that has one.
 //! - After a restart, the node stores the files and reports the attempt.
 //! - If the node has given up, the directory stays until its job is removed or has expired. A client can still ask for its files.
+//! - The [files of a job without `files_out`](super::left_files) are such a directory from the beginning.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -18,9 +19,10 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::access::View;
+use super::left_files::LEFT_NAME;
 use super::outputs::Stamp;
-use super::search::find_with_fallback;
-use super::work_dirs::{self, WorkDir};
+use super::search::{EVERYTHING, find_with_fallback};
+use super::work_dirs::{self, OWN_NAME, WorkDir};
 use crate::Executor;
 use crate::context::Core;
 use crate::launch::account::Rights;
@@ -40,7 +42,7 @@ use flockwork_model::spec::Spec;
 use flockwork_model::time::Timestamp;
 
 /// Has the manifest in its first line, and a [`Stage`] in each further one. Appending a line seldom needs free space.
-pub(super) const MANIFEST_FILE: &str = "unstored.jsonl";
+const MANIFEST_FILE: &str = "unstored.jsonl";
 
 /// All that a later start of the node needs to store the files of a pod.
 #[derive(Debug, Serialize, Deserialize)]
@@ -72,10 +74,10 @@ pub(crate) enum Stage {
 
 impl Manifest {
     fn of(pod: &Pod, key: AttemptKey) -> Self {
-        let Spec { mut files_in, files_out, keep_output, user, submitted_by, token_id, .. } = pod.spec().clone();
-        // A project decides where the temporary files are.
-        files_in.retain(|path, _| path == "./");
-        let mut spec = Spec { files_in, files_out, keep_output, user, submitted_by, token_id, ..Spec::default() };
+        let Spec { files_in, files_from, files_out, keep_output, user, submitted_by, token_id, .. } =
+            pod.spec().clone();
+        let mut spec =
+            Spec { files_in, files_from, files_out, keep_output, user, submitted_by, token_id, ..Spec::default() };
         spec.sync = pod.spec().sync;
         Self {
             key,
@@ -111,18 +113,30 @@ pub(crate) fn record(pod: &Pod, key: AttemptKey, stage: Stage) {
             // After a power failure, the job must not succeed with cut files.
             rustix::fs::syncfs(File::open(pod.facts.cwd.get().unwrap_or(&dir))?)?;
         }
-        let mut file = private::file_options().create(true).append(true).open(dir.join(MANIFEST_FILE))?;
-        let head =
-            if file.metadata()?.len() == 0 { serde_json::to_string(&Manifest::of(pod, key))? } else { String::new() };
-        file.write_all(format!("{head}\n{}", serde_json::to_string(&stage)?).as_bytes())?;
-        if stage == Stage::GivenUp && pod.sandbox.isolation() == Isolation::OwnUser {
-            // A later job gets the same OS user, but never the group of the node.
-            std::os::unix::fs::chown(&dir, None, Some(getegid().as_raw()))?;
-            fs::set_permissions(&dir, fs::Permissions::from_mode(0o710))?;
-        }
-        io::Result::Ok(())
+        append(pod, &dir, stage, || Manifest::of(pod, key))
     };
     write().unwrap_or_else(|error| warn!(job = %key.job, %error, "cannot note that a job has files to store"));
+}
+
+/// Writes the manifest for `dir`, which gets only the files that the pod has left. Blocks.
+pub(super) fn record_left(pod: &Pod, key: AttemptKey, dir: &Path) -> io::Result<()> {
+    let mut manifest = Manifest::of(pod, key);
+    manifest.spec.files_in.clear();
+    manifest.spec.files_out = vec![EVERYTHING.to_owned()];
+    manifest.cwd = dir.join(OWN_NAME);
+    append(pod, dir, Stage::GivenUp, || manifest)
+}
+
+fn append(pod: &Pod, dir: &Path, stage: Stage, manifest: impl FnOnce() -> Manifest) -> io::Result<()> {
+    let mut file = private::file_options().create(true).append(true).open(dir.join(MANIFEST_FILE))?;
+    let head = if file.metadata()?.len() == 0 { serde_json::to_string(&manifest())? } else { String::new() };
+    file.write_all(format!("{head}\n{}", serde_json::to_string(&stage)?).as_bytes())?;
+    if stage == Stage::GivenUp && pod.sandbox.isolation() == Isolation::OwnUser {
+        // A later job gets the same OS user, but never the group of the node.
+        std::os::unix::fs::chown(dir, None, Some(getegid().as_raw()))?;
+        fs::set_permissions(dir, fs::Permissions::from_mode(0o710))?;
+    }
+    Ok(())
 }
 
 /// Lets cleanups remove a work directory, because its files are stored. Blocks.
@@ -131,9 +145,9 @@ pub(crate) fn release(dir: &Path) {
     let _ = fs::remove_file(dir.join(MANIFEST_FILE));
 }
 
-/// Whether a work directory must stay. Blocks.
+/// Whether an entry of a pool must stay. Blocks.
 pub(crate) fn is_kept(dir: &Path) -> bool {
-    dir.join(MANIFEST_FILE).exists()
+    dir.join(MANIFEST_FILE).exists() || dir.ends_with(LEFT_NAME) && work_dirs::entries_of(dir).next().is_some()
 }
 
 /// Removes what a kept directory has beside the files to store. Those other files may have filled the disk. Blocks.
@@ -163,7 +177,7 @@ pub(crate) fn make_space(dir: &Path) {
     }
 }
 
-fn remove_all_but(dir: &Path, needed: &BTreeSet<PathBuf>) {
+pub(super) fn remove_all_but(dir: &Path, needed: &BTreeSet<PathBuf>) {
     if !dir.symlink_metadata().is_ok_and(|found| found.is_dir()) {
         return;
     }
@@ -179,8 +193,9 @@ fn remove_all_but(dir: &Path, needed: &BTreeSet<PathBuf>) {
 
 /// The kept directories without a pod. Blocks.
 fn abandoned(core: &Core) -> Vec<(PathBuf, Manifest, Stage)> {
-    let pools = work_dirs::earlier_public_dirs(core.origin.directory).into_iter().chain([core.layout.work_dirs()]);
-    let dirs = pools.flat_map(|pool| work_dirs::entries_of(&pool));
+    let dirs = work_dirs::all_pools(&core.layout, core.origin.directory)
+        .into_iter()
+        .flat_map(|pool| work_dirs::entries_of(&pool));
     let read = dirs.filter_map(|dir| Manifest::read(&dir).map(|(manifest, stage)| (dir, manifest, stage)));
     read.filter(|(_, manifest, _)| !core.registry.contains(manifest.key)).collect()
 }
@@ -240,7 +255,11 @@ fn recover(core: &Arc<Core>, dir: PathBuf, manifest: Manifest, stage: Stage) -> 
 
 /// Returns a pod without processes for the kept directory of an attempt, to read its files with the job's rights. Blocks.
 pub(super) fn reopen(core: &Core, key: AttemptKey) -> Option<Pod> {
-    let (dir, mut manifest, stage) = abandoned(core).into_iter().find(|(_, manifest, _)| manifest.key == key)?;
+    let left = core.caches.left.directories(Some(key.job)).into_iter();
+    let mut left =
+        left.filter_map(|dir| Manifest::read(&dir.path).map(|(manifest, stage)| (dir.path, manifest, stage)));
+    let is_wanted = |(_, manifest, _): &(PathBuf, Manifest, Stage)| manifest.key == key;
+    let (dir, mut manifest, stage) = left.find(is_wanted).or_else(|| abandoned(core).into_iter().find(is_wanted))?;
     if Isolation::of(&manifest.spec) == Isolation::OwnUser && manifest.cwd.starts_with(&dir) {
         // Only this group may enter the directory. Files of other users are no outputs of such a job.
         manifest.user.iter_mut().for_each(|(_, _, groups)| groups.push(getegid().as_raw()));

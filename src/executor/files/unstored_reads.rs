@@ -1,4 +1,4 @@
-//! Reads the files of a [kept directory](super::unstored) for a client, while no node has the space to store them.
+//! Reads the files of a [kept directory](super::unstored) for a client, without storing them.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,8 +1,10 @@
 //! Keeps a pool of work directories, one for each running attempt.
 //!
-//! A work directory contains two directories:
-//! - `own` belongs to the job. It is `FLOCKWORK_TMPDIR`, and the working directory unless the job asks for another.
+//! A work directory contains three directories:
+//! - `_/_/_/_/own` belongs to the job. It is `FLOCKWORK_TMPDIR`, and the working directory unless the job asks for another.
+//!   The *levels* above it catch a write to `../../results`, which would otherwise reach other jobs or the node's data.
 //! - `exchange` contains the job's checkpoint and its result.
+//! - `tmp` is `TMPDIR`, if that is not the job's own directory.
 //!
 //! When an attempt has ended, its work directory is emptied, checked and reused, so the next attempt finds it as if it
 //! were new. New directories for each attempt would be simpler, but cost a third of a CPU with short jobs: journaling
@@ -19,7 +21,7 @@
 //!
 //! Most jobs leave their work directory untouched, and the pool can tell that without reading it. Every change of a
 //! directory, from a new file to other permissions, updates its ctime, which no process can set back. So if the ctimes
-//! of all three directories are the same as after the last cleanup, there is nothing to clean. File systems have coarse
+//! of all these directories are the same as after the last cleanup, there is nothing to clean. File systems have coarse
 //! time stamps, so this check counts only if the ctimes were already old when the job began.
 
 use std::fs::{self, DirBuilder};
@@ -31,12 +33,21 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
+use super::changes::SNAPSHOT_FILE;
+use super::left_files::LEFT_NAME;
 use crate::launch::account::Identity;
+use crate::layout::Layout;
 use flockwork_io::log::{info, warn};
 use flockwork_io::removal::{self, Removal};
 
 /// Mode of the directories: only the node's user can read them.
 const MODE: u32 = 0o700;
+
+/// The name of [`WorkDir::own`].
+pub(super) const OWN_NAME: &str = "own";
+
+/// The path of the directory above [`WorkDir::own`]. The names are short, because they can be a part of `TMPDIR`.
+const LEVELS: &str = "_/_/_/_";
 
 /// The name of [`WorkDir::tmp`].
 pub(crate) const TMP_NAME: &str = "tmp";
@@ -78,10 +89,15 @@ pub(crate) fn earlier_public_dirs(node: u64) -> Vec<PathBuf> {
     entries.filter(is_ours).map(|entry| entry.path()).collect()
 }
 
+/// The pools of this start and of earlier ones. Blocks.
+pub(crate) fn all_pools(layout: &Layout, node: u64) -> Vec<PathBuf> {
+    earlier_public_dirs(node).into_iter().chain([layout.work_dirs()]).collect()
+}
+
 /// The users of the attempts whose work directories are in `dir`.
 pub(crate) fn owners_in(dir: &Path) -> Vec<Identity> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let own_dirs = entries.filter_map(|entry| fs::symlink_metadata(WorkDir::at(entry.path()).own()).ok());
+    let own_dirs = entries.filter_map(|entry| fs::symlink_metadata(WorkDir::kept(entry.path()).own()).ok());
     own_dirs.map(|found| Identity { uid: found.uid(), gid: found.gid() }).collect()
 }
 
@@ -105,11 +121,12 @@ const MIN_FINE_CHANGE_AGE: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct WorkDir {
     path: PathBuf,
+    own: PathBuf,
     /// No other work directory of this start of the node has this number.
     number: u64,
     is_reusable: bool,
-    /// Change times of the three directories after the last cleanup. `None` for a new work directory.
-    changed: Option<[Change; 3]>,
+    /// Change times of its directories after the last cleanup. `None` for a new work directory.
+    changed: Option<Vec<Change>>,
     /// Whether `changed` was old enough when the attempt began, so that any later change is visible.
     is_settled: bool,
 }
@@ -119,23 +136,36 @@ type Change = (i64, i64);
 
 impl WorkDir {
     fn at(path: PathBuf) -> Self {
-        Self { path, number: 0, is_reusable: true, changed: None, is_settled: false }
+        Self {
+            own: path.join(LEVELS).join(OWN_NAME),
+            path,
+            number: 0,
+            is_reusable: true,
+            changed: None,
+            is_settled: false,
+        }
     }
 
-    /// A directory that exists already, and does not return to a pool.
+    /// A directory that exists already, and does not return to a pool. Blocks.
     pub(crate) fn kept(path: PathBuf) -> Self {
-        Self { is_reusable: false, ..Self::at(path) }
+        let dir = Self { is_reusable: false, ..Self::at(path) };
+        // The directories of version 0.8.0 have no levels.
+        if dir.path.join(LEVELS).exists() { dir } else { Self { own: dir.path.join(OWN_NAME), ..dir } }
     }
 
-    /// Whether the attempt certainly changed nothing. Costs three `stat` calls, which the kernel answers from its
+    /// Whether the attempt certainly changed nothing. Costs eight `stat` calls, which the kernel answers from its
     /// cache.
     pub(crate) fn is_untouched(&self) -> bool {
         self.is_settled && self.changed.is_some() && self.changes().ok() == self.changed
     }
 
-    fn changes(&self) -> io::Result<[Change; 3]> {
-        let of = |dir: &Path| fs::symlink_metadata(dir).map(|found| (found.ctime(), found.ctime_nsec()));
-        Ok([of(&self.path)?, of(&self.own())?, of(&self.exchange())?])
+    fn changes(&self) -> io::Result<Vec<Change>> {
+        let of = |dir: &PathBuf| fs::symlink_metadata(dir).map(|found| (found.ctime(), found.ctime_nsec()));
+        self.directories().iter().map(of).collect()
+    }
+
+    fn directories(&self) -> Vec<PathBuf> {
+        [self.path.clone(), self.own(), self.exchange(), self.tmp()].into_iter().chain(self.levels()).collect()
     }
 
     /// Whether every change from `now` on gets a new time stamp. `now` is the time since 1970.
@@ -144,15 +174,27 @@ impl WorkDir {
             let limit = now.saturating_sub(if nanos == 0 { MIN_CHANGE_AGE } else { MIN_FINE_CHANGE_AGE });
             (seconds, nanos) < (limit.as_secs().cast_signed(), limit.subsec_nanos().into())
         };
-        self.changed.is_some_and(|changed| changed.into_iter().all(is_old))
+        self.changed.as_ref().is_some_and(|changed| changed.iter().copied().all(is_old))
     }
 
     /// The directory for the job's own files.
     pub(crate) fn own(&self) -> PathBuf {
-        self.path.join("own")
+        self.own.clone()
     }
 
-    /// The directory for temporary files. It exists only for a job with a project or with private mounts.
+    /// The directories between the job's own one and the work directory, the lowest first.
+    ///
+    /// They belong to the node. A job of another user could otherwise replace one by a link, which the node would follow.
+    pub(crate) fn levels(&self) -> Vec<PathBuf> {
+        self.own.ancestors().skip(1).take_while(|dir| *dir != self.path).map(Path::to_owned).collect()
+    }
+
+    /// The directory that a container sees above its own one. It is no level, for the same reason.
+    pub(crate) fn above_container(&self) -> PathBuf {
+        self.path.join("above")
+    }
+
+    /// The directory for temporary files. Outside of a pool, it exists only for a job that needs it.
     pub(crate) fn tmp(&self) -> PathBuf {
         self.path.join(TMP_NAME)
     }
@@ -162,7 +204,7 @@ impl WorkDir {
         self.number
     }
 
-    /// The parent of both directories.
+    /// The directory that contains all the others.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -187,22 +229,19 @@ impl WorkDir {
         builder.create(self.exchange())
     }
 
-    /// Empties both directories. Returns how many files the job's own one had, and whether the work directory can be reused.
-    fn clear(&self, removal: &mut Removal) -> (u64, bool) {
+    /// Empties the directories of the job. Returns whether the work directory can be reused.
+    fn clear(&self, removal: &mut Removal) -> bool {
         let is_original = |dir: &PathBuf| has_original_owner_and_mode(dir).unwrap_or(false);
-        let is_intact = self.is_reusable && [self.path.clone(), self.own(), self.exchange()].iter().all(is_original);
-        // This fails if the job has replaced the directory by something else.
-        let is_empty = removal.empty(&self.own()).is_ok();
-        let files = removal.files();
-        let has_only_both = || fs::read_dir(&self.path).is_ok_and(|entries| entries.count() == 2);
-        (files, is_intact && is_empty && removal.empty(&self.exchange()).is_ok() && has_only_both())
+        if !self.is_reusable || !self.directories().iter().all(is_original) {
+            return false;
+        }
+        // Only a job with inputs has this file.
+        let _ = fs::remove_file(self.path.join(SNAPSHOT_FILE));
+        let has_entries = |dir: &Path, count| fs::read_dir(dir).is_ok_and(|entries| entries.count() == count);
+        has_entries(&self.path, 3)
+            && self.levels().iter().all(|level| has_entries(level, 1))
+            && [self.own(), self.exchange(), self.tmp()].iter().all(|dir| removal.empty(dir).is_ok())
     }
-}
-
-/// Whether a pool may have chosen this name: a number, or the twelve characters of [`WorkDirPool::take_unique`].
-pub(super) fn is_name_of_work_dir(name: &std::ffi::OsStr) -> bool {
-    let name = name.as_encoded_bytes();
-    name.iter().all(u8::is_ascii_digit) || data_encoding::BASE32_DNSSEC.decode(name).is_ok_and(|id| id.len() == 7)
 }
 
 pub(crate) type CarriedPool = (u64, Vec<PathBuf>);
@@ -232,6 +271,7 @@ impl WorkDirPool {
         let number = self.made.fetch_add(1, Ordering::Relaxed);
         let work_dir = WorkDir { number, ..WorkDir::at(self.dir.join(number.to_string())) };
         work_dir.make()?;
+        DirBuilder::new().recursive(true).mode(MODE).create(work_dir.tmp())?;
         Ok(work_dir)
     }
 
@@ -263,27 +303,25 @@ impl WorkDirPool {
         Err(io::Error::other(format!("{} belongs to another user: remove it", self.dir.display())))
     }
 
-    /// Takes back the work directory of an ended attempt. Returns how many files the job left in its own directory.
-    /// Blocks.
+    /// Takes back the work directory of an ended attempt. Blocks.
     ///
     /// # Errors
     /// If the work directory can be neither emptied nor removed.
-    pub(crate) fn give_back(&self, mut work_dir: WorkDir) -> io::Result<u64> {
+    pub(crate) fn give_back(&self, mut work_dir: WorkDir) -> io::Result<()> {
         let mut removal = Removal::within(REMOVAL_TIMEOUT);
-        let (removed, is_reusable) = work_dir.clear(&mut removal);
-        if is_reusable {
+        if work_dir.clear(&mut removal) {
             work_dir.changed = work_dir.changes().ok();
             self.give_back_untouched(work_dir);
-            return Ok(removed);
+            return Ok(());
         }
         match removal.remove(&work_dir.path) {
             Err(error) if removal::is_temporary(&error) => {
                 info!(dir = %work_dir.path.display(), %error, "a work directory will be removed later");
                 self.retries.add(work_dir.path);
-                Ok(removed)
+                Ok(())
             }
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-            _ => Ok(removed),
+            _ => Ok(()),
         }
     }
 
@@ -299,7 +337,7 @@ impl WorkDirPool {
 
     pub(crate) fn adopt(&self, (made, spare): CarriedPool) {
         self.made.store(made, Ordering::Relaxed);
-        *self.spare.lock() = spare.into_iter().map(WorkDir::at).collect();
+        *self.spare.lock() = spare.into_iter().map(WorkDir::at).filter(|dir| dir.own.exists()).collect();
     }
 
     /// Removes all unused work directories. Blocks.
@@ -310,7 +348,8 @@ impl WorkDirPool {
                 warn!(dir = %work_dir.path.display(), %error, "cannot remove a work directory");
             }
         }
-        // This fails if a job could not be ended. The next start then removes the rest.
+        // These fail if jobs have left files, or if a job could not be ended. The next start then removes the rest.
+        let _ = fs::remove_dir(self.dir.join(LEFT_NAME));
         let _ = fs::remove_dir(&self.dir);
         crate::launch::temporary_dir::remove_link(&self.dir);
     }
@@ -359,12 +398,13 @@ mod tests {
         fs::write(path.join("deep/er/file"), "x").unwrap();
         symlink("/", path.join("away")).unwrap();
         fs::write(first.result_file(), "x").unwrap();
-        assert_eq!(work_dirs.give_back(first).unwrap(), 2, "the result file is not counted as deleted");
+        fs::write(first.tmp().join("file"), "x").unwrap();
+        work_dirs.give_back(first).unwrap();
 
         let second = work_dirs.take().unwrap();
         assert_eq!(second.own(), path);
         assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
-        assert!(!second.result_file().exists());
+        assert!(!second.result_file().exists() && !second.tmp().join("file").exists());
         assert_ne!(work_dirs.take().unwrap().own(), path);
     }
 
@@ -374,7 +414,8 @@ mod tests {
         let victim = dir.path().join("victim");
         fs::write(&victim, "x").unwrap();
         let work_dirs = WorkDirPool::new(dir.path().join("work-dirs"));
-        let tamperings: [fn(&WorkDir, &Path); 4] = [
+        let tamperings: [fn(&WorkDir, &Path); 5] = [
+            |work_dir, _| fs::write(work_dir.own().join("../../above"), "x").unwrap(),
             |work_dir, _| fs::set_permissions(work_dir.own(), fs::Permissions::from_mode(0o777)).unwrap(),
             |work_dir, _| fs::write(work_dir.path.join("besides"), "x").unwrap(),
             |work_dir, _| fs::remove_dir(work_dir.own()).unwrap(),
@@ -401,12 +442,14 @@ mod tests {
         let fresh = work_dirs.take().unwrap();
         assert!(!fresh.is_untouched(), "a new work directory has no recorded change times");
         work_dirs.give_back(fresh).unwrap();
-        let changed_at = |change| WorkDir { changed: Some([change; 3]), ..WorkDir::at(PathBuf::new()) };
+        let changed_at = |change| WorkDir { changed: Some(vec![change]), ..WorkDir::at(PathBuf::new()) };
         let is_settled = |change, ms| changed_at(change).is_settled_at(Duration::from_millis(ms));
         assert!(!is_settled((10, 1), 10_050), "a change by the job could have the same time stamp");
         assert!(is_settled((10, 1), 10_200) && !is_settled((10, 0), 12_000) && is_settled((10, 0), 14_000));
 
-        let touches: [fn(&WorkDir); 5] = [
+        let touches: [fn(&WorkDir); 7] = [
+            |work_dir| fs::write(work_dir.own().join("../../above"), "x").unwrap(),
+            |work_dir| fs::write(work_dir.tmp().join("file"), "x").unwrap(),
             |work_dir| fs::write(work_dir.own().join("file"), "x").unwrap(),
             |work_dir| fs::write(work_dir.result_file(), "x").unwrap(),
             |work_dir| fs::create_dir(work_dir.path.join("besides")).unwrap(),
@@ -426,7 +469,7 @@ mod tests {
             let probe = dir.path().join("probe");
             while fs::write(&probe, "x").is_ok() {
                 let now = fs::metadata(&probe).unwrap();
-                if old.changed.unwrap().iter().all(|changed| *changed < (now.ctime(), now.ctime_nsec())) {
+                if old.changed.as_ref().unwrap().iter().all(|changed| *changed < (now.ctime(), now.ctime_nsec())) {
                     break;
                 }
             }

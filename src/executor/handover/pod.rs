@@ -73,7 +73,6 @@ pub(super) struct CarriedPod {
     #[serde(default, skip_serializing)]
     input_note: Option<String>,
     displaced: Option<String>,
-    input_files: Option<u64>,
     lost_checkpoint: Option<String>,
     #[serde(default)]
     fetching_ms: Option<u64>,
@@ -125,11 +124,8 @@ impl CarriedPod {
             memory_kills,
             notes,
             displaced,
-            input_files,
             lost_checkpoint,
             cwd: _,
-            // Too large to carry. All inputs then count as present.
-            input_paths: _,
             // These are set at the end.
             out_of_memory: _,
             has_reached_limit: _,
@@ -171,7 +167,6 @@ impl CarriedPod {
             remark: None,
             input_note: None,
             displaced: displaced.get().cloned(),
-            input_files: input_files.get().copied(),
             lost_checkpoint: lost_checkpoint.get().cloned(),
         })
     }
@@ -210,7 +205,6 @@ impl CarriedPod {
             notes: notes.into(),
             cwd: self.surroundings.cwd.clone().into(),
             displaced: once(self.displaced),
-            input_files: once(self.input_files),
             lost_checkpoint: once(self.lost_checkpoint),
             ..PodFacts::default()
         };

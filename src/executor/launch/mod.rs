@@ -99,6 +99,7 @@ pub(super) fn spawn(
     let (account, exchange) = (account_of(core, pod, spec, &work_dir), work_dir.exchange());
     let (mut owned, checkpoint_file) = (vec![work_dir.own(), work_dir.exchange()], work_dir.checkpoint_file());
     let above = [core.work_dirs.pool_for(spec).dir().to_owned(), work_dir.path().to_owned()];
+    let levels = work_dir.levels();
     pod.keep_work_dir(work_dir);
     if start.stored_checkpoint.is_some() {
         owned.extend(checkpoint_file.parent().into_iter().flat_map(paths_below));
@@ -114,7 +115,6 @@ pub(super) fn spawn(
             if error.kind() == ErrorKind::InvalidFilename { could_not_start(126, why) } else { node_cannot_start(&why) }
         })?;
         owned.extend(paths_below(&own));
-        pod.facts.input_files.get_or_init(|| 1);
     }
     let host_file = ranks::variables::write_files(start, &exchange);
     owned.extend(
@@ -129,7 +129,7 @@ pub(super) fn spawn(
             // The owner of shared data could change it for all jobs.
             owned.extend(paths_below(&own).into_iter().filter(|path| spec.data.is_empty() || !is_shared(path)));
         }
-        let reachable = || allow_traversal(&above);
+        let reachable = || allow_traversal(&above).and_then(|()| allow_traversal(&levels));
         if let Err(error) = account.rights.identity.owns(&owned).and_then(|()| reachable()) {
             return Err(could_not_start(126, format!("this node cannot run the job as another user: {error}")));
         }
@@ -139,9 +139,6 @@ pub(super) fn spawn(
                 .map_err(|error| node_cannot_start(&format!("cannot create the job's own /tmp: {error}")))?;
         }
     }
-    let tmp = temporary_dir::prepare(spec, &above[1], pod.sandbox.user(), mounts.is_some())
-        .map_err(|error| node_cannot_start(&format!("cannot create the job's TMPDIR: {error}")))?;
-    variables.extend(start.rank.as_ref().map(|_| ("FLOCKWORK_RANK_TMPDIR", tmp.clone().into())));
     let cache = CacheAccess::prepare(core, pod, spec, &above[1], mounts.as_mut())
         .map_err(|error| node_cannot_start(&format!("cannot create the job's cache directory: {error}")))?;
     variables.push(("FLOCKWORK_CACHE_DIR", cache.dir.clone().into()));
@@ -172,6 +169,10 @@ pub(super) fn spawn(
         pod.add_note(Note::new(NoteKind::UnusableDirectory, &why).with_paths(&spec.cwd));
         could_not_start(126, why)
     })?;
+    let is_displaced = start_dir.instead_because.is_some();
+    let tmp = temporary_dir::prepare(spec, &above[1], pod.sandbox.user(), mounts.private.is_some(), is_displaced)
+        .map_err(|error| node_cannot_start(&format!("cannot create the job's TMPDIR: {error}")))?;
+    variables.extend(start.rank.as_ref().map(|_| ("FLOCKWORK_RANK_TMPDIR", tmp.clone().into())));
     let path = search_path(core, spec, &safe_paths);
     let launch = Launch {
         core,

@@ -1,4 +1,4 @@
-//! Chooses `TMPDIR` for a process: the job's own directory, or a separate one if a project fills that.
+//! Chooses `TMPDIR` for a process: the job's own directory, or a separate one if the files there may be results.
 //!
 //! Programs create sockets there, whose paths have at most 107 bytes. So a long path is spelled through a link in `/tmp`.
 //! The link leads to the pool of work directories, because `find` and `tar` do not follow a link at the end of a path.
@@ -23,11 +23,15 @@ pub(super) fn prepare(
     work_dir: &Path,
     user: Option<Identity>,
     has_private_mounts: bool,
+    is_displaced: bool,
 ) -> io::Result<PathBuf> {
     let (pool, work_dir) = (work_dir.parent().unwrap_or(work_dir), WorkDir::kept(work_dir.to_owned()));
-    let dir = if is_separate(spec) { work_dir.tmp() } else { work_dir.own() };
-    if is_separate(spec) && !has_private_mounts {
-        DirBuilder::new().mode(0o700).create(&dir)?;
+    // The node keeps each new file of such a job, and temporary files must not pass for results.
+    let keeps_all_files = !spec.keeps_files() && (is_displaced || spec.has_input_files());
+    let is_separate = is_separate(spec) || keeps_all_files;
+    let dir = if is_separate { work_dir.tmp() } else { work_dir.own() };
+    if is_separate && !has_private_mounts {
+        DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
         user.map(|user| user.owns(std::slice::from_ref(&dir))).transpose()?;
     }
     if dir.as_os_str().len() <= MAX_BYTES {
@@ -42,7 +46,7 @@ pub(super) fn prepare(
     Ok(short.unwrap_or(dir))
 }
 
-/// Whether the temporary files of a job are outside of its working directory.
+/// Whether the temporary files of a job with `files_out` or `sync` are outside of its working directory.
 pub(crate) fn is_separate(spec: &Spec) -> bool {
     spec.files_in.contains_key("./")
 }

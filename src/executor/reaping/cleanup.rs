@@ -18,6 +18,7 @@ use crate::Executor;
 use crate::cgroups::node_cgroup::Tick;
 use crate::context::Core;
 use crate::drivers::{docker, foreign_files};
+use crate::files::left_files::LEFT_NAME;
 use crate::files::{unstored, work_dirs};
 use crate::layout::{Layout, directory_id};
 use flockwork_io::log::{info, warn};
@@ -153,6 +154,7 @@ pub fn remove_work_dirs_of(dir: &Path) {
     let public = directory_id(&layout).map(work_dirs::earlier_public_dirs).unwrap_or_default();
     for dir in public.into_iter().chain([layout.work_dirs(), layout.earlier_work_dirs()]) {
         work_dirs::owners_in(&dir).into_iter().for_each(by_user::kill_all_processes);
+        remove_or_warn(&dir.join(LEFT_NAME));
         removable_in(&dir).iter().for_each(|dir| remove_or_warn(dir));
         work_dirs::entries_of(&dir).for_each(|kept| unstored::make_space(&kept));
     }

@@ -1,4 +1,4 @@
-//! Removes the logs, cached outputs and unstored directories that removed and expired jobs have on this node.
+//! Removes the logs, cached outputs, left files and unstored directories that removed and expired jobs have on this node.
 //!
 //! - All go if the record of their job says that it was removed. So a node that has missed the removal catches up.
 //! - An old log goes in any case. An old directory goes only if the cluster says that its job is unknown.
@@ -35,6 +35,10 @@ impl Executor {
             let core = Arc::clone(&self.core);
             self.core.tasks.spawn(async move { core.review_unstored(Some(job), Duration::MAX).await });
         }
+        if self.core.caches.left.has(job) {
+            let core = Arc::clone(&self.core);
+            self.core.tasks.spawn(async move { core.review_left(Some(job), Duration::ZERO).await });
+        }
     }
 
     /// Removes the files of removed jobs, and the logs of jobs that wrote nothing for `age` and have no pod here. The job
@@ -45,6 +49,7 @@ impl Executor {
             let (core, dir) = (&executor.core, executor.core.layout.dir.clone());
             let logs = spawn_blocking(move || jobs_with_logs(&dir, age)).await.unwrap_or_default();
             core.review_unstored(None, age).await;
+            core.review_left(None, age).await;
             for job in core.caches.files.jobs_with_outputs() {
                 if core.has_let_go(job, true).await {
                     core.remove_cached_outputs(job);
@@ -95,6 +100,17 @@ impl Core {
                 if let Ok(Err(error)) = spawn_blocking(move || remove_all(&dir.path)).await {
                     warn!(job = %dir.job, %error, "cannot remove the unstored files of a job");
                 }
+            }
+        }
+    }
+
+    /// Removes the left files of removed jobs, and those of unknown jobs that have at least this `age`.
+    pub(crate) async fn review_left(&self, only: Option<ObjectId>, age: Duration) {
+        for dir in self.caches.left.directories(only) {
+            if self.has_let_go(dir.job, dir.age >= age).await {
+                let left = Arc::clone(&self.caches.left);
+                // This fails only while the runtime ends.
+                let _ = spawn_blocking(move || left.remove(dir.job, &dir.path)).await;
             }
         }
     }

@@ -5,7 +5,7 @@
 //! - If the job's result cannot be stored, the attempt has failed.
 //! - If the node has killed the last command of the job's shell line, the attempt has failed.
 //! - If the job's shared data was changed while it ran, the attempt has failed.
-//! - If files in the attempt's own directory were deleted, a note says how many, and how to keep them.
+//! - If files stay on the node, or were written above the job's directory, a note says how to fetch them.
 //! - If a pattern of `files_out` matched nothing, a note names the files that existed.
 //! - If a failed job wrote a checkpoint to a file that is not saved, a note says how to save it.
 
@@ -36,10 +36,8 @@ pub(crate) struct Circumstances {
     pub(crate) lost_result: Option<String>,
     /// Why its output files cannot be stored.
     pub(crate) lost_files: Option<String>,
-    /// Notes about patterns without a match, and about matches that were not stored.
+    /// Notes about patterns without a match, and about files that were not stored or are not in their place.
     pub(crate) unkept_files: Vec<Note>,
-    /// Number of deleted files that the job left in its working directory.
-    pub(crate) deleted_files: u64,
     /// Whether the job failed after it wrote a checkpoint to `FLOCKWORK_CHECKPOINT_FILE`, which is only for reading.
     pub(crate) wrote_checkpoint: bool,
     /// Whether a process wrote to the shared data of the job, so that its result may be wrong.
@@ -99,13 +97,6 @@ impl Circumstances {
                 Note::new(NoteKind::KilledProcesses, format!("killed processes that it left running: {names}"))
             });
         }
-        if self.deleted_files > 0 {
-            let text = match self.deleted_files {
-                1 => "1 file that it left in its own directory was deleted".to_owned(),
-                files => format!("{files} files that it left in its own directory were deleted"),
-            };
-            notes.push(Note { count: self.deleted_files, ..Note::new(NoteKind::DeletedFiles, text) });
-        }
         if self.wrote_checkpoint {
             let text =
                 "the job wrote to FLOCKWORK_CHECKPOINT_FILE, which saves nothing: use `flockwork pod checkpoint FILE`";
@@ -144,9 +135,10 @@ mod tests {
     fn each_note_is_kept_and_its_kind_can_be_read_from_the_remark() {
         let earlier = vec![Note::new(NoteKind::OutOfMemory, "out of memory: a"), Note::new(NoteKind::Other, "b")];
         let killed_processes = Some("`sleep`".to_owned());
-        let (_, notes) = Circumstances { earlier, killed_processes, deleted_files: 2, ..displaced() }.conclude(DONE);
+        let unkept_files = vec![Note::new(NoteKind::DeletedFiles, "c")];
+        let (_, notes) = Circumstances { earlier, killed_processes, unkept_files, ..displaced() }.conclude(DONE);
         let kinds = |notes: &[Note]| notes.iter().map(|note| note.kind.clone()).collect::<Vec<_>>();
-        assert_eq!((notes.len(), notes[4].count, notes[4].leaves_result_whole()), (5, 2, false));
+        assert_eq!((notes.len(), notes[4].leaves_result_whole()), (5, false));
         assert_eq!(kinds(&read_remark(&remark(&notes, false), false)), kinds(&notes));
     }
 

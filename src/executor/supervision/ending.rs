@@ -19,7 +19,7 @@ use crate::drivers::foreign_files;
 use crate::files::outputs::SavedFiles;
 use crate::files::unstored::{self, Stage};
 use crate::files::work_dirs::WorkDirPool;
-use crate::files::{self, accounting};
+use crate::files::{self, above, left_files};
 use crate::launch::account;
 use crate::pod::Pod;
 use crate::processor;
@@ -54,6 +54,9 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
     let (has_files, keeps_files) = (pod.has_files(), spec.keeps_files());
     let changed_data = has_changed_data(&pod).await;
     foreign_files::take_over_work_dir(&core, &pod, key).await;
+    // With `files_out`, the user has chosen the files, and the others are scratch.
+    let keeps_all_files = has_files && (spec.sync || !keeps_files) && pod.works_in_own_dir();
+    let file_notes = if keeps_all_files { Box::pin(keep_all_files(&core, &pod, &start)).await } else { Vec::new() };
     let mut saving = Duration::ZERO;
     let saved = if has_something_to_store(&pod, &end, has_files) {
         // The next start of the node knows neither the other ranks nor the shared data.
@@ -77,22 +80,15 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         | PodEnd::CouldNotStart { .. }
         | PodEnd::NodeCannotStart { .. } => None,
     };
-    // If the job works in another directory, its own one holds only temporary files. Their deletion needs no note.
-    let works_in_own = driver == Driver::Process && (spec.cwd.is_none() || pod.facts.displaced.get().is_some());
-
     let may_miss_checkpoint = end != PodEnd::Exited(Exit::Code(0))
         && !pod.continues
         && !pod.is_recovered
         && !pod.session.has_sent_checkpoint();
     let clear = move || {
         let wrote_checkpoint = has_files && may_miss_checkpoint && ended.has_checkpoint_file();
-        let inputs = accounting::remaining_inputs(&ended);
-        let may_have_strays = has_files && works_in_own && by_itself.is_some();
-        let files_above = if may_have_strays { accounting::note_of_files_above(&ended) } else { None };
-
         let (left, mut known) = collect_artifacts(&clearing.work_dirs.private, &ended, key, has_files, keeps_directory);
         known.wrote_checkpoint = wrote_checkpoint;
-        known.unkept_files.extend(files_above);
+        known.unkept_files = file_notes;
         known.changed_data = changed_data;
         known.lost_checkpoint = ended.facts.lost_checkpoint.get().cloned();
         let kills = ended.facts.memory_kills.get().copied();
@@ -120,10 +116,6 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         {
             known.read_only = Some(dir.display().to_string());
         }
-        known.deleted_files = known.deleted_files.saturating_sub(inputs);
-        if !works_in_own || keeps_files || by_itself.is_none() {
-            known.deleted_files = 0;
-        }
         (left, known)
     };
     // Cleaning up files blocks, so it needs a thread. A thread costs more than all other work for a job without files.
@@ -145,9 +137,22 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
     if pod.swept.load(Ordering::Relaxed) {
         core.remove_cached_outputs(key.job);
         core.remove_logs(key.job).await;
+        Box::pin(core.review_left(Some(key.job), Duration::MAX)).await;
     } else if spec.restart {
         core.remove_old_logs(key.job).await;
     }
+}
+
+/// Rescues the files that storing alone would miss. Returns the notes that say how to get them.
+async fn keep_all_files(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart) -> Vec<Note> {
+    // One command fetches the files of all tasks.
+    let id = start.submission.task_of.map_or(start.key.job, |task| task.array);
+    let name = format!("{:.12}", id.to_string());
+    let mut notes = Vec::from_iter(above::gather(pod, &name).await);
+    if !pod.spec().keeps_files() {
+        notes.extend(left_files::keep(core, pod, start.key, &name).await);
+    }
+    notes
 }
 
 /// Reports how long the files of a pod have taken, right after its save.
@@ -220,9 +225,8 @@ fn collect_artifacts(
         if !keeps_directory && pod.spec().keeps_files() {
             unstored::release(work_dir.path());
         }
-        match if keeps_directory { Ok(0) } else { pool.give_back(work_dir) } {
-            Ok(deleted) => known.deleted_files = deleted,
-            Err(error) => warn!(job = %key.job, %error, "cannot remove the work directory of a pod"),
+        if !keeps_directory && let Err(error) = pool.give_back(work_dir) {
+            warn!(job = %key.job, %error, "cannot remove the work directory of a pod");
         }
     }
     known.lost_output = pod.log.loss();

@@ -77,6 +77,10 @@ fn read_without_rank(sentence: &str) -> Note {
         NoteKind::FilesAbove
     } else if sentence.contains(", because a directory of --data is only for reading: ") {
         NoteKind::FilesAmongData
+    } else if sentence.contains(" on its node, which lacks your directory: ") {
+        NoteKind::StrandedFiles
+    } else if sentence.contains(" on its node: `flockwork fetch ") {
+        NoteKind::KeptFiles
     } else if sentence.ends_with(", so its result may be incomplete") {
         NoteKind::UnexplainedKill
     } else {

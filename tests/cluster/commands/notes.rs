@@ -80,8 +80,8 @@ async fn array_counts_its_notes_across_a_restart_and_a_wait_lists_no_tasks() {
     std::fs::write(go, "").unwrap();
     cluster.restart(&[0]).await;
     let counted = &cluster.ended(0, &id).await["notes"][0];
-    assert!(counted["note"]["kind"] == "deleted_files" && counted["note"]["count"] == 1, "{counted}");
-    assert!(counted["text"].as_str().unwrap().ends_with("`--out PATTERN` keeps files"), "{counted}");
+    assert!(counted["note"]["kind"] == "kept_files" && counted["note"]["count"] == 1, "{counted}");
+    assert!(counted["text"].as_str().unwrap().ends_with("` copies it"), "{counted}");
     cluster.get(0, "/v1/jobs").await;
     let before = list_requests(&cluster).await;
     let said = said(&Desk::at(&cluster), &format!("flockwork wait {id}")).await;
@@ -109,14 +109,14 @@ async fn flow_names_killed_work_and_the_missing_file_of_a_row_also_from_the_cach
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn parallel_warns_of_deleted_results_and_names_the_files_that_existed() {
+async fn parallel_names_left_results_and_names_the_files_that_existed() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
-    let deleted = said(&desk, "touch a.txt; flockwork parallel -j1 --project cp {} {}.gz ::: a.txt a.txt").await;
-    assert_eq!(deleted.matches("was deleted: `--return FILE` keeps").count(), 1, "{deleted}");
-    assert!(deleted.contains("like these: 1;") || deleted.contains("and 1 more"), "{deleted}");
+    let left = said(&desk, "touch a.txt; flockwork parallel -j1 --project cp {} {}.gz ::: a.txt a.txt").await;
+    assert_eq!(left.matches("stays on its node: `flockwork fetch").count(), 1, "{left}");
+    assert!(left.contains("like these: 1;") || left.contains("and 1 more"), "{left}");
     let replaced = said(&desk, "flockwork parallel --project gzip ::: a.txt").await;
-    assert!(replaced.contains("1 file that it left in its own directory was deleted"), "{replaced}");
+    assert!(replaced.contains("1 file that it left stays on its node"), "{replaced}");
     let missed = said(&desk, "flockwork parallel --trc {.}.gz mv {} {}.gz ::: a.txt").await;
     assert!(missed.contains("--return `a.gz` matched no file: the working directory had `a.txt.gz`"), "{missed}");
 }

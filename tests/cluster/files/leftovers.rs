@@ -97,10 +97,10 @@ async fn unchanged_input_is_an_output_only_of_a_success() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn waiting_command_warns_of_deleted_files_before_the_array_ends() {
+async fn waiting_command_names_left_files_before_the_array_ends() {
     let script = "flockwork submit --own-dir --array 0,600 -- sh -c 'touch made; sleep {}' >&2
         flockwork wait last > said 2>&1 &
-        until grep -qs -e --out said; do sleep 0.1; done
-        flockwork cancel last >&2; wait; grep -c '[.]0: 1 file .* was deleted' said";
+        until grep -qs fetch said; do sleep 0.1; done
+        flockwork cancel last >&2; wait; grep -c '[.]0: 1 file .* stays on its node' said";
     assert_eq!(Desk::at(&Cluster::of(1).await).shell(script).await.success(), "1\n");
 }

@@ -10,6 +10,7 @@ mod following;
 mod kept_work;
 mod large_trees;
 mod leases;
+mod left_files;
 mod leftovers;
 mod links;
 mod long_logs;
@@ -338,7 +339,7 @@ async fn files_that_are_not_kept_are_named() {
     assert!(run.err.contains("`link` (a link to `/etc/passwd`") && run.err.contains("`pipe` (a pipe"), "{run:?}");
     assert_eq!(desk.shell("flockwork run --in x -- true").await.err, "");
     let run = desk.shell("flockwork run --in x -- touch new").await;
-    assert!(run.err.contains("1 file that it left in its own directory was deleted"), "{run:?}");
+    assert!(run.err.contains("1 file that it left stays on its node"), "{run:?}");
 }
 
 #[tokio::test]

@@ -31,15 +31,17 @@ pub enum NoteKind {
     IncompleteInput,
     /// The launcher has started nothing on the other nodes.
     IdleRanks,
-    /// The job has left files in its own directory, and has not asked to keep any.
+    /// The job has not asked to keep any files, and its node could not keep those that it has left.
     DeletedFiles,
+    /// The node lacks the directory of the submit, so the files that the job has left stay on the node.
+    StrandedFiles,
     /// Entries that match `files_out` cannot be stored, such as links to other directories.
     UnkeptMatches,
     /// Entries that a job with `sync` has made cannot be stored.
     UnkeptChanges,
-    /// A job with `sync` has made files in a directory of `data`.
+    /// A job with `sync` has made files in a directory of `data`. Only version 0.8.0 has lost those.
     FilesAmongData,
-    /// The job has made files above its working directory.
+    /// The job has made files above its working directory. They are kept under another path.
     FilesAbove,
     /// A job with `sync` has deleted files. Only stored jobs have this note, because the client now deletes them too.
     DeletedInputs,
@@ -54,6 +56,8 @@ pub enum NoteKind {
     KilledProcesses,
     /// Patterns of `files_out` have matched nothing.
     NoMatch,
+    /// The job has not asked to keep any files, so those that it has left stay on its node.
+    KeptFiles,
     /// A new environment or cache stays on the node.
     UnkeptEnvironment,
     /// Files or checkpoints were stored with fewer copies than wanted.
@@ -112,6 +116,7 @@ impl NoteKind {
             Self::EndReason | Self::ReadOnlyDirectory | Self::LostCheckpoint => Meaning::Obstacle,
             Self::IncompleteInput
             | Self::DeletedFiles
+            | Self::StrandedFiles
             | Self::UnkeptMatches
             | Self::UnkeptChanges
             | Self::FilesAmongData
@@ -122,6 +127,7 @@ impl NoteKind {
             | Self::KilledProcesses
             | Self::NoMatch
             | Self::DeletedInputs
+            | Self::KeptFiles
             | Self::UnkeptEnvironment
             | Self::FewCopies
             | Self::UnsavedCheckpoint

@@ -68,19 +68,13 @@ async fn files_after_a_conflict_or_a_refusal_arrive_with_an_old_time() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn files_that_cannot_return_are_named() {
+async fn absolute_link_returns_as_a_relative_one_and_an_input_above_is_named() {
     let cluster = Cluster::of(1).await;
-    let desk = Desk::at(&cluster);
-    let job = r#"mkdir ../results d; touch ../results/model epoch; ln -s "$PWD/epoch" d/best"#;
-    let run = desk.shell(&format!("mkdir src; cd src; flockwork run --sync -- sh -c '{job}'; readlink d/best")).await;
-    assert!(run.err.contains("did not keep `../results/model`"), "{run:?}");
+    let job = r#"mkdir d; touch epoch; ln -s "$PWD/epoch" d/best; test -e ../input || true"#;
+    let script = format!("mkdir src; touch input; cd src; flockwork run --sync -- sh -c '{job}'; readlink d/best");
+    let run = Desk::at(&cluster).shell(&script).await;
+    assert!(run.err.contains("`env -C src sh -c"), "{run:?}");
     assert_eq!(run.success(), "../epoch\n");
-
-    let run = desk.shell("mkdir ref; touch ref/genome; flockwork run --sync --data ref -- touch ref/index").await;
-    // A node with root mounts the data read-only.
-    assert!(run.err.contains("Read-only") || run.err.contains("did not keep `ref/index`"), "{run:?}");
-    let run = desk.shell("echo a >input; flockwork run --in input -- sh -c 'echo b >>input'").await;
-    assert!(run.err.contains("1 file that it left"), "{run:?}");
 }
 
 #[tokio::test]
@@ -132,17 +126,6 @@ async fn closed_output_keeps_the_exit_code_and_a_late_input_is_named() {
     let lines = "echo x; until test -e x.out; do sleep .1; done; echo new >y; echo y";
     let late = desk.shell(&format!("touch x y; {{ {lines}; }} | flockwork parallel --sync 'cp {{}} {{}}.out'")).await;
     assert!(late.err.contains("warning: y was written after --sync"), "{late:?}");
-}
-
-#[tokio::test]
-#[ignore = ".ci/run"]
-async fn job_without_sync_names_its_files_above_the_directory() {
-    let cluster = Cluster::of(1).await;
-    for options in ["--own-dir", "--own-dir --out kept"] {
-        let run = format!("flockwork run {options} -- touch kept ../lost");
-        let run = Desk::at(&cluster).shell(&run).await;
-        assert!(run.code == Some(0) && run.err.contains("the node did not keep `../lost`"), "{run:?}");
-    }
 }
 
 #[tokio::test]
