@@ -497,7 +497,6 @@ class AsyncClient:
             raise FlockworkError("a job with `project` starts in a copy of the project, so it cannot have `cwd`")
         inputs: dict[str, Any] = dict(spec.get("files_in", {}))
         project = await in_thread(Project, directory, inputs)
-        project.warn_of_outputs(spec.get("files_out", []))
         # A program with a relative path is sent even if the rules leave it out.
         program = plain_path(command[0]) if command else "/"
         is_given = project.has(program) or any(f"{program}/".startswith(f"{plain_path(name)}/") for name in inputs)

@@ -143,20 +143,6 @@ class Project:
         attributes = {"directories": directories, "links": self._links, "modes": modes}
         return {"files": files, "attributes": attributes} if any(attributes.values()) else {"files": files}
 
-    def warn_of_outputs(self, patterns: Iterable[str]) -> None:
-        """Warns of files that a job would return as its output, also if it does not write them."""
-        texts, expressions = ["**" if plain_path(text) == "." else plain_path(text) for text in patterns], []
-        for text in texts:
-            with contextlib.suppress(ValueError):
-                expressions.append(compile_pattern(text.replace("{}", "*").replace("{#}", "*")))
-
-        def is_output(path: str) -> bool:
-            return path in texts or any(expression.fullmatch(as_bytes(path)) for expression in expressions)
-
-        if texts and (old := [name for name in self.files if any(map(is_output, [name, *_parents(name)]))]):
-            advice = "a job that does not write them returns these old copies, so delete them or ignore them"
-            warnings.warn(f"files_out matches files of the project: {_listed(old)}; {advice}", stacklevel=1)
-
     def note_submit(self) -> None:
         """Lets `flockwork fetch` and `results` remember the files that they write into this project from now on."""
         notes = _notes(self.root, ".sent")

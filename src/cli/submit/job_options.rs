@@ -388,9 +388,6 @@ impl JobOptions {
         for program in program.filter(|_| has_files).into_iter().chain(scripts.iter().map(String::as_str)) {
             inputs.add_program(here, program, project.as_ref())?;
         }
-        if let Some(project) = &project {
-            project.warn_of_outputs(self.files_out.iter().map(String::as_str));
-        }
         let client = if is_dry_run { None } else { Some(with_short_lease(session.client()?)) };
         self.stored = inputs.store_with(client.as_ref(), project.as_ref()).await?;
         Ok(())

@@ -9,8 +9,6 @@
 //! New caches and `TMPDIR` are never kept. If files are stored, a note names each environment, each pattern without a match, and
 //! each link that leaves the directory. Other paths belong to the machine, and their files stay there.
 
-use std::collections::BTreeSet;
-
 use super::outputs::Occasion;
 use super::search::Outputs;
 use flockwork_model::notes::{Note, NoteKind};

@@ -175,6 +175,14 @@ async fn replaced_and_new_files_among_data_return() {
     let run = Desk::at(&cluster).shell(&script).await;
     assert!(!run.err.contains("ref/b"), "{run:?}");
     assert_eq!(run.success(), "640\nnew\n./a:new\n./b:old\n./index:i\n./moved:old\n");
+
+    let script = format!(
+        "mkdir ref src; echo old >ref/a; cd src; touch in
+        flockwork run --sync --data ../ref -- sh -c 'echo i >ref/index; sed -i s/old/new/ ref/a' || echo failed; cd ..; {SHOW}"
+    );
+    let run = Desk::at(&cluster).shell(&script).await;
+    assert!(run.err.contains("--data from elsewhere"), "{run:?}");
+    assert_eq!(run.success(), "failed\n./ref/a:old\n./src/ref.ID/a:new\n./src/ref.ID/index:i\n");
 }
 
 #[tokio::test]

@@ -179,16 +179,6 @@ async fn project_works_with_each_source_of_jobs() {
 
 #[tokio::test]
 #[ignore = ".ci/long"]
-async fn old_file_that_matches_out_gets_a_warning() {
-    let cluster = Cluster::of(1).await;
-    let desk = Desk::at(&cluster);
-    write(&desk, &[("result.json", "{}"), ("out-1/a", ""), ("main.py", "")]);
-    let run = desk.shell("flockwork submit --project --array 1 --out result.json --out 'out-{}' -- true").await;
-    assert!(run.err.contains("warning: --out matches files of the project: out-1/a, result.json;"), "{run:?}");
-}
-
-#[tokio::test]
-#[ignore = ".ci/long"]
 async fn retry_sends_todays_files_only_if_asked() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);

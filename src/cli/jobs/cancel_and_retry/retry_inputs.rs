@@ -101,10 +101,7 @@ fn scan_project(kind: ProjectKind, old: &[JobView], new: &LocalInputs) -> Result
             taken_out.inputs.extend(of_tasks.chain([name.to_owned()]).map(|name| plain_path(&name)));
         }
     }
-    let project = Project::scan(kind, &taken_out)?;
-    let patterns = old.iter().flat_map(|job| &job.spec.files_out);
-    project.warn_of_outputs(patterns.map(String::as_str).collect::<BTreeSet<_>>());
-    Ok(project)
+    Project::scan(kind, &taken_out)
 }
 
 fn remark_of_old_files(kind: ProjectKind, kept: &BTreeSet<&str>) -> Option<String> {

@@ -141,10 +141,11 @@ impl<'a> Fetch<'a> {
         Ok((code, self.client.job(job.id).await?))
     }
 
-    /// Without `--out`, a job leaves only checkpoints, and hidden files that a path must name.
+    /// Without `--out`, a job in your directory leaves only checkpoints, and hidden files that a path must name.
     fn check_keeps_files(self, job: &JobView) -> Result<(), Failure> {
         let wants_hidden = self.args.paths.iter().any(|path| path.starts_with('.'));
-        if job.spec.keeps_files() || self.wants_flow(job) || self.args.version.checkpoint || wants_hidden {
+        let may_leave_files = job.spec.keeps_files() || job.spec.cwd.is_none() || job.state.is_terminal();
+        if may_leave_files || self.wants_flow(job) || self.args.version.checkpoint || wants_hidden {
             return Ok(());
         }
         Err(Failure { message: format!("job {} keeps no files", job.short_id()), ..self.args.version.nothing_in(job) })

@@ -16,6 +16,7 @@ use crate::output::render::note;
 pub(super) enum Cause {
     Edited,
     Unsent,
+    ForeignData,
     /// The path of the link.
     BehindLink(String),
     Journal,
@@ -28,6 +29,10 @@ impl Cause {
             Self::Edited => "you or another job changed the local version meanwhile",
             Self::Unsent => {
                 "the job never saw your version: --sync did not send it, or you or another task wrote it later"
+            }
+            Self::ForeignData => {
+                let cause = "the job has changed --data from elsewhere, and --sync writes only into this directory";
+                return format!("{cause}: move the job's files there yourself");
             }
             Self::BehindLink(link) => {
                 return format!(

@@ -107,7 +107,18 @@ impl Change<'_> {
 
 /// Returns the path for the job's entry `left` in a conflict, and whether that entry is there already.
 pub(super) fn place_beside(dir: &Path, path: &str, job: &str, left: &Entry) -> io::Result<(String, bool)> {
-    let (taken, rest) = path.split_at(obstacle_above(dir, path).unwrap_or(path).len());
+    place_beside_part(dir, path, obstacle_above(dir, path).unwrap_or(path), job, left)
+}
+
+/// The same, if `taken` gets another name. That is `path`, or a directory above it.
+pub(super) fn place_beside_part(
+    dir: &Path,
+    path: &str,
+    taken: &str,
+    job: &str,
+    left: &Entry,
+) -> io::Result<(String, bool)> {
+    let rest = &path[taken.len()..];
     let mut suffix = format!(".flockwork-{job}");
     // The user may have edited the copy from an earlier `fetch`.
     for number in 2_u32.. {

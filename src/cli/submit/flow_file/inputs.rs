@@ -88,15 +88,13 @@ impl<'a> Store<'a> {
         of_options: &TakenOut,
         steps: impl Iterator<Item = (&'s Value, &'s Inputs)>,
     ) -> Result<(), Failure> {
-        let (mut taken_out, mut outputs, mut is_cached) = (of_options.clone(), BTreeSet::new(), false);
+        let (mut taken_out, mut is_cached) = (of_options.clone(), false);
         for (spec, inputs) in steps {
             taken_out.add(LocalInputs::scan(self.directory, &[], &inputs.data, &inputs.tasks(spec)?)?.taken_out());
-            outputs.extend(spec["files_out"].as_array().into_iter().flatten().filter_map(Value::as_str));
             is_cached |= spec["cache"] == true;
         }
         let mut project = Project::scan(ProjectKind::Plain, &taken_out)?;
         project.is_cached = is_cached;
-        project.warn_of_outputs(outputs);
         let stored = project.store(self.client).await?;
         self.project = Some((project, stored));
         Ok(())

@@ -19,11 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use flockwork_model::array::fill_text;
-use flockwork_model::file::{FileRef, TOP, listed, plain_pattern, quoted_pattern};
+use flockwork_model::file::{FileRef, TOP, listed, quoted_pattern};
 use flockwork_model::resources::Memory;
 use flockwork_model::stored::{Contents, MAX_TREE_FILES};
-use globset::GlobBuilder;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 use super::deletions::Deletions;
@@ -172,30 +170,6 @@ impl Project {
 
     pub(super) fn file_count(&self) -> usize {
         self.listing.file_count()
-    }
-
-    /// Warns of files that a job would return as its output, also if it does not write them.
-    pub(crate) fn warn_of_outputs<'a>(&self, patterns: impl IntoIterator<Item = &'a str>) {
-        if self.kind == ProjectKind::Synced {
-            return;
-        }
-        let patterns = patterns
-            .into_iter()
-            .map(plain_pattern)
-            .flat_map(|text| [fill_text(&text, "*", "*"), quoted_pattern(&text)]);
-        let globs = patterns.filter_map(|text| GlobBuilder::new(&text).literal_separator(true).build().ok());
-        let matchers: Vec<_> = globs.map(|glob| glob.compile_matcher()).collect();
-        let is_output = |name: &&String| {
-            let mut paths = Path::new(name).ancestors().filter(|path| !path.as_os_str().is_empty());
-            paths.any(|path| matchers.iter().any(|matcher| matcher.is_match(path)))
-        };
-        let old: Vec<&String> = self.listing.files.keys().filter(is_output).collect();
-        if let Some(names) = listed(old.iter().copied().cloned(), old.len()) {
-            note(&format!(
-                "warning: --out matches files of the project: {names}; a job that does not write them returns these old \
-                 copies, so delete them or name them in .flockworkignore"
-            ));
-        }
     }
 
     /// Stores the files and their directory. Lists them again if another program has changed them so that this fails.

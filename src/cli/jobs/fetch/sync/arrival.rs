@@ -26,7 +26,7 @@ use crate::jobs::fetch::copying::{Copier, Wanted};
 use crate::jobs::fetch::destination::{Destination, Parked, Partial};
 use crate::jobs::fetch::report::{Arrived, Cause};
 use crate::jobs::fetch::staging::Staging;
-use crate::jobs::fetch::verdict::{Change, Entry, Verdict, obstacle_above};
+use crate::jobs::fetch::verdict::{Change, Entry, Verdict, obstacle_above, place_beside_part};
 use crate::jobs::fetch::{FileList, Source, cannot_write};
 use crate::jobs::losses::Losses;
 use crate::output::error::Failure;
@@ -248,6 +248,11 @@ impl<'a> Arrival<'a> {
         let tree = &self.list.contents.tree;
         let sent = self.list.sent(name);
         let left = Entry::of(&tree.files, &tree.attributes.links, name);
+        if let Some(data) = self.foreign_data(name) {
+            let left = left.unwrap_or(Entry::Directory);
+            let (beside, is_there) = place_beside_part(&self.local.path, name, data, &self.source.short_id, &left)?;
+            return Ok(if is_there { Verdict::Touch(beside) } else { Verdict::Write(beside) });
+        }
         let is_same_kind =
             || left.is_none() == self.local.path.join(name).symlink_metadata().is_ok_and(|found| found.is_dir());
         if self.local.deletions().is_some_and(|deletions| deletions.contains(name) && is_same_kind()) {
@@ -264,6 +269,13 @@ impl<'a> Arrival<'a> {
         let is_superseded = |content| is_old_product || self.local.ledger.has(&self.unfinished(name, content));
         let is_in_use = || self.misfits.contains(name) || self.is_open(name);
         change.verdict(&self.local.path, &self.source.short_id, is_superseded, is_in_use)
+    }
+
+    /// The path of `--data` in which the file lies, if that data has come from outside of this directory.
+    fn foreign_data(&self, name: &str) -> Option<&'a str> {
+        let mut paths = self.spec.data.iter().map(|data| data.trim_end_matches('/'));
+        let is_absent = |data: &str| self.local.path.join(data).symlink_metadata().is_err();
+        paths.find(|data| self.is_sender && Path::new(name).starts_with(data) && is_absent(data))
     }
 
     /// Whether the file is in a local environment or cache, such as `target`. It was not sent then, and `--out` has named it.
@@ -326,6 +338,7 @@ impl<'a> Arrival<'a> {
         let link = obstacle_above(&self.local.path, name).filter(|above| self.local.path.join(above).is_symlink());
         let cause = match link {
             Some(link) => Cause::BehindLink(link.to_owned()),
+            None if self.foreign_data(name).is_some() => Cause::ForeignData,
             None if self.is_open(name) => Cause::Open,
             None if self.misfits.contains(name) => Cause::Journal,
             None if self.list.sent(name).is_some() => Cause::Edited,
