@@ -25,7 +25,6 @@ from blake3 import blake3
 from . import system
 from .errors import FlockworkError
 from .ignore_rules import IgnoreRules
-from .patterns import as_bytes, compile_pattern
 from .secret_filter import SecretFilter
 from .types import StoredFile
 
