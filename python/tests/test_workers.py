@@ -417,8 +417,8 @@ def test_people_share_no_worker(tmp_path: Path, project: Path) -> None:
 
 
 def test_equal_large_arguments_travel_once(node: Node, new_executor, monkeypatch: pytest.MonkeyPatch) -> None:
-    sizes, store = [], node.client._async.store
-    monkeypatch.setattr(node.client._async, "store", lambda content: sizes.append(len(content)) or store(content))
+    sizes, store = [], node.client._async._store_leased
+    monkeypatch.setattr(node.client._async, "_store_leased", lambda part: sizes.append(len(part)) or store(part))
     content, numbers = bytearray(os.urandom(1 << 20)), list(range(200_000))
 
     def change(label: str, content: bytearray, same: bytearray, numbers: list[int]) -> tuple:
