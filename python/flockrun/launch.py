@@ -23,7 +23,6 @@ import pickle
 import sys
 import time
 import uuid
-import warnings
 import weakref
 import zipfile
 from collections.abc import Callable, Mapping, Sequence
@@ -128,9 +127,9 @@ class Launcher:
             owner = f"{_PROGRAM}-{os.getpid()}" if reuse is Reuse.PROGRAM and not self.has_own_workers else own
             self._id = None if reuse is Reuse.UNTIL_EDIT or spec.get("cache") else own
             self._variables = {"FLOCKWORK_KEEP_WARM": f"{keep_warm}", "FLOCKRUN_EXECUTOR": owner}
-        if spec.get("cache") and project is None and "image" not in spec:
-            advice = 'send them with Executor(project=".")'
-            warnings.warn(f"cache sees no change of the modules that calls import: {advice}", RuntimeWarning, 3)
+        if spec.get("cache") and project is None and self._cwd is None and "image" not in spec:
+            advice = 'send them with project=".", or pass cwd="." to accept that they are not compared'
+            raise ValueError(f"cache sees no change of the modules that calls import: {advice}")
         # As with loky, the calls of joblib get their own globals. So do those whose results other programs may reuse.
         is_repeatable = reuse is Reuse.PROGRAM or spec.get("cache") or spec.get("key")
         shares_globals = initializer is not None or not is_repeatable

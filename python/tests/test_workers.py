@@ -647,9 +647,10 @@ def test_path_from_windows_arrives_as_a_path(new_executor) -> None:
     assert new_executor().submit(lambda path: path, FromWindows()).result() == Path("data/a/b.txt")
 
 
-def test_cache_without_a_project_warns(new_executor) -> None:
-    with pytest.warns(RuntimeWarning, match="cache sees no change"):
+def test_cache_without_a_project_or_directory_is_refused(new_executor) -> None:
+    with pytest.raises(ValueError, match="cache sees no change"):
         new_executor(cache=True)
+    assert new_executor(cache=True, cwd=".").submit(abs, -1).result() == 1
 
 
 def test_calls_of_a_new_function_can_be_cancelled(new_executor, tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ use crate::client::work::Works;
 use crate::cluster::debug::cluster::split_reason;
 use crate::cluster::nodes::members;
 use crate::jobs::with_spinner;
-use crate::output::error::{Failure, Kind};
+use crate::output::error::{Failure, Kind, exit};
 use crate::output::render::{note, printable};
 use crate::session::Session;
 use crate::settings::os_user::user;
@@ -109,6 +109,13 @@ impl Named {
         // A list without its first tasks has begun to expire.
         let planned = parts.first().filter(|first| first.first_task <= 1)?.planned_arrays;
         (parts.len() < planned).then(|| format!("the list has only {} of its {planned} arrays", parts.len()))
+    }
+
+    /// Returns the exit code of a command that has delivered all arrays that exist. A part of a list is no success.
+    pub(crate) fn exit_code(&self, code: u8) -> u8 {
+        let Some(gap) = self.missing_arrays() else { return code };
+        note(&format!("{gap}, so its results are incomplete"));
+        if code == exit::SUCCESS { exit::FAILED } else { code }
     }
 
     /// Returns the task with this number. Except for `rm`, a task that a retry lacks comes from the rest of its work.

@@ -199,7 +199,8 @@ impl Source {
 pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
     let client = session.client()?.persistent();
     let mut works = Works::new(&client);
-    let ids = session.find(&client, &args.job, Intent::Results).await?.with_all_rows(&mut works).await?;
+    let named = session.find(&client, &args.job, Intent::Results).await?;
+    let ids = named.with_all_rows(&mut works).await?;
     let job = client.job(&ids[0]).await?;
     if args.newest && !job.is_schedule() {
         return Err(Failure::usage(format!("--newest: {} is no schedule", job.short_id())));
@@ -214,7 +215,7 @@ pub(crate) async fn fetch(session: &Session, args: &FetchArgs) -> Outcome {
         code: &Cell::new(exit::SUCCESS),
     };
     if !args.follow {
-        return fetch.copy_jobs(&job, &ids[1..]).await;
+        return fetch.copy_jobs(&job, &ids[1..]).await.map(|code| named.exit_code(code));
     }
     // A signal drops the command, which deletes its early downloads.
     let mut termination = Termination::listen(true)?;

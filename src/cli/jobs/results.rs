@@ -66,7 +66,8 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
     let client = session.client()?.persistent();
     let (mut works, mut tasks) = (Works::new(&client), Vec::new());
     let mut arrays = Vec::new();
-    for id in session.find(&client, &args.array, Intent::Results).await?.with_all_rows(&mut works).await? {
+    let named = session.find(&client, &args.array, Intent::Results).await?;
+    for id in named.with_all_rows(&mut works).await? {
         let array = client.job(&id).await?;
         check_kind(&array)?;
         tasks.extend(tasks_of(&mut works, &array, false).await?);
@@ -103,7 +104,7 @@ pub(crate) async fn results(session: &Session, args: &ResultsArgs) -> Outcome {
     if let Some(array) = arrays.last().filter(|array| array.spec.keeps_files()) {
         mark_if_ended(&client, array).await;
     }
-    Ok(exit::SUCCESS)
+    Ok(named.exit_code(if found.contains(&TOO_LARGE) { exit::INCOMPLETE } else { exit::SUCCESS }))
 }
 
 /// Returns the number of each task of an array, with the job that has its row.

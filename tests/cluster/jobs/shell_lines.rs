@@ -1,4 +1,4 @@
-//! Tests lines with special characters in the script of a shell, and names that could mean the wrong job.
+//! Tests lines with special characters in the script of a shell, and other doubts that must not end in success.
 
 use crate::cluster::Cluster;
 use crate::files::Desk;
@@ -37,4 +37,15 @@ async fn name_of_several_unfinished_jobs_cannot_be_awaited() {
         assert!(refused.code == Some(4) && ids.lines().all(|id| refused.err.contains(&id[..12])), "{refused:?}");
     }
     desk.shell("flockwork job align").await.success();
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn table_without_a_result_that_is_too_large_is_no_success() {
+    let cluster = Cluster::of(1).await;
+    let script =
+        "flockwork submit --array 1,200000 --own-dir --out r.json --wait -- sh -c 'echo [$(seq -s, {})] >r.json' >&2
+        flockwork results last";
+    let table = Desk::at(&cluster).shell(script).await;
+    assert!(table.code == Some(125) && table.out.lines().count() == 3, "{table:?}");
 }

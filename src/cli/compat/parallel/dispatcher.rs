@@ -120,6 +120,7 @@ pub(super) async fn run<'a>(
     let (done, cleaned) = oneshot::channel();
     let cleanup = plan.cleans_up.then_some((sender, cleaned));
     let journal = Rc::clone(&plan.journal);
+    let has_late_file = Rc::clone(&plan.specs.has_late_file);
     let cleaning = async {
         // After Ctrl-C, the command does not wait for the result.
         let _ = done.send(cleanup::run(client, events, outputs, &journal).await);
@@ -143,7 +144,7 @@ pub(super) async fn run<'a>(
     if matches!(outcome, Ok(exit::CANCELLED)) && journal.is_kept() {
         note("to run the remaining tasks, repeat the command with --resume");
     }
-    outcome
+    outcome.map(|code| if code == exit::SUCCESS && has_late_file.get() { exit::INCOMPLETE } else { code })
 }
 
 async fn dispatch<'a>(

@@ -1,8 +1,8 @@
 //! Builds the specs of the arrays that run the tasks. The commands are the lines of an array.
 
+use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::Once;
 use std::time::{Duration, SystemTime};
 
 use flockwork_model::array::{Array, MAX_TASKS, range_text, with_literal_braces};
@@ -94,6 +94,8 @@ pub(super) struct Specs {
     pub(super) stored: Stored,
     /// When the directory of `--sync` had been sent.
     synced_at: Option<SystemTime>,
+    /// Whether a task names a file that was written after that. Its result is then no whole one.
+    pub(super) has_late_file: Rc<Cell<bool>>,
 }
 
 impl Specs {
@@ -136,6 +138,7 @@ impl Specs {
             variables_hash,
             stored: Stored::default(),
             synced_at: None,
+            has_late_file: Rc::default(),
         })
     }
 
@@ -220,8 +223,7 @@ impl Specs {
 
     /// All tasks get the directory as it was at the start, also those whose lines arrive much later from a pipe.
     fn warn_of_late_files(&self, tasks: &[Rc<Task>]) {
-        static WARNING: Once = Once::new();
-        let Some(synced_at) = self.synced_at.filter(|_| !WARNING.is_completed()) else { return };
+        let Some(synced_at) = self.synced_at.filter(|_| !self.has_late_file.get()) else { return };
         let is_late = |path: &&Path| {
             let found = path.metadata().ok().filter(|found| path.is_relative() && found.is_file());
             found.is_some_and(|found| found.modified().is_ok_and(|time| time > synced_at))
@@ -232,7 +234,8 @@ impl Specs {
                 "{} was written after --sync had sent the directory, so its task lacks that version",
                 path.display()
             );
-            WARNING.call_once(|| warn(format!("{text}; {advice}")));
+            warn(format!("{text}; {advice}"));
+            self.has_late_file.set(true);
         }
     }
 
@@ -334,6 +337,7 @@ mod tests {
             variables_hash: 0,
             stored: Stored::default(),
             synced_at: None,
+            has_late_file: Rc::default(),
         };
         let task = |number| Rc::new(Task { number, command: command.to_owned(), ..Task::default() });
         let tasks: Vec<_> = (1..=tasks).map(task).collect();

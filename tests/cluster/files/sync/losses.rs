@@ -125,7 +125,7 @@ async fn closed_output_keeps_the_exit_code_and_a_late_input_is_named() {
 
     let lines = "echo x; until test -e x.out; do sleep .1; done; echo new >y; echo y";
     let late = desk.shell(&format!("touch x y; {{ {lines}; }} | flockwork parallel --sync 'cp {{}} {{}}.out'")).await;
-    assert!(late.err.contains("warning: y was written after --sync"), "{late:?}");
+    assert!(late.code == Some(125) && late.err.contains("warning: y was written after --sync"), "{late:?}");
 }
 
 #[tokio::test]

@@ -194,9 +194,10 @@ async fn part_of_a_long_list_with_a_key_is_no_success() {
     // Other jobs have the keys that the second array may get.
     let script = format!(
         "{LONG_TABLE}; for first in $(seq 2 12); do flockwork submit --key k/$first -- true >&2; done
-        flockwork submit --table t.csv --key k -- true >&2 || flockwork wait last 2>&1 | grep -o 'only 1 of its 2 arrays'"
+        flockwork submit --table t.csv --key k -- true >&2 || flockwork wait last 2>&1 | grep -o 'only 1 of its 2 arrays'
+        flockwork results last >table || echo $?"
     );
-    assert_eq!(output_of(&script).await, "only 1 of its 2 arrays\n");
+    assert_eq!(output_of(&script).await, "only 1 of its 2 arrays\n1\n");
 }
 
 #[tokio::test]
