@@ -17,12 +17,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import io
 import os
 import pickle
 import sys
+import sysconfig
 import time
 import uuid
+import warnings
 import weakref
 import zipfile
 from collections.abc import Callable, Mapping, Sequence
@@ -129,7 +132,9 @@ class Launcher:
             self._variables = {"FLOCKWORK_KEEP_WARM": f"{keep_warm}", "FLOCKRUN_EXECUTOR": owner}
         if spec.get("cache") and project is None and self._cwd is None and "image" not in spec:
             advice = 'send them with project=".", or pass cwd="." to accept that they are not compared'
-            raise ValueError(f"cache sees no change of the modules that calls import: {advice}")
+            if module := _local_module():
+                raise ValueError(f"cache sees no change of modules such as {module}: {advice}")
+            warnings.warn(f"cache sees no change of the modules that calls import: {advice}", RuntimeWarning, 3)
         # As with loky, the calls of joblib get their own globals. So do those whose results other programs may reuse.
         is_repeatable = reuse is Reuse.PROGRAM or spec.get("cache") or spec.get("key")
         shares_globals = initializer is not None or not is_repeatable
@@ -295,3 +300,17 @@ def _runtime() -> bytes:
             for source in sorted([*package.rglob("*.py"), *package.glob("*.toml")]):
                 archive.writestr(zipfile.ZipInfo(source.relative_to(package.parent).as_posix()), source.read_bytes())
     return content.getvalue()
+
+
+def _local_module() -> str | None:
+    """Returns an imported module of the current directory. The functions of the script itself travel with each call."""
+    here, script = Path.cwd(), sys.modules.get("__main__")
+    for name, module in list(sys.modules.items()):
+        # Some modules import further ones when an attribute is read.
+        file = inspect.getattr_static(module, "__file__", None)
+        if isinstance(file, str) and module is not script and name.partition(".")[0] != __package__:
+            path = Path(file)
+            is_installed = "site-packages" in path.parts or path.is_relative_to(sysconfig.get_path("stdlib"))
+            if path.is_relative_to(here) and not is_installed:
+                return name
+    return None

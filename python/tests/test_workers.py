@@ -647,9 +647,16 @@ def test_path_from_windows_arrives_as_a_path(new_executor) -> None:
     assert new_executor().submit(lambda path: path, FromWindows()).result() == Path("data/a/b.txt")
 
 
-def test_cache_without_a_project_or_directory_is_refused(new_executor) -> None:
-    with pytest.raises(ValueError, match="cache sees no change"):
+def test_cache_without_a_project_is_refused_for_local_modules(new_executor, monkeypatch, tmp_path: Path) -> None:
+    monkeypatch.chdir(tmp_path)
+    with pytest.warns(RuntimeWarning, match="cache sees no change"):
         new_executor(cache=True)
+    (tmp_path / "edited_model.py").write_text("")
+    monkeypatch.syspath_prepend(tmp_path)
+    __import__("edited_model")
+    with pytest.raises(ValueError, match="such as edited_model"):
+        new_executor(cache=True)
+    del sys.modules["edited_model"]
     assert new_executor(cache=True, cwd=".").submit(abs, -1).result() == 1
 
 
