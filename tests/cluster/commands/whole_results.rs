@@ -34,7 +34,7 @@ async fn each_waiting_command_fails_for_an_incomplete_result() {
         &format!("run -o json {LOSE}"),
         &format!("run --each-node {LOSE}"),
         &format!("submit --wait {LOSE}"),
-        "wait last $(flockwork submit true)",
+        &format!("wait $(flockwork submit {LOSE}) $(flockwork submit true)"),
         &format!("submit --wait --array 1-2 {LOSE}"),
         "run --files-from in=last true",
         "submit --wait --own-dir -f many.json",
@@ -143,7 +143,7 @@ async fn resume_of_parallel_tells_the_rows_of_tasks_from_an_edit() {
     let cluster = Cluster::of(1).await;
     for (edit, rows) in [(":", "2"), ("echo : >>'my job.sh'", "3"), ("echo more >>settings", "3")] {
         let desk = Desk::at(&cluster);
-        fs::write(desk.path("my job.sh"), "touch begun; until [ -e go ]; do sleep .1; done; echo row >>$2").unwrap();
+        fs::write(desk.path("my job.sh"), "touch begun; until [ -e go ]; do sleep .1; done; echo row >>$2\n").unwrap();
         let script = format!(
             r#"echo head >rows; echo a >settings; set -- "sh 'my job.sh' settings rows" ::: 1
             flockwork parallel --joblog log "$@" &
