@@ -28,9 +28,10 @@ use flockwork_model::array::{Row, differs_between_tasks};
 use flockwork_model::file::{Attributes, FileRef, TOP, Tree, check_path, listed};
 use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
+use flockwork_model::notes::NoteKind;
 use flockwork_model::stored::{Contents, TimeOrder};
 use flockwork_model::time::Timestamp;
-use flockwork_views::{FileView, FilesView, JobView, OriginalsView};
+use flockwork_views::{AttemptView, FileView, FilesView, JobView, OriginalsView};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 
@@ -153,8 +154,10 @@ struct Source {
     earlier_versions: &'static str,
     is_removed: bool,
     has_succeeded: bool,
-    /// Whether it has succeeded, but its files are not its whole result.
+    /// Whether it has succeeded, but its result is not whole.
     is_incomplete: bool,
+    /// The kinds of the notes that make it so. `None` stands for a kind of a later version.
+    gaps: Vec<Option<NoteKind>>,
     submitted_at: Timestamp,
     /// The directory that it got. The tasks of a retry may have got a newer one than the others of their array.
     project: Option<ObjectId>,
@@ -164,6 +167,21 @@ struct Source {
 }
 
 impl Source {
+    /// Whether `list` is the whole result. It is also if it has the very files that the notes miss.
+    fn is_whole_with(&self, list: &FileList, is_synced: bool) -> bool {
+        let is_from_above = |path: &str| {
+            let top = path.split('/').next().unwrap_or_default();
+            top.starts_with("above") && top.contains(".flockwork-")
+        };
+        let is_delivered = |gap: &Option<NoteKind>| match gap {
+            Some(NoteKind::StrandedFiles) => !list.unstored.is_empty(),
+            // `--sync` promises each file in its place, and these arrive in a directory of their own.
+            Some(NoteKind::FilesAbove) => !is_synced && list.contents.tree.paths().any(is_from_above),
+            Some(_) | None => false,
+        };
+        !self.is_incomplete || !self.gaps.is_empty() && self.gaps.iter().all(is_delivered)
+    }
+
     /// Returns `None` if the task has no such files.
     fn of_task(task: &JobView, version: Version) -> Option<Self> {
         version.concerns(task).then(|| Self::of(task, version.of_task(task)))
@@ -172,12 +190,14 @@ impl Source {
     fn of(job: &JobView, version: Version) -> Self {
         let failure = if job.state == JobState::Succeeded { None } else { job.representative_attempt() };
         let remark = failure.and_then(|attempt| attempt.remark.as_deref());
+        let notes = job.representative_attempt().map(AttemptView::all_notes).unwrap_or_default();
         Self {
             id: job.id,
             short_id: job.short_id(),
             is_removed: job.removed,
             has_succeeded: job.state == JobState::Succeeded,
             is_incomplete: job.incomplete,
+            gaps: notes.iter().filter(|note| !note.leaves_result_whole()).map(|note| note.kind.known()).collect(),
             submitted_at: job.submitted_at,
             project: job.spec.files_in.get(crate::submit::input_files::PROJECT).map(|project| project.id),
             has_one_list: job.state == JobState::Succeeded
@@ -270,7 +290,7 @@ impl Fetch<'_> {
         Ok(self.code.get())
     }
 
-    /// Sets the exit code if the `sources` of a job or array do not have its whole result.
+    /// Sets the exit code if the `sources` of a job or array are not those of a success.
     fn judge(self, job: &JobView, sources: &[Source]) {
         let is_stopped_service = job.state == JobState::Cancelled && (job.spec.restart || !job.spec.serve.is_empty());
         let is_halted = job.state == JobState::Succeeded && job.tasks.is_some_and(|it| it.succeeded < it.total());
@@ -280,13 +300,6 @@ impl Fetch<'_> {
         let has_succeeded = has_each_task && sources.iter().all(|source| source.has_succeeded);
         if !has_succeeded && !is_stopped_service && !is_halted {
             self.raise_code(exit::FAILED);
-        }
-        self.judge_notes(sources);
-    }
-
-    fn judge_notes(self, sources: &[Source]) {
-        if sources.iter().any(|source| source.is_incomplete) {
-            self.raise_code(exit::INCOMPLETE);
         }
     }
 
@@ -355,6 +368,9 @@ async fn copy(fetch: Fetch<'_>, job: &JobView, sources: &[Source], to: &Path) ->
     // Each step of a flow has a directory of its own.
     let has_others = job.tasks.is_some() || to != args.to;
     let mut lists = lists_of(client, job, sources, has_others, staging, losses).await?;
+    if !sources.iter().zip(&lists).all(|(source, list)| source.is_whole_with(list, job.spec.sync)) {
+        fetch.raise_code(exit::INCOMPLETE);
+    }
     if job.spec.sync && !args.version.checkpoint {
         return Ok(fetch.copy_changes(job, sources, lists).await?.then_some(Layout::Merged));
     }

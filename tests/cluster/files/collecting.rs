@@ -31,6 +31,22 @@ async fn fetch_delivers_the_files_of_unsuccessful_work_and_fails() {
 }
 
 #[tokio::test]
+#[ignore = ".ci/run"]
+async fn fetch_of_an_incomplete_result_succeeds_only_if_it_fills_the_gap() {
+    let cluster = Cluster::of(1).await;
+    for (job, code) in [
+        ("--own-dir -- touch f ../up", 0),
+        ("--sync -- touch f ../up", 125),
+        ("--own-dir --out f --out far -- sh -c 'touch f; ln -s /none far'", 125),
+    ] {
+        let script = format!("flockwork run {job} || echo $?; flockwork fetch last >&2 || echo $?; test -e f");
+        let run = Desk::at(&cluster).shell(&format!("{script}; flockwork fetch last --follow >&2")).await;
+        let codes = if code == 0 { "125\n" } else { "125\n125\n" };
+        assert!(run.code == Some(code) && run.out == codes, "{job}: {run:?}");
+    }
+}
+
+#[tokio::test]
 async fn fetch_keeps_an_edit_and_replaces_its_own_files() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);

@@ -61,7 +61,6 @@ impl Fetch<'_> {
                     Vec::from_iter(super::Source::of_task(&step, self.args.version))
                 }
             };
-            self.judge_notes(&sources);
             has_copied |= copy(self, &step, &sources, &directory).await?.is_some();
         }
         Ok(has_copied)
