@@ -74,6 +74,10 @@ RUN_NEEDS = {
     "src/cli/local/demo": command("demo"),
     "python/": Needs("types python relay releases"),
     "python/tests/ python/snakemake": Needs("types python"),
+    # The command and the Python package both read these files.
+    "python/flockrun/file_rules.toml tests/cluster/files/sync/cases.toml": Needs(
+        "python", f"{COMMAND_TESTS} cluster::files"
+    ),
     "docs/ README.md ARCHITECTURE.md CONTRIBUTING.md CHANGELOG.md tests/README.md": page(),
     # Further tests read these pages.
     "docs/coming-from/cron.md": page(tests="cluster::jobs::settings"),
