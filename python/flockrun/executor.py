@@ -64,6 +64,8 @@ SLOTS_VALID_FOR = 10
 MAX_KEEP_WARM = 3600
 # If earlier calls have used more than this share of the time limit of a job, its last call gets a job of its own.
 MAX_LOST_SHARE = 0.05
+# The kinds of the notes with which a node says that it has kept the files of a job.
+KEPT_NOTES = "kept_files", "stranded_files"
 # How long Ctrl-C waits until the nodes have accepted the cancels, in seconds.
 CANCEL_TIMEOUT = 5
 # How often a program that wants to end looks for an outage, in seconds.
@@ -470,8 +472,11 @@ class Executor(StandardExecutor):
             self._has_warned_of_files = True
             node = job.attempts[-1]["node_name"]
             why = "has only a copy of the project" if self._launcher.project else "lacks the directory of this program"
+            # The node keeps the files of a job, but not those of a warm worker.
+            is_kept = any(note["kind"] in KEPT_NOTES for note in job._answer["attempts"][-1].get("notes", []))
+            fate = f"only `flockwork fetch {job.id[:12]}` gets this" if is_kept else "the node will delete this"
             warnings.warn(
-                f"a call has written {', '.join(files)} on node {node}, which {why}, so the node will delete this: "
+                f"a call has written {', '.join(files)} on node {node}, which {why}, so {fate}: "
                 "return the content, or write to a directory that the nodes share",
                 RuntimeWarning,
                 stacklevel=1,

@@ -1,10 +1,12 @@
 """Tests that a job whose result is incomplete does not pass for a success."""
 
 import os
+from pathlib import Path
 
 import pytest
 
 import flockrun
+from flockrun import system
 
 pytestmark = pytest.mark.quick
 
@@ -22,3 +24,10 @@ def test_future_raises_for_an_incomplete_result(client: flockrun.Client, tmp_pat
     monkeypatch.chdir(tmp_path)
     with flockrun.Executor(client, files_out=["link"]) as executor, pytest.raises(flockrun.JobFailed):
         executor.submit(os.symlink, "/tmp", "link").result()
+
+
+@pytest.mark.parametrize(("keep_warm", "fate"), [(0, "flockwork fetch"), (10, "will delete")])
+def test_warning_says_whether_a_written_file_is_kept(client: flockrun.Client, monkeypatch, keep_warm, fate) -> None:
+    monkeypatch.setattr(system, "IS_LINUX", False)
+    with flockrun.Executor(client, keep_warm=keep_warm) as executor, pytest.warns(RuntimeWarning, match=fate):
+        executor.submit(Path("out.txt").touch).result()
