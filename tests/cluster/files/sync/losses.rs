@@ -68,12 +68,13 @@ async fn files_after_a_conflict_or_a_refusal_arrive_with_an_old_time() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn absolute_link_returns_as_a_relative_one_and_an_input_above_is_named() {
+async fn absolute_link_returns_as_a_relative_one_and_an_input_above_is_refused() {
     let cluster = Cluster::of(1).await;
-    let job = r#"mkdir d; touch epoch; ln -s "$PWD/epoch" d/best; test -e ../input || true"#;
-    let script = format!("mkdir src; touch input; cd src; flockwork run --sync -- sh -c '{job}'; readlink d/best");
-    let run = Desk::at(&cluster).shell(&script).await;
-    assert!(run.err.contains("`env -C src sh -c"), "{run:?}");
+    let desk = Desk::at(&cluster);
+    let refused = desk.shell("mkdir src; touch input; cd src; flockwork run --sync -- cat ../input").await;
+    assert!(refused.code == Some(2) && refused.err.contains("`env -C src`"), "{refused:?}");
+    let job = r#"mkdir d; touch epoch; ln -s "$PWD/epoch" d/best"#;
+    let run = desk.shell(&format!("cd src; flockwork run --sync -- sh -c '{job}'; readlink d/best")).await;
     assert_eq!(run.success(), "../epoch\n");
 }
 
