@@ -30,12 +30,16 @@ const WRAPPERS: [&str; 6] = ["timeout", "time", "sudo", "doas", "flock", "strace
 
 const SHELLS: [&str; 8] = ["sh", "bash", "dash", "zsh", "ksh", "mksh", "fish", "busybox"];
 
+const SELF_REDIRECTING_SHELLS: [&str; 4] = ["sh", "dash", "mksh", "busybox"];
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source {
     /// A terminal, `/dev/null`, or the input of the caller.
     NotGiven,
     /// A file, or the pipe of a shell's pipeline.
     Whole,
+    /// A file that the calling shell has too, but has not begun to read. For `< FILE`, dash redirects its own input.
+    UnreadFile,
     /// A pipe that may stay open and silent for ever.
     OpenPipe,
 }
@@ -47,12 +51,14 @@ impl Source {
         let Some(own) = own.ok().filter(is_data) else { return Self::NotGiven };
         let is_own = |found: fs::Metadata| (found.dev(), found.ino()) == (own.dev(), own.ino());
         let Some((caller, name)) = find_caller() else { return Self::OpenPipe };
-        // The descriptors of another user's process are hidden. It may be a loop, unless it is the server of SSH.
-        if fs::metadata(format!("/proc/{caller}/fd/0")).map_or(!name.starts_with("sshd"), is_own) {
-            return Self::NotGiven;
-        }
         // A script gives its own name to its process, so only the program tells a shell.
         let program = fs::read_link(format!("/proc/{caller}/exe")).unwrap_or_default();
+        // The descriptors of another user's process are hidden. It may be a loop, unless it is the server of SSH.
+        if fs::metadata(format!("/proc/{caller}/fd/0")).map_or(!name.starts_with("sshd"), is_own) {
+            let is_unread = own.is_file() && rustix::fs::tell(std::io::stdin()) == Ok(0);
+            let redirects_itself = SELF_REDIRECTING_SHELLS.iter().any(|shell| program.ends_with(shell));
+            return if is_unread && redirects_itself { Self::UnreadFile } else { Self::NotGiven };
+        }
         let is_shell = SHELLS.iter().any(|shell| program.ends_with(shell));
         let can_write = |link: &Path| link.symlink_metadata().is_ok_and(|found| found.mode() & 0o200 != 0);
         let is_writer =
@@ -78,21 +84,29 @@ fn find_caller() -> Option<(Pid, String)> {
 pub(super) fn read() -> Result<Option<Stdin>, Failure> {
     let input = std::io::stdin();
     let is_ready = |limit| poll(&mut [PollFd::new(&input, PollFlags::IN)], Some(limit)).is_ok_and(|ready| ready > 0);
-    match Source::of_this_command() {
+    let source = Source::of_this_command();
+    match source {
         Source::NotGiven => return Ok(None),
         Source::OpenPipe if !is_ready(&FIRST_BYTE_TIMEOUT) => return Ok(None),
         Source::Whole if !is_ready(&SILENCE_BEFORE_NOTE) => {
             note("waiting for the end of standard input, which the job gets; `</dev/null` starts it without one");
         }
-        Source::Whole | Source::OpenPipe => {}
+        Source::Whole | Source::UnreadFile | Source::OpenPipe => {}
     }
-    Ok(Some(read_stdin("-")?).filter(|input| !input.0.is_empty()))
+    let content = read_stdin("-");
+    if source == Source::UnreadFile {
+        // The shell may still want to read the file.
+        rustix::fs::seek(&input, rustix::fs::SeekFrom::Start(0))
+            .map_err(|error| Failure::internal(format!("cannot rewind standard input: {error}")))?;
+    }
+    let hint = "write the input to a file and send that with --in, or leave it out with `</dev/null`";
+    Ok(Some(content.map_err(|failure| failure.with_hint(hint))?).filter(|content| !content.0.is_empty()))
 }
 
 /// Turns the exit `code` 0 into a failure if a pipe that was silent at the submit has data now.
 pub(crate) fn fail_for_late_data(code: u8) -> Outcome {
     let has_data = rustix::io::ioctl_fionread(std::io::stdin()).is_ok_and(|bytes| bytes > 0);
-    if code == exit::SUCCESS && has_data && Source::of_this_command() != Source::NotGiven {
+    if code == exit::SUCCESS && has_data && Source::of_this_command() == Source::OpenPipe {
         return Err(Failure::internal("the job did not get the standard input, which arrived after the submit")
             .with_hint("-i waits for the input, and `</dev/null` leaves it out"));
     }

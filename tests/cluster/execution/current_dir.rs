@@ -140,9 +140,10 @@ async fn loop_keeps_its_lines_and_a_silent_pipe_delays_nothing() {
     let cluster = Cluster::of(1).await;
     let script = "seq 2 | while read n; do flockwork run -- echo $n; done
         seq 3 4 >rows; while read n; do timeout 60 flockwork run -- echo $n; done <rows
-        mkfifo pipe; exec 3<>pipe; flockwork run -- echo silent <pipe";
+        { flockwork run -- true; cat; } <rows
+        mkfifo pipe; bash -c 'exec 3<>pipe; flockwork run -- echo silent <pipe || exit'";
     let ran = Desk::at(&cluster).shell(script).await;
-    assert_eq!((ran.out.as_str(), ran.err.as_str(), ran.code), ("1\n2\n3\n4\nsilent\n", "", Some(0)));
+    assert_eq!((ran.out.as_str(), ran.err.as_str(), ran.code), ("1\n2\n3\n4\n3\n4\nsilent\n", "", Some(0)));
 }
 
 #[tokio::test]
@@ -150,7 +151,7 @@ async fn loop_keeps_its_lines_and_a_silent_pipe_delays_nothing() {
 async fn input_that_arrives_after_the_submit_fails_the_command() {
     let cluster = Cluster::of(1).await;
     let ran = Desk::at(&cluster)
-        .shell("mkfifo pipe; exec 3<>pipe; flockwork run -- sh -c 'echo late >pipe' <pipe || exit")
+        .shell(r#"mkfifo pipe; bash -c "exec 3<>pipe; flockwork run -- sh -c 'echo late >pipe' <pipe || exit""#)
         .await;
     assert!(ran.code == Some(125) && ran.err.contains("-i waits"), "{ran:?}");
 }
