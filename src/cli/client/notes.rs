@@ -3,8 +3,8 @@
 //! - The notes come with answers and events that a command gets anyway. Each answer to a wait passes [`show`].
 //! - A note is printed when it first appears. At its end, the command says how many it has left out since.
 //! - Of the notes on the placement of an array, a command prints the first of each kind.
-//! - A missing directory is normal for a laptop. It is named once, and again only if a job fails or loses files, or if
-//!   some node has the directory.
+//! - A missing directory is normal for a laptop. It is named only if a job fails or loses files, or if some node has
+//!   the directory.
 //! - An environment that `--sync` leaves on the node is normal too, and is named once.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,12 +37,12 @@ enum Level {
 #[derive(Debug, Default)]
 struct ShownNotes {
     printed: Notes,
-    /// The missing directories that were looked up in the user's state.
-    directories: BTreeSet<String>,
+    /// The environments that were looked up in the user's state.
+    environments: BTreeSet<String>,
     /// The number of notes of each job, and of those that the printed lines count. Missing directories are left out.
     received: BTreeMap<Level, BTreeMap<ObjectId, u64>>,
     reported: u64,
-    /// For each missing directory that the user has heard of before, a note that was not printed.
+    /// For each missing directory, a note that was not printed.
     withheld: BTreeMap<String, CountedNote>,
     /// The kinds of the placement notes that were printed.
     placement_kinds: BTreeSet<String>,
@@ -67,8 +67,11 @@ impl ShownNotes {
             let is_usual = is_directory || kind == Some(NoteKind::UnkeptEnvironment);
             let jobs = if is_usual { 0 } else { u64::from(counted.jobs()) };
             received += jobs;
-            let matters =
-                !is_usual || self.is_new_directory(counted.note.key()) || is_directory && (has_failed || loses_files);
+            let matters = if is_directory {
+                has_failed || loses_files
+            } else {
+                !is_usual || self.is_new_environment(counted.note.key())
+            };
             if matters && self.printed.add(counted) {
                 self.reported += jobs;
                 let label = if counted.note.leaves_result_whole() { "warning" } else { "incomplete result" };
@@ -82,8 +85,8 @@ impl ShownNotes {
         }
     }
 
-    fn is_new_directory(&mut self, key: &str) -> bool {
-        self.directories.insert(key.to_owned()) && StateFolder::of_user().remember_note(key)
+    fn is_new_environment(&mut self, key: &str) -> bool {
+        self.environments.insert(key.to_owned()) && StateFolder::of_user().remember_note(key)
     }
 }
 

@@ -9,7 +9,7 @@ use crate::files::Desk;
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn missing_directory_is_named_again_if_some_node_has_it() {
+async fn missing_directory_is_named_only_if_some_node_has_it() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
     let dir = desk.path("media");
@@ -18,7 +18,7 @@ async fn missing_directory_is_named_again_if_some_node_has_it() {
         cluster.ended(0, &id).await;
         desk.shell(&format!("{before_wait}; flockwork wait {id}")).await.err.contains("ran in an empty directory")
     };
-    assert_eq!([warns("true").await, warns("true").await, warns("mkdir media").await], [true, false, true]);
+    assert_eq!([warns("true").await, warns("mkdir media").await], [false, true]);
 }
 
 #[tokio::test]

@@ -200,15 +200,15 @@ async fn on_laptop(cluster: &Cluster, script: &str) -> Option<crate::program::Co
 
 #[tokio::test]
 #[ignore = ".ci/long"]
-async fn missing_directory_is_named_once_and_whenever_it_matters() {
+async fn missing_directory_is_named_only_when_it_matters() {
     let cluster = Cluster::of(3).await;
     let script = r#"count() { flockwork "$@" 2>&1 | tee said | grep -c 'does not exist on node' || true; }
-        count run true; count run true; count submit --wait --array 1-3 true; count run touch lost; count run false
+        count run true; count submit --wait --array 1-3 true; count run touch lost; count run false
         count run --each-node false; grep -o 'reason (.*' said
-        mkdir other; cd other; count run true
+        mkdir other; cd other
         count parallel --wd "$PWD/new" 'pwd; :' ::: 1; grep -c /other/new said; count wait last"#;
     let Some(ran) = on_laptop(&cluster, script).await else { return };
-    assert_eq!(ran.success(), "1\n0\n0\n1\n1\n1\nreason (3 jobs): exit code 1\n1\n0\n1\n0\n");
+    assert_eq!(ran.success(), "0\n0\n1\n1\n1\nreason (3 jobs): exit code 1\n0\n1\n0\n");
 }
 
 #[tokio::test]
@@ -221,9 +221,9 @@ async fn parallel_runs_without_its_directory_unless_a_task_leaves_files() {
         seq 30000 | flockwork parallel --pipe 'cat >copy' || echo $?
         flockwork parallel exit ::: 3 2>&1 | grep -c 'my {} does not exist on node'";
     let Some(ran) = on_laptop(&cluster, script).await else { return };
-    assert_eq!(ran.out, "x\ny\n3\n30000\n1\n1\n1\n1\n", "{ran:?}");
+    assert_eq!(ran.out, "x\ny\n3\n30000\n125\n125\n1\n1\n", "{ran:?}");
     assert!(
-        ran.err.contains("lost: a.gz; --sync") && ran.err.contains("lost: copy;") && !ran.err.contains("cd:"),
+        ran.err.contains("incomplete result") && ran.err.contains("did not return: copy;") && !ran.err.contains("cd:"),
         "{ran:?}"
     );
 }

@@ -312,7 +312,7 @@ async fn node_as_process_1_reaps_orphaned_processes() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn commands_name_an_empty_directory_also_after_a_success() {
+async fn job_names_an_empty_directory_also_after_a_success() {
     let cluster = Cluster::of(1).await;
     let desk = crate::files::Desk::at(&cluster);
     let spec = json!({"command": ["find", "."], "cwd": "/no/such/project", "cwd_optional": true});
@@ -320,10 +320,10 @@ async fn commands_name_an_empty_directory_also_after_a_success() {
     array["array"] = json!({"range": "1-3"});
     array["cwd"] = json!("/no/other/project");
     for spec in [spec, array] {
-        for command in [&format!("echo '{spec}' | flockwork submit --wait -f -"), "flockwork job last"] {
-            let said = desk.shell(&format!("{command} 2>&1")).await.success();
-            assert!(said.contains("on node node-0, so the job ran in an empty directory"), "{command}: {said}");
-        }
+        let waited = desk.shell(&format!("echo '{spec}' | flockwork submit --wait -f - 2>&1")).await.success();
+        assert!(!waited.contains("warning"), "{waited}");
+        let said = desk.shell("flockwork job last 2>&1").await.success();
+        assert!(said.contains("on node node-0, so the job ran in an empty directory"), "{said}");
     }
     let said = desk.shell("flockwork submit --cron '30 4 * * *' --time-zone Europe/Berlin true").await.err;
     assert!(said.contains(" 04:30:00 Europe/Berlin") && said.contains("--require node=NAME"), "{said}");
