@@ -28,7 +28,7 @@ def test_nodes_with_another_directory_at_the_path_do_not_use_it(cluster, tmp_pat
     # Only the hash of the host and the mounts can tell the nodes that this is their directory.
     own = current_dir.directory_id() | {"inode": 0}
     monkeypatch.setattr(current_dir, "directory_id", lambda: own)
-    assert client.run(["sh", "fit.sh"]).logs() == "fit\n"
+    assert client.run(["sh", "fit.sh"]).stdout == "fit\n"
     with Executor(client) as executor:
         assert executor.submit(os.path.exists, "fit.sh").result()
     with pytest.raises(FlockworkError, match="project"):
@@ -37,7 +37,7 @@ def test_nodes_with_another_directory_at_the_path_do_not_use_it(cluster, tmp_pat
     own["host"] ^= 1
     with pytest.raises(FlockworkError, match="needs `fit.sh`"):
         client.submit(["sh", "fit.sh"])
-    assert client.run(["ls"]).logs() == ""
-    assert client.run(["sh", "fit.sh"], cwd=".").logs() == "fit\n"
+    assert client.run(["ls"]).stdout == ""
+    assert client.run(["sh", "fit.sh"], cwd=".").stdout == "fit\n"
     with Executor(client) as executor:
         assert not executor.submit(os.path.exists, "fit.sh").result()
