@@ -135,7 +135,7 @@ async fn run_warns_about_lost_files_and_checkpoints() {
     shell.current_dir(node.dir.path()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let ran = Running::start(shell, [""; 0]).finish().await;
     assert_eq!(ran.code, Some(0), "{ran:?}");
-    assert!(ran.err.contains("3 files") && ran.err.contains("--out"), "{ran:?}");
+    assert!(ran.err.contains("3 files") && ran.err.contains("flockwork fetch"), "{ran:?}");
 
     let ran = node.run(&["--", "sh", "-c", "echo 7 > $FLOCKWORK_CHECKPOINT_FILE; exit 3"]).await;
     assert!(ran.code == Some(3) && ran.err.contains("flockwork pod checkpoint"), "{ran:?}");
@@ -214,7 +214,7 @@ async fn node_files_are_private_and_jobs_of_other_users_work() {
     let secret = node.dir.path().join("secret");
     std::fs::create_dir(&secret).unwrap();
     set_mode(&secret, 0o700);
-    let script = "id -u; [ $(pwd) = $TMPDIR ] && echo -n 42 > $FLOCKWORK_RESULT_FILE || exit 9";
+    let script = "id -u; [ $(pwd) = $FLOCKWORK_TMPDIR ] && echo -n 42 > $FLOCKWORK_RESULT_FILE || exit 9";
     let ran = run_in(&secret, &node.address, &["-o", "json", "--user", "65534", "--", "sh", "-c", script]).await;
     let job: Value = serde_json::from_str(&ran.out).unwrap();
     assert_eq!((&job["state"], &job["result"]), (&json!("succeeded"), &json!("42")), "{job}");

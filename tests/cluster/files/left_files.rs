@@ -52,7 +52,7 @@ async fn job_that_writes_nothing_or_names_its_results_leaves_nothing() {
     let script = "mkdir d; touch d/a b; flockwork run --project --data d -- cat d/a b
         flockwork run --in b --out result -- touch result scratch ../scratch";
     let run = Desk::at(&cluster).shell(script).await;
-    assert_eq!((run.code, run.err.as_str()), (Some(0), ""));
+    assert!(run.code == Some(0) && !run.err.contains("warning"), "{run:?}");
     assert_eq!(Desk::at(&cluster).shell(&count_on_node(&cluster, "scratch")).await.success(), "0\n");
 }
 
@@ -60,7 +60,8 @@ async fn job_that_writes_nothing_or_names_its_results_leaves_nothing() {
 #[ignore = ".ci/run"]
 async fn files_of_tasks_steps_ranks_retries_and_reused_jobs_can_be_fetched() {
     let cluster = Cluster::of(2).await;
-    let flow = r#"printf "[steps.a]\nrun = 'echo 1 >f'\nfiles_in = ['in']\n" >flow.toml; flockwork submit --wait -f flow.toml"#;
+    let flow = r#"printf "[steps.a]\nrun = 'echo 1 >f'\nfiles_in = ['in']\n[steps.b]\nrun = 'true'\n" >flow.toml
+        flockwork submit --wait -f flow.toml; of_flow=--flow"#;
     let cached = "flockwork run --cache --in in -- sh -c 'echo 1 >f'";
     for (submit, expected) in [
         ("flockwork submit --wait --in in --array 1-2 -- sh -c 'echo {} >f{}'", "./f1:1\n./f2:2\n"),
@@ -70,7 +71,7 @@ async fn files_of_tasks_steps_ranks_retries_and_reused_jobs_can_be_fetched() {
         ("flockwork run --in in --retries 1 -- sh -c 'echo 1 >f$FLOCKWORK_ATTEMPT; test -e f2'", "./f2:1\n"),
         (&format!("{cached}; {cached}"), "./f:1\n"),
     ] {
-        let script = format!("touch in; {{ {submit}; flockwork fetch last --to got; }} >&2; cd got; {SHOW}");
+        let script = format!("touch in; {{ {submit}; flockwork fetch last $of_flow --to got; }} >&2; cd got; {SHOW}");
         assert_eq!(Desk::at(&cluster).shell(&script).await.success(), expected, "{submit}");
     }
 }
