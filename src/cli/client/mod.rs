@@ -25,6 +25,7 @@ pub(super) mod job_status;
 pub(super) mod job_warnings;
 pub(super) mod known_nodes;
 mod liveness;
+pub(crate) mod node_clock;
 pub(crate) mod notes;
 pub(crate) mod old_node;
 pub(crate) mod outage;
@@ -254,6 +255,7 @@ impl Client {
                 never = slow_notice::show(), if request.is_patient => match never {},
             };
             let status = response.status();
+            node_clock::handle_answer(response.headers());
             if response.headers().contains_key(flockwork_model::stored::FEW_COPIES_HEADER) {
                 crate::submit::warnings::warn(
                     "some uploaded files have fewer copies than wanted, because other nodes did not store them in \

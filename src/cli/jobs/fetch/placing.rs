@@ -21,6 +21,7 @@ use super::destination::{Destination, Partial};
 use super::report::{Arrived, Cause};
 use super::verdict::{Entry, place_beside};
 use super::{Fetch, Source, cannot_write};
+use crate::client::node_clock;
 use crate::output::error::Failure;
 use crate::submit::input_files::{Fact, Ledger};
 
@@ -46,7 +47,7 @@ impl<'a> Placer<'a> {
             dir,
             real_dir: dir.canonicalize().unwrap_or_else(|_| dir.to_owned()),
             ledger: Ledger::of(Path::new("/")),
-            submitted_at: UNIX_EPOCH + Duration::from_millis(first.0.saturating_add(1)),
+            submitted_at: node_clock::to_local(UNIX_EPOCH + Duration::from_millis(first.0.saturating_add(1))),
             arrived: RefCell::default(),
         }
     }
