@@ -41,12 +41,7 @@ impl Calls {
         let mut refusers = BTreeSet::new();
         loop {
             let mut takers = self.other_full_time_members(Member::takes_work);
-            let has_successor = !takers.is_empty();
             takers.retain(|info| info.feature_level >= LOG_COPIES_LEVEL);
-            // Older nodes cannot take the log, so waiting would not help. `impact` keeps naming it.
-            if has_successor && takers.is_empty() {
-                return;
-            }
             // The random bits of the ids spread the logs over the nodes.
             let first = log.attempt.job.0.checked_rem(takers.len() as u128).unwrap_or(0);
             takers.rotate_left(first as usize);
