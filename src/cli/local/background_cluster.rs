@@ -110,7 +110,7 @@ fn has_open(pid: i32, file: &File) -> bool {
 }
 
 /// Names the jobs whose files nobody has collected.
-async fn uncollected_jobs(addresses: &[String]) -> Result<Option<String>, Failure> {
+pub(super) async fn uncollected_jobs(addresses: &[String]) -> Result<Option<String>, Failure> {
     let mut names = Vec::new();
     let client = Client::new(addresses, None)?;
     let listing = client.jobs().for_each(|job| {

@@ -38,6 +38,11 @@ impl ClusterDir {
         Ok(Self { path, is_temporary: true })
     }
 
+    /// Keeps a temporary directory after all.
+    pub(super) fn keep(&mut self) {
+        self.is_temporary = false;
+    }
+
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }

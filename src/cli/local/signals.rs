@@ -69,6 +69,11 @@ impl Interrupts {
         self.receive().await;
     }
 
+    /// Whether a SIGTERM has arrived.
+    pub(super) fn was_terminated(&self) -> bool {
+        self.first_terminate_at.is_some()
+    }
+
     /// Returns when a command that is stopping must end at once: after Ctrl-C, a repeated SIGTERM, or the end of its input.
     pub async fn urgent(&mut self) {
         while !self.receive().await {}

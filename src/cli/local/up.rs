@@ -101,7 +101,7 @@ pub(crate) async fn up(session: &Session, args: &UpArgs) -> Outcome {
     if args.until_stdin_closes {
         interrupts.watch_stdin();
     }
-    let folder = match &args.dir {
+    let mut folder = match &args.dir {
         Some(dir) => ClusterDir::kept(dir)?,
         None => ClusterDir::temporary("up")?,
     };
@@ -159,6 +159,11 @@ pub(crate) async fn up(session: &Session, args: &UpArgs) -> Outcome {
         },
         Err(failure) => Err(failure),
     };
+    // `down` has asked before its SIGTERM, and a program that owns the cluster wants it gone.
+    let is_unasked = !interrupts.was_terminated() && !args.until_stdin_closes;
+    if local_cluster.is_temporary && outcome.is_ok() && is_unasked {
+        keep_for_uncollected_files(&mut folder, &local_cluster.addresses).await;
+    }
     note("stopping the nodes; Ctrl-C again ends them at once");
     tokio::select! {
         () = stop_all(&mut nodes) => {}
@@ -173,6 +178,17 @@ pub(crate) async fn up(session: &Session, args: &UpArgs) -> Outcome {
     drop(folder);
     drop(is_running);
     outcome
+}
+
+/// Keeps a temporary directory that has the only copies of results, or may have them.
+async fn keep_for_uncollected_files(folder: &mut ClusterDir, addresses: &[String]) {
+    let why = match background_cluster::uncollected_jobs(addresses).await {
+        Ok(None) => return,
+        Ok(Some(jobs)) => format!("nobody has fetched the files of {jobs}"),
+        Err(failure) => format!("cannot check for files to fetch ({})", failure.message),
+    };
+    folder.keep();
+    note(&format!("{why}, so the data stays: `flockwork up --dir {}` starts it again", folder.path().display()));
 }
 
 /// Finds the GPUs of this machine, with a note if that takes more than a second.

@@ -159,3 +159,32 @@ async fn down_deletes_unfetched_results_only_with_consent() {
         stopped.success();
     }
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn ctrl_c_keeps_a_temporary_cluster_with_unfetched_results() {
+    if !is_default_port_free() {
+        return;
+    }
+    let home = TempDir::new().unwrap();
+    let start = |line: &str| {
+        let mut command = program(home.path());
+        command.current_dir(home.path()).env("TMPDIR", home.path());
+        Running::start(command, line.split(' '))
+    };
+    let mut up = start("up --nodes 1 -o json");
+    let cluster: Value = serde_json::from_str(&up.line().await).unwrap();
+    start("submit --own-dir --out a --name unread -- touch a").finish().await.success();
+    start("wait unread").finish().await.success();
+    signal(up.pid(), Signal::INT);
+    let again = format!("up --dir {}", cluster["dir"].as_str().unwrap());
+    let stopped = up.finish().await;
+    assert!(stopped.err.contains(&again), "{stopped:?}");
+
+    let mut up = start(&format!("{again} --nodes 1 -o json"));
+    up.line().await;
+    let fetched = start("fetch unread").finish().await;
+    signal(up.pid(), Signal::INT);
+    up.finish().await.success();
+    assert_eq!(fetched.success(), "a\n");
+}
