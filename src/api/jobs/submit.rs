@@ -25,6 +25,7 @@ use crate::http::json::Json;
 use crate::http::patience::Patient;
 use crate::jobs::views::submitted_view;
 use crate::limits::turns::Work;
+use flockwork_model::array::shell_line::quote_lines;
 use flockwork_model::dependency::{Condition, Dependency};
 use flockwork_model::flow::Step;
 use flockwork_model::id::{JobIdPrefix, ObjectId};
@@ -332,6 +333,10 @@ fn signed(app: &App, draft: JobDraft) -> Result<JobDraft, ApiError> {
     }
     draft.spec.check_inherited_values()?;
     let mut spec = Requester::current().sign(draft.spec)?;
+    // A retry repeats the command that has run.
+    if draft.retry_of.is_none() {
+        quote_lines(&mut spec).map_err(|why| ApiError::invalid("command", why))?;
+    }
     for step in &mut spec.steps {
         let of_step = JobDraft { spec: std::mem::take(&mut step.spec), retry_of: step.retry_of.or(draft.retry_of) };
         step.spec = signed(app, of_step).map_err(|error| errors::of_step(step, error))?.spec;

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use flockwork_model::array::any_text_of_array;
-use flockwork_model::array::shell_line::{quote_placeholders, scripts_in};
+use flockwork_model::array::shell_line::scripts_in;
 use flockwork_model::resources::Memory;
 use flockwork_model::spec::Spec;
 
@@ -45,12 +45,6 @@ pub(super) fn check_tasks(template: &Spec, lines: &[String]) -> Result<(), Strin
         scripts.iter().try_for_each(|script| check_redirections(script))?;
     }
     if lines.is_empty() { Ok(()) } else { check_parallel_placeholders(template) }
-}
-
-/// Lets each placeholder in the script of a shell stand for one word, if the spec is an array.
-pub(super) fn quote_lines(spec: &mut Spec) -> Result<(), String> {
-    let lines: Vec<&str> = spec.array.iter().flat_map(|array| &array.lines).map(String::as_str).collect();
-    quote_placeholders(&mut spec.command, &lines, spec.cache)
 }
 
 /// Reads the memory of a job. Slurm counts a number without a unit in MiB, and the HTTP interface in bytes.

@@ -1,5 +1,6 @@
 //! Recognizes the format of the file of `submit -f`, and reads its specs with errors that name line and field.
 
+use flockwork_model::array::shell_line::quote_lines;
 use flockwork_model::spec::Spec;
 use flockwork_views::spec_and_unknown_fields;
 use serde_json::value::RawValue;
@@ -78,7 +79,7 @@ pub(super) fn prepare_spec(written: &mut Value) -> Result<(), String> {
     tidy_paths(&mut spec);
     spec.validate().map_err(|invalid| invalid.to_string())?;
     doubts::check_spec(&spec)?;
-    doubts::quote_lines(&mut spec)?;
+    quote_lines(&mut spec)?;
     let changed = [
         ("command", json!(spec.command)),
         ("files_out", json!(spec.files_out)),

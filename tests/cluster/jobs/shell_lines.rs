@@ -1,5 +1,7 @@
 //! Tests lines with special characters in the script of a shell, and other doubts that must not end in success.
 
+use serde_json::json;
+
 use crate::cluster::Cluster;
 use crate::files::Desk;
 
@@ -11,6 +13,16 @@ async fn name_with_a_blank_harms_no_other_file() {
         ls | flockwork submit --sync -a - --wait -- env -i sh -c 'sort <{} >{}.sorted' >&2
         cat reads reads.sorted 'reads copy.sorted'";
     assert_eq!(Desk::at(&cluster).shell(script).await.success(), "b\na\na\nb\nc\nd\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn line_that_arrives_over_http_is_no_code_either() {
+    let cluster = Cluster::of(1).await;
+    let spec = json!({"command": ["sh", "-c", "printf '<%s>' {}"], "array": {"lines": ["a b", "$(echo c)"]}});
+    let id = cluster.submit(0, spec).await;
+    cluster.ended(0, &id).await;
+    assert_eq!(cluster.flockwork(&[0], &["logs", &id]).await.success().replace('\n', ""), "<a b><$(echo c)>");
 }
 
 #[tokio::test]

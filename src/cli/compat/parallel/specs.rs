@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
+use flockwork_model::array::shell_line::PARALLEL_NUMBER_VARIABLE;
 use flockwork_model::array::{Array, MAX_TASKS, range_text, with_literal_braces};
 use flockwork_model::notes::OptionNames;
 use flockwork_model::spec::{Backoff, Driver, MAX_SPEC_BYTES, Spec, Stdin};
@@ -58,9 +59,6 @@ const ENTER_DIR: &str = r#"[ . -ef "$1" ] || (
     done
 ) && cd "$1" || exit 255; shift; exec "$@""#;
 
-/// The variable with the value of `{#}`.
-const NUMBER_VARIABLE: &str = "PARALLEL_SEQ";
-
 /// The variable with the value of `{%}`.
 pub(super) const SLOT_VARIABLE: &str = "PARALLEL_JOBSLOT";
 
@@ -70,7 +68,7 @@ pub(crate) const OPTION_NAMES: OptionNames =
 
 /// Whether `parallel` has submitted this job.
 pub(crate) fn is_of_parallel(spec: &Spec) -> bool {
-    spec.env.contains_key(NUMBER_VARIABLE)
+    spec.env.contains_key(PARALLEL_NUMBER_VARIABLE)
 }
 
 /// Whether the task creates and enters the directory of `--wd` itself.
@@ -104,7 +102,7 @@ impl Specs {
         let environment = Environment::of_caller(args, &command.join(" "))?;
         let posix_shell = if environment.has_posix_shell() { &environment.shell } else { "/bin/sh" }.to_owned();
         let Environment { shell, variables: mut env, inherited, prelude, variables_hash } = environment;
-        env.insert(NUMBER_VARIABLE.to_owned(), "{#}".to_owned());
+        env.insert(PARALLEL_NUMBER_VARIABLE.to_owned(), "{#}".to_owned());
         let dir = args.work_dir();
         let dir = dir.as_deref().filter(|_| !has_dirs).unwrap_or(".");
         let SubmitContext { cwd, submitter_env, .. } = SubmitContext::read(Driver::Process, Some(dir), &env)?;

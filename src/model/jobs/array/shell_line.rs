@@ -9,11 +9,15 @@
 //! - The value is an argument of the shell, because `sudo` and `docker run` would drop a variable of the environment.
 //! - A shell that lacks the value fails because of the `?`. Otherwise `rm -r work/{}` would remove everything.
 //! - A placeholder stays if all its values are plain words. So such jobs keep their keys, and `$(({} + 1))` works.
-//! - The submitter rewrites the command. A node runs a spec as it is stored.
+//! - The command is rewritten before it is stored, and a second rewriting changes nothing. A node runs it as it is stored.
 
 use super::placeholders::{input_placeholder_at, input_placeholders_in};
 use super::written_line::{MARK, argument_for};
 use super::{COLUMN_PREFIX, fill_text};
+use crate::spec::Spec;
+
+/// Holds the number of a task of `flockwork parallel`. The lines of such an array are commands, which have their quotes.
+pub const PARALLEL_NUMBER_VARIABLE: &str = "PARALLEL_SEQ";
 
 const SHELLS: [&str; 7] = ["sh", "bash", "dash", "ash", "ksh", "mksh", "zsh"];
 
@@ -36,6 +40,18 @@ pub fn scripts_in(command: &[String]) -> impl Iterator<Item = (&str, usize)> {
         }
         has_script.then_some((shell, next))
     })
+}
+
+/// Rewrites the command of a spec for its lines, if it is an array.
+///
+/// # Errors
+/// As [`quote_placeholders`].
+pub fn quote_lines(spec: &mut Spec) -> Result<(), String> {
+    let Some(array) = spec.array.as_ref().filter(|_| !spec.env.contains_key(PARALLEL_NUMBER_VARIABLE)) else {
+        return Ok(());
+    };
+    let lines: Vec<&str> = array.lines.iter().map(String::as_str).collect();
+    quote_placeholders(&mut spec.command, &lines, spec.cache)
 }
 
 /// Rewrites the command for the tasks with these lines. With `is_cached`, no line changes the cache key of another one.
@@ -286,12 +302,14 @@ mod tests {
     use super::super::task_spec;
     use super::super::written_line::command_for_key;
     use super::*;
-    use crate::spec::Spec;
 
     /// Returns what counts for the key of the task with the first line.
     fn keyed(command: &[&str], lines: &[&str]) -> Vec<String> {
         let mut command: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
         quote_placeholders(&mut command, lines, true).unwrap();
+        let once = command.clone();
+        quote_placeholders(&mut command, lines, true).unwrap();
+        assert_eq!(command, once);
         let task = task_spec(&Spec { command, ..Spec::default() }, 1, lines[0]);
         command_for_key(&task).unwrap_or(task.command)
     }
