@@ -8,7 +8,7 @@
 use std::fs::{self, File};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use flockwork_io::procfs;
 use flockwork_model::spec::Stdin;
@@ -25,6 +25,8 @@ const FIRST_BYTE_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 
 /// After this time, the user learns why the command has not started its job yet.
 const SILENCE_BEFORE_NOTE: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 
+const MAX_SCRIPT_BYTES: u64 = 1 << 20;
+
 /// These programs only hand their input on, so the caller is the process above them.
 const WRAPPERS: [&str; 6] = ["timeout", "time", "sudo", "doas", "flock", "strace"];
 
@@ -40,6 +42,8 @@ pub(crate) enum Source {
     Whole,
     /// A file that the calling shell has too, but has not begun to read. For `< FILE`, dash redirects its own input.
     UnreadFile,
+    /// A pipe that the calling shell has too. It is a here-document for this command, or it feeds a loop.
+    Doubtful,
     /// A pipe that may stay open and silent for ever.
     OpenPipe,
 }
@@ -57,7 +61,11 @@ impl Source {
         if fs::metadata(format!("/proc/{caller}/fd/0")).map_or(!name.starts_with("sshd"), is_own) {
             let is_unread = own.is_file() && rustix::fs::tell(std::io::stdin()) == Ok(0);
             let redirects_itself = SELF_REDIRECTING_SHELLS.iter().any(|shell| program.ends_with(shell));
-            return if is_unread && redirects_itself { Self::UnreadFile } else { Self::NotGiven };
+            return match redirects_itself {
+                true if is_unread => Self::UnreadFile,
+                true if !own.is_file() && gives_here_document(caller) => Self::Doubtful,
+                _ => Self::NotGiven,
+            };
         }
         let is_shell = SHELLS.iter().any(|shell| program.ends_with(shell));
         let can_write = |link: &Path| link.symlink_metadata().is_ok_and(|found| found.mode() & 0o200 != 0);
@@ -80,6 +88,21 @@ fn find_caller() -> Option<(Pid, String)> {
     }
 }
 
+/// Whether the script of a shell has a here-document on a line with `run` or `submit`. Its descriptors look the same in a loop.
+fn gives_here_document(shell: Pid) -> bool {
+    let is_script =
+        |link: &PathBuf| link.metadata().is_ok_and(|found| found.is_file() && found.len() <= MAX_SCRIPT_BYTES);
+    // These shells keep their scripts in the descriptors from 10 on.
+    let files =
+        procfs::descriptors(shell).filter(|link| link.file_name().is_some_and(|fd| fd.len() > 1) && is_script(link));
+    let mut scripts = files.filter_map(|link| fs::read_to_string(link).ok()).chain(procfs::read(shell, "cmdline"));
+    let is_meant = |line: &str| {
+        let before = line.split_once("<<").map_or("", |(before, _)| before);
+        before.split_whitespace().any(|word| ["run", "submit"].contains(&word)) && !before.trim_end().ends_with("done")
+    };
+    scripts.any(|script| script.replace("\\\n", " ").lines().any(is_meant))
+}
+
 /// Returns the input that was given to this command. `None` if it is empty.
 pub(super) fn read() -> Result<Option<Stdin>, Failure> {
     let input = std::io::stdin();
@@ -87,6 +110,11 @@ pub(super) fn read() -> Result<Option<Stdin>, Failure> {
     let source = Source::of_this_command();
     match source {
         Source::NotGiven => return Ok(None),
+        Source::Doubtful if !has_data() => return Ok(None),
+        Source::Doubtful => {
+            return Err(Failure::usage("sh does not show whether standard input is a here-document for this command")
+                .with_hint("add -i to give it to the job, or `</dev/null` to leave it out"));
+        }
         Source::OpenPipe if !is_ready(&FIRST_BYTE_TIMEOUT) => return Ok(None),
         Source::Whole if !is_ready(&SILENCE_BEFORE_NOTE) => {
             note("waiting for the end of standard input, which the job gets; `</dev/null` starts it without one");
@@ -105,10 +133,13 @@ pub(super) fn read() -> Result<Option<Stdin>, Failure> {
 
 /// Turns the exit `code` 0 into a failure if a pipe that was silent at the submit has data now.
 pub(crate) fn fail_for_late_data(code: u8) -> Outcome {
-    let has_data = rustix::io::ioctl_fionread(std::io::stdin()).is_ok_and(|bytes| bytes > 0);
-    if code == exit::SUCCESS && has_data && Source::of_this_command() == Source::OpenPipe {
+    if code == exit::SUCCESS && has_data() && matches!(Source::of_this_command(), Source::OpenPipe | Source::Doubtful) {
         return Err(Failure::internal("the job did not get the standard input, which arrived after the submit")
             .with_hint("-i waits for the input, and `</dev/null` leaves it out"));
     }
     Ok(code)
+}
+
+fn has_data() -> bool {
+    rustix::io::ioctl_fionread(std::io::stdin()).is_ok_and(|bytes| bytes > 0)
 }

@@ -148,6 +148,21 @@ async fn loop_keeps_its_lines_and_a_silent_pipe_delays_nothing() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
+async fn here_document_reaches_the_job_or_is_refused() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let script = "flockwork run \\\n -- cat <<END || exit\nrow\nEND\n";
+    std::fs::write(desk.path("script"), script).unwrap();
+    for line in [script, "sh script", "bash script"] {
+        let ran = desk.shell(line).await;
+        assert!(ran.out == "row\n" || ran.code == Some(2) && ran.err.contains("add -i"), "{line}: {ran:?}");
+    }
+    let in_loop = "while read n; do flockwork run -- echo $n; done <<END\n1\n2\nEND\n";
+    assert_eq!(desk.shell(in_loop).await.success(), "1\n2\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
 async fn input_that_arrives_after_the_submit_fails_the_command() {
     let cluster = Cluster::of(1).await;
     let ran = Desk::at(&cluster)
