@@ -24,7 +24,8 @@ pub(crate) fn to_local(time: SystemTime) -> SystemTime {
 
 /// `None` if the node is not ahead. The header has no fractions, so the result is rounded up by a second more.
 fn lead_seconds(date: &[u8], now: SystemTime) -> Option<u64> {
-    let of_node = SystemTime::from(DateTimeParser::new().parse_timestamp(date).ok()?);
+    let seconds = DateTimeParser::new().parse_timestamp(date).ok()?.as_second();
+    let of_node = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.try_into().ok()?);
     Some(of_node.duration_since(now).ok()?.as_secs() + 2)
 }
 
