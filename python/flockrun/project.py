@@ -224,11 +224,16 @@ class Project:
         self._add(name, link, found, "", above)
 
     def _warn_of_missing_files(self) -> None:
-        """Warns if the project would install in another way in a job, because the job lacks files around it."""
+        """Checks whether the project would install in another way in a job, because the job lacks files around it."""
         top = next((it for it in [self.root, *self.root.parents] if os.path.exists(it / "uv.lock")), self.root)
-        if top != self.root and b"tool.uv.workspace" in _settings_in(top):
-            advice = f"send {top} as the project"
-            warnings.warn(f"the job lacks uv.lock of the workspace, and may get other versions: {advice}", stacklevel=1)
+        if top != self.root and self.has("pyproject.toml") and b"tool.uv.workspace" in _settings_in(top):
+            member = self.root.relative_to(top).as_posix()
+            lock = (top / "uv.lock").read_bytes()
+            if any(os.fsencode(f'{kind} = "{member}"') in lock for kind in ["editable", "virtual"]):
+                raise FlockworkError(
+                    "project: the job would lack uv.lock of the workspace, and could get other versions\n"
+                    f"hint: pass project={str(top)!r}; if the job does not need uv, add `/pyproject.toml` to .flockworkignore"
+                )
         own = _settings_in(self.root).replace(b"-", b"_")
         needs_git = (b"setuptools_scm" in own or b"hatch_vcs" in own) and b"fallback_version" not in own
         if needs_git and not self.has(".git/HEAD"):

@@ -274,11 +274,23 @@ def test_old_git_keeps_the_ignored_files_of_a_new_directory(tmp_path: Path, monk
     assert set(Project(root).files) == {".gitignore", "new/train.py"}
 
 
-def test_member_of_a_workspace_gets_advice(tmp_path: Path) -> None:
-    create(tmp_path, {"uv.lock": "", "pyproject.toml": "[tool.uv.workspace]", "a/pyproject.toml": "setuptools-scm"})
-    with pytest.warns(UserWarning) as caught:
+@pytest.mark.quick
+def test_member_of_a_workspace_is_refused(tmp_path: Path) -> None:
+    lock = 'source = { editable = "a" }'
+    members = {"a/pyproject.toml": "", "other/pyproject.toml": "setuptools-scm"}
+    create(tmp_path, {"uv.lock": lock, "pyproject.toml": "[tool.uv.workspace]"} | members)
+
+    def submit_from(name: str) -> subprocess.CompletedProcess:
+        command = [find_program(), "submit", "--project", "--dry-run", "true"]
+        return subprocess.run(command, cwd=tmp_path / name, capture_output=True, text=True)
+
+    with pytest.raises(flockrun.FlockworkError, match=f"(?s)lack uv.lock.*project='{tmp_path}'"):
         Project(tmp_path / "a")
-    command = [find_program(), "submit", "--project", "--dry-run", "true"]
-    told = subprocess.run(command, cwd=tmp_path / "a", capture_output=True, text=True).stderr
-    for text in [told, " ".join(str(warning.message) for warning in caught)]:
-        assert "lacks uv.lock" in text and "PRETEND_VERSION" in text
+    refused = submit_from("a")
+    assert refused.returncode == 2 and "uv run --directory a COMMAND" in refused.stderr
+    with pytest.warns(UserWarning, match="PRETEND_VERSION"):
+        Project(tmp_path / "other")
+    told = submit_from("other").stderr
+    assert "PRETEND_VERSION" in told and "uv.lock" not in told
+    create(tmp_path, {"a/.flockworkignore": "/pyproject.toml"})
+    assert not Project(tmp_path / "a").has("pyproject.toml") and "uv.lock" not in submit_from("a").stderr

@@ -156,7 +156,10 @@ impl Project {
         check_limits(&listing)?;
         listing.check_size()?;
         refuse_undecided(&listing.secrets.undecided)?;
-        super::python_project::warn_of_missing_files(root, listing.has(".git/HEAD"));
+        if listing.has("pyproject.toml") {
+            super::python_project::refuse_workspace_member(root)?;
+        }
+        super::python_project::warn_of_missing_git(root, listing.has(".git/HEAD"));
         Ok(Self { kind, options: options.clone(), listed_at, listing, notes, taken_out, is_cached: false })
     }
 
