@@ -42,10 +42,14 @@ pub(super) enum View {
 
 impl View {
     pub(super) fn of(pod: &Pod) -> Self {
+        Self::with_work_dir(pod, pod.work_dir_path().unwrap_or_default())
+    }
+
+    pub(super) fn with_work_dir(pod: &Pod, work_dir: PathBuf) -> Self {
         if pod.sandbox.user().is_none() || !PrivateMounts::are_used_for(pod.sandbox.isolation()) {
             return Self::OfNode;
         }
-        Self::Private(pod.work_dir_path().unwrap_or_default())
+        Self::Private(work_dir)
     }
 
     pub(super) fn shows(&self, file: impl AsFd) -> bool {

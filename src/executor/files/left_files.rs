@@ -139,11 +139,22 @@ impl LeftDirs {
 ///
 /// `name` is the id with which the user fetches them.
 pub(crate) async fn keep(core: &Arc<Core>, pod: &Arc<Pod>, key: AttemptKey, name: &str) -> Option<Note> {
-    let kept = match prune(pod).await {
+    keep_in(core, pod, pod.work_dir_path()?, key, name).await
+}
+
+/// Like [`keep`], for a pod that has given its work directory to a worker. The files then belong to the attempt `key`.
+pub(crate) async fn keep_in(
+    core: &Arc<Core>,
+    pod: &Arc<Pod>,
+    work_dir: PathBuf,
+    key: AttemptKey,
+    name: &str,
+) -> Option<Note> {
+    let kept = match prune(pod, work_dir.clone()).await {
         Ok(files) if files.is_empty() => return None,
         Ok(files) => {
             let (core, pod) = (Arc::clone(core), Arc::clone(pod));
-            spawn_blocking(move || set_aside(&core, &pod, key)).await.ok()?.map(|()| files)
+            spawn_blocking(move || set_aside(&core, &pod, work_dir, key)).await.ok()?.map(|()| files)
         }
         Err(error) => Err(error),
     };
@@ -156,10 +167,12 @@ pub(crate) async fn keep(core: &Arc<Core>, pod: &Arc<Pod>, key: AttemptKey, name
 }
 
 /// Removes the unchanged inputs, the environments and the caches. Returns the paths of the remaining files.
-async fn prune(pod: &Arc<Pod>) -> io::Result<Vec<String>> {
+async fn prune(pod: &Arc<Pod>, work_dir: PathBuf) -> io::Result<Vec<String>> {
     let ended = Arc::clone(pod);
-    let Some((own, snapshot)) = spawn_blocking(move || snapshot_of(&ended)).await?? else { return Ok(Vec::new()) };
-    let view = View::of(pod);
+    let view = View::with_work_dir(pod, work_dir.clone());
+    let Some((own, snapshot)) = spawn_blocking(move || snapshot_of(&ended, &work_dir)).await?? else {
+        return Ok(Vec::new());
+    };
     // flockwork itself writes these: the script of a hook, and the state of a job from `sbatch`.
     let our_files: BTreeSet<String> = pod.spec().hook_scripts.keys().cloned().chain([".slurm".to_owned()]).collect();
     let prune = move || {
@@ -180,12 +193,12 @@ async fn prune(pod: &Arc<Pod>) -> io::Result<Vec<String>> {
 }
 
 /// The job's own directory and its state before the start, unless there is nothing to compare. Blocks.
-fn snapshot_of(pod: &Pod) -> io::Result<Option<(PathBuf, Snapshot)>> {
-    let Some((work_dir, own)) = pod.work_dir_path().zip(pod.facts.cwd.get().cloned()) else { return Ok(None) };
+fn snapshot_of(pod: &Pod, work_dir: &Path) -> io::Result<Option<(PathBuf, Snapshot)>> {
+    let Some(own) = pod.facts.cwd.get().cloned() else { return Ok(None) };
     if entries_of(&own).next().is_none() {
         return Ok(None);
     }
-    match Snapshot::read(&work_dir) {
+    match Snapshot::read(work_dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             Ok((!pod.spec().has_input_files()).then(|| (own, Snapshot::default())))
         }
@@ -194,8 +207,8 @@ fn snapshot_of(pod: &Pod) -> io::Result<Option<(PathBuf, Snapshot)>> {
 }
 
 /// Moves the job's own directory out of its work directory, which can then be removed as usual. Blocks.
-fn set_aside(core: &Core, pod: &Pod, key: AttemptKey) -> io::Result<()> {
-    let (left, work_dir) = (&core.caches.left, pod.work_dir_path().ok_or(ErrorKind::NotFound)?);
+fn set_aside(core: &Core, pod: &Pod, work_dir: PathBuf, key: AttemptKey) -> io::Result<()> {
+    let left = &core.caches.left;
     let folder = work_dir.with_file_name(LEFT_NAME);
     let own = WorkDir::kept(work_dir).own();
     let dir = LeftDir::new(&folder, key.job, size_of_dir(own.clone()).max(MIN_BYTES));

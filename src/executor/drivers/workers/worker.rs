@@ -18,6 +18,7 @@ use crate::cgroups::open_cgroup::OpenCgroup;
 use crate::cgroups::pod_cgroups::PodCgroup;
 use crate::context::Core;
 use crate::drivers::process::{self, Spawned};
+use crate::files::left_files;
 use crate::files::work_dirs::WorkDir;
 use crate::launch::{AttemptPaths, job_variables};
 use crate::output::streams;
@@ -28,6 +29,7 @@ use flockwork_io::log::{debug, warn};
 use flockwork_io::priority::set_oom_score_adj;
 use flockwork_io::procfs::{Stat, Status};
 use flockwork_model::attempt::Usage;
+use flockwork_model::id::AttemptKey;
 use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::PodStart;
 use flockwork_model::spec::Spec;
@@ -37,6 +39,9 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long an idle worker may take to exit, for example to write its buffers. Then it is killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A worker creates a file with this name beside its result if it has written files in its own directory.
+const WRITTEN_MARKER: &str = "has-written";
 
 /// The parts of a worker that stay the same for all its attempts.
 #[derive(Debug)]
@@ -48,6 +53,8 @@ pub(super) struct Worker {
     /// The start of that attempt, with an empty spec.
     first_start: PodStart,
     work_dir: Option<WorkDir>,
+    /// The attempt that gets the files of the work directory when the worker ends.
+    heir: Option<AttemptKey>,
     linked_files: Vec<Arc<CachedFile>>,
     /// The processor time of the attempts that have ended, in milliseconds.
     used_cpu_ms: u64,
@@ -80,6 +87,7 @@ impl Worker {
             first_pod: Arc::clone(pod),
             first_start: with_spec(start, Spec::default()),
             work_dir: pod.take_work_dir(),
+            heir: None,
             linked_files: std::mem::take(&mut *pod.linked_files.lock()),
             used_cpu_ms: 0,
         }
@@ -96,6 +104,29 @@ impl Worker {
         };
         // A link is moved as it is. The reader of the result refuses links, and the files of other users.
         fs::rename(from, to).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    }
+
+    /// Makes the first attempt that reports written files the heir, so that its note lets clients ask for them. Blocks.
+    fn choose_heir(&mut self, pod: &Pod, key: AttemptKey) {
+        let marker = self.work_dir.as_ref().map(|dir| dir.result_file().with_file_name(WRITTEN_MARKER));
+        if self.heir.is_none() && marker.is_some_and(|marker| marker.symlink_metadata().is_ok()) {
+            self.heir = Some(key);
+            let name = short_id(key);
+            let text =
+                format!("its files stay on its node: `flockwork fetch {name}` copies them after its worker has ended");
+            pod.add_note(Note::new(NoteKind::KeptFiles, text));
+        }
+    }
+
+    /// Keeps the new and changed files of the ended worker for its heir. Returns a note if there are any.
+    async fn keep_files(&self, core: &Arc<Core>) -> Option<Note> {
+        let (heir, work_dir) = self.heir.zip(self.work_dir.as_ref())?;
+        // A worker that has started elsewhere has only temporary files here.
+        if self.first_pod.facts.cwd.get() != Some(&work_dir.own()) {
+            return None;
+        }
+        let name = short_id(heir);
+        Box::pin(left_files::keep_in(core, &self.first_pod, work_dir.path().to_owned(), heir, &name)).await
     }
 
     /// Whether the next job would get the same shared data and the same cache directory. Blocks.
@@ -137,14 +168,20 @@ impl Worker {
     }
 }
 
+fn short_id(key: AttemptKey) -> String {
+    format!("{:.12}", key.job.to_string())
+}
+
 /// Gives the result of an attempt to its pod. If `process` waits, the worker becomes idle. Otherwise it has ended.
 pub(super) async fn conclude(
     core: &Arc<Core>,
     pod: &Arc<Pod>,
     start: &PodStart,
-    worker: Worker,
+    mut worker: Worker,
     process: Option<WaitingProcess>,
 ) {
+    let ended_pod = Arc::clone(pod);
+    let key = start.key;
     let (shared, pod, submission) = (Arc::clone(core), Arc::clone(pod), Arc::clone(&start.submission));
     let concluding = spawn_blocking(move || {
         let moved = worker.move_result(&shared, &pod, &submission.spec);
@@ -154,7 +191,10 @@ pub(super) async fn conclude(
         pod.linked_files.lock().extend(worker.linked_files.iter().cloned());
         let may_stay = moved.is_ok() && worker.is_up_to_date(&shared);
         match process {
-            Some(process) => (Some((worker.pause(&pod, process), may_stay)), None),
+            Some(process) => {
+                worker.choose_heir(&pod, key);
+                (Some((worker.pause(&pod, process), may_stay)), None)
+            }
             None => (None, Some(worker)),
         }
     });
@@ -165,7 +205,12 @@ pub(super) async fn conclude(
         Some((idle, false)) => drop(super::pool::end(core, idle)),
         None => {}
     }
-    if let Some(worker) = ended {
+    if let Some(mut worker) = ended {
+        // After a crash or a time limit, the worker could not report its files.
+        worker.heir.get_or_insert(key);
+        if let Some(note) = worker.keep_files(core).await {
+            ended_pod.add_note(note);
+        }
         worker.remove(core).await;
     }
 }
@@ -260,6 +305,10 @@ impl IdleWorker {
         let mut spawned = Spawned::without_outputs(group, control);
         spawned.is_idle_worker = true;
         process::supervise(&core, &worker.first_pod, &worker.first_start, spawned).await;
+        // The heir has ended, so only the log can say this.
+        if let Some(note) = worker.keep_files(&core).await.filter(|note| note.kind == NoteKind::DeletedFiles) {
+            warn!(%note, "cannot keep the files of a worker");
+        }
         worker.remove(&core).await;
     }
 }
