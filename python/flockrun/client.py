@@ -34,6 +34,7 @@ from .connection import Behind, Busy, Connection, message_of
 from .directories import store_directory
 from .errors import ClusterUnreachable, FlockworkError, JobFailed
 from .notices import Notices
+from .one_run import OneRun
 from .outage import Outage
 from .program import installed_program
 from .project import PROJECT, Project, mode_of, plain_path
@@ -53,8 +54,9 @@ Period = str | float | timedelta
 # How long a node may take to store live files or to copy checkpoints, in seconds.
 STORING_TIMEOUT = 3600
 
-# How long one request waits for the end of a job, in seconds. A node that no longer answers is noticed after this time.
 CHECK_CWD_HEADER = "Flockwork-Check-Cwd"
+
+# How long one request waits for the end of a job, in seconds. A node that no longer answers is noticed after this time.
 LONG_POLL = 10
 # How long a request is repeated if no node answers, in seconds. It counts after the first answer of a node.
 RETRY_TIMEOUT = 60
@@ -154,7 +156,11 @@ class AsyncJob(JobInfo):
                 raise TimeoutError(f"job {self.id[:12]} is {self.state} after {timeout} s: {self.reason}")
 
     async def logs(self, *, follow: bool = False, stream: Stream | None = None) -> AsyncIterator[str]:
-        """Returns the lines of the output. With `follow`, waits for new ones until the job has ended."""
+        """Returns the lines of the output. With `follow`, waits for new ones until the job has ended.
+
+        If the job starts again, the standard output that was already returned is skipped. If the new attempt prints
+        something else there, `FlockworkError` follows the last line.
+        """
         partial = {"stdout": "", "stderr": ""}
         async for source, text in self._client._output(self.id, follow, stream):
             *lines, partial[source] = (partial[source] + text).split("\n")
@@ -518,6 +524,7 @@ class AsyncClient:
         missing: dict[int, str] = {}
         # A character can lie in two parts.
         decoders: dict[tuple[int, Stream], codecs.IncrementalDecoder] = {}
+        one_run = OneRun()
         errors = 0
         while True:
             headers = {"Accept": "application/x-ndjson"}
@@ -539,6 +546,8 @@ class AsyncClient:
                             last = max([*missing, *(attempt for attempt, _ in shown)], default=0)
                             if last in missing:
                                 raise _missing_output(job, missing[last])
+                            if follow and one_run.length:
+                                await self._check_one_run(job, one_run)
                             return
                         if "missing" in part:
                             missing[part["attempt"]] = part["missing"]
@@ -547,10 +556,33 @@ class AsyncClient:
                         place = part["attempt"], part["stream"]
                         new = content[max(0, shown.get(place, 0) - part["offset"]) :]
                         shown[place] = max(shown.get(place, 0), part["offset"] + len(content))
+                        if follow and new and part["stream"] == "stdout":
+                            await self._change_attempt(job, one_run, part["attempt"])
+                            new, place = one_run.new_part_of(new), (0, "stdout")
                         decoder = decoders.setdefault(place, codecs.getincrementaldecoder("utf-8")("replace"))
                         yield part["stream"], decoder.decode(new)
             except NoAnswer:
                 continue
+
+    async def _change_attempt(self, job: str, one_run: OneRun, attempt: int) -> None:
+        if one_run.length and attempt != one_run.attempt:
+            answer = (await self.job(job))._answer
+            # The attempts of a service or of a job with a checkpoint continue each other.
+            if not (answer["spec"].get("restart") or answer["spec"].get("serve") or answer.get("checkpoint")):
+                one_run.restart()
+        one_run.attempt = attempt
+
+    async def _check_one_run(self, job: str, one_run: OneRun) -> None:
+        ended = await self.job(job)
+        if ended.state == "succeeded":
+            # The attempt that has succeeded may have printed nothing.
+            numbers = [attempt["number"] for attempt in ended.attempts if attempt["phase"] == "succeeded"]
+            await self._change_attempt(job, one_run, max([one_run.attempt, *numbers]))
+        if one_run.is_mixed:
+            raise FlockworkError(
+                f"job {job[:12]} has started again and printed other output, so the lines so far mix its attempts\n"
+                "hint: `logs()` without `follow` returns the output of the last attempt"
+            )
 
     async def _read(self, method: str, path: str, **options: Any) -> Any:
         response = await self._request(method, path, **options)
@@ -618,8 +650,8 @@ class AsyncClient:
             refusal = FlockworkError(message_of(response))
             refusal.status = response.status
             with suppress(ValueError, LookupError, TypeError, AttributeError):
-                error = response.json()["error"]
-                refusal._cause, refusal._field = error.get("cause"), error.get("field")
+                fields = response.json()["error"]
+                refusal._cause, refusal._field = fields.get("cause"), fields.get("field")
             raise refusal
         return response
 

@@ -36,8 +36,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
-from . import pickles
-from .background import event_loop, run
+from . import local_modules, pickles
+from .background import event_loop, in_thread, run
 from .earlier_jobs import EarlierJobs
 from .errors import ClusterUnreachable, FlockworkError, JobFailed, VersionMismatch
 from .journal import MAGIC, Journal
@@ -46,6 +46,7 @@ from .notebook import ProgressBar, in_notebook
 from .script import CallPickler, sent_classes
 from .types import SpecArgs
 from .worker import PYTHON_VERSION
+from .written_files import SIDE_FILE
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -64,8 +65,10 @@ SLOTS_VALID_FOR = 10
 MAX_KEEP_WARM = 3600
 # If earlier calls have used more than this share of the time limit of a job, its last call gets a job of its own.
 MAX_LOST_SHARE = 0.05
-# The kinds of the notes with which a node says that it has kept the files of a job.
-KEPT_NOTES = "kept_files", "stranded_files"
+# The kinds of the notes with which a node says what it has done with the files of a job.
+FILE_NOTES = "kept_files", "stranded_files", "deleted_files"
+# How long a job stays whose files are on its node, in place of one day.
+TTL_WITH_FILES = "7days"
 # How long Ctrl-C waits until the nodes have accepted the cancels, in seconds.
 CANCEL_TIMEOUT = 5
 # How often a program that wants to end looks for an outage, in seconds.
@@ -177,6 +180,7 @@ class Executor(StandardExecutor):
         # An outcome may name a class that the program has dropped or defined again.
         self._classes: set[type] = set()
         self._slots, self._slots_read_at = 0, -math.inf
+        self._has_own_ttl = "ttl" in spec
         self._has_warned_of_files = False
         self._ignored_globals: set[str] = set()
         self._broken: Exception | None = None
@@ -408,22 +412,35 @@ class Executor(StandardExecutor):
         """Makes calls in one job."""
         self._client._outlast_outages()
         try:
-            launcher, first = self._launcher, bundle.calls[0]
-            calls = [call.pickled for call in bundle.calls]
-            command, spec = await launcher.prepare(first.name, calls, 2 * self._job_seconds, first.setup)
-            cached = await self._earlier_jobs.cached(spec)
-            if bundle.is_interrupted:
+            edits: local_modules.Hashes = {}
+            while ended := await self._run_job(bundle, edits):
+                job, journal = ended
+                if self._launcher.compares_modules and job._answer.get("reused_from"):
+                    newer = edits | await in_thread(local_modules.edited, journal.module_hashes)
+                    if newer != edits:
+                        edits = newer
+                        continue
+                await self._conclude(bundle, job, journal)
                 return
-            bundle.submit = asyncio.create_task(self._earlier_jobs.submit(command, spec, cached))
-            job = await (await bundle.submit).wait()
-            launcher.note_ended(job, spec)
-            content = await _result_of(job)
-            if content and not content.startswith(MAGIC):
-                raise self._version_mismatch(job, content)
-            await self._conclude(bundle, job, Journal(content))
         except Exception as error:
             for call in bundle.calls:
                 _fail(call.future, error)
+
+    async def _run_job(self, bundle: Bundle, edits: local_modules.Hashes) -> tuple[AsyncJob, Journal] | None:
+        """Returns the ended job, or `None` after an interrupt."""
+        launcher, first = self._launcher, bundle.calls[0]
+        calls = [call.pickled for call in bundle.calls]
+        command, spec = await launcher.prepare(first.name, calls, 2 * self._job_seconds, first.setup, edits)
+        cached = await self._earlier_jobs.cached(spec)
+        if bundle.is_interrupted:
+            return None
+        bundle.submit = asyncio.create_task(self._earlier_jobs.submit(command, spec, cached))
+        job = await (await bundle.submit).wait()
+        launcher.note_ended(job, spec)
+        content = await _result_of(job)
+        if content and not content.startswith(MAGIC):
+            raise self._version_mismatch(job, content)
+        return job, Journal(content)
 
     def _version_mismatch(self, job: AsyncJob, content: bytes) -> VersionMismatch:
         """Explains the result of a worker that has written its version of Python instead of a journal."""
@@ -450,11 +467,14 @@ class Executor(StandardExecutor):
             self._measured_names.update(call.name for call in bundle.calls)
             # If a function imports large modules, its jobs get as much work as the imports take.
             self._job_seconds = max(self._bundle_seconds, journal.summary.import_seconds)
-            self._warn_of_files(job, journal.summary.doomed_files)
+            if journal.summary.written_files and not journal.stranded_files and not job._answer.get("reused_from"):
+                await self._handle_files(job, journal.summary.written_files)
             self._warn_of_globals(journal.ignored_globals)
         for call, (succeeded, pickled) in zip(bundle.calls, journal.outcomes, strict=False):
             if succeeded and job.incomplete:
                 _fail(call.future, JobFailed(job))
+            elif succeeded and journal.stranded_files:
+                _fail(call.future, _failure_for_files(job, journal.stranded_files))
             else:
                 self._settle(call.future, succeeded, pickled)
         rest = bundle.calls[len(journal.outcomes) :]
@@ -467,20 +487,19 @@ class Executor(StandardExecutor):
         for call in rest[:1] if journal.has_begun else rest:
             _fail(call.future, error)
 
-    def _warn_of_files(self, job: AsyncJob, files: list[str]) -> None:
-        if files and not self._has_warned_of_files:
+    async def _handle_files(self, job: AsyncJob, files: list[str]) -> None:
+        """Says where the files of a worker are, and keeps the job that has them for as long as other jobs."""
+        fate = _fate_of_files(job)
+        if not self._has_own_ttl:
+            with contextlib.suppress(FlockworkError):  # the files then stay for a day
+                await job.update(ttl=TTL_WITH_FILES)
+        # Each worker has its own files. One line is enough for the logs and caches of libraries.
+        if not self._has_warned_of_files or not all(map(SIDE_FILE.search, files)):
             self._has_warned_of_files = True
-            node = job.attempts[-1]["node_name"]
             why = "has only a copy of the project" if self._launcher.project else "lacks the directory of this program"
-            # The node keeps the files of a job, but not those of a warm worker.
-            is_kept = any(note["kind"] in KEPT_NOTES for note in job._answer["attempts"][-1].get("notes", []))
-            fate = f"only `flockwork fetch {job.id[:12]}` gets this" if is_kept else "the node will delete this"
-            warnings.warn(
-                f"a call has written {', '.join(files)} on node {node}, which {why}, so {fate}: "
-                "return the content, or write to a directory that the nodes share",
-                RuntimeWarning,
-                stacklevel=1,
-            )
+            node = job.attempts[-1]["node_name"]
+            text = f"a call has written {', '.join(files)} on node {node}, which {why}: {fate}"
+            warnings.warn(text, RuntimeWarning, stacklevel=1)
 
     def _warn_of_globals(self, names: list[str]) -> None:
         if new := set(names) - self._ignored_globals:
@@ -576,6 +595,23 @@ async def _failure_of(job: AsyncJob) -> JobFailed:
         error.args = (f"{error}\nhint: {hint}",)
     elif job.state == "succeeded":
         error.args = (f"the process of job {job.id[:12]} exited during the call",)
+    return error
+
+
+def _fate_of_files(job: AsyncJob) -> str:
+    """Returns what the node says about the files of a job. Their id can be that of an earlier job of the worker."""
+    notes = job._answer["attempts"][-1].get("notes", [])
+    return next((note["text"] for note in notes if note["kind"] in FILE_NOTES), "the node does not keep this")
+
+
+def _failure_for_files(job: AsyncJob, files: list[str]) -> JobFailed:
+    error = JobFailed(job)
+    node = job.attempts[-1]["node_name"]
+    error.args = (
+        f"job {job.id[:12]} has an incomplete result: a call has written {', '.join(files)} on node {node}, "
+        f"which lacks the directory of this program: {_fate_of_files(job)}\n"
+        'hint: return the content, write to a directory that the nodes share, or pass project="." to leave it on the node',
+    )
     return error
 
 

@@ -22,7 +22,7 @@ class Kind(enum.IntEnum):
     RETURNED = 1  # with the pickled value
     RAISED = 2  # with the pickled exception and its traceback
     INITIALIZER_RAISED = 3  # the same
-    ENDED = 4  # with the pickled fields of `Summary`, and perhaps a second pickle with `ignored_globals`
+    ENDED = 4  # with the pickled fields of `Summary`, and perhaps pickles of the further attributes of `Journal`
 
 
 class Summary(NamedTuple):
@@ -30,8 +30,8 @@ class Summary(NamedTuple):
 
     import_seconds: float
     call_seconds: float
-    # The new files in a working directory that the node will delete.
-    doomed_files: list[str]
+    # Some of the files that calls have written in the directory of their worker. A worker reports this once.
+    written_files: list[str]
 
 
 class Writer:
@@ -61,6 +61,10 @@ class Journal:
         self.summary: Summary | None = None
         # The globals whose new values the worker has dropped in favour of those of the initializer.
         self.ignored_globals: list[str] = []
+        # Some of the results that calls have written in an empty directory, in place of the caller's.
+        self.stranded_files: list[str] = []
+        # See `local_modules`.
+        self.module_hashes: dict[str, str] | None = None
         # When the last record was written, in seconds since the start of the job.
         self.seconds = 0.0
         rest = memoryview(content)[len(MAGIC) :]
@@ -79,5 +83,7 @@ class Journal:
                 self.summary = Summary(*pickle.load(file))
                 if file.tell() < length:
                     self.ignored_globals = pickle.load(file)
+                if file.tell() < length:
+                    self.stranded_files, self.module_hashes = pickle.load(file)
             else:
                 self.outcomes.append((kind == Kind.RETURNED, record))

@@ -17,15 +17,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import io
 import os
 import pickle
 import sys
-import sysconfig
 import time
 import uuid
-import warnings
 import weakref
 import zipfile
 from collections.abc import Callable, Mapping, Sequence
@@ -37,6 +34,7 @@ import cloudpickle
 
 from . import current_dir, pickles, python_version, system
 from .earlier_jobs import RUNTIME_FILE
+from .local_modules import Hashes
 from .pickles import Part, Pickled
 from .reloads import Reloads
 from .script import CallPickler, with_globals_of
@@ -130,11 +128,8 @@ class Launcher:
             owner = f"{_PROGRAM}-{os.getpid()}" if reuse is Reuse.PROGRAM and not self.has_own_workers else own
             self._id = None if reuse is Reuse.UNTIL_EDIT or spec.get("cache") else own
             self._variables = {"FLOCKWORK_KEEP_WARM": f"{keep_warm}", "FLOCKRUN_EXECUTOR": owner}
-        if spec.get("cache") and project is None and self._cwd is None and "image" not in spec:
-            advice = 'send them with project=".", or pass cwd="." to accept that they are not compared'
-            if module := _local_module():
-                raise ValueError(f"cache sees no change of modules such as {module}: {advice}")
-            warnings.warn(f"cache sees no change of the modules that calls import: {advice}", RuntimeWarning, 3)
+        # A project is a part of the key. With `key`, the user says which calls are equal.
+        self.compares_modules = bool(spec.get("cache")) and project is None and not spec.get("key")
         # As with loky, the calls of joblib get their own globals. So do those whose results other programs may reuse.
         is_repeatable = reuse is Reuse.PROGRAM or spec.get("cache") or spec.get("key")
         shares_globals = initializer is not None or not is_repeatable
@@ -211,7 +206,7 @@ class Launcher:
         self._project_used_at = time.time()
 
     async def prepare(
-        self, name: str, calls: Sequence[Pickled], seconds: float, setup: Setup
+        self, name: str, calls: Sequence[Pickled], seconds: float, setup: Setup, edits: Hashes | None = None
     ) -> tuple[list[str], SpecArgs]:
         """Stores what the calls need. Returns the command and the spec of a job that begins calls for `seconds`."""
         await self.store_project()
@@ -238,6 +233,8 @@ class Launcher:
         }
         if setup.shares_globals:
             work["shares_globals"] = True
+        if edits:
+            work["edited_modules"] = sorted(edits.items())  # only for the key
         spec["stdin"] = pickle.dumps(work, protocol=4)
         spec["env"] = {**self._variables, **spec.get("env", {})}
         files = {f"{INPUT_DIRECTORY}/{name}": file for name, file in inputs.items()} | self._project_files
@@ -300,17 +297,3 @@ def _runtime() -> bytes:
             for source in sorted([*package.rglob("*.py"), *package.glob("*.toml")]):
                 archive.writestr(zipfile.ZipInfo(source.relative_to(package.parent).as_posix()), source.read_bytes())
     return content.getvalue()
-
-
-def _local_module() -> str | None:
-    """Returns an imported module of the current directory. The functions of the script itself travel with each call."""
-    here, script = Path.cwd(), sys.modules.get("__main__")
-    for name, module in list(sys.modules.items()):
-        # Some modules import further ones when an attribute is read.
-        file = inspect.getattr_static(module, "__file__", None)
-        if isinstance(file, str) and module is not script and name.partition(".")[0] != __package__:
-            path = Path(file)
-            is_installed = "site-packages" in path.parts or path.is_relative_to(sysconfig.get_path("stdlib"))
-            if path.is_relative_to(here) and not is_installed:
-                return name
-    return None

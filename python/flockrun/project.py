@@ -232,7 +232,8 @@ class Project:
             if any(os.fsencode(f'{kind} = "{member}"') in lock for kind in ["editable", "virtual"]):
                 raise FlockworkError(
                     "project: the job would lack uv.lock of the workspace, and could get other versions\n"
-                    f"hint: pass project={str(top)!r}; if the job does not need uv, add `/pyproject.toml` to .flockworkignore"
+                    f"hint: pass project={str(top)!r}; "
+                    "if the job does not need uv, add `/pyproject.toml` to .flockworkignore"
                 )
         own = _settings_in(self.root).replace(b"-", b"_")
         needs_git = (b"setuptools_scm" in own or b"hatch_vcs" in own) and b"fallback_version" not in own

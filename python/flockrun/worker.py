@@ -27,22 +27,28 @@ if __name__ == "__main__":
 
 import cloudpickle
 
-from . import inside, journal, pickles
+from . import inside, journal, pickles, written_files
 from .journal import Kind
+from .local_modules import ImportedModules
 from .script import Script
 from .warm import Channel, LoadedModules
+from .written_files import SIDE_FILE, WrittenFiles
 
 # The node gives the files below this directory to one job, and keeps all others for the next jobs of the worker.
 INPUT_DIRECTORY = ".attempt"
 # A job with larger outcomes begins no further call.
 MAX_JOURNAL_BYTES = 64 << 20
+# The exit code of a job whose files are not where its caller expects them.
+STRANDED_EXIT_CODE = 125
+MAX_NAMED_FILES = 10
 
 Work = dict[str, Any]
 
 
 def main(path: str) -> int:
     work = _read_work(0 if path == "-" else path)
-    channel, worker = Channel.open(), Worker(Script() if work.get("shares_globals") else None)
+    channel = Channel.open()
+    worker = Worker(Script() if work.get("shares_globals") else None, is_warm=channel is not None)
     modules = LoadedModules(worker.own_directory)
     inputs = [_open_and_remove(os.path.join(INPUT_DIRECTORY, name)) for name in work["inputs"]]
     while True:
@@ -51,6 +57,8 @@ def main(path: str) -> int:
         if channel is None or worker.is_used_up:
             return code
         modules.end_job()
+        if worker.has_written:
+            written_files.report_to_node()
         if not channel.end_job(code) or (received := channel.next_job()) is None:
             return code
         inputs, executor, work = received, work["executor"], _read_work(0)
@@ -66,18 +74,24 @@ def main(path: str) -> int:
 class Worker:
     """The state that stays between the jobs of this process."""
 
-    def __init__(self, script: Script | None) -> None:
+    def __init__(self, script: Script | None, is_warm: bool) -> None:
         self._script = script
+        self._is_warm = is_warm
         self.own_directory = os.getcwd()
         self.is_used_up = False
         self._pid = os.getpid()
         self._calls = 0
         # A descriptor, because a call may rename the directory.
         self._directory_of_initializer: int | None = None
-        self._new_files: NewFiles | None = None
+        self._written: WrittenFiles | None = None
+        self._files_of_initializer: set[str] = set()
+        self.has_written = False
+        self._modules = ImportedModules()
+        self._job_began_at_ns = 0
 
     def serve(self, work: Work, files: Mapping[str, int]) -> int:
         """Runs the calls of a job. A failed call makes the job fail, so that `retries` works."""
+        self._job_began_at_ns = time.time_ns()
         self._enter_directory(work)
         records = journal.Writer(os.environ["FLOCKWORK_RESULT_FILE"])
         try:
@@ -90,6 +104,8 @@ class Worker:
                     return 1
                 if not os.path.samestat(before, os.stat(".")):
                     self._directory_of_initializer = os.open(".", getattr(os, "O_PATH", os.O_RDONLY))
+                if self._written:
+                    self._files_of_initializer = self._written.find()
                 if self._script:
                     self._script.note_initialized()
             return self._run_calls(work, files, records)
@@ -118,10 +134,31 @@ class Worker:
             self.is_used_up = self._calls == work["max_calls"]
             if self.is_used_up or time.monotonic() - begun > work["seconds"] or records.size > MAX_JOURNAL_BYTES:
                 break
-        summary = begun - started, time.monotonic() - begun, self._new_files.find() if self._new_files else []
+        seconds = begun - started, time.monotonic() - begun
+        stranded, written = self._find_files(work)
         ignored_globals = sorted(self._script.ignored_globals) if self._script else []
-        records.add(Kind.ENDED, pickle.dumps(summary) + pickle.dumps(ignored_globals))
+        # The jobs with `cache` are among those without the id of an executor.
+        may_be_cached = work["executor"] is None and work["project_path"] is None
+        modules = self._modules.hashes(self._job_began_at_ns) if may_be_cached else None
+        reports = (*seconds, written), ignored_globals, (stranded, modules)
+        records.add(Kind.ENDED, b"".join(map(pickle.dumps, reports)))
+        if stranded:
+            self.is_used_up = True  # the node gives out the files only after the end of the worker
+            return STRANDED_EXIT_CODE
         return code
+
+    def _find_files(self, work: Work) -> tuple[list[str], list[str]]:
+        """Returns some results that belong into the directory of the caller, and some of the worker's first files."""
+        if self._written is None:
+            return [], []
+        replaces_directory = work["submitter_cwd"] and self._written.began_empty
+        if self.has_written and not replaces_directory:
+            return [], []
+        found = self._written.find()
+        results = [path for path in found - self._files_of_initializer if not SIDE_FILE.search(path)]
+        first = [] if self.has_written else sorted(found)
+        self.has_written |= bool(found)
+        return sorted(results)[:MAX_NAMED_FILES] if replaces_directory else [], first[:MAX_NAMED_FILES]
 
     def _enter_directory(self, work: Work) -> None:
         """Changes to the directory of the calls, whatever an earlier call has done."""
@@ -133,37 +170,13 @@ class Worker:
             first = [os.getcwd(), *map(os.path.abspath, work["project_path"] or [])]
             sys.path[:] = dict.fromkeys([*first, *sys.path])
         if is_shared or work["keeps_files"]:
-            self._new_files = None
-        elif self._new_files is None:
-            if os.path.realpath(os.environ.get("TMPDIR", "/")) == self.own_directory:
-                # Temporary files need no warning.
-                os.environ["TMPDIR"] = os.path.join(os.environ["TMPDIR"], ".tmp")
-                os.makedirs(os.environ["TMPDIR"], exist_ok=True)
-            self._new_files = NewFiles(self.own_directory, is_recursive=work["project_path"] is not None)
-
-
-class NewFiles:
-    """Finds the files that calls create in a directory. Leaves out hidden ones, such as the caches of libraries."""
-
-    def __init__(self, top: str, is_recursive: bool) -> None:
-        self._top = top
-        self._known: dict[str, tuple[int, set[str]]] = {}
-        for directory, below, files in os.walk(top):
-            self._known[directory] = os.stat(directory).st_mtime_ns, {*below, *files}
-            below[:] = filter(self._counts, below) if is_recursive else []
-
-    @staticmethod
-    def _counts(name: str) -> bool:
-        return not name.startswith(".") and name != "__pycache__"
-
-    def find(self) -> list[str]:
-        found: list[str] = []
-        for directory, (changed_at, names) in self._known.items():
-            with contextlib.suppress(OSError):
-                if directory == self._top or os.stat(directory).st_mtime_ns != changed_at:
-                    new = filter(self._counts, set(os.listdir(directory)) - names)
-                    found += (os.path.relpath(os.path.join(directory, name), self._top) for name in new)
-        return sorted(found)[:10]
+            self._written = None
+            return
+        written_files.separate_temporary_files(self.own_directory)
+        if self._written is None:
+            # Any other process may be in a container, and its directory may be `/`.
+            is_recursive = self._is_warm or work["project_path"] is not None
+            self._written = WrittenFiles(self.own_directory, is_recursive)
 
 
 def _read_work(source: int | str) -> Work:

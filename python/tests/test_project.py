@@ -284,7 +284,7 @@ def test_member_of_a_workspace_is_refused(tmp_path: Path) -> None:
         command = [find_program(), "submit", "--project", "--dry-run", "true"]
         return subprocess.run(command, cwd=tmp_path / name, capture_output=True, text=True)
 
-    with pytest.raises(flockrun.FlockworkError, match=f"(?s)lack uv.lock.*project='{tmp_path}'"):
+    with pytest.raises(FlockworkError, match=f"(?s)lack uv.lock.*project='{tmp_path}'"):
         Project(tmp_path / "a")
     refused = submit_from("a")
     assert refused.returncode == 2 and "uv run --directory a COMMAND" in refused.stderr

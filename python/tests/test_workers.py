@@ -586,10 +586,10 @@ def test_uv_builds_the_environment(new_executor, project: Path, file: str) -> No
         pid_in(new_executor(**options))
 
 
-def test_file_that_will_be_deleted_gets_a_warning(new_executor, project: Path, recwarn) -> None:
+def test_written_file_gets_a_warning(new_executor, project: Path, recwarn) -> None:
     executor = new_executor(project=project)
     executor.submit(lambda: __import__("tempfile").mkdtemp()).result()
-    assert not [warning for warning in recwarn if "delete" in str(warning.message)]
+    assert not [warning for warning in recwarn if "has written" in str(warning.message)]
     with pytest.warns(RuntimeWarning, match="src/model.bin"):
         executor.submit(Path("src/model.bin").touch).result()
 
@@ -645,19 +645,6 @@ def test_path_from_windows_arrives_as_a_path(new_executor) -> None:
             return WindowsPath, ("data\\a", "b.txt")
 
     assert new_executor().submit(lambda path: path, FromWindows()).result() == Path("data/a/b.txt")
-
-
-def test_cache_without_a_project_is_refused_for_local_modules(new_executor, monkeypatch, tmp_path: Path) -> None:
-    monkeypatch.chdir(tmp_path)
-    with pytest.warns(RuntimeWarning, match="cache sees no change"):
-        new_executor(cache=True)
-    (tmp_path / "edited_model.py").write_text("")
-    monkeypatch.syspath_prepend(tmp_path)
-    __import__("edited_model")
-    with pytest.raises(ValueError, match="such as edited_model"):
-        new_executor(cache=True)
-    del sys.modules["edited_model"]
-    assert new_executor(cache=True, cwd=".").submit(abs, -1).result() == 1
 
 
 def test_calls_of_a_new_function_can_be_cancelled(new_executor, tmp_path: Path) -> None:

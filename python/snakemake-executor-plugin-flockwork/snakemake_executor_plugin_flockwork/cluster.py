@@ -13,6 +13,7 @@ from . import runner
 from ._flockrun.background import in_thread
 from ._flockrun.client import AsyncClient, AsyncJob
 from ._flockrun.errors import FlockworkError
+from ._flockrun.project import File
 from ._flockrun.types import StoredFile
 from .plan import Plan
 from .sources import Sources
@@ -31,7 +32,8 @@ CANCEL_SECONDS = 20
 class Outcome:
     job_id: str | None = None
     errors: list[str] = field(default_factory=list)
-    undeclared: list[str] = field(default_factory=list)
+    # Describes the undeclared files that are not at their own paths.
+    misplaced: list[str] = field(default_factory=list)
 
 
 class Cluster:
@@ -48,6 +50,8 @@ class Cluster:
         self._downloads = asyncio.Semaphore(MAX_TRANSFERS)
         self._common_lock = asyncio.Lock()
         self._common: dict[int, dict[str, StoredFile]] = {}
+        # The local versions of these files.
+        self._common_versions: dict[str, File] = {}
         self._runs: set[asyncio.Task[Any]] = set()
         # The submits of the jobs that have not ended.
         self._submits: set[asyncio.Task[AsyncJob]] = set()
@@ -102,7 +106,10 @@ class Cluster:
         spec["name"] = (self.prefix + plan.name).encode()[:MAX_NAME_BYTES].decode(errors="ignore")
         spec["files_out"] = [runner.OUTPUTS]
         async with self._uploads:
-            spec["files_in"] = await self._common_files() | await self._own_files(plan)
+            common = await self._common_files()
+            inputs = await in_thread(Bundle, plan.inputs)
+            sent = self._common_versions | inputs.files
+            spec["files_in"] = common | await self._own_files(plan, inputs)
             submit = asyncio.create_task(self._client.submit(self._command, **spec))
             self._submits.add(submit)
             # After Ctrl-C, `close` needs the id.
@@ -116,7 +123,7 @@ class Cluster:
             if state != "succeeded":
                 outcome.errors.append(await self._failure_of(job.id))
             if state == "succeeded" or await job.files():
-                outcome.undeclared = await self._transfers.receive(job, plan.products)
+                outcome.misplaced = await self._transfers.receive(job, plan.products, sent)
 
     async def _common_files(self) -> dict[str, StoredFile]:
         async with self._common_lock:
@@ -130,10 +137,10 @@ class Cluster:
                 if bundle.files:
                     files[f"{runner.ROOT}/"] = await self._transfers.send(bundle)
                 self._common[period] = files
+                self._common_versions = bundle.files
             return self._common[period]
 
-    async def _own_files(self, plan: Plan) -> dict[str, StoredFile]:
-        bundle = await in_thread(Bundle, plan.inputs)
+    async def _own_files(self, plan: Plan, bundle: Bundle) -> dict[str, StoredFile]:
         manifest = plan.manifest.copy()
         manifest["placeholders"] = await in_thread(_sizes_of, plan.placeholders) | dict.fromkeys(bundle.directories)
         files = {runner.MANIFEST: await self._client.store(json.dumps(manifest).encode())}

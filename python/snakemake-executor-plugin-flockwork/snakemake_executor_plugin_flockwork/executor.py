@@ -5,6 +5,7 @@ import os
 import shlex
 from collections.abc import AsyncIterator
 from importlib import metadata
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from .cluster import CANCEL_SECONDS, Cluster, Outcome
 from .plan import Plan, plan_of, updated_outputs
 from .resources import members_of, most_cpus
 from .runner import INTERNALS, has_internal
-from .sources import Sources, local_files
+from .sources import MAX_PLACEHOLDERS, Sources, local_files
 from .temporary import TemporaryFiles
 from .unsent import UnsentFiles
 
@@ -35,7 +36,7 @@ class Executor(RemoteExecutor):  # type: ignore[misc]
         self._client = AsyncClient()
         self._cluster: Cluster | None = None
         self._max_cpus = 0.0
-        self._rules_with_lost_files: set[str] = set()
+        self._rules_with_misplaced_files: set[str] = set()
         self._rules_with_unsent_files: set[str] = set()
         if self.workflow.workflow_settings.cache is not None:
             raise WorkflowError("flockwork refuses --cache, because the nodes lack this machine's cache: leave it out")
@@ -64,7 +65,7 @@ class Executor(RemoteExecutor):  # type: ignore[misc]
             plan.manifest["arguments"] += ["--max-threads", str(threads)]
         plan.spec["env"] = self.envvars()
         self.workflow.async_run(job.remove_existing_output())
-        self._warn_of_unsent_files(job, plan, self._cluster.sources)
+        self._handle_unsent_files(job, plan, self._cluster.sources)
         running = asyncio.run_coroutine_threadsafe(self._cluster.run(plan), event_loop())
         self.report_job_submission(SubmittedJobInfo(job, aux={"running": running, "plan": plan}))
 
@@ -155,10 +156,11 @@ class Executor(RemoteExecutor):  # type: ignore[misc]
             arguments += ["--configfiles", *(os.path.relpath(file, workflow.workdir_init) for file in files)]
         return arguments
 
-    def _warn_of_unsent_files(self, job: Any, plan: Plan, sources: Sources) -> None:
-        """A rule that scans a directory succeeds with a part of its files, so no error would tell the user."""
+    def _handle_unsent_files(self, job: Any, plan: Plan, sources: Sources) -> None:
+        """A rule that scans a directory would succeed with a part of its files. Placeholders make it fail instead."""
         unsent = UnsentFiles(plan, sources)
         for member in members_of(job):
+            plan.placeholders.update(islice(unsent.paths_named_by(member), MAX_PLACEHOLDERS))
             if member.name not in self._rules_with_unsent_files and (names := unsent.named_by_rule(member)):
                 self._rules_with_unsent_files.add(member.name)
                 self.logger.warning(
@@ -170,10 +172,10 @@ class Executor(RemoteExecutor):  # type: ignore[misc]
         job = info.job
         info.external_jobid = outcome.job_id
         if not outcome.errors:
-            if outcome.undeclared and job.name not in self._rules_with_lost_files:
-                self._rules_with_lost_files.add(job.name)
-                lost = f"undeclared files or broken links, which were not kept: {_listed(outcome.undeclared)}"
-                self.logger.warning(f"flockwork: rule {job.name} has created or changed {lost}")
+            if outcome.misplaced and job.name not in self._rules_with_misplaced_files:
+                self._rules_with_misplaced_files.add(job.name)
+                misplaced = f"undeclared files that cannot take their place: {_listed(outcome.misplaced)}"
+                self.logger.warning(f"flockwork: rule {job.name} has written {misplaced}")
             self.report_job_success(info)
             return
         for error in outcome.errors:

@@ -4,6 +4,7 @@
 - A placeholder stands for a file that was not sent. It is a link to nothing, so `glob_wildcards` finds its name, and
   no rule reads wrong content. Within Snakemake, `os.stat` describes it as a file of the true size.
 - The product with the number N leaves as `outputs/N/NAME`, because a spec has at most 100 patterns.
+- Other new and changed files leave as `outputs/written/N`. The file `outputs/written.json` lists their paths.
 """
 
 import filecmp
@@ -28,7 +29,8 @@ from typing import Any, TypedDict
 ROOT = "root"
 INPUTS = "inputs"
 OUTPUTS = "outputs"
-UNDECLARED = "undeclared"
+WRITTEN = "written"
+WRITTEN_PATHS = "written.json"
 MANIFEST = "plugin/job.json"
 COMMON_PLACEHOLDERS = "plugin/placeholders.json"
 
@@ -226,7 +228,7 @@ def unshared_output(job: Any, manifest: Manifest) -> str | None:
 
 
 def unshared_input(job: Any) -> str | None:
-    """Says which input was sent, but would be read at its absolute path, where this node has nothing or another file."""
+    """Says which input was sent, but would be read at its absolute path, where this node lacks that file."""
     deadline = time.monotonic() + job.dag.workflow.execution_settings.latency_wait
     for file in map(str, job.input):
         sent = mirrored(file)
@@ -341,9 +343,11 @@ def export_products(manifest: Manifest, given: dict[Path, os.stat_result]) -> No
         (outputs / str(number)).mkdir()
         export(product, outputs / str(number) / product.name, product)
     declared = set(products)
-    lost = [path for path in written if not path.exists() or declared.isdisjoint([path, *path.parents])]
-    names = (os.path.relpath(path, mirrored(manifest["working_directory"])) for path in lost)
-    (outputs / UNDECLARED).write_text("\n".join(names), errors="replace")
+    others = [path for path in written if not path.exists() or declared.isdisjoint([path, *path.parents])]
+    (outputs / WRITTEN).mkdir()
+    for number, path in enumerate(others):
+        export(path, outputs / WRITTEN / str(number), path)
+    (outputs / WRITTEN_PATHS).write_text(json.dumps([str(path.relative_to(mirrored("/"))) for path in others]))
 
 
 def run_snakemake(manifest: Manifest, arguments: list[str]) -> None:

@@ -2,11 +2,14 @@
 
 import asyncio
 import contextlib
+import filecmp
+import json
 import os
 import shutil
 import tempfile
+import threading
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from ._flockrun.background import in_thread
@@ -15,12 +18,14 @@ from ._flockrun.directories import MIN_PACKED_FILES, store_directory
 from ._flockrun.project import File, Project, mode_of
 from ._flockrun.types import StoredFile
 from ._flockrun.uploads import PIECE_BYTES, Source, Uploader
-from .runner import OUTPUTS, UNDECLARED
+from .runner import OUTPUTS, WRITTEN, WRITTEN_PATHS
 
 # The cluster keeps an upload for at least twice as long.
 UPLOAD_REUSE_SECONDS = 6 * 3600
 # A larger file is sent only if the workflow declares it, or reads it while parsing.
 MAX_FILE_BYTES = 1 << 20
+# Has a directory for each job with undeclared files that cannot take their own place.
+SET_ASIDE = Path(".snakemake", "undeclared")
 
 
 def upload_period() -> int:
@@ -87,6 +92,8 @@ class Transfers(Uploader):
         self._large: dict[object, asyncio.Task[list[StoredFile]]] = {}
         # Outputs that the cluster has as single files. In a pack, they would be uploaded again.
         self._fetched: set[Path] = set()
+        # Two jobs can write the same undeclared file.
+        self._placing = threading.Lock()
 
     async def store(self, sources: Sequence[Source]) -> list[StoredFile]:
         stored: dict[int, StoredFile] = {}
@@ -107,15 +114,15 @@ class Transfers(Uploader):
     async def send(self, bundle: Bundle) -> StoredFile:
         return await store_directory(bundle, self, self._read, unpacked=self._fetched)
 
-    async def receive(self, job: AsyncJob, products: Sequence[Path]) -> list[str]:
-        """Writes only the paths in `products`. Returns the names of the other files that the job has written."""
+    async def receive(self, job: AsyncJob, products: Sequence[Path], sent: Mapping[str, File]) -> list[str]:
+        """Writes the products and the other files of a job. Describes those that are not at their own paths."""
         with tempfile.TemporaryDirectory(prefix="flockwork-", dir=".snakemake") as staging:
             fetched = await job.fetch(OUTPUTS, to=staging)
             await in_thread(_move_products, Path(staging, OUTPUTS), products)
             if len(fetched) < MIN_PACKED_FILES:
                 self._fetched.update(products)
-            report = Path(staging, OUTPUTS, UNDECLARED)
-            return report.read_text(errors="replace").splitlines() if report.exists() else []
+            aside = SET_ASIDE / job.id[:12]
+            return await in_thread(_move_undeclared, Path(staging, OUTPUTS), sent, aside, self._placing)
 
     async def receive_logs(self, job: AsyncJob, products: Sequence[Path], logs: Collection[Path]) -> bool:
         """Writes only those products that are logs. Returns whether the job has left any."""
@@ -125,6 +132,49 @@ class Transfers(Uploader):
             await job.fetch(wanted, to=staging)
             await in_thread(_move_products, Path(staging, OUTPUTS), products)
         return bool(wanted)
+
+
+def _move_undeclared(fetched: Path, sent: Mapping[str, File], aside: Path, lock: threading.Lock) -> list[str]:
+    listing = fetched / WRITTEN_PATHS
+    misplaced = []
+    for number, name in enumerate(json.loads(listing.read_bytes()) if listing.exists() else []):
+        source = fetched / WRITTEN / str(number)
+        path = Path(os.path.normpath(os.path.join("/", name)))
+        shown = os.path.relpath(path)
+        if source.is_symlink() or not source.is_file():
+            misplaced.append(f"{shown} (a broken link or a special file, which is not kept)")
+            continue
+        with lock:
+            if path.is_file() and filecmp.cmp(source, path, shallow=False):
+                continue
+            if not (_may_write(path, sent.get(name)) and _try_to_move(source, path)):
+                target = aside / f"{number}-{path.name}"
+                aside.mkdir(parents=True, exist_ok=True)
+                shutil.move(source, target)
+                misplaced.append(f"{shown} (now {target})")
+    return misplaced
+
+
+def _may_write(path: Path, sent: File | None) -> bool:
+    """The node chooses the path. So it must be visible, in the working directory, and free or as the job got it."""
+    here = Path.cwd()
+    if path.resolve() != path or not path.is_relative_to(here):
+        return False
+    if any(part.startswith(".") for part in path.relative_to(here).parts):
+        return False
+    if not path.exists():
+        return True
+    found = path.stat()
+    return sent is not None and (found.st_size, found.st_mtime_ns) == (sent.size, sent.modified)
+
+
+def _try_to_move(source: Path, path: Path) -> bool:
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        shutil.move(source, path)
+    except OSError:
+        return False
+    return True
 
 
 def _move_products(fetched: Path, products: Sequence[Path]) -> None:

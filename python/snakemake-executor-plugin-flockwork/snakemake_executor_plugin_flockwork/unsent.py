@@ -1,4 +1,4 @@
-"""Finds local files that a job names but does not get, for warnings. Each word that is an existing path counts."""
+"""Finds local files that a job names but does not get. Each word that is an existing path counts."""
 
 import contextlib
 import glob
@@ -27,15 +27,22 @@ class UnsentFiles:
     def named_by_rule(self, job: Any) -> list[str]:
         """Describes the files, directories and patterns in `shell:` and `params:` that do not travel whole."""
         found = []
-        for word in {word for text in _texts_of([job.shellcmd, job.params]) for word in _words_of(text)}:
-            if not self._is_unsent(word):
-                continue
-            # A lone `*` is more often a multiplication, and `.*` a regular expression.
-            is_pattern = re.search(r"\w", word) and not os.path.exists(word)
-            names = glob.iglob(word) if is_pattern else [word]
-            if file := next((file for name in names for file in self._files_at(name)), None):
+        for word, files in self._files_by_word(job):
+            if file := next(files, None):
                 found.append(word if file == word else f"{word} (such as {os.path.normpath(file)})")
         return found
+
+    def paths_named_by(self, job: Any) -> Iterator[Path]:
+        """Returns the unsent files in the directories and patterns that a rule names. A scan would not miss them."""
+        return (absolute(file) for word, files in self._files_by_word(job) for file in files if file != word)
+
+    def _files_by_word(self, job: Any) -> Iterator[tuple[str, Iterator[str]]]:
+        for word in {word for text in _texts_of([job.shellcmd, job.params]) for word in _words_of(text)}:
+            if self._is_unsent(word):
+                # A lone `*` is more often a multiplication, and `.*` a regular expression.
+                is_pattern = re.search(r"\w", word) and not os.path.exists(word)
+                names = glob.iglob(word) if is_pattern else [word]
+                yield word, (file for name in names for file in self._files_at(name))
 
     def named_by_failure(self, output: str) -> list[str]:
         """Searches the output of the job, and the ends of its `log:` files."""

@@ -72,7 +72,8 @@ def files(laptop: Machine, _: Hosts) -> None:
     laptop.run(f"cd here; {LOCAL} --configfile ../color.yaml")
     command = f"cd there; {REMOTE} --configfile ../color.yaml"
     log = laptop.run(command, timeout=900).stderr
-    assert re.findall("were not kept: (.*)", log) == ["notes, stray"], log
+    assert "cannot take their place" not in log, log
+    laptop.run("diff here/notes there/notes && test -e there/stray")
     warnings = re.findall(r"rule (\w+) names files that its node does not get: (\S+)", log)
     assert sorted(warnings) == [("link", "out"), ("upper", "out")], log
     laptop.run("diff -r here/out there/out; grep max_rss there/split.tsv; test ! -w there/out/all*")
@@ -98,6 +99,10 @@ def failures(laptop: Machine, _: Hosts) -> None:
     ], log
     assert not re.search(r"  \| .*(localrule|Forced|Storing output|mem_mb|Error in rule|At least one)", log), log
     assert laptop.run("cd failures; test ! -e broken; cat broken.log precious").stdout == "noted\nold\n"
+    laptop.run("cd failures; mkdir qc; echo qc >.flockworkignore; echo report >qc/report; echo mine >.mine")
+    assert "cat: qc/report: No such file" in laptop.run(f"cd failures; {SINGLE} scan", expect=1).stderr
+    kept = laptop.run(f"cd failures; {SINGLE} scribble >&2; cat .mine .snakemake/undeclared/*/*").stdout
+    assert kept == "mine\ntheirs\n"
     assert "resource `gpu_model`" in laptop.run(f"cd failures; {SINGLE} model", expect=1).stderr
     assert "image; use `--sdm conda`" in laptop.run(f"cd failures; {SINGLE} image --sdm apptainer", expect=1).stderr
     log = laptop.run(f"cd failures; SNAKEMAKE_OUTPUT_CACHE=. {SINGLE} image --cache", expect=1).stderr

@@ -22,6 +22,15 @@ rule undeclared:
     shell: "cat data/*"
 
 
+rule scan:
+    output: "scan"
+    shell: "mkdir -p qc; find qc ! -type d | xargs -r cat >{output}"
+
+
+rule scribble:
+    shell: "echo theirs >.mine"
+
+
 rule model:
     resources: gpu=1, gpu_model="a100"
     shell: "true"
