@@ -10,6 +10,7 @@ import glob
 import os
 import re
 import shlex
+import socket
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
@@ -37,7 +38,7 @@ def directory_id() -> dict[str, Any]:
     kind = int.from_bytes(status.raw[:4], sys.byteorder)
     found, namespace = os.stat("."), Path("/proc/self/ns/mnt")
     return {
-        "host": _hash(os.fsencode(os.uname().nodename) + _read("/etc/machine-id")),
+        "host": _hash(os.fsencode(socket.gethostname()) + _read("/etc/machine-id")),
         "boot": _hash(_read("/proc/sys/kernel/random/boot_id")),
         "mounts": namespace.stat().st_ino if namespace.exists() else 0,
         "device": found.st_dev,

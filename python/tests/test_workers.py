@@ -405,7 +405,8 @@ def test_people_share_no_worker(tmp_path: Path, project: Path) -> None:
     if not os.path.exists(python):
         pytest.skip(f"other users have no {python}")
     with started_node(tmp_path / ".cache") as node, ExitStack() as stack:
-        tokens = [json.loads(node.command("token", "create", name, "--role", "submit", "-o", "json"))["token"] for name in ["ana", "bob"]]
+        created = [node.command("token", "create", name, "--role", "submit", "-o", "json") for name in ["ana", "bob"]]
+        tokens = [json.loads(answer)["token"] for answer in created]
         clients = [Client(node.address, token=token) for token in tokens]
         options = {"python": python, "project": project, "keep_warm": 3600, "env": shared_by("people")}
         ana, bob = (stack.enter_context(Executor(client, **options)) for client in clients)
@@ -592,6 +593,20 @@ def test_written_file_gets_a_warning(new_executor, project: Path, recwarn) -> No
     assert not [warning for warning in recwarn if "has written" in str(warning.message)]
     with pytest.warns(RuntimeWarning, match="src/model.bin"):
         executor.submit(Path("src/model.bin").touch).result()
+
+
+@is_root
+def test_files_of_an_isolated_worker_are_kept(node: Node, new_executor, project: Path, tmp_path: Path) -> None:
+    python = f"/usr/bin/python3.{sys.version_info.minor}"
+    if not os.path.exists(python):
+        pytest.skip(f"other users have no {python}")
+    with new_executor(project=project, python=python, user="isolated") as executor:
+        pid = pid_in(executor)
+        with pytest.warns(RuntimeWarning, match="flockwork fetch") as caught:
+            executor.submit(Path("model.bin").write_text, "42").result()
+        assert pid_in(executor) == pid
+    job = node.client.job(str(caught[0].message).partition("flockwork fetch ")[2][:12])
+    assert [path.read_text() for path in job.fetch(to=tmp_path / "fetched")] == ["42"]
 
 
 def test_other_systems_send_no_paths(node: Node, new_executor, monkeypatch: pytest.MonkeyPatch) -> None:
