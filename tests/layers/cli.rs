@@ -855,7 +855,7 @@ fn compressed_download_must_be_whole_and_of_its_stated_size() {
             } else if line.ends_with("/files") {
                 json_reply(200, &json!({"files": [{"path": "f", "id": JOB, "size": 5_000}]}))
             } else {
-                json_reply(200, &ended(json!({})))
+                json_reply(200, &ended(json!({"state": "succeeded"})))
             }
         });
         let home = Home::new();

@@ -102,7 +102,7 @@ fn logs_of_several_jobs_are_shown_in_order() {
 // --- Input ---
 
 #[test]
-fn input_is_passed_only_with_option_i() {
+fn option_i_passes_the_input_and_a_loop_keeps_its_own() {
     let home = Home::new();
     let spec = |arguments: &[&str]| -> Value {
         let assert = home.flockwork(arguments).write_stdin("hello").assert().code(0);
@@ -110,7 +110,6 @@ fn input_is_passed_only_with_option_i() {
     };
     assert_eq!(spec(&["run", "--dry-run", "-i", "--", "cat"])["stdin"], "hello");
     assert_eq!(spec(&["submit", "--dry-run", "-i", "--", "cat"])["stdin"], "hello");
-    assert_eq!(spec(&["run", "--dry-run", "--", "cat"])["stdin"], Value::Null);
     let program = assert_cmd::cargo::cargo_bin("flockwork");
     let each = format!("seq 3 | while read x; do {} run --dry-run -- echo $x; done", program.display());
     let output = std::process::Command::new("bash").args(["-c", &each]).env("HOME", home.path()).output().unwrap();

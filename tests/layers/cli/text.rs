@@ -9,7 +9,8 @@ fn with_file(name: &str, content: &[u8], arguments: &str) -> (Option<i32>, Strin
     let home = Home::new();
     std::fs::write(home.path().join(name), content).unwrap();
     let mut command = home.flockwork(&arguments.split(' ').collect::<Vec<_>>());
-    let ran = command.current_dir(home.path()).write_stdin(content).assert();
+    let input = if arguments.ends_with(" -") { content } else { b"" };
+    let ran = command.current_dir(home.path()).write_stdin(input).assert();
     let general = |text: String| text.replace(home.path().to_str().unwrap(), "HOME");
     (ran.get_output().status.code(), general(stdout_of(&ran)), general(stderr_of(&ran)))
 }
