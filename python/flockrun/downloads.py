@@ -15,7 +15,7 @@ from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any, BinaryIO
 from urllib.parse import quote
 
-from . import system
+from . import node_clock, system
 from .background import in_thread
 from .destination import Destination
 from .edits import Edits, content_id
@@ -79,7 +79,7 @@ async def fetch(client: AsyncClient, id: str, paths: Sequence[str], to: Path, ve
         try:
             with noting_written(to, tree.paths()):
                 first = min(datetime.fromisoformat(at.replace("Z", "+00:00")) for at in submits)
-                edits = Edits(to, job, first.timestamp())
+                edits = Edits(to, job, node_clock.to_local(first.timestamp()))
                 losses += await _Copier(client, tree, to, edits, spec.get("data", [])).copy()
                 conflicts = edits.conflicts
         except FlockworkError:

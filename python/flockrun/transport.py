@@ -24,6 +24,7 @@ from typing import Any, cast
 
 import h11
 
+from . import node_clock
 from .background import in_thread
 from .settings import Address
 from .system import enclosing_job
@@ -297,6 +298,7 @@ class _Channel(asyncio.Protocol):
                 self._transport.write(unsent)
         while not isinstance(event := await self.receive(), h11.Response):
             pass
+        node_clock.handle_answer(event.headers)
         return event.status_code
 
     async def receive(self) -> object:

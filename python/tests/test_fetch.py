@@ -2,12 +2,15 @@
 
 import os
 import subprocess
+import time
 from contextlib import aclosing
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import flockrun
+from flockrun import node_clock
 from flockrun.file_lists import tree_of
 from flockrun.project import Project
 from flockrun.transport import NoAnswer, Response
@@ -144,6 +147,17 @@ def test_edit_stays_and_other_files_are_replaced(client, first, second, tmp_path
     for _ in range(2):
         assert not fetch_with(second, two, tmp_path)
         assert texts(tmp_path) == {"old": "2", "é": "2", "edited": "mine", f"edited.flockwork-{two.id[:12]}": "2"}
+
+
+def test_edit_stays_if_the_local_clock_is_behind(client, tmp_path, monkeypatch):
+    job = client.submit(["sh", "-c", "echo job >edited"], files_in={}, files_out=["*"]).wait()
+    behind = SimpleNamespace(time=lambda: time.time() - 600)
+    monkeypatch.setattr(node_clock, "time", behind)
+    monkeypatch.setattr(node_clock, "_latest", None)
+    (tmp_path / "edited").write_text("mine")
+    os.utime(tmp_path / "edited", (behind.time(), behind.time()))
+    assert not fetch_with("python", job, tmp_path)
+    assert texts(tmp_path)["edited"] == "mine"
 
 
 @pytest.mark.parametrize("tool", ["command", "python"])
