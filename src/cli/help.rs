@@ -262,6 +262,7 @@ Examples:
   flockwork fetch last --follow          # wait, and download while tasks run
 
 If tasks have files with the same name, each task gets a directory with its number.
+
 The exit code is 1 if the work has not succeeded, or if you have edited a file since the submit.";
 
 pub(crate) const RESULTS: &str = "\

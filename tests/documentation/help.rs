@@ -32,7 +32,7 @@ const FILES: &[(&str, &str)] = &[
     ("a b.wav", "sound"),
     ("password.txt", "geheim\n"),
     ("notes.txt", "three words here"),
-    (".flockworkignore", "bin\nnode-5\n"),
+    (".flockworkignore", "bin\nnode-5\npassword.txt\n"),
 ];
 
 /// The beginnings of job ids that examples use.

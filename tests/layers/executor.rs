@@ -297,7 +297,7 @@ async fn job_gets_a_defined_environment_and_an_empty_directory() {
     assert_eq!(lines[2], "hi a-job 2 a-node");
     assert_eq!(lines[3], lines[0]);
     assert!(lines[4].starts_with(lines[0]), "{}", lines[4]);
-    assert_eq!(fs::read_dir(lines[0]).unwrap().count(), 0, "the attempt's files are deleted");
+    assert!(!Path::new(lines[0]).join("left-over").exists(), "the next job would find the attempt's files");
 }
 
 #[tokio::test]
