@@ -2,6 +2,7 @@
 
 pub(super) mod args;
 mod awaited_files;
+mod calling_shell;
 pub(super) mod context;
 pub(super) mod ctrl_c;
 pub(super) mod current_dir;

@@ -8,13 +8,14 @@
 use std::fs::{self, File};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use flockwork_io::procfs;
 use flockwork_model::spec::Stdin;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Pid;
 
+use super::calling_shell;
 use super::job_options::read_stdin;
 use crate::output::error::{Failure, Outcome, exit};
 use crate::output::render::note;
@@ -25,14 +26,8 @@ const FIRST_BYTE_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 
 /// After this time, the user learns why the command has not started its job yet.
 const SILENCE_BEFORE_NOTE: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 
-const MAX_SCRIPT_BYTES: u64 = 1 << 20;
-
 /// These programs only hand their input on, so the caller is the process above them.
 const WRAPPERS: [&str; 6] = ["timeout", "time", "sudo", "doas", "flock", "strace"];
-
-const SHELLS: [&str; 8] = ["sh", "bash", "dash", "zsh", "ksh", "mksh", "fish", "busybox"];
-
-const SELF_REDIRECTING_SHELLS: [&str; 4] = ["sh", "dash", "mksh", "busybox"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source {
@@ -42,7 +37,7 @@ pub(crate) enum Source {
     Whole,
     /// A file that the calling shell has too, but has not begun to read. For `< FILE`, dash redirects its own input.
     UnreadFile,
-    /// A pipe that the calling shell has too. It is a here-document for this command, or it feeds a loop.
+    /// A pipe that the calling shell has too. Its script suggests that the pipe is meant for this command.
     Doubtful,
     /// A pipe that may stay open and silent for ever.
     OpenPipe,
@@ -55,19 +50,16 @@ impl Source {
         let Some(own) = own.ok().filter(is_data) else { return Self::NotGiven };
         let is_own = |found: fs::Metadata| (found.dev(), found.ino()) == (own.dev(), own.ino());
         let Some((caller, name)) = find_caller() else { return Self::OpenPipe };
-        // A script gives its own name to its process, so only the program tells a shell.
-        let program = fs::read_link(format!("/proc/{caller}/exe")).unwrap_or_default();
         // The descriptors of another user's process are hidden. It may be a loop, unless it is the server of SSH.
         if fs::metadata(format!("/proc/{caller}/fd/0")).map_or(!name.starts_with("sshd"), is_own) {
-            let is_unread = own.is_file() && rustix::fs::tell(std::io::stdin()) == Ok(0);
-            let redirects_itself = SELF_REDIRECTING_SHELLS.iter().any(|shell| program.ends_with(shell));
-            return match redirects_itself {
-                true if is_unread => Self::UnreadFile,
-                true if !own.is_file() && gives_here_document(caller) => Self::Doubtful,
+            let shares_input = |process: Pid| fs::metadata(format!("/proc/{process}/fd/0")).is_ok_and(is_own);
+            return match (calling_shell::is_shell(caller), own.is_file()) {
+                (true, true) if rustix::fs::tell(std::io::stdin()) == Ok(0) => Self::UnreadFile,
+                (true, false) if calling_shell::may_hand_on_input(caller, shares_input) => Self::Doubtful,
                 _ => Self::NotGiven,
             };
         }
-        let is_shell = SHELLS.iter().any(|shell| program.ends_with(shell));
+        let is_shell = calling_shell::is_shell(caller);
         let can_write = |link: &Path| link.symlink_metadata().is_ok_and(|found| found.mode() & 0o200 != 0);
         let is_writer =
             || procfs::descriptors(caller).any(|link| link.metadata().is_ok_and(is_own) && can_write(&link));
@@ -88,21 +80,6 @@ fn find_caller() -> Option<(Pid, String)> {
     }
 }
 
-/// Whether the script of a shell has a here-document on a line with `run` or `submit`. Its descriptors look the same in a loop.
-fn gives_here_document(shell: Pid) -> bool {
-    let is_script =
-        |link: &PathBuf| link.metadata().is_ok_and(|found| found.is_file() && found.len() <= MAX_SCRIPT_BYTES);
-    // These shells keep their scripts in the descriptors from 10 on.
-    let files =
-        procfs::descriptors(shell).filter(|link| link.file_name().is_some_and(|fd| fd.len() > 1) && is_script(link));
-    let mut scripts = files.filter_map(|link| fs::read_to_string(link).ok()).chain(procfs::read(shell, "cmdline"));
-    let is_meant = |line: &str| {
-        let before = line.split_once("<<").map_or("", |(before, _)| before);
-        before.split_whitespace().any(|word| ["run", "submit"].contains(&word)) && !before.trim_end().ends_with("done")
-    };
-    scripts.any(|script| script.replace("\\\n", " ").lines().any(is_meant))
-}
-
 /// Returns the input that was given to this command. `None` if it is empty.
 pub(super) fn read() -> Result<Option<Stdin>, Failure> {
     let input = std::io::stdin();
@@ -112,7 +89,7 @@ pub(super) fn read() -> Result<Option<Stdin>, Failure> {
         Source::NotGiven => return Ok(None),
         Source::Doubtful if !has_data() => return Ok(None),
         Source::Doubtful => {
-            return Err(Failure::usage("sh does not show whether standard input is a here-document for this command")
+            return Err(Failure::usage("standard input has data, which may be for the job or for the calling script")
                 .with_hint("add -i to give it to the job, or `</dev/null` to leave it out"));
         }
         Source::OpenPipe if !is_ready(&FIRST_BYTE_TIMEOUT) => return Ok(None),
