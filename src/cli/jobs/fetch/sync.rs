@@ -44,7 +44,6 @@ use crate::output::job::exit_code_for_shell;
 use crate::output::render::note;
 use crate::submit::ctrl_c::CtrlC;
 use crate::submit::input_files::{Deletions, Fact, Ledger, PROJECT, progress_bar};
-use crate::submit::warnings::warn;
 
 /// A local directory that takes changes.
 #[derive(Debug)]
@@ -153,7 +152,10 @@ impl SyncedDir {
         staging: Option<&Staging>,
         losses: &Losses,
     ) -> Result<Arrived, Failure> {
-        lists.iter_mut().for_each(remove_reserved);
+        let mut all = Arrived::default();
+        for path in lists.iter_mut().flat_map(remove_reserved) {
+            all.add_refusal(&self.path, &path, &std::io::Error::other(format!("--sync writes nothing into {path}")))?;
+        }
         let bytes: u64 = lists.iter().map(bytes_in).sum();
         // `parallel` has a bar of its own for its many small tasks.
         let is_brief = bytes == 0 || job.number.is_some() && bytes <= PIECE_BYTES as u64;
@@ -165,7 +167,6 @@ impl SyncedDir {
             arrival.write(client, staging, losses, bar).await
         });
         let mut written = stream::iter(writing).buffer_unordered(MAX_PARALLEL_READS);
-        let mut all = Arrived::default();
         while let Some(arrived) = written.try_next().await? {
             all.merge(arrived);
         }
@@ -186,21 +187,23 @@ fn bytes_in(list: &FileList) -> u64 {
 }
 
 /// Drops the changes in the directories of version control and in the trash. Some file systems ignore the case of names.
-fn remove_reserved(FileList { contents, originals, .. }: &mut FileList) {
+///
+/// Returns those of the directories in which the job has written more than the index, which even `git status` renews.
+fn remove_reserved(FileList { contents, originals, .. }: &mut FileList) -> BTreeSet<String> {
     let is_reserved = |part: &&Path| {
         let name = part.file_name().unwrap_or_default();
         VERSION_CONTROL.iter().chain(&[TRASH]).any(|reserved| name.eq_ignore_ascii_case(reserved))
     };
-    let reserved = contents.tree.paths().filter_map(|path| Path::new(path).ancestors().find(is_reserved));
-    let reserved: BTreeSet<String> = reserved.map(|path| path.to_string_lossy().into_owned()).collect();
-    if let Some(paths) = listed(reserved.iter().cloned(), reserved.len()) {
-        warn(format!("--sync writes nothing into {paths}"));
-    }
+    let directory_of = |path: &str| Some(Path::new(path).ancestors().find(is_reserved)?.to_string_lossy().into_owned());
+    let reserved: BTreeSet<String> = contents.tree.paths().filter_map(|path| directory_of(path)).collect();
+    let written = contents.tree.files.keys().filter(|path| !path.ends_with("/index"));
+    let written: BTreeSet<String> = written.filter_map(|path| directory_of(path)).collect();
     contents.tree.remove_all(&reserved);
     let is_free = |path: &String| !Path::new(path).ancestors().any(|part| is_reserved(&part));
     originals.files.retain(|path, _| is_free(path));
     originals.links.retain(|path, _| is_free(path));
     originals.directories.retain(is_free);
+    written
 }
 
 impl Fetch<'_> {

@@ -128,3 +128,15 @@ async fn container_returns_only_its_changes_and_widens_no_mode() {
     assert!(run.err.contains("returned private\n"), "{run:?}");
     assert_eq!(run.success(), "600 2\n");
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn commit_in_a_sent_repository_fails_the_command_and_a_new_index_does_not() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    desk.shell("mkdir .git; touch .git/index .git/HEAD; echo '!.git' >.flockworkignore").await.success();
+    desk.shell("flockwork run --sync -- sh -c 'echo new >.git/index'").await.success();
+    let run = desk.shell("flockwork run --sync -- sh -c 'echo new >.git/HEAD'").await;
+    assert!(run.code == Some(1) && run.err.contains("writes nothing into .git"), "{run:?}");
+    assert_eq!(desk.shell("cat .git/*").await.success(), "");
+}
