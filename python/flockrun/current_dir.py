@@ -23,6 +23,9 @@ LOCAL_TYPES |= {0x01021994, 0x858458F6, 0x794C7630}
 # Those for FUSE, 9p, CIFS, SMB2 and the shared folders of VirtualBox.
 OPAQUE_TYPES = {0x65735546, 0x01021997, 0xFF534D42, 0xFE534D42, 0x786F4256}
 
+# Without a path, these describe the current directory. In an empty one, they would succeed with a wrong answer.
+LISTING_PROGRAMS = {"ls", "du", "find", "tree"}
+
 WORD = re.compile(r"""[^ \t\r<>()"'`=,]+""")
 # As in `sh -ec`, `python -c` and `perl -e`.
 SCRIPT_OPTION = re.compile(r"-(?!-).*[ce]")
@@ -59,6 +62,8 @@ def path_in_command(command: Sequence[str]) -> str | None:
 
 
 def _words_of(command: Sequence[str]) -> Iterator[str]:
+    if command and command[0] in LISTING_PROGRAMS and all(word.startswith("-") for word in command[1:]):
+        yield "."
     # A program without a slash comes from `PATH`, even if a directory here has its name.
     yield from (program for program in command[:1] if "/" in program)
     for before, word in pairwise(command):
@@ -76,6 +81,9 @@ def _arguments_of(command: str, words: list[str]) -> list[str]:
 
 
 def _is_here(word: str) -> bool:
+    # The programs of an environment are meant to be those of the node.
+    if "/bin/" not in word:
+        word = word.removeprefix(f"{os.getcwd()}/")
     # A lone `*` is more often a multiplication.
     if word.startswith("/") or not word.strip("*") or "\0" in word:
         return False

@@ -37,7 +37,9 @@ def test_nodes_with_another_directory_at_the_path_do_not_use_it(cluster, tmp_pat
     own["host"] ^= 1
     with pytest.raises(FlockworkError, match="needs `fit.sh`"):
         client.submit(["sh", "fit.sh"])
-    assert client.run(["ls"]).stdout == ""
+    with pytest.raises(FlockworkError, match="fit.sh`"):
+        client.submit(["sh", os.path.abspath("fit.sh")])
+    assert client.run(["env", "ls"]).stdout == ""
     assert client.run(["sh", "fit.sh"], cwd=".").stdout == "fit\n"
     with Executor(client) as executor:
         assert not executor.submit(os.path.exists, "fit.sh").result()

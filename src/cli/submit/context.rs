@@ -58,7 +58,7 @@ fn current_dir_of_job() -> Result<Option<String>, String> {
 
 /// Returns the current directory as the shell names it (`PWD`). If the path contains a symbolic link, the resolved path
 /// may differ between nodes.
-fn current_dir() -> Result<PathBuf, String> {
+pub(super) fn current_dir() -> Result<PathBuf, String> {
     let real = std::env::current_dir().map_err(|error| error.to_string())?;
     let identity = |path: &Path| std::fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     let named = std::env::var_os("PWD").map(PathBuf::from).filter(|named| named.is_absolute());

@@ -9,6 +9,7 @@
 //! "Names a file here" is a heuristic: a program such as `make` reads the directory without naming anything.
 
 use std::path::Path;
+use std::sync::LazyLock;
 
 use flockwork_model::array::fill_text;
 use flockwork_model::spec::{CwdOrigin, Spec};
@@ -25,6 +26,32 @@ const MAX_SEARCHED_COMMANDS: usize = 1_000;
 
 /// The characters at which a word of a script ends, in a shell or another language.
 const WORD_ENDS: [char; 12] = [' ', '\t', '<', '>', '(', ')', '"', '\'', '`', '=', ',', '\r'];
+
+/// Without a path, these describe the current directory. In an empty one, they would succeed with a wrong answer.
+const LISTING_PROGRAMS: [&str; 4] = ["ls", "du", "find", "tree"];
+
+/// Returns the rest of an absolute path that leads into the current directory.
+///
+/// Two slashes after the directory mean the node's path. So does a program of an environment, since that is never sent.
+pub(crate) fn below_here(path: &str) -> Option<&str> {
+    let rest = SPELLINGS.iter().find_map(|dir| path.strip_prefix(dir)?.strip_prefix('/'))?;
+    Some(rest).filter(|rest| !rest.starts_with('/') && !rest.starts_with("bin/") && !rest.contains("/bin/"))
+}
+
+/// The absolute paths of the current directory, also as a shell would expand them. There are none for `/`.
+pub(super) static SPELLINGS: LazyLock<Vec<String>> = LazyLock::new(|| {
+    let home = std::env::home_dir().unwrap_or_default();
+    let paths = [super::context::current_dir().ok(), std::env::current_dir().ok()];
+    let mut spellings = Vec::new();
+    for path in paths.into_iter().flatten().filter(|path| path.parent().is_some()) {
+        spellings.push(path.display().to_string());
+        // The home directory itself has much that every machine has of its own.
+        if let Some(rest) = path.strip_prefix(&home).ok().filter(|rest| rest.is_relative() && path != home) {
+            spellings.extend(["~", "$HOME", "${HOME}"].map(|home| format!("{home}/{}", rest.display())));
+        }
+    }
+    spellings
+});
 
 /// Returns the value of `cwd_origin` for a job that starts in the current directory by default.
 pub(crate) fn origin(needed_for: Option<String>) -> Option<Box<CwdOrigin>> {
@@ -97,6 +124,10 @@ pub(crate) fn path_in_scripts<'a>(scripts: impl Iterator<Item = &'a str>) -> Opt
 }
 
 fn find_in_command(dir: &Path, command: &[String]) -> Option<String> {
+    let (program, arguments) = command.split_first()?;
+    if LISTING_PROGRAMS.contains(&program.as_str()) && arguments.iter().all(|word| word.starts_with('-')) {
+        return Some(".".to_owned());
+    }
     // A program without a slash comes from `PATH`, even if a directory here has its name.
     if let Some(program) = command.first().filter(|program| program.contains('/') && is_in(dir, program)) {
         return Some(program.clone());
@@ -124,8 +155,9 @@ fn find_in_script(dir: &Path, script: &str) -> Option<String> {
     })
 }
 
-/// Whether a word is a relative path that exists in `dir`, or a pattern that matches a file there.
+/// Whether a word is a path that exists in `dir`, or a pattern that matches a file there.
 fn is_in(dir: &Path, word: &str) -> bool {
+    let word = below_here(word).unwrap_or(word);
     // A lone `*` is more often a multiplication.
     if word.starts_with('/') || word.chars().all(|character| character == '*') {
         return false;

@@ -9,6 +9,7 @@ use flockwork_model::array::shell_line::scripts_in;
 use flockwork_model::resources::Memory;
 use flockwork_model::spec::Spec;
 
+use super::current_dir::{SPELLINGS, below_here};
 use super::warnings;
 use crate::output::render::shortened;
 
@@ -39,6 +40,9 @@ pub(super) fn check_spec(spec: &Spec) -> Result<(), String> {
 
 /// The checks that depend on the lines of the tasks. A job without tasks has none.
 pub(super) fn check_tasks(template: &Spec, lines: &[String]) -> Result<(), String> {
+    if template.sync {
+        check_paths_of_synced_job(lines)?;
+    }
     for (_, at) in scripts_in(&template.command).filter(|(shell, _)| matches!(*shell, "sh" | "dash")) {
         let script = &template.command[at];
         let scripts = if script.trim() == "{}" { lines } else { std::slice::from_ref(script) };
@@ -57,19 +61,18 @@ pub(crate) fn job_memory(text: &str) -> Result<Memory, String> {
 }
 
 /// Refuses the paths of local files that the copy of the directory does not have.
-fn check_paths_of_synced_job(command: &[String]) -> Result<(), String> {
-    let Ok(here) = std::env::current_dir() else { return Ok(()) };
+pub(crate) fn check_paths_of_synced_job(command: &[String]) -> Result<(), String> {
     let words = || command.iter().flat_map(|word| word.split([' ', '\t', '\n', '=', '<', '>', '"', '\'', ';', '(']));
-    let top = format!("{}/", here.display());
     for word in command {
-        for (at, _) in word.match_indices(&top) {
-            let rest = word[at + top.len()..].split([' ', '\n', '"', '\'', ';']).next().unwrap_or_default();
+        for (at, top) in SPELLINGS.iter().flat_map(|top| word.match_indices(top.as_str())) {
+            let path = &word[at..];
+            let end = path[top.len()..].find([' ', '\n', '"', '\'', ';']).map_or(path.len(), |end| top.len() + end);
+            let is_entered = end == top.len() && word[..at].trim_end_matches(['"', '\'']).ends_with("cd ");
             let is_in_longer_path = word[..at].contains('/') && word[..at].ends_with(char::is_alphanumeric);
-            // An environment is not sent, so its programs are meant to be those of the node.
-            if !is_in_longer_path && !rest.starts_with('/') && !rest.contains("/bin/") {
+            if let Some(rest) = below_here(&path[..end]).or(is_entered.then_some("")).filter(|_| !is_in_longer_path) {
                 return Err(format!(
-                    "--sync gives the job a copy of this directory at another path, so {top}{rest} is not in it: write \
-                     ./{rest} for the copy, or {top}/{rest} with two slashes for the path on the node"
+                    "--sync gives the job a copy of this directory at another path, so {top}/{rest} is not in it: write \
+                     ./{rest} for the copy, or {top}//{rest} with two slashes for the path on the node"
                 ));
             }
         }
@@ -83,7 +86,9 @@ fn check_paths_of_synced_job(command: &[String]) -> Result<(), String> {
         Some(path) => Err(format!(
             "--sync sends only the current directory, so the job lacks {path}: go to the directory above, and begin the \
              command with `env -C {}`. If the job does not read this path, write ./{path}",
-            crate::local::node_process::quoted(&here.file_name().unwrap_or_default().to_string_lossy())
+            crate::local::node_process::quoted(
+                &std::env::current_dir().unwrap_or_default().file_name().unwrap_or_default().to_string_lossy()
+            )
         )),
         None => Ok(()),
     }

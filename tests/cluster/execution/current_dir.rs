@@ -41,6 +41,12 @@ async fn command_that_names_a_file_is_refused_if_no_node_shares_the_directory() 
         ("flockwork parallel sh ::: fit.sh", "`fit.sh`", "--wd ..."),
         ("seq 30000 | flockwork parallel --pipe sh fit.sh", "`fit.sh`", "--wd ..."),
         ("srun sh fit.sh", "`fit.sh`", "--chdir"),
+        ("flockwork run -- ls -l", "`.`", "--sync"),
+        ("flockwork run -- sh $PWD/fit.sh", "/fit.sh`", "--sync"),
+        ("sbatch -o $PWD/out --wrap hostname", "/out`", "--chdir"),
+        ("echo $PWD/fit.sh | flockwork submit --sync -a - -- sh", "./fit.sh", "two slashes"),
+        ("flockwork parallel --sync sh ::: $PWD/fit.sh", "./fit.sh", "two slashes"),
+        ("HOME=${PWD%/*} flockwork run --sync -- sh -c 'cd ~/clone; sh fit.sh'", "~/clone//", "two slashes"),
         ("sbatch --wrap hostname", "`slurm-%j.out`", "--chdir"),
     ] {
         let Some(ran) = beside_old_clone(&cluster, command).await else { return };
@@ -53,7 +59,7 @@ async fn command_that_names_a_file_is_refused_if_no_node_shares_the_directory() 
 #[ignore = ".ci/run"]
 async fn only_an_explicit_directory_means_the_copy_of_the_node() {
     let cluster = Cluster::of(1).await;
-    let script = "flockwork run -- ls; flockwork parallel 'ls; echo' ::: 1; srun ls
+    let script = "flockwork run -- env ls; flockwork parallel 'ls; echo' ::: 1; srun env ls
         seq 30000 | flockwork parallel --pipe 'ls; wc -l'
         flockwork run --cwd . -- sh fit.sh; flockwork parallel --wd . sh ::: fit.sh; srun --chdir . sh fit.sh
         flockwork run --sync -- sh fit.sh";
@@ -148,7 +154,7 @@ async fn loop_keeps_its_lines_and_a_silent_pipe_delays_nothing() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn here_document_reaches_the_job_or_is_refused() {
+async fn input_of_a_script_reaches_the_job_or_is_refused() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
     let script = "flockwork run \\\n -- cat <<END || exit\nrow\nEND\n";
@@ -156,6 +162,14 @@ async fn here_document_reaches_the_job_or_is_refused() {
     for line in [script, "sh script", "bash script"] {
         let ran = desk.shell(line).await;
         assert!(ran.out == "row\n" || ran.code == Some(2) && ran.err.contains("add -i"), "{line}: {ran:?}");
+    }
+    let wrapper = "echo 'flockwork run -- wc -l' >wrapper; seq 3 >rows";
+    for shell in ["sh", "bash"] {
+        assert_eq!(desk.shell(&format!("{wrapper}; {shell} wrapper <rows")).await.success(), "3\n");
+        let piped = desk.shell(&format!("seq 3 | {shell} wrapper")).await;
+        assert!(piped.code != Some(0) && piped.err.contains("-i"), "{shell}: {piped:?}");
+        let each = format!("seq 2 | while read n; do {shell} wrapper; done");
+        assert_eq!(desk.shell(&each).await.success(), "0\n0\n");
     }
     let in_loop = "while read n; do flockwork run -- echo $n; done <<END\n1\n2\nEND\n";
     assert_eq!(desk.shell(in_loop).await.success(), "1\n2\n");

@@ -12,6 +12,7 @@ use super::results::{ResultFiles, ResultPaths};
 use super::template::{Quoting, Syntax, Template, Values};
 use crate::jobs::logs::write_now;
 use crate::output::error::Failure;
+use crate::submit::doubts::check_paths_of_synced_job;
 
 /// Linux refuses an argument or a variable of 128 KiB. The difference is for the name of the variable with the command.
 const MAX_COMMAND_BYTES: usize = (128 << 10) - 32;
@@ -162,6 +163,9 @@ impl TaskBuilder {
         if command.len() > MAX_COMMAND_BYTES {
             let bytes = command.len();
             return Err(Failure::usage(format!("the command of task {number} has {bytes} bytes; Linux allows 128KiB")));
+        }
+        if self.syncs {
+            check_paths_of_synced_job(std::slice::from_ref(&command)).map_err(Failure::usage)?;
         }
         Ok(Task {
             number,

@@ -272,7 +272,10 @@ async fn spec_of(
     }
     let context = SubmitContext::read(Driver::Process, Some(flags.chdir.as_deref().unwrap_or(".")), &BTreeMap::new())?;
     let files = [&job.output, &flags.output, &flags.error, &job.input_file];
-    let file_here = files.into_iter().flatten().find(|file| !file.starts_with('/') && *file != "none");
+    let file_here = files
+        .into_iter()
+        .flatten()
+        .find(|file| (!file.starts_with('/') || current_dir::below_here(file).is_some()) && *file != "none");
     let needed_for = named_path.or_else(|| file_here.cloned());
     let (after, queue) = dependencies(session, flags.dependency.as_deref().unwrap_or_default(), &name).await?;
 
