@@ -48,7 +48,7 @@ async fn key_of_a_schedule_with_another_spec_is_refused_with_the_advice_to_repla
     let line = "flockwork submit -f flow.toml --cron @daily --key nightly";
     let mut old: Value =
         serde_json::from_str(&desk.shell(&format!("{line} --dry-run -o json")).await.success()).unwrap();
-    old["steps"][0]["spec"]["command"] = json!(["sh", "-c", "echo {#column:city} \"{#column:flag}\""]);
+    old["steps"][0]["spec"]["command"] = json!(["sh", "-c", "echo {#column:city}"]);
     let id = cluster.submit(0, old).await;
     let repeated = desk.shell(line).await;
     assert!(repeated.err.contains(&format!("--replace {}", &id[..12])), "{repeated:?}");

@@ -87,7 +87,7 @@ async fn medium_directory_is_packed_under_its_plain_id() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
     let script = format!(
-        r#"{MAKE_MEDIUM}; flockwork submit --wait --project --out set -- sed -i 1d set/041 > ../job
+        r#"{MAKE_MEDIUM}; flockwork submit --wait --project --out set -- sh -c 'sed -i 1d set/041; touch set/*' > ../job
         flockwork job last -o json | grep -q $(flockwork submit --dry-run --project -- true | grep -Eo '[0-9a-f]{{32}}')
         flockwork fetch last --to ../back > /dev/null; sed -i 1d set/041; diff -r set ../back/set
         flockwork run --files-from a=last --data set -- diff -r set/ a/set

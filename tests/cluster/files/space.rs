@@ -220,7 +220,7 @@ async fn submitter_fetches_files_that_fit_on_no_disk() {
 #[tokio::test]
 async fn removed_task_leaves_the_others_readable() {
     let script = "id=$(flockwork submit --wait --array 1-3 --own-dir --out r.json -- sh -c 'echo {} | tee r.json'); flockwork rm $id.2 >&2
-        flockwork logs $id; flockwork results $id | cut -d, -f5; flockwork submit --files-from a=$id -- true 2>&1 | grep -c '[.]2 were removed'";
+        flockwork logs $id --partial; flockwork results $id | cut -d, -f5; flockwork submit --files-from a=$id -- true 2>&1 | grep -c '[.]2 were removed'";
     assert_eq!(shell(&Cluster::of(1).await, script).await, "1\n3\nresult\n1\n\n3\n1");
 }
 

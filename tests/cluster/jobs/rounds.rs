@@ -80,9 +80,11 @@ async fn file_of_a_rank_replaces_an_old_copy_in_rank_0() {
     let cluster = Cluster::of(2).await;
     let script = "mkdir rank-1; echo old >rank-1/a; echo $FLOCKWORK_RANK >a";
     let run = format!("flockwork run --nodes 2 --own-dir --out '**' -- sh -c '{script}'");
-    let fetched = Desk::at(&cluster).shell(&format!("{run} && flockwork fetch last >&2 && cat a rank-1/a")).await;
+    let fetched = Desk::at(&cluster)
+        .shell(&format!("{run} || echo $?; flockwork fetch last >&2 || test $? = 125; cat a rank-1/a"))
+        .await;
     assert!(fetched.err.contains("replace those of rank 0: `rank-1/a`"), "{fetched:?}");
-    assert_eq!(fetched.success(), "0\n1\n");
+    assert_eq!(fetched.success(), "125\n0\n1\n");
 }
 
 #[tokio::test]

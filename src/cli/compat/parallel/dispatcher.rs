@@ -378,7 +378,7 @@ impl Dispatcher<'_> {
             // If the directory stays missing, the task fails and says so.
             let _ = std::fs::create_dir_all(dir);
         }
-        let submitted = super::missing_dir::submit(self.session, self.client, spec, &tasks);
+        let submitted = super::missing_dir::submit(self.session, self.client, spec, tasks);
         let [outcome] = &self.follower.during(submitted).await?[..] else {
             return Err(Failure::internal("the node did not answer with exactly one job"));
         };

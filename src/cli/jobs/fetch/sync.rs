@@ -195,7 +195,7 @@ fn remove_reserved(FileList { contents, originals, .. }: &mut FileList) -> BTree
         VERSION_CONTROL.iter().chain(&[TRASH]).any(|reserved| name.eq_ignore_ascii_case(reserved))
     };
     let directory_of = |path: &str| Some(Path::new(path).ancestors().find(is_reserved)?.to_string_lossy().into_owned());
-    let reserved: BTreeSet<String> = contents.tree.paths().filter_map(|path| directory_of(path)).collect();
+    let reserved: BTreeSet<String> = contents.tree.paths().filter_map(directory_of).collect();
     let written = contents.tree.files.keys().filter(|path| !path.ends_with("/index"));
     let written: BTreeSet<String> = written.filter_map(|path| directory_of(path)).collect();
     contents.tree.remove_all(&reserved);

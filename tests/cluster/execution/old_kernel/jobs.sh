@@ -7,6 +7,7 @@ set -eux
 mkdir data
 (cd data && seq 300 | xargs touch && echo weights >first)
 echo notes >input
+code=0
 flockwork run "$@" --in input --data data --out model --out etc/passwd --out spelled/best -- sh -ec '
     mkdir model other
     cat input data/first | tee model/best >other/best
@@ -16,8 +17,9 @@ flockwork run "$@" --in input --data data --out model --out etc/passwd --out spe
     ln -s /etc etc
     ln -s /etc/passwd model/absolute
     ln -s ../../../../../../../../../../../../etc/passwd model/relative
-    seq 500000 >"$FLOCKWORK_RESULT_FILE"'
-flockwork fetch last --to got
+    seq 500000 >"$FLOCKWORK_RESULT_FILE"' || code=$?
+test "$code" = 125
+flockwork fetch last --to got || test $? = 125
 test "$(find got ! -type d | sort | xargs)" = "got/model/best got/model/inside got/spelled/best"
 for file in got/*/*; do cat input data/first | cmp - "$file"; done
 id=$(flockwork job last -o id)

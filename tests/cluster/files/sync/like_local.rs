@@ -184,7 +184,8 @@ async fn check_places(cluster: &Cluster, seed: u64) -> Vec<&'static str> {
         }
     }
     assert!(times.is_sorted_by(|earlier, later| earlier < later), "{context}");
-    assert_eq!(run.code, Some(has_gap.into()), "{context}");
+    let has_file_above = places.iter().any(|place| place.starts_with(".."));
+    assert_eq!(run.code, Some(if has_file_above { 125 } else { has_gap.into() }), "{context}");
     places
 }
 

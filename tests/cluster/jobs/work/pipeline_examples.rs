@@ -32,12 +32,12 @@ async fn table_step_runs_only_its_new_row() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn table_step_reuses_no_task_that_read_its_cell_as_code() {
+async fn table_step_gives_an_empty_cell_as_a_word_with_command_and_with_run() {
     let script = r#"printf 'a,b\n,1\nx,2\n' > rows.csv; line="'printf [%s] {a} {b} >> $PWD/ran{b}'"
         for field in "command = ['sh', '-c', $line]" "run = $line"; do
             echo "steps.fit = { table = 'rows.csv', $field }" > flow.toml; flockwork submit -f flow.toml --cache --wait >&2
         done; cat ran1 ran2"#;
-    assert_eq!(output_of(script).await, "[1][][1][x][2]\n");
+    assert_eq!(output_of(script).await, "[][1][x][2]\n");
 }
 
 #[tokio::test]
