@@ -312,7 +312,7 @@ async fn key_finds_the_job_that_the_previous_release_created() {
     let old = OldClient::of(&cluster);
     let prepare = r#"mkdir -p d/empty a{}; echo 1 >d/f; echo 2 >own; chmod 664 d/f; chmod 600 own; ln -s f d/in; ln -s ../own d/out
         printf 'd/f\n' >files; printf 'a\n\nb\n' >blank
-        echo 'steps.a = { run = "echo {}", array.lines = ["a b"] }' >flow.toml"#;
+        echo 'steps.a = { run = "echo {}", array.lines = ["a", "b"] }' >flow.toml"#;
     assert!(Command::new("sh").args(["-ec", prepare]).current_dir(old.home.path()).status().unwrap().success());
     let submit = async |program: &str, options: &str| {
         let key = format!("--key={options}");
