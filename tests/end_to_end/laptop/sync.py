@@ -36,7 +36,8 @@ def build_both(laptop: Machine, edit: str, victim: Machine | None = None) -> int
     assert make.returncode == 0, remote
     steps = [sorted(line for line in text.splitlines() if line.startswith(("gcc", "ar"))) for text in (local, remote)]
     assert steps[0] == steps[1], steps
-    laptop.run("diff -r local remote; diff <(cd local; stat -c '%a %n' *) <(cd remote; stat -c '%a %n' *)")
+    laptop.run("diff -r -x .flockwork-trash local remote")
+    laptop.run("diff <(cd local; stat -c '%a %n' *) <(cd remote; stat -c '%a %n' *)")
     assert laptop.run(f"cd remote; {MAKE} {REMOTE}").stdout.count("is up to date") == 2
     return remote.count(" -c ")
 
