@@ -65,7 +65,7 @@ async fn order_of_times_is_kept_and_is_no_part_of_a_key() {
     let script = "touch -d 2001-01-01 $(seq 40); touch -d 2003-01-01 7; touch -d 2002-01-01 30
         flockwork run --project -- sh -c 'ls -t | head -2'; job=$(flockwork submit --project --key k -- true)
         touch 12; test $job = $(flockwork submit --project --key k -- true)
-        flockwork run --project --out '*' -- sh -c 'ls -t | head -2; touch 3'
+        flockwork run --project --out '*' -- sh -c 'ls -t | head -2; touch -d 2004-01-01 7; touch -d 2005-01-01 12; touch 3'
         flockwork fetch last --to ../back >/dev/null; ls -t ../back | head -3";
     assert_eq!(desk.shell(script).await.success(), "7\n30\n12\n7\n3\n12\n7\n");
 }
@@ -112,7 +112,7 @@ async fn packed_directory_passes_a_changed_retry_and_an_export() {
     crate::harness::admission::admit(2);
     let (old, new) = (Cluster::of(1).await, Cluster::of(1).await);
     let script = format!(
-        "{MAKE_MEDIUM}; flockwork submit --wait --project --out set -- true >&2
+        "{MAKE_MEDIUM}; flockwork submit --wait --project --out set -- sh -c 'touch set/*' >&2
         echo new > set/500; flockwork retry --wait --in set/500 last >&2
         job=$(flockwork submit --hold --in set --files-from a=last -- diff -r set a/set); flockwork export ../backup >&2
         export FLOCKWORK_ADDR={}; flockwork import ../backup >&2; flockwork resume $job >&2; flockwork wait $job",

@@ -102,7 +102,7 @@ async fn random_trees_come_back_equal() {
         fill(&desk.path("sent").join(name), 0, rng);
         fs::write(desk.path("lines"), format!("./{name}\n")).unwrap();
         let first = match seed % 3 {
-            0 => "flockwork submit --wait --in . --out '*' -- true",
+            0 => r#"flockwork submit --wait --in "$(cat ../lines)" --out '*' -- true"#,
             1 => "flockwork submit --wait -a ../lines --in {} --out {} -- true",
             _ => "flockwork submit --wait --in ../sent --out sent -- true",
         };

@@ -77,7 +77,7 @@ class Cluster:
             os.link(shared, host.home / ".local/bin/flockwork")
         laptop.run("flockwork add --new-cluster ana@a ana@b")
         self.members = ["a", "b"]
-        self.first_login = (laptop.home / ".local/state/flockwork/login").read_text()
+        self.first_token = self.output("flockwork token create first --role admin -o id")
         self.invites = {
             10 * MINUTE: self.output("flockwork invite --for 10m -o id"),
             DAY: self.output("flockwork invite -o id"),
@@ -125,9 +125,9 @@ class Cluster:
             refused = host.run(start, expect=4).stderr
             assert "the invite ended" in refused, refused
 
-    def check_first_login(self) -> None:
+    def check_first_token(self) -> None:
         address = self.hosts[self.members[-1]].address
-        command = f"FLOCKWORK_TOKEN={self.first_login} flockwork --addr {address}:7070 token ls"
+        command = f"FLOCKWORK_TOKEN={self.first_token} flockwork --addr {address}:7070 token ls"
         answer = self.laptop.run(command, expect=4 if self.age > 90 * DAY else 0)
         assert self.age < 90 * DAY or "ended" in answer.stderr, answer
 
@@ -154,7 +154,7 @@ class Cluster:
         """Adds a host through each member, and removes as many of the oldest ones."""
         self.log_in()
         self.check_old_invites()
-        self.check_first_login()
+        self.check_first_token()
         earlier = list(self.members)
         for member in earlier:
             self.add_through(member)
