@@ -149,8 +149,8 @@ async fn reader_is_told_of_a_redo_and_of_its_removal() {
 async fn reader_is_told_of_files_from_after_the_last_checkpoint() {
     let script = r#"flockwork submit --retries 1 --backoff 10ms --own-dir --out 'r*' -- sh -c \
             'test $FLOCKWORK_ATTEMPT = 2 || { touch r1; echo 1 | flockwork pod checkpoint -; touch r2; false; }' >&2
-        flockwork run --files-from d=last -- ls d 2> said; grep -c 'lacks `r2`' said"#;
-    assert_eq!(output_of(script).await, "r1\n1\n");
+        flockwork run --files-from d=last -- ls d 2> said || echo $?; grep -c 'lacks `r2`' said"#;
+    assert_eq!(output_of(script).await, "r1\n125\n1\n");
 }
 
 #[tokio::test]
