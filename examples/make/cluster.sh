@@ -5,6 +5,7 @@
 # nothing to $(shell ...), so CLUSTER_INHERITED is missing there.
 set -- -- "$@"
 if [ -n "${CLUSTER_INHERITED+set}" ]; then
+    # shellcheck disable=SC2013 # these names have no blanks
     for cluster_name in $(awk 'BEGIN { for (name in ENVIRON) if (name ~ /^[A-Za-z_][A-Za-z0-9_]*$/) print name }'); do
         case " $CLUSTER_INHERITED " in *" $cluster_name "*) continue ;; esac
         # make, the shell and awk set these themselves.
