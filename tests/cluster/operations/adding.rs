@@ -389,7 +389,9 @@ async fn installed_and_added_hosts_outlast_a_reboot_and_an_upgrade_from_a_laptop
     let mut jobs = Vec::new();
     for host in ["host=0", "host=1", "host=2"] {
         let script = "until tail -c 3 $FLOCKWORK_PROGRAM | grep -q new; do sleep 0.5; done; echo $FLOCKWORK_ATTEMPT";
-        jobs.push(hosts.flockwork(&["submit", "--require", host, "--", "sh", "-c", script]).await.success());
+        jobs.push(
+            hosts.flockwork(&["submit", "--own-dir", "--require", host, "--", "sh", "-c", script]).await.success(),
+        );
     }
     for expected in ["its job runs on", "unchanged"] {
         let printed = hosts.flockwork(&["upgrade", "--binary", "new"]).await.success();
