@@ -3,6 +3,7 @@
 //! The descriptors look the same in both cases. This is a heuristic, so it leads only to a refusal, and never to a read.
 
 use std::fs;
+use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
 
 use flockwork_io::procfs;
@@ -23,7 +24,7 @@ pub(super) fn is_shell(process: Pid) -> bool {
 
 /// Whether the pipe of the shell `caller` is probably for this command, as in `seq 3 | ./script`, or a here-document of dash.
 pub(super) fn may_hand_on_input(caller: Pid, shares_input: impl Fn(Pid) -> bool) -> bool {
-    let mut process = caller;
+    let (mut process, mut topmost) = (caller, caller);
     while shares_input(process) {
         let Some(script) = script_of(process) else { return false };
         if process == caller && script.replace("\\\n", " ").lines().any(gives_here_document) {
@@ -31,12 +32,15 @@ pub(super) fn may_hand_on_input(caller: Pid, shares_input: impl Fn(Pid) -> bool)
         }
         let parent = procfs::Stat::of(process).and_then(|stat| procfs::pid(stat.parent()?));
         match parent {
-            Some(parent) if !reads_input(&script) => process = parent,
+            Some(parent) if !reads_input(&script) => (topmost, process) = (process, parent),
             Some(_) | None => return false,
         }
     }
+    // In `a | b $(flockwork submit ...)`, a subshell has the pipe only because it is about to start `b`.
+    let is_subshell = procfs::read(topmost, "cmdline") == procfs::read(process, "cmdline");
+    let may_be_substituted = fs::metadata("/proc/self/fd/1").is_ok_and(|output| output.file_type().is_fifo());
     // Other programs pipe data that nobody has asked for, as Git does for its hooks.
-    is_shell(process)
+    is_shell(process) && !(is_subshell && may_be_substituted)
 }
 
 /// Returns the text after `-c`, or that of the script file. `None` for a shell that reads its commands from its input.

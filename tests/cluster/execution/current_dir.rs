@@ -171,6 +171,7 @@ async fn input_of_a_script_reaches_the_job_or_is_refused() {
         let each = format!("seq 2 | while read n; do {shell} wrapper; done");
         assert_eq!(desk.shell(&each).await.success(), "0\n0\n");
     }
+    assert_eq!(desk.shell("seq 3 | grep $(flockwork run -- echo 2)").await.success(), "2\n");
     let in_loop = "while read n; do flockwork run -- echo $n; done <<END\n1\n2\nEND\n";
     assert_eq!(desk.shell(in_loop).await.success(), "1\n2\n");
 }
