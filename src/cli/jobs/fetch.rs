@@ -110,7 +110,7 @@ struct FileList {
 }
 
 impl FileList {
-    /// What a job with `sync` got at this path.
+    /// Returns the entry that a job with `sync` got at this path.
     fn sent(&self, name: &str) -> Option<Entry> {
         Entry::of(&self.originals.files, &self.originals.links, name)
     }

@@ -1,4 +1,4 @@
-//! What `fetch` says about unfinished work, what it leaves alone, and which work counts as collected.
+//! Tests what `fetch` says about unfinished work, what it leaves alone, and which work counts as collected.
 //!
 //! `python/tests/test_fetch.py` runs the cases of edits and refused names against both clients.
 

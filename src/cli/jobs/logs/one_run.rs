@@ -18,7 +18,7 @@ use super::printing::write_now;
 /// More output is not held back, because it is in memory, and a job such as `yes` never ends.
 const MAX_HELD_BYTES: usize = 64 << 20;
 
-/// What becomes of the output of an attempt that fails and is retried.
+/// The treatment of the output of an attempt that fails and is retried.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum FailedOutput {
     /// The same as of a lost attempt.

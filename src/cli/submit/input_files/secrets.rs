@@ -47,7 +47,7 @@ static PRIVATE_CONTENT: LazyLock<Regex> = LazyLock::new(|| {
         .expect("the expressions are valid constants")
 });
 
-/// What the path of a file says about it.
+/// The verdict on a file by its path alone.
 #[derive(Debug)]
 pub(super) struct Suspicion {
     /// The file and the directories above it, as far as their names suggest a secret.

@@ -1,4 +1,4 @@
-//! What becomes of the files that a job with `--sync` has deleted.
+//! Tests the trash for the files that a job with `--sync` has deleted.
 
 use std::fs;
 
