@@ -119,7 +119,10 @@ class FlockworkBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[
 
     def _threads(self) -> object:
         """As loky does, divides the CPUs among the workers."""
-        if chosen := self.inner_max_num_threads or os.environ.get("OMP_NUM_THREADS"):
+        inherited = os.environ.get("OMP_NUM_THREADS")
+        # The value that a node has set is meant for this job only.
+        is_from_node = inherited == os.environ.get("FLOCKWORK_THREADS")
+        if chosen := self.inner_max_num_threads or (None if is_from_node else inherited):
             return chosen
         if self._max_workers is None:
             return 1

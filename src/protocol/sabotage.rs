@@ -120,6 +120,8 @@ pub enum Bug {
     RepeatExitAfterKill,
     /// A memory gate admits no further job while the running ones have not ended.
     KeepGateClosed,
+    /// A job that has failed once on a node waits an hour for another one.
+    AvoidAfterOneFailure,
     /// The first "no such job" of an owner counts as the deletion of the job.
     TrustFirstAbsence,
 }

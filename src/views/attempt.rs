@@ -47,6 +47,10 @@ pub struct AttemptView {
     #[serde(default)]
     #[schema(required)]
     pub timed_out: bool,
+    /// True if the node has set `OMP_NUM_THREADS`, because the task shares the CPUs with others of its array.
+    #[serde(default)]
+    #[schema(required)]
+    pub shares_cpus: bool,
     /// Why the attempt has ended, for programs.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<EndCause>)]

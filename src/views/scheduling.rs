@@ -20,6 +20,8 @@ pub struct ExplanationView {
     pub state: JobState,
     /// The reason, in a sentence.
     pub reason: String,
+    /// The part of `reason` that says why the job leaves out nodes with room for it. Null if it leaves out none.
+    pub avoidance: Option<String>,
     /// The thing for which the job waits, if it is pending or its queue is paused. Null if only `reason` can say that.
     #[schema(value_type = Option<WaitingFor>)]
     pub waiting_for: Option<Word<WaitingFor>>,

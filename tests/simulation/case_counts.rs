@@ -79,7 +79,7 @@ const CHECKERS: &[(&str, f64)] = &[
     ("no attempt is claimed after a known stop request", 2.0),
     ("no blob is lost without faults", 2.0),
     ("no exit is repeated without a retry", 0.0),
-    ("no job waits behind one that does not fit", 0.0),
+    ("no job waits beside a free node without evidence", 0.0),
     ("no node uses more slots than it has", 0.0),
     ("no overlap without a fault", 5.0),
     ("no pod starts after its job was sealed", 2.0),

@@ -28,6 +28,7 @@ use flockwork_protocol::lifecycle::must_wait_for_majority;
 use flockwork_protocol::peer::Peer;
 use flockwork_protocol::pending_reason::{WaitingFor, pending_reason, wait_for_nodes};
 
+use crate::avoidance::AVOIDANCE_CHECKER;
 use crate::case_counts::CaseCounts;
 use crate::network::short;
 use crate::pods::{Run, slot_time_needed};
@@ -61,26 +62,6 @@ fn exceeds_parallel(peer: &Peer, job: ObjectId) -> bool {
     let is_running = |task: &ObjectId| records.get(*task).is_some_and(|held| held.state() == JobState::Running);
     let ahead = records.open_tasks(array).filter(|task| *task < job || is_running(task)).count();
     records.get(array).and_then(|held| held.record().parallel()).is_some_and(|most| ahead >= most as usize)
-}
-
-/// Whether the last three attempts of the task's array on `node` have failed or were too large for it, while one works elsewhere.
-fn array_fails_only_on(peer: &Peer, task: ObjectId, node: NodeId) -> bool {
-    let (mut here, mut works_elsewhere) = (Vec::new(), false);
-    for (_, held) in
-        peer.records().iter().filter(|(other, _)| other.without_task_number() == task.without_task_number())
-    {
-        for attempt in held.record().attempts.values() {
-            let was_too_large = attempt.memory_kill.is_some_and(|kill| kill.was_alone());
-            let has_failed = attempt.phase() == Phase::Failed || was_too_large;
-            if attempt.claim.executor.node != node {
-                works_elsewhere |= [Phase::Running, Phase::Succeeded].contains(&attempt.phase());
-            } else if has_failed || attempt.phase() == Phase::Succeeded {
-                here.push((attempt.outcome.at, has_failed));
-            }
-        }
-    }
-    here.sort();
-    works_elsewhere && here.last_chunk::<3>().is_some_and(|last| last.iter().all(|(_, has_failed)| *has_failed))
 }
 
 fn owes_hooks(peer: &Peer) -> bool {
@@ -201,8 +182,8 @@ impl World {
         peer.snapshot(now).hold_back.is_some_and(|hold| hold.holds(now.moment, record, peer.membership().view()))
     }
 
-    /// Checks that a due job starts soon if a node has free capacity for it, even if other jobs wait. `waited_seconds`
-    /// holds for how many seconds each job has waited although a node was free.
+    /// Checks that a due job starts soon if a node has free capacity for it, even if other jobs wait, unless there is
+    /// evidence against that node. `waited_seconds` holds for how many seconds each job has waited although a node was free.
     fn check_free_capacity_is_used(&mut self, waited_seconds: &mut BTreeMap<ObjectId, u32>) {
         let peers = || self.up().into_iter().filter_map(|node| self.peer(node));
         let open: BTreeSet<ObjectId> = peers().flat_map(|peer| peer.records().open().iter().copied()).collect();
@@ -214,16 +195,14 @@ impl World {
                 let view = peer.membership().view();
                 let info = peer.membership().me();
                 let reason = pending_reason(&record, view, wall, None)?;
-                let fits =
-                    view.get(&info.node).is_some_and(|member| shape.fits(member)) && !avoided.contains(&info.node);
+                let fits = view.get(&info.node).is_some_and(|member| shape.fits(member));
                 // A hold that preempts, as for the ranks of a job, admits no preemptible job.
                 let preempts = |bid: Bid| bid.holder.is_some() && bid.outlook == Outlook::Now;
                 let is_kept_out = Ticket::of(&record, i64::MAX).lane.preemptible
                     && view.get(&info.node).and_then(Bid::of).is_some_and(preempts);
                 let is_free = info.capacity.minus(&info.load.used).fits(&shape.need) && !is_kept_out;
                 let is_due = matches!(reason.waiting_for, WaitingFor::Resources | WaitingFor::Queue);
-                let is_paused = || peers().any(|holder| array_fails_only_on(holder, *job, info.node));
-                (is_due && fits && is_free && !is_paused() && !self.may_leave_out(&record, info)).then_some(())
+                (is_due && fits && is_free && !self.has_evidence_against(&record, info)).then_some(())
             };
             // An exclusive job also waits for attempts that may still run elsewhere, and a job in a queue for its place.
             let has_to_wait = record.spec().on_partition == OnPartition::Pause
@@ -238,13 +217,13 @@ impl World {
         let jobs: BTreeSet<ObjectId> = open.iter().filter_map(waits_needlessly).collect();
         let waited = waited_seconds.len();
         waited_seconds.retain(|job, _| jobs.contains(job));
-        self.count_judged("no job waits behind one that does not fit", waited - waited_seconds.len());
+        self.count_judged(AVOIDANCE_CHECKER, waited - waited_seconds.len());
         for job in jobs {
             let seconds = waited_seconds.entry(job).or_default();
             *seconds += 1;
             if *seconds == MAX_NEEDLESS_WAIT_SECONDS {
                 let what = format!("{} has waited for {seconds} s although a node has free capacity", short(job.0));
-                self.report_violation("no job waits behind one that does not fit", what);
+                self.report_violation(AVOIDANCE_CHECKER, what);
             }
         }
     }

@@ -7,6 +7,7 @@
 
 pub mod arrays;
 pub mod attempts;
+pub mod avoidance;
 pub mod case_counts;
 pub mod checkers;
 pub mod clients;

@@ -423,6 +423,7 @@ impl World {
         let left = PodArtifacts {
             result,
             files: self.ledger.left_files.get(&job).copied(),
+            usage: self.usage_at_kill(run),
             tails: OutputTails { stdout: Some((0, output)), ..OutputTails::default() },
             ..PodArtifacts::default()
         };

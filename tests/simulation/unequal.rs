@@ -10,14 +10,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flockwork_model::attempt::{Exit, Phase};
-use flockwork_model::crowding::{GateRoom, Program};
+use flockwork_model::attempt::{Exit, Phase, Usage};
 use flockwork_model::id::AttemptKey;
 use flockwork_model::job::Job;
 use flockwork_model::load::OtherUse;
-use flockwork_model::member::NodeInfo;
 use flockwork_model::pod::{PodEnd, PodEvent, PodSample, PodsSample, Shortage};
-use flockwork_model::shared_losses::SharedLosses;
 use flockwork_model::spec::Spec;
 
 use crate::network::short;
@@ -192,16 +189,11 @@ impl World {
         }
     }
 
-    /// Whether a job has a reason to leave out a node with free capacity: the node lacks the memory, or is slow.
-    pub fn may_leave_out(&self, record: &Job, info: &NodeInfo) -> bool {
-        let Some(quirks) = self.place_of(info.node).map(|node| self.nodes[node].quirks) else { return false };
-        let is_gated = Program::of(record).and_then(|program| GateRoom::on(info, program)) == Some(0);
-        let was_too_small = record.memory_kills().any(|kill| kill.was_alone());
-        let is_task = record.submission.task_of.is_some();
-        let must_run_apart = SharedLosses::of(record).excludes_node(info);
-        quirks.memory_bytes.is_some() && (is_gated || was_too_small)
-            || is_task && quirks.extra_time > 0
-            || must_run_apart
+    /// The memory that a killed pod has reached.
+    pub fn usage_at_kill(&self, run: usize) -> Option<Usage> {
+        let node = self.hunger.killed.contains(&run).then(|| self.ledger.runs[run].node)?;
+        let others: u64 = self.memory_of_pods(node).iter().map(|(_, bytes)| bytes).sum();
+        Some(Usage { cpu_ms: None, peak_memory_bytes: Some(self.room_bytes(node).saturating_sub(others)) })
     }
 
     /// Checks that each command which has exited with an error counts as a failure, and that only kills are forgiven.

@@ -521,7 +521,7 @@ pub(crate) async fn explain(
 ) -> Result<Json<ExplanationView>, ApiError> {
     let record = app.job(prefix).await?.record;
     let (prefix, need) = (record.id.into(), record.need());
-    let Explanation { id, state, reason, waiting_for, owner, due_at, ahead, nodes } =
+    let Explanation { id, state, reason, avoidance, waiting_for, owner, due_at, ahead, nodes } =
         app.answer(app.handle().explain(prefix)).await?;
     let reason = Box::pin(super::holding_step::add_to(reason, &app, &record)).await;
     // The published snapshot may be older than the start of the job.
@@ -545,7 +545,7 @@ pub(crate) async fn explain(
     };
     let (owner, nodes) = (node_ref(owner, names), nodes.into_iter().map(fit).collect());
     let waiting_for = waiting_for.map(Into::into);
-    Ok(Json(ExplanationView { id, state, reason, waiting_for, owner, due_at, ahead, nodes }))
+    Ok(Json(ExplanationView { id, state, reason, avoidance, waiting_for, owner, due_at, ahead, nodes }))
 }
 
 pub(super) fn view(app: &App, answer: &JobSnapshot) -> JobView {

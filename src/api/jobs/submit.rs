@@ -36,7 +36,6 @@ use flockwork_model::member::ClusterView;
 use flockwork_model::request::{ErrorCode, JobDraft, RequestError, Submitted};
 use flockwork_model::schedule::PLANNED_AT;
 use flockwork_model::shape::Shape;
-use flockwork_model::sharing::MAX_AVOIDED_NODES;
 use flockwork_model::spec::Spec;
 use flockwork_model::work::Reach;
 use flockwork_views::{BulkView, ErrorBody, OutcomeView, SubmittedView};
@@ -209,7 +208,7 @@ pub(super) async fn retry_draft(
             if let Some((array, numbers)) = spec.array.as_mut().zip(work.to_retry(old.id)) {
                 **array = array.filtered(|number| numbers.contains(&number))?;
             }
-            spec.avoided_nodes = work.failing_nodes().into_iter().take(MAX_AVOIDED_NODES).collect();
+            spec.avoided_nodes = work.failing_nodes();
         }
     }
     // With `cache`, the retry of a success would reuse that success.

@@ -409,6 +409,7 @@ fn attempt_view(
         exit_code: exit.exit_code,
         signal: exit.signal,
         timed_out: exit.timed_out,
+        shares_cpus: attempt.shares_cpus,
         cause: attempt.end_cause().map(Word::Known),
         reason: match (attempt.outcome.exit, attempt.outcome.reason.as_str()) {
             _ if attempt.is_live() && attempt.was_revived() => "continues: its node is back".to_owned(),

@@ -16,6 +16,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Without a spinner, only a warning about the checkpoint can be new, and that takes a minute to appear.
 const CHECKPOINT_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
 
+/// Without a spinner, the owner is asked only after so many polls whether a pending job avoids nodes, because that costs it more.
+const FIRST_QUESTION: u32 = 2;
+const POLLS_BETWEEN_QUESTIONS: u32 = 10;
+
 /// The number of steps of the progress bar.
 const PROGRESS_PARTS: u64 = 1_000;
 
@@ -29,6 +33,7 @@ pub(crate) async fn show_status(
 ) -> std::convert::Infallible {
     let mut style = indicatif::ProgressStyle::with_template("{wide_bar} {percent}% {msg}, {elapsed}").ok();
     let mut shown_fault = None;
+    let mut polls_until_question = Some(FIRST_QUESTION);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Ok(job) = client.job(id).await else { continue };
@@ -40,6 +45,10 @@ pub(crate) async fn show_status(
             let Some(spinner) = bar.filter(|bar| !bar.is_hidden() && !bar.is_finished() && bar.length().is_none())
             else {
                 job_warnings::show(&job);
+                polls_until_question = match polls_until_question {
+                    Some(0) => (!show_avoidance(client, id).await).then_some(POLLS_BETWEEN_QUESTIONS),
+                    polls => polls.map(|polls| polls - 1),
+                };
                 continue;
             };
             if let Ok(explained) = client.explain(id).await
@@ -83,6 +92,12 @@ pub(crate) async fn show_status(
             bar.set_message(printable(&progress.message).into_owned());
         }
     }
+}
+
+/// Says why a job leaves out nodes with room. Returns whether it does.
+async fn show_avoidance(client: &Client, id: ObjectId) -> bool {
+    let avoidance = client.explain(id).await.ok().and_then(|answer| answer.avoidance);
+    avoidance.inspect(|why| note(&format!("{}: {}", short_id(id), printable(why)))).is_some()
 }
 
 /// The node and the reason of the last returned attempt, if the job has not started although nodes have tried twice.

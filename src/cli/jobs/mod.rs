@@ -30,7 +30,7 @@ use std::time::Duration;
 use clap::Args;
 use flockwork_model::array::Row;
 use flockwork_model::id::ObjectId;
-use flockwork_model::job::JobState;
+use flockwork_model::job::{JobState, WaitingFor};
 use flockwork_model::time::{Timestamp, duration};
 use flockwork_views::{AttemptView, JobView, ProgressView, UsageView, Word};
 use serde_json::Value;
@@ -51,7 +51,7 @@ use crate::client::waiting::wait_for;
 use crate::job_names::{Intent, full_id};
 use crate::output::job::{exit_code_for_shell, gap_in_resumed_files, shortfall_of_copies, with_other_nodes};
 use crate::output::render::joined;
-use crate::submit::failure_summary::Failures;
+use crate::submit::failure_summary::{Failures, thread_hint_of_tasks};
 use crate::submit::sigterm::OnSigterm;
 use crate::submit::warnings::{SERVICE_ADVICE, is_service_without_retries};
 
@@ -93,6 +93,10 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
             let reason = if job.state == JobState::Running && !job.steps.is_empty() {
                 // Only the explanation names the step that holds the flow up.
                 client.explain(job.id).await.map_or_else(|_| job.reason.clone(), |answer| answer.reason)
+            } else if job.waiting_for == Some(WaitingFor::Resources.into())
+                && let Some(avoidance) = client.explain(job.id).await.ok().and_then(|answer| answer.avoidance)
+            {
+                avoidance
             } else {
                 with_task_names(&client, &job, &job.reason).await
             };
@@ -109,6 +113,7 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
                 uses.push(("warning", warning.to_owned()));
             }
             uses.extend(notes::of_placement(&job).iter().map(|note| ("placement", printable(&note.text).into_owned())));
+            uses.extend(thread_hint_of_tasks(&client, &job).await.map(|hint| ("note", hint.to_owned())));
             uses.extend(notes::lines(&job).iter().map(|line| ("warning", printable(line).into_owned())));
             let job = JobView { reason, ..job };
             print_job(session, &job, &answer.body, &uses)?;

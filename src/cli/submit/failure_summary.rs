@@ -51,6 +51,23 @@ pub(crate) struct Failures {
     retry: Option<String>,
     /// The number of failed jobs on each node.
     nodes: BTreeMap<String, usize>,
+    thread_hint: Option<&'static str>,
+}
+
+/// Names our `OMP_NUM_THREADS` if a task has failed with it, because the same command may work as a single job.
+fn thread_hint(job: &JobView) -> Option<&'static str> {
+    let had_variable = job.representative_attempt()?.shares_cpus && !job.spec.env.contains_key("OMP_NUM_THREADS");
+    (had_variable && job.state == JobState::Failed).then_some(
+        "flockwork has set OMP_NUM_THREADS to share the CPUs. If that is the cause, put `env -u OMP_NUM_THREADS` before the command",
+    )
+}
+
+/// Returns the [`thread_hint`] of a task, or of the first failed task of an array.
+pub(crate) async fn thread_hint_of_tasks(client: &Client, job: &JobView) -> Option<&'static str> {
+    if job.tasks.as_ref().is_none_or(|tasks| tasks.failed == 0) {
+        return thread_hint(job);
+    }
+    thread_hint(client.tasks(job.id).in_state(JobState::Failed).page(1, None).await.ok()?.jobs.first()?)
 }
 
 /// Returns the reason of a failure without the note about a missing directory. Only that note names a node, so equal
@@ -92,6 +109,7 @@ impl Failures {
         if self.retry.is_none() {
             self.retry = retry_command(job, &short_id(job.array.unwrap_or(job.id)));
         }
+        self.thread_hint = self.thread_hint.or(thread_hint(job));
         notes::show_missing_directory(job);
         self.reasons.entry(common_reason(job)).or_insert_with(|| (0, (job.id, job.short_id()))).0 += 1;
         if self.listed.len() < MAX_LISTED {
@@ -160,6 +178,7 @@ impl Failures {
         for selection in selections {
             text.push_str(&format!("  more: flockwork ps --state failed {}\n", printable(&selection)));
         }
+        text.extend(self.thread_hint.map(|hint| format!("  note: {hint}\n")));
         text.extend(self.retry.iter().map(|command| format!("  try: {command}\n")));
         write_stderr(&text);
     }

@@ -55,9 +55,21 @@ pub(super) fn slurm_limits(start: &PodStart) -> Option<(&'static str, String)> {
     Some(("FLOCKWORK_JOB_LIMITS", limits.to_string()))
 }
 
-/// Limits the threads of a task that shares the CPUs with others. Any other value of the variable replaces this one.
-pub(crate) fn shared_threads(start: &PodStart) -> Option<(&'static str, String)> {
-    start.threads.map(|threads| ("OMP_NUM_THREADS", threads.to_string()))
+/// Limits the threads of a job to its share of the CPUs. Any other value of the variable replaces this one.
+pub(crate) fn shared_threads(start: &PodStart) -> Vec<(&'static str, String)> {
+    thread_variables(&start.submission.spec, start.threads)
+}
+
+/// `FLOCKWORK_THREADS` tells commands in the job that the value is ours, so that they do not pass it to other jobs.
+fn thread_variables(spec: &Spec, threads: Option<u32>) -> Vec<(&'static str, String)> {
+    let Some(threads) = threads.filter(|_| !spec.env.contains_key("OMP_NUM_THREADS")) else { return Vec::new() };
+    // GROMACS aborts if the variable differs from `-ntomp`.
+    let mut named = values_of(spec, &["-ntomp"]).filter_map(|value| value.parse::<u32>().ok());
+    let threads = named.next().filter(|named| *named > 0).unwrap_or(threads);
+    if named.any(|other| other != threads) {
+        return Vec::new();
+    }
+    ["OMP_NUM_THREADS", "FLOCKWORK_THREADS"].map(|name| (name, threads.to_string())).into()
 }
 
 /// The variables that let common programs follow the options of a job. The job's own `env` replaces them.
@@ -67,7 +79,7 @@ pub(crate) fn defaults_for_programs(start: &PodStart) -> impl Iterator<Item = (&
     let unbuffered = ("PYTHONUNBUFFERED", "1".to_owned());
     // torchrun would kill its workers 30 s after SIGTERM.
     let grace = spec.stop_grace.map(|grace| ("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", grace.as_secs().max(30).to_string()));
-    let threads = threads_of_process(spec).map(|threads| ("OMP_NUM_THREADS", threads.to_string()));
+    let threads = thread_variables(spec, threads_of_process(spec));
     [unbuffered].into_iter().chain(grace).chain(threads).chain(mpi::without_binding(start))
 }
 
@@ -90,18 +102,34 @@ fn threads_of_process(spec: &Spec) -> Option<u32> {
     Some((cpus / processes.max(1)).max(1))
 }
 
-/// Returns the value of `--nproc-per-node`, also behind `uv run` or in the text of `sh -c`.
 fn workers_of_torchrun(spec: &Spec) -> Option<&str> {
-    let words = spec.command.iter().flat_map(|text| text.split([' ', '\t', '\n', '=', '"', '\'']));
-    let mut from_option = words
-        .filter(|word| !word.is_empty())
-        .skip_while(|word| !["--nproc-per-node", "--nproc_per_node"].contains(word));
-    from_option.nth(1).or_else(|| spec.env.get("PET_NPROC_PER_NODE").map(String::as_str))
+    let from_option = values_of(spec, &["--nproc-per-node", "--nproc_per_node"]).next();
+    from_option.or_else(|| spec.env.get("PET_NPROC_PER_NODE").map(String::as_str))
+}
+
+/// Returns the values of an option with one of these `names`, also behind `uv run` or in the text of `sh -c`.
+fn values_of<'a>(spec: &'a Spec, names: &'static [&'static str]) -> impl Iterator<Item = &'a str> {
+    let words = spec.command.iter().flat_map(|text| text.split([' ', '\t', '\n', '=', '"', '\'', ';', ')']));
+    let words = words.filter(|word| !word.is_empty());
+    words.clone().zip(words.skip(1)).filter(move |(word, _)| names.contains(word)).map(|(_, value)| value)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn variable_agrees_with_the_option_of_gromacs() {
+        for (command, threads) in [
+            ("gmx mdrun -ntomp 2; gmx energy", Some("2")),
+            ("gmx mdrun -ntomp $OMP_NUM_THREADS", Some("8")),
+            ("gmx mdrun -ntomp 2 && gmx mdrun -ntomp 4", None),
+            ("blastn -num_threads 2", Some("8")),
+        ] {
+            let spec = Spec { command: ["sh", "-c", command].map(str::to_owned).into(), ..Spec::default() };
+            assert_eq!(thread_variables(&spec, Some(8)).first().map(|(_, value)| &**value), threads, "{command}");
+        }
+    }
 
     #[test]
     fn workers_of_torchrun_divide_the_cpus() {

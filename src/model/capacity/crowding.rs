@@ -7,11 +7,21 @@ use serde::{Deserialize, Serialize};
 use crate::job::Job;
 use crate::load::NodeLoad;
 use crate::member::NodeInfo;
+use crate::work::PYTHON_WORKERS;
 
 /// The maximum number of memory gates of one node.
 pub const MAX_MEMORY_GATES: usize = 8;
 
-/// A hash that jobs share if they probably need the same memory.
+/// So many failed tasks count as evidence against a node. Fewer may have had bad inputs.
+pub const FAILURES_AS_PROOF: usize = 3;
+
+/// Programs that run the script which a later word names.
+const LAUNCHERS: [&str; 16] = [
+    "sh", "bash", "dash", "zsh", "env", "exec", "time", "nice", "uv", "run", "python", "perl", "node", "java", "julia",
+    "Rscript",
+];
+
+/// A hash that jobs share if they probably need the same memory: the tasks of one array, or single jobs with one script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Program(pub u32);
 
@@ -23,8 +33,19 @@ impl Program {
             return None;
         }
         let mut hash = crc32fast::Hasher::new();
-        for name in [spec.submitted_by.as_ref(), spec.command.first(), spec.handler.as_ref(), spec.image.as_ref()] {
-            hash.update(name.map_or(&[], String::as_bytes));
+        // These clients wrap the user's command, and put its program or function into the name. They also split their work at will.
+        let is_wrapped =
+            spec.env.contains_key("PARALLEL_SEQ") || spec.command.iter().any(|word| PYTHON_WORKERS.contains(&&**word));
+        let script = match record.submission.task_of {
+            Some(task) if !is_wrapped => {
+                hash.update(&task.array.0.to_le_bytes());
+                None
+            }
+            _ if is_wrapped || spec.env.contains_key("SLURM_JOB_USER") => spec.name.as_deref().map(without_number),
+            Some(_) | None => script_of(&spec.command),
+        };
+        for name in [spec.submitted_by.as_deref(), script, spec.handler.as_deref(), spec.image.as_deref()] {
+            hash.update(name.unwrap_or_default().as_bytes());
             hash.update(&[0]);
         }
         hash.update(&spec.memory.bytes.to_le_bytes());
@@ -32,6 +53,22 @@ impl Program {
         hash.update(&[spec.submitter_jobs.len() as u8, spec.preemptible.into()]);
         Some(Self(hash.finalize()))
     }
+}
+
+/// Guesses the word that names the work of a command, such as `fit.py` in `sh -c 'cd src && python3 -u fit.py 7'`.
+fn script_of(command: &[String]) -> Option<&str> {
+    let is_setup =
+        |part: &&str| matches!(part.split_whitespace().next(), Some("cd" | "set" | "export" | "source" | "."));
+    let is_launcher =
+        |word: &str| word.rsplit('/').next().is_some_and(|name| LAUNCHERS.contains(&without_number(name)));
+    let parts = command.iter().flat_map(|text| text.split(['&', ';', '\n'])).filter(|part| !is_setup(part));
+    parts
+        .flat_map(str::split_whitespace)
+        .find(|word| !(word.starts_with('-') || word.contains('=') || is_launcher(word)))
+}
+
+fn without_number(name: &str) -> &str {
+    name.trim_end_matches(|last: char| last.is_ascii_digit() || last == '.')
 }
 
 /// A memory gate, as its node gossips it.

@@ -14,8 +14,8 @@ use crate::notes::OptionNames;
 pub const OUT_OF_MEMORY: &str = "out_of_memory";
 /// The advice that follows a note about [`OUT_OF_MEMORY`].
 pub const RESERVE_MEMORY: &str = "reserve_memory";
-/// Tasks wait for memory now.
-pub const MEMORY_WAIT: &str = "memory_wait";
+/// Tasks wait now, although a node has room for them.
+pub const AVOIDED_NODE: &str = "avoided_node";
 pub const FAILING_NODE: &str = "failing_node";
 pub const SLOW_NODE: &str = "slow_node";
 /// A task that still runs has taken much longer than the others.
@@ -24,7 +24,7 @@ pub const SLOW_TASK: &str = "slow_task";
 /// A fact that the cluster has learnt from the tasks of an array.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct PlacementNote {
-    /// One of `out_of_memory`, `reserve_memory`, `failing_node` and `slow_node`, which stay, or `memory_wait` and `slow_task`,
+    /// One of `out_of_memory`, `reserve_memory`, `failing_node` and `slow_node`, which stay, or `avoided_node` and `slow_task`,
     /// which end with their cause. Later versions may add kinds.
     pub kind: String,
     /// The note, for people.

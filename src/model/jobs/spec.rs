@@ -271,8 +271,8 @@ pub struct Spec {
     /// The tasks of an array. The job then runs its command once for each task, as a job of its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub array: Option<Box<Array>>,
-    /// IDs of the nodes that the job uses only if no other node can run it. For the retry of an array, the node names those on
-    /// which tasks have only failed. `key` and `cache` do not compare the field.
+    /// For the retry of an array, the IDs of the nodes on which tasks have only failed, each once for every failure, up to three
+    /// times. They are the last choice, and after three failures the job waits for others. `key` and `cache` do not compare the field.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub avoided_nodes: Vec<NodeId>,

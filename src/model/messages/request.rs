@@ -698,6 +698,9 @@ pub struct Explanation {
     pub state: JobState,
     /// The reason, as a sentence for users.
     pub reason: String,
+    /// The part of `reason` that says why the job leaves out nodes with room for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub avoidance: Option<String>,
     /// The thing for which a pending job waits, or the pause of the queue that holds the tasks of an array back.
     #[serde(default, deserialize_with = "known_condition")]
     pub waiting_for: Option<WaitingFor>,

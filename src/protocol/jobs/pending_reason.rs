@@ -1,20 +1,18 @@
 //! Explains to users why a pending job does not run yet.
 //!
 //! Every node can compute the reason from the job's record and its own view of the members. Therefore `job`, `explain`,
-//! the web page and the API all show the same reason. Only the owner knows the limit of a queue, and whether it is paused.
+//! the web page and the API all show the same reason. Only the owner knows the state of a queue, and the nodes that a job avoids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flockwork_model::attempt::Attempt;
-use flockwork_model::crowding::{GateRoom, Program};
 use flockwork_model::id::NodeId;
 use flockwork_model::job::{Job, JobState};
 use flockwork_model::member::{ClusterView, Member, majority_in_reach};
 pub use flockwork_model::phrases::paused_queue_reason;
 use flockwork_model::resources::Resources;
 use flockwork_model::shape::Shape;
-use flockwork_model::shared_losses::SharedLosses;
 use flockwork_model::time::{Now, Timestamp};
 
 use super::lifecycle::{must_wait_for_majority, waits_for_jobs};
@@ -137,22 +135,7 @@ pub fn pending_reason(
         let sentence = format!("waits for free resources on {nodes} nodes at once; {free_nodes} have them now");
         return because(WaitingFor::Resources, sentence);
     }
-    let unsuitable = record.unsuitable_nodes();
-    let has_other_node = view.values().any(|member| shape.fits(member) && !unsuitable.contains(&member.info.node));
-    let is_gated =
-        |member: &Member| Program::of(record).and_then(|program| GateRoom::on(&member.info, program)) == Some(0);
-    let losses = SharedLosses::of(record);
-    let sentence = if free_nodes > 0 && view.values().filter(|member| is_free(member)).all(is_gated) {
-        "waits for memory: the nodes with a free slot ran out of memory with such jobs, so they run fewer at once"
-            .to_owned()
-    } else if free_nodes > 0
-        && view.values().filter(|member| is_free(member)).all(|member| losses.excludes_node(&member.info))
-    {
-        "waits to run apart from the jobs with which it was lost twice, because one of them may crash its node"
-            .to_owned()
-    } else if !unsuitable.is_empty() && has_other_node {
-        "waits for free resources on a node on which it has not failed yet".to_owned()
-    } else if let Some(member) = view.values().find(|member| is_free(member)) {
+    let sentence = if let Some(member) = view.values().find(|member| is_free(member)) {
         format!("waits for free resources: {} has last reported enough, but has not taken the job", member.info.name)
     } else {
         let fitting = || view.values().filter(|member| shape.fits(member)).map(|member| member.info.free());

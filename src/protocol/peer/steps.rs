@@ -288,9 +288,9 @@ impl Peer {
                 self.base.agenda.reconsider(after.id);
                 self.owner.handle_task_change(&mut self.base, &after);
                 self.retention.note_new_files(&self.base, now, before.as_deref(), &after);
-                if !after.attempts.values().any(|attempt| attempt.is_live()) {
-                    self.base.agenda.reconsider_all(self.base.dispatcher.handle_rest(now.moment, &after));
-                }
+                let records = self.base.replica.records();
+                let again = self.base.dispatcher.handle_change(now.moment, before.as_deref(), &after, records);
+                self.base.agenda.reconsider_all(again);
                 self.clients.handle_change(&mut self.base, now, before.as_deref(), &after);
             }
             ReplicaEvent::Merged { from, before, after } => {

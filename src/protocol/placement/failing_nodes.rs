@@ -1,7 +1,7 @@
 //! Notices that the jobs of one array or submit keep failing on a node, and not on others.
 //!
-//! - That node then gets these jobs one at a time, with growing pauses. Other jobs get it as before.
-//! - The pauses double only with proof that the node is the cause. Neighbouring rows of a sweep often share a bad parameter.
+//! - That node then rests, and gets one trial job after each rest. Other jobs get it as before.
+//! - The rests double only with proof that the node is the cause. Neighbouring rows of a sweep often share a bad parameter.
 //! - Until a job has succeeded on a node, a failure there leaves its slot empty, because the neighbours may be about to fail too.
 //! - A success there ends this. So does an attempt that runs much longer than the failed ones.
 //! - A wrong command fails on all nodes, so it pauses none.
@@ -10,16 +10,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flockwork_model::attempt::{Attempt, Phase};
-use flockwork_model::crowding::MemoryKill;
+use flockwork_model::crowding::{FAILURES_AS_PROOF, MemoryKill};
 use flockwork_model::id::{NodeId, ObjectId};
-use flockwork_model::job::{Job, Submission};
+use flockwork_model::job::{Job, JobState, Submission};
 use flockwork_model::time::Moment;
 
+use crate::records::Records;
+
 /// After how many failures in a row a node is paused.
-const MAX_FAILURES: u32 = 3;
+const MAX_FAILURES: u32 = FAILURES_AS_PROOF as u32;
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
-/// The first pause if no job has ever worked on the node. It then probably lacks something, which takes a person to repair.
-const FIRST_PAUSE_WITHOUT_SUCCESS: Duration = Duration::from_secs(60);
+/// The first pause if no job has ever worked on the node, so that it probably lacks something.
+const FIRST_PAUSE_WITHOUT_SUCCESS: Duration = Duration::from_secs(10);
 const MAX_PAUSE: Duration = Duration::from_secs(3_600);
 /// The same without proof. Twenty failures then take 10 seconds, and seventy a quarter of an hour.
 const FIRST_UNPROVEN_PAUSE: Duration = Duration::from_millis(250);
@@ -35,21 +37,9 @@ const START_SPREAD: Duration = Duration::from_secs(2);
 /// How often groups are forgotten that have had no attempt since the last time. Those with a failing node stay for `MAX_PAUSE`.
 const FORGET_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The tasks of one array, or the jobs of one submit.
+/// The tasks of one array or of one list of arrays, or the jobs of one submit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Group(u32);
-
-impl Group {
-    pub(super) fn of(record: &Job) -> Self {
-        let Submission { task_of, coordinator, submitted_at, .. } = &*record.submission;
-        let id = task_of.map_or(u128::from(coordinator.0) << 64 | u128::from(submitted_at.0), |task| task.array.0);
-        Self::of_array(ObjectId(id))
-    }
-
-    pub(super) fn of_array(array: ObjectId) -> Self {
-        Self(crc32fast::hash(&array.0.to_le_bytes()))
-    }
-}
 
 /// The failures in a row on this node, of whichever groups.
 #[derive(Debug, Default)]
@@ -86,6 +76,8 @@ pub(super) struct FailingNodes {
     /// The histories whose node may be paused. Each queued job looks for one, and a group may run on all nodes.
     failing: BTreeSet<(Group, NodeId)>,
     running: BTreeMap<ObjectId, (Group, NodeId, Moment)>,
+    /// The open arrays that are parts of a [list](flockwork_model::array::group), as those of `parallel --trc` are.
+    lists: BTreeMap<ObjectId, Group>,
     forgotten_at: Option<Moment>,
 }
 
@@ -111,15 +103,52 @@ struct History {
 }
 
 impl History {
-    /// Whether no job has succeeded yet, and the neighbours of a failed one have neither ended nor clearly outlived it.
-    fn awaits_neighbours(&self, now: Moment) -> bool {
-        let trial = self.longest_failure * 3 / 2 + START_SPREAD;
-        let is_young = self.latest_starts[0].is_some_and(|start| now.since(start) < trial);
-        !self.has_succeeded && self.failures > 0 && self.running > 0 && is_young
+    /// If no job has succeeded yet, returns when the running neighbours of a failed one will have clearly outlived it.
+    fn awaits_neighbours(&self, now: Moment) -> Option<Moment> {
+        let end = self.latest_starts[0]? + self.longest_failure * 3 / 2 + START_SPREAD;
+        (!self.has_succeeded && self.failures > 0 && self.running > 0 && now < end).then_some(end)
+    }
+
+    /// When the running trial will count as sound.
+    fn end_of_trial(&self) -> Option<Moment> {
+        Some(self.trial_since? + self.longest_failure * 2 + TRIAL_TIME)
     }
 }
 
 impl FailingNodes {
+    pub(super) fn group_of(&self, record: &Job) -> Group {
+        let Submission { task_of, coordinator, submitted_at, .. } = &*record.submission;
+        let of_submit = ObjectId(u128::from(coordinator.0) << 64 | u128::from(submitted_at.0));
+        self.group_of_array(task_of.map_or(of_submit, |task| task.array))
+    }
+
+    pub(super) fn group_of_array(&self, array: ObjectId) -> Group {
+        self.lists.get(&array).copied().unwrap_or_else(|| Group(crc32fast::hash(&array.0.to_le_bytes())))
+    }
+
+    /// Follows the tasks of lists in all records of this node. Their arrays have different owners, and each would learn anew.
+    pub(super) fn handle_change(&mut self, now: Moment, before: Option<&Job>, after: &Job, records: &Records) {
+        if let Some(task) = after.submission.task_of {
+            if let Some((&group, attempt)) = self.lists.get(&task.array).zip(after.last_attempt())
+                && before.map_or(0, |before| before.attempts.len()) < after.attempts.len()
+                && !self.running.contains_key(&after.id)
+            {
+                self.handle_claim(now, group, after.id, attempt.claim.executor.node);
+            }
+        } else if !self.lists.contains_key(&after.id)
+            && let Some(list) = after.spec().group().filter(|_| !after.state().is_terminal())
+        {
+            let group = Group(crc32fast::hash(list.as_bytes()));
+            self.lists.insert(after.id, group);
+            // The first tasks often arrive just before their array.
+            for task in records.open_tasks(after.id).filter_map(|task| Some(records.get(task)?.record())) {
+                if let Some(attempt) = task.last_attempt().filter(|attempt| attempt.is_live()) {
+                    self.handle_claim(now, group, task.id, attempt.claim.executor.node);
+                }
+            }
+        }
+    }
+
     /// Keeps a failing node from getting a second job while the first one is offered.
     pub(super) fn handle_offer(&mut self, group: Group, node: NodeId, until: Moment) {
         if let Some(history) = self.groups.get_mut(&group).and_then(|nodes| nodes.get_mut(&node)) {
@@ -137,7 +166,7 @@ impl FailingNodes {
         history.trial_since.get_or_insert(now);
     }
 
-    pub(super) fn forget(&mut self, job: ObjectId) {
+    fn forget(&mut self, job: ObjectId) {
         if let Some((.., since)) = self.running.get(&job) {
             self.handle_end(*since, job, None);
         }
@@ -158,7 +187,7 @@ impl FailingNodes {
         history.longest_failure = history.longest_failure.max(now.since(since));
         history.failing_since.get_or_insert(since);
         if history.failures < MAX_FAILURES {
-            return (history.awaits_neighbours(now) && self.failing.insert((group, node))).then_some(group);
+            return (history.awaits_neighbours(now).is_some() && self.failing.insert((group, node))).then_some(group);
         }
         let is_new = self.failing.insert((group, node));
         let is_proven = self.is_cause(group, node);
@@ -226,10 +255,13 @@ impl FailingNodes {
         self.history(group, node).is_some_and(|history| history.failures > 0) && self.works_beside(group, node)
     }
 
+    pub(super) fn works_only_beside(&self, group: Group, node: NodeId) -> bool {
+        self.is_doubtful(group, node) && self.history(group, node).is_some_and(|history| !history.has_succeeded)
+    }
+
     /// Whether the group keeps failing on this node, and not on others.
     pub(super) fn is_bad(&self, now: Moment, group: Group, node: NodeId) -> bool {
-        let has_recovered =
-            |it: &History| it.trial_since.is_some_and(|since| now.since(since) > it.longest_failure * 2 + TRIAL_TIME);
+        let has_recovered = |it: &History| it.end_of_trial().is_some_and(|end| now > end);
         let Some(bad) = self.history(group, node).filter(|it| it.failures >= MAX_FAILURES && !has_recovered(it)) else {
             return false;
         };
@@ -238,11 +270,12 @@ impl FailingNodes {
         self.sound_beside(group, node).any(|it| it.has_succeeded || it.trial_since.is_none_or(is_old))
     }
 
-    /// Whether the node gets no job of the group now.
-    pub(super) fn is_paused(&self, now: Moment, group: Group, node: NodeId) -> bool {
-        let Some(history) = self.history(group, node) else { return false };
-        let has_pause = history.trial_since.is_some() || history.paused_until > Some(now);
-        history.awaits_neighbours(now) && self.works_beside(group, node) || has_pause && self.is_bad(now, group, node)
+    /// Returns until when the node gets no job of the group, if it gets none now.
+    pub(super) fn end_of_rest(&self, now: Moment, group: Group, node: NodeId) -> Option<Moment> {
+        let history = self.history(group, node)?;
+        let pause = history.end_of_trial().or(history.paused_until).filter(|end| *end > now);
+        let for_neighbours = history.awaits_neighbours(now).filter(|_| self.works_beside(group, node));
+        pause.filter(|_| self.is_bad(now, group, node)).max(for_neighbours)
     }
 
     /// The nodes that are clearly the cause of the group's failures, because a job has succeeded elsewhere.
@@ -254,11 +287,17 @@ impl FailingNodes {
         })
     }
 
-    pub(super) fn forget_old(&mut self, now: Moment) {
+    /// `state_of` returns the state of a job whose record this node holds.
+    pub(super) fn forget_old(&mut self, now: Moment, state_of: impl Fn(ObjectId) -> Option<JobState>) {
         if self.forgotten_at.is_some_and(|at| now.since(at) < FORGET_INTERVAL) {
             return;
         }
         self.forgotten_at = Some(now);
+        self.lists.retain(|array, _| state_of(*array).is_some_and(|state| !state.is_terminal()));
+        let gone = self.running.keys().copied().filter(|job| state_of(*job) != Some(JobState::Running));
+        for job in gone.collect::<Vec<_>>() {
+            self.forget(job);
+        }
         let matters = |it: &History| {
             let kept_for =
                 if it.failures < MAX_FAILURES && it.unstartable_since.is_none() { FORGET_INTERVAL } else { MAX_PAUSE };
@@ -277,6 +316,12 @@ mod tests {
     const NOW: Moment = Moment::START;
     const GROUP: Group = Group(1);
     const BAD: NodeId = NodeId(1);
+
+    impl FailingNodes {
+        fn is_paused(&self, now: Moment, group: Group, node: NodeId) -> bool {
+            self.end_of_rest(now, group, node).is_some()
+        }
+    }
 
     fn fail(nodes: &mut FailingNodes, node: NodeId, times: usize) {
         for _ in 0..times {
@@ -316,7 +361,7 @@ mod tests {
             assert!(nodes.is_paused(failed_at, GROUP, BAD) && nodes.has_failing_node(GROUP));
         }
         let paused_after = |seconds| nodes.is_paused(failed_at + FIRST_PAUSE * seconds, GROUP, BAD);
-        assert!(paused_after(59) && !paused_after(60));
+        assert!(paused_after(9) && !paused_after(10));
     }
 
     #[test]
@@ -366,9 +411,9 @@ mod tests {
         nodes.handle_end(NOW, ObjectId(1), Some(false));
         assert!(!nodes.has_failing_node(GROUP));
         fail(&mut nodes, BAD, 3);
-        nodes.forget_old(NOW);
+        nodes.forget_old(NOW, |_| None);
         assert!(nodes.has_failing_node(GROUP));
-        nodes.forget_old(NOW + MAX_PAUSE);
+        nodes.forget_old(NOW + MAX_PAUSE, |_| None);
         assert!(!nodes.has_failing_node(GROUP));
     }
 

@@ -4,7 +4,7 @@
 //! there, because no third one fits into the memory that they leave.
 //!
 //! - Only evidence closes a gate: a kill, or a machine that keeps swapping. An estimate would stop work that succeeds.
-//! - A gate opens as far as the measured jobs fit, and disappears when none of them runs any more.
+//! - A gate opens as far as the measured jobs and the victim fit, and disappears when none of them runs any more.
 //! - Every wait has an end, because the running jobs may wait for one that the gate keeps out.
 
 use std::collections::BTreeMap;
@@ -43,6 +43,7 @@ pub(super) struct MemoryGates {
 struct Gate {
     /// It is 0 if the victim was the only such job, and jobs of other programs have the memory.
     limit: u32,
+    /// The memory that the victim had reached. It is 0 once a job of that size has ended.
     victim_bytes: u64,
     /// The peak of a job that has ended, and until when its successors may still grow to that size.
     recent_peak: (u64, Moment),
@@ -87,12 +88,15 @@ impl Gate {
         let period = std::mem::replace(&mut self.period, Period::new(now));
         let (recent_bytes, counts_until) = self.recent_peak;
         let mut job_bytes = period.peak_bytes.max(if now < counts_until { recent_bytes } else { 0 });
+        // The victim had not reached its full size, and the next job may be the victim again.
+        let victim_bytes = self.victim_bytes + self.victim_bytes / 4;
         if self.limit == 0 {
-            // The victim had not reached its full size.
-            job_bytes = job_bytes.max(self.victim_bytes + self.victim_bytes / 4);
+            job_bytes = job_bytes.max(victim_bytes);
         }
+        let victims = period.room_bytes.saturating_sub(used.memory_bytes).checked_div(victim_bytes);
+        let most = victims.map_or(u64::MAX, |victims| victims.saturating_add(used.jobs.into()));
         match period.room_bytes.checked_div(job_bytes + job_bytes / 10) {
-            Some(fitting) => self.limit = self.limit.max(u32::try_from(fitting).unwrap_or(u32::MAX)),
+            Some(fitting) => self.limit = self.limit.max(u32::try_from(fitting.min(most)).unwrap_or(u32::MAX)),
             // These jobs are too short for a measurement, unless some have yet to start.
             None if used.jobs == 0 => return false,
             None => {}
@@ -129,6 +133,9 @@ impl MemoryGates {
         gate.limit = gate.limit.max(1);
         gate.quiet_since = now;
         gate.period.had_jobs = true;
+        if peak_bytes >= gate.victim_bytes {
+            gate.victim_bytes = 0;
+        }
         let (recent_bytes, counts_until) = gate.recent_peak;
         if peak_bytes >= recent_bytes - recent_bytes / 10 || counts_until <= now {
             gate.recent_peak = (peak_bytes, now + run_time + PERIOD);
@@ -193,9 +200,18 @@ mod tests {
     fn gate_opens_as_far_as_the_jobs_fit() {
         let mut gates = closed(2);
         assert_eq!(measure(&mut gates, 0..31, 2, 130, false), Some(2));
+        gates.handle_end(START, PROGRAM, 130, Duration::ZERO);
         assert_eq!(measure(&mut gates, 31..51, 2, 80, false), Some(4));
         assert_eq!(measure(&mut gates, 51..71, 4, 10, false), None);
         assert_eq!(measure(&mut closed(2), 0..11, 0, 0, false), None);
+    }
+
+    #[test]
+    fn gate_stays_closed_until_more_is_free_than_the_victim_had() {
+        let mut gates = MemoryGates::default();
+        gates.close(START, PROGRAM, 3, 190);
+        assert_eq!(measure(&mut gates, 0..41, 3, 70, false), Some(3));
+        assert_eq!(measure(&mut gates, 41..61, 3, 40, false), Some(4));
     }
 
     #[test]

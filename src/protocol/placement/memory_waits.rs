@@ -10,6 +10,8 @@ use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::time::Moment;
 
+use super::avoidance::Deadline;
+
 /// For how long tasks that are nearly idle let the next one wait.
 const IDLE_MEMORY_WAIT: Duration = Duration::from_secs(10);
 /// For how long busy tasks without a time limit do so.
@@ -35,24 +37,24 @@ impl MemoryWaits {
         self.placed.insert(task, node);
     }
 
-    /// `has_waited` tells whether the task has been due for a time, `is_placed` whether a task is offered or runs, and `is_idle`
-    /// whether the jobs of a node are nearly idle.
-    pub(super) fn must_wait(
+    /// Returns until when a task waits at most. `is_placed` tells whether a task is offered or runs, and `is_idle` whether the
+    /// jobs of a node are nearly idle.
+    pub(super) fn deadline(
         &self,
-        now: Moment,
         task: &Job,
-        has_waited: impl Fn(Duration) -> bool,
+        due_since: Moment,
         is_placed: impl Fn(ObjectId) -> bool,
         is_idle: impl Fn(NodeId) -> bool,
-    ) -> bool {
-        let deadlines = [task.spec().queue_timeout, task.total_timeout()];
-        let is_urgent = deadlines.into_iter().flatten().any(|limit| has_waited(limit / 2));
-        let may_never_end = task.timeout().is_none() && now.since(self.waiting_since) >= MAX_MEMORY_WAIT;
-        if is_urgent || may_never_end || task.spec().is_service() {
-            return false;
+    ) -> Option<Deadline> {
+        let mut nodes = self.placed.iter().rev().filter(|(sibling, _)| is_placed(**sibling)).peekable();
+        if nodes.peek().is_none() || task.spec().is_service() {
+            return None;
         }
-        let has_just_started = now.since(self.last_start) < IDLE_MEMORY_WAIT;
-        self.placed.iter().rev().any(|(sibling, node)| is_placed(*sibling) && (has_just_started || !is_idle(*node)))
+        let if_idle = nodes.all(|(_, node)| is_idle(*node)).then(|| self.last_start + IDLE_MEMORY_WAIT);
+        let if_endless = task.timeout().is_none().then(|| self.waiting_since + MAX_MEMORY_WAIT);
+        let limits = [task.spec().queue_timeout, task.total_timeout()].into_iter().flatten();
+        let first = limits.map(|limit| due_since + limit / 2).chain(if_idle).chain(if_endless).min();
+        Some(first.map_or(Deadline::EndOfJob, Deadline::At))
     }
 
     /// Forgets the tasks that have ended. Returns whether any task may have waited.

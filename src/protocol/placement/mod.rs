@@ -1,5 +1,6 @@
 //! Decides which job starts on which node. `Peer` knows only the [`Dispatcher`](dispatcher::Dispatcher).
 
+mod avoidance;
 mod choices;
 mod declined_owners;
 pub(crate) mod dispatcher;

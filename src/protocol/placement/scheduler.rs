@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use flockwork_model::crowding::Program;
 use flockwork_model::id::{NodeId, ObjectId};
-use flockwork_model::job::{Job, Version};
+use flockwork_model::job::{Job, JobState, Version};
 use flockwork_model::member::ClusterView;
 use flockwork_model::queue::Queue;
 use flockwork_model::resources::Resources;
@@ -28,9 +28,8 @@ use flockwork_model::shape::Shape;
 use flockwork_model::sharing::{Lane, Ticket};
 use flockwork_model::time::{CoarseMoment, Moment, Now, Timestamp};
 
-pub use self::avoiding::PATIENCE;
-use self::avoiding::{Avoidance, Preference};
-pub(crate) use self::avoiding::{UNTRIED_NODE_TIMEOUT, lacks_submit_directory, tries_another_node};
+use self::avoiding::Evidence;
+pub(crate) use self::avoiding::{lacks_submit_directory, tries_another_node};
 use self::lanes::{Heads, hash_of};
 use self::late_answers::LateAnswers;
 pub use self::offers::Answer;
@@ -73,14 +72,11 @@ pub struct JobClass {
     names_hash: u128,
     /// The requirements of the jobs on a node.
     pub shape: Shape,
-    /// The nodes that the jobs avoid. See [`Job::unsuitable_nodes`].
-    pub unsuitable: BTreeSet<NodeId>,
     /// The queue that limits how many of the jobs run at once.
     pub queue: Option<Queue>,
     /// The ticket of the jobs, with a rank of 0. It has their program only while a node has a memory gate for that.
     pub(super) ticket: Ticket,
-    avoidance: Avoidance,
-    preference: Preference,
+    pub(super) evidence: Evidence,
     /// The group of the jobs, if they keep failing on a node or are slow there. So other jobs still get that node.
     own_group: Option<Group>,
 }
@@ -185,7 +181,7 @@ impl Scheduler {
         let shape = Shape::of_job(record);
         let has_names = !shape.require.is_empty() || !shape.need.named.is_empty();
         let names = has_names.then(|| rmp_serde::to_vec(&(&shape.require, &shape.need.named)).unwrap_or_default());
-        let group = Group::of(record);
+        let group = self.failing.group_of(record);
         let mut ticket = Ticket::of(record, 0);
         let program = ticket.program;
         ticket.program.take_if(|program| !self.gated_programs.contains(program));
@@ -193,11 +189,9 @@ impl Scheduler {
         let class = JobClass {
             names_hash: names.map_or(0, |names| Version::of(&names).0),
             shape,
-            unsuitable: record.unsuitable_nodes(),
             queue: record.spec().queue.clone(),
             ticket,
-            avoidance: Avoidance::of(record),
-            preference: Preference::of(record),
+            evidence: Evidence::of(record),
             own_group: is_apart.then_some(group),
         };
         let position = Position::new(record, &class.ticket.lane, waiting_since);
@@ -326,8 +320,8 @@ impl Scheduler {
     }
 
     /// Handles the passing of time. No request for work brings jobs for several nodes, and a job avoids a node only for a while.
-    pub(super) fn review(&mut self, now: Moment, view: &ClusterView) {
-        self.failing.forget_old(now);
+    pub(super) fn review(&mut self, now: Moment, view: &ClusterView, state_of: impl Fn(ObjectId) -> Option<JobState>) {
+        self.failing.forget_old(now, state_of);
         let is_special = |class: &JobClass| class.width() > 1 || class.may_avoid_nodes();
 
         let special: Vec<ObjectId> =
@@ -398,19 +392,7 @@ impl Scheduler {
 
     /// The waiting jobs that `node` could run alone and together in its `free` resources, best first. With `until`, only jobs of
     /// its lane count whose rank and time limit are no worse, and that have its submitters.
-    pub fn jobs_for(
-        &self,
-        now: Moment,
-        node: NodeId,
-        free: Resources,
-        view: &ClusterView,
-        until: Option<&Ticket>,
-    ) -> Vec<(ObjectId, Resources)> {
-        self.jobs_where(node, free, view, until, |job| self.may_run_on(now, job, node, view))
-    }
-
-    /// Like [`jobs_for`](Self::jobs_for), with the caller's rule for whether a job `may_run` on the node.
-    pub(super) fn jobs_where(
+    pub(super) fn jobs_for(
         &self,
         node: NodeId,
         mut free: Resources,
@@ -497,6 +479,10 @@ impl Scheduler {
     /// Whether the job waits, and has been due for `time`.
     pub fn has_waited(&self, now: Moment, job: ObjectId, time: Duration) -> bool {
         self.waiting.get(&job).is_some_and(|waiting| now.since(waiting.due_since.moment()) >= time)
+    }
+
+    pub(super) fn due_since(&self, job: ObjectId) -> Option<Moment> {
+        self.waiting.get(&job).map(|waiting| waiting.due_since.moment())
     }
 
     /// The requirements of the job on a node, if the job waits.
@@ -618,7 +604,7 @@ mod tests {
             let record = Job::new(ObjectId(id), Arc::new(submission), dot(1));
             scheduler.enqueue(&record, record.submission.submitted_at, NOW);
         }
-        let order = scheduler.jobs_for(NOW, NodeId(1), slots(4), &view, None);
+        let order = scheduler.jobs_for(NodeId(1), slots(4), &view, None, |_| true);
         assert_eq!(order.iter().map(|(job, _)| job.0).collect::<Vec<_>>(), [1, 3, 2, 4]);
     }
 
@@ -640,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn retry_avoids_nodes_where_the_job_has_failed() {
+    fn one_failure_makes_a_node_the_last_choice() {
         let mut record = job(1, Spec { retries: 3, ..Spec::default() });
         record.claim(dot(2), Actor { node: NodeId(1), generation: Generation(1) }, Timestamp(1));
         let exit = Some(Exit::Code(127));
@@ -655,10 +641,11 @@ mod tests {
         record.advance(dot(2), outcome);
         let mut scheduler = Scheduler::default();
         enqueue(&mut scheduler, &record);
-        let may_run_on = |now, node, view: &ClusterView| scheduler.may_run_on(now, ObjectId(1), NodeId(node), view);
+        let may_run_on =
+            |now, node, view: &ClusterView| scheduler.expected_failure(now, ObjectId(1), NodeId(node), view).is_none();
         let both = view([member(1, 0, &[]), member(2, 4, &[])]);
         assert!(!may_run_on(NOW, 1, &both) && may_run_on(NOW, 2, &both));
-        assert!(may_run_on(NOW + PATIENCE, 1, &both), "after a minute any node will do");
+        assert!(may_run_on(NOW + Duration::from_secs(2), 1, &both), "the other node has stayed busy");
         assert!(may_run_on(NOW, 1, &view([member(1, 0, &[])])), "no other node can run it");
     }
 
@@ -688,7 +675,7 @@ mod tests {
         enqueue(&mut scheduler, &job(2, Spec { slots: 3, ..Spec::default() }));
         enqueue(&mut scheduler, &job(3, Spec { slots: 3, ..Spec::default() }));
         (4..9).for_each(|id| enqueue(&mut scheduler, &job(id, Spec::default())));
-        let jobs = scheduler.jobs_for(NOW, NodeId(2), slots(4), &view, None);
+        let jobs = scheduler.jobs_for(NodeId(2), slots(4), &view, None, |_| true);
         assert_eq!(jobs, [(ObjectId(2), slots(3)), (ObjectId(4), slots(1))]);
     }
 
@@ -699,21 +686,12 @@ mod tests {
         let (mut scheduler, view) = (Scheduler::default(), view([member]));
         let needs_gpu = |id| job(id, Spec { gpus: Gpus { millis: 1_000 }, ..Spec::default() });
         (1..=3).for_each(|id| enqueue(&mut scheduler, &needs_gpu(id)));
-        let choose = |scheduler: &Scheduler, id| {
-            scheduler.choose_among(
-                NOW,
-                ObjectId(id),
-                [NodeId(2)].into_iter(),
-                NodeId(1),
-                &view,
-                &crate::census::Census::of(&view),
-            )
-        };
+        let has_room = |scheduler: &Scheduler| scheduler.free_on(&view[&NodeId(2)]).fits(&needs_gpu(3).need());
         for id in 1..=2 {
-            assert_eq!(choose(&scheduler, id), Some(NodeId(2)));
+            assert!(has_room(&scheduler));
             scheduler.offer(NOW, ObjectId(id), vec![NodeId(2)]);
         }
-        assert_eq!(choose(&scheduler, 3), None);
+        assert!(!has_room(&scheduler));
     }
 
     #[test]

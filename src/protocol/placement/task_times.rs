@@ -127,17 +127,29 @@ impl TaskTimes {
         quick.map(|(node, _)| *node)
     }
 
-    /// Whether the quick nodes that `fit` would finish so many `tasks` before `node` has finished one.
+    /// If the quick nodes would finish so many `tasks` before `node` has finished one, returns until when that holds at most.
+    /// `at_once` says how many tasks a node takes now, given the number that it runs.
     ///
     /// With twelve slots at 2 s and a node at 6 s, this holds for the last 24 tasks, because those slots are busy at first.
-    pub(super) fn is_too_slow(&self, now: Moment, node: NodeId, tasks: usize, fit: impl Fn(NodeId) -> bool) -> bool {
-        let Some(slowness) = self.slow_nodes.get(&node) else { return false };
-        // A node that has started no task for this long is busy with other work, so the wait for it must end.
-        let is_at_work = |times: &&NodeTimes| now.since(times.last_start) < slowness.own;
-        let quick = self.quick_nodes().filter(|other| fit(*other)).map(|other| &self.nodes[&other]);
-        let slots: u32 = quick.filter(is_at_work).map(|times| times.most_running).sum();
+    pub(super) fn too_slow_until(
+        &self,
+        now: Moment,
+        node: NodeId,
+        tasks: usize,
+        at_once: impl Fn(NodeId, u32) -> u32,
+    ) -> Option<Moment> {
+        let slowness = self.slow_nodes.get(&node)?;
+        let (mut slots, mut until) = (0, now);
+        for (other, times) in self.quick_nodes().map(|other| (other, &self.nodes[&other])) {
+            // A node that has started no task for this long is busy with other work, so the wait for it must end.
+            let at_work_until = times.last_start + slowness.own;
+            if at_work_until > now {
+                slots += at_once(other, times.running).min(times.most_running);
+                until = until.max(at_work_until);
+            }
+        }
         let rounds = 1.0 + tasks as f64 / f64::from(slots);
-        rounds * slowness.usual.as_secs_f64() <= slowness.own.as_secs_f64()
+        (rounds * slowness.usual.as_secs_f64() <= slowness.own.as_secs_f64()).then_some(until)
     }
 
     /// Whether a task of this age would end on `node` within `time`, as the earlier tasks there suggest.
@@ -187,14 +199,16 @@ mod tests {
     #[test]
     fn slow_node_gets_none_of_the_last_tasks() {
         let times = after_three_rounds(4);
-        assert_eq!([1, 24, 25].map(|tasks| times.is_too_slow(at(6), SLOW, tasks, |_| true)), [true, true, false]);
-        assert!(!times.is_too_slow(at(6), NodeId(0), 1, |_| true));
+        let is_too_slow = |node, tasks| times.too_slow_until(at(6), node, tasks, |_, _| 8).is_some();
+        assert_eq!([1, 24, 25].map(|tasks| is_too_slow(SLOW, tasks)), [true, true, false]);
+        assert!(!is_too_slow(NodeId(0), 1));
     }
 
     #[test]
-    fn slow_node_gets_a_task_that_no_quick_one_will_take() {
+    fn slow_node_gets_the_tasks_that_no_quick_one_will_take() {
         let times = after_three_rounds(4);
-        assert!(!times.is_too_slow(at(6), SLOW, 1, |_| false) && !times.is_too_slow(at(10), SLOW, 1, |_| true));
+        let until = |now, tasks, at_once| times.too_slow_until(at(now), SLOW, tasks, |_, _| at_once);
+        assert_eq!([until(6, 6, 1), until(6, 7, 1), until(6, 1, 0), until(10, 1, 4)], [Some(at(10)), None, None, None]);
     }
 
     #[test]

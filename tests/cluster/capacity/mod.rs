@@ -1,5 +1,6 @@
 //! Tests where and when jobs run if they compete for nodes.
 
+mod avoidance;
 mod gpus;
 mod memory;
 mod placement;

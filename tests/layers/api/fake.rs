@@ -382,6 +382,7 @@ impl State {
             id: found.record.id,
             state: found.record.state(),
             reason: "waits for free resources".into(),
+            avoidance: None,
             waiting_for: Some(flockwork_model::job::WaitingFor::Resources),
             owner: A,
             due_at: None,

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod arrays;
+mod avoidance;
 mod cache;
 mod checkers;
 mod clocks;

@@ -278,7 +278,7 @@ fn array_whose_program_cannot_start_waits_a_while_for_a_busy_node() {
         settle(&mut world, on_first_node(work(busy_minutes * 60_000, 0)));
         world.ledger.nodes_without_program.extend(lacking);
         let tasks = settle(&mut world, array(20, work(100, 0)));
-        assert!(world.explanation(tasks).contains("until n0 has tried a task"));
+        assert!(world.explanation(tasks).contains("because n0 has tried no task yet"));
         world.run_for(SECOND * 60 * (busy_minutes.min(10) + 2) as u32);
         assert_eq!(world.state(tasks), Some(end), "after {busy_minutes} minutes");
     }

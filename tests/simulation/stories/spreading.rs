@@ -182,7 +182,7 @@ fn task_waits_for_the_memory_of_its_own_array_and_blocks_no_other_job() {
         let mut world = short_of_memory(options(seed, 2));
         let job = world.submit(0, array(5, None, with_memory(8, work(8_000, 0))));
         assert_eq!(running(&mut world), [1, 0]);
-        assert!(world.explanation(job).contains("other programs use the memory of"));
+        assert!(world.explanation(job).contains("other programs use the memory there"));
         let other = world.submit(0, work(100, 0));
         world.run_for(SECOND * 2);
         assert_eq!(world.state(other), Some(JobState::Succeeded));

@@ -17,15 +17,15 @@ use flockwork_simulation::world::{Options, World};
 use super::{SECOND, started};
 
 const HOUR_MS: u64 = 3_600_000;
-const USUAL: Quirks =
+pub(super) const USUAL: Quirks =
     Quirks { memory_bytes: None, extra_time: 0, fetch_time: Duration::ZERO, lacks_module: false, swaps: false };
-const SMALL: Quirks = Quirks { memory_bytes: Some(400 * MB), ..USUAL };
+pub(super) const SMALL: Quirks = Quirks { memory_bytes: Some(400 * MB), ..USUAL };
 
-fn options(seed: u64) -> Options {
+pub(super) fn options(seed: u64) -> Options {
     Options { slots: 4, memory_bytes: 4_000 * MB, ..Options::new(seed, 0) }
 }
 
-fn cluster_with(options: Options, machines: &[Quirks]) -> World {
+pub(super) fn cluster_with(options: Options, machines: &[Quirks]) -> World {
     let mut world = World::new(Options { nodes: machines.len(), ..options });
     for (node, quirks) in world.nodes.iter_mut().zip(machines) {
         node.quirks = *quirks;
@@ -33,16 +33,16 @@ fn cluster_with(options: Options, machines: &[Quirks]) -> World {
     started(world)
 }
 
-fn array(tasks: u32, spec: Spec) -> Spec {
+pub(super) fn array(tasks: u32, spec: Spec) -> Spec {
     Spec { array: Some(Box::new(Array::of_range(format!("1-{tasks}")))), ..spec }
 }
 
-fn hungry(megabytes: u64, ms: u64) -> Spec {
+pub(super) fn hungry(megabytes: u64, ms: u64) -> Spec {
     with("MB", megabytes, work(ms, 0))
 }
 
 /// Submits a job, and returns it with the seconds until it has the state.
-fn time_until(world: &mut World, state: JobState, spec: Spec) -> (ObjectId, f64) {
+pub(super) fn time_until(world: &mut World, state: JobState, spec: Spec) -> (ObjectId, f64) {
     let began = world.now;
     let job = world.submit(0, spec);
     assert!(world.run_until(SECOND * 100_000, |world| world.state(job).is_some_and(JobState::is_terminal)));
@@ -50,15 +50,15 @@ fn time_until(world: &mut World, state: JobState, spec: Spec) -> (ObjectId, f64)
     (job, (world.now - began).as_secs_f64())
 }
 
-fn runs_on(world: &World, node: usize) -> usize {
+pub(super) fn runs_on(world: &World, node: usize) -> usize {
     world.ledger.runs.iter().filter(|run| run.node == node).count()
 }
 
-fn notes(world: &World, array: ObjectId) -> String {
+pub(super) fn notes(world: &World, array: ObjectId) -> String {
     world.merged(array).unwrap().placement_notes().iter().map(|note| note.text.clone()).collect::<Vec<_>>().join("\n")
 }
 
-fn has_violated(world: &World, checker: &str) -> bool {
+pub(super) fn has_violated(world: &World, checker: &str) -> bool {
     world.findings.violations.iter().any(|violation| violation.checker == checker)
 }
 
@@ -97,7 +97,9 @@ fn other_programs_and_submitted_jobs_pass_a_full_gate() {
     let mut world = cluster_with(options(1), &[SMALL]);
     let tasks = world.submit(0, array(9, hungry(150, HOUR_MS)));
     world.run_for(SECOND * 5);
-    assert!(world.explanation(tasks).contains("n0 has run out of memory with such jobs"));
+    assert!(
+        world.explanation(tasks).contains("avoids n0 until a job ends there, because such jobs have run out of memory")
+    );
     let other = Spec { command: vec!["sleep".into(), "10".into()], ..Spec::default() };
     let mut child = work(10, 0);
     child.submitter_jobs = vec![tasks.of_task(1)];
@@ -122,7 +124,7 @@ fn job_that_is_too_large_beside_a_long_one_waits_for_its_end() {
     world.submit(0, Spec { command: vec!["sleep".into(), "300000".into()], ..hungry(190, 0) });
     world.run_for(SECOND * 10);
     time_until(&mut world, JobState::Succeeded, hungry(300, 1_000));
-    assert_eq!(world.hunger.killed.len(), 3);
+    assert_eq!(world.hunger.killed.len(), 2);
 }
 
 #[test]
@@ -175,7 +177,12 @@ fn less_free_memory_never_starts_more_tasks() {
         world.run_for(SECOND * 3);
         let job = world.submit(0, array(8, Spec { memory: Memory { bytes: 900 * MB }, ..work(HOUR_MS, 0) }));
         world.run_for(SECOND * 60);
-        assert_eq!(notes(&world, job), "tasks wait for the end of others, because other programs use the memory of n0");
+        let note = notes(&world, job);
+        assert!(
+            note.starts_with("it avoids n0 until ") && note.ends_with("other programs use the memory there"),
+            "{note}"
+        );
+        assert!(world.explanation(job).contains("other programs use the memory there"));
         world.ledger.running().count()
     });
     assert_eq!(running, [3, 2, 1, 1]);
@@ -204,7 +211,7 @@ fn machine_without_a_module_fails_one_task_for_each_slot() {
         assert!(notes(&world, job).starts_with("tasks keep failing on n3"));
         time_until(&mut world, JobState::Succeeded, Spec { retries: 1, ..spec.clone() });
         let mut retry = spec;
-        retry.avoided_nodes = vec![world.nodes[3].id];
+        retry.avoided_nodes = vec![world.nodes[3].id; 3];
         time_until(&mut world, JobState::Succeeded, retry);
         assert_eq!(runs_on(&world, 3), 8, "seed {seed}");
     }

@@ -104,6 +104,11 @@ impl Environment {
                 ));
             }
         }
+        // The number of threads that a node has set is meant for the enclosing job only.
+        let is_wanted = named.contains(&"OMP_NUM_THREADS") || uses(command, "OMP_NUM_THREADS");
+        if !is_wanted && values.get("OMP_NUM_THREADS") == std::env::var_os("FLOCKWORK_THREADS").as_ref() {
+            values.remove("OMP_NUM_THREADS");
+        }
         let assigned = assigned.iter().filter_map(|text| text.split_once('='));
         let assigned = assigned.chain(args.tmpdir.as_deref().map(|dir| ("TMPDIR", dir)));
         values.extend(assigned.clone().map(|(name, value)| (name.to_owned(), value.into())));

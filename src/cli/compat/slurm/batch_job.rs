@@ -114,6 +114,9 @@ pub(super) fn exported(
 ) -> (BTreeMap<String, String>, bool) {
     let export = Export::read(export);
     let mut environment: BTreeMap<String, String> = variables.collect();
+    if environment.get("FLOCKWORK_THREADS") == environment.get("OMP_NUM_THREADS") && !export.names("OMP_NUM_THREADS") {
+        environment.remove("OMP_NUM_THREADS");
+    }
     let is_in_job = environment.contains_key("SLURM_JOB_ID");
     let is_in_round = environment.contains_key("FLOCKWORK_RANK");
     let describes_round = |name: &str| {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::attempt::Exit;
 use crate::dependency::Condition;
 use crate::id::{NodeId, ObjectId};
 use crate::job::{Job, JobState};
@@ -30,6 +31,8 @@ pub struct Fact {
     pub parts: Parts,
     /// The node of the attempt that has decided the state.
     pub node: Option<NodeId>,
+    /// That attempt has reached its time limit.
+    pub has_timed_out: bool,
     pub is_removed: bool,
     /// The job has saved a checkpoint, or has begun with one.
     pub has_checkpoint: bool,
@@ -74,6 +77,7 @@ impl Fact {
             is_skipped: false,
             parts: Parts::None,
             node: None,
+            has_timed_out: false,
             is_removed: false,
             has_checkpoint: false,
             last_hour: None,
@@ -106,6 +110,7 @@ impl Fact {
             is_skipped: job.state() == JobState::Cancelled && job.stop.as_ref().is_some_and(|stop| stop.skipped),
             parts,
             node: job.representative_attempt().map(|attempt| attempt.node_of_outcome()),
+            has_timed_out: job.representative_attempt().is_some_and(|it| it.outcome.exit == Some(Exit::TimedOut)),
             is_removed: job.is_removed(),
             has_checkpoint: job.checkpoint().is_some() || spec.resumed_work().is_some(),
             last_hour: job.last_hour(retention),
@@ -127,7 +132,7 @@ impl Fact {
 
 /// The `ttl` that an `Executor` of the Python package gives to its jobs, and the arguments that start its worker.
 const PYTHON_TTL: Duration = Duration::from_secs(86_400);
-const PYTHON_WORKERS: [&str; 2] = ["flockrun.worker", ".flockrun.zip"];
+pub(crate) const PYTHON_WORKERS: [&str; 2] = ["flockrun.worker", ".flockrun.zip"];
 
 impl Job {
     /// Returns how long the job stays after its end. `of_node` applies to jobs without a `ttl`.

@@ -19,8 +19,11 @@ mod steps;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+pub(crate) use self::fact::PYTHON_WORKERS;
+use crate::crowding::FAILURES_AS_PROOF;
 use crate::id::{NodeId, ObjectId};
 use crate::job::JobState;
+use crate::sharing::MAX_AVOIDED_NODES;
 
 pub use self::expiry::Keep;
 pub use self::fact::{Fact, Parts, Tasks};
@@ -80,23 +83,25 @@ impl Work {
         self.tasks.insert(task.id, task);
     }
 
-    /// Returns the nodes on which tasks have failed and none has succeeded, those with the most failures first.
+    /// Returns the [`avoided_nodes`](crate::spec::Spec::avoided_nodes) of a retry: tasks have failed there, and none has succeeded.
     ///
     /// If they outnumber the nodes with a success, the tasks themselves are probably wrong, and the list is empty.
     pub fn failing_nodes(&self) -> Vec<NodeId> {
-        let nodes_with =
-            |state| self.tasks.values().filter(move |task| task.state == state).filter_map(|task| task.node);
-        let sound: BTreeSet<NodeId> = nodes_with(JobState::Succeeded).collect();
-        let mut failures: BTreeMap<NodeId, u32> = BTreeMap::new();
-        for node in nodes_with(JobState::Failed).filter(|node| !sound.contains(node)) {
-            *failures.entry(node).or_default() += 1;
+        let with_state = |state| self.tasks.values().filter(move |task| task.state == state);
+        let sound: BTreeSet<NodeId> = with_state(JobState::Succeeded).filter_map(|task| task.node).collect();
+        let mut failures: BTreeMap<NodeId, usize> = BTreeMap::new();
+        for task in with_state(JobState::Failed) {
+            if let Some(node) = task.node.filter(|node| !sound.contains(node)) {
+                *failures.entry(node).or_default() += usize::from(!task.has_timed_out);
+            }
         }
         if failures.len() > sound.len() {
             return Vec::new();
         }
         let mut nodes: Vec<NodeId> = failures.keys().copied().collect();
         nodes.sort_by_key(|node| std::cmp::Reverse(failures[node]));
-        nodes
+        nodes.truncate(MAX_AVOIDED_NODES);
+        nodes.iter().flat_map(|node| std::iter::repeat_n(*node, failures[node].clamp(1, FAILURES_AS_PROOF))).collect()
     }
 
     /// The oldest is first.

@@ -35,14 +35,17 @@ pub(super) fn explain(base: &Base, pods: &Pods, now: Now, job: ObjectId) -> Resp
     let due = due_at(&record, &owner_context(base, now.moment, &held));
     let due_at = (due > now.moment && held.state() == JobState::Pending).then(|| now.wall + due.since(now.moment));
     let (reason, waiting_for) = reason_for_state(base, now, &held, due_at);
+    let cx = base.placement_context(pods, now);
+    let avoidance = base.dispatcher.describe_avoidance(&cx, job);
+    // If the job avoids nodes with room, "waits for free resources" would mislead.
+    let is_replaced = avoidance.is_some() && waiting_for == Some(WaitingFor::Resources);
+    let mut sentences = if is_replaced { Vec::new() } else { vec![reason] };
+    sentences.extend(avoidance.iter().cloned().chain(base.dispatcher.explain(&cx, &record)));
     Response::Explanation(Explanation {
         id: job,
         state: held.state(),
-        reason: [reason]
-            .into_iter()
-            .chain(base.dispatcher.explain(&base.placement_context(pods, now), &record))
-            .collect::<Vec<_>>()
-            .join("; "),
+        reason: sentences.join("; "),
+        avoidance,
         waiting_for,
         owner: base.cluster.id(),
         due_at,

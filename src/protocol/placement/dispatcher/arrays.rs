@@ -16,6 +16,7 @@ use flockwork_model::time::Moment;
 use super::choosing::is_placed;
 use super::noting::ArrayNotes;
 use super::{Action, Context, Dispatcher};
+use crate::placement::avoidance::{Avoidance, Cause};
 use crate::placement::memory_waits::MemoryWaits;
 use crate::placement::task_times::{Straggler, TaskTimes};
 
@@ -71,34 +72,36 @@ impl Dispatcher {
         cx.records.task_counts(array.id).pending + array.uncreated
     }
 
-    /// Whether a waiting task would end sooner if it waited for a quicker node.
-    pub(super) fn is_too_slow(&self, cx: &Context<'_>, task: ObjectId, node: NodeId) -> bool {
-        let Some(array) = self.array_of(task).filter(|array| !array.times.slow_nodes().is_empty()) else {
-            return false;
+    /// Lets a waiting task leave out a slow node, if it would end sooner on a quicker one.
+    pub(super) fn slowness(&self, cx: &Context<'_>, task: ObjectId, node: NodeId) -> Option<Avoidance> {
+        let array = self.array_of(task).filter(|array| array.times.slow_nodes().contains_key(&node))?;
+        let (now, record) = (cx.now.moment, cx.records.get(task)?.record());
+        let at_once = |other: NodeId, running: u32| {
+            let may_run = self.scheduler.fits(task, other, cx.view)
+                && self.scheduler.expected_failure(now, task, other, cx.view).is_none();
+            if may_run { self.jobs_at_once(cx, &record, &cx.view[&other].info, running) } else { 0 }
         };
-        let fits = |other: NodeId| self.scheduler.may_run_on(cx.now.moment, task, other, cx.view);
-        array.times.is_too_slow(cx.now.moment, node, Self::ready_tasks(cx, array) as usize, fits)
+        let until = array.times.too_slow_until(now, node, Self::ready_tasks(cx, array) as usize, at_once)?;
+        Some(Cause::Slow.until(until))
     }
 
-    /// Whether a waiting task leaves out a node with this `load`, because the node seems to lack its memory.
-    pub(super) fn waits_for_memory(
+    /// Lets a waiting task leave out a node with this `load`, if the node seems to lack its memory.
+    pub(super) fn wait_for_memory(
         &self,
         cx: &Context<'_>,
         task: ObjectId,
         load: impl FnOnce() -> Option<NodeLoad>,
-    ) -> bool {
-        let Some(need) = self.scheduler.class_of(task).map(|class| &class.shape.need) else { return false };
-        if need.memory.bytes == 0 || !load().is_some_and(|load| load.lacks_memory_for(need.into())) {
-            return false;
-        }
-        let (Some(array), Some(held)) = (self.array_of(task), cx.records.get(task)) else { return false };
-        array.memory_waits.must_wait(
-            cx.now.moment,
-            &held.record(),
-            |time| self.scheduler.has_waited(cx.now.moment, task, time),
+    ) -> Option<Avoidance> {
+        let need = self.scheduler.class_of(task).map(|class| &class.shape.need).filter(|need| need.memory.bytes > 0)?;
+        let load = load().filter(|load| load.lacks_memory_for(need.into()))?;
+        let until = self.array_of(task)?.memory_waits.deadline(
+            &cx.records.get(task)?.record(),
+            self.scheduler.due_since(task)?,
             |sibling| is_placed(&self.scheduler, cx, sibling),
             |node| self.load_of(cx, node).is_some_and(|load| load.other.are_jobs_idle),
-        )
+        )?;
+        let by_jobs = load.other.undeclared_bytes > load.other.memory_bytes / 2;
+        Some(Avoidance { cause: Cause::MemoryInUse { by_jobs }, until })
     }
 
     /// Whether an offered task should use only its part of the CPUs, because enough tasks follow it to fill all slots again.

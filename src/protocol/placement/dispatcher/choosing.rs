@@ -57,7 +57,12 @@ impl Dispatcher {
             let node = [cx.me.node].into_iter().chain(cx.ring.walk_lazily(job)).find(fits)?;
             return self.chosen(cx, job, node, Reason::FreeSlot);
         }
-        self.choose_by_load(cx, job, class, may_run_here).map(Chosen::from)
+        let against = &class.evidence.against;
+        let choice = match self.choose_by_load(cx, job, class, may_run_here, |node| !against.contains_key(&node)) {
+            None if !against.is_empty() => self.choose_by_load(cx, job, class, may_run_here, |_| true),
+            choice => choice,
+        };
+        choice.map(Chosen::from)
     }
 
     /// Describes the choice of one node for a waiting job.
@@ -70,11 +75,18 @@ impl Dispatcher {
         self.hold_requests.get(&job).into_iter().flat_map(|request| request.nodes())
     }
 
-    fn choose_by_load(&self, cx: &Context<'_>, job: ObjectId, class: &JobClass, may_run_here: bool) -> Option<Choice> {
+    fn choose_by_load(
+        &self,
+        cx: &Context<'_>,
+        job: ObjectId,
+        class: &JobClass,
+        may_run_here: bool,
+        is_wanted: impl Fn(NodeId) -> bool,
+    ) -> Option<Choice> {
         let (me, need) = (cx.me.node, Amounts::from(&class.shape.need));
         let fits = |node: NodeId| {
             let has_slot = if node == me { may_run_here } else { self.scheduler.has_open_slot(node, cx.census) };
-            has_slot && self.room_on(cx, job, node).is_some()
+            has_slot && is_wanted(node) && self.room_on(cx, job, node).is_some()
         };
         let with_room = |node: NodeId| if fits(node) { self.candidate(cx, node, need) } else { None };
         let preferred = self.producer_choice(cx, job, need, may_run_here).or_else(|| {
@@ -183,7 +195,7 @@ impl Dispatcher {
             let is_held = self.holding_nodes(job).any(|holding| holding == node);
             let sharing = cx.view.get(&node)?.info.load.sharing.as_ref();
             let is_failing = is_packed && sharing.is_some_and(|sharing| sharing.fails_gpu_jobs);
-            let is_avoided = class.unsuitable.contains(&node) || is_failing;
+            let is_avoided = class.evidence.against.contains_key(&node) || is_failing;
             let is_part_time = class.width() > 1 && cx.ring.is_part_time(node);
             let cost = if is_packed { room.gpus.total().millis.into() } else { candidate.load.0 };
             Some((
@@ -284,43 +296,6 @@ impl Dispatcher {
             class.ticket.usable(self.scheduler.free_on(member), &member.info)
         };
         (room.fits(need) && self.may_run_on(cx, job, node)).then_some(room)
-    }
-
-    /// Whether a waiting job may start on `node` if that has room: the node fits, is not avoided, and has the memory.
-    pub(super) fn may_run_on(&self, cx: &Context<'_>, job: ObjectId, node: NodeId) -> bool {
-        self.is_suitable(cx, job, node) && !self.waits_for_memory(cx, job, || self.load_of(cx, node))
-    }
-
-    /// Like [`may_run_on`](Self::may_run_on), for the time when the jobs on the node have ended.
-    pub(super) fn may_run_later_on(&self, cx: &Context<'_>, job: ObjectId, node: NodeId) -> bool {
-        self.is_suitable(cx, job, node)
-            && !self.waits_for_memory(cx, job, || Some(self.load_of(cx, node)?.without_jobs()))
-    }
-
-    fn is_suitable(&self, cx: &Context<'_>, job: ObjectId, node: NodeId) -> bool {
-        self.scheduler.may_run_on(cx.now.moment, job, node, cx.view)
-            && !self.is_gated(cx, job, node)
-            && !self.is_kept_apart(cx, job, node)
-            && !self.is_too_slow(cx, job, node)
-    }
-
-    /// The nodes with room for a waiting job, on which it may not start for a `reason`.
-    pub(super) fn nodes_left_out(
-        &self,
-        cx: &Context<'_>,
-        job: ObjectId,
-        reason: impl Fn(NodeId) -> bool,
-    ) -> Vec<NodeId> {
-        let Some(class) = self.scheduler.class_of(job) else { return Vec::new() };
-        // Other jobs leave out no node, and should not cost a look at each.
-        if class.shape.need.memory.bytes == 0 && !class.may_avoid_nodes() {
-            return Vec::new();
-        }
-        let with_room = cx
-            .view
-            .values()
-            .filter(|member| class.shape.fits(member) && self.scheduler.free_on(member).fits(&class.shape.need));
-        with_room.map(|member| member.info.node).filter(|node| reason(*node)).collect()
     }
 
     /// Remembers the choice for an offer or an early claim.

@@ -1,4 +1,4 @@
-//! Tells users why a job has started where it did, or why it does not start: who is ahead of it, and which nodes it avoids.
+//! Tells users why a job has started where it did, or why it does not start: who is ahead of it, and what holds capacity.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use flockwork_model::job::{Job, JobState};
 use flockwork_model::load::Share;
 use flockwork_model::member::{Member, NodeInfo};
 use flockwork_model::notes::OptionNames;
-use flockwork_model::placement_notes;
+use flockwork_model::placement_notes::{self, AVOIDED_NODE};
 use flockwork_model::resources::Resources;
 use flockwork_model::shape::Shape;
 use flockwork_model::sharing::{Lane, PersonUse};
@@ -19,7 +19,6 @@ use crate::placement::choices::{Choice, Reason};
 use crate::placement::dispatcher::{Context, Dispatcher};
 use crate::placement::order::{Candidate, Source};
 use crate::placement::rented::is_rented;
-use crate::placement::scheduler::UNTRIED_NODE_TIMEOUT;
 use crate::placement::shares::{score, sum_of_members};
 
 use flockwork_model::bid::{Bid, Outlook, latest_start};
@@ -40,7 +39,9 @@ impl Dispatcher {
         let mut sentences = Vec::from_iter(Self::explain_preemption(record, name));
         sentences.extend(self.explain_choice(cx, record, name));
         let is_over = record.state().is_terminal();
-        let notes = if is_over { record.placement_notes().to_vec() } else { self.placement_notes(cx, record.id) };
+        let mut notes = if is_over { record.placement_notes().to_vec() } else { self.placement_notes(cx, record.id) };
+        // The caller adds this sentence, also where no note has it.
+        notes.retain(|note| note.kind != AVOIDED_NODE);
         sentences.extend(placement_notes::worded(&notes, &OptionNames::SUBMIT).into_iter().map(|note| note.text));
         let tasks = record.has_tasks().then(|| cx.records.open_tasks(record.id)).into_iter().flatten();
         let waiting = [record.id].into_iter().chain(tasks).find_map(|job| Some((job, self.scheduler.ticket_of(job)?)));
@@ -61,22 +62,6 @@ impl Dispatcher {
             sentences.extend(
                 latest_start(view, job).map(|at| format!("by the time limits, it starts at {at} at the latest")),
             );
-        }
-        if let Some(node) = self.scheduler.awaited_node(cx.now.moment, job, view).map(name) {
-            let limit = humantime::format_duration(UNTRIED_NODE_TIMEOUT);
-            sentences
-                .push(format!("its program could not start, so it waits up to {limit} until {node} has tried a task"));
-        }
-        let avoided = names(self.scheduler.avoided_nodes(cx.now.moment, job, view));
-        sentences.extend(
-            avoided.map(|nodes| {
-                format!("it avoids {nodes}, where it or related jobs have failed, were lost or were slow")
-            }),
-        );
-        if let Some(why) = self.describe_memory_wait(cx, job)
-            && !sentences.iter().any(|sentence| sentence.ends_with(&why))
-        {
-            sentences.push(format!("it waits for the end of other jobs, because {why}"));
         }
         // Only jobs that can run on one of the same nodes compete with this one.
         let shape = Shape::of_job(record);

@@ -8,6 +8,7 @@ use flockwork_model::crowding::{GateRoom, MemoryKill, Program};
 use flockwork_model::id::{AttemptKey, NodeId, ObjectId};
 use flockwork_model::job::Job;
 use flockwork_model::load::{OtherUse, SPARE_MEMORY_DIVISOR};
+use flockwork_model::member::NodeInfo;
 use flockwork_model::pod::{PodsSample, Shortage};
 
 use super::{Action, Context, Dispatcher};
@@ -92,7 +93,8 @@ impl Dispatcher {
             let halvings = record.memory_kills().count().saturating_sub(1) as u32;
             survivors.checked_shr(halvings).unwrap_or(0).max(1)
         };
-        self.memory_gates.close(cx.now.moment, program, limit, shortage.peak_bytes);
+        // A measurement may have missed the victim's peak, but its end has freed that memory.
+        self.memory_gates.close(cx.now.moment, program, limit, shortage.peak_bytes.max(shortage.available_bytes));
         Some(MemoryKill { jobs, limit, room_bytes })
     }
 
@@ -129,11 +131,6 @@ impl Dispatcher {
         Some(if is_empty { limit.max(1) } else { limit.saturating_sub(self.jobs_of(cx, program).count() as u32) })
     }
 
-    /// Whether a waiting job of this owner would meet a full gate on `node`.
-    pub(super) fn is_gated(&self, cx: &Context<'_>, job: ObjectId, node: NodeId) -> bool {
-        self.scheduler.program_of(job).is_some_and(|program| self.gate_room(cx, node, program) == Some(0))
-    }
-
     /// Whether a job of any owner meets a full gate on this node.
     pub(super) fn is_gated_here(&self, cx: &Context<'_>, program: Option<Program>) -> bool {
         program.is_some_and(|program| self.gate_room(cx, cx.me.node, program) == Some(0))
@@ -144,12 +141,22 @@ impl Dispatcher {
         self.memory_gates.programs().filter_map(room).collect()
     }
 
+    /// How many such jobs a node runs at a time now, by its capacity and its gate. The caller knows of `running` ones there.
+    pub(super) fn jobs_at_once(&self, cx: &Context<'_>, record: &Job, node: &NodeInfo, running: u32) -> u32 {
+        let by_capacity = 1_000 / record.need().permille_of(&node.capacity).clamp(1, 1_000);
+        let by_slots = node.capacity.slots / record.spec().slots.max(1);
+        let by_gate = Program::of(record).and_then(|program| {
+            if node.node == cx.me.node {
+                self.memory_gates.limit(program)
+            } else {
+                Some(GateRoom::on(node, program)?.saturating_add(running))
+            }
+        });
+        by_slots.min(by_capacity as u32).min(by_gate.unwrap_or(u32::MAX))
+    }
+
     /// Divides the CPUs of this node among as many such jobs as it can run at a time.
     pub(crate) fn threads_for(&self, cx: &Context<'_>, record: &Job) -> u32 {
-        let by_capacity = 1_000 / record.need().permille_of(&cx.me.capacity).clamp(1, 1_000);
-        let by_slots = cx.me.capacity.slots / record.spec().slots.max(1);
-        let by_gate = Program::of(record).and_then(|program| self.memory_gates.limit(program));
-        let jobs = by_slots.min(by_capacity as u32).min(by_gate.unwrap_or(u32::MAX));
-        (cx.me.capacity.cpus.millis / 1_000 / jobs.max(1)).max(1)
+        (cx.me.capacity.cpus.millis / 1_000 / self.jobs_at_once(cx, record, cx.me, 0).max(1)).max(1)
     }
 }

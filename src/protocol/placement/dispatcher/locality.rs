@@ -86,7 +86,9 @@ impl Dispatcher {
     /// Returns the producer of a waiting job, if the job can probably start there now.
     pub(super) fn producer_with_room(&self, cx: &Context<'_>, job: ObjectId, may_run_here: bool) -> Option<NodeId> {
         let Producer { node, trusts_load_from, .. } = *self.producers.get(&job)?;
-        if cx.view.get(&node)?.state != MemberState::Alive || self.scheduler.class_of(job)?.unsuitable.contains(&node) {
+        if cx.view.get(&node)?.state != MemberState::Alive
+            || self.scheduler.class_of(job)?.evidence.against.contains_key(&node)
+        {
             return None;
         }
         let has_room = if node == cx.me.node {

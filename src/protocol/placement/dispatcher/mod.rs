@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | `offering` | owner | when a job is offered, and when it is claimed |
 //! | `choosing` | owner | to which nodes a job is offered. This node may be one of them |
+//! | `avoiding` | owner | whether a job leaves out a node, why, and until when |
 //! | `locality` | owner | which node has the large inputs of a job |
 //! | `holding` | owner | which nodes hold capacity for a job that fits nowhere, and for how long |
 //! | `arrays` | owner | what follows from the times of an array's tasks, and from the memory that they need |
@@ -18,6 +19,7 @@
 
 mod admitting;
 mod arrays;
+mod avoiding;
 mod choosing;
 mod explaining;
 mod gating;
@@ -345,7 +347,7 @@ impl Dispatcher {
         self.reviewed_at = now;
         self.haste.update(now);
         self.scheduler.is_due |= self.holds.expire(now);
-        self.scheduler.review(now, cx.view);
+        self.scheduler.review(now, cx.view, |job| cx.records.get(job).map(|held| held.state()));
         self.review_full_queues(cx);
         self.choices.prune(|job| choosing::is_placed(&self.scheduler, cx, job));
         self.review_arrays(cx);

@@ -7,7 +7,7 @@ use flockwork_model::attempt::{Attempt, Phase};
 use flockwork_model::crowding::MemoryKill;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::placement_notes::{
-    FAILING_NODE, MEMORY_WAIT, OUT_OF_MEMORY, PlacementNote, RESERVE_MEMORY, SLOW_NODE, SLOW_TASK,
+    AVOIDED_NODE, FAILING_NODE, OUT_OF_MEMORY, PlacementNote, RESERVE_MEMORY, SLOW_NODE, SLOW_TASK,
 };
 use flockwork_model::resources::Memory;
 use flockwork_model::time::Moment;
@@ -88,13 +88,17 @@ impl Dispatcher {
         let Some(array) = self.arrays.get(&key_of(array)) else { return Vec::new() };
         let has_reservation = || cx.records.get(array.id).is_some_and(|held| held.record().spec().memory.bytes > 0);
         let has_kills = !array.notes.kills.is_empty();
+        let (failing, slow) = (self.describe_failing_nodes(cx, array), describe_slow_node(cx, array));
+        // These notes also explain the waits that follow. And a short wait is over before a user could act on it.
+        let is_explained = has_kills || failing.is_some() || slow.is_some();
+        let has_waited = |task| self.scheduler.has_waited(cx.now.moment, task, SETTLING_TIME);
+        let needs_reason = !is_explained && self.scheduler.first_task_of(array.id).is_some_and(has_waited);
         let notes = [
             (OUT_OF_MEMORY, array.notes.describe_kills(Names(cx.view))),
             (RESERVE_MEMORY, (has_kills && !has_reservation()).then(|| array.notes.advise_reservation())),
-            // The note about the kills also explains the waits that follow.
-            (MEMORY_WAIT, if has_kills { None } else { self.describe_memory_wait_of(cx, array) }),
-            (FAILING_NODE, self.describe_failing_nodes(cx, array)),
-            (SLOW_NODE, describe_slow_node(cx, array)),
+            (FAILING_NODE, failing),
+            (SLOW_NODE, slow),
+            (AVOIDED_NODE, if needs_reason { self.describe_avoidance(cx, array.id) } else { None }),
             (SLOW_TASK, describe_slow_task(cx, array)),
         ];
         notes.into_iter().filter_map(|(kind, text)| Some(PlacementNote::new(kind, text?))).collect()
@@ -117,33 +121,6 @@ impl Dispatcher {
                 self.actions.push_back(Action::Note(id, notes));
             }
         }
-    }
-
-    fn describe_memory_wait_of(&self, cx: &Context<'_>, array: &OwnedArray) -> Option<String> {
-        let task = self.scheduler.first_task_of(array.id)?;
-        // A short wait is over before a person could act on it.
-        if !self.scheduler.has_waited(cx.now.moment, task, SETTLING_TIME) {
-            return None;
-        }
-        self.describe_memory_wait(cx, task).map(|why| format!("tasks wait for the end of others, because {why}"))
-    }
-
-    /// Says why a waiting job leaves out nodes that have room for it, if their memory is the reason.
-    pub(super) fn describe_memory_wait(&self, cx: &Context<'_>, job: ObjectId) -> Option<String> {
-        let names = Names(cx.view);
-        let gated = self.nodes_left_out(cx, job, |node| self.is_gated(cx, job, node));
-        if !gated.is_empty() {
-            return Some(format!("{} run out of memory with such jobs", names.with_verb(&gated, "has", "have")));
-        }
-        let short = self.nodes_left_out(cx, job, |node| self.waits_for_memory(cx, job, || self.load_of(cx, node)));
-        if short.is_empty() {
-            return None;
-        }
-        let is_own = |node: &NodeId| {
-            self.load_of(cx, *node).is_some_and(|load| load.other.undeclared_bytes > load.other.memory_bytes / 2)
-        };
-        let users = if short.iter().all(is_own) { "jobs without --mem" } else { "other programs" };
-        Some(format!("{users} use the memory of {}", names.list(&short)))
     }
 
     fn describe_failing_nodes(&self, cx: &Context<'_>, array: &OwnedArray) -> Option<String> {

@@ -18,6 +18,7 @@ use crate::placement::choices::{Choice, Reason};
 use crate::placement::dispatcher::choosing::Chosen;
 use crate::placement::dispatcher::{Action, Context, Dispatcher};
 use crate::placement::scheduler::{Answer, Scheduler};
+use crate::records::Records;
 
 impl Dispatcher {
     /// See [`Scheduler::enqueue`](crate::placement::scheduler::Scheduler::enqueue).
@@ -41,7 +42,7 @@ impl Dispatcher {
         self.restarts.remove(job);
         self.forget_producer(job);
         self.arrays.remove(&super::arrays::key_of(job));
-        for node in self.scheduler.forget(job) {
+        for node in self.scheduler.remove(job) {
             if node == me {
                 self.reservations.cancel(job);
                 self.wake();
@@ -73,8 +74,18 @@ impl Dispatcher {
         self.wake();
     }
 
-    /// Handles a changed record without a live attempt. Returns the jobs to enqueue again.
-    pub(crate) fn handle_rest(&mut self, now: Moment, record: &Job) -> Vec<ObjectId> {
+    /// Handles a changed record. Returns the jobs to enqueue again.
+    pub(crate) fn handle_change(
+        &mut self,
+        now: Moment,
+        before: Option<&Job>,
+        record: &Job,
+        records: &Records,
+    ) -> Vec<ObjectId> {
+        self.scheduler.handle_change(now, before, record, records);
+        if record.attempts.values().any(|attempt| attempt.is_live()) {
+            return Vec::new();
+        }
         record.spec().queue.iter().for_each(|queue| self.scheduler.handle_free_place(&queue.name));
         self.handle_task_end(now, record);
         self.scheduler.handle_end(now, record.id, record.last_attempt())
@@ -143,7 +154,7 @@ impl Dispatcher {
         most: u32,
     ) -> bool {
         let mut has_offered = false;
-        let jobs = self.scheduler.jobs_where(node, free.clone(), cx.view, until, |job| self.may_run_on(cx, job, node));
+        let jobs = self.scheduler.jobs_for(node, free.clone(), cx.view, until, |job| self.may_run_on(cx, job, node));
         for (job, _) in jobs.into_iter().take(most as usize) {
             // A failing node gets one job at a time.
             has_offered |= self.may_run_on(cx, job, node) && self.offer_on_request(cx, job, node, &free);

@@ -21,7 +21,7 @@ use super::reporting::{MAX_HEADS_PER_LANE, Report, UPDATE_INTERVAL};
 use crate::placement::order;
 
 /// Which waiting jobs compete for this node.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fit {
     /// Those that could start here at once, without other nodes.
     Now,

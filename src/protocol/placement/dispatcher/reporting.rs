@@ -93,11 +93,7 @@ impl Dispatcher {
         });
         let complete = |(_, job, head)| {
             let is_passive = self.hold_requests.get(&job).is_some_and(|request| request.is_pausing(cx.now.moment));
-            let mut avoids = self.scheduler.avoided_nodes(cx.now.moment, job, cx.view);
-            avoids.extend(self.nodes_left_out(cx, job, |node| {
-                self.is_too_slow(cx, job, node) || self.waits_for_memory(cx, job, || self.load_of(cx, node))
-            }));
-            avoids.truncate(MAX_AVOIDED_NODES);
+            let avoids = self.avoided_nodes_to_report(cx, job).take(MAX_AVOIDED_NODES).collect();
             (job, Head { is_passive, avoids, ..head })
         };
         let (jobs, heads): (_, Vec<Head>) = all.into_iter().take(MAX_HEADS).map(complete).unzip();

@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::load::NodeLoad;
-use flockwork_model::member::{ClusterView, Member};
+use flockwork_model::member::Member;
 use flockwork_model::resources::Resources;
 use flockwork_model::time::Moment;
 
 use crate::census::{Census, Slots};
 use crate::placement::scheduler::{JobClass, Scheduler};
-use crate::placement::spread::{self, Candidate};
 
 /// How long an offer may go unanswered.
 const OFFER_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -138,26 +137,6 @@ impl Scheduler {
         let again =
             self.declined.values().min().copied().filter(|_| !self.heads.is_empty() || !self.hook_heads.is_empty());
         [overdue, again].into_iter().flatten().min()
-    }
-
-    /// Applies the [rule](spread) to the nodes of `walk` that may run the job and have free capacity, without this node.
-    pub fn choose_among(
-        &self,
-        now: Moment,
-        job: ObjectId,
-        walk: impl Iterator<Item = NodeId>,
-        me: NodeId,
-        view: &ClusterView,
-        census: &Census,
-    ) -> Option<NodeId> {
-        let need = &self.class_of(job)?.shape.need;
-        let is_open = |node: &NodeId| *node != me && self.has_open_slot(*node, census);
-        let members =
-            walk.filter(|node| is_open(node) && self.may_run_on(now, job, *node, view)).map(|node| &view[&node]);
-        let with_room = members.filter(|member| self.free_on(member).fits(need));
-        let proposed: Vec<_> =
-            with_room.map(|member| Candidate::new(member.info.node, self.load_on(member), need.into())).collect();
-        Some(proposed[spread::choose(&proposed)?].node)
     }
 
     /// Whether any other live node seems to have a free slot. If none has, a pass over the classes is useless.
