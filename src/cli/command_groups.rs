@@ -1,49 +1,37 @@
-//! Groups the commands and the long lists of options in `--help` by subject.
+//! Groups the commands and the long lists of options in `--help` by subject, with those for daily work first.
 
-use clap::Command;
+use clap::{Arg, Command};
 
 /// The headings with their commands. A test checks that each visible command is here once.
-const GROUPS: [(&str, &[&str]); 9] = [
-    ("Start and stop", &["up", "down", "demo", "node", "add", "uninstall"]),
-    ("Run jobs", &["run", "submit", "parallel", "slurm", "pod"]),
-    ("Look at jobs", &["ps", "top", "job", "logs", "wait", "fetch", "results", "explain", "services", "usage"]),
-    ("Enter jobs", &["exec", "port-forward"]),
-    ("Change jobs", &["cancel", "retry", "update", "pause", "resume", "trigger", "rm", "queue"]),
-    (
-        "Operate",
-        &[
-            "status",
-            "console",
-            "nodes",
-            "df",
-            "impact",
-            "drain",
-            "undrain",
-            "restart",
-            "upgrade",
-            "forget",
-            "autoscale",
-            "export",
-            "import",
-        ],
-    ),
-    ("Give access", &["invite", "revoke", "token", "secret", "login", "logout", "curl-config"]),
-    ("Diagnose", &["events", "traces", "where", "merges", "debug", "cut", "heal"]),
-    ("This program", &["config", "completions", "version"]),
+const GROUPS: [(&str, &str); 9] = [
+    ("Get a cluster", "add login up down demo"),
+    ("Run jobs", "run submit parallel wait cancel retry"),
+    ("See how they are doing", "status ps job logs explain top nodes console"),
+    ("Collect the results", "fetch results rm df"),
+    ("More for jobs", "update pause resume trigger queue secret services exec port-forward usage pod slurm"),
+    ("For operators: machines", "node uninstall impact drain undrain restart upgrade forget autoscale export import"),
+    ("For operators: access", "invite revoke token logout curl-config"),
+    ("For debugging", "debug events traces where merges cut heal"),
+    ("This program", "config completions version"),
 ];
 
-/// The headings for the options of `submit` and `run`. Other options keep the heading of their declaration.
-const JOB_OPTIONS: [(&str, &str); 10] = [
-    ("Process", "env cwd own-dir user secret api umask limit stdin tty"),
-    ("Files", "project in data files-from out cache keep-output"),
-    ("Nodes and resources", "nodes launcher cpus mem slots gpus gpu-mem resource require each-node"),
-    ("Time limits", "timeout heartbeat-timeout queue-timeout total-timeout stop-grace"),
-    ("Failures", "restart retries backoff no-retry-on lost-limit lost-after on-failure on-end durability on-partition"),
-    ("Order", "delay after queue priority hold preemptible"),
-    ("Services", "serve check"),
-    ("Containers", "driver image pull"),
-    ("Many jobs", "file arg-file job-per-line array table parallel tasks-per-job halt"),
+/// The headings for the options of `submit` and `run`. Options that are missing here come first, under their own heading.
+const JOB_OPTIONS: [(&str, &str); 12] = [
+    ("Everyday options", "sync name cpus mem gpus timeout retries env wait dry-run"),
+    ("Many jobs", "arg-file array table parallel file each-node halt tasks-per-job job-per-line"),
+    ("Files", "data in out project files-from checkpoint cache keep-output"),
+    ("Order", "after queue priority delay hold preemptible"),
+    ("Nodes and resources", "require nodes launcher gpu-mem slots resource"),
+    ("Process", "i tty stdin cwd own-dir secret user api umask limit"),
+    ("Containers", "image pull driver"),
     ("Schedules", "cron every time-zone overlap missed replace"),
+    ("Services", "serve check restart"),
+    (
+        "Failures and time limits",
+        "on-failure on-end backoff no-retry-on total-timeout queue-timeout heartbeat-timeout stop-grace",
+    ),
+    ("For scripts", "key json-array"),
+    ("For operators", "ttl lost-limit lost-after durability on-partition"),
 ];
 
 const NODE_OPTIONS: [(&str, &str); 5] = [
@@ -67,23 +55,27 @@ pub(super) fn with_grouped_help(program: Command) -> Command {
         .help_template(template)
 }
 
-fn with_grouped_options(command: Command) -> Command {
+fn with_grouped_options(mut command: Command) -> Command {
     let groups: &[(&str, &str)] = match command.get_name() {
         "submit" | "run" => &JOB_OPTIONS,
         "node" => &NODE_OPTIONS,
         _ => return command,
     };
-    command.mut_args(|option| {
-        match groups.iter().find(|(_, names)| names.split(' ').any(|name| Some(name) == option.get_long())) {
-            Some((heading, _)) => option.help_heading(*heading),
-            None => option,
+    for (heading, names) in groups {
+        for (position, name) in names.split(' ').enumerate() {
+            let has_name =
+                |option: &&Arg| option.get_long() == Some(name) || option.get_short().into_iter().eq(name.chars());
+            let Some(id) = command.get_arguments().find(has_name).map(Arg::get_id).cloned() else { continue };
+            // This also moves the option to the end, and `clap` orders the headings by their first options.
+            command = command.mut_arg(id, |option| option.help_heading(*heading).display_order(position));
         }
-    })
+    }
+    command.mut_args(|option| if option.is_positional() { option.help_heading(None) } else { option })
 }
 
 /// Lets `clap` list some commands of the program, so that their descriptions fit the terminal.
-fn listing(program: &Command, names: &[&str]) -> String {
-    let commands = names.iter().filter_map(|name| program.find_subcommand(name)).enumerate();
+fn listing(program: &Command, names: &str) -> String {
+    let commands = names.split(' ').filter_map(|name| program.find_subcommand(name)).enumerate();
     let commands = commands.map(|(position, command)| command.clone().display_order(position));
     let group = Command::new("group").disable_help_subcommand(true).max_term_width(super::MAX_HELP_COLUMNS);
     group.subcommands(commands).help_template("{subcommands}").render_help().ansi().to_string().trim_end().to_owned()
@@ -100,7 +92,7 @@ mod tests {
         let program = crate::Cli::command();
         let mut visible: Vec<&str> =
             program.get_subcommands().filter(|command| !command.is_hide_set()).map(Command::get_name).collect();
-        let mut grouped = GROUPS.map(|(_, names)| names).concat();
+        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
         visible.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, visible);

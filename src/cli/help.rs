@@ -9,7 +9,9 @@ use crate::client::job_list::JOBS_PATH;
 pub(crate) const TOP: &str = "\
 Examples:
   flockwork up -d                           # start three nodes on this machine
+  flockwork add --new-cluster ana@a ana@b   # or start a cluster over SSH
   flockwork run -- echo hello               # run a job and show its output
+  flockwork run --sync -- ./train           # send this directory, get results
   flockwork submit --retries 3 -- ./job.sh  # submit a job and print its id
   flockwork ps                              # list the newest jobs
   flockwork demo                            # kill a node without losing a job
@@ -87,14 +89,14 @@ With SIGTERM or Ctrl-C, the node leaves the cluster and ends. A second signal en
 pub(crate) const RUN: &str = "\
 Examples:
   flockwork run -- make test                    # Ctrl-C cancels the job
+  flockwork run --sync -- ./train               # without a shared disk
   flockwork run --cpus 2 --mem 1GiB -- ./train  # reserve resources
   sort data.csv | flockwork run -i -- uniq -c   # pass standard input
   flockwork run --timeout 10m --retries 2 --backoff 5s -- ./flaky.sh
   flockwork run --require disk=ssd -- ./index   # on nodes with --label disk=ssd
   flockwork run --each-node -- uname -r         # once on each node
   flockwork run --nodes 2 -- hostname           # one job on two nodes at once
-  flockwork run --sync -- ./train               # without a shared disk
-  flockwork run --in data.csv --out '*.bin' -- ./train  # name the files instead
+  flockwork run --in data.csv --out '*.bin' -- ./train  # send only some files
   flockwork run --dry-run -- echo hi            # print the spec, submit nothing
 
 Press Ctrl-C twice within a second to leave the job running.
@@ -104,14 +106,14 @@ The exit code is that of the job; 128 plus the number of the signal that ended i
 pub(crate) const SUBMIT: &str = "\
 Examples:
   flockwork submit -- ./nightly.sh              # print the id, do not wait
-  flockwork submit --key nightly-2026-11-21 -- ./nightly.sh  # once a night
+  ls *.wav | flockwork submit -a - --sync --wait -- flac {}
   flockwork submit --array 1-100%8 -- ./sim {}  # 100 tasks, 8 at once, one id
   ls *.wav | flockwork submit -a - -- flac {}   # one task for each line
   ls *.txt | flockwork submit -a - --stdin {} -- wc -w
-  ls *.wav | flockwork submit -a - --sync --wait -- flac {}
   ls *.wav | flockwork submit -a - --in {} --out '*.flac' -- flac {}
   flockwork submit -a urls.txt --name 'get {#}' --wait -- curl -sO {}
   printf 'lr,seed\\n1,7\\n' | flockwork submit --table - -- ./train {lr} {seed}
+  flockwork submit --key nightly-2026-11-21 -- ./nightly.sh  # once a night
   flockwork submit --cron '30 2 * * *' --time-zone Europe/Berlin -- ./backup
   flockwork submit -f flow.toml                 # steps in their order
   flockwork submit --file specs.ndjson          # specs as --dry-run prints them

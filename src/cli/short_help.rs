@@ -12,7 +12,9 @@ machines fail
 
 Examples:
   flockwork up -d                           # start three nodes on this machine
+  flockwork add --new-cluster ana@a ana@b   # or start a cluster over SSH
   flockwork run -- echo hello               # run a job and show its output
+  flockwork run --sync -- ./train           # send this directory, get results
   flockwork submit --retries 3 -- ./job.sh  # submit a job and print its id
   flockwork node --seed a.example:7071      # join the cluster of another node
 

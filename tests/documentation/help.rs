@@ -66,7 +66,7 @@ fn help(command: &str, columns: &str) -> String {
 /// Returns all commands that the program lists. The empty one is the program itself.
 fn all_commands() -> Vec<String> {
     let text = help("", "100");
-    let listed = text.lines().skip_while(|line| *line != "Start and stop:").take_while(|line| *line != "Options:");
+    let listed = text.lines().skip_while(|line| *line != "Get a cluster:").take_while(|line| *line != "Options:");
     let names = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next().filter(|name| !name.is_empty()));
     let mut commands = vec![String::new()];
     commands.extend(names.filter(|name| *name != "help").map(|name| match name {

@@ -524,7 +524,7 @@ fn reference_names_every_command_and_option() {
     let settings = Page::read("docs/reference/settings.md");
     let mut missing = Vec::new();
     let overview = help(&["--help"]);
-    let listed = overview.lines().skip_while(|line| *line != "Start and stop:").take_while(|line| *line != "Options:");
+    let listed = overview.lines().skip_while(|line| *line != "Get a cluster:").take_while(|line| *line != "Options:");
     assert!(listed.clone().count() > 50, "{overview}");
     // Continued descriptions have a deeper indentation.
     let listed = listed.filter_map(|line| line.strip_prefix("  ")).filter(|line| !line.starts_with(' '));
