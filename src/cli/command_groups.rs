@@ -17,7 +17,7 @@ const GROUPS: [(&str, &str); 9] = [
 
 /// The headings for the options of `submit` and `run`. Options that are missing here come first, under their own heading.
 const JOB_OPTIONS: [(&str, &str); 12] = [
-    ("Everyday options", "sync name cpus mem gpus timeout retries env wait dry-run"),
+    ("Everyday options", "sync name cpus mem gpus timeout retries env wait detach dry-run"),
     ("Many jobs", "arg-file array table parallel file each-node halt tasks-per-job job-per-line"),
     ("Files", "data in out project files-from checkpoint cache keep-output"),
     ("Order", "after queue priority delay hold preemptible"),

@@ -203,7 +203,7 @@ pub struct AffectedJobView {
 pub enum AttentionKind {
     /// Jobs that no live node can run.
     NoFittingNode,
-    /// Jobs that failed within the last 24 hours.
+    /// Jobs that failed, and that no retry has repaired.
     Failed,
     /// Jobs whose attempts certainly ran at the same time.
     RanTwice,

@@ -666,6 +666,14 @@ fn errors_of_nodes_have_exit_codes_and_hints() {
 }
 
 #[test]
+fn successful_submit_prints_only_the_id() {
+    let node = FakeNode::new(|_, _, _| submitted());
+    let assert = Home::new().flockwork(&["submit", "--addr", &node.addr(), "--", "true"]).assert().success();
+    assert_eq!(stdout_of(&assert), format!("{JOB}\n"));
+    assert_eq!(stderr_of(&assert), "");
+}
+
+#[test]
 fn fewer_copies_than_requested_is_exit_code_6() {
     let node = FakeNode::new(|_, _, _| {
         let receipt = json!({"stored": 1, "wanted": 2, "replicas": ["0000000a"]});
@@ -673,7 +681,7 @@ fn fewer_copies_than_requested_is_exit_code_6() {
     });
     let assert = Home::new().flockwork(&["submit", "--addr", &node.addr(), "--", "true"]).assert().code(6);
     assert_eq!(stdout_of(&assert), format!("{JOB}\n"));
-    assert!(stderr_of(&assert).contains("is stored on 1 node (0000000a), requested: 2"));
+    assert!(stderr_of(&assert).contains("is stored on only 1 of 2 nodes (0000000a)"));
 }
 
 // --- Many jobs, `last`, and nodes ---

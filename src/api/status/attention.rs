@@ -128,8 +128,8 @@ fn of_jobs(jobs: &Jobs) -> Vec<AttentionView> {
             }
         })
         .collect();
-    // The problems that affect most jobs come first, and among equals the latest one.
-    entries.sort_by_key(|entry| (entry.kind.known(), Reverse((entry.count, entry.examples.first().map(|job| job.at)))));
+    // The latest problem comes first, so that old failures do not bury a new one.
+    entries.sort_by_key(|entry| (entry.kind.known(), Reverse((entry.examples.first().map(|job| job.at), entry.count))));
     entries
 }
 

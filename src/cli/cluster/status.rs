@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use flockwork_model::job::JobState;
-use flockwork_views::{AttentionView, Condition, JobNumbersView, SummaryView};
+use flockwork_views::{AttentionKind, AttentionView, Condition, JobNumbersView, SummaryView};
 
 use crate::output::error::{Outcome, exit};
 use crate::output::render::{OutputForm, Printer, Tone, printable};
@@ -16,6 +16,10 @@ use crate::session::Session;
 const MAX_REPEATS: u32 = 20;
 
 const REPEAT_DELAY: Duration = Duration::from_millis(250);
+
+/// A failure of this age is listed only if it is among the latest failures, or with `-o wide`.
+const OLD_FAILURE: Duration = Duration::from_hours(24);
+const LATEST_FAILURES: usize = 3;
 
 /// `flockwork status`.
 #[derive(Debug, Clone, Copy, Args)]
@@ -75,9 +79,21 @@ fn format_summary(printer: Printer, summary: &SummaryView) -> String {
     if !summary.attention.is_empty() {
         text.push_str(&format!("\n\n{}", printer.paint("needs attention", Tone::Strong)));
     }
-    for AttentionView { text: problem, command, .. } in &summary.attention {
+    let (mut failures, mut older) = (0, 0);
+    for AttentionView { kind, text: problem, command, examples, .. } in &summary.attention {
+        if kind.known() == Some(AttentionKind::Failed) {
+            failures += 1;
+            let is_old = examples.first().is_some_and(|job| summary.as_of.since(job.at) >= OLD_FAILURE);
+            if is_old && failures > LATEST_FAILURES && !matches!(printer.form, OutputForm::Wide) {
+                older += 1;
+                continue;
+            }
+        }
         text.push_str(&format!("\n{}", printer.format_field("-", 1, &printable(problem))));
         text.push_str(&format!("\n     {}", printer.paint(&printable(command), Tone::Faint)));
+    }
+    if older > 0 {
+        text.push_str(&format!("\n-  failures that are over a day old: {older} more\n     flockwork status -o wide"));
     }
     if summary.attention_omitted > 0 {
         text.push_str(&format!("\nand {} more", summary.attention_omitted));
@@ -107,11 +123,20 @@ mod tests {
             "attention": [{"kind": "ran_twice", "text": "6 jobs ran twice at the same time", "command": "flockwork merges"}],
             "attention_omitted": 0,
         });
-        let text =
-            format_summary(Printer::plain(OutputForm::Table), &serde_json::from_value(summary).expect("a summary"));
+        let mut summary: SummaryView = serde_json::from_value(summary).expect("a summary");
+        let text = format_summary(Printer::plain(OutputForm::Table), &summary);
         let expected = "node-3 has been down for 12 s. Its 3 jobs run elsewhere.\n\npending      0\nrunning      3\n\
                         succeeded  198\nfailed       0\ncancelled    0\nran twice    6\n\nneeds attention\n\
                         -  6 jobs ran twice at the same time\n     flockwork merges";
         assert_eq!(text, expected);
+
+        for day in [31, 30, 29, 28, 27] {
+            let job = json!({"id": "0".repeat(32), "title": "fit", "at": format!("2025-12-{day}T12:00:00Z")});
+            let entry = json!({"kind": "failed", "text": format!("day {day}"), "command": "", "examples": [job]});
+            summary.attention.push(serde_json::from_value(entry).expect("an entry"));
+        }
+        let text = format_summary(Printer::plain(OutputForm::Table), &summary);
+        assert!(text.contains("day 29") && !text.contains("day 28") && text.contains("old: 2 more"), "{text}");
+        assert!(format_summary(Printer::plain(OutputForm::Wide), &summary).contains("day 27"));
     }
 }

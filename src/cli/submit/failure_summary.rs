@@ -41,6 +41,8 @@ const OUTPUT_END_BYTES: usize = 4 << 10;
 #[derive(Debug, Default)]
 pub(crate) struct Failures {
     count: usize,
+    /// Whether a failure is that of a whole job, and not of a task.
+    has_jobs: bool,
     /// For each reason, the number of jobs, and the id and the short id of the first one.
     reasons: BTreeMap<String, (usize, (ObjectId, String))>,
     /// The first failed jobs: the id, the short id and a description of each.
@@ -103,6 +105,7 @@ impl Failures {
 
     fn add_itself(&mut self, job: &JobView) {
         self.count += 1;
+        self.has_jobs |= job.array.is_none();
         if let Some(attempt) = job.representative_attempt() {
             *self.nodes.entry(attempt.node_name.clone()).or_default() += 1;
         }
@@ -159,8 +162,14 @@ impl Failures {
         else {
             return;
         };
-        let jobs = if *count == 1 { "1 job".to_owned() } else { format!("{count} jobs") };
-        let mut text = format!("  most frequent reason ({jobs}): {}\n", shortened(reason, MAX_LINE_CHARS));
+        let unit = if self.has_jobs { "jobs" } else { "tasks" };
+        let label = match (*count, self.reasons.len()) {
+            (1, 1) => "reason".to_owned(),
+            (1, _) => format!("reason of {short_example}"),
+            (_, 1) => format!("reason ({count} {unit})"),
+            _ => format!("most frequent reason ({count} {unit})"),
+        };
+        let mut text = format!("  {label}: {}\n", shortened(reason, MAX_LINE_CHARS));
         if let Some((node, there)) = self.nodes.iter().find(|(_, there)| **there > 1 && **there * 4 >= self.count * 3) {
             let share = if *there == self.count { "all".to_owned() } else { format!("{there} of them") };
             text.push_str(&format!("  {} failed, {share} on {}\n", self.count, printable(node)));

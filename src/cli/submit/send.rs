@@ -50,18 +50,15 @@ impl SubmittedJob {
         accepted(&self.answer).ok()?.warning.as_deref()
     }
 
-    /// Returns a sentence that says on how many nodes the job is stored.
+    /// Returns the warning for a job that is stored on too few nodes.
     pub(super) fn durability(&self) -> String {
         let Ok(job) = accepted(&self.answer) else { return "the job is not stored".to_owned() };
         let (id, ReceiptView { stored, wanted, replicas }) = (short_id(job.id), &job.receipt);
-        let nodes = if *stored == 1 { "node" } else { "nodes" };
-        let receipt = format!("{id} is stored on {stored} {nodes} ({}), requested: {wanted}", joined(replicas));
-        if !self.is_below_durability {
-            return receipt;
-        }
         format!(
-            "warning: {receipt}. The job is accepted, so do not submit it again. Other nodes are out of reach or \
-             cannot write, and get their copies once they can; `flockwork status` shows what is wrong"
+            "warning: {id} is stored on only {stored} of {wanted} nodes ({}). The job is accepted, so do not submit it \
+             again. Other nodes are out of reach or cannot write, and get their copies once they can; \
+             `flockwork status` shows what is wrong",
+            joined(replicas)
         )
     }
 }
@@ -236,7 +233,7 @@ fn submit_progress(jobs: usize) -> ProgressBar {
     add_bar(ProgressBar::new(jobs as u64).with_style(style))
 }
 
-/// Prints the ids to standard output, and the durability to standard error.
+/// Prints the ids to standard output, and warns of jobs with too few copies.
 pub(super) fn print_submitted(session: &Session, is_single: bool, outcomes: &[SubmittedJob]) -> Result<(), Failure> {
     let accepted = || outcomes.iter().filter_map(|outcome| Some((outcome, outcome.id().ok()?)));
     let lines: Vec<String> = accepted()
@@ -251,10 +248,8 @@ pub(super) fn print_submitted(session: &Session, is_single: bool, outcomes: &[Su
     } else if !lines.is_empty() {
         session.printer.line(&lines.join("\n"))?;
     }
-    // Scripts may read the receipt. A terminal gets it only as a warning.
-    let wants_receipt = is_single && session.printer.is_for_people() && !std::io::stderr().is_terminal();
     for (outcome, _) in accepted() {
-        if outcome.is_below_durability || wants_receipt {
+        if outcome.is_below_durability {
             note(&outcome.durability());
         }
     }

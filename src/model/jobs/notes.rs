@@ -148,13 +148,15 @@ pub fn remark(notes: &[Note], has_failed: bool) -> String {
             true => format!("note: {note}"),
             false => note.to_string(),
         };
-        notes.iter().map(sentence).collect::<Vec<_>>().join("; ")
+        // An environment that stays on the node is normal, and would only distract from the cause of a failure.
+        let matters = |note: &&Note| !has_failed || note.kind != NoteKind::UnkeptEnvironment;
+        notes.iter().filter(matters).map(sentence).collect::<Vec<_>>().join("; ")
     };
     let whole = join(notes);
     if whole.len() <= MAX_REASON_BYTES {
         return whole;
     }
-    let other_bytes = whole.len() - notes.iter().map(|note| note.text.len()).sum::<usize>();
+    let other_bytes = whole.len().saturating_sub(notes.iter().map(|note| note.text.len()).sum());
     let mut notes = notes.to_vec();
     shorten_texts(&mut notes, MAX_REASON_BYTES.saturating_sub(other_bytes));
     let mut remark = join(&notes);

@@ -112,7 +112,7 @@ fn of_pending(
         Some(last) if last.failed_cut_off => {
             format!("{}; its node was cut off, so this uses no retry; {waits}", end_of(last, names))
         }
-        Some(last) if last.outcome.phase == Phase::Failed => {
+        Some(last) if last.outcome.phase == Phase::Failed && record.spec().retries > 0 => {
             format!("{}; {}; {waits}", end_of(last, names), retries_used(record))
         }
         Some(last) => format!("{}; {waits}", end_of(last, names)),
@@ -168,6 +168,7 @@ fn failed(record: &Job, representative: Option<&Attempt>, names: Names<'_>) -> S
             };
             format!("{lost}, and the limit is {}", spec.lost_limit)
         }
+        _ if spec.retries == 0 && record.attempts.len() == 1 => return end_of(last, names),
         _ => retries_used(record),
     };
     format!("{}; {verdict}", end_of(last, names))
@@ -196,13 +197,11 @@ pub fn with_reason(what: &str, reason: &str) -> String {
 }
 
 fn retries_used(record: &Job) -> String {
-    // "Attempt 3" of a job without retries needs an explanation.
-    let has_earlier = record.attempts.len() > 1;
+    // Without retries, a job gets here only after several attempts, and "attempt 3" needs an explanation.
     let never_started = record.attempts.values().all(|attempt| attempt.end_cause() == Some(EndCause::NotStarted));
     match record.spec().retries {
-        0 if has_earlier && never_started => "the earlier attempts could not start either".to_owned(),
-        0 if has_earlier => "no retries were asked for; the earlier attempts did not count as failures".to_owned(),
-        0 => "no retries were asked for".to_owned(),
+        0 if never_started => "the earlier attempts could not start either".to_owned(),
+        0 => "the earlier attempts did not count as failures".to_owned(),
         retries => format!("{} of {retries} retries used", record.failures().saturating_sub(1).min(retries)),
     }
 }

@@ -54,7 +54,7 @@ async fn large_directory_passes_through_project_checkpoint_output_and_next_job()
         (200, b"42\n".to_vec())
     );
     let again = desk.shell("echo new > set/a/5000; flockwork submit --hold --project -- true").await;
-    assert!(again.err.contains("KiB: the pack of set/a/") && !again.err.contains("set/large"), "{}", again.err);
+    assert!(again.err.contains(" small files such as set/a/") && !again.err.contains("set/large"), "{}", again.err);
 }
 
 #[tokio::test]
@@ -95,7 +95,7 @@ async fn medium_directory_is_packed_under_its_plain_id() {
     );
     let job = desk.shell(&script).await.success();
     let again = desk.shell("echo new > set/500; flockwork submit --hold --project -- true").await.err;
-    assert!(again.contains("KiB: the pack of set/") && again.matches("the pack of").count() <= 2, "{again}");
+    assert!(again.contains(" small files such as set/") && again.matches("small files").count() <= 2, "{again}");
 
     // A released program uses the ids in the list.
     let content = desk.shell("cat set/041").await.success().into_bytes();

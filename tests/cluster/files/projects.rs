@@ -86,13 +86,13 @@ async fn only_changed_pieces_are_sent_again() {
     write(&desk, &[("a", "same"), ("b", "same"), ("empty", "")]);
     let run = async |sent: &str| {
         let run = desk.shell("cksum *; flockwork run --project -- sh -c 'cksum *'").await;
-        assert!(run.err.contains(sent), "{run:?}");
+        assert!(if sent.is_empty() { !run.err.contains("the project has") } else { run.err.contains(sent) }, "{run:?}");
         let sums = run.success();
         let (here, there) = sums.split_at(sums.len() / 2);
         assert_eq!(here, there);
     };
     run("sent 4.6MiB: a, empty, large\n").await;
-    run("the cluster had all of them").await;
+    run("").await;
     write(&desk, &[("b", "other")]);
     run("sent 5B: b\n").await;
     large.push(1);

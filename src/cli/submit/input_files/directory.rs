@@ -46,7 +46,7 @@ pub(super) async fn store_files_in_turn(
         let (contents, sent) = &mut stored[at];
         source.add_to(contents, uploaded.file, &uploaded.packed);
         let name = match source.files() {
-            [(first, _), .., (last, _)] => format!("the pack of {first} to {last}"),
+            files @ [(first, _), _, ..] => format!("{} small files such as {first}", files.len()),
             files => files.iter().map(|(name, _)| name.as_str()).collect(),
         };
         sent.extend(uploaded.new_bytes.map(|bytes| (name, bytes)));

@@ -211,13 +211,12 @@ impl Project {
             .await
             .map_err(|failure| of_option("--project", failure))?
             .remove(0);
-        let sent = match listed(new.keys().cloned(), new.len()) {
-            _ if client.is_none() => String::new(),
-            None => "; the cluster had all of them".to_owned(),
-            Some(names) => format!("; sent {}: {names}", size_text(new.values().sum())),
-        };
-        let bytes = contents.tree.files.values().map(|file| file.size).sum();
-        note(&format!("the project has {}{sent}", amount_text(contents.tree.files.len(), bytes)));
+        let amount = amount_text(contents.tree.files.len(), contents.tree.files.values().map(|file| file.size).sum());
+        if client.is_none() {
+            note(&format!("the project has {amount}"));
+        } else if let Some(names) = listed(new.keys().cloned(), new.len()) {
+            note(&format!("the project has {amount}; sent {}: {names}", size_text(new.values().sum())));
+        }
         self.note_left_out(client.is_none());
         if client.is_some() {
             self.note_changes(&contents.tree.files);

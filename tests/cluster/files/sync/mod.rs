@@ -24,7 +24,8 @@ async fn changes_return_also_after_a_failure_and_nothing_is_deleted() {
     let script = "rm a; echo more >>b; mkdir .deps .venv .git; echo d >.deps/d; touch .venv/x .git/config; exit 3";
     let run = desk.shell(&format!("flockwork run --sync --out .git -- sh -c '{script}'")).await;
     assert_eq!(run.code, Some(3), "{run:?}");
-    for text in ["did not keep `.venv`", "writes nothing into .git", "returned .deps/d, b"] {
+    assert!(!run.err.contains(".venv") && !run.err.contains("retries"), "{run:?}");
+    for text in ["exit code 3 on node-0\n", "writes nothing into .git", "returned .deps/d, b"] {
         assert!(run.err.contains(text), "{text}: {run:?}");
     }
     assert_eq!(desk.shell(LIST).await.success(), "./.deps ./.deps/d ./.git ./a ./b ./c\n");
