@@ -78,6 +78,7 @@ pub(crate) struct RetryBody {
     #[serde(default)]
     files_in: BTreeMap<String, FileRef>,
     /// `true`: each new job or task continues from the checkpoint of the old one, and keeps its files of `files_out`.
+    /// Without `flow`, a job is refused if one of its retries has a newer checkpoint.
     #[serde(default)]
     resume: bool,
     /// New jobs by the ids of old ones. A job that waited for such an old job waits for the new one. Not with `flow`.
@@ -228,6 +229,15 @@ pub(crate) async fn retry(
     }
     if resume {
         super::resuming::resume(&app, works, &mut drafts, &with_new_input, flow).await?;
+    }
+    if project.is_some() {
+        for outcome in &mut drafts {
+            if let Ok(draft) = outcome
+                && let Err(error) = Box::pin(super::resuming::refuse_state_of_other_task(&app, works, draft)).await
+            {
+                *outcome = Err(error);
+            }
+        }
     }
     let mut turns = RetryTurns::new(&app);
     for draft in drafts.iter_mut().flatten() {

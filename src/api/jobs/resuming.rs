@@ -1,19 +1,26 @@
 //! Gives retried jobs the newest checkpoints of their rows, with the files that belong to them.
 //!
 //! The new spec names these as stored files. So the new job keeps them, and needs the old job no longer.
+//! A retry that would start from another state than the user means is refused.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
+use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use flockwork_executor::FileStore;
+use flockwork_model::file::{TOP, Tree};
 use flockwork_model::id::ObjectId;
+use flockwork_model::job::Job;
+use flockwork_model::kind::Kind;
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::{JobDraft, JobSnapshot};
 use flockwork_model::saved_work::{MAX_RESUMED_TASKS, ResumedWork, check_resumable};
+use flockwork_model::spec::Spec;
 use flockwork_model::stored::Purpose;
 use flockwork_model::work::{Row, Run, Saved};
+use flockwork_views::short_id_of;
 
 use super::file_selection::CheckpointContent;
 use super::work::Works;
@@ -22,6 +29,9 @@ use crate::http::errors::ApiError;
 
 /// The number of checkpoints that are copied at the same time. Each takes up to 16 MiB of memory.
 const MAX_PARALLEL_COPIES: usize = 4;
+
+/// The arrays that have the checkpoints of tasks which were never created.
+type Arrays = BTreeMap<ObjectId, Arc<Job>>;
 
 /// Changes the drafts. A job without a checkpoint is refused, unless it is a step of a flow in which another step has one.
 pub(super) async fn resume(
@@ -43,7 +53,7 @@ pub(super) async fn resume(
             continue;
         }
         let Some(old) = draft.retry_of else { continue };
-        match work_for(app, works, draft, old).await {
+        match work_for(app, works, draft, old, is_flow).await {
             Ok(work) if work.is_empty() && !is_flow => *outcome = Err(no_checkpoint(format!("job {old} has left"))),
             Ok(work) => draft.spec.resume = work,
             Err(error) => *outcome = Err(error),
@@ -55,7 +65,13 @@ pub(super) async fn resume(
     Ok(())
 }
 
-async fn work_for(app: &App, works: &Works<'_>, draft: &JobDraft, old: ObjectId) -> Result<Vec<ResumedWork>, ApiError> {
+async fn work_for(
+    app: &App,
+    works: &Works<'_>,
+    draft: &JobDraft,
+    old: ObjectId,
+    is_flow: bool,
+) -> Result<Vec<ResumedWork>, ApiError> {
     let old = app.job(old.into()).await?.record;
     if let Some(same) = works.retry_with_key(&old, &draft.spec).await?
         && !same.spec().resume.is_empty()
@@ -67,7 +83,8 @@ async fn work_for(app: &App, works: &Works<'_>, draft: &JobDraft, old: ObjectId)
         None => Some((None, *row.to_resume()?)),
         Some(numbers) => Some((Some(*numbers.get(&row.number?)?), *row.to_resume()?)),
     };
-    let runs: Vec<(Option<u32>, Run)> = works.rows(&old).await?.iter().filter_map(to_resume).collect();
+    let rows = works.rows(&old).await?;
+    let runs: Vec<(Option<u32>, Run)> = rows.iter().filter_map(to_resume).collect();
     if !runs.is_empty() {
         check_resumable(&draft.spec)?;
     }
@@ -76,27 +93,97 @@ async fn work_for(app: &App, works: &Works<'_>, draft: &JobDraft, old: ObjectId)
             format!("{} tasks have checkpoints, and one array continues at most {MAX_RESUMED_TASKS}", runs.len());
         return Err(ApiError::invalid("resume", message).with_hint("name the tasks instead of their array"));
     }
-    let (in_arrays, in_jobs): (Vec<_>, Vec<_>) =
-        runs.into_iter().partition(|(_, run)| run.saved == Some(Saved::InArray));
-    let (mut all, mut array) = (Vec::new(), old);
-    for (task, run) in in_arrays {
-        if array.id != run.member {
-            array = app.job(run.member.into()).await?.record;
-        }
-        if let Some(work) = array.spec().resume.iter().find(|work| work.task == Some(run.job.task_number())) {
-            all.push(for_task(work.clone(), task));
+    let arrays = &read_arrays(app, &rows).await?;
+    for row in &rows {
+        // The id of a flow stands for all its retries.
+        if !is_flow && to_resume(row).is_some() {
+            refuse_newer_checkpoint(app, arrays, &old, row).await?;
         }
     }
-    let copying = stream::iter(in_jobs).map(|(task, run)| async move {
-        Ok::<_, ApiError>(for_task(work_of(app, &app.job(run.job.into()).await?).await?, task))
+    let copying = stream::iter(runs).map(|(task, run)| async move {
+        Ok::<_, ApiError>(work_of_run(app, arrays, run).await?.map(|work| ResumedWork { task, ..work }))
     });
-    all.extend(copying.buffered(MAX_PARALLEL_COPIES).try_collect::<Vec<_>>().await?);
-    Ok(all)
+    let all: Vec<Option<ResumedWork>> = copying.buffered(MAX_PARALLEL_COPIES).try_collect().await?;
+    Ok(all.into_iter().flatten().collect())
 }
 
-fn for_task(mut work: ResumedWork, task: Option<u32>) -> ResumedWork {
-    work.task = task;
-    work
+/// A newer retry may have continued the work or spoiled it, and only the user knows which.
+async fn refuse_newer_checkpoint(app: &App, arrays: &Arrays, old: &Job, row: &Row) -> Result<(), ApiError> {
+    let Some((named, newer)) = row.overtaken(old.id) else { return Ok(()) };
+    // A retry that has failed before its first save still has the checkpoint with which it began.
+    if named.saved.is_some() && !named.is_removed {
+        let own = work_of_run(app, arrays, named).await?.map(|work| work.checkpoint);
+        if own == work_of_run(app, arrays, newer).await?.map(|work| work.checkpoint) {
+            return Ok(());
+        }
+    }
+    let retry = if old.kind() == Kind::Array || newer.job == newer.member {
+        short_id_of(newer.member, None, None)
+    } else {
+        short_id_of(newer.job, Some(newer.member), row.number)
+    };
+    Err(ApiError::conflict(format!("job {} has a retry with a newer checkpoint: {retry}", old.shown_id()))
+        .with_field("retry_of")
+        .with_hint(format!(
+            "`flockwork retry {retry} --resume` continues from that one. To go back to the older one, first delete the \
+             retry with `flockwork rm {retry}`"
+        )))
+}
+
+/// Refuses a new project in which the checkpoint path of all tasks has changed, because one of them may have returned it.
+pub(super) async fn refuse_state_of_other_task(app: &App, works: &Works<'_>, draft: &JobDraft) -> Result<(), ApiError> {
+    let spec = &draft.spec;
+    let (Some(path), Some(old)) = (&spec.checkpoint, draft.retry_of) else { return Ok(()) };
+    let runs = spec.array.as_ref().map(|array| array.numbers()).transpose()?.map_or(1, |numbers| numbers.len());
+    // The checkpoint of a resumed task replaces the path.
+    if spec.resume.len() == runs {
+        return Ok(());
+    }
+    let mut job = app.job(old.into()).await?.record;
+    let sent = part_of_project(app, spec, path).await?;
+    if sent.is_none() || sent == part_of_project(app, job.spec(), path).await? {
+        return Ok(());
+    }
+    // Only the array shows whether the path had a placeholder.
+    while job.kind() != Kind::Array {
+        let Some(source) = job.submission.task_of.map(|task| task.array).or(job.submission.retry_of) else {
+            return Ok(());
+        };
+        let Some(source) = works.stored(source).await? else { return Ok(()) };
+        job = source;
+    }
+    if job.spec().checkpoint != spec.checkpoint {
+        return Ok(());
+    }
+    Err(ApiError::conflict(format!(
+        "`{path}` may be the state of another task, because all tasks have this checkpoint path"
+    ))
+    .with_field("project")
+    .with_hint(format!("move `{path}` out of the directory, or add `--in {path}` if each task shall start from it")))
+}
+
+async fn part_of_project(app: &App, spec: &Spec, path: &str) -> Result<Option<Tree>, ApiError> {
+    let Some(project) = spec.files_in.get(&format!("{TOP}/")) else { return Ok(None) };
+    let contents = app.answer(app.files().contents(*project)).await?;
+    Ok(contents.and_then(|contents| contents.tree.select(path)))
+}
+
+async fn read_arrays(app: &App, rows: &[Row]) -> Result<Arrays, ApiError> {
+    let ids: BTreeSet<ObjectId> =
+        rows.iter().flat_map(Row::runs).filter(|run| run.saved == Some(Saved::InArray)).map(|run| run.member).collect();
+    let mut arrays = Arrays::new();
+    for id in ids {
+        arrays.insert(id, app.job(id.into()).await?.record);
+    }
+    Ok(arrays)
+}
+
+async fn work_of_run(app: &App, arrays: &Arrays, run: Run) -> Result<Option<ResumedWork>, ApiError> {
+    if run.saved == Some(Saved::InArray) {
+        let of_tasks = &arrays[&run.member].spec().resume;
+        return Ok(of_tasks.iter().find(|work| work.task == Some(run.job.task_number())).cloned());
+    }
+    Ok(Some(work_of(app, &app.job(run.job.into()).await?).await?))
 }
 
 async fn work_of(app: &App, old: &JobSnapshot) -> Result<ResumedWork, ApiError> {

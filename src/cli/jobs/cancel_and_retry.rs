@@ -355,8 +355,10 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Outcome {
             let answer = answer.map_err(|failure| own_key.handle_failure(failure))?;
             for (outcome, raw) in answer.read()?.jobs.into_iter().zip(answer.into_items("jobs")) {
                 match outcome {
-                    // The earlier retry had other files.
-                    OutcomeView::Refused { error } if is_selection && error.field.as_deref() == Some("key") => {
+                    // The earlier retry had other files, or has a newer checkpoint.
+                    OutcomeView::Refused { error }
+                        if is_selection && matches!(error.field.as_deref(), Some("key" | "retry_of")) =>
+                    {
                         retried_before += 1;
                     }
                     OutcomeView::Refused { error } => code = report_refusal(error.into()),

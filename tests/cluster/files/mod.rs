@@ -17,6 +17,7 @@ mod long_logs;
 mod node_caches;
 mod projects;
 mod proxies;
+mod retried_state;
 mod returning;
 pub mod space;
 mod steps;

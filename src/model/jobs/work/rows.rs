@@ -102,6 +102,17 @@ impl Row {
         self.valid().filter(|run| run.saved.is_some()).min_by_key(|run| run.is_removed)
     }
 
+    /// Returns the run of the job or array `named`, and a newer run that [`to_resume`](Self::to_resume) prefers.
+    ///
+    /// A task that was retried alone still belongs to its array, because no other id stands for all tasks.
+    pub fn overtaken(&self, named: ObjectId) -> Option<(Run, Run)> {
+        let chosen = *self.to_resume()?;
+        let mut older = self.runs.iter().take_while(|run| run.job != chosen.job);
+        let own = *older.find(|run| run.job == named || run.member == named)?;
+        let belongs_to_named = own.job != named && chosen.job == chosen.member;
+        (!belongs_to_named).then_some((own, chosen))
+    }
+
     /// Returns the ended runs that had the newest input, the newest first.
     fn valid(&self) -> impl Iterator<Item = &Run> {
         let from = self.runs.iter().rposition(|run| run.has_new_input && run.state.is_terminal()).unwrap_or(0);

@@ -102,20 +102,23 @@ impl Model {
         let open =
             failed.iter().copied().filter(|run| success(run.row).is_none_or(|run| self.is_removed(&run))).collect();
         let (job, mut runs) = (self.jobs(), Vec::new());
-        for Run { row, .. } in [open, failed, all].into_iter().find(|runs| !runs.is_empty())? {
+        let is_array = self.jobs[old].is_array && task.is_none();
+        for own @ Run { row, .. } in [open, failed, all].into_iter().find(|runs| !runs.is_empty())? {
             let saved =
                 || self.history(old, row).filter(|run| resume && run.state != "open" && run.checkpoint.is_some());
-            let from = if saved().count() > 0 { saved().find(|run| !self.is_removed(run))?.checkpoint } else { None };
+            let saver = if saved().count() > 0 { Some(saved().find(|run| !self.is_removed(run))?) } else { None };
+            let from = saver.and_then(|run| run.checkpoint);
+            // An array takes the checkpoint of a task that was retried alone.
+            let is_overtaken = saver.is_some_and(|run| run.job > old && (!is_array || self.jobs[run.job].is_array));
+            if is_overtaken && (from != own.checkpoint || self.is_removed(&own)) {
+                return None;
+            }
             runs.push(Run { job, row, state: "open", from, checkpoint: from });
         }
         if resume && runs.iter().all(|run| run.from.is_none()) {
             return None;
         }
-        self.jobs.push(Job {
-            is_array: self.jobs[old].is_array && task.is_none(),
-            is_removed: false,
-            ..self.jobs[old]
-        });
+        self.jobs.push(Job { is_array, is_removed: false, ..self.jobs[old] });
         self.runs.extend(&runs);
         Some(runs.iter().map(|run| run.row.to_string()).collect())
     }

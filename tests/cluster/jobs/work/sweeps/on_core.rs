@@ -9,7 +9,7 @@ use flockwork_model::id::ObjectId;
 use flockwork_model::job::JobState;
 use flockwork_model::time::Timestamp;
 use flockwork_model::work::names::{Candidate, Target, pick};
-use flockwork_model::work::{Fact, Parts, Reach, Row, Tasks, Work};
+use flockwork_model::work::{Fact, Parts, Reach, Row, Run, Tasks, Work};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -72,11 +72,16 @@ impl Core {
             None => vec![work.number_of(old)],
         };
         for number in numbers {
-            let saved = work.row(number).unwrap().to_resume().copied().filter(|_| resume);
-            if saved.is_some_and(|run| run.is_removed) {
+            let row = work.row(number).unwrap();
+            let saved = row.to_resume().copied().filter(|_| resume);
+            let checkpoint_of = |run: Run| self.records[&run.job].checkpoint;
+            let is_overtaken = row
+                .overtaken(old)
+                .is_some_and(|(own, newer)| own.is_removed || checkpoint_of(own) != checkpoint_of(newer));
+            if saved.is_some_and(|run| run.is_removed || is_overtaken) {
                 return None;
             }
-            rows.push((number.unwrap_or(0), saved.and_then(|run| self.records[&run.job].checkpoint)));
+            rows.push((number.unwrap_or(0), saved.and_then(checkpoint_of)));
         }
         if resume && rows.iter().all(|(_, from)| from.is_none()) {
             return None;
