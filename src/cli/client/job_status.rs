@@ -13,8 +13,8 @@ use crate::output::render::{note, printable};
 /// How often `run` reads the state and progress of the job. Nodes forward progress once a second.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Without a spinner, only a warning about the checkpoint can be new, and that takes a minute to appear.
-const CHECKPOINT_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
+/// Without a spinner, a running job has little news: a warning about its checkpoint, or a wait for its next attempt.
+const QUIET_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Without a spinner, the owner is asked only after so many polls whether a pending job avoids nodes, because that costs it more.
 const FIRST_QUESTION: u32 = 2;
@@ -60,20 +60,17 @@ pub(crate) async fn show_status(
             }
             continue;
         }
-        let has_checkpoint_path = job.spec.checkpoint.is_some();
-        if has_checkpoint_path {
+        if job.spec.checkpoint.is_some() {
             job_warnings::show(&job);
         }
-        if bar.is_none() && has_checkpoint_path {
-            tokio::time::sleep(CHECKPOINT_POLL_INTERVAL).await;
-            continue;
-        }
-        // A node can still return an attempt that has not started.
-        if bar.is_none() && job.attempts.iter().any(|attempt| attempt.phase == Phase::Claimed) {
-            continue;
-        }
         // Progress is shown only with a spinner.
-        let Some(bar) = bar else { return std::future::pending().await };
+        let Some(bar) = bar else {
+            // A node can still return an attempt that has not started.
+            if !job.attempts.iter().any(|attempt| attempt.phase == Phase::Claimed) {
+                tokio::time::sleep(QUIET_POLL_INTERVAL).await;
+            }
+            continue;
+        };
         if shown_reason.take().is_some() && bar.length().is_none() {
             bar.set_message(spinner_text(id));
         }
