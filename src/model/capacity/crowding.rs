@@ -15,11 +15,12 @@ pub const MAX_MEMORY_GATES: usize = 8;
 /// So many failed tasks count as evidence against a node. Fewer may have had bad inputs.
 pub const FAILURES_AS_PROOF: usize = 3;
 
+/// The entry of `env` with which `parallel` and the Slurm commands say which jobs share a gate, because they wrap the user's
+/// command. The process does not get it.
+pub const GATE_VARIABLE: &str = "FLOCKWORK_GATE";
+
 /// Programs that run the script which a later word names.
-const LAUNCHERS: [&str; 16] = [
-    "sh", "bash", "dash", "zsh", "env", "exec", "time", "nice", "uv", "run", "python", "perl", "node", "java", "julia",
-    "Rscript",
-];
+const LAUNCHERS: &str = "sh bash dash zsh env exec time nice srun mpirun uv run python perl node java julia Rscript";
 
 /// A hash that jobs share if they probably need the same memory: the tasks of one array, or single jobs with one script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -32,20 +33,19 @@ impl Program {
         if record.is_hook() || spec.nodes.is_some() {
             return None;
         }
-        let mut hash = crc32fast::Hasher::new();
-        // These clients wrap the user's command, and put its program or function into the name. They also split their work at will.
-        let is_wrapped =
-            spec.env.contains_key("PARALLEL_SEQ") || spec.command.iter().any(|word| PYTHON_WORKERS.contains(&&**word));
-        let script = match record.submission.task_of {
-            Some(task) if !is_wrapped => {
-                hash.update(&task.array.0.to_le_bytes());
-                None
-            }
-            _ if is_wrapped || spec.env.contains_key("SLURM_JOB_USER") => spec.name.as_deref().map(without_number),
-            Some(_) | None => script_of(&spec.command),
+        let work = if let Some(gate) = spec.env.get(GATE_VARIABLE) {
+            crc32fast::hash(gate.as_bytes())
+        } else if spec.command.iter().any(|word| PYTHON_WORKERS.contains(&word.as_str())) {
+            // Python splits its calls into arrays at will, and names them after the function.
+            hash_of_scripts(spec.name.as_deref().unwrap_or_default())
+        } else if let Some(task) = record.submission.task_of {
+            crc32fast::hash(&task.array.0.to_le_bytes())
+        } else {
+            hash_of_scripts(&spec.command.join(" "))
         };
-        for name in [spec.submitted_by.as_deref(), script, spec.handler.as_deref(), spec.image.as_deref()] {
-            hash.update(name.unwrap_or_default().as_bytes());
+        let mut hash = crc32fast::Hasher::new_with_initial(work);
+        for name in [spec.submitted_by.as_ref(), spec.handler.as_ref(), spec.image.as_ref()] {
+            hash.update(name.map_or(&[], String::as_bytes));
             hash.update(&[0]);
         }
         hash.update(&spec.memory.bytes.to_le_bytes());
@@ -55,20 +55,18 @@ impl Program {
     }
 }
 
-/// Guesses the word that names the work of a command, such as `fit.py` in `sh -c 'cd src && python3 -u fit.py 7'`.
-fn script_of(command: &[String]) -> Option<&str> {
-    let is_setup =
-        |part: &&str| matches!(part.split_whitespace().next(), Some("cd" | "set" | "export" | "source" | "."));
-    let is_launcher =
-        |word: &str| word.rsplit('/').next().is_some_and(|name| LAUNCHERS.contains(&without_number(name)));
-    let parts = command.iter().flat_map(|text| text.split(['&', ';', '\n'])).filter(|part| !is_setup(part));
-    parts
-        .flat_map(str::split_whitespace)
-        .find(|word| !(word.starts_with('-') || word.contains('=') || is_launcher(word)))
-}
-
-fn without_number(name: &str) -> &str {
-    name.trim_end_matches(|last: char| last.is_ascii_digit() || last == '.')
+/// Hashes what a shell text runs, without the arguments: `cd` and `fit.py` in `cd a && python3 -u fit.py 7`. This is a heuristic.
+pub fn hash_of_scripts(text: &str) -> u32 {
+    let mut hash = crc32fast::Hasher::new();
+    for command in text.split(['&', ';', '|', '\n']) {
+        let words = command.split_whitespace().filter(|word| !word.starts_with('-') && !word.contains('='));
+        // Numbers at the end belong to a version or a sample, as in `python3.12` and `job.7`.
+        let mut names = words
+            .filter_map(|word| word.trim_end_matches(|last: char| last.is_numeric() || last == '.').rsplit('/').next());
+        let script = names.find(|name| !name.is_empty() && !LAUNCHERS.split(' ').any(|launcher| launcher == *name));
+        hash.update(script.unwrap_or_default().as_bytes());
+    }
+    hash.finalize()
 }
 
 /// A memory gate, as its node gossips it.
@@ -114,5 +112,22 @@ impl Job {
     #[doc(hidden)]
     pub fn memory_kills(&self) -> impl Iterator<Item = MemoryKill> + '_ {
         self.recent_attempts().filter_map(|attempt| attempt.memory_kill)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scripts_count_and_their_arguments_do_not() {
+        for (one, other, is_same) in [
+            ("python fit.py 1", "LR=2 /usr/bin/python3.12 -u fit.py b.csv", true),
+            ("sh -c cd a && mpirun -n 4 fit", "bash -c cd b && mpirun -n 2 fit", true),
+            ("python fit.py", "python plot.py", false),
+            ("sh -c echo start; fit", "sh -c echo hello", false),
+        ] {
+            assert_eq!(hash_of_scripts(one) == hash_of_scripts(other), is_same, "{one}, {other}");
+        }
     }
 }

@@ -25,6 +25,7 @@ use super::queue::Queue;
 use super::saved_work::ResumedWork;
 use super::schedule::Schedule;
 use super::service::Service;
+use crate::crowding::GATE_VARIABLE;
 use crate::encoding::{self, is_default, memory_for};
 use crate::file::FileRef;
 use crate::gpu::GpuShares;
@@ -472,7 +473,8 @@ impl Spec {
 
     /// The variables of `env` that a process gets. A row that is too long for Linux is left out, unless the command names it.
     pub fn variables(&self) -> impl Iterator<Item = (&String, &String)> {
-        let of_job = self.env.iter().filter(|(name, _)| *name != inherited::NAMES_VARIABLE);
+        let of_job =
+            self.env.iter().filter(|(name, _)| ![inherited::NAMES_VARIABLE, GATE_VARIABLE].contains(&name.as_str()));
         of_job.filter(|(name, value)| {
             value.len() <= MAX_ROW_VARIABLE_BYTES
                 || *name != "FLOCKWORK_INPUT"

@@ -1,7 +1,9 @@
-//! Tests that a retry leaves out a node only with reason, and that our `OMP_NUM_THREADS` harms no job.
+//! Tests that a job leaves out a node only with reason, and that our `OMP_NUM_THREADS` harms no job.
 
 use crate::cluster::Cluster;
 use crate::files::Desk;
+use crate::harness::small_machine::SmallMachine;
+use crate::skip::skip;
 
 #[tokio::test]
 #[ignore = ".ci/run"]
@@ -29,7 +31,7 @@ async fn single_job_says_which_node_it_avoids() {
     let script = r#"
         busy=$(flockwork submit --require node=node-0 -- sh -c 'touch busy; exec sleep 600')
         until [ -e busy ]; do sleep 0.1; done
-        flockwork run --retries 2 -- sh -c '[ $FLOCKWORK_NODE = node-0 ]' 2>said &
+        flockwork run --retries 2 -- sh -c 'sleep 2; [ $FLOCKWORK_NODE = node-0 ]' 2>said &
         until grep -o 'because it has failed there' said && flockwork job last | grep -q 'it avoids node-1'; do sleep 0.1; done | uniq
         flockwork cancel $busy >&2; wait $!; echo $?
     "#;
@@ -61,4 +63,33 @@ async fn thread_variable_of_the_node_stays_with_its_job() {
         flockwork run --cpus 1 -e OMP_NUM_THREADS=1 -- sh -c "$driver"
     "#;
     assert_eq!(Desk::at(&cluster).shell(script).await.success(), "none\nnone\n1\n1\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn small_jobs_pass_the_gates_of_large_ones_from_the_same_client() {
+    let Some(machine) = SmallMachine::new() else { return skip("this test needs a cgroup with a limit of memory") };
+    let (mut cluster, _dir) = machine.node("").await;
+    let script = r#"
+        echo '$x = 1; $x x= 330e6; select undef, undef, undef, 0.1 until -e "end"' >large.pl
+        echo 'print "hello\n"' >small.pl
+        wrap() { flockwork slurm call sbatch -- --wait -o $1.out --wrap "perl $1.pl" >&2; }
+        for client in wrap shell parallel; do
+            rm -f end
+            case $client in
+                wrap) wrap large & wrap large & ;;
+                shell) for _ in 1 2; do flockwork run -- sh -c 'perl large.pl' & done ;;
+                parallel) flockwork parallel perl large.pl ::: 1 2 & ;;
+            esac
+            until flockwork ps -o id | xargs -rn1 flockwork explain | grep -q 'such jobs have run out of memory'; do sleep 0.1; done
+            case $client in
+                wrap) wrap small; cat small.out ;;
+                shell) flockwork run -- sh -c 'perl small.pl' ;;
+                parallel) flockwork parallel perl small.pl ::: 1 ;;
+            esac
+            touch end; wait
+        done
+    "#;
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "hello\n".repeat(3));
+    cluster.leave(0).await;
 }

@@ -116,7 +116,7 @@ fn gate_holds_only_for_the_array_or_the_script_of_its_victim() {
         }
         world.run_for(SECOND * 6);
         assert!(time_until(&mut world, JobState::Succeeded, shell("echo 10")).1 < 2.0);
-        let similar = world.submit(0, shell("cd src && python3 -u fit 10"));
+        let similar = world.submit(0, shell("nice python3 -u fit 10"));
         world.run_for(SECOND * 5);
         assert_eq!(world.pods(similar) == 0, similar_waits);
     }

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use flockwork_model::array::shell_line::PARALLEL_NUMBER_VARIABLE;
 use flockwork_model::array::{Array, MAX_TASKS, range_text, with_literal_braces};
+use flockwork_model::crowding::GATE_VARIABLE;
 use flockwork_model::notes::OptionNames;
 use flockwork_model::spec::{Backoff, Driver, MAX_SPEC_BYTES, Spec, Stdin};
 
@@ -103,6 +104,7 @@ impl Specs {
         let posix_shell = if environment.has_posix_shell() { &environment.shell } else { "/bin/sh" }.to_owned();
         let Environment { shell, variables: mut env, inherited, prelude, variables_hash } = environment;
         env.insert(PARALLEL_NUMBER_VARIABLE.to_owned(), "{#}".to_owned());
+        env.insert(GATE_VARIABLE.to_owned(), rand::random::<u32>().to_string());
         let dir = args.work_dir();
         let dir = dir.as_deref().filter(|_| !has_dirs).unwrap_or(".");
         let SubmitContext { cwd, submitter_env, .. } = SubmitContext::read(Driver::Process, Some(dir), &env)?;

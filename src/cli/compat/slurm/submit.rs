@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use flockwork_model::array::{Array, numbers_of, with_literal_braces};
+use flockwork_model::crowding::{GATE_VARIABLE, hash_of_scripts};
 use flockwork_model::job::JobState;
 use flockwork_model::resources::{Cpus, Gpus, Memory};
 use flockwork_model::spec::{Driver, SEARCH_PATH_VARIABLES, Spec, Stdin};
@@ -286,6 +287,9 @@ async fn spec_of(
     // The node adds its own directories to this `PATH`, because the job needs them to start.
     submitter_env.extend(env.remove_entry("PATH"));
     env.insert("SLURM_JOB_USER".to_owned(), user());
+    let text =
+        job.script.as_ref().map_or_else(|| job.arguments.join(" ").into(), |script| String::from_utf8_lossy(&script.0));
+    env.insert(GATE_VARIABLE.to_owned(), hash_of_scripts(&text).to_string());
     if flags.partition.is_some() {
         env.insert("SLURM_JOB_PARTITION".to_owned(), placement.partition.clone());
     }
