@@ -118,7 +118,18 @@ impl FileList {
     /// The files and links that a job with `sync` has deleted. This is true only as long as no files are deselected.
     fn deleted_files(&self) -> impl Iterator<Item = &str> {
         let sent = self.originals.files.keys().chain(self.originals.links.keys());
-        sent.map(String::as_str).filter(|name| self.contents.tree.select(name).is_none())
+        sent.map(String::as_str).filter(|name| self.left(name).is_none())
+    }
+
+    /// Returns the file or link that the job has left at this path.
+    fn left(&self, name: &str) -> Option<Entry> {
+        Entry::of(&self.contents.tree.files, &self.contents.tree.attributes.links, name)
+    }
+
+    /// Whether a deleted entry is in the way, because the job has put a file in place of a directory, or the reverse.
+    fn is_in_the_way(&self, name: &str) -> bool {
+        self.contents.tree.select(name).is_some()
+            || name.match_indices('/').any(|(at, _)| self.left(&name[..at]).is_some())
     }
 }
 

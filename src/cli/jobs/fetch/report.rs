@@ -16,6 +16,7 @@ use crate::output::render::note;
 pub(super) enum Cause {
     Edited,
     Unsent,
+    OtherKind,
     ForeignData,
     /// The path of the link.
     BehindLink(String),
@@ -29,6 +30,10 @@ impl Cause {
             Self::Edited => "you or another job changed the local version meanwhile",
             Self::Unsent => {
                 "the job never saw your version: --sync did not send it, or you or another task wrote it later"
+            }
+            Self::OtherKind => {
+                "the job has replaced a directory by a file, or the reverse. Yours stays if the job has failed, if you \
+                 fetch only a part, or if it has content that the job never saw"
             }
             Self::ForeignData => {
                 let cause = "the job has changed --data from elsewhere, and --sync writes only into this directory";

@@ -156,6 +156,10 @@ impl SyncedDir {
         for path in lists.iter_mut().flat_map(remove_reserved) {
             all.add_refusal(&self.path, &path, &std::io::Error::other(format!("--sync writes nothing into {path}")))?;
         }
+        let deletes = |source: &Source| self.takes_all && source.has_succeeded && !source.is_incomplete;
+        for (source, list) in sources.iter().zip(&lists).filter(|(source, _)| deletes(source)) {
+            self.delete(&job.spec, source, list, true, &mut all)?;
+        }
         let bytes: u64 = lists.iter().map(bytes_in).sum();
         // `parallel` has a bar of its own for its many small tasks.
         let is_brief = bytes == 0 || job.number.is_some() && bytes <= PIECE_BYTES as u64;
@@ -171,10 +175,10 @@ impl SyncedDir {
             all.merge(arrived);
         }
         // After `mv`, the old file is the only local copy as long as the new one is not in its place.
-        let may_delete = self.takes_all && all.has_all(losses) && !all.has_conflicts();
+        let may_delete = all.has_all(losses) && !all.has_conflicts();
         for (source, list) in sources.iter().zip(&lists) {
-            if may_delete && source.has_succeeded && !source.is_incomplete {
-                self.delete(&job.spec, source, list, &mut all)?;
+            if may_delete && deletes(source) {
+                self.delete(&job.spec, source, list, false, &mut all)?;
             }
             self.hide_from_make(list);
         }

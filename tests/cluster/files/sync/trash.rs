@@ -77,3 +77,38 @@ async fn make_clean_cleans() {
         "Makefile app obj obj/a\nMakefile\n".repeat(2)
     );
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn read_only_directory_is_deleted() {
+    let cluster = Cluster::of(1).await;
+    // Root may write everywhere, unless it gives up that right.
+    let limited = "$([ $(id -u) != 0 ] || echo setpriv --bounding-set=-dac_override)";
+    let script = format!(
+        "mkdir -p ro/inner; touch other; echo old >ro/inner/f; chmod -R a-w ro
+        {limited} flockwork run --sync -- sh -c 'chmod -R u+w ro; rm -r ro'; {LIST}; cat .flockwork-trash/*/ro/inner/f"
+    );
+    assert_eq!(Desk::at(&cluster).shell(&script).await.success(), "other\nold\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn file_replaces_a_directory_and_the_reverse() {
+    let cluster = Cluster::of(1).await;
+    let prepare = "mkdir -p d/x hollow; echo old | tee d/x/a f >g";
+    let job = "rm -r d f g hollow; mkdir f g; echo new | tee d hollow >f/a";
+    for command in ["run --sync -- sh -c 'JOB'", "parallel -j1 --sync 'JOB; : {}' ::: 1 2"] {
+        let command = command.replace("JOB", job);
+        let script =
+            format!("{prepare}; flockwork {command}; {LIST}; cat d f/a .flockwork-trash/*/d/x/a .flockwork-trash/*/f");
+        assert_eq!(Desk::at(&cluster).shell(&script).await.success(), "d f f/a g hollow\nnew\nnew\nold\nold\n");
+    }
+    let desk = Desk::at(&cluster);
+    let failed = desk.shell(&format!("{prepare}; flockwork run --sync -- sh -c '{job}; exit 3'")).await;
+    assert!(failed.code == Some(3) && failed.err.contains("has replaced a directory by a file"), "{failed:?}");
+    assert_eq!(desk.shell("cat d/x/a f d.* f.*/a").await.success(), "old\nold\nnew\nnew\n");
+    let desk = Desk::at(&cluster);
+    let edited = format!(r#"{prepare}; flockwork run --sync -- sh -c '{job}; echo mine | tee "$0/f" >"$0/d/b"' $PWD"#);
+    assert_eq!(desk.shell(&edited).await.code, Some(1));
+    assert_eq!(desk.shell("cat d/b f d.* f.*/a").await.success(), "mine\nmine\nnew\nnew\n");
+}

@@ -245,9 +245,7 @@ impl<'a> Arrival<'a> {
     }
 
     fn verdict(&self, name: &str) -> io::Result<Verdict> {
-        let tree = &self.list.contents.tree;
-        let sent = self.list.sent(name);
-        let left = Entry::of(&tree.files, &tree.attributes.links, name);
+        let (sent, left) = (self.list.sent(name), self.list.left(name));
         if let Some(data) = self.foreign_data(name) {
             let left = left.unwrap_or(Entry::Directory);
             let (beside, is_there) = place_beside_part(&self.local.path, name, data, &self.source.short_id, &left)?;
@@ -335,10 +333,14 @@ impl<'a> Arrival<'a> {
             self.arrived.borrow_mut().paths.insert(path);
             return;
         }
-        let link = obstacle_above(&self.local.path, name).filter(|above| self.local.path.join(above).is_symlink());
-        let cause = match link {
+        let above = obstacle_above(&self.local.path, name);
+        let was_file = |path: &str| self.list.sent(path).is_some() && self.list.left(path).is_none();
+        let was_directory =
+            self.local.path.join(name).is_dir() && self.list.originals.directories.iter().any(|it| it == name);
+        let cause = match above.filter(|above| self.local.path.join(above).is_symlink()) {
             Some(link) => Cause::BehindLink(link.to_owned()),
             None if self.foreign_data(name).is_some() => Cause::ForeignData,
+            None if was_directory || was_file(above.unwrap_or(name)) => Cause::OtherKind,
             None if self.is_open(name) => Cause::Open,
             None if self.misfits.contains(name) => Cause::Journal,
             None if self.list.sent(name).is_some() => Cause::Edited,

@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -82,20 +83,29 @@ impl Drop for Trash {
 }
 
 impl SyncedDir {
-    /// Call this only if the job has succeeded, and all its files are in their places.
+    /// Call this only if the job has succeeded: first for the entries that are `in_the_way` of its files, and for the others
+    /// when all its files are in their places.
     pub(super) fn delete(
         &self,
         spec: &Spec,
         source: &Source,
         list: &FileList,
+        in_the_way: bool,
         arrived: &mut Arrived,
     ) -> Result<(), Failure> {
         let Some(listing) = self.listed_at(spec, source) else { return Ok(()) };
-        let is_open = |path: &&str| !self.ledger.has(&Fact::DeletionDone { job: source.id, path });
+        let is_open = |path: &&str| {
+            list.is_in_the_way(path) == in_the_way && !self.ledger.has(&Fact::DeletionDone { job: source.id, path })
+        };
+        let directories: BTreeSet<&str> = list.originals.directories.iter().map(String::as_str).collect();
         for path in list.deleted_files().filter(is_open) {
             let _lock = self.ledger.lock();
             let done = Fact::DeletionDone { job: source.id, path };
-            if self.ledger.has(&Fact::Rewritten { listing, path }) || self.path.join(path).symlink_metadata().is_err() {
+            let is_replaced = in_the_way && self.ledger.has(&Fact::Trashed { listing, path });
+            if is_replaced
+                || self.ledger.has(&Fact::Rewritten { listing, path })
+                || self.path.join(path).symlink_metadata().is_err()
+            {
                 self.ledger.add([done]);
             } else if let Some(why) = self.obstacle_to_deleting(list, path) {
                 // An input such as `--in NAME=ELSEWHERE` only shares its name with the local file.
@@ -103,22 +113,41 @@ impl SyncedDir {
                     arrived.add_undeleted(path, why);
                 }
             } else {
-                match self.trash.take(&self.path, source, path) {
+                match self.with_writable_parent(path, &directories, || self.trash.take(&self.path, source, path)) {
                     Ok(()) => self.ledger.add([done, Fact::Trashed { listing, path }]),
                     Err(error) => arrived.add_refusal(&self.path, path, &error)?,
                 }
             }
         }
         // Each directory comes after those in it.
-        let directories: BTreeSet<&str> =
-            list.originals.directories.iter().map(String::as_str).filter(is_open).collect();
-        for path in directories.into_iter().rev().filter(|path| obstacle_above(&self.path, path).is_none()) {
+        for path in
+            directories.iter().copied().rev().filter(is_open).filter(|path| obstacle_above(&self.path, path).is_none())
+        {
             let _lock = self.ledger.lock();
-            if fs::remove_dir(self.path.join(path)).is_ok() {
+            if self.with_writable_parent(path, &directories, || fs::remove_dir(self.path.join(path))).is_ok() {
                 self.ledger.add([Fact::DeletionDone { job: source.id, path }]);
             }
         }
         Ok(())
+    }
+
+    /// Runs `remove` for the entry `name`. If its directory is read-only and `deleted` too, it is writable meanwhile.
+    fn with_writable_parent(
+        &self,
+        name: &str,
+        deleted: &BTreeSet<&str>,
+        remove: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
+        let Some((parent, _)) = name.rsplit_once('/').filter(|(parent, _)| deleted.contains(parent)) else {
+            return remove();
+        };
+        let parent = self.path.join(parent);
+        let before = parent.metadata()?.permissions();
+        if before.mode() & 0o200 != 0 {
+            return remove();
+        }
+        fs::set_permissions(&parent, fs::Permissions::from_mode(before.mode() | 0o200))?;
+        remove().and(fs::set_permissions(&parent, before))
     }
 
     fn obstacle_to_deleting(&self, list: &FileList, name: &str) -> Option<&'static str> {
@@ -142,7 +171,7 @@ impl SyncedDir {
     /// Hides the deleted entries that have stayed here from the later commands of make.
     pub(super) fn hide_from_make(&self, list: &FileList) {
         let Some(deletions) = self.deletions() else { return };
-        list.originals.directories.iter().for_each(|name| deletions.add(name));
+        list.originals.directories.iter().filter(|name| !list.is_in_the_way(name)).for_each(|name| deletions.add(name));
         for name in list.deleted_files() {
             if Entry::at(Path::new(name)).is_ok_and(|local| local == list.sent(name)) {
                 deletions.add(name);
