@@ -4,7 +4,8 @@
 //!   outlasts a restart of the node.
 //! - A write can keep the size and the time of modification, but not the ctime. A new owner or hard link changes the ctime
 //!   too, so in that case the content decides. It always does in a tmpfs. Without `sync`, the size and the time decide alone.
-//! - A directory of `data` can have a million files, so the snapshot does not list them. Their times tell the new ones.
+//! - A directory of `data` can have a million files, so only `sync` lists them, to learn of deletions. Otherwise their
+//!   times tell the new ones. A mounted directory is empty for the node, and costs nothing.
 //! - New environments and caches are not searched. Those that came with the inputs are.
 //! - A directory of the inputs can become a cache, as `target` does if only a binary was in it. Its new files then stay too.
 
@@ -20,12 +21,13 @@ use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_below, open_dir};
 use super::outputs::{STAMP_TICK, Version, is_in_memory, version_of};
-use super::search::{Links, Outputs, find_all};
+use super::search::{Links, Outputs, find_among_inputs};
 use super::work_dirs::WorkDir;
 use flockwork_io::private;
 use flockwork_model::blob::Blob;
 use flockwork_model::file::{FileContent, PIECE_BYTES, is_within};
 use flockwork_model::id::ObjectId;
+use flockwork_model::stored::MAX_TREE_FILES;
 use flockwork_model::stored::local_names::{is_cache, is_local_directory};
 
 pub(super) const SNAPSHOT_FILE: &str = "snapshot.json";
@@ -39,7 +41,7 @@ pub(super) struct Snapshot {
     files: BTreeMap<String, Input>,
     links: BTreeMap<String, String>,
     directories: BTreeSet<String>,
-    /// The paths of read-only inputs.
+    /// The paths of the read-only inputs whose files are not listed.
     data: BTreeSet<String>,
     /// When the snapshot was saved, by the clock of the file system.
     #[serde(skip)]
@@ -62,8 +64,9 @@ impl Snapshot {
         contents: Option<&BTreeMap<PathBuf, ObjectId>>,
     ) -> io::Result<()> {
         let own = WorkDir::kept(work_dir.to_owned()).own();
+        let data = if contents.is_some() { BTreeSet::new() } else { data };
         let mut enters = |path: &Path| !path.to_str().is_some_and(|path| data.contains(path));
-        let found = find_all(&own, &View::OfNode, &mut enters, &CancellationToken::new())?;
+        let found = find_among_inputs(&own, &View::OfNode, &mut enters, &CancellationToken::new())?;
         let mut files = BTreeMap::new();
         for (name, _) in found.files {
             let path = own.join(&name);
@@ -113,7 +116,7 @@ impl Snapshot {
             }
             !is_left || is_input
         };
-        let mut all = find_all(dir, view, &mut enters, stop)?;
+        let mut all = find_among_inputs(dir, view, &mut enters, stop)?;
         outputs.deleted = self.deleted_from(&all);
         outputs.environments = environments;
         all.retain(|path| !is_within(path, &converted) || self.has(path));
@@ -123,21 +126,20 @@ impl Snapshot {
         outputs.files.retain(|(path, links)| !is_within(path, &self.data) && !is_input(path, *links));
         outputs.links.retain(|(path, target)| !is_within(path, &self.data) && self.links.get(path) != Some(target));
         outputs.directories.retain(|(path, _)| !is_within(path, &self.data) && !self.directories.contains(path));
-        let changed_data = self.changes_in_data(dir, view, stop);
+        let changed_data = self.changes_in_data(dir, view, stop)?;
         outputs.files.extend(changed_data.files);
         outputs.links.extend(changed_data.links);
-        Ok(())
+        outputs.check_count(MAX_TREE_FILES)
     }
 
     /// Finds the files and links that the job has added to its `data`, or has replaced there. Blocks.
-    fn changes_in_data(&self, dir: &Path, view: &View, stop: &CancellationToken) -> Outputs {
-        let Some(start) = self.taken_at.filter(|_| !self.data.is_empty()) else { return Outputs::default() };
+    fn changes_in_data(&self, dir: &Path, view: &View, stop: &CancellationToken) -> io::Result<Outputs> {
+        let Some(start) = self.taken_at.filter(|_| !self.data.is_empty()) else { return Ok(Outputs::default()) };
         let mut enters = |path: &Path| {
             self.data.iter().any(|name| Path::new(name).starts_with(path) || path.starts_with(name))
                 && !is_environment(path, |marker| dir.join(marker).exists())
         };
-        // Data with more files than a search lists must not make each job fail.
-        let mut found = find_all(dir, view, &mut enters, stop).unwrap_or_default();
+        let mut found = find_among_inputs(dir, view, &mut enters, stop)?;
         let other_inputs = self.files.iter().filter(|(path, _)| !self.data.contains(*path));
         let other_inputs: BTreeSet<u64> = other_inputs.map(|(_, input)| input.version.0.inode()).collect();
         let is_new = |file: Metadata| {
@@ -148,18 +150,22 @@ impl Snapshot {
             is_later || is_early || other_inputs.contains(&file.ino())
         };
         found.retain(|path| is_within(path, &self.data) && dir.join(path).symlink_metadata().is_ok_and(is_new));
-        found
+        Ok(found)
     }
 
     fn has(&self, path: &str) -> bool {
         self.files.contains_key(path) || self.links.contains_key(path) || self.directories.contains(path)
     }
 
-    /// The inputs that are gone. The paths of directories end with `/`.
+    /// The inputs that are gone, also if a file has replaced a directory or the reverse. The paths of directories end with `/`.
     fn deleted_from(&self, now: &Outputs) -> Vec<String> {
+        let directories: BTreeSet<&String> = now.directories.iter().map(|(path, _)| path).collect();
         let present: BTreeSet<&String> = now.paths().collect();
+        let is_gone = |path: &&String| {
+            !present.contains(*path) || directories.contains(*path) != self.directories.contains(*path)
+        };
         let before = self.files.keys().chain(self.links.keys()).chain(&self.directories);
-        let gone: BTreeSet<&str> = before.filter(|path| !present.contains(path)).map(String::as_str).collect();
+        let gone: BTreeSet<&str> = before.filter(is_gone).map(String::as_str).collect();
         let ending_of = |path: &str| if self.directories.contains(path) { "/" } else { "" };
         gone.into_iter().map(|path| format!("{path}{}", ending_of(path))).collect()
     }

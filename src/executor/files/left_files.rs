@@ -3,6 +3,7 @@
 //! - They become an [`unstored`] directory in the folder [`LEFT_NAME`] of their pool, and are read like any other.
 //! - The node never stores them in the cluster. So they delay no drain, and end with the node's disk.
 //! - They go with their job. The oldest go earlier if all together exceed `--cache-limit`, or if the disk gets full.
+//! - A job that exceeds the limit alone fails. The jobs of a worker have ended by then, so its files stay outside of the limit.
 //!
 //! An array can leave many thousands of such directories. So the name of each says all that [`LeftDirs`] needs at a start.
 
@@ -117,7 +118,8 @@ impl LeftDirs {
 
     /// Removes the oldest directories until the rest is within the limit, and the disk has space. Blocks.
     pub(crate) fn trim(&self) {
-        let used_bytes: u64 = self.by_job.lock().values().flatten().map(|dir| dir.bytes).sum();
+        let counted_bytes = |dir: &LeftDir| if dir.bytes > self.limit_bytes { 0 } else { dir.bytes };
+        let used_bytes: u64 = self.by_job.lock().values().flatten().map(counted_bytes).sum();
         let mut excess = used_bytes.saturating_sub(self.limit_bytes);
         let mut missing = DiskSpace::at(&self.disk).bytes_missing_for_cache(0);
         if excess == 0 && missing == 0 {
@@ -125,10 +127,10 @@ impl LeftDirs {
         }
         let oldest_first: BTreeSet<LeftDir> = self.by_job.lock().values().flatten().cloned().collect();
         for dir in oldest_first {
-            if excess > 0 || missing > 0 && dir.bytes >= MIN_FREED_BYTES {
+            if excess > 0 && counted_bytes(&dir) > 0 || missing > 0 && dir.bytes >= MIN_FREED_BYTES {
                 info!(job = %dir.job, "files that a job without --out has left are deleted to make space");
                 self.remove(dir.job, &dir.path);
-                excess = excess.saturating_sub(dir.bytes);
+                excess = excess.saturating_sub(counted_bytes(&dir));
                 missing = missing.saturating_sub(dir.bytes);
             }
         }
@@ -210,9 +212,10 @@ fn snapshot_of(pod: &Pod, work_dir: &Path) -> io::Result<Option<(PathBuf, Snapsh
 fn set_aside(core: &Core, pod: &Pod, work_dir: PathBuf, key: AttemptKey) -> io::Result<()> {
     let left = &core.caches.left;
     let folder = work_dir.with_file_name(LEFT_NAME);
+    let is_of_worker = pod.work_dir_path().as_ref() != Some(&work_dir);
     let own = WorkDir::kept(work_dir).own();
     let dir = LeftDir::new(&folder, key.job, size_of_dir(own.clone()).max(MIN_BYTES));
-    if dir.bytes > left.limit_bytes {
+    if dir.bytes > left.limit_bytes && !is_of_worker {
         return Err(io::Error::other("they exceed the node's --cache-limit"));
     }
     if pod.spec().restart {

@@ -197,10 +197,7 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
             let data = inputs::data_names(spec).map(str::to_owned).collect();
             let (dir, contents) = (work_dir.path().to_owned(), inputs.contents.map(Mutex::into_inner));
             let take = move || changes::Snapshot::take(&dir, data, contents.as_ref());
-            // Other jobs can have more inputs than a search lists. They run all the same, but keep no files.
-            if let Err(error) = access::with_rights_of(None, take).await
-                && spec.sync
-            {
+            if let Err(error) = access::with_rights_of(None, take).await {
                 return Err(node_cannot_start(&format!("the inputs cannot be listed: {error}")));
             }
         }

@@ -24,10 +24,10 @@ use super::access::{View, open_dir, refuse_proc};
 use super::resolve;
 use flockwork_model::file::{check_path, is_within, link_destination, listed, quoted_pattern};
 use flockwork_model::notes::{Note, NoteKind};
-use flockwork_model::stored::MAX_TREE_FILES;
+use flockwork_model::stored::{MAX_JOB_PATHS, MAX_TREE_FILES};
 
-/// The sum of the paths among which output files are searched, in bytes. This is enough for a million files.
-const MAX_SEEN_BYTES: usize = 128 << 20;
+/// A search ends if the paths that it has seen have more bytes than this for each file that it may list.
+const SEEN_BYTES_PER_FILE: usize = 135;
 
 /// The number of files without a match that are remembered for a note.
 const MAX_OTHERS: usize = 5;
@@ -36,6 +36,10 @@ const SPECIAL_FILE: &str = "a pipe, socket or device";
 
 /// The pattern that matches every path.
 pub(super) const EVERYTHING: &str = "**";
+
+/// Building it takes longer than the search of a small directory.
+static MATCHES_ALL: LazyLock<RegexSet> =
+    LazyLock::new(|| patterns_of(&[EVERYTHING.to_owned()]).expect("the pattern is a valid constant"));
 
 /// The result of a search.
 #[derive(Debug, Default)]
@@ -154,6 +158,15 @@ impl Outputs {
         self.left_out.first().map(LeftOut::to_string).or_else(|| self.bad_name.clone())
     }
 
+    pub(super) fn check_count(&self, limit: usize) -> io::Result<()> {
+        let (files, directories) = (self.files.len() + self.links.len(), self.directories.len() + self.left_out.len());
+        if files.max(directories) <= limit {
+            return Ok(());
+        }
+        let kind = if files > limit { "files" } else { "directories" };
+        Err(io::Error::other(format!("more than {limit} {kind} match: store an archive instead")))
+    }
+
     /// The paths of the files, links and directories.
     pub(super) fn paths(&self) -> impl Iterator<Item = &String> {
         let named = self.files.iter().map(|(path, _)| path).chain(self.links.iter().map(|(path, _)| path));
@@ -261,7 +274,7 @@ pub(super) fn find_outputs(
     patterns: &[String],
     stop: &CancellationToken,
 ) -> io::Result<Outputs> {
-    find(dir, view, patterns, &patterns_of(patterns)?, &mut |_| !patterns.is_empty(), stop)
+    find(dir, view, patterns, &patterns_of(patterns)?, &mut |_| !patterns.is_empty(), MAX_TREE_FILES, stop)
 }
 
 /// Returns all entries below `dir`, except for the directories that `enters` refuses. Blocks.
@@ -271,10 +284,17 @@ pub(super) fn find_all(
     enters: &mut dyn FnMut(&Path) -> bool,
     stop: &CancellationToken,
 ) -> io::Result<Outputs> {
-    // Building it takes longer than the search of a small directory.
-    static AUTOMATON: LazyLock<RegexSet> =
-        LazyLock::new(|| patterns_of(&[EVERYTHING.to_owned()]).expect("the pattern is a valid constant"));
-    find(dir, view, &[EVERYTHING.to_owned()], &AUTOMATON, enters, stop)
+    find(dir, view, &[EVERYTHING.to_owned()], &MATCHES_ALL, enters, MAX_TREE_FILES, stop)
+}
+
+/// Like [`find_all`], with room for all the inputs that a job may have, beside its outputs. Blocks.
+pub(super) fn find_among_inputs(
+    dir: &Path,
+    view: &View,
+    enters: &mut dyn FnMut(&Path) -> bool,
+    stop: &CancellationToken,
+) -> io::Result<Outputs> {
+    find(dir, view, &[EVERYTHING.to_owned()], &MATCHES_ALL, enters, MAX_JOB_PATHS + MAX_TREE_FILES, stop)
 }
 
 fn find(
@@ -283,6 +303,7 @@ fn find(
     patterns: &[String],
     automaton: &RegexSet,
     enters: &mut dyn FnMut(&Path) -> bool,
+    max_files: usize,
     stop: &CancellationToken,
 ) -> io::Result<Outputs> {
     let top = match open_dir(dir) {
@@ -311,7 +332,7 @@ fn find(
         for (name, kind) in entries_of(opened) {
             let path = below.join(name);
             seen += path.as_os_str().len();
-            if seen > MAX_SEEN_BYTES {
+            if seen > max_files * SEEN_BYTES_PER_FILE {
                 return Err(io::Error::other("the working directory has too many files to search"));
             }
             if stop.is_cancelled() {
@@ -334,15 +355,9 @@ fn find(
             } else {
                 found.left_out.push(LeftOut::new(path.display(), SPECIAL_FILE));
             }
-            if found.files.len() + found.links.len() > MAX_TREE_FILES {
-                let message = format!("more than {MAX_TREE_FILES} files match: store an archive instead");
-                return Err(io::Error::other(message));
-            }
+            found.check_count(max_files)?;
         }
-        if found.directories.len() + found.left_out.len() > MAX_TREE_FILES {
-            let message = format!("more than {MAX_TREE_FILES} directories match: store an archive instead");
-            return Err(io::Error::other(message));
-        }
+        found.check_count(max_files)?;
     }
     let unmatched = patterns.iter().enumerate().filter(|(at, _)| !matched.contains(at));
     found.unmatched = unmatched.map(|(_, pattern)| pattern.clone()).collect();

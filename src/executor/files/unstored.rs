@@ -4,6 +4,7 @@
 //! - After a restart, the node stores the files and reports the attempt.
 //! - If the node has given up, the directory stays until its job is removed or has expired. A client can still ask for its files.
 //! - The [files of a job without `files_out`](super::left_files) are such a directory from the beginning.
+//! - A worker that has written files has a manifest too, so that they become left files after a crash of the node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -19,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::access::View;
-use super::left_files::LEFT_NAME;
+use super::left_files::{self, LEFT_NAME};
 use super::outputs::Stamp;
 use super::search::{EVERYTHING, find_with_fallback};
 use super::work_dirs::{self, OWN_NAME, WorkDir};
@@ -70,6 +71,8 @@ pub(crate) enum Stage {
     Exited(Exit),
     Stopped(Exit),
     GivenUp,
+    /// The attempt has ended, and a worker still uses the directory.
+    Warm,
 }
 
 impl Manifest {
@@ -125,6 +128,12 @@ pub(super) fn record_left(pod: &Pod, key: AttemptKey, dir: &Path) -> io::Result<
     manifest.spec.files_out = vec![EVERYTHING.to_owned()];
     manifest.cwd = dir.join(OWN_NAME);
     append(pod, dir, Stage::GivenUp, || manifest)
+}
+
+/// Writes the manifest for the work directory of a worker, whose first pod is `pod`. Its files belong to `heir`. Blocks.
+pub(crate) fn record_warm(pod: &Pod, heir: AttemptKey, dir: &Path) {
+    append(pod, dir, Stage::Warm, || Manifest::of(pod, heir))
+        .unwrap_or_else(|error| warn!(job = %heir.job, %error, "cannot note that a worker has files to keep"));
 }
 
 fn append(pod: &Pod, dir: &Path, stage: Stage, manifest: impl FnOnce() -> Manifest) -> io::Result<()> {
@@ -191,8 +200,12 @@ pub(super) fn remove_all_but(dir: &Path, needed: &BTreeSet<PathBuf>) {
     }
 }
 
-/// The kept directories without a pod. Blocks.
+/// The kept directories without a pod or a worker. Blocks.
 fn abandoned(core: &Core) -> Vec<(PathBuf, Manifest, Stage)> {
+    without_pod(core).into_iter().filter(|(_, _, stage)| *stage != Stage::Warm).collect()
+}
+
+fn without_pod(core: &Core) -> Vec<(PathBuf, Manifest, Stage)> {
     let dirs = work_dirs::all_pools(&core.layout, core.origin.directory)
         .into_iter()
         .flat_map(|pool| work_dirs::entries_of(&pool));
@@ -228,7 +241,7 @@ impl Executor {
         Box::pin(async move {
             let core = Arc::clone(&self.core);
             let all = move || {
-                abandoned(&core).into_iter().filter_map(|(dir, it, stage)| recover(&core, dir, it, stage)).collect()
+                without_pod(&core).into_iter().filter_map(|(dir, it, stage)| recover(&core, dir, it, stage)).collect()
             };
             tokio::task::spawn_blocking(all).await.unwrap_or_default()
         })
@@ -244,6 +257,18 @@ fn recover(core: &Arc<Core>, dir: PathBuf, manifest: Manifest, stage: Stage) -> 
         Stage::Stopped(exit) => PodEnd::Stopped(exit),
         Stage::GivenUp => {
             warn!(job = %key.job, dir = %cwd.display(), "files of --out are not stored, and stay until their job expires");
+            return None;
+        }
+        Stage::Warm => {
+            let (core, (pod, _)) = (Arc::clone(core), pod_of(core, dir.clone(), manifest, stage));
+            pod.session.revoke();
+            // The directory belongs to the worker, and not to its first pod.
+            pod.take_work_dir();
+            Arc::clone(&core).tasks.spawn(async move {
+                Box::pin(left_files::keep_in(&core, &Arc::new(pod), dir.clone(), key, "")).await;
+                // This fails only while the runtime ends.
+                let _ = tokio::task::spawn_blocking(move || crate::caches::remove_dir(&dir)).await;
+            });
             return None;
         }
     };

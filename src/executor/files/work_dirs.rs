@@ -1,7 +1,7 @@
 //! Keeps a pool of work directories, one for each running attempt.
 //!
 //! A work directory contains three directories:
-//! - `_/_/_/_/own` belongs to the job. It is `FLOCKWORK_TMPDIR`, and the working directory unless the job asks for another.
+//! - `_/_/_/_/_/_/_/_/own` belongs to the job. It is `FLOCKWORK_TMPDIR`, and the working directory unless the job asks for another.
 //!   The *levels* above it catch a write to `../../results`, which would otherwise reach other jobs or the node's data.
 //! - `exchange` contains the job's checkpoint and its result.
 //! - `tmp` is `TMPDIR`, if that is not the job's own directory.
@@ -47,7 +47,7 @@ const MODE: u32 = 0o700;
 pub(super) const OWN_NAME: &str = "own";
 
 /// The path of the directory above [`WorkDir::own`]. The names are short, because they can be a part of `TMPDIR`.
-const LEVELS: &str = "_/_/_/_";
+const LEVELS: &str = "_/_/_/_/_/_/_/_";
 
 /// The name of [`WorkDir::tmp`].
 pub(crate) const TMP_NAME: &str = "tmp";
@@ -153,7 +153,7 @@ impl WorkDir {
         if dir.path.join(LEVELS).exists() { dir } else { Self { own: dir.path.join(OWN_NAME), ..dir } }
     }
 
-    /// Whether the attempt certainly changed nothing. Costs eight `stat` calls, which the kernel answers from its
+    /// Whether the attempt certainly changed nothing. Costs twelve `stat` calls, which the kernel answers from its
     /// cache.
     pub(crate) fn is_untouched(&self) -> bool {
         self.is_settled && self.changed.is_some() && self.changes().ok() == self.changed
@@ -268,7 +268,10 @@ impl WorkDirPool {
             work_dir.is_settled = work_dir.is_settled_at(now);
             return Ok(work_dir);
         }
-        let number = self.made.fetch_add(1, Ordering::Relaxed);
+        // The directory of a worker can have outlasted a crash.
+        let is_free = |number: &u64| !self.dir.join(number.to_string()).exists();
+        let mut numbers = std::iter::repeat_with(|| self.made.fetch_add(1, Ordering::Relaxed));
+        let number = numbers.find(is_free).unwrap_or_default();
         let work_dir = WorkDir { number, ..WorkDir::at(self.dir.join(number.to_string())) };
         work_dir.make()?;
         DirBuilder::new().recursive(true).mode(MODE).create(work_dir.tmp())?;

@@ -1002,7 +1002,7 @@ async fn node_starts_on_a_disk_that_a_job_has_filled_before_its_crash() {
     let mut cluster = Cluster::of(1).await;
     let Some(_disk) = TinyDisk::of_node(&mut cluster, 0, "32m").await else { return };
     cluster.kill(0).await;
-    let work_dir = cluster.node(0).data_dir().join("pods/tmp/0/_/_/_/_/own");
+    let work_dir = cluster.node(0).data_dir().join("pods/tmp/0/_/_/_/_/_/_/_/_/own");
     std::fs::create_dir_all(&work_dir).unwrap();
     assert!(std::fs::write(work_dir.join("ballast"), vec![0; 32 << 20]).is_err());
     cluster.restart(&[0]).await;

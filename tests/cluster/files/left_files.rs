@@ -9,6 +9,8 @@ use super::space::wait_for_output;
 use crate::cluster::Cluster;
 use crate::docker::{Docker, IMAGE};
 use crate::files::Desk;
+use crate::program::Running;
+use crate::seconds;
 
 /// Lists the files below the current directory with their contents.
 const SHOW: &str = "grep -r '' . | sed 's/flockwork-[0-9a-f]*/ID/' | LC_ALL=C sort";
@@ -114,15 +116,15 @@ async fn cache_limit_clears_the_oldest_files_and_a_loss_is_no_success() {
 #[ignore = ".ci/run"]
 async fn results_above_the_directory_arrive_within_it_and_fail_the_command() {
     let cluster = Cluster::of(1).await;
-    let job = "mkdir ../tmp; echo 1 >../tmp/model; echo 3 >../../../log";
+    let job = "mkdir ../tmp; echo 1 >../tmp/model; echo 3 >../../../../../../../../log";
     for options in ["--sync", "--own-dir"] {
         let desk = Desk::at(&cluster);
         let run = desk.shell(&format!("mkdir src; cd src; touch in; flockwork run {options} -- sh -c '{job}'")).await;
-        assert!(run.code == Some(125) && run.err.contains("`../../../log`, `../tmp/model`"), "{run:?}");
+        assert!(run.code == Some(125) && run.err.contains("`../../../../../../../../log`, `../tmp/model`"), "{run:?}");
         let shown = desk.shell(&format!("(cd src; flockwork fetch last >&2 || :); {SHOW}")).await.success();
-        assert_eq!(shown, "./src/above-3.ID/log:3\n./src/above.ID/tmp/model:1\n");
+        assert_eq!(shown, "./src/above-8.ID/log:3\n./src/above.ID/tmp/model:1\n");
     }
-    let later = "touch in; flockwork run --sync -- sh -c 'mkdir ../empty; test ! -e ../../../log'";
+    let later = "touch in; flockwork run --sync -- sh -c 'mkdir ../empty; test ! -e ../../../../../../../../log'";
     Desk::at(&cluster).shell(later).await.success();
 }
 
@@ -184,6 +186,53 @@ async fn replaced_and_new_files_among_data_return() {
     let run = Desk::at(&cluster).shell(&script).await;
     assert!(run.err.contains("--data from elsewhere"), "{run:?}");
     assert_eq!(run.success(), "failed\n./ref/a:old\n./src/ref.ID/a:new\n./src/ref.ID/index:i\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn renames_and_deletions_among_data_return() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = node_without_mounts(&dir).await;
+    let script = "mkdir -p ref/old; echo 1 | tee ref/x ref/same >ref/old/z
+        flockwork run --sync --data ref -- sh -c 'mv ref/x ref/y; rm -rf ref/old; mkdir ref/new'
+        echo $(find ref | sort); cat ref/y .flockwork-trash/*/ref/x .flockwork-trash/*/ref/old/z";
+    let run = Desk::at(&cluster).shell(script).await;
+    assert!(!run.err.contains("ref/same"), "{run:?}");
+    assert_eq!(run.success(), "ref ref/new ref/same ref/y\n1\n1\n1\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn files_of_a_worker_outlast_a_crash_and_the_cache_limit() {
+    let mut cluster = Cluster::with(1, |_| "--cache-limit 1MiB".to_owned()).await;
+    let worker = r#"head -c 2M /dev/urandom >model; touch "${FLOCKWORK_RESULT_FILE%/*}/has-written"
+        exec >&- 2>&-; printf "\0" >&$FLOCKWORK_WORKER_FD; read -u $FLOCKWORK_WORKER_FD"#;
+    for crashes in [false, true] {
+        let submit =
+            format!("touch in; flockwork submit --wait --in in -e FLOCKWORK_KEEP_WARM=1h -- bash -c '{worker}'");
+        let id = Desk::at(&cluster).shell(&submit).await.success().trim().to_owned();
+        if crashes {
+            cluster.kill(0).await;
+        } else {
+            cluster.leave(0).await;
+        }
+        cluster.restart(&[0]).await;
+        let fetch = format!("flockwork fetch {id} 2>/dev/null && wc -c <model || :");
+        wait_for_output(&cluster, &fetch, "model\n2097152").await;
+    }
+    assert_eq!(Desk::at(&cluster).shell("flockwork run --own-dir -- ls -A").await.success(), "");
+    assert_eq!(Desk::at(&cluster).shell(&count_on_node(&cluster, "model")).await.success(), "2\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/long"]
+async fn job_with_more_than_a_million_inputs_leaves_its_files() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let script = "mkdir d; (cd d; seq 20000 | xargs touch)
+        flockwork run $(seq -f '--in %g=d' 51) -- sh -c 'echo 1 >result'; flockwork fetch last";
+    let run = Running::start(desk.command("sh"), ["-ec", script]).finish_within(seconds(1_800)).await;
+    assert_eq!(run.success(), "result\n");
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@
 //!   time limit or a crash ends the worker, and no other attempt.
 //! - A worker keeps the OS user, the control group and the work directory of its first attempt. The guard knows its group.
 //! - After the start, the node writes no file into that directory, because the worker could lead it elsewhere with a link.
-//! - When a worker ends, the files that it has written stay on the node, as those of one of its attempts (`worker`).
+//! - When a worker or its node ends, the files that it has written stay on the node, as those of one of its attempts (`worker`).
 //! - An idle worker is paused. It holds no slot, and ends when jobs need its memory or its devices (`pool`).
 
 mod channel;

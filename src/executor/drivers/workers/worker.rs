@@ -18,8 +18,8 @@ use crate::cgroups::open_cgroup::OpenCgroup;
 use crate::cgroups::pod_cgroups::PodCgroup;
 use crate::context::Core;
 use crate::drivers::process::{self, Spawned};
-use crate::files::left_files;
 use crate::files::work_dirs::WorkDir;
+use crate::files::{left_files, unstored};
 use crate::launch::{AttemptPaths, job_variables};
 use crate::output::streams;
 use crate::pod::Pod;
@@ -111,6 +111,7 @@ impl Worker {
         let marker = self.work_dir.as_ref().map(|dir| dir.result_file().with_file_name(WRITTEN_MARKER));
         if self.heir.is_none() && marker.is_some_and(|marker| marker.symlink_metadata().is_ok()) {
             self.heir = Some(key);
+            self.dir_with_files().into_iter().for_each(|dir| unstored::record_warm(&self.first_pod, key, dir.path()));
             let name = short_id(key);
             let text =
                 format!("its files stay on its node: `flockwork fetch {name}` copies them after its worker has ended");
@@ -118,13 +119,14 @@ impl Worker {
         }
     }
 
+    /// A worker that has started elsewhere has only temporary files in its work directory.
+    fn dir_with_files(&self) -> Option<&WorkDir> {
+        self.work_dir.as_ref().filter(|dir| self.first_pod.facts.cwd.get() == Some(&dir.own()))
+    }
+
     /// Keeps the new and changed files of the ended worker for its heir. Returns a note if there are any.
     async fn keep_files(&self, core: &Arc<Core>) -> Option<Note> {
-        let (heir, work_dir) = self.heir.zip(self.work_dir.as_ref())?;
-        // A worker that has started elsewhere has only temporary files here.
-        if self.first_pod.facts.cwd.get() != Some(&work_dir.own()) {
-            return None;
-        }
+        let (heir, work_dir) = self.heir.zip(self.dir_with_files())?;
         let name = short_id(heir);
         Box::pin(left_files::keep_in(core, &self.first_pod, work_dir.path().to_owned(), heir, &name)).await
     }
