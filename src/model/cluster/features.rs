@@ -19,6 +19,12 @@ pub const MIN_FEATURE_LEVEL: u16 = 7;
 /// The lowest feature level of nodes that know the message `FreedFiles`.
 pub const FREED_FILES_LEVEL: u16 = 8;
 
+/// The lowest feature level of nodes that hand off their long logs, and take those of others.
+pub const LOG_COPIES_LEVEL: u16 = 8;
+
+/// Says what the removal of a node below [`LOG_COPIES_LEVEL`] costs.
+pub const KEEPS_LONG_LOGS: &str = "its version hands off no long logs: run `flockwork upgrade` before you remove it";
+
 /// The oldest release with which this program works.
 pub const MIN_VERSION: &str = "0.8.0";
 

@@ -15,14 +15,12 @@ use super::{Calls, log_out_of_reach};
 use flockwork_executor::LogOnDisk;
 use flockwork_io::log::warn;
 use flockwork_model::call::{ListLongLogs, ReadLogCopy};
+use flockwork_model::features::LOG_COPIES_LEVEL;
 use flockwork_model::id::{NodeId, ObjectId};
 use flockwork_model::member::{Member, MemberState, NodeInfo};
 use flockwork_model::part_time::full_time_members;
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::wire::{LogChunk, LogRequest};
-
-/// The feature level from which nodes take the logs of others.
-const LOG_COPIES_LEVEL: u16 = 8;
 
 /// The pause after no node has taken a log.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(2);

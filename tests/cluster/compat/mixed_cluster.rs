@@ -176,3 +176,13 @@ async fn new_option_is_refused_with_the_name_of_the_old_node() {
     let id = cluster.flockwork(&[OLD], &submit).await.success();
     cluster.runs_on(NEW, id.trim()).await;
 }
+
+#[tokio::test]
+#[ignore = ".ci/long versions"]
+async fn impact_and_drain_say_that_the_previous_release_keeps_its_long_logs() {
+    let cluster = mixed_cluster(program_of(PREVIOUS), "--slots 8").await;
+    for command in ["impact", "drain"] {
+        let said = shell(&cluster, NEW, &format!("flockwork {command} node-{OLD} 2>&1")).await;
+        assert!(said.contains("hands off no long logs"), "{said}");
+    }
+}

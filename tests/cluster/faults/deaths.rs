@@ -329,7 +329,7 @@ async fn impact_warns_of_absent_nodes_that_have_the_last_copies() {
     cluster.kill_all(&[1, 2]).await;
     for name in ["node-1", "node-2"] {
         let said = cluster.flockwork(&[0], &["impact", name]).await.success();
-        assert!(said.contains("not safe to remove") && said.contains("only on absent nodes"), "{said}");
+        assert!(said.contains("not safe to remove") && said.contains("further losses"), "{said}");
         assert_eq!(cluster.get(0, &format!("/v1/nodes/{name}/impact")).await.1["safe"], false);
     }
 }

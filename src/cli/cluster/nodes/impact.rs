@@ -63,8 +63,8 @@ pub(super) fn print_impact(printer: Printer, report: &ImpactView) -> io::Result<
         rows.push(row("long logs", jobs.long_logs.len() as u64, &then, Tone::Bad));
     }
     if report.warning.is_some() {
-        let then = printer.paint("no live node can count them", Tone::Bad);
-        rows.push(vec!["only on absent nodes".to_owned(), "?".to_owned(), then]);
+        let then = printer.paint("no node can count them now", Tone::Bad);
+        rows.push(vec!["further losses".to_owned(), "?".to_owned(), then]);
     }
     if partitions.unknown > 0 {
         let then = format!("of {}: their owners did not answer", partitions.total);
