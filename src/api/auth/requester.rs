@@ -8,6 +8,7 @@
 //! - Their containers use only official images, and images that the node has already.
 //! - They cannot set the limit of a whole queue, because it also holds for the jobs of others.
 //! - The role `read` sees nothing that a job with a secret has written. The role `submit` can print any secret anyway.
+//! - If a job inherits a credential from a shell, only those who may see its input see what it has written.
 
 use std::fmt::Display;
 
@@ -84,7 +85,8 @@ impl Requester {
 
     /// Whether the sender may see the output, the files, the result and the progress messages of a job.
     pub(crate) fn sees_output_of(&self, spec: &Spec) -> bool {
-        spec.secrets.is_empty() || self.role() >= Some(Role::Submit)
+        let may_use_secrets = spec.secrets.is_empty() || self.role() >= Some(Role::Submit);
+        may_use_secrets && (self.sees_input_of(spec) || !spec.inherits_credential())
     }
 
     /// Checks that the sender may read what a job has written.
@@ -95,9 +97,13 @@ impl Requester {
         if self.sees_output_of(job.spec()) {
             return Ok(());
         }
-        let message =
-            format!("job {} has a secret, so its output, files and result need the role submit", job.shown_id());
-        Err(ApiError::forbidden(message).with_hint("use a token with the role submit or admin"))
+        let (cause, token) = if job.spec().inherits_credential() {
+            ("inherits a variable that is named like a credential", "the token of its submitter, or the role admin")
+        } else {
+            ("has a secret", "the role submit")
+        };
+        let message = format!("job {} {cause}, so its output, files and result need {token}", job.shown_id());
+        Err(ApiError::forbidden(message).with_hint("log in with such a token: `flockwork login`"))
     }
 
     /// Checks that the sender may change a job.

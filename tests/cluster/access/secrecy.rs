@@ -105,3 +105,31 @@ async fn export_keeps_the_inherited_values_of_a_waiting_job() {
     );
     assert_eq!(Desk::at(&old).shell(&script).await.success().lines().last(), Some(PASSWORD));
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn only_its_submitter_reads_the_output_of_a_job_that_inherits_a_credential() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let tokens = "flockwork token create eve --role read -o id
+        for name in bob ana; do flockwork token create $name --role submit -o id; done";
+    let tokens = desk.shell(tokens).await.success();
+    let [reader, colleague, owner] = tokens.lines().collect::<Vec<_>>()[..] else { panic!("{tokens}") };
+    // A value with `{#}` travels under another name.
+    for (name, rest, is_public) in [("PGPASSWORD", "", false), ("hf_token", "{#}", false), ("TOKENIZERS", "", true)] {
+        let script = format!(
+            "env -i PATH=\"$PATH\" HOME=\"$HOME\" FLOCKWORK_ADDR=$FLOCKWORK_ADDR FLOCKWORK_TOKEN={} '{name}={PASSWORD}{rest}' \
+             flockwork parallel printenv ::: {name} >&2; flockwork job last -o id",
+            owner.split('@').next().unwrap()
+        );
+        let route = format!("/v1/jobs/{}.1/logs", desk.shell(&script).await.success().trim());
+        for (token, is_shown) in [(reader, is_public), (colleague, is_public), (owner, true)] {
+            let (status, text) = read(&cluster, &route, Some(token)).await;
+            assert_eq!(
+                (status, text.contains(PASSWORD)),
+                (if is_shown { 200 } else { 403 }, is_shown),
+                "{name}: {text}"
+            );
+        }
+    }
+}

@@ -138,7 +138,9 @@ impl Environment {
             self.variables.insert(name, text.to_owned());
             return;
         }
-        let holder = format!("{ESCAPED}{}", self.variables.len());
+        // Nodes recognize a credential by the words of its name.
+        let letters = name.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+        let holder = format!("{ESCAPED}{}_{letters}", self.variables.len());
         let decoded = format!("$(printf '%b;' \"${holder}\")");
         let function = name.strip_prefix("BASH_FUNC_").and_then(|rest| rest.strip_suffix("%%"));
         let is_name = |name: &str, others: &str| {

@@ -20,7 +20,17 @@ const SEPARATOR: &str = "=";
 /// replaces a whole one in a merge.
 const WITHHELD_VARIABLE: &str = "FLOCKWORK_WITHHELD";
 
+/// A heuristic: a variable holds a credential if a word of its name has such an end, as in `PGPASSWORD` or `HF_TOKEN`.
+const CREDENTIAL_WORDS: [&str; 7] = ["CREDENTIALS", "KEY", "PASSPHRASE", "PASSWD", "PASSWORD", "SECRET", "TOKEN"];
+
 impl Spec {
+    /// Whether the name of an inherited variable suggests a credential. The names outlast `rm`.
+    pub fn inherits_credential(&self) -> bool {
+        let Some(names) = self.env.get(NAMES_VARIABLE).map(|names| names.to_ascii_uppercase()) else { return false };
+        let mut words = names.split(|c: char| !c.is_ascii_alphabetic());
+        words.any(|word| CREDENTIAL_WORDS.iter().any(|end| word.ends_with(end)))
+    }
+
     /// Marks these variables as inherited.
     pub fn mark_inherited(&mut self, names: &[String]) {
         if !names.is_empty() {
