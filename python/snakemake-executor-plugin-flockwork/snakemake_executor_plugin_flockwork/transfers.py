@@ -15,6 +15,8 @@ from pathlib import Path
 from ._flockrun.background import in_thread
 from ._flockrun.client import AsyncClient, AsyncJob
 from ._flockrun.directories import MIN_PACKED_FILES, store_directory
+from ._flockrun.errors import FlockworkError
+from ._flockrun.leases import store_leased
 from ._flockrun.project import File, Project, mode_of
 from ._flockrun.types import StoredFile
 from ._flockrun.uploads import PIECE_BYTES, Source, Uploader
@@ -89,6 +91,7 @@ class Transfers(Uploader):
 
     def __init__(self, client: AsyncClient) -> None:
         super().__init__(client._read)
+        self._client = client
         self._large: dict[object, asyncio.Task[list[StoredFile]]] = {}
         # Outputs that the cluster has as single files. In a pack, they would be uploaded again.
         self._fetched: set[Path] = set()
@@ -100,6 +103,9 @@ class Transfers(Uploader):
         for at, source in enumerate(sources):
             if isinstance(source, Path) and (found := source.stat()).st_size > PIECE_BYTES:
                 version = source, found.st_size, found.st_ctime_ns, upload_period()
+                known = self._large.get(version)
+                if known and known.done() and await self._is_freed(known) and self._large.get(version) is known:
+                    del self._large[version]
                 if version not in self._large:
                     self._large[version] = asyncio.create_task(super().store([source]))
                 try:
@@ -112,7 +118,19 @@ class Transfers(Uploader):
         return [stored[at] for at in range(len(sources))]
 
     async def send(self, bundle: Bundle) -> StoredFile:
-        return await store_directory(bundle, self, self._read, unpacked=self._fetched)
+        return await store_leased(self._client, lambda _: store_directory(bundle, self, self._read, self._fetched))
+
+    async def _is_freed(self, upload: asyncio.Task[list[StoredFile]]) -> bool:
+        """Whether `flockwork rm` has deleted a large file. A new lease would be a write for each of its pieces."""
+        [file] = await upload
+        last_byte = {"Range": f"bytes={file['size'] - 1}-"}
+        try:
+            await self._client._request("GET", f"/v1/files/{file['id']}", headers=last_byte)
+        except FlockworkError as error:
+            if error.status == 404:
+                return True
+            raise
+        return False
 
     async def receive(self, job: AsyncJob, products: Sequence[Path], sent: Mapping[str, File]) -> list[str]:
         """Writes the products and the other files of a job. Describes those that are not at their own paths."""

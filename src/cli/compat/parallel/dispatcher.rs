@@ -7,7 +7,7 @@
 //!   free. It also applies `--delay` and `--halt`.
 
 use std::collections::VecDeque;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -42,7 +42,6 @@ use crate::output::render::note;
 use crate::session::Session;
 use crate::settings::state::Growth;
 use crate::submit::ctrl_c::CtrlC;
-use crate::submit::input_files::LocalInputs;
 use crate::submit::input_files::leases::is_whole;
 use crate::submit::job_options::check;
 use crate::submit::long_lists::GrowingList;
@@ -261,11 +260,10 @@ impl Plan {
         }
         columns::add_files(client, spec, task).await?;
         let Some(since) = self.shared_since.take() else { return Ok(()) };
+        let Some((inputs, project)) = self.specs.local.take() else { return Ok(()) };
         for file in shared.into_values() {
             if !is_whole(&self.uploader, file, since).await? {
-                let mut inputs = LocalInputs::scan(Path::new(""), &[], &[], &[])?;
-                self.builder.paths.add_shared(&mut inputs)?;
-                return inputs.store(Some(client)).await.map(drop);
+                return inputs.store_with(Some(&self.uploader), project.as_ref()).await.map(drop);
             }
         }
         Ok(())

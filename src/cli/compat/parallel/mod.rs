@@ -86,10 +86,9 @@ pub(crate) async fn parallel(session: &Session, args: &ParallelArgs) -> Outcome 
     let cleans_up = args.files.cleans_up();
     let uploader = Arc::new(with_short_lease(session.client()?.beside(&client).persistent()));
     // The next command usually needs the project and its data again, so `--cleanup` spares them.
-    let is_project = args.project_kind().is_some() || !args.data.is_empty();
+    let keeps_shared = cleans_up && (args.project_kind().is_some() || !args.data.is_empty());
     // The first line of a stream can come long after a short lease has ended.
-    let keeps_shared = if cleans_up { is_project } else { is_stream || args.input.pipe };
-    let shared_since = (cleans_up && !keeps_shared).then(SystemTime::now);
+    let shared_since = (!keeps_shared && (cleans_up || is_stream || args.input.pipe)).then(SystemTime::now);
     let of_shared = if keeps_shared { &client } else { &*uploader };
     let mut fingerprints = journal.fingerprints();
     let shared = specs.store_inputs(of_shared, args, &words.command, &builder.paths, fingerprints.as_mut()).await?;

@@ -91,6 +91,8 @@ pub(super) struct Specs {
     variables_hash: u64,
     /// The files that all tasks get.
     pub(super) stored: Stored,
+    /// Their local files, for a second upload.
+    pub(super) local: Option<(LocalInputs, Option<Project>)>,
     /// When the directory of `--sync` had been sent.
     synced_at: Option<SystemTime>,
     /// Whether a task names a file that was written after that. Its result is then no whole one.
@@ -137,6 +139,7 @@ impl Specs {
             slot_variable: args.process_slot_var.clone(),
             variables_hash,
             stored: Stored::default(),
+            local: None,
             synced_at: None,
             has_late_file: Rc::default(),
         })
@@ -172,6 +175,7 @@ impl Specs {
             fingerprints.add_common_files(inputs.local_paths().chain(project.iter().flat_map(Project::local_paths)));
         }
         self.stored = inputs.store_with(Some(client), project.as_ref()).await?;
+        self.local = Some((inputs, project));
         let Stored { files_in, data, .. } = self.stored.clone();
         self.template.sync = args.sync;
         self.synced_at = args.sync.then(SystemTime::now);
@@ -336,6 +340,7 @@ mod tests {
             slot_variable: None,
             variables_hash: 0,
             stored: Stored::default(),
+            local: None,
             synced_at: None,
             has_late_file: Rc::default(),
         };
