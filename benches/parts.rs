@@ -360,6 +360,7 @@ mod peer {
                         | Effect::PublishEvent { .. }
                         | Effect::DeleteJobFiles(_)
                         | Effect::DeleteCachedFiles(_)
+                        | Effect::EraseDeleted
                         | Effect::ReleaseLog { .. }
                         | Effect::LogEvent(_) => {}
                     }

@@ -631,7 +631,11 @@ impl NodeLoop {
                     let _ = self.outputs.events.send((node, event));
                 }
                 Effect::DeleteJobFiles(job) => self.services.executor.sweep(job),
-                Effect::DeleteCachedFiles(files) => self.services.executor.delete_cached_files(&files),
+                Effect::DeleteCachedFiles(files) => {
+                    self.services.executor.delete_cached_files(&files);
+                    self.services.store.erase_deleted();
+                }
+                Effect::EraseDeleted => self.services.store.erase_deleted(),
                 Effect::ReleaseLog { key, has_tails } => self.services.executor.release_log(key, has_tails),
                 Effect::LogEvent(event) => self.log_event(&event),
             }

@@ -104,6 +104,8 @@ pub enum Effect {
     DeleteJobFiles(ObjectId),
     /// Delete the copies of these stored files in the cache of inputs, because the cluster has freed them.
     DeleteCachedFiles(Vec<ObjectId>),
+    /// Erase the bytes of deleted rows from the database, because this node may once have held a job that was removed.
+    EraseDeleted,
     /// Allow the executor to delete the log of an ended attempt. From now on the log is needed only for output that the
     /// record does not contain.
     ReleaseLog {

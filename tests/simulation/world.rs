@@ -911,7 +911,7 @@ impl World {
                 let other = self.nodes.iter().find(|other| other.addr == addr).map(|other| other.id);
                 self.compare_with(node, other.as_slice());
             }
-            Effect::LogEvent(_) | Effect::DeleteJobFiles(_) | Effect::DeleteCachedFiles(_) => {}
+            Effect::LogEvent(_) | Effect::DeleteJobFiles(_) | Effect::DeleteCachedFiles(_) | Effect::EraseDeleted => {}
         }
     }
 

@@ -46,6 +46,7 @@ use super::envelope;
 use super::unpacking::{self, StoredRow, UnpackedRow};
 use super::{BlobRead, CommitError, DamagedRecord, Identity, LastAddresses, Loaded, StoreError};
 use crate::log::{error, warn};
+use crate::machine::DiskSpace;
 
 pub(super) const DATABASE_FILE: &str = "node.db";
 const LOCK_FILE: &str = "node.lock";
@@ -89,6 +90,9 @@ const ROW_BYTES: usize = 8 << 10;
 const KEPT_FREE_PAGES: i64 = 1_024;
 /// The maximum number of pages that are returned at a time, so that no commit has to wait long.
 const MAX_RETURNED_PAGES: i64 = 1_024;
+
+/// A larger database is not rewritten after a removal, because commits would wait too long.
+const MAX_REWRITTEN_BYTES: u64 = 32 << 20;
 
 /// The entry of the table `node` that describes the node.
 #[derive(Serialize, Deserialize)]
@@ -417,6 +421,26 @@ impl Database {
         }
     }
 
+    /// Erases the bytes of deleted and replaced rows from both files. Returns `false` if the disk is too full, where a job
+    /// could take the reserve that truncation gives up for a moment.
+    ///
+    /// `secure_delete` zeroes a deleted row, but misses the copies that SQLite leaves when it moves rows between pages.
+    pub(super) fn erase_deleted(&mut self) -> bool {
+        let pages = self.connection.query_row("PRAGMA page_count", [], |row| row.get::<_, u32>(0));
+        let bytes = u64::from(pages.unwrap_or(u32::MAX)) * ROW_BYTES as u64;
+        if self.failed.is_some() || DiskSpace::at(&self.dir).room() <= bytes.min(MAX_REWRITTEN_BYTES) {
+            return false;
+        }
+        let rewritten = match (bytes <= MAX_REWRITTEN_BYTES).then(|| self.connection.execute_batch("VACUUM")) {
+            // A damaged page harms only its own rows.
+            Some(Err(error)) if error.sqlite_error_code() != Some(ErrorCode::DatabaseCorrupt) => Err(error),
+            _ => Ok(()),
+        };
+        let erased = rewritten.and_then(|()| checkpoint(&self.connection, Log::Emptied));
+        self.reserve.renew();
+        erased.map_err(|error| self.handle_write_error(&error)).is_ok()
+    }
+
     fn return_free_pages(&self) -> rusqlite::Result<bool> {
         let count = |pragma| self.connection.query_row(pragma, [], |row| row.get::<_, i64>(0));
         let free = count("PRAGMA freelist_count")?;
@@ -731,6 +755,7 @@ fn connect(dir: &Path, path: &Path) -> Result<Connection, StoreError> {
             "PRAGMA locking_mode = EXCLUSIVE;
              PRAGMA page_size = 8192;
              PRAGMA auto_vacuum = INCREMENTAL;
+             PRAGMA secure_delete = ON;
              PRAGMA synchronous = FULL;
              PRAGMA wal_autocheckpoint = 0;
              PRAGMA temp_store = MEMORY;

@@ -201,6 +201,8 @@ const IDLE_DELAY: Duration = Duration::from_secs(1);
 const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(15);
 /// A commit that deletes so many records and blobs ends that time, as does a full disk.
 const MANY_DELETIONS: usize = 32;
+/// After an erasure, the next one waits this many times as long as it took, and at most [`CLEAN_UP_INTERVAL`].
+const ERASURE_PAUSE_FACTOR: u32 = 50;
 /// A slower commit is logged, because every submit waits for it.
 const SLOW_COMMIT: Duration = Duration::from_secs(1);
 
@@ -214,6 +216,7 @@ enum StoreTask {
     SetClusterAddr(SocketAddr),
     SetName(String),
     KeepReserve(u64),
+    EraseDeleted(OwnedSemaphorePermit),
     ReadBlob {
         id: BlobId,
         part: u32,
@@ -265,6 +268,8 @@ pub struct Store {
     work: SyncSender<StoreTask>,
     files: BlobFiles,
     reading: Arc<Semaphore>,
+    /// The one place in the queue for [`StoreTask::EraseDeleted`].
+    erasing: Arc<Semaphore>,
     thread: Option<JoinHandle<()>>,
     reserved_bytes: u64,
 }
@@ -283,22 +288,22 @@ impl Store {
     ) -> Result<(Self, Loaded), StoreError> {
         let (database, loaded) = Database::open(dir, name, now)?;
         let files = database.files.clone();
-        let (work, tasks) = sync_channel(MAX_WAITING_COMMITS + MAX_READS + 2);
+        let (work, tasks) = sync_channel(MAX_WAITING_COMMITS + MAX_READS + 3);
+        // The last run may have ended between a removal and its erasure.
+        let erase_at = loaded.identity.last_cluster_addr.map(|_| Instant::now() + CLEAN_UP_INTERVAL);
         let thread = std::thread::Builder::new()
             .name("store".to_owned())
             .spawn(move || {
                 crate::priority::raise_io_of_this_thread();
-                run_tasks(database, &tasks, done);
+                run_tasks(database, &tasks, erase_at, done);
             })
             .map_err(|error| StoreError::Refused {
                 doing: "start the thread that writes to",
                 path: dir.to_owned(),
                 reason: error.to_string(),
             })?;
-        Ok((
-            Self { work, files, reading: Arc::new(Semaphore::new(MAX_READS)), thread: Some(thread), reserved_bytes: 0 },
-            loaded,
-        ))
+        let [reading, erasing] = [MAX_READS, 1].map(|permits| Arc::new(Semaphore::new(permits)));
+        Ok((Self { work, files, reading, erasing, thread: Some(thread), reserved_bytes: 0 }, loaded))
     }
 
     /// Queues a commit and returns at once. The result is passed to the function `done` that [`open`](Self::open) was
@@ -326,6 +331,13 @@ impl Store {
     pub fn set_name(&self, name: String) {
         // A name changes seldom, and the queue has room for that. If the store is closed, the name is not needed.
         let _ = self.work.try_send(StoreTask::SetName(name));
+    }
+
+    /// Erases the bytes of deleted records and blobs within seconds. The commit of a removal does that by itself.
+    pub fn erase_deleted(&self) {
+        if let Ok(permit) = Arc::clone(&self.erasing).try_acquire_owned() {
+            let _ = self.work.try_send(StoreTask::EraseDeleted(permit));
+        }
     }
 
     /// Keeps some disk space for the database from now on, so that commits succeed while a job fills the disk.
@@ -463,14 +475,27 @@ pub fn parts_of(blob: BlobRef) -> u32 {
 }
 
 /// Runs on the store's thread until the store is closed.
-fn run_tasks(mut database: Database, tasks: &Receiver<StoreTask>, done: impl Fn(CommitDone)) {
+fn run_tasks(
+    mut database: Database,
+    tasks: &Receiver<StoreTask>,
+    mut erase_at: Option<Instant>,
+    done: impl Fn(CommitDone),
+) {
     let mut clean_up_from = Instant::now();
+    let mut erase_from = Instant::now();
     loop {
-        let next = if database.is_clean() {
-            tasks.recv().map_err(RecvTimeoutError::from)
-        } else {
-            tasks.recv_timeout(clean_up_from.saturating_duration_since(Instant::now()).max(IDLE_DELAY))
+        let now = Instant::now();
+        if erase_at.is_some_and(|at| at <= now) {
+            erase_at = (!database.erase_deleted()).then(|| now + CLEAN_UP_INTERVAL);
+            erase_from = Instant::now() + (now.elapsed() * ERASURE_PAUSE_FACTOR).min(CLEAN_UP_INTERVAL);
+        }
+        let clean_up_at = (!database.is_clean()).then(|| clean_up_from.max(now + IDLE_DELAY));
+        let next = match clean_up_at.into_iter().chain(erase_at).min() {
+            Some(at) => tasks.recv_timeout(at.saturating_duration_since(now)),
+            None => tasks.recv().map_err(RecvTimeoutError::from),
         };
+        // One `rm` leads to several commits, which should share an erasure.
+        let soon = || erase_at.into_iter().chain([erase_from.max(Instant::now() + IDLE_DELAY)]).min();
         match next {
             Ok(StoreTask::ReadBlob { id, part, answer, permit }) => {
                 // The caller may have stopped waiting.
@@ -480,6 +505,7 @@ fn run_tasks(mut database: Database, tasks: &Receiver<StoreTask>, done: impl Fn(
             Ok(StoreTask::SetClusterAddr(addr)) => database.set_cluster_addr(addr),
             Ok(StoreTask::SetName(name)) => database.set_name(name),
             Ok(StoreTask::KeepReserve(bytes)) => database.keep_reserve(bytes),
+            Ok(StoreTask::EraseDeleted(_permit)) => erase_at = soon(),
             Ok(StoreTask::Close) => break,
             Ok(StoreTask::Commit(commit)) => {
                 let begun = Instant::now();
@@ -491,9 +517,13 @@ fn run_tasks(mut database: Database, tasks: &Receiver<StoreTask>, done: impl Fn(
                 if result.is_err() || commit.delete.len() + commit.drop_blobs.len() >= MANY_DELETIONS {
                     clean_up_from = begun;
                 }
+                if commit.put.iter().any(|job| job.is_removed() || (job.tombstone.is_some() && job.is_freed())) {
+                    erase_at = soon();
+                }
                 done(CommitDone { number: commit.number, result });
                 database.after_commit();
             }
+            Err(RecvTimeoutError::Timeout) if erase_at.is_some_and(|at| at <= Instant::now()) => {}
             Err(RecvTimeoutError::Timeout) => {
                 database.clean_up();
                 if database.is_clean() {

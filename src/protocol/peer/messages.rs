@@ -62,6 +62,7 @@ impl Peer {
                 for job in jobs {
                     self.base.replica.emit(Effect::DeleteJobFiles(job));
                 }
+                self.base.replica.emit(Effect::EraseDeleted);
             }
             Message::RemovedAttempts { claims } => self.retention.handle_removed_attempts(&self.base, now, &claims),
             Message::ReleasedFiles { files } => self.retention.handle_released_files(&self.base, now, &files),
