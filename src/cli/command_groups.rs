@@ -9,8 +9,8 @@ const GROUPS: [(&str, &str); 9] = [
     ("See how they are doing", "status ps job logs explain top nodes console"),
     ("Collect the results", "fetch results rm df"),
     ("More for jobs", "update pause resume trigger queue secret services exec port-forward usage pod slurm"),
-    ("For operators: machines", "node uninstall impact drain undrain restart upgrade forget autoscale export import"),
-    ("For operators: access", "invite revoke token logout curl-config"),
+    ("Machines, for operators", "node uninstall impact drain undrain restart upgrade forget autoscale export import"),
+    ("Access, for operators", "invite revoke token logout curl-config"),
     ("For debugging", "debug events traces where merges cut heal"),
     ("This program", "config completions version"),
 ];
@@ -26,12 +26,9 @@ const JOB_OPTIONS: [(&str, &str); 12] = [
     ("Containers", "image pull driver"),
     ("Schedules", "cron every time-zone overlap missed replace"),
     ("Services", "serve check restart"),
-    (
-        "Failures and time limits",
-        "on-failure on-end backoff no-retry-on total-timeout queue-timeout heartbeat-timeout stop-grace",
-    ),
+    ("Failures", "on-failure on-end backoff no-retry-on total-timeout queue-timeout heartbeat-timeout stop-grace"),
     ("For scripts", "key json-array"),
-    ("For operators", "ttl lost-limit lost-after durability on-partition"),
+    ("Storage and lost nodes", "ttl lost-limit lost-after durability on-partition"),
 ];
 
 const NODE_OPTIONS: [(&str, &str); 5] = [

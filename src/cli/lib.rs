@@ -285,7 +285,7 @@ enum ClusterCommand {
     Heal(cut::HealArgs),
     /// Show whether all is well, and what needs attention
     #[command(after_help = help::STATUS)]
-    Status(status::StatusArgs),
+    Status,
     /// Show which nodes were away, and which jobs ran twice at once
     #[command(after_help = help::MERGES)]
     Merges(merges::MergesArgs),
@@ -611,7 +611,7 @@ fn perform<'a>(
         ClusterCommand::CurlConfig => login::curl_config(session).boxed_local(),
         ClusterCommand::Cut(args) => cut::cut(session, args).boxed_local(),
         ClusterCommand::Heal(args) => cut::heal(session, *args).boxed_local(),
-        ClusterCommand::Status(args) => status::status(session, *args).boxed_local(),
+        ClusterCommand::Status => status::status(session).boxed_local(),
         ClusterCommand::Merges(args) => merges::merges(session, *args).boxed_local(),
         ClusterCommand::Events => events::events(session).boxed_local(),
         ClusterCommand::Traces(args) => traces::traces(session, args, matches).boxed_local(),

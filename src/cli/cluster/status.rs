@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use clap::Args;
 use flockwork_model::job::JobState;
 use flockwork_views::{AttentionKind, AttentionView, Condition, JobNumbersView, SummaryView};
 
@@ -17,15 +16,11 @@ const MAX_REPEATS: u32 = 20;
 
 const REPEAT_DELAY: Duration = Duration::from_millis(250);
 
-/// A failure of this age is listed only if it is among the latest failures, or with `-o wide`.
+/// Failures of this age are only counted, except for the latest ones and with `-o wide`.
 const OLD_FAILURE: Duration = Duration::from_hours(24);
 const LATEST_FAILURES: usize = 3;
 
-/// `flockwork status`.
-#[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct StatusArgs {}
-
-pub(crate) async fn status(session: &Session, _: StatusArgs) -> Outcome {
+pub(crate) async fn status(session: &Session) -> Outcome {
     let client = session.client()?;
     let mut answer = client.summary().raw().await?;
     let mut summary = answer.read()?;

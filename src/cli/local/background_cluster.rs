@@ -90,7 +90,7 @@ pub(crate) async fn start(session: &Session, args: &UpArgs) -> Outcome {
         return code.ok_or_else(|| Failure::internal(format!("the background process ended with {status}")));
     }
     let ready: ReadyCluster = serde_json::from_str(&report)?;
-    ready.print(session.printer, args, Some(&messages))?;
+    ready.print(session.printer, args)?;
     Ok(exit::SUCCESS)
 }
 

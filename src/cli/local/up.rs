@@ -5,7 +5,7 @@
 //!   ends, `up` prints the command that starts this node again. With `--max`, it does restart them (`elastic_cluster`).
 //! - A user has at most one local cluster, because other commands find it without an address.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
@@ -145,7 +145,7 @@ pub(crate) async fn up(session: &Session, args: &UpArgs) -> Outcome {
         nodes: nodes.iter().map(|node| node.announcement.clone()).collect(),
         dir: folder.path().to_owned(),
     };
-    let outcome = match ready.print(session.printer, args, None) {
+    let outcome = match ready.print(session.printer, args) {
         Ok(()) => match args.max {
             None => report_ended_nodes(&mut nodes, &mut interrupts).await,
             Some(max) => {
@@ -232,8 +232,8 @@ pub(crate) async fn stop_all(nodes: &mut [NodeProcess]) {
 }
 
 impl ReadyCluster {
-    /// Prints the nodes, and commands to try. `messages` is the file with later messages of a background cluster.
-    pub(crate) fn print(&self, printer: Printer, args: &UpArgs, messages: Option<&Path>) -> Result<(), Failure> {
+    /// Prints the nodes, and commands to try.
+    pub(crate) fn print(&self, printer: Printer, args: &UpArgs) -> Result<(), Failure> {
         match printer.form {
             OutputForm::Json | OutputForm::Jsonl => return Ok(printer.line(&serde_json::to_string(self)?)?),
             OutputForm::Id => {
@@ -268,7 +268,6 @@ impl ReadyCluster {
         printer.message(&format!(
             "  flockwork run -- echo hello        # run a job and show its output\n  \
              flockwork submit -- sleep 30       # submit a job and print its id\n  \
-             flockwork ps                       # list the newest jobs\n  \
              flockwork debug --watch            # do the nodes agree?\n  \
              {:<35}# kill a node; its jobs run again\n{}\n\
              {}",
@@ -278,11 +277,7 @@ impl ReadyCluster {
             } else {
                 ""
             },
-            match messages {
-                None => "Ctrl-C stops all nodes.".to_owned(),
-                Some(file) =>
-                    format!("`flockwork down` stops all nodes. If one ends before, {} says so.", file.display()),
-            },
+            if args.detach { "`flockwork down` stops all nodes." } else { "Ctrl-C stops all nodes." },
         ))?;
         Ok(())
     }

@@ -199,9 +199,7 @@ async fn submit_whole(
         let flow = client.job(id).patient().await.map_err(|failure| failure.while_waiting_for(&[id]))?;
         submits += 1;
         if flow.state != JobState::Pending || submits == MAX_SUBMITS {
-            if outcome.is_below_durability {
-                note(&outcome.durability());
-            }
+            outcome.warn_of_few_copies();
             break (flow, if outcome.is_below_durability { exit::LESS_DURABLE } else { exit::SUCCESS });
         }
     };

@@ -125,9 +125,7 @@ pub(crate) async fn run_spec(session: &Session, spec: &Spec, has_input: bool, on
         return Err(Failure::internal("the node did not answer with exactly one job"));
     };
     let id = outcome.id()?;
-    if outcome.is_below_durability {
-        note(&outcome.durability());
-    }
+    outcome.warn_of_few_copies();
     if is_held {
         note(&format!("{0} is paused: this command waits until `flockwork resume {0}` lets it run", short_id(id)));
     }

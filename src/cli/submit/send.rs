@@ -50,16 +50,15 @@ impl SubmittedJob {
         accepted(&self.answer).ok()?.warning.as_deref()
     }
 
-    /// Returns the warning for a job that is stored on too few nodes.
-    pub(super) fn durability(&self) -> String {
-        let Ok(job) = accepted(&self.answer) else { return "the job is not stored".to_owned() };
+    pub(super) fn warn_of_few_copies(&self) {
+        let (true, Ok(job)) = (self.is_below_durability, accepted(&self.answer)) else { return };
         let (id, ReceiptView { stored, wanted, replicas }) = (short_id(job.id), &job.receipt);
-        format!(
+        note(&format!(
             "warning: {id} is stored on only {stored} of {wanted} nodes ({}). The job is accepted, so do not submit it \
              again. Other nodes are out of reach or cannot write, and get their copies once they can; \
              `flockwork status` shows what is wrong",
             joined(replicas)
-        )
+        ));
     }
 }
 
@@ -248,11 +247,7 @@ pub(super) fn print_submitted(session: &Session, is_single: bool, outcomes: &[Su
     } else if !lines.is_empty() {
         session.printer.line(&lines.join("\n"))?;
     }
-    for (outcome, _) in accepted() {
-        if outcome.is_below_durability {
-            note(&outcome.durability());
-        }
-    }
+    outcomes.iter().for_each(SubmittedJob::warn_of_few_copies);
     Ok(())
 }
 
