@@ -12,11 +12,12 @@ use flockwork_model::packed::{PackedRecord, Packer};
 
 use super::envelope::{self, Unreadable};
 
-/// A batch is complete when it has this many rows, or at least `MAX_BATCH_BYTES`.
-const MAX_BATCH_ROWS: usize = 1_024;
-const MAX_BATCH_BYTES: usize = 512 << 10;
+/// A batch is complete when it has this many rows, or at least `MAX_BATCH_BYTES`. With larger batches, the other workers
+/// would idle while the last one finishes.
+const MAX_BATCH_ROWS: usize = 128;
+const MAX_BATCH_BYTES: usize = 64 << 10;
 /// The number of batches that wait for each worker.
-const MAX_WAITING_BATCHES: usize = 2;
+const MAX_WAITING_BATCHES: usize = 16;
 /// The maximum number of workers. More than this would only wait for the reading thread.
 const MAX_WORKERS: usize = 8;
 

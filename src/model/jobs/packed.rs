@@ -270,8 +270,8 @@ thread_local! {
 /// The size of the hints in front of the compressed bytes, see [`Packed::may_match`].
 const HINT_BYTES: usize = 4;
 
-/// Records up to this length have the weight 1, in bytes.
-const MAX_UNWEIGHED_BYTES: usize = 768;
+/// Records up to this length have the weight 1, in bytes. An ended task from a shell has about 830.
+const MAX_UNWEIGHED_BYTES: usize = 896;
 
 /// The memory of a typical unpacked record as [`memory_for`] estimates it, in bytes.
 pub const BYTES_PER_WEIGHT: usize = 4 << 10;
@@ -510,6 +510,7 @@ fn typical_records() -> [Job; 3] {
         command: vec!["sh".into(), "-c".into()],
         cwd: Some("/home/".into()),
         cwd_optional: true,
+        cwd_origin: Some(Box::default()),
         submitter_env: [("PATH".into(), path.into()), ("VIRTUAL_ENV".into(), "/venv".into())].into(),
         ..Spec::default()
     });
