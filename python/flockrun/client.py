@@ -364,7 +364,8 @@ class AsyncClient:
         if origin is None and "cwd" in body and "cwd" not in spec:
             origin = _origin_of(body)
         if origin is not None:
-            headers["Flockwork-Cwd-Origin"] = dumps(origin)
+            times = current_dir.times(origin.get("path", "."), origin.get("needed_for"))
+            headers["Flockwork-Cwd-Origin"] = dumps(origin | {"times": times})
             if origin.get("needed_for"):
                 headers[CHECK_CWD_HEADER] = "true"
         send = functools.partial(self._read, "POST", "/v1/jobs", json=body, headers=headers)

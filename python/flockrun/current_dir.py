@@ -11,7 +11,9 @@ import os
 import re
 import shlex
 import socket
+import stat
 import sys
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
@@ -48,6 +50,16 @@ def directory_id() -> dict[str, Any]:
         "inode": found.st_ino,
         "file_system": "local" if kind in LOCAL_TYPES else "opaque" if kind in OPAQUE_TYPES else "shared",
     }
+
+
+def times(directory: str, file: str | None) -> dict[str, int] | None:
+    """Returns the evidence against a copy of the directory, for machines whose inode numbers cannot be compared."""
+    found = None
+    with contextlib.suppress(OSError):
+        found = {"read_at_unix_s": int(time.time()), "directory_unix_s": int(os.stat(directory).st_mtime)}
+        if file and stat.S_ISREG((status := Path(directory, file).lstat()).st_mode):
+            found["file_unix_s"] = int(status.st_mtime)
+    return found
 
 
 def path_in_spec(spec: Mapping[str, Any]) -> str | None:

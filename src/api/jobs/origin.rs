@@ -47,9 +47,7 @@ impl<'a> Origin<'a> {
             None => Vec::new(),
         };
         let mut cwd = cwd_origin(headers)?;
-        // An older member acts on no job with an unknown field. That also counts for one that is away and may return.
-        let is_older = |member: &Member| (MIN_FEATURE_LEVEL..CWD_ORIGIN_LEVEL).contains(&member.info.feature_level);
-        cwd.take_if(|_| app.handle().snapshot().view.values().any(is_older));
+        cwd.take_if(|_| !can_store_cwd_origin(app));
         Ok(Self { os_user, jobs, cwd })
     }
 
@@ -68,6 +66,12 @@ impl<'a> Origin<'a> {
         }
         JobDraft { spec, retry_of: None }
     }
+}
+
+/// An older member acts on no job with an unknown field. That also counts for one that is away and may return.
+pub(super) fn can_store_cwd_origin(app: &App) -> bool {
+    let is_older = |member: &Member| (MIN_FEATURE_LEVEL..CWD_ORIGIN_LEVEL).contains(&member.info.feature_level);
+    !app.handle().snapshot().view.values().any(is_older)
 }
 
 pub(super) fn cwd_origin(headers: &HeaderMap) -> Result<Option<Box<CwdOrigin>>, ApiError> {

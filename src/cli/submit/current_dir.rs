@@ -56,7 +56,7 @@ pub(super) static SPELLINGS: LazyLock<Vec<String>> = LazyLock::new(|| {
 /// Returns the value of `cwd_origin` for a job that starts in the current directory by default.
 pub(crate) fn origin(needed_for: Option<String>) -> Option<Box<CwdOrigin>> {
     let directory = flockwork_io::directory_id::read(Path::new(".")).ok()?;
-    Some(Box::new(CwdOrigin { directory, needed_for, path: None }))
+    Some(Box::new(CwdOrigin { directory, needed_for, path: None, times: None }))
 }
 
 /// Takes the `cwd_origin` out of the specs if they all have the same, because it travels in a header.
@@ -76,6 +76,7 @@ pub(super) fn take_origin(specs: &mut [Value]) -> Result<Option<CwdOrigin>, Fail
         let mut searched = specs.iter().take(MAX_SEARCHED_COMMANDS);
         origin.needed_for = searched.find_map(|spec| path_in_spec(&spec_of(spec).ok()?));
     }
+    origin.times = flockwork_io::directory_id::times(Path::new("."), origin.needed_for.as_deref());
     for fields in specs.iter_mut().filter_map(Value::as_object_mut) {
         fields.remove("cwd_origin");
     }

@@ -23,7 +23,7 @@ use crate::sandbox::planted_paths::OtherUsers;
 use crate::sandbox::private_mounts::PrivateMounts;
 use flockwork_io::directory_id;
 use flockwork_model::call::LacksDirectory;
-use flockwork_model::spec::{CwdOrigin, Spec};
+use flockwork_model::spec::{CwdOrigin, FileSystemKind, Spec};
 
 /// The number of directories in `PATH` in which a program is searched. A search in more could take minutes.
 pub(super) const MAX_PATH_DIRS: usize = 256;
@@ -156,7 +156,7 @@ fn is_private(dir: &Path) -> bool {
 fn check(dir: &Path, origin: Option<&CwdOrigin>) -> Result<(), DirError> {
     // Usually one call is enough. The path ends with `/.`, so the call succeeds only for a directory.
     if may_execute(&dir.join(".")) {
-        let differs = |origin: &CwdOrigin| directory_id::read(dir).is_ok_and(|own| !own.is_same(&origin.directory));
+        let differs = |origin: &CwdOrigin| is_other_directory(dir, origin);
         return if origin.is_some_and(differs) { Err(DirError::Different) } else { Ok(()) };
     }
     Err(match fs::metadata(dir) {
@@ -164,6 +164,23 @@ fn check(dir: &Path, origin: Option<&CwdOrigin>) -> Result<(), DirError> {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => DirError::Missing,
         Ok(_) | Err(_) => DirError::Forbidden,
     })
+}
+
+fn is_other_directory(dir: &Path, origin: &CwdOrigin) -> bool {
+    let Ok(own) = directory_id::read(dir) else { return false };
+    let Some(seen) = &origin.times else { return !own.is_same(&origin.directory, true) };
+    let may_have_rebooted = own.host == origin.directory.host
+        && own.boot != origin.directory.boot
+        && directory_id::booted_at().is_none_or(|booted_at| booted_at >= seen.read_at_unix_s);
+    // This node may export the directory to the user. A node on an opaque file system may see old or invented times.
+    if origin.directory.file_system == FileSystemKind::Opaque && own.file_system != FileSystemKind::Opaque {
+        // The user must not learn through root what a private directory contains.
+        let is_root = rustix::process::geteuid().is_root();
+        let may_look = |name: &&str| !is_root || !dir.join(name).ancestors().skip(1).any(is_private);
+        let found = directory_id::times(dir, origin.needed_for.as_deref().filter(may_look));
+        return found.is_some_and(|found| seen.reveal_copy(&found));
+    }
+    !own.is_same(&origin.directory, may_have_rebooted)
 }
 
 /// Joins two search paths: the submitter's directories, followed by those of the node that are not among them.

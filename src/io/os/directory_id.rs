@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use flockwork_model::spec::{DirectoryId, FileSystemKind};
+use flockwork_model::spec::{DirectoryId, DirectoryTimes, FileSystemKind};
 
 /// The types that statfs(2) gives for ext4, XFS, Btrfs, ZFS, F2FS, bcachefs, eCryptfs, tmpfs, ramfs and overlayfs.
 const LOCAL_TYPES: [u32; 10] = [
@@ -49,4 +49,19 @@ pub fn read(dir: &Path) -> io::Result<DirectoryId> {
         _ => FileSystemKind::Shared,
     };
     Ok(DirectoryId { device: found.dev(), inode: found.ino(), file_system, ..PROCESS.clone() })
+}
+
+/// Reads the times of a directory, and of a file in it. Blocks.
+pub fn times(dir: &Path, file: Option<&str>) -> Option<DirectoryTimes> {
+    let file = file.and_then(|name| dir.join(name).symlink_metadata().ok()).filter(fs::Metadata::is_file);
+    Some(DirectoryTimes {
+        read_at_unix_s: i64::from(crate::clock::wall().to_secs()),
+        directory_unix_s: dir.metadata().ok()?.mtime(),
+        file_unix_s: file.map(|file| file.mtime()),
+    })
+}
+
+/// Returns when this machine has booted, in seconds since 1970.
+pub fn booted_at() -> Option<i64> {
+    fs::read_to_string("/proc/stat").ok()?.lines().find_map(|line| line.strip_prefix("btime ")?.parse().ok())
 }

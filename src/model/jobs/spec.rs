@@ -37,7 +37,7 @@ use crate::time::{Timestamp, duration};
 use crate::unknown::{Extensible, UnknownFields, keep_unknown_fields};
 
 pub use self::backoff::Backoff;
-pub use self::cwd_origin::{CWD_ORIGIN_HEADER, CwdOrigin, DirectoryId, FileSystemKind};
+pub use self::cwd_origin::{CWD_ORIGIN_HEADER, CwdOrigin, DirectoryId, DirectoryTimes, FileSystemKind};
 pub use self::nodes::is_mpi_launcher;
 pub use self::stdin::{Base64Bytes, Stdin, TextOrBytes};
 pub use super::driver::{Driver, Pull};

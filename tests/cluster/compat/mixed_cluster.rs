@@ -186,3 +186,14 @@ async fn impact_and_drain_say_that_the_previous_release_keeps_its_long_logs() {
         assert!(said.contains("hands off no long logs"), "{said}");
     }
 }
+
+#[tokio::test]
+#[ignore = ".ci/long versions"]
+async fn old_clone_is_refused_beside_the_previous_release_and_a_shared_directory_is_not() {
+    let cluster = mixed_cluster(program_of(PREVIOUS), "--slots 8").await;
+    assert_eq!(shell(&cluster, NEW, "echo 'echo fit' >fit.sh; flockwork run -- sh fit.sh").await, "fit");
+    let script = "mkdir clone; echo 'echo old' >clone/fit.sh
+        unshare -m sh -c 'mount -t tmpfs own clone; cd clone; touch fit.sh; flockwork run -- sh fit.sh 2>&1 || :'";
+    let said = shell(&cluster, NEW, script).await;
+    assert!(said.contains("another directory than yours") && said.contains("--sync"), "{said}");
+}
