@@ -6,6 +6,7 @@ The rules are those of `src/cli/submit/current_dir.rs`, and the values those of 
 from __future__ import annotations
 
 import contextlib
+import functools
 import glob
 import os
 import re
@@ -14,7 +15,7 @@ import socket
 import stat
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -31,7 +32,9 @@ LISTING_PROGRAMS = {"ls", "du", "find", "tree"}
 WORD = re.compile(r"""[^ \t\r<>()"'`=,]+""")
 # As in `sh -ec`, `python -c` and `perl -e`.
 SCRIPT_OPTION = re.compile(r"-(?!-).*[ce]")
-MAX_SEARCHED_LINES = 1_000
+# After so many words, a search lists their directories, because each further word could cost a request to a file server.
+MAX_SINGLE_LOOKUPS = 1_000
+MAX_PATTERNS = 1_000
 
 
 def directory_id() -> dict[str, Any]:
@@ -64,13 +67,13 @@ def times(directory: str, file: str | None) -> dict[str, int] | None:
 
 def path_in_spec(spec: Mapping[str, Any]) -> str | None:
     """Returns the first word of a job's command, or of the lines of its array, that names something here."""
-    lines = spec.get("array", {}).get("lines", [])[:MAX_SEARCHED_LINES]
+    lines = spec.get("array", {}).get("lines", [])
     commands = [[word.replace("{}", line) for word in spec["command"]] for line in lines] or [spec["command"]]
-    return next(filter(None, map(path_in_command, commands)), None)
+    return _first_path(word for command in commands for word in _words_of(command))
 
 
 def path_in_command(command: Sequence[str]) -> str | None:
-    return next(filter(_is_here, _words_of(command)), None)
+    return _first_path(_words_of(command))
 
 
 def _words_of(command: Sequence[str]) -> Iterator[str]:
@@ -92,14 +95,37 @@ def _arguments_of(command: str, words: list[str]) -> list[str]:
     return words[1:] if has_program else words
 
 
-def _is_here(word: str) -> bool:
-    # The programs of an environment are meant to be those of the node.
-    if "/bin/" not in word:
-        word = word.removeprefix(f"{os.getcwd()}/")
-    # A lone `*` is more often a multiplication.
-    if word.startswith("/") or not word.strip("*") or "\0" in word:
-        return False
-    return os.path.lexists(word) or next(glob.iglob(word), None) is not None
+def _first_path(words: Iterable[str]) -> str | None:
+    here, names_in, patterns = f"{os.getcwd()}/", functools.cache(_names_in), 0
+    for count, word in enumerate(dict.fromkeys(words)):
+        # The programs of an environment are meant to be those of the node.
+        path = word if "/bin/" in word else word.removeprefix(here)
+        # A lone `*` is more often a multiplication.
+        if path.startswith("/") or not path.strip("*") or "\0" in path:
+            continue
+        if (count < MAX_SINGLE_LOOKUPS or _is_listed(path, names_in)) and os.path.lexists(path):
+            return word
+        if patterns < MAX_PATTERNS and glob.escape(path) != path:
+            patterns += 1
+            if next(glob.iglob(path), None):
+                return word
+    return None
+
+
+def _is_listed(path: str, names_in: Callable[[str], set[str] | None]) -> bool:
+    directory = "."
+    for name in filter(None, path.split("/")):
+        if (names := names_in(directory)) is not None and name not in names:
+            return False
+        directory += f"/{name}"
+    return True
+
+
+def _names_in(directory: str) -> set[str] | None:
+    try:
+        return {".", "..", *os.listdir(directory)}
+    except OSError:
+        return None
 
 
 def _read(file: str) -> bytes:

@@ -21,6 +21,15 @@ def test_command_needs_the_directory_if_a_word_names_something_there(tmp_path, m
     assert [[command, current_dir.path_in_command(command)] for command, _ in CASES["commands"]] == CASES["commands"]
 
 
+def test_last_line_of_a_long_array_is_searched(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+    spec = {"command": ["cat", "./data/{}"], "array": {"lines": [str(line) for line in range(5_000)]}}
+    assert current_dir.path_in_spec(spec) is None
+    Path("data/4999").touch()
+    assert current_dir.path_in_spec(spec) == "./data/4999"
+
+
 def test_nodes_with_another_directory_at_the_path_do_not_use_it(cluster, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("fit.sh").write_text("echo fit")

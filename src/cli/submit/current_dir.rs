@@ -8,7 +8,9 @@
 //!
 //! "Names a file here" is a heuristic: a program such as `make` reads the directory without naming anything.
 
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use flockwork_model::array::fill_text;
@@ -21,8 +23,11 @@ use crate::json::spec_of;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::printable;
 
-/// The commands of so many tasks or jobs are searched for paths. Each word costs a request to a file server.
-const MAX_SEARCHED_COMMANDS: usize = 1_000;
+/// After so many words, a search lists their directories, because each further word could cost a request to a file server.
+const MAX_SINGLE_LOOKUPS: usize = 1_000;
+
+/// A search tries so many different patterns, because each one is compared with a whole directory.
+const MAX_PATTERNS: usize = 1_000;
 
 /// The characters at which a word of a script ends, in a shell or another language.
 const WORD_ENDS: [char; 12] = [' ', '\t', '<', '>', '(', ')', '"', '\'', '`', '=', ',', '\r'];
@@ -73,8 +78,8 @@ pub(super) fn take_origin(specs: &mut [Value]) -> Result<Option<CwdOrigin>, Fail
     }
     let mut origin: CwdOrigin = serde_json::from_value(first["cwd_origin"].clone())?;
     if first["cwd_optional"] == true {
-        let mut searched = specs.iter().take(MAX_SEARCHED_COMMANDS);
-        origin.needed_for = searched.find_map(|spec| path_in_spec(&spec_of(spec).ok()?));
+        let mut search = Search::of(Path::new("."));
+        origin.needed_for = specs.iter().find_map(|spec| find_in_spec(&mut search, &spec_of(spec).ok()?));
     }
     origin.times = flockwork_io::directory_id::times(Path::new("."), origin.needed_for.as_deref());
     for fields in specs.iter_mut().filter_map(Value::as_object_mut) {
@@ -106,45 +111,48 @@ pub(super) fn make_optional(spec: &mut Value) {
     spec["cwd_optional"] = true.into();
 }
 
-fn path_in_spec(spec: &Spec) -> Option<String> {
-    let Some(array) = &spec.array else { return path_in_command(&spec.command) };
-    array.tasks().ok()?.iter().take(MAX_SEARCHED_COMMANDS).find_map(|(number, input)| {
+fn find_in_spec(search: &mut Search<'_>, spec: &Spec) -> Option<String> {
+    let Some(array) = &spec.array else { return find_in_command(search, &spec.command) };
+    // One task stands for a range that is too long for a list.
+    let tasks = array.tasks().unwrap_or_else(|_| vec![(1, array.input(0, 1))]);
+    tasks.iter().find_map(|(number, input)| {
         let number = number.to_string();
-        path_in_command(&spec.command.iter().map(|word| fill_text(word, input, &number)).collect::<Vec<_>>())
+        find_in_command(search, &spec.command.iter().map(|word| fill_text(word, input, &number)).collect::<Vec<_>>())
     })
 }
 
 /// Returns the first word of a command that names something in the current directory.
 pub(crate) fn path_in_command(command: &[String]) -> Option<String> {
-    find_in_command(Path::new("."), command)
+    find_in_command(&mut Search::of(Path::new(".")), command)
 }
 
 /// The same for lines of a shell.
-pub(crate) fn path_in_scripts<'a>(scripts: impl Iterator<Item = &'a str>) -> Option<String> {
-    scripts.take(MAX_SEARCHED_COMMANDS).find_map(|script| find_in_script(Path::new("."), script))
+pub(crate) fn path_in_scripts<'a>(mut scripts: impl Iterator<Item = &'a str>) -> Option<String> {
+    let mut search = Search::of(Path::new("."));
+    scripts.find_map(|script| find_in_script(&mut search, script))
 }
 
-fn find_in_command(dir: &Path, command: &[String]) -> Option<String> {
+fn find_in_command(search: &mut Search<'_>, command: &[String]) -> Option<String> {
     let (program, arguments) = command.split_first()?;
     if LISTING_PROGRAMS.contains(&program.as_str()) && arguments.iter().all(|word| word.starts_with('-')) {
         return Some(".".to_owned());
     }
     // A program without a slash comes from `PATH`, even if a directory here has its name.
-    if let Some(program) = command.first().filter(|program| program.contains('/') && is_in(dir, program)) {
+    if let Some(program) = command.first().filter(|program| program.contains('/') && search.has(program)) {
         return Some(program.clone());
     }
     command.iter().zip(command.iter().skip(1)).find_map(|(before, word)| {
         // As in `sh -ec`, `python -c` and `perl -e`.
         let is_script = before.starts_with('-') && !before.starts_with("--") && before.ends_with(['c', 'e']);
         let value = word.split_once('=').map(|(_, value)| value);
-        match [word.as_str()].into_iter().chain(value).find(|text| is_in(dir, text)) {
-            None if is_script => find_in_script(dir, word),
+        match [word.as_str()].into_iter().chain(value).find(|text| search.has(text)) {
+            None if is_script => find_in_script(search, word),
             found => found.map(str::to_owned),
         }
     })
 }
 
-fn find_in_script(dir: &Path, script: &str) -> Option<String> {
+fn find_in_script(search: &mut Search<'_>, script: &str) -> Option<String> {
     script.split([';', '&', '|', '\n']).find_map(|command| {
         let is_program = |word: &str| !word.contains('/') && command.trim_start().starts_with(word);
         // The second way finds a quoted name with a space.
@@ -152,18 +160,47 @@ fn find_in_script(dir: &Path, script: &str) -> Option<String> {
         let plain = command.split(WORD_ENDS).filter(|word| !word.is_empty());
         let words = plain.enumerate().chain(quoted.iter().map(String::as_str).enumerate());
         let mut arguments = words.filter(|(at, word)| *at > 0 || !is_program(word)).map(|(_, word)| word);
-        arguments.find(|word| is_in(dir, word)).map(str::to_owned)
+        arguments.find(|word| search.has(word)).map(str::to_owned)
     })
 }
 
-/// Whether a word is a path that exists in `dir`, or a pattern that matches a file there.
-fn is_in(dir: &Path, word: &str) -> bool {
-    let word = below_here(word).unwrap_or(word);
-    // A lone `*` is more often a multiplication.
-    if word.starts_with('/') || word.chars().all(|character| character == '*') {
-        return false;
+/// Looks up the words of many commands in one directory.
+struct Search<'a> {
+    dir: &'a Path,
+    lookups: usize,
+    /// `None` for a directory that cannot be listed.
+    listings: BTreeMap<PathBuf, Option<BTreeSet<OsString>>>,
+    tried_patterns: BTreeSet<String>,
+}
+
+impl<'a> Search<'a> {
+    fn of(dir: &'a Path) -> Self {
+        Self { dir, lookups: 0, listings: BTreeMap::new(), tried_patterns: BTreeSet::new() }
     }
-    dir.join(word).symlink_metadata().is_ok() || is_pattern(word) && has_match(dir, word)
+
+    /// Whether a word is a path that exists, or a pattern that matches a file. A search ends at its first match.
+    fn has(&mut self, word: &str) -> bool {
+        let word = below_here(word).unwrap_or(word);
+        // A lone `*` is more often a multiplication.
+        if word.starts_with('/') || word.chars().all(|character| character == '*') {
+            return false;
+        }
+        self.lookups += 1;
+        let may_exist = self.lookups <= MAX_SINGLE_LOOKUPS || self.is_listed(Path::new(word));
+        let is_new_pattern =
+            is_pattern(word) && self.tried_patterns.len() < MAX_PATTERNS && self.tried_patterns.insert(word.to_owned());
+        may_exist && self.dir.join(word).symlink_metadata().is_ok() || is_new_pattern && has_match(self.dir, word)
+    }
+
+    fn is_listed(&mut self, path: &Path) -> bool {
+        let list = |dir: &PathBuf| Some(dir.read_dir().ok()?.flatten().map(|entry| entry.file_name()).collect());
+        let mut dir = self.dir.to_owned();
+        path.iter().all(|name| {
+            let names = self.listings.entry(dir.clone()).or_insert_with_key(list);
+            dir.push(name);
+            name == "." || name == ".." || names.as_ref().is_none_or(|names| names.contains(name))
+        })
+    }
 }
 
 fn is_pattern(word: &str) -> bool {
@@ -199,7 +236,7 @@ mod tests {
         }
         let commands: Vec<(Vec<String>, Option<String>)> = serde_json::from_value(cases["commands"].clone()).unwrap();
         for (command, path) in commands {
-            assert_eq!(find_in_command(dir.path(), &command), path, "{command:?}");
+            assert_eq!(find_in_command(&mut Search::of(dir.path()), &command), path, "{command:?}");
         }
     }
 }
