@@ -3,7 +3,7 @@
 //! The descriptors look the same in both cases. This is a heuristic, so it leads only to a refusal, and never to a read.
 
 use std::fs;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::PathBuf;
 
 use flockwork_io::procfs;
@@ -11,8 +11,8 @@ use rustix::process::Pid;
 
 const SHELLS: [&str; 8] = ["sh", "bash", "dash", "zsh", "ksh", "mksh", "fish", "busybox"];
 
-/// The words with which a script reads its input, or loads further lines that may do so.
-const READERS: [&str; 5] = ["read", "readarray", "mapfile", "source", "eval"];
+const READERS: [&str; 3] = ["read", "readarray", "mapfile"];
+const LOOPS: [&str; 4] = ["while", "until", "for", "select"];
 
 const MAX_SCRIPT_BYTES: u64 = 1 << 20;
 
@@ -26,21 +26,34 @@ pub(super) fn is_shell(process: Pid) -> bool {
 pub(super) fn may_hand_on_input(caller: Pid, shares_input: impl Fn(Pid) -> bool) -> bool {
     let (mut process, mut topmost) = (caller, caller);
     while shares_input(process) {
-        let Some(script) = script_of(process) else { return false };
-        if process == caller && script.replace("\\\n", " ").lines().any(gives_here_document) {
+        let script = script_of(process);
+        if process == caller
+            && script.as_ref().is_some_and(|text| text.replace("\\\n", " ").lines().any(gives_here_document))
+        {
             return true;
         }
         let parent = procfs::Stat::of(process).and_then(|stat| procfs::pid(stat.parent()?));
+        let is_no_loop = has_read_nothing(process) || script.is_some_and(|script| !may_loop_over_input(&script));
         match parent {
-            Some(parent) if !reads_input(&script) => (topmost, process) = (process, parent),
+            Some(parent) if is_no_loop => (topmost, process) = (process, parent),
             Some(_) | None => return false,
         }
     }
     // In `a | b $(flockwork submit ...)`, a subshell has the pipe only because it is about to start `b`.
     let is_subshell = procfs::read(topmost, "cmdline") == procfs::read(process, "cmdline");
-    let may_be_substituted = fs::metadata("/proc/self/fd/1").is_ok_and(|output| output.file_type().is_fifo());
+    let is_pipe = |link: &PathBuf| link.metadata().is_ok_and(|found| found.file_type().is_fifo());
+    let is_read = |link: &PathBuf| link.symlink_metadata().is_ok_and(|found| found.mode() & 0o200 == 0);
+    let may_be_substituted = is_pipe(&PathBuf::from("/proc/self/fd/1"))
+        && procfs::descriptors(topmost).any(|link| !link.ends_with("0") && is_pipe(&link) && is_read(&link));
     // Other programs pipe data that nobody has asked for, as Git does for its hooks.
     is_shell(process) && !(is_subshell && may_be_substituted)
+}
+
+/// A subshell counts its bytes from 0. So this is true for `seq 3 | function`, and false once a loop has its first line.
+fn has_read_nothing(shell: Pid) -> bool {
+    let is_zero = |process: Pid| procfs::read(process, "io").is_some_and(|counts| counts.starts_with("rchar: 0\n"));
+    // Some sandboxes count nothing.
+    is_shell(shell) && is_zero(shell) && !is_zero(rustix::process::getpid())
 }
 
 /// Returns the text after `-c`, or that of the script file. `None` for a shell that reads its commands from its input.
@@ -65,7 +78,16 @@ fn gives_here_document(line: &str) -> bool {
     before.split_whitespace().any(|word| ["run", "submit"].contains(&word)) && !before.trim_end().ends_with("done")
 }
 
-fn reads_input(script: &str) -> bool {
-    script.split(|character: char| !character.is_alphanumeric()).any(|word| READERS.contains(&word))
-        || script.split(['\n', ';']).any(|command| command.trim_start().starts_with(". "))
+fn may_loop_over_input(script: &str) -> bool {
+    // A script that leaves this command to the files that it loads may have its loop there too.
+    let is_caller = script.contains("flockwork");
+    let lines = script.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let mut open_loops = 0_usize;
+    lines.flat_map(|line| line.split([';', '&', '|'])).any(|command| {
+        let has =
+            |words: &[&str]| command.split(|sign: char| !sign.is_alphanumeric()).any(|word| words.contains(&word));
+        let first = command.split_whitespace().next().unwrap_or_default();
+        open_loops = (open_loops + usize::from(has(&LOOPS))).saturating_sub(usize::from(first == "done"));
+        open_loops > 0 && has(&READERS) || !is_caller && (first == "." || has(&["source", "eval"]))
+    })
 }

@@ -231,3 +231,25 @@ async fn times_reveal_a_copy_where_inode_numbers_cannot() {
         assert_eq!(cluster.ended(0, &id).await["exit_code"], code, "{case}");
     }
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn pipe_into_a_function_or_a_wrapper_is_refused_unless_a_loop_reads_it() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let wrapper = "# read this first\n. /dev/null\nfor n in 1; do :; done\nread x </dev/null\nflockwork run -- wc -l\n";
+    std::fs::write(desk.path("wrapper"), wrapper).unwrap();
+    for shell in ["sh", "bash"] {
+        // A shell that reads its commands from its input has no script, as at the prompt.
+        let typed = async |line: &str| {
+            std::fs::write(desk.path("typed"), format!("g() {{ flockwork run -- wc -l; }}\n{line}\n")).unwrap();
+            desk.shell(&format!("{shell} <typed")).await
+        };
+        for line in ["seq 3 | g", "seq 3 | g | cat", &format!("seq 3 | {shell} wrapper")] {
+            let ran = typed(line).await;
+            assert!(ran.out == "3\n" || ran.out.is_empty() && ran.err.contains("add -i"), "{shell}: {line}: {ran:?}");
+        }
+        assert_eq!(typed("seq 2 | while read n; do (g); done").await.success(), "0\n0\n");
+        assert_eq!(typed("seq 0 2 | grep $(g)").await.success(), "0\n");
+    }
+}
