@@ -18,7 +18,7 @@ use crate::sandbox::private_mounts::PrivateMounts;
 ///
 /// Other processes of its user can delay this for as long as they live. So it has a thread of its own: those of the
 /// runtime are limited, and all other jobs need them.
-pub(super) async fn with_rights_of<T: Send + 'static>(
+pub(crate) async fn with_rights_of<T: Send + 'static>(
     user: Option<&Rights>,
     action: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

@@ -4,7 +4,7 @@
 //! - Output files are found by patterns below the job's working directory. No link leads the node out of that directory.
 
 pub(super) mod above;
-mod access;
+pub(super) mod access;
 mod accounting;
 mod changes;
 pub(super) mod checkpoint_path;

@@ -2,20 +2,57 @@
 //!
 //! The node kills both. But `sh -c 'work &'` has no result, whereas a test that leaves its server running has one.
 
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::Path;
 
-use flockwork_model::array::shell_line::scripts_in;
+use rustix::fs::{Mode, OFlags};
+
+use crate::files::access::with_rights_of;
+use crate::pod::Pod;
+use flockwork_model::array::shell_line::{SHELLS, scripts_in};
 
 /// The words that end a compound command, and start nothing.
 const CLOSING_WORDS: [&str; 4] = ["done", "fi", "esac", "}"];
 
-/// Whether the last command of a shell line in `command` runs in the background. Blocks briefly.
-pub(super) fn ends_in_background(command: &[String]) -> bool {
-    scripts_in(command).any(|(shell, at)| {
-        let is_dash =
-            shell == "dash" || Path::new("/bin").join(shell).canonicalize().is_ok_and(|it| it.ends_with("dash"));
-        is_last_in_background(&command[at], is_dash)
-    })
+const MAX_SCRIPT_BYTES: u64 = 1 << 20;
+
+/// For a pod that has left processes: whether its last command was one of them.
+pub(super) async fn was_last_command_killed(pod: &Pod) -> bool {
+    let command = pod.spec().command.clone();
+    let dir = pod.facts.cwd.get().cloned().unwrap_or_default();
+    with_rights_of(pod.sandbox.rights(), move || Ok(ends_in_background(&command, &dir))).await.unwrap_or(false)
+}
+
+/// Judges the shell lines in `command`, and the script file that it or their last command runs. Blocks.
+fn ends_in_background(command: &[String], dir: &Path) -> bool {
+    let words: Vec<&str> = command.iter().map(String::as_str).collect();
+    file_ends_in_background(&words, dir).unwrap_or(false)
+        || scripts_in(command).any(|(shell, at)| {
+            let tokens = tokens_of(&command[at]);
+            let last = tokens.rsplit(|token| [";", "\n", "&&", "&"].contains(token)).find(|words| !words.is_empty());
+            is_last_in_background(&command[at], is_dash(shell))
+                || last.and_then(|words| file_ends_in_background(words, dir)).unwrap_or(false)
+        })
+}
+
+/// Judges the file of `sh FILE` or `./FILE`. `None` if the words run no shell script.
+fn file_ends_in_background(words: &[&str], dir: &Path) -> Option<bool> {
+    let shell_of = |word: &str| SHELLS.into_iter().find(|shell| Path::new(word).ends_with(shell));
+    let mut operands =
+        words.iter().copied().filter(|word| *word != "exec" && !word.starts_with('-') && !word.contains('='));
+    let program = operands.next()?;
+    let name = if shell_of(program).is_some() { operands.next()? } else { program.contains('/').then_some(program)? };
+    let path = dir.join(name.trim_matches(['"', '\'']));
+    path.metadata().ok().filter(|found| found.is_file() && found.len() <= MAX_SCRIPT_BYTES)?;
+    let file = rustix::fs::open(&path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).ok()?;
+    let script = io::read_to_string(File::from(file).take(MAX_SCRIPT_BYTES)).ok()?;
+    let interpreter = || script.strip_prefix("#!")?.lines().next()?.split_whitespace().find_map(shell_of);
+    Some(is_last_in_background(&script, is_dash(shell_of(program).or_else(interpreter)?)))
+}
+
+fn is_dash(shell: &str) -> bool {
+    shell == "dash" || Path::new("/bin").join(shell).canonicalize().is_ok_and(|program| program.ends_with("dash"))
 }
 
 /// Dash reads `&>` as `&` and `>`.

@@ -53,6 +53,10 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
     }
     let (has_files, keeps_files) = (pod.has_files(), spec.keeps_files());
     let changed_data = has_changed_data(&pod).await;
+    // The script may be among the files that are removed below.
+    let has_killed_work = end == PodEnd::Exited(Exit::Code(0))
+        && pod.facts.killed_processes.get().is_some()
+        && Box::pin(background::was_last_command_killed(&pod)).await;
     foreign_files::take_over_work_dir(&core, &pod, key).await;
     // With `files_out`, the user has chosen the files, and the others are scratch.
     let keeps_all_files = has_files && (spec.sync || !keeps_files) && pod.works_in_own_dir();
@@ -106,9 +110,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         known.earlier.append(&mut ended.facts.notes.lock());
         known.has_format_error = by_itself.is_some_and(|exit| processor::has_format_error(exit, &left.tails));
         known.killed_processes = ended.facts.killed_processes.get().cloned();
-        known.has_killed_work = known.killed_processes.is_some()
-            && by_itself == Some(Exit::Code(0))
-            && background::ends_in_background(&ended.spec().command);
+        known.has_killed_work = has_killed_work;
         known.displaced = ended.facts.displaced.get().cloned().zip(ended.spec().cwd.clone());
         if by_itself.is_some_and(|exit| exit != Exit::Code(0))
             && let (Some(user), Some(dir)) = (ended.sandbox.rights(), ended.facts.cwd.get())

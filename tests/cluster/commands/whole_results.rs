@@ -170,3 +170,13 @@ async fn commands_that_share_a_terminal_leave_no_progress_bars() {
     assert_eq!(terminal.text().split_whitespace().collect::<Vec<_>>(), ["second", "first", "ended"]);
     assert_eq!(terminal.ends_after("\n").await, Some(0));
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn killed_work_of_a_script_file_fails_its_job() {
+    let cluster = Cluster::of(1).await;
+    let script = r"printf '#!/bin/sh\nsleep 600 &\n' >work; printf '#!/bin/sh\n./work\ntrue\n' >suite; chmod +x work suite
+        code flockwork run -- sh -e work; code flockwork run --sync -- ./work; code flockwork parallel sh work ::: 1 2
+        code flockwork run -- ./suite; code flockwork run -- sh -c './work; test -e work'";
+    assert_eq!(codes(&Desk::at(&cluster), script).await, "1 1 2 0 0 ");
+}

@@ -19,7 +19,7 @@ use crate::spec::Spec;
 /// Holds the number of a task of `flockwork parallel`. The lines of such an array are commands, which have their quotes.
 pub const PARALLEL_NUMBER_VARIABLE: &str = "PARALLEL_SEQ";
 
-const SHELLS: [&str; 7] = ["sh", "bash", "dash", "ash", "ksh", "mksh", "zsh"];
+pub const SHELLS: [&str; 7] = ["sh", "bash", "dash", "ash", "ksh", "mksh", "zsh"];
 
 /// Whether a shell would read the text as anything but one word.
 pub(super) fn has_shell_characters(text: &str) -> bool {
