@@ -253,7 +253,7 @@ pub struct Attempt {
     /// Set if a rank above 0 has run out of memory, or was preempted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rank_cause: Option<Word<EndCause>>,
-    /// The notes of ranks above 0 that make the result incomplete. If ranks write at once, those of one of them stay.
+    /// All notes of those ranks above 0 that have a loss. If ranks write at once, those of one of them stay.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rank_losses: Vec<Note>,
     /// In a reused attempt: the directories of the attempts that it continued in its own job.

@@ -227,11 +227,10 @@ impl Attempt {
 }
 
 impl Job {
-    /// Records the losses among the notes of a rank above 0. The entry of the rank has only their text.
+    /// Records the notes of a rank above 0 if one of them is a loss. The entry of the rank has only their text.
     pub fn add_rank_losses(&mut self, dot: Dot, claim: Dot, rank: u32, notes: &[Note]) {
-        let losses = notes.iter().filter(|note| !note.leaves_result_whole());
-        let losses: Vec<Note> = losses.map(|note| Note { rank: Some(rank), ..note.clone() }).collect();
-        if !losses.is_empty() {
+        if !notes.iter().all(Note::leaves_result_whole) {
+            let losses: Vec<Note> = notes.iter().map(|note| Note { rank: Some(rank), ..note.clone() }).collect();
             self.update_attempt(dot, claim, |attempt| {
                 let all = tidied(&[attempt.rank_losses.clone(), losses].concat());
                 keep_greater_bytes(&mut attempt.rank_losses, &all);

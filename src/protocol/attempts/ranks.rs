@@ -164,7 +164,7 @@ pub fn lost(at: Timestamp, reason: String) -> RankEnd {
 
 /// Returns the outcome of a round. `own` is that of the pod of rank 0, whose end the round has already. `is_over` says that
 /// the job was stopped, or continues in another attempt. `notes` are those of rank 0, and become those of the round.
-/// `losses` are those of the other ranks.
+/// `losses` are the notes of the other ranks that have a loss.
 pub fn outcome_of_round(
     round: &Round,
     losses: &[Note],
@@ -178,12 +178,12 @@ pub fn outcome_of_round(
     let of_rank = |number: usize, note: Note| Note { rank: has_followers.then_some(number as u32), ..note };
     let notes_of = |number: usize, end: &RankEnd| {
         let is_own = number == 0 && end.reason == own.reason;
-        let notes =
-            if is_own { own_notes.clone() } else { read_remark(&end.reason, end.phase != RankPhase::Succeeded) };
-        let losses: Vec<Note> = losses.iter().filter(|loss| loss.rank == Some(number as u32)).cloned().collect();
-        let is_known = |note: &Note| losses.iter().any(|loss| loss.to_string().contains(&note.text));
-        let others: Vec<Note> = notes.into_iter().filter(|note| !is_known(note)).collect();
-        losses.into_iter().chain(others).map(|note| of_rank(number, note)).collect::<Vec<_>>()
+        let mut notes: Vec<Note> = losses.iter().filter(|note| note.rank == Some(number as u32)).cloned().collect();
+        if notes.is_empty() {
+            notes =
+                if is_own { own_notes.clone() } else { read_remark(&end.reason, end.phase != RankPhase::Succeeded) };
+        }
+        notes.into_iter().map(|note| of_rank(number, note)).collect::<Vec<_>>()
     };
     let end_reason = |text: &str| vec![Note::new(NoteKind::EndReason, text)];
     let (phase, exit, of_round) = match worst.phase {
@@ -243,7 +243,7 @@ mod tests {
         let own = AttemptOutcome { phase: Phase::Succeeded, reported_by_executor: true, dot, at, exit, reason };
         let losses = [Note { rank: Some(1), ..Note::new(NoteKind::LostOutput, "gone") }];
         let mut notes = Vec::new();
-        outcome_of_round(&Round { ranks: vec![rank(""), rank("gone")] }, &losses, own, &mut notes, false);
+        outcome_of_round(&Round { ranks: vec![rank(""), rank("worded otherwise")] }, &losses, own, &mut notes, false);
         assert_eq!(notes, losses);
     }
 
