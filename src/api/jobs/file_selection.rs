@@ -163,7 +163,7 @@ fn gaps_of_job(job: &Job) -> Vec<String> {
     if let Some((_, attempt)) = job.attempt_with_unstored_files().filter(|_| job.state() != JobState::Running) {
         let (number, id) = (attempt.claim.number, job.shown_id());
         notes.push(format!(
-            "the files of attempt {number} are only on its node: `flockwork fetch {id} --running` copies them"
+            "the files of attempt {number} are only on its node: `flockwork fetch {id} --running` copies the readable ones"
         ));
     }
     notes

@@ -215,7 +215,9 @@ impl Outputs {
         self.bad_name = Some(match path.to_str().map(|text| check_path("files_out", text).map(|()| text)) {
             Some(Ok(text)) => return Some(text.to_owned()),
             Some(Err(invalid)) => invalid.to_string(),
-            None => format!("the name of `{}` is not UTF-8", path.display()),
+            None => {
+                format!("the name {path:?} is not UTF-8, so `fetch` cannot copy it: let the job choose another name")
+            }
         });
         None
     }

@@ -180,3 +180,16 @@ async fn killed_work_of_a_script_file_fails_its_job() {
         code flockwork run -- ./suite; code flockwork run -- sh -c './work; test -e work'";
     assert_eq!(codes(&Desk::at(&cluster), script).await, "1 1 2 0 0 ");
 }
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn sync_is_silent_about_its_new_output_file_and_spells_a_name_in_latin_1() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let ran = desk.shell("flockwork run --sync -- echo 1 >out.txt").await;
+    assert_eq!((ran.code, ran.err.contains("out.txt")), (Some(0), false), "{ran:?}");
+    let ran = desk.shell("flockwork run --sync -- echo 2 >>out.txt").await;
+    assert!(ran.err.contains("leaves out: out.txt"), "{ran:?}");
+    let ran = desk.shell(r#"flockwork run --sync -- sh -c 'echo x >$(printf "caf\351")'"#).await;
+    assert!(ran.code == Some(1) && ran.err.contains(r#""caf\xE9" is not UTF-8, so `fetch` cannot"#), "{ran:?}");
+}

@@ -141,6 +141,10 @@ impl Project {
         listing.spinner = Some(listing_spinner());
         listing.add(TOP, Path::new(TOP))?;
         listing.spinner = None;
+        // The file of `>out.txt` has nothing that a job could miss.
+        let is_empty = |path: &&PathBuf| path.metadata().is_ok_and(|found| found.len() == 0);
+        let empty: Vec<String> = own.iter().flatten().filter(is_empty).filter_map(name_of).collect();
+        listing.ignored.retain(|name| !empty.contains(name));
         listing.secrets.save();
         listing.rules.as_ref().map(IgnoreRules::check_lines).transpose()?;
         match kind {
