@@ -49,6 +49,8 @@ class Sources:
         products = {absolute(file) for job in workflow.dag.jobs for file in job.products()}
         inputs = set(self.travelling(file for job in workflow.dag.jobs for file in job.input))
         self.undeclared, left_out = self._small_files(products | inputs | self.required)
+        # These files are neither hidden nor ignored, or a rule declares them. So a job that names one may get it.
+        self.sendable = products | inputs | left_out
         if left_out:
             names = _listed([os.path.relpath(path) for path in left_out])
             limits = f"{MAX_FILE_BYTES >> 20} MiB each, and {MAX_FILES} files or {MAX_BYTES >> 20} MiB in all"

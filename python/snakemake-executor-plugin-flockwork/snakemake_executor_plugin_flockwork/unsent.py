@@ -24,6 +24,11 @@ class UnsentFiles:
         self._logs = plan.logs
         self._on_node = plan.inputs | sources.undeclared | set(plan.products)
 
+    def sendable_named_by(self, job: Any) -> set[Path]:
+        """Returns the single files that a rule names and may get. Without one, `test -f FILE` would skip it silently."""
+        files = (absolute(word) for word, _ in self._files_by_word(job) if os.path.isfile(word))
+        return self._sources.sendable.intersection(files)
+
     def named_by_rule(self, job: Any) -> list[str]:
         """Describes the files, directories and patterns in `shell:` and `params:` that do not travel whole."""
         found = []

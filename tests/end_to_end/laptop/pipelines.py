@@ -99,6 +99,7 @@ def failures(laptop: Machine, _: Hosts) -> None:
     ], log
     assert not re.search(r"  \| .*(localrule|Forced|Storing output|mem_mb|Error in rule|At least one)", log), log
     assert laptop.run("cd failures; test ! -e broken; cat broken.log precious").stdout == "noted\nold\n"
+    assert laptop.run(f"cd failures; {SINGLE} optional >&2; cat optional").stdout == "2097152\n"
     laptop.run("cd failures; mkdir qc; echo qc >.flockworkignore; echo report >qc/report; echo mine >.mine")
     assert "cat: qc/report: No such file" in laptop.run(f"cd failures; {SINGLE} scan", expect=1).stderr
     kept = laptop.run(f"cd failures; {SINGLE} scribble >&2; cat .mine .snakemake/undeclared/*/*").stdout

@@ -70,3 +70,8 @@ rule checksum:
     input: "large"
     output: "checksum"
     shell: "md5sum {input} >{output}"
+
+
+rule optional:
+    output: "optional"
+    shell: "if test -f data/big; then wc -c <data/big; fi >{output}"
