@@ -148,7 +148,7 @@ impl Calls {
             return true;
         }
         let snapshot = Arc::clone(&self.snapshots.borrow());
-        let answers = FuturesUnordered::new();
+        let mut answers = FuturesUnordered::new();
         for member in snapshot.view.values() {
             if member.is_live() && member.info.node != self.me {
                 let lacks_origin = self.cannot_provide_directory(&member.info, &question);
@@ -156,7 +156,12 @@ impl Calls {
                 answers.push(async move { lacks_origin.await && !lacks_path.await });
             }
         }
-        answers.any(std::future::ready).await
+        while let Some(has_other) = answers.next().await {
+            if has_other {
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether a member lacks a directory, or is down. Silence alone means neither, so this waits for one of them.
