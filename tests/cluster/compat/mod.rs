@@ -1,5 +1,6 @@
 //! Tests scripts and nodes of earlier releases, and the commands of Slurm and GNU parallel.
 
+mod checkpoints;
 mod mixed_cluster;
 mod old_behaviour;
 mod parallel;

@@ -42,6 +42,15 @@ pub fn installed_copy(version: &str, dir: &Path) -> OsString {
     installed.into()
 }
 
+/// Returns a binary that passes the check, and fails at its start. So the old one must read what this one hands back.
+pub fn failing_binary(dir: &Path) -> String {
+    let failing = dir.join("failing");
+    let arguments = r#"case $* in *--check-restart*) ;; *) set -- "$@" --inherit-env A=b ;; esac"#;
+    std::fs::write(&failing, format!("#!/bin/sh\n{arguments}; exec '{}' \"$@\"", env!("CARGO_BIN_EXE_flockwork")))
+        .unwrap();
+    failing.display().to_string()
+}
+
 /// Returns the version of each member, as the first node knows it.
 pub async fn versions(cluster: &Cluster) -> Vec<String> {
     let (_, listed) = cluster.get(0, "/v1/nodes").await;
@@ -399,12 +408,7 @@ async fn jobs_run_on_through_a_failed_upgrade_and_a_good_one() {
         ids.push(id);
     }
 
-    // This binary passes the check, and fails at its start. So the old one must read what the new one hands back.
-    let failing = dir.path().join("failing");
-    let arguments = r#"case $* in *--check-restart*) ;; *) set -- "$@" --inherit-env A=b ;; esac"#;
-    std::fs::write(&failing, format!("#!/bin/sh\n{arguments}; exec '{}' \"$@\"", env!("CARGO_BIN_EXE_flockwork")))
-        .unwrap();
-    let failed = cluster.flockwork(&[0], &["upgrade", "--binary", failing.to_str().unwrap()]).await;
+    let failed = cluster.flockwork(&[0], &["upgrade", "--binary", &failing_binary(dir.path())]).await;
     assert!(failed.code != Some(0) && failed.err.contains("runs its old binary again"), "{failed:?}");
     cluster.agree().await;
     assert_eq!(versions(&cluster).await, [PREVIOUS; 2]);

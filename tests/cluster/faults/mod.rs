@@ -9,6 +9,7 @@ mod leases;
 mod offline_client;
 mod outages;
 mod partitions;
+mod power_cuts;
 mod reinstalls;
 mod retried_results;
 mod signals;

@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Runs work of days on separate hosts: `tests/end_to_end/laptop/long_work.py BINARY [CHECK...]`.
 
-- `pytorch` and `gromacs` run real programs with `--checkpoint`, whose hosts lose power twice.
+- `pytorch` and `gromacs` run real programs with `--checkpoint`, whose hosts lose power twice. Their logs, frames and
+  models must be those of a local run.
 - `service`, `traces` and `autoscaler` use these features as the manual shows.
 - `operations` runs the other commands of the manual's pages on operations, on a member and on the laptop.
 """
@@ -21,25 +22,40 @@ from lab import Machine, lab, obstacle
 T = TypeVar("T")
 Hosts = dict[str, Machine]
 
+# The validation loss falls for a while, and then rises. The arguments are epochs after which the best model is written
+# slowly, and the program waits for a power cut.
 TRAIN = """
-import os, sys, time, torch
+import io, os, sys, time, torch
 
 torch.manual_seed(0)
 inputs, model = torch.randn(256, 8), torch.nn.Linear(8, 1)
-optimizer, first = torch.optim.Adam(model.parameters(), lr=0.01), 0
-if os.path.exists("state.pt"):
-    state = torch.load("state.pt")
+targets = inputs.sum(1, keepdim=True)
+optimizer, first, best = torch.optim.Adam(model.parameters(), lr=0.02), 0, float("inf")
+if os.path.exists("last.pt"):
+    state = torch.load("last.pt")
     model.load_state_dict(state["model"])
     optimizer.load_state_dict(state["optimizer"])
-    first = state["epoch"]
+    first, best = int(state["epoch"].split()[1]), state["best"]
 print("starts at", first, flush=True)
-for epoch in range(first, 60):
+log = open("log.csv", "a", buffering=1)
+for epoch in range(first + 1, 61):
+    is_cut = str(epoch) in sys.argv[1:]
     optimizer.zero_grad()
-    (model(inputs) - inputs.sum(1, keepdim=True)).square().mean().backward()
+    (model(inputs) - targets).square().mean().backward()
     optimizer.step()
-    time.sleep(float(sys.argv[1]))
-    torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict(), "epoch": epoch + 1}, "state.pt")
-    print("saved", epoch + 1, flush=True)
+    loss = (model(inputs) - targets / 2).square().mean().item()
+    print(epoch, loss, sep=",", file=log)
+    is_best, best = loss < best, min(loss, best)
+    torch.save(model.state_dict(), weights := io.BytesIO())
+    state = {"model": model.state_dict(), "optimizer": optimizer.state_dict(), "epoch": f"epoch {epoch} ", "best": best}
+    torch.save(state, "last.pt")
+    if is_best:
+        with open("best.pt", "wb", buffering=0) as file:
+            file.write(weights.getvalue()[:500])
+            time.sleep(8 * is_cut)
+            file.write(weights.getvalue()[500:])
+    time.sleep(900 * is_cut)
+model.load_state_dict(torch.load("best.pt"))
 open("weights", "w").write(str(model.weight.tolist()))
 """
 
@@ -49,11 +65,12 @@ printf '[ system ]\\nwater\\n[ molecules ]\\n' >>topol.top
 printf 'rcoulomb = 0.8\\nrvdw = 0.8\\ncoulombtype = reaction-field\\n' | tee relax.mdp >grompp.mdp
 printf 'integrator = steep\\nnsteps = 300\\n' >>relax.mdp
 printf 'integrator = sd\\nnsteps = 30000\\ndt = 0.002\\ntc-grps = system\\ntau-t = 1\\nref-t = 300\\n' >>grompp.mdp
+printf 'nstxout-compressed = 100\\n' >>grompp.mdp
 gmx -quiet solvate -box 2.3 2.3 2.3 -o conf.gro -p topol.top
 gmx -quiet grompp -maxwarn 5 -f relax.mdp -o relax && gmx -quiet mdrun -nt 1 -deffnm relax
 gmx -quiet grompp -maxwarn 5 -c relax.gro
 """
-MDRUN = "gmx -quiet mdrun -nt 1 -reprod -cpi state.cpt -cpt 0.02 -noappend"
+MDRUN = "gmx -quiet mdrun -nt 1 -reprod -cpi state.cpt -cpt 0.02"
 
 SERVER = """
 import http.server, os, time
@@ -100,31 +117,44 @@ def cut_power(laptop: Machine, host: Machine, until: Callable[[], object]) -> No
     laptop.run(f"flockwork add ana@{host.name}")
 
 
-def interrupt_twice(laptop: Machine, hosts: Hosts) -> None:
-    for number in (1, 2):
-        wait_until("a checkpoint", lambda n=number: (job(laptop)["checkpoint"] or {}).get("attempt") == n)
-        attempt = job(laptop)["attempts"][-1]
-        assert attempt["phase"] == "running", attempt
-        cut_power(laptop, hosts[attempt["node_name"]], lambda n=number: len(job(laptop)["attempts"]) > n)
+def interrupt(laptop: Machine, hosts: Hosts, number: int) -> None:
+    """Cuts the power under the attempt with this number, as soon as it has saved."""
+    wait_until("a checkpoint", lambda: (job(laptop)["checkpoint"] or {}).get("attempt") == number)
+    attempt = job(laptop)["attempts"][-1]
+    assert attempt["phase"] == "running", attempt
+    cut_power(laptop, hosts[attempt["node_name"]], lambda: len(job(laptop)["attempts"]) > number)
 
 
 def pytorch(laptop: Machine, hosts: Hosts) -> None:
     laptop.run("mkdir torch local")
     (laptop.home / "torch/train.py").write_text(TRAIN)
-    laptop.run("cd torch; flockwork submit --sync --checkpoint state.pt -- python3 train.py 0.5")
-    interrupt_twice(laptop, hosts)
-    laptop.run("cd local; python3 ../torch/train.py 0; cd ../torch; flockwork fetch --follow last")
-    laptop.run("cmp local/weights torch/weights; test -s torch/state.pt")
-    starts = re.findall(r"starts at (\d+)", laptop.run("flockwork logs last").stdout)
-    assert int(starts[0]) >= 2, starts
+    laptop.run("cd local; python3 ../torch/train.py")
+    rows = [row.split(",") for row in (laptop.home / "local/log.csv").read_text().split()]
+    best = int(min(rows, key=lambda row: float(row[1]))[0])
+    assert 5 < best < len(rows), rows
+
+    def has_saved(epoch: int) -> bool:
+        find = f"cd $(mktemp -d); flockwork fetch torch --checkpoint; grep -r 'epoch {epoch} ' checkpoint"
+        return laptop.run(find, expect=None).returncode == 0
+
+    laptop.run(f"cd torch; flockwork submit --name torch --sync --checkpoint last.pt -- python3 train.py 5 {best}")
+    for number, epoch in enumerate((5, best), 1):
+        wait_until(f"epoch {epoch} is saved", lambda wanted=epoch: has_saved(wanted))
+        interrupt(laptop, hosts, number)
+    laptop.run("cd torch; flockwork fetch --follow last; test -s last.pt")
+    laptop.run("diff local/log.csv torch/log.csv; cmp local/weights torch/weights")
+    assert laptop.run("flockwork logs last").stdout == f"starts at {best}\n"
 
 
 def gromacs(laptop: Machine, hosts: Hosts) -> None:
     laptop.run(f"mkdir water; cd water; {WATER}\ncp -a . ../reference")
     laptop.run(f"cd water; flockwork submit --sync --checkpoint state.cpt -- {MDRUN}")
-    interrupt_twice(laptop, hosts)
+    for number in (1, 2):
+        interrupt(laptop, hosts, number)
     laptop.run(f"cd reference; {MDRUN}; cd ../water; flockwork fetch --follow last", timeout=900)
-    laptop.run("cmp reference/confout.part0001.gro water/confout.part0003.gro")
+    laptop.run("for file in confout.gro traj_comp.xtc; do cmp reference/$file water/$file; done")
+    laptop.run("diff <(ls reference) <(ls water)")
+    assert (laptop.home / "water/md.log").read_text().count("Restarting from checkpoint") == 2
 
 
 def service(laptop: Machine, _: Hosts) -> None:
