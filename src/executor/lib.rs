@@ -254,7 +254,6 @@ impl Executor {
 
     /// Returns what the pods have used since the last call.
     pub fn take_use(&self) -> PodsUse {
-        self.core.cgroups.oom_kills.recent_count();
         self.core.registry.take_use()
     }
 

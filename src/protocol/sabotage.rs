@@ -116,7 +116,7 @@ pub enum Bug {
     ServeWithStalledDisk,
     /// An owner takes the first proposed node that has room, whatever its load is.
     IgnoreLoad,
-    /// A command that has exited by itself after a kill starts again, like the victim.
+    /// The neighbour of a victim starts again if it fails, although it has lost no process.
     RepeatExitAfterKill,
     /// A memory gate admits no further job while the running ones have not ended.
     KeepGateClosed,

@@ -39,6 +39,9 @@ pub struct JobView {
     /// why. A client should report this as a failure, as the commands do with the exit code 125. Left out otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub incomplete: bool,
+    /// If the job has run out of memory: the memory of the largest node that can run it, in bytes. Left out otherwise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub largest_node_bytes: Option<u64>,
     /// ID of the old job, if this job is a retry.
     #[schema(value_type = Option<String>)]
     pub retry_of: Option<ObjectId>,

@@ -133,7 +133,6 @@ impl World {
             .live_runs()
             .any(|other| other != run && self.hunger.killed.contains(&other) && self.ledger.runs[other].node == node);
         let shortage = Shortage {
-            is_victim: *end == PodEnd::Exited(Exit::KILLED),
             peak_bytes: available_bytes,
             neighbours_bytes: if has_other_victim { None } else { Some(neighbours_bytes) },
             available_bytes,
@@ -196,7 +195,7 @@ impl World {
         Some(Usage { cpu_ms: None, peak_memory_bytes: Some(self.room_bytes(node).saturating_sub(others)) })
     }
 
-    /// Checks that each command which has exited with an error counts as a failure, and that only kills are forgiven.
+    /// Checks that each command which has exited with an error counts as a failure, unless the kernel has killed a part of it.
     /// "attempts stay within their limits" then shows that each further attempt has used a retry.
     pub fn judge_exits(&mut self, record: &Job) {
         let mut findings = Vec::new();
@@ -207,10 +206,10 @@ impl World {
             let Some(attempt) = record.attempts.get(&run.claim) else { continue };
             let is_returned = attempt.outcome.phase == Phase::Returned;
             match run.exit {
-                Some(Exit::Code(1..)) => findings.push((run.claim, is_returned)),
-                Some(Exit::KILLED) if is_returned && self.hunger.killed.contains(&at) => {
+                Some(Exit::KILLED | Exit::Code(1)) if is_returned && self.hunger.killed.contains(&at) => {
                     forgiven.insert(attempt.claim.number);
                 }
+                Some(Exit::Code(1..)) => findings.push((run.claim, is_returned)),
                 Some(_) | None => {}
             }
         }

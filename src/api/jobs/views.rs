@@ -13,10 +13,12 @@ use crate::jobs::ranks::rank_views;
 use flockwork_model::array::{Row, TaskCounts};
 use flockwork_model::attempt::{Attempt, Exit, Phase};
 use flockwork_model::bid::latest_start;
+use flockwork_model::end_cause::EndCause;
 use flockwork_model::id::{Clock, Dot, NodeId, ObjectId};
 use flockwork_model::job::{Job, JobState, Reuse, StopKind};
 use flockwork_model::kind::Kind;
 use flockwork_model::request::{JobSnapshot, Receipt, Submitted};
+use flockwork_model::shape::Shape;
 use flockwork_model::spec::{Spec, Stdin};
 use flockwork_model::time::Timestamp;
 use flockwork_model::time_spent::TimeSpent;
@@ -155,6 +157,11 @@ fn silent_node_of(record: &Job, snapshot: &Snapshot) -> Option<SilentNodeView> {
     Some(SilentNodeView { lost_in_seconds: left.map(|left| left.as_secs()) })
 }
 
+fn largest_node_bytes(record: &Job, snapshot: &Snapshot) -> Option<u64> {
+    let shape = Shape::of_job(record);
+    snapshot.view.values().filter(|member| shape.fits(member)).map(|member| member.info.capacity.memory.bytes).max()
+}
+
 fn progress_of(record: &Job) -> Option<ProgressView> {
     if let Some(progress) = record.representative_attempt().and_then(|attempt| attempt.progress.as_ref()) {
         let fraction = f64::from(progress.permille) / 1_000.0;
@@ -265,6 +272,7 @@ fn job_view(record: &Job, snapshot: &Snapshot, now: Timestamp, most_attempts: us
     // A lost attempt did not decide how the job ended, so its exit code and signal are left out.
     let last_attempt = record.representative_attempt().filter(|attempt| ended && attempt.outcome.phase != Phase::Lost);
     let exit = ExitView::new(last_attempt.and_then(|attempt| attempt.outcome.exit));
+    let has_lacked_memory = last_attempt.and_then(Attempt::end_cause) == Some(EndCause::OutOfMemory);
     let ended_by_limit = state == JobState::Failed && is_stopped_by_limit(record);
     let (attempts, omitted) = attempts_of(record, names, most_attempts);
     let tasks = tasks_of(record);
@@ -276,6 +284,7 @@ fn job_view(record: &Job, snapshot: &Snapshot, now: Timestamp, most_attempts: us
         state,
         is_final: record.is_final(),
         incomplete: record.is_incomplete(),
+        largest_node_bytes: if has_lacked_memory { largest_node_bytes(record, snapshot) } else { None },
         retry_of: record.submission.retry_of,
         group: record.spec().group(),
         reused_from: record.representative_reuse().map(Reuse::shown_origin),

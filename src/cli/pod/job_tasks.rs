@@ -36,6 +36,8 @@ use crate::json::spec_of;
 use crate::output::error::{Failure, Outcome, exit};
 use crate::output::render::note;
 
+/// The exit code of a task that has lost a process to the OOM killer.
+const KILLED: u8 = (SIGNAL_CODE + SIGKILL) as u8;
 /// How often the progress and the checkpoint are sent, if tasks have ended. Each report costs the owner a commit.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The shortest time from the start or a report to the report of a failure. So short jobs and series of failures stay cheap.
@@ -227,8 +229,7 @@ pub(crate) fn run(api: PodApi) -> Outcome {
     });
     let reporting = Arc::clone(&reporter);
     let reporting = runtime.spawn(async move { reporting.run(sigterm, saved).await });
-    // With `--mem`, the job's own limit is the likely cause of a kill.
-    let kills = (spec.memory.bytes == 0).then(MemoryKills::around_this_process);
+    let kills = MemoryKills::around_this_process();
     let mut was_killed = false;
     for (number, input) in tasks {
         if is_stopped() {
@@ -237,16 +238,27 @@ pub(crate) fn run(api: PodApi) -> Outcome {
         if reporter.ended().has(number) {
             continue;
         }
-        let may_requeue = reporter.ended().memory_kills < spec.lost_limit;
-        let count_kills = || kills.as_ref().filter(|_| may_requeue).and_then(MemoryKills::count);
-        let kills_before = count_kills();
-        let code = match run_task(&spec, number, &input) {
+        // With `--mem`, the job's own limit is the likely cause of a kill.
+        let may_requeue = spec.memory.bytes == 0 && reporter.ended().memory_kills < spec.lost_limit;
+        let kills_before = kills.count();
+        let status = run_task(&spec, number, &input);
+        // A pipeline can succeed without one of its processes, and only the node knows whose process the kernel has chosen.
+        let has_lost_process = kills.count() > kills_before
+            && (status.as_ref().is_ok_and(|status| code_of(*status) == KILLED)
+                || runtime
+                    .block_on(reporter.api.send("heartbeat", Vec::new()))
+                    .map_or(true, |answer| answer.lost_process));
+        let code = match status {
             // The next attempt repeats this task.
-            Ok(status) if !status.success() && is_stopped() => break,
-            Ok(status) if i32::from(code_of(status)) == SIGNAL_CODE + SIGKILL && count_kills() > kills_before => {
+            Ok(status) if (has_lost_process || !status.success()) && is_stopped() => break,
+            Ok(_) if has_lost_process && may_requeue => {
                 note(&format!("task {number} was killed for lack of memory, and will start again"));
                 was_killed = true;
                 break;
+            }
+            Ok(_) if has_lost_process => {
+                note(&format!("task {number} failed: it was killed for lack of memory"));
+                KILLED
             }
             Ok(status) => {
                 if !status.success() {

@@ -154,6 +154,8 @@ pub(super) struct ChangedTimeLimit {
 #[serde(default)]
 pub(crate) struct Answer {
     pub(super) time_limit: Option<ChangedTimeLimit>,
+    /// Whether the OOM killer has ended a process of this attempt.
+    lost_process: bool,
     stored: Option<u32>,
     wanted: Option<u32>,
     file: Option<FileRef>,

@@ -49,8 +49,8 @@ pub(crate) struct Failures {
     listed: Vec<(ObjectId, String, String)>,
     /// Failed arrays whose tasks are not read yet.
     arrays: Vec<JobView>,
-    /// The command for the first job that has run out of memory or time.
-    retry: Option<String>,
+    /// The peak of the largest job that has run out of memory or time, and the command for it.
+    retry: Option<(Option<u64>, String)>,
     /// The number of failed jobs on each node.
     nodes: BTreeMap<String, usize>,
     thread_hint: Option<&'static str>,
@@ -109,9 +109,9 @@ impl Failures {
         if let Some(attempt) = job.representative_attempt() {
             *self.nodes.entry(attempt.node_name.clone()).or_default() += 1;
         }
-        if self.retry.is_none() {
-            self.retry = retry_command(job, &short_id(job.array.unwrap_or(job.id)));
-        }
+        let peak = job.representative_attempt().and_then(|attempt| attempt.usage.as_ref()?.peak_memory_bytes);
+        let retry = retry_command(job, &short_id(job.array.unwrap_or(job.id))).map(|command| (peak, command));
+        self.retry = self.retry.take().max(retry);
         self.thread_hint = self.thread_hint.or(thread_hint(job));
         notes::show_missing_directory(job);
         self.reasons.entry(common_reason(job)).or_insert_with(|| (0, (job.id, job.short_id()))).0 += 1;
@@ -188,7 +188,7 @@ impl Failures {
             text.push_str(&format!("  more: flockwork ps --state failed {}\n", printable(&selection)));
         }
         text.extend(self.thread_hint.map(|hint| format!("  note: {hint}\n")));
-        text.extend(self.retry.iter().map(|command| format!("  try: {command}\n")));
+        text.extend(self.retry.iter().map(|(_, command)| format!("  try: {command}\n")));
         write_stderr(&text);
     }
 }

@@ -34,9 +34,8 @@ use super::cgroup_entry::{CgroupEntry, CgroupJoin};
 use crate::reaping::pod_marker::{self, NodeRunMarker};
 use crate::sandbox::isolation::Isolation;
 use flockwork_io::log::warn;
-use flockwork_io::machine::OwnGroups;
+use flockwork_io::machine::{OwnGroups, entry_in, number_in};
 use flockwork_io::process_handle::ProcessHandle;
-use flockwork_model::attempt::Usage;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::resources::Memory;
 use flockwork_model::spec::Spec;
@@ -138,12 +137,13 @@ pub(crate) struct PodCgroup {
     unified: Option<PathBuf>,
 }
 
-/// The kernel's event counters of a group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct CgroupEvents {
-    pub(crate) usage: Usage,
-    /// Number of processes that the kernel killed because memory ran out.
-    pub(crate) memory_kills: u64,
+/// The counters of the memory controller for a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MemoryEvents {
+    /// The processes that the kernel has killed, except at a limit that the pod's program has set in a group below.
+    pub(crate) kills: u64,
+    /// How often the group has reached its own limit.
+    pub(crate) limit_hits: u64,
 }
 
 /// The processor time that a job may use in each period, in microseconds. `None` if it has no limit.
@@ -384,30 +384,35 @@ impl PodCgroup {
         move || drop(fs::write(file, no_limit))
     }
 
-    /// Kills the remaining processes, reads the kernel's counts, and removes the group. Blocks until all processes have
-    /// ended.
-    pub(crate) fn end(self) -> CgroupEvents {
-        match &self.unified {
-            Some(dir) => kill_all_in(dir),
-            None => kill_all_in(self.memory.path()),
-        }
-        let seen = self.seen();
+    /// Kills the remaining processes, and removes the group. Returns the processor time of the group in milliseconds. Blocks
+    /// until all processes have ended.
+    pub(crate) fn end(self) -> Option<u64> {
+        kill_all_in(self.unified.as_deref().unwrap_or(self.memory.path()));
+        let cpu_us = entry_in(&self.unified.as_deref().unwrap_or(self.cpu.path()).join("cpu.stat"), "usage_usec");
         self.dirs().iter().for_each(|dir| remove(dir));
-        seen
+        cpu_us.map(|us| us / 1_000)
     }
 
-    fn seen(&self) -> CgroupEvents {
-        let (peak, kills) = match &self.memory {
-            Hierarchy::V1(dir) => (dir.join("memory.max_usage_in_bytes"), dir.join("memory.oom_control")),
-            Hierarchy::V2(dir) => (dir.join("memory.peak"), dir.join("memory.events")),
-        };
-        let statistics = self.unified.as_deref().unwrap_or(self.cpu.path()).join("cpu.stat");
-        CgroupEvents {
-            usage: Usage {
-                cpu_ms: entry_in(&statistics, "usage_usec").map(|us| us / 1_000),
-                peak_memory_bytes: fs::read_to_string(peak).ok().and_then(|text| text.trim().parse().ok()),
-            },
-            memory_kills: entry_in(&kills, "oom_kill").unwrap_or(0),
+    /// Returns `None` if the group has no memory controller, or was removed. Blocks briefly.
+    pub(crate) fn memory_events(&self) -> Option<MemoryEvents> {
+        match &self.memory {
+            // These counters leave out the groups below.
+            Hierarchy::V1(dir) => Some(MemoryEvents {
+                kills: entry_in(&dir.join("memory.oom_control"), "oom_kill")?,
+                limit_hits: ["memory.failcnt", "memory.memsw.failcnt"]
+                    .iter()
+                    .filter_map(|file| number_in(&dir.join(file)))
+                    .sum(),
+            }),
+            Hierarchy::V2(dir) => {
+                let (all, local) = (dir.join("memory.events"), dir.join("memory.events.local"));
+                // A hit is counted before its kill, so it is read afterwards.
+                let (kills, local_kills) = (entry_in(&all, "oom_kill")?, entry_in(&local, "oom_kill"));
+                let hits = entry_in(&all, "oom")?;
+                let limit_hits = entry_in(&local, "oom").unwrap_or(hits);
+                let has_inner_limit = hits > limit_hits;
+                Some(MemoryEvents { kills: if has_inner_limit { local_kills? } else { kills }, limit_hits })
+            }
         }
     }
 }
@@ -559,12 +564,6 @@ fn subdirectories(dir: &Path) -> Vec<PathBuf> {
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()).collect()
 }
 
-/// Reads a number from a file with lines of the form `NAME NUMBER`.
-fn entry_in(file: &Path, name: &str) -> Option<u64> {
-    let text = fs::read_to_string(file).ok()?;
-    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
@@ -607,18 +606,24 @@ mod tests {
     }
 
     #[test]
-    fn usage_and_memory_kills_are_read_in_both_versions() {
+    fn kills_and_hits_of_the_limit_are_read_in_both_versions() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
-        write("memory.peak", "4096\n");
-        write("memory.events", "oom 2\noom_kill 1\noom_group_kill 1\n");
-        write("cpu.stat", "usage_usec 12345\nuser_usec 1\n");
-        write("memory.max_usage_in_bytes", "8192\n");
+        let read = |version: fn(PathBuf) -> Hierarchy| {
+            let memory = version(dir.path().to_owned());
+            let events = PodCgroup { cpu: memory.clone(), memory, pids: None, unified: None }.memory_events();
+            events.map(|events| (events.kills, events.limit_hits))
+        };
+        assert_eq!([read(Hierarchy::V1), read(Hierarchy::V2)], [None, None]);
         write("memory.oom_control", "oom_kill_disable 0\nunder_oom 0\noom_kill 3\n");
-        let at = dir.path().to_owned();
-        let seen = |memory| PodCgroup { memory, cpu: Hierarchy::V2(at.clone()), pids: None, unified: None }.seen();
-        let usage = |bytes| Usage { cpu_ms: Some(12), peak_memory_bytes: Some(bytes) };
-        assert_eq!(seen(Hierarchy::V2(at.clone())), CgroupEvents { usage: usage(4096), memory_kills: 1 });
-        assert_eq!(seen(Hierarchy::V1(at.clone())), CgroupEvents { usage: usage(8192), memory_kills: 3 });
+        write("memory.failcnt", "0\n");
+        write("memory.memsw.failcnt", "46\n");
+        assert_eq!(read(Hierarchy::V1), Some((3, 46)));
+        write("memory.events", "oom 2\noom_kill 1\noom_group_kill 1\n");
+        assert_eq!(read(Hierarchy::V2), Some((1, 2)));
+        write("memory.events.local", "oom 0\noom_kill 0\n");
+        assert_eq!(read(Hierarchy::V2), Some((0, 0)), "the program has set this limit");
+        write("memory.events", "oom 0\noom_kill 1\n");
+        assert_eq!(read(Hierarchy::V2), Some((1, 0)), "the machine was full");
     }
 }

@@ -66,9 +66,9 @@ use crate::reaping::pod_marker::{self, PodMarker};
 use crate::sandbox::isolation::Isolation;
 use crate::sandbox::seccomp;
 use crate::sandbox::shares::Shares;
-use crate::supervision::oom_scores;
 use crate::supervision::pod_deadlines::{Cause, PodDeadlines, StopStep};
 use crate::supervision::shutdown;
+use crate::supervision::{oom_kills, oom_scores};
 use crate::tunnels::container::RunningContainer;
 use crate::tunnels::docker_terminal;
 use crate::tunnels::entrance::Inside;
@@ -304,6 +304,7 @@ impl Container<'_> {
         let (mut ending, mut is_killed) = (None, false);
         let mut given_up = std::pin::pin!(async { tokio::time::sleep(UNKILLABLE_TIMEOUT).await });
         let mut asking = Box::pin(self.is_asked_to_end());
+        let mut hanging = Box::pin(self.wait_for_hang(pod));
         let mut releasing = None;
         let mut was_asked = None;
         let how = loop {
@@ -328,6 +329,10 @@ impl Container<'_> {
                     }
                 }
                 never = &mut watching => match never {},
+                () = &mut hanging, if !is_killed => {
+                    pod.add_note(Note::new(NoteKind::EndReason, oom_kills::HUNG_VICTIM));
+                    (ending, is_killed) = (Some(self.start_stop_step(StopStep::Kill)), true);
+                }
                 () = &mut outputs, if is_open => is_open = false,
                 () = &mut writing_input, if !is_fed => is_fed = true,
                 () = tokio::time::sleep(pause), if !is_open && !spec.terminal => {
@@ -382,6 +387,14 @@ impl Container<'_> {
             return end;
         }
         Cause::end(deadlines.cause(), exit)
+    }
+
+    /// Returns when the container hangs after an OOM kill.
+    async fn wait_for_hang(&self, pod: &Pod) {
+        let state = || ContainerState::of(self.core.config.docker.as_deref(), &self.name);
+        while !(pod.activity.seems_hung() && state().await.is_ok_and(|state| state.oom_killed)) {
+            tokio::time::sleep(container_activity::MAX_INTERVAL).await;
+        }
     }
 
     /// Returns `true` when the daemon stops the container.
@@ -504,12 +517,9 @@ impl Container<'_> {
         };
         if state.oom_killed {
             let has_limit = spec.memory.bytes > 0;
-            pod.facts.has_reached_limit.store(has_limit, std::sync::atomic::Ordering::Relaxed);
-            let _ = pod.facts.out_of_memory.set(if has_limit {
-                format!("out of memory: the container reached its limit of {} and was killed", spec.memory)
-            } else {
-                "out of memory: the kernel killed a process of the container".to_owned()
-            });
+            let killed = "the kernel killed a process of the container";
+            let limit = format!("the container reached its limit of {}, and the kernel killed a process", spec.memory);
+            oom_kills::mark_victim(self.core, pod, has_limit, if has_limit { &limit } else { killed });
         } else if !state.error.is_empty() {
             pod.add_note(Note::new(NoteKind::EndReason, state.error));
         }

@@ -11,7 +11,7 @@ use super::docker::call;
 use crate::supervision::activity::{Activity, MIN_PERIOD};
 
 /// The time between two samples doubles up to this value.
-const MAX_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Samples the container until the future is dropped. If Docker gives no figures, the earlier sample stays the newest.
 pub(super) async fn keep_sampling(client: &bollard::Docker, name: &str, activity: &Activity) -> Infallible {

@@ -45,7 +45,7 @@ use crate::reaping::pod_marker::{self, PodMarker};
 use crate::reaping::pod_processes::PodProcesses;
 use crate::reaping::{by_user, children};
 use crate::supervision::pod_deadlines::{Cause, PodDeadlines, StopStep};
-use crate::supervision::shutdown;
+use crate::supervision::{oom_kills, shutdown};
 use crate::tunnels::entrance::Inside;
 use flockwork_io::isolated_users::is_isolated_user;
 use flockwork_io::log::{debug, error, warn};
@@ -54,7 +54,7 @@ use flockwork_model::blob::Blob;
 use flockwork_model::file::listed;
 use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::{PodEnd, PodStart};
-use flockwork_model::spec::{OnPartition, Spec};
+use flockwork_model::spec::OnPartition;
 use flockwork_model::wire::Stream;
 
 /// How long a pod's output may stay open after the end of its group. Then the processes that hold it open are killed,
@@ -274,7 +274,8 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
     let mut sigterm_handlers = None;
     pod.entrance.open(Inside::Process(group));
     let samples = &pod.supervised.samples;
-    let mut sampling = std::pin::pin!(samples.keep_sampling(pod, group));
+    let mut sampling = Box::pin(samples.keep_sampling(core, pod, group));
+    let mut has_hung = false;
     let mut lift_cpu_limit = spawned.control.as_ref().filter(|_| spec.cpus.millis > 0).map(PodCgroup::lift_cpu_limit);
     loop {
         tokio::select! {
@@ -305,7 +306,11 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
                 return PodEnd::Exited(exit);
             }
             () = &mut writing_input, if !fed => fed = true,
-            never = &mut sampling => match never {},
+            () = &mut sampling, if !has_hung => {
+                pod.add_note(Note::new(NoteKind::EndReason, oom_kills::HUNG_VICTIM));
+                kill(group);
+                (has_hung, is_killed) = (true, true);
+            }
             () = &mut short, if is_short => {
                 is_short = false;
                 pod.session.report_start();
@@ -315,6 +320,8 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
             }
         }
     }
+    // Another pod must take over the watch for kills.
+    drop(sampling);
     pod.checkpoint_path.handle_exit();
     pod.supervised.end(&core.gate).await;
     // In a sequence, a success can be much older than the node's signal.
@@ -374,7 +381,7 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         reap_further_children(core, pod, user).await;
     }
     if let Some(control) = spawned.control.take() {
-        end_cgroup(pod, spec, control, measured).await;
+        end_cgroup(core, pod, control, measured).await;
     } else if measured != Usage::default() {
         let _ = pod.facts.usage.set(measured);
     }
@@ -494,24 +501,16 @@ pub(crate) async fn read_checkpoint(core: &Core, start: &PodStart) -> Result<Opt
     read.map(Some).map_err(|error| node_cannot_start(&format!("the checkpoint cannot be read: {error}")))
 }
 
-/// Removes the pod's control group, and stores its usage and its out-of-memory kills. `measured` fills the gaps.
-async fn end_cgroup(pod: &Pod, spec: &Spec, control: PodCgroup, measured: Usage) {
-    let Ok(seen) = tokio::task::spawn_blocking(move || control.end()).await else { return };
-    let peak_memory_bytes = seen.usage.peak_memory_bytes.or(measured.peak_memory_bytes);
-    let _ = pod.facts.usage.set(Usage { cpu_ms: seen.usage.cpu_ms.or(measured.cpu_ms), peak_memory_bytes });
-    if seen.memory_kills > 0 {
-        let processes = if seen.memory_kills == 1 { "process" } else { "processes" };
-        let killed = format!("the kernel killed {} {processes} of the job", seen.memory_kills);
-        // The memory of the machine, or that of other people's jobs, can run out before the job reaches its limit.
-        let is_near_limit = seen.usage.peak_memory_bytes.is_none_or(|peak| peak >= spec.memory.bytes / 10 * 9);
-        let has_reached_limit = spec.memory.bytes > 0 && is_near_limit;
-        pod.facts.has_reached_limit.store(has_reached_limit, Ordering::Relaxed);
-        let _ = pod.facts.out_of_memory.set(if has_reached_limit {
-            format!("out of memory: the job reached its limit of {}, and {killed}", spec.memory)
-        } else {
-            format!("out of memory: {killed}")
-        });
-    }
+/// Removes the pod's control group after a last look at its kills, and stores its usage.
+async fn end_cgroup(core: &Arc<Core>, pod: &Arc<Pod>, control: PodCgroup, measured: Usage) {
+    let (core, ended) = (Arc::clone(core), Arc::clone(pod));
+    let ending = tokio::task::spawn_blocking(move || {
+        oom_kills::is_victim(&core, &ended);
+        control.end()
+    });
+    let cpu_ms = ending.await.ok().flatten().or(measured.cpu_ms);
+    let limit = pod.facts.has_reached_limit.load(Ordering::Relaxed).then_some(pod.spec().memory.bytes);
+    let _ = pod.facts.usage.set(Usage { cpu_ms, peak_memory_bytes: limit.or(measured.peak_memory_bytes) });
 }
 
 /// Kills the group of a leader that was not reaped yet. The leader may have moved to another group, so it is killed

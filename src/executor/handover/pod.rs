@@ -66,6 +66,8 @@ pub(super) struct CarriedPod {
     is_swept: bool,
     memory_kills: Option<u64>,
     #[serde(default)]
+    out_of_memory: Option<String>,
+    #[serde(default)]
     notes: Vec<Note>,
     /// Version 0.8.0 hands its notes over in these two texts.
     #[serde(default, skip_serializing)]
@@ -125,9 +127,9 @@ impl CarriedPod {
             notes,
             displaced,
             lost_checkpoint,
+            out_of_memory,
             cwd: _,
-            // These are set at the end.
-            out_of_memory: _,
+            // Only the end of the pod needs these.
             has_reached_limit: _,
             killed_processes: _,
             usage: _,
@@ -163,6 +165,7 @@ impl CarriedPod {
             fetching_ms: *fetching_ms.lock(),
             is_swept: swept.load(Relaxed),
             memory_kills: memory_kills.get().copied(),
+            out_of_memory: out_of_memory.get().cloned(),
             notes: notes.lock().clone(),
             remark: None,
             input_note: None,
@@ -202,6 +205,7 @@ impl CarriedPod {
         notes.extend(read_remark(&self.input_note.unwrap_or_default(), false));
         pod.facts = PodFacts {
             memory_kills: once(self.memory_kills),
+            out_of_memory: once(self.out_of_memory),
             notes: notes.into(),
             cwd: self.surroundings.cwd.clone().into(),
             displaced: once(self.displaced),

@@ -62,12 +62,14 @@ use flockwork_model::id::AttemptKey;
 use flockwork_model::pod::{PodEvent, PodReport, RankStart, Rejected};
 use flockwork_model::report::{MAX_MESSAGE_BYTES, MIN_PROGRESS_INTERVAL, Progress};
 use flockwork_model::request::Receipt;
+use flockwork_model::spec::Spec;
 use flockwork_model::stored::REPLACEABLE_HEADER;
 use flockwork_model::time::Timestamp;
 
 use self::stored_checkpoints::{StreamedBody, Uploads};
 use self::token::TokenKey;
 use crate::files::live::CheckpointHook;
+use crate::supervision::oom_kills::KillProbe;
 use crate::{ClusterAccess, FileStore};
 use flockwork_io::http_connection::{self, HeaderLimits};
 use flockwork_io::isolated_users::{JobConnections, is_isolated_user};
@@ -143,6 +145,9 @@ pub enum ReportError {
     /// A later attempt has already saved a newer checkpoint.
     #[error("a later attempt has already saved a newer checkpoint")]
     Overtaken,
+    /// The next attempt must not continue from work that may be incomplete.
+    #[error("the kernel has killed a process of this attempt for lack of memory, so its earlier checkpoint stays")]
+    LostProcess,
     /// No node could store the report.
     #[error("no node could write the report to its disk in time")]
     NotStored,
@@ -273,6 +278,7 @@ impl PodApi {
             upload_slot: Arc::new(Semaphore::new(1)),
             revoked: CancellationToken::new(),
             time_limit: time_limit::ChangedTimeLimit::default(),
+            kills: OnceLock::new(),
             rank: OnceLock::new(),
             entered_other_rank: OnceLock::new(),
             checkpoint_hook: OnceLock::new(),
@@ -312,7 +318,9 @@ impl PodApi {
 /// One attempt's access to the pod API.
 #[derive(Debug)]
 pub(crate) struct PodSession {
-    key: AttemptKey,
+    pub(crate) key: AttemptKey,
+    /// Set when the pod runs as a process.
+    pub(crate) kills: OnceLock<KillProbe>,
     shared: Arc<Shared>,
     /// The name of the token with which the job was submitted.
     person: Option<String>,
@@ -524,6 +532,11 @@ impl PodSession {
         make: impl FnOnce(u64, u64) -> PodReport,
     ) -> Result<Receipt, ReportError> {
         let _waiting = self.begin_wait()?;
+        // A service goes on after a kill, and a job with several tasks leaves out the one that has lost a process.
+        let may_save = |spec: &Spec| spec.restart || !spec.serve.is_empty() || spec.array.is_some();
+        if result.is_none() && self.kills.get().and_then(KillProbe::victim).is_some_and(|pod| !may_save(pod.spec())) {
+            return Err(ReportError::LostProcess);
+        }
         if let Some(hook) = self.checkpoint_hook.get().filter(|_| result.is_none()) {
             hook.await_files(self.key, &self.stopping).await;
             self.grace_use.lock().saved_checkpoint = self.stopping.is_cancelled();
@@ -712,7 +725,7 @@ impl From<ReportError> for ErrorResponse {
             ReportError::TooLarge { .. } => Self::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message),
             ReportError::Invalid { field, message } => Self::invalid(field, message),
             ReportError::Busy => Self::new(StatusCode::TOO_MANY_REQUESTS, "slow_down", message),
-            ReportError::Overtaken => Self::new(StatusCode::CONFLICT, "conflict", message),
+            ReportError::Overtaken | ReportError::LostProcess => Self::new(StatusCode::CONFLICT, "conflict", message),
             ReportError::NotStored | ReportError::NoSpace => {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, "full", message)
             }
@@ -843,7 +856,11 @@ async fn execute(session: &Arc<PodSession>, kind: Kind, body: ReceivedBody) -> R
     match kind {
         Kind::Heartbeat => {
             session.heartbeat()?;
-            return Ok(axum::Json(session.time_limit.as_json()).into_response());
+            let mut answer = session.time_limit.as_json();
+            if session.kills.get().and_then(KillProbe::victim).is_some() {
+                answer["lost_process"] = true.into();
+            }
+            return Ok(axum::Json(answer).into_response());
         }
         Kind::Requeue => session.requeue()?,
         Kind::Progress => {

@@ -22,6 +22,9 @@ pub(crate) const MIN_PERIOD: Duration = Duration::from_millis(500);
 /// A pod that has no sample after this time will probably never have one.
 const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A pod that has lost a process, and then uses no CPU for this long, probably waits for that process.
+const MAX_IDLE_MS: u64 = 60_000;
+
 const MAX_TITLE_CHARS: usize = 120;
 
 /// The use by all pods in a period, estimated from their latest samples. Handlers count as the node's own process.
@@ -106,6 +109,14 @@ impl Activity {
         (began.elapsed() >= FIRST_SAMPLE_TIMEOUT).then(|| history.latest.map_or(0, |latest| latest.memory_bytes))
     }
 
+    /// Whether the samples of the last minute show no use of the CPU. That is normal for services and terminals.
+    pub(crate) fn seems_hung(&self) -> bool {
+        let spec = &self.submission.spec;
+        let Some((_, history)) = &*self.running.lock() else { return false };
+        let may_be_idle = spec.terminal || spec.restart || !spec.serve.is_empty();
+        !may_be_idle && history.idle_ms() >= MAX_IDLE_MS
+    }
+
     /// Returns the CPU time from `since` to the end of the pod. `total_ms` is that of the whole pod.
     pub(crate) fn cpu_ms_until_end(&self, since: Instant, total_ms: Option<u64>) -> u64 {
         match &*self.running.lock() {
@@ -188,11 +199,17 @@ struct History {
     /// The processor time that the driver reported last. It falls if a process leaves the pod.
     reported_cpu_ms: u64,
     latest: Option<Sample>,
+    /// The time of the last sample in which the processor time has changed.
+    #[serde(default)]
+    busy_at_ms: u64,
 }
 
 impl History {
     fn add(&mut self, at_ms: u64, cpu_ms: u64, memory_bytes: u64) {
         let last = self.points.last().copied().unwrap_or_default();
+        if cpu_ms != self.reported_cpu_ms {
+            self.busy_at_ms = at_ms;
+        }
         let used_ms = cpu_ms.saturating_sub(std::mem::replace(&mut self.reported_cpu_ms, cpu_ms));
         let point = Point { at_ms, cpu_ms: last.cpu_ms.saturating_add(used_ms), memory_bytes };
         self.latest = Some(point.sample_since(last));
@@ -204,6 +221,10 @@ impl History {
             self.points = self.points.chunks_exact(2).map(|pair| pair[0].joined_with(pair[1])).collect();
             self.period_ms = at_ms / self.points.len() as u64;
         }
+    }
+
+    fn idle_ms(&self) -> u64 {
+        self.latest.map_or(0, |latest| latest.at_ms.saturating_sub(self.busy_at_ms))
     }
 
     fn samples(&self) -> Vec<Sample> {
@@ -228,6 +249,7 @@ mod tests {
         assert!(samples[0].at_ms < 2_000_000 && samples[0].cpu_millis == 2_000, "{:?}", samples[0]);
         assert_eq!(samples.iter().filter(|sample| sample.memory_bytes == 900).count(), 1);
         assert_eq!(samples.last().map(|sample| sample.at_ms), Some(100_000_000));
+        assert_eq!(history.idle_ms(), 50_000_000);
         assert_eq!(history.latest, Some(Sample { at_ms: 100_000_000, cpu_millis: 0, memory_bytes: 5 }));
     }
 

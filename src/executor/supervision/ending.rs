@@ -28,7 +28,7 @@ use flockwork_io::log::warn;
 use flockwork_model::attempt::Exit;
 use flockwork_model::blob::{Blob, MAX_RESULT_BYTES};
 use flockwork_model::id::AttemptKey;
-use flockwork_model::notes::{Note, NoteKind};
+use flockwork_model::notes::Note;
 use flockwork_model::pod::{PodArtifacts, PodEnd, PodEvent, PodReport, PodStart};
 use flockwork_model::spec::Driver;
 use flockwork_model::time_spent::FileTimes;
@@ -36,13 +36,11 @@ use flockwork_model::time_spent::FileTimes;
 /// A job without `files_out` records the time for storing its log or result only from this duration on.
 const MIN_RECORDED_SAVE: Duration = Duration::from_millis(100);
 
-pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end: PodEnd) {
+pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, mut end: PodEnd) {
     let (key, spec) = (start.key, &start.submission.spec);
     let driver = spec.driver;
-    if let Some(shortage) = oom_kills::find_shortage(&core, &pod, &end) {
-        pod.session.report_start();
-        core.registry.report(PodEvent::MachineOutOfMemory { key, shortage });
-    }
+    let note_of_kill = oom_kills::judge_end(&core, &pod, &mut end);
+    let is_victim = pod.facts.out_of_memory.get().is_some();
     pod.entrance.close().await;
     pod.log.close();
     if pod.is_recovered {
@@ -95,18 +93,10 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         known.unkept_files = file_notes;
         known.changed_data = changed_data;
         known.lost_checkpoint = ended.facts.lost_checkpoint.get().cloned();
-        let kills = ended.facts.memory_kills.get().copied();
-        let lack_of_memory = ended.facts.out_of_memory.get().cloned();
-        if lack_of_memory.is_some() && by_itself.is_some_and(|exit| exit != Exit::Code(0)) {
+        if is_victim && by_itself.is_some() {
             clearing.registry.report(PodEvent::OutOfMemory { key });
         }
-        let watch = &clearing.cgroups.oom_kills;
-        let (kind, text) = match (lack_of_memory, by_itself) {
-            (None, Some(Exit::Code(0))) => (NoteKind::UnexplainedKill, watch.doubt_of_success(kills)),
-            (None, Some(_)) => (NoteKind::OutOfMemory, watch.kills_since(kills)),
-            (proof, _) => (NoteKind::OutOfMemory, proof),
-        };
-        known.earlier.extend(text.map(|text| Note::new(kind, text)));
+        known.earlier.extend(note_of_kill);
         known.earlier.append(&mut ended.facts.notes.lock());
         known.has_format_error = by_itself.is_some_and(|exit| processor::has_format_error(exit, &left.tails));
         known.killed_processes = ended.facts.killed_processes.get().cloned();

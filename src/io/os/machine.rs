@@ -132,9 +132,13 @@ impl Machine {
             (Some(_) | None, None) | (None, Some(_)) => 0,
         };
         self.before = now.or(self.before);
+        MachineLoad { cpu_permille, memory_available_bytes: self.available_bytes() }
+    }
+
+    /// The memory that is available without swapping.
+    pub fn available_bytes(&self) -> u64 {
         let free = self.meminfo("MemAvailable").or_else(|| self.meminfo("MemFree")).unwrap_or(0);
-        let available = free + self.shrinkable_zfs_cache(free).unwrap_or(0);
-        MachineLoad { cpu_permille, memory_available_bytes: available.min(self.groups.memory_available()) }
+        (free + self.shrinkable_zfs_cache(free).unwrap_or(0)).min(self.groups.memory_available())
     }
 
     /// The cache of ZFS gives way to programs down to its minimum, but `MemAvailable` leaves it out.
@@ -224,45 +228,46 @@ fn max_processes_under(root: &Path) -> u64 {
     groups.chain(files).filter_map(|file| number_in(&file)).min().unwrap_or(u64::MAX)
 }
 
-/// Counts the processes that the kernel has killed because memory ran out. Covers the control group of this node, or
-/// else the whole machine.
+/// Counts the processes that the kernel has killed because memory ran out. Covers the memory cgroup of this process, without
+/// the groups that have their own counter, or else the whole machine.
 #[derive(Debug)]
 pub struct MemoryKills {
-    file: PathBuf,
-    /// The part of the machine that the counter covers, as text for people.
-    pub scope: &'static str,
+    files: Vec<PathBuf>,
 }
 
 impl MemoryKills {
-    /// Reads the counter of this process's own control group, which also contains its pods. If there is none, reads the
-    /// counter of the whole machine.
     pub fn around_this_process() -> Self {
         Self::under(Path::new("/"))
     }
 
     fn under(root: &Path) -> Self {
-        let groups = ControlGroups::of_this_process(root);
-        let own = groups.memory.first().into_iter();
-        let files = own.flat_map(|level| ["memory.events", "memory.oom_control"].map(|file| level.join(file)));
-        match files.into_iter().find(|file| kills_in(file).is_some()) {
-            Some(file) => Self { file, scope: "in this node's control group" },
-            None => Self { file: root.join("proc/vmstat"), scope: "on this machine" },
+        // In version 2, a group without the controller counts in the nearest one above it, until it gets the controller.
+        let mut files = Vec::new();
+        for level in ControlGroups::of_this_process(root).memory {
+            let known = ["memory.events.local", "memory.events", "memory.oom_control"].map(|file| level.join(file));
+            if let Some(file) = known.iter().find(|file| entry_in(file, "oom_kill").is_some()) {
+                files.push(file.clone());
+                return Self { files };
+            }
+            files.push(known[0].clone());
         }
+        Self { files: vec![root.join("proc/vmstat")] }
     }
 
     pub fn is_of_cgroup(&self) -> bool {
-        !self.file.ends_with("vmstat")
+        !self.files[0].ends_with("vmstat")
     }
 
     /// The number of killed processes so far. `None` if the kernel does not report it.
     pub fn count(&self) -> Option<u64> {
-        kills_in(&self.file)
+        self.files.iter().filter_map(|file| entry_in(file, "oom_kill")).reduce(u64::saturating_add)
     }
 }
 
-fn kills_in(file: &Path) -> Option<u64> {
+/// Reads a number from a file with lines of the form `NAME NUMBER`.
+pub fn entry_in(file: &Path, name: &str) -> Option<u64> {
     let text = fs::read_to_string(file).ok()?;
-    text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse().ok())
+    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
 impl ControlGroups {
@@ -365,7 +370,7 @@ fn levels(root: &Path, memberships: &str, mounts: &str, controller: Option<&str>
     innermost.ancestors().take_while(|level| level.starts_with(&top)).map(Path::to_owned).collect()
 }
 
-fn number_in(path: &Path) -> Option<u64> {
+pub fn number_in(path: &Path) -> Option<u64> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
@@ -639,16 +644,20 @@ mod tests {
     fn out_of_memory_kills_are_counted_in_the_nodes_own_group() {
         let whole = machine(&[("proc/vmstat", "oom_killed_not 9\noom_kill 4\n")]);
         let kills = MemoryKills::under(whole.path());
-        assert_eq!((kills.count(), kills.scope), (Some(4), "on this machine"));
+        assert_eq!((kills.count(), kills.is_of_cgroup()), (Some(4), false));
 
         let grouped = machine(&[
             ("proc/self/cgroup", "0::/outer/inner\n"),
             ("proc/self/mountinfo", "31 23 0:26 / /sys/fs/cgroup rw,nosuid shared:9 - cgroup2 cgroup2 rw\n"),
-            ("sys/fs/cgroup/outer/inner/memory.events", "low 0\noom 3\noom_kill 2\noom_group_kill 0\n"),
+            ("sys/fs/cgroup/outer/inner/cgroup.procs", ""),
+            ("sys/fs/cgroup/outer/memory.events", "oom_kill 9\n"),
+            ("sys/fs/cgroup/outer/memory.events.local", "low 0\noom 3\noom_kill 2\noom_group_kill 0\n"),
             ("proc/vmstat", "oom_kill 40\n"),
         ]);
         let kills = MemoryKills::under(grouped.path());
-        assert_eq!((kills.count(), kills.scope), (Some(2), "in this node's control group"));
+        assert_eq!((kills.count(), kills.is_of_cgroup()), (Some(2), true));
+        fs::write(grouped.path().join("sys/fs/cgroup/outer/inner/memory.events.local"), "oom_kill 1\n").unwrap();
+        assert_eq!(kills.count(), Some(3), "the inner group has got the controller");
         assert_eq!(MemoryKills::under(tempfile::tempdir().unwrap().path()).count(), None);
     }
 

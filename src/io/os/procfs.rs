@@ -142,6 +142,12 @@ impl Status {
         self.field("State:")?.chars().next()
     }
 
+    /// Whether the process has been sent SIGKILL, or has already given up its memory.
+    pub fn is_ending(&self) -> bool {
+        let pending = self.field("ShdPnd:").and_then(|signals| u64::from_str_radix(signals, 16).ok()).unwrap_or(0);
+        pending & (1 << (rustix::process::Signal::KILL.as_raw() - 1)) != 0 || self.field("VmRSS:").is_none()
+    }
+
     fn parent(&self) -> Option<u32> {
         self.field("PPid:")?.parse().ok()
     }

@@ -99,7 +99,7 @@ pub enum PodEvent {
     FewCopies { key: AttemptKey },
     /// The pod has failed for lack of memory.
     OutOfMemory { key: AttemptKey },
-    /// The pod's processes have ended just after a kill for which its own limit of memory was not the cause.
+    /// The kernel has killed a process of the pod, and the pod's own limit of memory was not the cause. The pod may still run.
     MachineOutOfMemory { key: AttemptKey, shortage: Shortage },
     /// The processes have ended, and their files cannot be stored yet. The reason is for people.
     StoringDelayed { key: AttemptKey, reason: String },
@@ -115,8 +115,6 @@ pub enum PodEvent {
 /// The memory of a machine right after the kernel has killed a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shortage {
-    /// Whether the kill has ended the pod. Otherwise the pod has outlived it, and then exited by itself.
-    pub is_victim: bool,
     /// The most memory that the pod was seen to use.
     pub peak_bytes: u64,
     /// The memory of the other pods and of idle workers. `None` if a pod is too young for a measurement.

@@ -53,8 +53,8 @@ pub struct Pod {
     /// The claim of the attempt whose checkpoint the pod gets.
     pub(crate) continues: Option<Dot>,
     pub(crate) file_times: Option<FileTimes>,
-    /// Present if the pod has met a kill, with whether that kill has ended it.
-    pub(crate) memory_kill: Option<(MemoryKill, bool)>,
+    /// Present if the pod has lost a process, because its machine ran out of memory.
+    pub(crate) memory_kill: Option<MemoryKill>,
     /// The time limit, once it has differed from that of the spec.
     pub changed_timeout: Option<Option<Duration>>,
     /// The number of the pod's rank, or 0 if its attempt is no round.

@@ -85,7 +85,7 @@ async fn job_that_fits_nowhere_or_exits_by_itself_runs_once() {
     let Some(machine) = SmallMachine::new() else { return skip(NEEDS_CGROUP) };
     let (mut cluster, _dir) = machine.node("").await;
     let said = cluster.flockwork(&[0], &["run", "--", "sh", "-c", &hungry(900)]).await.err;
-    assert!(said.contains("failed: attempt 1: ") && said.contains(" --mem "), "{said}");
+    assert!(said.contains("failed: attempt 1: ") && said.contains("no machine is large enough"), "{said}");
     cluster.shell(0, "sleep 5").await;
     let said = cluster.flockwork(&[0], &["run", "--", "sh", "-c", "exit 137"]).await.err;
     assert!(said.contains("failed: attempt 1: exit code 137") && !said.contains("out of memory"), "{said}");
@@ -106,15 +106,5 @@ async fn job_within_its_reservation_outlives_the_tasks_without_one() {
     assert!(shown.contains("attempt 1 runs"), "{shown}");
     cluster.flockwork(&[0], &["cancel", "reserved"]).await.success();
     reserved.finish().await;
-    cluster.leave(0).await;
-}
-
-#[tokio::test]
-#[ignore = ".ci/long"]
-async fn success_despite_a_killed_process_gets_a_warning() {
-    let Some(machine) = SmallMachine::new() else { return skip(NEEDS_CGROUP) };
-    let (mut cluster, _dir) = machine.node("").await;
-    let run = cluster.flockwork(&[0], &["run", "--", "sh", "-c", &format!("{} | cat; sleep .1", hungry(900))]).await;
-    assert!(run.code == Some(0) && run.err.contains("its result may be incomplete"), "{run:?}");
     cluster.leave(0).await;
 }

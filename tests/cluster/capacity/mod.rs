@@ -3,6 +3,7 @@
 mod avoidance;
 mod gpus;
 mod memory;
+mod oom_victims;
 mod placement;
 mod queues;
 mod scheduling;

@@ -112,6 +112,19 @@ fn job_with_gpu() -> Value {
 }
 
 #[tokio::test]
+#[ignore = ".ci/run"]
+async fn container_that_has_lost_a_process_fails_although_it_exits_with_0() {
+    let docker = MockDocker::start();
+    let cluster = Cluster::with(1, |_| docker.node_options()).await;
+    let answer = answer(200, &json!({"State": {"Status": "exited", "ExitCode": 0, "OOMKilled": true}}));
+    docker.faults.lock().push(Fault { path: INSPECT, answer, is_lasting: true });
+    let id = cluster.submit(0, json!({"driver": "container", "image": "model:1"})).await;
+    let job = cluster.ended(0, &id).await;
+    assert_eq!((&job["state"], &job["exit_code"]), (&json!("failed"), &json!(137)), "{job}");
+    assert_eq!(last_attempt(&job)["cause"], "out_of_memory", "{job}");
+}
+
+#[tokio::test]
 #[ignore = ".ci/long"]
 async fn fault_of_the_node_returns_the_attempt() {
     let docker = MockDocker::start();

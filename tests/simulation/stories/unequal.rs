@@ -128,19 +128,22 @@ fn job_that_is_too_large_beside_a_long_one_waits_for_its_end() {
 }
 
 #[test]
-fn kill_is_not_forgiven_with_a_lost_limit_of_zero_or_behind_an_exit_code() {
-    for spec in [Spec { lost_limit: 0, ..hungry(150, 2_000) }, with("HIDES_KILL", 1, hungry(150, 2_000))] {
-        let mut world = cluster_with(options(1), &[SMALL]);
-        let (job, _) = time_until(&mut world, JobState::Failed, array(12, spec));
-        assert_eq!((world.merged(job).unwrap().tasks.unwrap().tasks.failed, world.ledger.runs.len()), (2, 12));
-        world.assert_recovers();
-    }
+fn kill_is_forgiven_behind_an_exit_code_but_not_with_a_lost_limit_of_zero() {
+    let mut world = cluster_with(options(1), &[SMALL]);
+    let (job, _) = time_until(&mut world, JobState::Failed, array(12, Spec { lost_limit: 0, ..hungry(150, 2_000) }));
+    assert_eq!((world.merged(job).unwrap().tasks.unwrap().tasks.failed, world.ledger.runs.len()), (2, 12));
+    world.assert_recovers();
+
+    let mut world = cluster_with(options(1), &[SMALL]);
+    time_until(&mut world, JobState::Succeeded, array(12, with("HIDES_KILL", 1, hungry(150, 2_000))));
+    assert_eq!(world.ledger.runs.len(), 14);
+    world.assert_recovers();
 }
 
 #[test]
 fn checker_finds_an_exit_that_is_repeated() {
     let mut world = cluster_with(Options { planted: Some(Bug::RepeatExitAfterKill), ..options(1) }, &[SMALL]);
-    world.submit(0, array(4, with("HIDES_KILL", 1, hungry(150, 2_000))));
+    world.submit(0, array(4, with("MB", 150, work(2_000, 1))));
     world.heal_and_check();
     assert!(has_violated(&world, EXIT_CHECKER));
 }

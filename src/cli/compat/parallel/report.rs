@@ -146,8 +146,8 @@ fn entry_of(task: &Task, job: &JobView) -> Entry {
         (true, _, _) => (-1, 15),
         // With this code, `--resume-failed` runs the task again.
         _ if job.incomplete => (exit_code_for_shell(job).into(), 0),
-        // The task has failed without an exit code, for instance because its nodes were lost.
-        (false, None, None) => (exit_code_for_shell(job).into(), 0),
+        // A task can fail without an exit code that says so, for instance because its nodes were lost.
+        (false, None | Some(0), None) => (exit_code_for_shell(job).into(), 0),
         (false, code, signal) => (code.unwrap_or_default(), signal.unwrap_or_default()),
     };
     Entry {

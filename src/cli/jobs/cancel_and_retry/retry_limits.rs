@@ -42,10 +42,18 @@ pub(crate) fn retry_command(job: &JobView, id: &str) -> Option<String> {
         Some(EndCause::Timeout) => format!("--timeout {}", twice(job.spec.timeout?)),
         Some(EndCause::TotalTimeout) => format!("--total-timeout {}", twice(job.spec.total_timeout?)),
         Some(EndCause::OutOfMemory) => {
-            let limit = job.spec.memory.bytes;
+            let peak = attempt.usage.as_ref().and_then(|usage| usage.peak_memory_bytes).unwrap_or(0);
             let reached =
-                if limit > 0 { limit } else { attempt.usage.as_ref()?.peak_memory_bytes?.next_multiple_of(1 << 20) };
-            format!("--mem {}", Memory { bytes: reached.saturating_mul(2) })
+                if peak > job.spec.memory.bytes { peak.next_multiple_of(1 << 20) } else { job.spec.memory.bytes };
+            let largest = Memory { bytes: job.largest_node_bytes.unwrap_or(u64::MAX) >> 20 << 20 };
+            match reached {
+                0 => return None,
+                // A killed job never shows its full size.
+                _ if reached.saturating_add(reached / 4) > largest.bytes => {
+                    return Some(format!("a node with more than {largest}, because no machine is large enough"));
+                }
+                _ => format!("--mem {}", Memory { bytes: reached.saturating_mul(2).min(largest.bytes) }),
+            }
         }
         _ => return None,
     };

@@ -24,7 +24,7 @@ use crate::launch::{AttemptPaths, job_variables};
 use crate::output::streams;
 use crate::pod::Pod;
 use crate::sandbox::isolation::Isolation;
-use crate::supervision::oom_scores;
+use crate::supervision::{oom_kills, oom_scores};
 use flockwork_io::log::{debug, warn};
 use flockwork_io::priority::set_oom_score_adj;
 use flockwork_io::procfs::{Stat, Status};
@@ -191,7 +191,7 @@ pub(super) async fn conclude(
             pod.add_note(Note::new(NoteKind::LostResult, format!("its result is lost: {error}")));
         }
         pod.linked_files.lock().extend(worker.linked_files.iter().cloned());
-        let may_stay = moved.is_ok() && worker.is_up_to_date(&shared);
+        let may_stay = moved.is_ok() && worker.is_up_to_date(&shared) && !oom_kills::is_victim(&shared, &pod);
         match process {
             Some(process) => {
                 worker.choose_heir(&pod, key);

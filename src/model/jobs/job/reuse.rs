@@ -15,6 +15,7 @@ use crate::attempt::Attempt;
 use crate::encoding;
 use crate::id::{Dot, NodeId, ObjectId};
 use crate::kind::Kind;
+use crate::notes::NoteKind;
 
 /// The variable with the number of a task.
 const NUMBER_VARIABLE: &str = "FLOCKWORK_TASK";
@@ -106,7 +107,12 @@ impl Job {
     /// Whether equal jobs may reuse the attempt of this one.
     pub fn is_reusable(&self) -> bool {
         let is_cached = self.spec().cache && self.kind() == Kind::Job;
-        is_cached && self.state() == JobState::Succeeded && !self.is_removed() && !self.is_incomplete()
+        let may_be_victim = || self.notes().iter().any(|counted| counted.note.kind == NoteKind::UnexplainedKill);
+        is_cached
+            && self.state() == JobState::Succeeded
+            && !self.is_removed()
+            && !self.is_incomplete()
+            && !may_be_victim()
     }
 
     /// Returns the attempt that equal jobs may reuse. `key` is that of the job, and `holder` a node that has its blobs.

@@ -14,7 +14,7 @@ pub enum NoteKind {
     RejectedContainer,
     /// The user of a failed job may not write to its directory.
     ReadOnlyDirectory,
-    /// The kernel has killed a process of the job. After a failure, it may also have been that of another one.
+    /// The kernel has killed a process of the job. After a failure with version 0.8.0, it may have been that of another one.
     OutOfMemory,
     /// Shared data was changed while the job read it.
     ChangedData,
@@ -68,7 +68,7 @@ pub enum NoteKind {
     /// The program may have been built for another processor.
     WrongProcessor,
     DockerWarning,
-    /// The job has succeeded while the kernel killed a process on its node. Nothing shows that it was one of this job.
+    /// The kernel has killed a process on the node while the job ran, and nothing shows whose. `cache` does not reuse the job.
     UnexplainedKill,
     /// Pipes, sockets or devices were not stored. They have no content.
     UnkeptSpecialFiles,

@@ -32,7 +32,7 @@ pub(super) struct EndedPod {
     pub(super) because: &'static str,
     pub(super) cause: Option<EndCause>,
     pub(super) file_times: Option<FileTimes>,
-    pub(super) memory_kill: Option<(MemoryKill, bool)>,
+    pub(super) memory_kill: Option<MemoryKill>,
 }
 
 impl EndedPod {

@@ -1,6 +1,6 @@
-//! `Runner` lets a job start again if the kernel has killed it because the cluster had started too much beside it.
+//! `Runner` lets a job start again if the kernel has killed one of its processes because the cluster had started too much beside it.
 //!
-//! - A command that has exited by itself is never repeated here, even if it failed because a child was killed.
+//! - The exit code of a victim does not matter, because a script or a pipeline can hide the kill.
 //! - A job that died alone starts again only if another node has clearly more memory. So a job that fits nowhere fails at once.
 //! - Like the loss of a node, a kill uses no retry, and `lost_limit` bounds how often it is forgiven.
 
@@ -22,9 +22,14 @@ impl Runner {
         let Some(record) = base.replica.records().get(key.job).map(|held| held.record()) else { return };
         let kill =
             base.dispatch(&self.pods, now, |dispatcher, cx| dispatcher.handle_shortage(cx, key, &record, shortage));
-        let is_victim = shortage.is_victim || base.cluster.has_bug(Bug::RepeatExitAfterKill);
-        if let Some(pod) = self.pods.get_mut(key.claim) {
-            pod.memory_kill = kill.map(|kill| (kill, is_victim));
+        let mut victims = vec![key];
+        if base.cluster.has_bug(Bug::RepeatExitAfterKill) {
+            victims.extend(self.pods.iter());
+        }
+        for victim in victims {
+            if let Some(pod) = self.pods.get_mut(victim.claim) {
+                pod.memory_kill = kill;
+            }
         }
     }
 }

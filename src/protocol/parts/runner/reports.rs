@@ -166,7 +166,7 @@ impl Runner {
                     tries_another_node(&held.record(), &notes, base.cluster.id(), base.cluster.view())
                 });
         let memory_kill = ending.memory_kill;
-        let is_forgiven = memory_kill.is_some_and(|(kill, is_victim)| is_victim && starts_again(base, key, kill));
+        let is_forgiven = memory_kill.is_some_and(|kill| starts_again(base, key, kill));
         // `write` changes nothing if the record is sealed or was dropped.
         let (mut has_tails, is_cut_off) = (false, would_fail_cut_off(base, key));
         let more_follow =
@@ -190,7 +190,7 @@ impl Runner {
             if moves_on {
                 outcome.phase = Phase::Returned;
             }
-            if let Some((kill, _)) = memory_kill {
+            if let Some(kill) = memory_kill {
                 add_kill(record, key.claim, &mut outcome, &mut notes, kill, is_forgiven);
             }
             if outcome.phase == Phase::Succeeded {

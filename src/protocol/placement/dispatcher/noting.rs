@@ -31,6 +31,8 @@ pub(super) struct ArrayNotes {
     first_kill_at: Option<Moment>,
     /// The most memory that a successful task has used.
     peak_bytes: u64,
+    /// The same for the other attempts. A killed one never shows its full size.
+    unfinished_peak_bytes: u64,
     stored: Vec<PlacementNote>,
     stored_at: Moment,
 }
@@ -43,10 +45,10 @@ impl ArrayNotes {
             known.limit = known.limit.min(kill.limit);
             known.room_bytes = known.room_bytes.max(kill.room_bytes);
             self.first_kill_at.get_or_insert(now);
-        } else if attempt.outcome.phase == Phase::Succeeded {
-            let peak_bytes = attempt.usage.as_ref().and_then(|usage| usage.peak_memory_bytes);
-            self.peak_bytes = self.peak_bytes.max(peak_bytes.unwrap_or(0));
         }
+        let has_succeeded = attempt.outcome.phase == Phase::Succeeded;
+        let peak = if has_succeeded { &mut self.peak_bytes } else { &mut self.unfinished_peak_bytes };
+        *peak = attempt.usage.as_ref().and_then(|usage| usage.peak_memory_bytes).unwrap_or(0).max(*peak);
     }
 
     fn describe_kills(&self, names: Names<'_>) -> Option<String> {
@@ -71,14 +73,16 @@ impl ArrayNotes {
         Some(text)
     }
 
-    fn advise_reservation(&self) -> String {
-        // A victim never shows its full size, so only a success gives a number.
-        if self.peak_bytes == 0 {
+    /// `largest_bytes` is the memory of the largest node.
+    fn advise_reservation(&self, largest_bytes: u64) -> String {
+        let bytes = self.peak_bytes + self.peak_bytes / 5;
+        let bytes =
+            bytes.next_multiple_of(if bytes > 4 << 30 { 1 << 30 } else { 16 << 20 }).min(largest_bytes >> 20 << 20);
+        // Only a success gives a number, and that task may have been smaller than the victims.
+        if bytes <= self.peak_bytes.max(self.unfinished_peak_bytes) {
             return "With --mem SIZE, the nodes would know how many tasks fit".to_owned();
         }
-        let bytes = self.peak_bytes + self.peak_bytes / 5;
-        let size = Memory { bytes: bytes.next_multiple_of(if bytes > 4 << 30 { 1 << 30 } else { 16 << 20 }) };
-        format!("With --mem {size}, no task would have to start again")
+        format!("With --mem {}, no task would have to start again", Memory { bytes })
     }
 }
 
@@ -87,6 +91,7 @@ impl Dispatcher {
     pub(crate) fn placement_notes(&self, cx: &Context<'_>, array: ObjectId) -> Vec<PlacementNote> {
         let Some(array) = self.arrays.get(&key_of(array)) else { return Vec::new() };
         let has_reservation = || cx.records.get(array.id).is_some_and(|held| held.record().spec().memory.bytes > 0);
+        let largest_bytes = || cx.view.values().map(|member| member.info.capacity.memory.bytes).max().unwrap_or(0);
         let has_kills = !array.notes.kills.is_empty();
         let (failing, slow) = (self.describe_failing_nodes(cx, array), describe_slow_node(cx, array));
         // These notes also explain the waits that follow. And a short wait is over before a user could act on it.
@@ -95,7 +100,10 @@ impl Dispatcher {
         let needs_reason = !is_explained && self.scheduler.first_task_of(array.id).is_some_and(has_waited);
         let notes = [
             (OUT_OF_MEMORY, array.notes.describe_kills(Names(cx.view))),
-            (RESERVE_MEMORY, (has_kills && !has_reservation()).then(|| array.notes.advise_reservation())),
+            (
+                RESERVE_MEMORY,
+                (has_kills && !has_reservation()).then(|| array.notes.advise_reservation(largest_bytes())),
+            ),
             (FAILING_NODE, failing),
             (SLOW_NODE, slow),
             (AVOIDED_NODE, if needs_reason { self.describe_avoidance(cx, array.id) } else { None }),
