@@ -1,7 +1,10 @@
 """Gives this package the cases with which the binary is tested, and checks that inputs leave the nodes."""
 
+import asyncio
 import subprocess
+import sys
 import time
+import types
 import warnings
 from pathlib import Path
 
@@ -66,3 +69,27 @@ def test_removal_and_refusal_free_inputs_that_a_later_submit_stores_again(client
     wait_until_gone(client, project, removed, refused)
     inputs = {"./": project, "b": removed, "c": refused, "large": large}
     assert client.run(["cat", "a", "b", "c"], files_in=inputs).stdout == "of a project\nremoved\nrefused\n"
+
+
+def test_removal_frees_the_inputs_of_snakemake_and_a_later_job_gets_them_again(client: Client, tmp_path, monkeypatch):
+    # The plugin's own `__init__` needs Snakemake.
+    package = types.ModuleType("plugin")
+    package.__path__ = [str(next(Path(__file__).parents[1].glob("snakemake-*/snakemake_*_flockwork")))]
+    monkeypatch.setitem(sys.modules, "plugin", package)
+    from plugin.transfers import PIECE_BYTES, AsyncClient, Bundle, Transfers
+
+    (tmp_path / "large").write_bytes(b"s" * (PIECE_BYTES + 1))
+
+    async def run_twice():
+        async with AsyncClient(address_of(client)) as sender:
+            transfers = Transfers(sender)
+            for is_first in True, False:
+                sent = await transfers.send(Bundle([tmp_path / "large"]))
+                job = client.run(["sh", "-c", f"wc -c <.{tmp_path}/large"], files_in={"./": dict(sent)})
+                assert int(job.stdout) == PIECE_BYTES + 1
+                if is_first:
+                    [large] = await transfers.store([tmp_path / "large"])
+                    shell(tmp_path, f"{find_program()} --addr {address_of(client)} rm last")
+                    wait_until_gone(client, sent, large)
+
+    asyncio.run(run_twice())

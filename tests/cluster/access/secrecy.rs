@@ -119,7 +119,7 @@ async fn only_its_submitter_reads_the_output_of_a_job_that_inherits_a_credential
     for (name, rest, is_public) in [("PGPASSWORD", "", false), ("hf_token", "{#}", false), ("TOKENIZERS", "", true)] {
         let script = format!(
             "env -i PATH=\"$PATH\" HOME=\"$HOME\" FLOCKWORK_ADDR=$FLOCKWORK_ADDR FLOCKWORK_TOKEN={} '{name}={PASSWORD}{rest}' \
-             flockwork parallel printenv ::: {name} >&2; flockwork job last -o id",
+             flockwork parallel --wd ... printenv ::: {name} >&2; flockwork job last -o id",
             owner.split('@').next().unwrap()
         );
         let route = format!("/v1/jobs/{}.1/logs", desk.shell(&script).await.success().trim());

@@ -54,7 +54,7 @@ async fn removal_erases_small_inputs_and_inherited_values_from_every_file() {
     // Some of five nodes run a task without being its replica.
     let cluster = Cluster::of(5).await;
     let script = r#"mkdir project; cd project; echo word-streamed >file
-        seq 40 | VALUE=word-inherited flockwork parallel --project cat file >/dev/null
+        seq 40 | VALUE=word-inherited flockwork parallel --project head -n {} file >/dev/null
         flockwork rm $(flockwork ps -a -o id) >&2
         upload() { echo $1 | curl -fsS $FLOCKWORK_ADDR/v1/files -H 'Content-Type: application/octet-stream' -H "$2" --data-binary @-; }
         printf '{"command": ["true"], "files_in": {"a": %s, "b": %s}}' "$(upload word-short 'Flockwork-Lease: 5')" "$(upload word-day 'X:')" |
