@@ -37,12 +37,16 @@ use flockwork_model::member::majority_in_reach;
 use flockwork_model::request::{
     EncodedJob, Explanation, JobFilter, JobPage, JobSnapshot, ListCursor, Listed, MAX_PATTERN_BYTES,
 };
+use flockwork_model::shape::Shape;
 use flockwork_model::spec::Stdin;
 use flockwork_model::time::{Timestamp, duration};
 use flockwork_model::wire::TYPICAL_RECORD_BYTES;
 use flockwork_protocol::pending_reason::WaitingFor;
 use flockwork_protocol::snapshot::Snapshot;
 use flockwork_views::{ExplanationView, FitView, JobSelection, JobStage, JobView, ListView, ListedJobView, NodeRef};
+
+/// A job that is younger than this is probably about to start, so it is not worth a question to its owner.
+const USUAL_START_TIME: Duration = Duration::from_secs(1);
 
 /// The reason of a cancel or a retirement, if the client gives none.
 pub(super) const DEFAULT_REASON: &str = "a client requested it";
@@ -432,7 +436,7 @@ pub(crate) async fn wait(
     {
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            let view = with_queue_setting(&app, view(&app, answer)).await;
+            let view = with_reason_of_owner(&app, answer).await;
             let warning = warnings::of_job(&app, &answer.record).await;
             return Ok(Json(JobView { timed_out: true, warning, ..view }).into_response());
         }
@@ -554,13 +558,22 @@ pub(super) fn view(app: &App, answer: &JobSnapshot) -> JobView {
     JobView { kept_until, ..whole_job_view(answer, snapshot) }
 }
 
-/// Asks the owner for the reason if the job waits for its queue. The job's record lacks the queue's pause and set limit.
-async fn with_queue_setting(app: &App, view: JobView) -> JobView {
-    if view.waiting_for != Some(WaitingFor::Queue.into()) {
+/// Asks the owner why the job waits beside a node with room. Only the owner knows its queue's limit, and the nodes that it avoids.
+async fn with_reason_of_owner(app: &App, answer: &JobSnapshot) -> JobView {
+    let view = view(app, answer);
+    let is_in_queue = view.waiting_for == Some(WaitingFor::Queue.into());
+    let may_avoid_nodes = view.waiting_for == Some(WaitingFor::Resources.into()) && {
+        let snapshot = app.handle().snapshot();
+        let shape = Shape::of_job(&answer.record);
+        snapshot.now.wall.since(view.submitted_at) >= USUAL_START_TIME
+            && snapshot.view.values().any(|member| shape.fits(member) && member.info.free().fits(&shape.need))
+    };
+    if !is_in_queue && !may_avoid_nodes {
         return view;
     }
     match tokio::time::timeout(QUEUE_OWNER_TIMEOUT, app.answer(app.handle().explain(view.id.into()))).await {
-        Ok(Ok(Explanation { state: JobState::Pending, reason, .. })) => JobView { reason, ..view },
+        Ok(Ok(Explanation { state: JobState::Pending, reason, .. })) if is_in_queue => JobView { reason, ..view },
+        Ok(Ok(Explanation { avoidance: Some(reason), .. })) => JobView { reason, ..view },
         Ok(_) | Err(_) => view,
     }
 }
@@ -568,8 +581,7 @@ async fn with_queue_setting(app: &App, view: JobView) -> JobView {
 /// Returns the view of a job with its result. If no node that has the result answers, the view has only the size of the
 /// result.
 pub(super) async fn view_with_result(app: &App, answer: &JobSnapshot) -> JobView {
-    let (view, warning) =
-        tokio::join!(with_queue_setting(app, view(app, answer)), warnings::of_job(app, &answer.record));
+    let (view, warning) = tokio::join!(with_reason_of_owner(app, answer), warnings::of_job(app, &answer.record));
     let view = JobView { warning, ..view };
     if !Requester::current().sees_output_of(answer.record.spec()) {
         return view;

@@ -30,7 +30,7 @@ use std::time::Duration;
 use clap::Args;
 use flockwork_model::array::Row;
 use flockwork_model::id::ObjectId;
-use flockwork_model::job::{JobState, WaitingFor};
+use flockwork_model::job::JobState;
 use flockwork_model::time::{Timestamp, duration};
 use flockwork_views::{AttemptView, JobView, ProgressView, UsageView, Word};
 use serde_json::Value;
@@ -93,10 +93,6 @@ pub(crate) async fn job(session: &Session, args: &JobArgs) -> Outcome {
             let reason = if job.state == JobState::Running && !job.steps.is_empty() {
                 // Only the explanation names the step that holds the flow up.
                 client.explain(job.id).await.map_or_else(|_| job.reason.clone(), |answer| answer.reason)
-            } else if job.waiting_for == Some(WaitingFor::Resources.into())
-                && let Some(avoidance) = client.explain(job.id).await.ok().and_then(|answer| answer.avoidance)
-            {
-                avoidance
             } else {
                 with_task_names(&client, &job, &job.reason).await
             };

@@ -61,6 +61,7 @@ fn describe_fields(answer: &mut Value) {
     // The reason says the same in words.
     if let Some(fields) = answer.as_object_mut() {
         fields.remove("waiting_for");
+        fields.remove("avoidance");
     }
     if let Some(count) = answer["ahead"].as_u64() {
         let jobs = if count == 1 { "job waits" } else { "jobs wait" };

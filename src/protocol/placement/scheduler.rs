@@ -675,7 +675,7 @@ mod tests {
         enqueue(&mut scheduler, &job(2, Spec { slots: 3, ..Spec::default() }));
         enqueue(&mut scheduler, &job(3, Spec { slots: 3, ..Spec::default() }));
         (4..9).for_each(|id| enqueue(&mut scheduler, &job(id, Spec::default())));
-        let jobs = scheduler.jobs_for(NodeId(2), slots(4), &view, None, |_| true);
+        let jobs = scheduler.jobs_for(NodeId(2), slots(4), &view, None, |job| scheduler.fits(job, NodeId(2), &view));
         assert_eq!(jobs, [(ObjectId(2), slots(3)), (ObjectId(4), slots(1))]);
     }
 

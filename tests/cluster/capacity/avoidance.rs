@@ -33,9 +33,10 @@ async fn single_job_says_which_node_it_avoids() {
         until [ -e busy ]; do sleep 0.1; done
         flockwork run --retries 2 -- sh -c 'sleep 2; [ $FLOCKWORK_NODE = node-0 ]' 2>said &
         until grep -o 'because it has failed there' said && flockwork job last | grep -q 'it avoids node-1'; do sleep 0.1; done | uniq
+        flockwork explain last | grep -o 'because it has failed there'
         flockwork cancel $busy >&2; wait $!; echo $?
     "#;
-    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "because it has failed there\n0\n");
+    assert_eq!(Desk::at(&cluster).shell(script).await.success(), "because it has failed there\n".repeat(2) + "0\n");
 }
 
 #[tokio::test]

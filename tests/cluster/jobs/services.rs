@@ -217,7 +217,10 @@ async fn jobs_that_were_lost_together_twice_run_apart() {
     }
     let waiting = eventually("one job waits for the other", seconds(60), async || {
         let reasons = [cluster.job(0, &ids[0]).await, cluster.job(0, &ids[1]).await].map(|job| text(&job["reason"]));
-        reasons.iter().position(|reason| reason.contains("waits to run apart")).ok_or(format!("{reasons:?}"))
+        reasons
+            .iter()
+            .position(|reason| reason.contains("lost twice with a job that runs there"))
+            .ok_or(format!("{reasons:?}"))
     })
     .await;
     ids.swap(0, waiting);
