@@ -208,7 +208,7 @@ async fn missing_directory_is_named_only_when_it_matters() {
         mkdir other; cd other
         count parallel --wd "$PWD/new" 'pwd; :' ::: 1; grep -c /other/new said; count wait last"#;
     let Some(ran) = on_laptop(&cluster, script).await else { return };
-    assert_eq!(ran.success(), "0\n0\n1\n1\n1\nreason (3 jobs): exit code 1\n0\n1\n0\n");
+    assert_eq!(ran.success(), "0\n0\n1\n1\n1\nreason (3 tasks): exit code 1\n0\n1\n0\n");
 }
 
 #[tokio::test]
