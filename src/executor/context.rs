@@ -329,8 +329,7 @@ impl Core {
         pod.session.saves.events.get_or_init(|| self.registry.events());
         if spec.checkpoint.is_some() {
             pod.session.has_checkpoint_path.get_or_init(|| ());
-        }
-        if spec.keeps_files() && start.rank.as_ref().is_none_or(|rank| rank.number == 0) {
+        } else if spec.keeps_files() && start.rank.as_ref().is_none_or(|rank| rank.number == 0) {
             let (hook, checkpoints) = CheckpointHook::new(self.registry.events());
             pod.session.checkpoint_hook.get_or_init(|| hook);
             *pod.checkpoints.lock() = Some(checkpoints);

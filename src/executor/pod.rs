@@ -69,7 +69,7 @@ pub(super) struct Pod {
     pub(super) supervised: Supervised,
     /// Present if the checkpoints of the pod wait for its files, until its task serves them.
     pub(super) checkpoints: Mutex<Option<Checkpoints>>,
-    /// Whether the pod starts from a checkpoint.
+    /// Whether the pod starts from a checkpoint, without the files that earlier attempts have left.
     pub(super) continues: bool,
     /// Whether the processes of the pod ran before the restart of the node.
     pub(super) is_recovered: bool,
@@ -135,7 +135,8 @@ impl Pod {
             fetching_ms: Mutex::default(),
             supervised: Supervised::default(),
             checkpoints: Mutex::default(),
-            continues: start.checkpoint.is_some() || start.stored_checkpoint.is_some(),
+            continues: (start.checkpoint.is_some() || start.stored_checkpoint.is_some())
+                && start.submission.spec.checkpoint.is_none(),
             is_recovered: false,
             work_dir: Mutex::default(),
         }

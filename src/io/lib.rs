@@ -16,7 +16,7 @@ pub use self::fault_injection::{crash_points, faults};
 pub use self::limits::{isolated_users, per_client, polling};
 pub use self::net::http_connection;
 pub use self::net::{blob_parts, calls, compression, datagram, gossip, names, reserved_ports, transport, tunnel};
-pub use self::os::{binary, gpu_load, gpu_state, handover, job_processes, paging, procfs, read_lease, routes};
+pub use self::os::{binary, databases, gpu_load, gpu_state, handover, job_processes, paging, procfs, routes};
 pub use self::os::{clock, descriptor_table, directory_id, gpus, machine, priority, process_handle};
 pub use self::os::{inherited, journal, locked_file, open_files, private, removal, socket_user, written};
 pub use self::security::tls::FIRST_TLS_BYTE;

@@ -161,6 +161,7 @@ fn pod(number: u128, spec: Spec) -> PodStart {
         submission: Arc::new(submission),
         checkpoint: None,
         stored_checkpoint: None,
+        saved_files: Vec::new(),
         rank: None,
         threads: None,
         flow: None,

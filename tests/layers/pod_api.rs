@@ -98,6 +98,7 @@ impl TestExecutor {
             submission: Arc::new(submission),
             checkpoint: checkpoint.map(Blob::reference),
             stored_checkpoint: None,
+            saved_files: Vec::new(),
             rank: None,
             threads: None,
             flow: None,

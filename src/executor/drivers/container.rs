@@ -313,6 +313,9 @@ impl Container<'_> {
                 how = &mut ended => break how,
                 step = deadlines.next_step() => {
                     is_killed |= matches!(step, StopStep::Kill);
+                    if !is_killed {
+                        Box::pin(crate::files::checkpoint_path::note_sigterm(self.core, pod, start.key, async {})).await;
+                    }
                     ending = Some(self.start_stop_step(step));
                 }
                 // A process outside of the container can trace its processes, and so keep them from ending.

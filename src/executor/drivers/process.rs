@@ -271,7 +271,6 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         PodDeadlines::new(core.config.stop_grace, &pod.stop, &pod.session, spec).since(pod.activity.begin());
     let mut given_up = std::pin::pin!(wait_for_killed(pod, group, UNKILLABLE_TIMEOUT));
     let mut is_killed = false;
-    let mut sigterm_handlers = None;
     pod.entrance.open(Inside::Process(group));
     let samples = &pod.supervised.samples;
     let mut sampling = Box::pin(samples.keep_sampling(core, pod, group));
@@ -284,10 +283,8 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
             step = deadlines.next_step() => match step {
                 StopStep::AskToEnd => {
                     pod.supervised.end(&core.gate).await;
-                    if spec.checkpoint.is_some() {
-                        sigterm_handlers = Box::pin(processes.count_if_all_handle_sigterm()).await;
-                    }
-                    Box::pin(processes.terminate(pod.rank.is_some())).await;
+                    let terminate = processes.terminate(pod.rank.is_some());
+                    Box::pin(files::checkpoint_path::note_sigterm(core, pod, start.key, terminate)).await;
                 }
                 StopStep::Kill => {
                     kill(group);
@@ -394,9 +391,6 @@ pub(crate) async fn supervise(core: &Arc<Core>, pod: &Arc<Pod>, start: &PodStart
         let killed = killing.await.unwrap_or_default();
         let given_up = tokio::time::timeout(KILLED_OUTPUT_TIMEOUT, &mut outputs).await.is_err();
         debug!(job = %start.key.job, killed, given_up, "a pod's output was held open after its end");
-    }
-    if let Some(processes) = sigterm_handlers {
-        pod.checkpoint_path.handle_end_after_sigterm(processes, exit);
     }
     let is_killed = exit == Exit::Signal(Signal::KILL.as_raw());
     if spec.on_partition == OnPartition::Pause

@@ -10,7 +10,7 @@
 //! - A directory of the inputs can become a cache, as `target` does if only a binary was in it. Its new files then stay too.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Metadata};
+use std::fs::{self, Metadata};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -181,7 +181,9 @@ impl Snapshot {
         let has_fine_times = found.ctime_nsec() != 0;
         input.content.is_none()
             || version == input.version && has_fine_times && has_true_times
-            || open_below(dir, Path::new(path), links).and_then(id_of).is_ok_and(|id| Some(id) == input.content)
+            || open_below(dir, Path::new(path), links)
+                .and_then(|file| id_of(file, found.len()))
+                .is_ok_and(|id| Some(id) == input.content)
     }
 }
 
@@ -189,11 +191,12 @@ fn is_environment(dir: &Path, exists: impl Fn(&Path) -> bool) -> bool {
     exists(&dir.join(CARGO_MARKER)) || is_local_directory(dir, exists)
 }
 
-fn id_of(file: File) -> io::Result<ObjectId> {
-    let mut pieces = Vec::new();
-    for _ in 0..file.metadata()?.len().div_ceil(PIECE_BYTES as u64).max(1) {
+/// The id that the first `length` bytes of `content` have as a stored file. Blocks.
+pub(super) fn id_of(content: impl Read, length: u64) -> io::Result<ObjectId> {
+    let (mut content, mut pieces) = (content.take(length), Vec::new());
+    for _ in 0..length.div_ceil(PIECE_BYTES as u64).max(1) {
         let mut bytes = Vec::new();
-        (&file).take(PIECE_BYTES as u64).read_to_end(&mut bytes)?;
+        (&mut content).take(PIECE_BYTES as u64).read_to_end(&mut bytes)?;
         pieces.push(FileContent::Piece(Blob::new(bytes).reference()).reference());
     }
     Ok(if let [only] = pieces.as_slice() { only.id } else { FileContent::Pieces(pieces).id() })

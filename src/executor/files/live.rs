@@ -93,6 +93,10 @@ async fn store(core: &Core, pod: &Pod, key: AttemptKey, purpose: Purpose) -> Res
     let storing = async {
         let opened = foreign_files::open_outputs(core, pod).await;
         let mut collected = Collected::of_pod(&**store, pod, Occasion::WhileRunning, purpose).await?;
+        // Rank 0 gives up its save for any note, but no attempt could store a pipe or a socket.
+        if pod.spec().checkpoint.is_some() && wanted_for == FilesFor::Checkpoint {
+            collected.notes.retain(|note| note.kind == NoteKind::StaleFiles);
+        }
         if let Err(error) = opened {
             collected.notes.push(Note::new(NoteKind::StaleFiles, error.reason));
         }

@@ -50,7 +50,6 @@ use super::supervision::pod_deadlines::Cause;
 use flockwork_model::file::{ATTRIBUTES_FILE, FileRef, Tree};
 use flockwork_model::id::ObjectId;
 use flockwork_model::pod::{PodEnd, PodStart};
-use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::{ErrorCause, ErrorCode, RequestError};
 use flockwork_model::spec::Spec;
 use flockwork_model::stored::{Contents, Purpose, TimeOrder, Transfer};
@@ -205,7 +204,8 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
         let mut inputs = JobInputs::of_attempt(start, &bytes);
         // Only an upload of the client is worth a wait for absent nodes.
         inputs.submitted_at = None;
-        write_checkpoint(&**files, pod, inputs, checkpoint, work_dir.exchange()).await
+        let parts = checkpoint_path::parts_to_fetch(core, start, checkpoint).await;
+        write_checkpoint(&**files, pod, inputs, parts, work_dir.exchange()).await
     };
     let fetched =
         progress::report(core, start.key, &bytes, |bytes| Transfer::Fetching { bytes }, Box::pin(fetching)).await;
@@ -214,7 +214,7 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
     }
     // This follows the notes on the inputs, so that the restored files count as the job's own.
     let restores = fetched.is_ok() && start.stored_checkpoint.is_some() && pod.facts.lost_checkpoint.get().is_none();
-    let fetched = if restores { checkpoint_path::restore(pod, &work_dir).await } else { fetched };
+    let fetched = if restores { checkpoint_path::restore(pod, start, &work_dir).await } else { fetched };
     checkpoint_path::note_first_version(pod, &work_dir).await;
     *pod.fetching_ms.lock().get_or_insert(0) += begun.elapsed().as_millis() as u64;
     if let Err(end) = fetched {
@@ -249,18 +249,21 @@ async fn write_inputs(
     Err(if is_lasting(&error) { could_not_start(126, reason) } else { node_cannot_start(&reason) })
 }
 
-/// Writes a checkpoint into `exchange`. If no node has all of it, the attempt starts from the beginning.
+/// Writes the parts of a checkpoint into `exchange`. If no node has all of it, the attempt starts from the beginning.
 async fn write_checkpoint(
     files: &dyn FileStore,
     pod: &Pod,
     inputs: JobInputs,
-    checkpoint: StoredCheckpoint,
+    parts: Result<Vec<(FileRef, String)>, RequestError>,
     exchange: PathBuf,
 ) -> Result<(), PodEnd> {
-    let name = format!("{}{}", work_dirs::CHECKPOINT_NAME, if checkpoint.is_directory { "/" } else { "" });
-
-    let fetching = files.fetch(checkpoint.content, exchange.clone(), name.clone(), &inputs);
-    let fetching = Box::pin(async { fetching.await.map_err(|error| (name, error)) });
+    let fetching = async {
+        for (file, name) in parts? {
+            files.fetch(file, exchange.clone(), name, &inputs).await?;
+        }
+        Ok::<_, RequestError>(())
+    };
+    let fetching = Box::pin(async { fetching.await.map_err(|error| (String::new(), error)) });
     let Err((_, error)) = finish_inputs(pod, &inputs, &exchange, fetching).await? else { return Ok(()) };
     let cannot_read = || node_cannot_start(&format!("the checkpoint cannot be read: {error}"));
     // A checkpoint was freed only if a newer one exists, which the next attempt gets.

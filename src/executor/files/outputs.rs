@@ -1,7 +1,7 @@
 //! Stores what a pod has written: the files of `files_out`, a large result, and the end of its output.
 //!
 //! - A file that was stored and has not changed is not read again.
-//! - While the pod runs, a file that changes during its read keeps its earlier version.
+//! - While the pod runs, a file that changes during its read keeps its earlier version, unless it has only grown.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_below, with_rights_of};
-use super::changes::Snapshot;
+use super::changes::{Snapshot, id_of};
 use super::search::{EVERYTHING, Links, Outputs, find_outputs, find_with_fallback};
 use super::window::Window;
 use super::work_dirs::WorkDir;
@@ -37,12 +37,12 @@ use flockwork_model::file::{
 use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::request::{ErrorCode, RequestError};
 use flockwork_model::spec::Spec;
-use flockwork_model::stored::{Contents, Packing, Purpose, Save, SaveKind};
+use flockwork_model::stored::{Contents, Packing, Purpose, Save};
 use flockwork_model::time::Timestamp;
 use flockwork_model::wire::Stream;
 
 /// The mode with which a result and an output are stored.
-const USUAL_MODE: u32 = 0o644;
+pub(super) const USUAL_MODE: u32 = 0o644;
 
 /// The time after which a further change gives a file other time stamps, and the same for stamps in whole seconds.
 pub(crate) const STAMP_TICK: Duration = Duration::from_millis(20);
@@ -172,6 +172,13 @@ impl PodOutputs {
         }
     }
 
+    /// Notes a file that a checkpoint has stored, so that the end of the pod need not read it again.
+    pub(super) fn note_saved(&self, path: &str, version: Version, file: FileRef, mode: u32, modified: i64) {
+        let known =
+            KnownFile { version: Some(version), file, mode, kept_at: clock::wall(), modified, is_replaceable: true };
+        self.known.lock().insert(path.to_owned(), known);
+    }
+
     /// Notes the files in `dir`, before the pod starts.
     pub(super) async fn note_inputs(&self, dir: PathBuf, spec: &Spec) {
         let patterns = spec.files_out.clone();
@@ -219,14 +226,7 @@ impl Collected {
         purpose: Purpose,
     ) -> Result<Self, NotStored> {
         let mut all: Option<Self> = None;
-        for (dir, mut found) in search(pod).await? {
-            // The checkpoint itself has this path.
-            if let (Some(path), Purpose::Save(Save { series: (_, SaveKind::Files), .. })) =
-                (&pod.spec().checkpoint, purpose)
-                && (occasion == Occasion::WhileRunning || pod.checkpoint_path.is_withheld())
-            {
-                found.retain(|name| !Path::new(name).starts_with(path));
-            }
+        for (dir, found) in search(pod).await? {
             let mut part = Self::of_dir(store, pod, &dir, found, occasion, purpose).await?;
             if let Some(earlier) = all {
                 part.contents.overlay(&earlier.contents);
@@ -497,6 +497,7 @@ async fn store_file(
             let stored = store_content(store, pod, file.try_clone()?).await?;
             if is_running
                 && version_of(&tokio::fs::File::from_std(file.try_clone()?).metadata().await?) != version_of(&found)
+                && !has_only_grown(file.try_clone()?, found.len(), stored).await?
             {
                 return Err(has_changed().into());
             }
@@ -538,6 +539,15 @@ fn begin_read(mut file: File, is_running: bool) -> io::Result<Opened> {
         }
     }
     Err(has_changed())
+}
+
+/// Whether a file that had `length` bytes is longer now, and still begins with the `stored` content.
+async fn has_only_grown(mut file: File, length: u64, stored: FileRef) -> io::Result<bool> {
+    let check = move || {
+        file.rewind()?;
+        Ok(stored.size >= length && file.metadata()?.len() > length && id_of(file, stored.size)? == stored.id)
+    };
+    with_rights_of(None, check).await
 }
 
 fn has_changed() -> io::Error {

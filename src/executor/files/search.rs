@@ -385,7 +385,7 @@ fn is_matched(path: &str, patterns: &RegexSet) -> bool {
 }
 
 /// Spells an absolute `target` below `dir` relative to its `link`, so that it stays true in a copy of `dir`.
-fn relative_target(dir: &Path, link: &str, target: &str) -> Option<String> {
+pub(super) fn relative_target(dir: &Path, link: &str, target: &str) -> Option<String> {
     let target = Some(Path::new(target)).filter(|target| target.is_absolute())?;
     let below = target.strip_prefix(dir).ok().or_else(|| target.strip_prefix(dir.canonicalize().ok()?).ok())?;
     let below = below.to_str().filter(|below| !below.is_empty()).unwrap_or(".");

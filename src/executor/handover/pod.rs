@@ -193,6 +193,7 @@ impl CarriedPod {
             submission: self.submission,
             checkpoint: None,
             stored_checkpoint: None,
+            saved_files: Vec::new(),
             gpus: Some(self.activity.gpus.clone()),
             rank: None,
             threads: None,

@@ -92,6 +92,7 @@ mod tests {
             submission: Arc::new(Submission::new(spec, Timestamp(1), NodeId(1), Vec::new())),
             checkpoint: None,
             stored_checkpoint: None,
+            saved_files: Vec::new(),
             rank: None,
             threads: None,
             flow: None,

@@ -283,6 +283,7 @@ impl PodApi {
             entered_other_rank: OnceLock::new(),
             checkpoint_hook: OnceLock::new(),
             has_checkpoint_path: OnceLock::new(),
+            has_requeued: OnceLock::new(),
             has_own_reports: OnceLock::new(),
             saves: saves::Saves::default(),
             stopping: CancellationToken::new(),
@@ -341,6 +342,8 @@ pub(crate) struct PodSession {
     pub(crate) checkpoint_hook: OnceLock<CheckpointHook>,
     /// Set before the start, if the node saves the checkpoints of the pod.
     pub(crate) has_checkpoint_path: OnceLock<()>,
+    /// Set if the pod has asked to begin again.
+    pub(crate) has_requeued: OnceLock<()>,
     /// Set by the first request of the pod.
     has_own_reports: OnceLock<()>,
     pub(crate) saves: saves::Saves,
@@ -441,6 +444,7 @@ impl PodSession {
     /// Handles the request to end this attempt and to begin the job again.
     fn requeue(&self) -> Result<(), ReportError> {
         let mut activity = self.record_activity()?;
+        self.has_requeued.get_or_init(|| ());
         self.report(&mut activity, PodReport::Requeue);
         Ok(())
     }
@@ -580,7 +584,7 @@ impl PodSession {
     }
 
     /// Stops the heartbeat timeout until the returned value is dropped.
-    fn begin_wait(&self) -> Result<Waiting<'_>, ReportError> {
+    pub(crate) fn begin_wait(&self) -> Result<Waiting<'_>, ReportError> {
         self.record_activity()?.waiting += 1;
         Ok(Waiting(self))
     }
@@ -611,7 +615,7 @@ impl PodSession {
 }
 
 /// The node is handling a report, and the pod waits for the answer.
-struct Waiting<'a>(&'a PodSession);
+pub(crate) struct Waiting<'a>(&'a PodSession);
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {

@@ -18,6 +18,7 @@ use tokio_util::io::StreamReader;
 
 use super::{ErrorResponse, PodSession, ReportError, UploadedBody};
 use crate::FileStore;
+use crate::files::outputs::NotStored;
 use flockwork_io::clock;
 use flockwork_io::per_client::Semaphores;
 use flockwork_model::blob::MAX_CHECKPOINT_BYTES;
@@ -142,7 +143,7 @@ impl PodSession {
     pub(super) async fn save_file(&self, body: StreamedBody) -> Result<Receipt, ErrorResponse> {
         let save = self.saves.open(self.key);
         let content = self.store_stream(body, save.purpose()).await.inspect_err(|_| save.abandon_unless(|| false))?;
-        self.save_stored(StoredCheckpoint { content, is_directory: false }).await
+        self.save_stored(StoredCheckpoint { content, is_directory: false }, None).await
     }
 
     /// Saves a directory of stored files as the checkpoint.
@@ -162,30 +163,41 @@ impl PodSession {
             }
         })?;
         self.check_copies(&*store);
-        self.save_stored(StoredCheckpoint { content, is_directory: true }).await
+        self.save_stored(StoredCheckpoint { content, is_directory: true }, None).await
     }
 
-    /// Saves the checkpoint whose files `store` writes. The error is for people.
+    /// Saves the checkpoint that `store` writes, with the directory that belongs to it. The error is for people.
     pub(crate) async fn save_for_pod<F>(&self, store: impl FnOnce(Arc<dyn FileStore>) -> F) -> Result<(), String>
     where
-        F: Future<Output = Result<StoredCheckpoint, RequestError>>,
+        F: Future<Output = Result<(StoredCheckpoint, Option<(FileRef, Save)>), NotStored>>,
     {
         let saving = async {
             let save = self.saves.open(self.key);
-            let files = self.shared.uploads.store(save.purpose())?;
-            let stored = store(Arc::clone(&files)).await.inspect_err(|_| save.abandon_unless(|| false))?;
+            let files = self.shared.uploads.store(save.purpose()).map_err(|error| error.message)?;
+            let stored = store(Arc::clone(&files)).await.inspect_err(|_| save.abandon_unless(|| false));
+            let (stored, directory) = stored.map_err(|error| error.reason)?;
             self.check_copies(&*files);
-            self.save_stored(stored).await
+            self.save_stored(stored, directory).await.map(drop).map_err(|error| error.message)
         };
-        let saved = self.revoked.run_until_cancelled(saving).await.unwrap_or_else(|| Err(ReportError::Stale.into()));
-        saved.map(drop).map_err(|error| error.message)
+        self.revoked.run_until_cancelled(saving).await.unwrap_or_else(|| Err(ReportError::Stale.to_string()))
     }
 
-    async fn save_stored(&self, stored: StoredCheckpoint) -> Result<Receipt, ErrorResponse> {
-        let report = |answer, serial| PodReport::StoredCheckpoint { answer, serial, at: clock::wall(), stored };
+    async fn save_stored(
+        &self,
+        stored: StoredCheckpoint,
+        directory: Option<(FileRef, Save)>,
+    ) -> Result<Receipt, ErrorResponse> {
         // A directory may name files of the checkpoint before it.
         let purpose = self.saves.open(self.key).purpose();
-        let has_copies = self.shared.uploads.store(purpose)?.hold(stored.content, purpose).await?;
+        let mut has_copies = self.shared.uploads.store(purpose)?.hold(stored.content, purpose).await?;
+        if let Some((directory, save)) = directory {
+            let purpose = Purpose::Save(save);
+            has_copies &= self.shared.uploads.store(purpose)?.hold(directory, purpose).await?;
+            self.saves.note_recorded_files(save);
+        }
+        let directory = directory.map(|(directory, _)| directory);
+        let report =
+            |answer, serial| PodReport::StoredCheckpoint { answer, serial, at: clock::wall(), stored, directory };
         Ok(self.upload(None, has_copies, report).await?)
     }
 }

@@ -80,6 +80,12 @@ impl PodRank {
         self.start.number > 0 || self.files.get().is_some_and(|files| !files.is_empty())
     }
 
+    /// Whether no rank has only the files of the last checkpoint, because it is lost.
+    pub(super) fn has_all_left_files(&self) -> bool {
+        let left = self.files.get().map_or(&[][..], Vec::as_slice);
+        self.checkpoint_files.lock().keys().all(|number| left.iter().any(|(rank, _)| rank == number))
+    }
+
     /// Adds the files that the other ranks have left.
     pub(super) async fn add_left_files(
         &self,

@@ -12,7 +12,7 @@ use super::proc_environ::EnvironmentReader;
 use flockwork_io::job_processes::{self, Process, number, split_with_descendants};
 
 /// How long a search may take. A process can hold a lock that the search needs.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The first and the longest pause between two searches. The kernel has no event for the end of a group.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
@@ -35,6 +35,11 @@ impl PodProcesses {
         Self { group, marker, seen: BTreeMap::new() }
     }
 
+    /// A container has no `first` process here, so only the marker tells its processes.
+    pub(crate) fn of(first: Option<Pid>, marker: PodMarker) -> Self {
+        Self::new(first.or(Pid::from_raw(i32::MAX)).expect("the number is positive, and no process has it"), marker)
+    }
+
     /// Sends SIGTERM to each process once. SIGCONT follows, because stopped processes would not handle SIGTERM.
     ///
     /// The commands of tunnels, which the node has started beside the pod, get the signals only `with_commands`.
@@ -48,18 +53,6 @@ impl PodProcesses {
         // An error means that the group has ended, which the caller notices.
         SIGNALS.iter().for_each(|signal| _ = rustix::process::kill_process_group(self.group, *signal));
         signal_all(others, SIGNALS).await;
-    }
-
-    /// Returns the number of processes, unless SIGTERM would end one of them at once.
-    pub(crate) async fn count_if_all_handle_sigterm(&mut self) -> Option<usize> {
-        let handles_sigterm = |process: &Process| {
-            let status = flockwork_io::procfs::read(process.id, "status").unwrap_or_default();
-            let masks = status.lines().filter_map(|line| line.strip_prefix("SigCgt:").or(line.strip_prefix("SigIgn:")));
-            let handled = masks.flat_map(|mask| u64::from_str_radix(mask.trim(), 16)).fold(0, |all, mask| all | mask);
-            handled >> (Signal::TERM.as_raw() - 1) & 1 == 1
-        };
-        let all = self.find().await;
-        (!all.is_empty() && all.iter().all(handles_sigterm)).then_some(all.len())
     }
 
     /// Kills all processes, and returns their names.
@@ -117,7 +110,7 @@ impl PodProcesses {
     }
 
     /// Blocks.
-    fn search(&mut self) -> Vec<Process> {
+    pub(crate) fn search(&mut self) -> Vec<Process> {
         let key = |process: &Process| (number(process.id), process.stat.start_ticks());
         let mut environments = EnvironmentReader::default();
         let own = job_processes::find(self.group, |process| {

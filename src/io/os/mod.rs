@@ -2,6 +2,7 @@
 
 pub mod binary;
 pub mod clock;
+pub mod databases;
 pub mod descriptor_table;
 pub mod directory_id;
 pub mod gpu_load;
@@ -19,7 +20,6 @@ pub mod priority;
 pub mod private;
 pub mod process_handle;
 pub mod procfs;
-pub mod read_lease;
 pub mod removal;
 pub mod routes;
 pub mod socket_user;

@@ -3,11 +3,11 @@
 //! A process can end at any time, so a missing file or field is no error. All reads block.
 
 use std::fs;
-use std::os::unix::fs::DirEntryExt;
-use std::path::PathBuf;
+use std::os::unix::fs::{DirEntryExt, MetadataExt};
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal};
 
 /// A process, with the inode of its directory in `/proc`. A later process with the same id gets another inode.
 pub type ListedProcess = (Pid, u64);
@@ -49,9 +49,14 @@ pub fn program(process: Pid) -> PathBuf {
     format!("/proc/{process}/exe").into()
 }
 
-/// Lists the open files of a process, as links to them. The mode of a link says whether the descriptor can write.
+/// Lists the open files of a process, as links to them.
 pub fn descriptors(process: Pid) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(format!("/proc/{process}/fd")).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+/// Whether one of the [`descriptors`] is open for writing.
+pub fn can_write(descriptor: &Path) -> bool {
+    descriptor.symlink_metadata().is_ok_and(|link| link.mode() & 0o200 != 0)
 }
 
 /// Returns a text that differs between machines, containers and boots, but outlasts a change of the host name.
@@ -72,6 +77,11 @@ impl Stat {
     /// Whether the process has ended, and is not reaped yet.
     pub fn has_ended(&self) -> bool {
         matches!(self.field(3), Some('Z' | 'X'))
+    }
+
+    /// Whether a signal or a debugger has stopped the process.
+    pub fn is_stopped(&self) -> bool {
+        matches!(self.field(3), Some('T' | 't'))
     }
 
     /// Whether the process runs, or waits for a processor or a disk.
@@ -155,6 +165,12 @@ impl Status {
     /// A bit for each ignored signal. The lowest one is for signal 1.
     pub(crate) fn ignored_signals(&self) -> Option<u64> {
         u64::from_str_radix(self.field("SigIgn:")?, 16).ok()
+    }
+
+    /// Whether the process handles or ignores a signal.
+    pub fn survives(&self, signal: Signal) -> bool {
+        let handled = self.field("SigCgt:").and_then(|mask| u64::from_str_radix(mask, 16).ok());
+        (handled.unwrap_or(0) | self.ignored_signals().unwrap_or(0)) >> (signal.as_raw() - 1) & 1 == 1
     }
 
     pub fn real_user(&self) -> Option<u32> {

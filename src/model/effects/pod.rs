@@ -31,6 +31,8 @@ pub struct PodStart {
     pub checkpoint: Option<BlobRef>,
     /// The stored file or directory for which `checkpoint` stands. The executor fetches it.
     pub stored_checkpoint: Option<StoredCheckpoint>,
+    /// If the spec has a `checkpoint`: the stored directories that belong to it, the lowest first. The attempt starts with them.
+    pub saved_files: Vec<FileRef>,
     /// The GPUs of the attempt, as `CUDA_VISIBLE_DEVICES` names them. `None` if the node does not assign GPUs.
     pub gpus: Option<Vec<String>>,
     /// The place of the pod in its round, if the job has the field `nodes`.
@@ -165,6 +167,8 @@ pub enum PodReport {
         serial: u64,
         at: Timestamp,
         stored: StoredCheckpoint,
+        /// If the spec has a `checkpoint`: the other files of the same moment.
+        directory: Option<FileRef>,
     },
     /// The result of the attempt so far. The `Peer` always answers it with an `Effect::AnswerPod`.
     Result {

@@ -237,6 +237,9 @@ pub struct Attempt {
     /// The executor has given up storing the files of `files_out`, and keeps their directory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_unstored_files: bool,
+    /// The attempt has started with the files of its checkpoint, so its own directory replaces those of earlier attempts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_whole_directory: bool,
     /// The owner has a quicker node for the task. The executor returns the attempt if it still fetches its inputs, or is preemptible.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_straggler: bool,
@@ -409,6 +412,7 @@ impl Attempt {
         self.mark = self.mark.max(other.mark);
         Round::merge_into(&mut self.round, other.round.as_deref());
         self.has_unstored_files |= other.has_unstored_files;
+        self.has_whole_directory |= other.has_whole_directory;
         self.is_straggler |= other.is_straggler;
         self.lacked_copies |= other.lacked_copies;
         self.shares_cpus |= other.shares_cpus;

@@ -1,5 +1,8 @@
 //! Decides which stored directories make up the files of a job, for all readers.
 //!
+//! An attempt of a job with `--checkpoint` has the *whole* directory, so the job's files are those of its last attempt.
+//! Otherwise the program finds only its checkpoint, and the files of the attempts are layers:
+//!
 //! - Each attempt stores only its own files: at each checkpoint, and at its end.
 //! - The files at the end of an interrupted or lost attempt are *leftovers*: they may be half written.
 //! - An attempt hands on the files of its end, or those of its last checkpoint if it has leftovers.
@@ -59,6 +62,14 @@ impl FileLayers {
     }
 
     fn add(&mut self, attempt: &Attempt, is_last: bool) {
+        if attempt.has_whole_directory {
+            // A node that has gone back to version 0.8.0 may have left the files of its last save to its end.
+            let is_behind = attempt.checkpoint_files.is_some_and(|files| files.is_behind);
+            let hands_on_end = is_last || is_behind && attempt.leftovers().is_none();
+            let directory = attempt.files.filter(|_| hands_on_end).or(attempt.checkpoint_directory());
+            *self = Self { finished: Vec::from_iter(directory), leftovers: Vec::new() };
+            return;
+        }
         let ends_on_top = is_last && attempt.phase() != Phase::Lost;
         let Some(directory) = attempt.leftovers().filter(|_| !ends_on_top) else {
             return self.finished.extend(attempt.file_layers());
@@ -88,12 +99,12 @@ impl Attempt {
     #[doc(hidden)]
     pub fn file_layers(&self) -> impl Iterator<Item = FileRef> + '_ {
         // The files that a node finds after its restart lack those of other ranks.
-        self.directories(self.phase() == Phase::Lost)
+        self.directories(self.phase() == Phase::Lost && !self.has_whole_directory)
     }
 
     /// The directories that any reader may need.
     pub(crate) fn kept_directories(&self) -> impl Iterator<Item = FileRef> + '_ {
-        self.directories(self.leftovers().is_some())
+        self.directories(self.leftovers().is_some() || self.has_whole_directory)
     }
 
     /// Whether the attempt hands on fewer or older files than it wrote before its last checkpoint.
@@ -151,6 +162,15 @@ impl Job {
     #[doc(hidden)]
     pub fn file_layers_up_to(&self, saver: Option<&Attempt>) -> Vec<FileRef> {
         self.layers_up_to(saver, false).stacked()
+    }
+
+    /// The directories with which an attempt starts, if it continues from the checkpoint of the attempt with this claim.
+    #[doc(hidden)]
+    pub fn files_to_restore(&self, saver: Option<Dot>) -> Vec<FileRef> {
+        if self.spec().checkpoint.is_none() {
+            return Vec::new();
+        }
+        self.file_layers_up_to(saver.and_then(|claim| self.attempts.get(&claim)).map(|attempt| &**attempt))
     }
 
     /// The files that the job has left. A running job has left none.

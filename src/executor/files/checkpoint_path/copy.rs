@@ -1,319 +1,301 @@
-//! Looks at the path of `--checkpoint` with the job's rights, and copies one version of it to the cluster.
+//! Copies the files of one moment to the node's own disk, and from there to the cluster.
 //!
-//! The copy first goes to the local disk. That takes seconds, whereas the program may write again before a slow link is done.
+//! The local copy takes seconds, whereas the program may write again before a slow link is done.
 
-use std::collections::BTreeMap;
-use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind, Read};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use rustix::fs::OFlags;
 use tokio_util::io::StreamReader;
-use tokio_util::sync::CancellationToken;
 
-use crate::files::access::{View, open_dir, with_rights_of};
-use crate::files::outputs::{Opener, STAMP_TICK, Stamp, check_size, modified, time_until_settled};
-use crate::files::search::{Links, find_all};
+use super::Obstacle;
+use super::listing::{Entry, Listing, Moment, Place};
+use super::writers::Writers;
+use crate::files::access::with_rights_of;
+use crate::files::changes::id_of;
+use crate::files::outputs::{STAMP_TICK, USUAL_MODE, check_size};
 use crate::files::window::Window;
-use crate::files::work_dirs::WorkDir;
-use crate::files::{FileReader, FileStore, MAX_PARALLEL_FILES, resolve};
-use crate::launch::account::Rights;
-use crate::pod::Pod;
+use crate::files::{FileReader, FileStore, MAX_PARALLEL_FILES};
 use flockwork_io::private;
-use flockwork_io::read_lease::ReadLease;
-use flockwork_model::file::{FileRef, PIECE_BYTES};
+use flockwork_model::file::{DELETED_FILE, FileRef, PIECE_BYTES};
+use flockwork_model::id::ObjectId;
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::request::RequestError;
 use flockwork_model::stored::Contents;
 
-/// Why the path cannot be saved now.
-#[derive(Debug)]
-pub(super) enum Obstacle {
-    Missing,
-    /// The file with this path in the job's directory is open for writing.
-    Open(String),
-    Changing,
-    Other(String),
-    /// The version only has to wait, or the last obstacle has not been tried again.
-    Known,
-}
+/// A large file starts at a multiple of this size, so that a file system with reflinks can share its blocks.
+const BLOCK_BYTES: u64 = 4 << 10;
 
-impl Obstacle {
-    pub(super) fn is_write(&self) -> bool {
-        matches!(self, Self::Open(_) | Self::Changing)
-    }
+/// The files of the last save. A file that was mapped into memory has no entry, because it can change without a sign.
+pub(super) type StoredFiles = BTreeMap<String, (Option<Entry>, FileRef)>;
 
-    pub(super) fn describe(&self, path: &str) -> String {
-        match self {
-            Self::Missing => format!("`{path}` has not appeared in its directory"),
-            Self::Open(file) => format!("`{file}` is always open for writing"),
-            Self::Changing | Self::Known => {
-                format!("`{path}` keeps changing: it must rest for some seconds after a save")
-            }
-            Self::Other(why) => format!("`{path}` cannot be saved: {why}"),
-        }
-    }
-}
-
-impl From<io::Error> for Obstacle {
-    fn from(error: io::Error) -> Self {
-        // A file that was listed a moment ago has been replaced.
-        if error.kind() == ErrorKind::NotFound { Self::Changing } else { Self::Other(error.to_string()) }
-    }
-}
-
-/// One state of the path. The names of a directory's entries are relative to it, and a single file has the empty name.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Version {
-    files: BTreeMap<String, Stamp>,
-    links: BTreeMap<String, String>,
-    directories: BTreeMap<String, u32>,
-}
-
-impl Version {
-    pub(super) fn is_directory(&self) -> bool {
-        !self.files.contains_key("")
-    }
-
-    pub(super) fn is_much_smaller_than(&self, other: &Self) -> bool {
-        let [own, other] = [self, other].map(|version| version.files.values().map(Stamp::size).sum::<u64>());
-        own < other - other / 10
-    }
-}
-
-/// The files of the last saved version.
-pub(super) type StoredFiles = BTreeMap<String, (Stamp, FileRef)>;
-
-/// The path within the directory of one pod.
-#[derive(Clone)]
-pub(super) struct Place {
-    work_dir: PathBuf,
-    path: String,
-    rights: Option<Rights>,
-    view: View,
-    opener: Arc<Opener>,
-}
-
-impl Place {
-    pub(super) fn of(pod: &Pod, path: &str) -> Option<Self> {
-        Some(Self::within(pod, pod.work_dir_path()?, path))
-    }
-
-    pub(super) fn within(pod: &Pod, work_dir: PathBuf, path: &str) -> Self {
-        let opener = Arc::new(Opener::new(pod, &WorkDir::kept(work_dir.clone()).own()));
-        Self { work_dir, path: path.to_owned(), rights: pod.sandbox.rights().cloned(), view: View::of(pod), opener }
-    }
-
-    async fn with_job_rights<T: Send + 'static>(
-        self,
-        action: impl FnOnce(&Self) -> Result<T, Obstacle> + Send + 'static,
-    ) -> Result<T, Obstacle> {
-        let rights = self.rights.clone();
-        with_rights_of(rights.as_ref(), move || Ok(action(&self))).await?
-    }
-
-    pub(super) async fn look(self) -> Result<Version, Obstacle> {
-        self.with_job_rights(Self::list).await
-    }
-
-    /// Returns the version if none of its files is open for writing.
-    pub(super) async fn check_closed(self, version: Version) -> Result<Version, Obstacle> {
-        self.with_job_rights(move |place| {
-            for name in version.files.keys() {
-                place.lease(name, &place.open(name)?)?;
-            }
-            Ok(version)
-        })
-        .await
-    }
-
-    /// Copies the files that differ from the `stored` ones. A single file may have been replaced since `version`.
-    pub(super) async fn copy(
-        self,
-        mut version: Version,
-        stored: StoredFiles,
-        blocks_writers: bool,
-    ) -> Result<LocalCopy, Obstacle> {
-        let path = self.work_dir.join("checkpoint-copy");
-        let create = move || {
-            let file = private::file_options().read(true).write(true).create_new(true).open(&path)?;
-            fs::remove_file(path).map(|()| file)
-        };
-        let bytes = with_rights_of(None, create).await?;
-        self.with_job_rights(move |place| {
-            let is_directory = version.is_directory();
-            let mut parts = Vec::new();
-            for (name, stamp) in &mut version.files {
-                let file = place.open(name)?;
-                let found = file.metadata()?;
-                if is_directory && *stamp != Stamp::of(&found) {
-                    return Err(Obstacle::Changing);
-                }
-                *stamp = Stamp::of(&found);
-                let is_stored = stored.get(name).is_some_and(|(earlier, _)| earlier == stamp);
-                let offset =
-                    if is_stored { None } else { Some(place.append(name, &file, &found, &bytes, blocks_writers)?) };
-                parts.push(Part { name: name.clone(), found, offset });
-            }
-            if is_directory && place.list()? != version {
-                return Err(Obstacle::Changing);
-            }
-            Ok(LocalCopy { version, parts, bytes: Arc::new(bytes) })
-        })
-        .await
-    }
-
-    /// Appends a file to `bytes`, and returns its offset there. Blocks.
-    fn append(
-        &self,
-        name: &str,
-        file: &File,
-        found: &Metadata,
-        mut bytes: &File,
-        blocks_writers: bool,
-    ) -> Result<u64, Obstacle> {
-        check_size(found)?;
-        let lease = Some(self.lease(name, file)?).filter(|_| blocks_writers);
-        // After this pause, each further write gives the file another stamp.
-        std::thread::sleep(time_until_settled(found).min(STAMP_TICK));
-        let offset = bytes.metadata()?.len();
-        let length = io::copy(&mut file.take(found.len()), &mut bytes)?;
-        let is_closed = lease.is_some() || self.lease(name, file).is_ok();
-        let is_whole = is_closed && length == found.len() && Stamp::of(&file.metadata()?) == Stamp::of(found);
-        if is_whole { Ok(offset) } else { Err(Obstacle::Changing) }
-    }
-
-    fn path_of(&self, name: &str) -> String {
-        if name.is_empty() { self.path.clone() } else { format!("{}/{name}", self.path) }
-    }
-
-    fn open(&self, name: &str) -> Result<File, Obstacle> {
-        let path = self.path_of(name);
-        let opened = self.opener.open(&path, Links::Follow, None)?;
-        Ok(opened.ok_or_else(|| Obstacle::Other(format!("`{path}` does not belong to the job")))?.0)
-    }
-
-    fn lease<'a>(&self, name: &str, file: &'a File) -> Result<ReadLease<'a>, Obstacle> {
-        let unknown = |error| Obstacle::Other(format!("the node cannot tell whether a process writes to it: {error}"));
-        ReadLease::take(file).map_err(unknown)?.ok_or_else(|| Obstacle::Open(self.path_of(name)))
-    }
-
-    /// Follows links only within the job's directory. Blocks.
-    fn list(&self) -> Result<Version, Obstacle> {
-        let own = WorkDir::kept(self.work_dir.clone()).own();
-        let flags = OFlags::PATH | OFlags::CLOEXEC;
-        let found = match resolve::open(open_dir(&own)?, Path::new(&self.path), flags, Links::Follow.resolve()) {
-            Err(rustix::io::Errno::NOENT) => return Err(Obstacle::Missing),
-            Err(rustix::io::Errno::XDEV) => {
-                return Err(Obstacle::Other("its link is absolute, or leaves the job's directory".into()));
-            }
-            opened => File::from(opened.map_err(io::Error::from)?).metadata()?,
-        };
-        let mut version = Version::default();
-        if !found.is_dir() {
-            // SQLite can repair a database only with the file beside it.
-            let is_in_use = |side: &&str| {
-                let side = own.join(format!("{}{side}", self.path)).symlink_metadata();
-                side.is_ok_and(|side| side.len() > 0)
-            };
-            if let Some(side) = ["-journal", "-wal"].into_iter().find(is_in_use) {
-                return Err(Obstacle::Other(format!(
-                    "`{}{side}` belongs to it: name a directory with both",
-                    self.path
-                )));
-            }
-            version.files.insert(String::new(), Stamp::of(&found));
-            return Ok(version);
-        }
-        let dir = own.join(&self.path);
-        let entries = find_all(&dir, &self.view, &mut |_| true, &CancellationToken::new())?;
-        if let Some(reason) = entries.first_loss() {
-            return Err(Obstacle::Other(format!("it has {reason}")));
-        }
-        for (name, _) in entries.files {
-            let stamp = Stamp::of(&dir.join(&name).metadata()?);
-            version.files.insert(name, stamp);
-        }
-        version.links.extend(entries.links);
-        version.directories.extend(entries.directories);
-        // Programs create the directory long before their first save.
-        if version.files.is_empty() { Err(Obstacle::Missing) } else { Ok(version) }
-    }
-}
-
+/// Where the copy of one file lies.
 struct Part {
-    name: String,
-    found: Metadata,
-    /// `None` if the cluster has this version of the file already.
-    offset: Option<u64>,
+    entry: Entry,
+    ranges: Vec<Range<u64>>,
+    is_mapped: bool,
+    /// Whether the file has proved to grow only at its end.
+    is_log: bool,
 }
 
-/// A version whose changed files lie one after the other in a file without a name.
+/// The files that differ from the last save, one after the other in a file without a name.
+///
+/// If a write spoils a copy, the same value serves the second try. That one copies only what has changed again.
 pub(super) struct LocalCopy {
-    version: Version,
-    parts: Vec<Part>,
     bytes: Arc<File>,
+    parts: BTreeMap<String, Part>,
+    stored: Arc<StoredFiles>,
+    /// The files that have grown during their copy. They count only if their earlier bytes have stayed.
+    grown: BTreeSet<String>,
+    /// The files that do not belong to the job.
+    foreign: BTreeSet<String>,
+    pub(super) is_spoiled: bool,
 }
 
 impl LocalCopy {
-    pub(super) fn version(&self) -> &Version {
-        &self.version
+    pub(super) async fn new(place: &Place, stored: Arc<StoredFiles>) -> io::Result<Self> {
+        let path = place.work_dir.join("checkpoint-copy");
+        let create = move || {
+            let file = private::file_options().read(true).write(true).create_new(true).open(&path)?;
+            fs::remove_file(path).map(|()| Arc::new(file))
+        };
+        let bytes = with_rights_of(None, create).await?;
+        Ok(Self {
+            bytes,
+            parts: BTreeMap::new(),
+            stored,
+            grown: BTreeSet::new(),
+            foreign: BTreeSet::new(),
+            is_spoiled: false,
+        })
     }
 
-    /// Stores what differs from the `earlier` files, and puts all files into `stored`.
+    /// Blocks.
+    pub(super) fn copy(&mut self, place: &Place, moment: &Moment, writers: &Writers) -> Result<(), Obstacle> {
+        self.is_spoiled = false;
+        // After this pause, each further write gives a file another stamp.
+        std::thread::sleep(STAMP_TICK);
+        let mut earlier = std::mem::take(&mut self.parts);
+        for (name, entry) in moment.files() {
+            let is_mapped = writers.of(name, entry).is_some_and(|writer| writer.is_mapped);
+            let part = earlier.remove(name).filter(|part| !is_mapped && !part.is_mapped);
+            if !is_mapped && self.stored.get(name).is_some_and(|(stored, _)| *stored == Some(*entry)) {
+                continue;
+            }
+            let ranges = match part {
+                Some(part) if part.entry == *entry => Ok(Some(part.ranges)),
+                Some(part) if part.is_log && entry.is_longer_than(&part.entry) => {
+                    self.grown.insert(name.clone());
+                    self.append(place, name, entry, part.ranges)
+                }
+                Some(_) | None => self.append(place, name, entry, Vec::new()),
+            };
+            match ranges {
+                Ok(Some(ranges)) => {
+                    self.parts.insert(name.clone(), Part { entry: *entry, ranges, is_mapped, is_log: false });
+                }
+                Ok(None) if moment.version.listing.files.contains_key(name) => {
+                    return Err(Obstacle::Other(format!("`{name}` does not belong to the job")));
+                }
+                Ok(None) => _ = self.foreign.insert(name.clone()),
+                Err(error) if error.kind() == ErrorKind::NotFound => self.is_spoiled = true,
+                Err(error) => return Err(Obstacle::Other(format!("`{name}` cannot be copied: {error}"))),
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies the bytes of a file that `ranges` lack. The error is `NotFound` if this state of the file is gone.
+    fn append(
+        &self,
+        place: &Place,
+        name: &str,
+        entry: &Entry,
+        mut ranges: Vec<Range<u64>>,
+    ) -> io::Result<Option<Vec<Range<u64>>>> {
+        let Some(mut file) = place.open(name, entry.links)? else { return Ok(None) };
+        let found = file.metadata()?;
+        check_size(&found)?;
+        let known: u64 = ranges.iter().map(|range| range.end - range.start).sum();
+        let length = entry.stamp.size() - known;
+        let mut bytes = &*self.bytes;
+        let alignment = if length > PIECE_BYTES as u64 { BLOCK_BYTES } else { 1 };
+        let start = bytes.seek(SeekFrom::Start(self.bytes.metadata()?.len().next_multiple_of(alignment)))?;
+        file.seek(SeekFrom::Start(known))?;
+        if found.ino() != entry.stamp.inode() || io::copy(&mut file.take(length), &mut bytes)? != length {
+            return Err(ErrorKind::NotFound.into());
+        }
+        ranges.push(start..start + length);
+        Ok(Some(ranges))
+    }
+
+    /// Compares the copied moment with a `later` one, because the job has run on during the copy.
+    pub(super) fn compare(&mut self, moment: &Moment, later: &Moment) {
+        let (before, after) = (&moment.kept, &later.kept);
+        self.is_spoiled |= moment.version != later.version || before.links != after.links;
+        self.is_spoiled |= before.deleted != after.deleted;
+        for (name, entry) in &before.files {
+            match after.files.get(name) {
+                Some(now) if now == entry => {}
+                Some(now) if now.is_longer_than(entry) => _ = self.grown.insert(name.clone()),
+                Some(_) | None => self.is_spoiled = true,
+            }
+        }
+        // A new file comes after the moment. An old one with a new name may have been moved past the search.
+        let newest = moment.files().map(|(_, entry)| entry.modified).max().unwrap_or_default();
+        self.is_spoiled |=
+            after.files.iter().any(|(name, now)| !before.files.contains_key(name) && now.modified < newest);
+    }
+
+    pub(super) fn has_mapped_file(&self) -> bool {
+        self.parts.values().any(|part| part.is_mapped)
+    }
+
+    /// Checks that the files which have grown still begin with their copies. The job may run meanwhile. Blocks.
+    pub(super) fn check_grown(&mut self, place: &Place, moment: &Moment) {
+        let grown = std::mem::take(&mut self.grown);
+        for (name, entry) in moment.files().filter(|(name, _)| grown.contains(*name) && !self.foreign.contains(*name)) {
+            let copied = match self.parts.get(name) {
+                Some(part) => {
+                    let ranges = part.ranges.clone();
+                    id_of(PartReader { bytes: &self.bytes, ranges }, entry.stamp.size()).ok()
+                }
+                None => self.stored.get(name).map(|(_, file)| file.id),
+            };
+            if !copied.is_some_and(|id| begins_with(place, name, entry, id)) {
+                self.parts.remove(name);
+                self.is_spoiled = true;
+            } else if let Some(part) = self.parts.get_mut(name) {
+                part.is_log = true;
+            }
+        }
+    }
+
+    /// Stores the files of the path in `of_path`, and the others in `of_others`. Returns all files of the moment.
     pub(super) async fn store(
         &self,
-        store: Arc<dyn FileStore>,
-        earlier: &StoredFiles,
-        stored: &mut StoredFiles,
-    ) -> Result<StoredCheckpoint, RequestError> {
+        moment: &Moment,
+        of_path: &dyn FileStore,
+        of_others: &dyn FileStore,
+    ) -> Result<StoredFiles, RequestError> {
         let window = Window::<2>::default();
-        let storing: Vec<_> =
-            self.parts.iter().map(|part| self.store_part(&*store, part, earlier, window.clone())).collect();
-        let files: Vec<FileRef> = stream::iter(storing).buffered(MAX_PARALLEL_FILES).try_collect().await?;
-        let mut contents = Contents::default();
-        for (Part { name, found, .. }, file) in self.parts.iter().zip(files) {
-            stored.insert(name.clone(), (Stamp::of(found), file));
-            contents.times.insert(name.clone(), modified(found));
-            contents.tree.add_file(name.clone(), file, found.mode());
+        let mut stored = StoredFiles::new();
+        let mut storing = Vec::new();
+        for (name, _) in moment.files() {
+            let store = if moment.version.listing.files.contains_key(name) { of_path } else { of_others };
+            match self.parts.get(name) {
+                Some(part) => storing.push(self.store_part(store, name, part, window.clone())),
+                None => stored.extend(self.stored.get(name).map(|file| (name.clone(), *file))),
+            }
         }
-        if let Some(content) = contents.tree.files.get("") {
-            return Ok(StoredCheckpoint { content: *content, is_directory: false });
-        }
-        contents.tree.attributes.links.extend(self.version.links.clone());
-        contents.tree.add_directories(self.version.directories.clone());
-        Ok(StoredCheckpoint { content: store.store_contents(&contents).await?, is_directory: true })
+        let new: Vec<_> = stream::iter(storing).buffer_unordered(MAX_PARALLEL_FILES).try_collect().await?;
+        stored.extend(new);
+        Ok(stored)
     }
 
     async fn store_part(
         &self,
         store: &dyn FileStore,
+        name: &str,
         part: &Part,
-        earlier: &StoredFiles,
         window: Window<2>,
-    ) -> Result<FileRef, RequestError> {
-        let _room = window.enter(part.found.len()).await;
-        let content = self.reader(part.offset.unwrap_or(0), part.found.len());
-        match (part.offset, earlier.get(&part.name)) {
-            (None, Some((_, file))) => Ok(*file),
-            (Some(_), Some((_, file))) => store.store_changes(content, *file).await,
-            (_, None) => store.store(content).await,
-        }
+    ) -> Result<(String, (Option<Entry>, FileRef)), RequestError> {
+        let _room = window.enter(part.entry.stamp.size()).await;
+        let file = match self.stored.get(name) {
+            Some((_, earlier)) => store.store_changes(self.reader(part), *earlier).await?,
+            None => store.store(self.reader(part)).await?,
+        };
+        Ok((name.to_owned(), ((!part.is_mapped).then_some(part.entry), file)))
     }
 
-    fn reader(&self, offset: u64, length: u64) -> FileReader {
-        let (bytes, end) = (Arc::clone(&self.bytes), offset + length);
-        let pieces = stream::iter((offset..end).step_by(PIECE_BYTES)).then(move |at| {
+    fn reader(&self, part: &Part) -> FileReader {
+        let mut pieces = Vec::new();
+        for range in &part.ranges {
+            pieces
+                .extend(range.clone().step_by(PIECE_BYTES).map(|at| (at, PIECE_BYTES.min((range.end - at) as usize))));
+        }
+        let bytes = Arc::clone(&self.bytes);
+        let pieces = stream::iter(pieces).then(move |(at, length)| {
             let bytes = Arc::clone(&bytes);
             with_rights_of(None, move || {
-                let mut piece = vec![0; PIECE_BYTES.min((end - at) as usize)];
+                let mut piece = vec![0; length];
                 bytes.read_exact_at(&mut piece, at).map(|()| Bytes::from(piece))
             })
         });
         Box::new(StreamReader::new(pieces.boxed()))
     }
+}
+
+struct PartReader<'a> {
+    bytes: &'a File,
+    ranges: Vec<Range<u64>>,
+}
+
+impl Read for PartReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let Some(range) = self.ranges.iter_mut().find(|range| range.start < range.end) else { return Ok(0) };
+        let most = buffer.len().min((range.end - range.start) as usize);
+        let length = self.bytes.read_at(&mut buffer[..most], range.start)?;
+        range.start += length as u64;
+        Ok(length)
+    }
+}
+
+/// Whether the file still begins with the content `id`, which it had in the state `entry`. Blocks.
+pub(super) fn begins_with(place: &Place, name: &str, entry: &Entry, id: ObjectId) -> bool {
+    let file = place.open(name, entry.links).ok().flatten();
+    file.is_some_and(|file| id_of(file, entry.stamp.size()).is_ok_and(|found| found == id))
+}
+
+/// Stores the file or directory to which the path leads. That is what `fetch --checkpoint` gives.
+pub(super) async fn store_root(
+    store: &dyn FileStore,
+    moment: &Moment,
+    files: &StoredFiles,
+) -> Result<StoredCheckpoint, RequestError> {
+    let version = &moment.version;
+    let mut contents = Contents::default();
+    let prefix = if version.is_directory() { format!("{}/", version.root) } else { String::new() };
+    add_entries(&mut contents, &version.listing, &prefix, files);
+    match contents.tree.files.get(&version.root) {
+        Some(content) if !version.is_directory() => Ok(StoredCheckpoint { content: *content, is_directory: false }),
+        Some(_) | None => Ok(StoredCheckpoint { content: store.store_contents(&contents).await?, is_directory: true }),
+    }
+}
+
+/// Describes the directory that the next attempt gets beside the root of the path.
+pub(super) async fn directory_of(
+    store: &dyn FileStore,
+    moment: &Moment,
+    files: &StoredFiles,
+) -> Result<Contents, RequestError> {
+    let mut contents = Contents::default();
+    add_entries(&mut contents, &moment.kept, "", files);
+    if moment.version.exceeds_root {
+        add_entries(&mut contents, &moment.version.listing, "", files);
+    }
+    if !moment.kept.deleted.is_empty() {
+        let list = store.store(Box::new(io::Cursor::new(moment.kept.deleted.join("\0")))).await?;
+        contents.tree.add_file(DELETED_FILE.to_owned(), list, USUAL_MODE);
+    }
+    Ok(contents)
+}
+
+/// Adds the entries below `prefix`, without that part of their paths.
+fn add_entries(contents: &mut Contents, listing: &Listing, prefix: &str, files: &StoredFiles) {
+    let inner = |name: &String| name.strip_prefix(prefix).map(str::to_owned);
+    for (name, entry) in &listing.files {
+        if let (Some(name), Some((_, file))) = (inner(name), files.get(name)) {
+            contents.times.insert(name.clone(), entry.modified);
+            contents.tree.add_file(name, *file, entry.mode);
+        }
+    }
+    let links = listing.links.iter().filter_map(|(name, target)| Some((inner(name)?, target.clone())));
+    contents.tree.attributes.links.extend(links);
+    contents.tree.add_directories(listing.directories.iter().filter_map(|(name, mode)| Some((inner(name)?, *mode))));
 }

@@ -1,46 +1,100 @@
-//! `Saver` stores the path of `--checkpoint` as the job's checkpoint, whenever the program has finished writing it.
+//! `Saver` stores the directory of a job with `--checkpoint` at one moment, whenever the program has finished that path.
 //!
-//! A good checkpoint is never replaced by a torn one. A version of the path counts only if all of these hold:
-//!
-//! - No process had a part of it open for writing, and nothing changed while it was copied.
-//! - A directory has stayed the same for [`QUIET_TIME`], because programs write its files one after the other.
-//! - The program has outlived the version by [`SURVIVAL_TIME`]. A killed writer also closes its file, and takes the job along.
-//! - A version that is much smaller than the last one needs [`DOUBT_TIME`] or a successor, because a job can outlive its writer.
-//!
-//! After the node's SIGTERM, a new version counts only if every process has handled the signal and exited by itself.
+//! - A save has the path, the other files that the job keeps, and its deletions. The next attempt starts with them.
+//! - The first try copies while the job runs. If a write spoils it, the job rests during the second one.
+//! - A copy is sent when the job has outlived it by [`SURVIVAL_TIME`], because a killed writer also closes its file.
+//! - After the end of the job, [`Saver::counts`] decides about the last version.
 
 mod copy;
+mod listing;
 mod restore;
+mod writers;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::sync::OnceLock;
+use std::io;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use rustix::process::Signal;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::copy::{LocalCopy, Obstacle, Place, StoredFiles, Version};
+use self::copy::{LocalCopy, StoredFiles};
+use self::listing::{Entry, Moment, Place, Version};
+use self::writers::{FileKey, Pause, Writers, key_of};
+use super::FileStore;
+use super::outputs::{Collected, NotStored};
 use crate::context::Core;
+use crate::drivers::foreign_files;
 use crate::pod::Pod;
+use crate::reaping::pod_marker::PodMarker;
+use crate::reaping::pod_processes::{PodProcesses, SEARCH_TIMEOUT};
+use flockwork_io::clock;
 use flockwork_model::attempt::Exit;
+use flockwork_model::file::FileRef;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::{PodEnd, PodEvent};
+use flockwork_model::report::StoredCheckpoint;
+use flockwork_model::stored::{Purpose, Save};
+use flockwork_model::tunnel::FilesFor;
 
-pub(super) use restore::{note_first_version, restore};
+pub(super) use restore::{note_first_version, parts_to_fetch, restore};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-const QUIET_TIME: Duration = Duration::from_secs(3);
 const SURVIVAL_TIME: Duration = Duration::from_secs(1);
+/// How long a directory must stay the same, because programs write its files one after the other.
+const QUIET_TIME: Duration = Duration::from_secs(3);
+/// How long a much smaller version must stay so, because a job can outlive its writer, or write in pieces.
 const DOUBT_TIME: Duration = Duration::from_secs(30);
+/// How long the program may take for the files that belong to a version, such as `best.pt` after `last.pt`.
+const COMPANION_TIME: Duration = Duration::from_secs(60);
+/// After this time a paused job runs on, and its copy counts only if it leaves the files alone.
+const MAX_PAUSE: Duration = Duration::from_secs(60);
 
-/// After a look or a save, the node pauses so many times as long as that has taken.
-const PAUSE_FACTOR: u32 = 15;
+/// After a look or a save, the node waits so many times as long as that has taken.
+const WAIT_FACTOR: u32 = 15;
 /// Each save writes several records, however small it is.
-const MIN_SAVE_PAUSE: Duration = Duration::from_secs(1);
+const MIN_SAVE_WAIT: Duration = Duration::from_secs(1);
+/// A slow upload causes no longer wait, because the job runs meanwhile.
+const MAX_UPLOAD_WAIT: Duration = Duration::from_secs(150);
 
 /// The user hears of an obstacle that has lasted this long.
 const WARNING_DELAY: Duration = Duration::from_secs(60);
+
+/// Why the path cannot be saved now.
+#[derive(Debug)]
+enum Obstacle {
+    Missing,
+    /// The file with this path in the job's directory is open for writing.
+    Open(String),
+    Changing,
+    Other(String),
+    /// The version only has to wait, or the last obstacle has not been tried again.
+    Known,
+}
+
+impl Obstacle {
+    fn describe(&self, path: &str) -> String {
+        match self {
+            Self::Missing => format!("`{path}` has not appeared in its directory"),
+            Self::Open(file) => format!("`{file}` is always open for writing"),
+            Self::Changing | Self::Known => {
+                format!("`{path}` or the files beside it keep changing: they must rest for some seconds after a save")
+            }
+            Self::Other(why) => format!("`{path}` cannot be saved: {why}"),
+        }
+    }
+}
+
+impl From<io::Error> for Obstacle {
+    fn from(error: io::Error) -> Self {
+        // A file that was listed a moment ago has been replaced.
+        if error.kind() == io::ErrorKind::NotFound { Self::Changing } else { Self::Other(error.to_string()) }
+    }
+}
 
 /// The news from the driver of a pod for the [`Saver`].
 #[derive(Debug, Default)]
@@ -48,31 +102,38 @@ pub(crate) struct CheckpointPath {
     /// The version with which the pod has started.
     restored: OnceLock<Version>,
     exited: CancellationToken,
-    has_ended_in_order: OnceLock<()>,
-    is_withheld: OnceLock<()>,
+    /// What the node's SIGTERM has hit, and when, in nanoseconds since 1970.
+    at_sigterm: OnceLock<(Writers, i64)>,
 }
 
 impl CheckpointPath {
-    /// Whether the pod has left a version that does not count. As an output, it would replace the user's good one.
-    pub(crate) fn is_withheld(&self) -> bool {
-        self.is_withheld.get().is_some()
-    }
-
     /// Handles the end of the pod's first process.
     pub(crate) fn handle_exit(&self) {
         self.exited.cancel();
     }
+}
 
-    /// Handles the end of a pod whose `processes` all had a handler for the node's SIGTERM.
-    pub(crate) fn handle_end_after_sigterm(&self, processes: usize, exit: Exit) {
-        // A shell reports a killed child by a code above 128.
-        if matches!(exit, Exit::Code(code) if code <= 128 || processes == 1) {
-            self.has_ended_in_order.get_or_init(|| ());
-        }
+/// Notes which files the job is writing, and then sends SIGTERM by `terminate`.
+pub(crate) async fn note_sigterm(core: &Core, pod: &Pod, key: AttemptKey, terminate: impl Future<Output = ()>) {
+    let writers = if pod.spec().checkpoint.is_some() { Some(find_writers(core, pod, key).await) } else { None };
+    terminate.await;
+    if let Some(writers) = writers.filter(|writers| !writers.is_incomplete) {
+        pod.checkpoint_path.at_sigterm.get_or_init(|| (writers, clock::wall().unix_ms().cast_signed() * 1_000_000));
     }
 }
 
-/// Saves `path` while the pod is `running`, and once more unless the job has succeeded.
+fn processes_of(core: &Core, pod: &Pod, key: AttemptKey) -> PodProcesses {
+    PodProcesses::of(pod.entrance.first_process(), PodMarker { origin: core.origin.clone(), key })
+}
+
+async fn find_writers(core: &Core, pod: &Pod, key: AttemptKey) -> Writers {
+    let (mut processes, rights) = (processes_of(core, pod, key), pod.sandbox.rights().cloned());
+    let finding = spawn_blocking(move || Writers::find(&mut processes, rights.as_ref()));
+    let found = timeout(SEARCH_TIMEOUT, finding).await.ok().and_then(Result::ok);
+    found.unwrap_or_else(|| Writers { is_incomplete: true, ..Writers::default() })
+}
+
+/// Saves `path` while the pod is `running`, and once more at its end.
 pub(crate) async fn save_beside(
     core: &Core,
     pod: &Pod,
@@ -83,22 +144,14 @@ pub(crate) async fn save_beside(
     if pod.session.rank.get().is_some_and(|rank| rank.number > 0) {
         return running.await;
     }
-    let mut saver = Saver { core, pod, key, path, state: State::default() };
+    let mut saver = Saver { core, pod, key, path, changed_at: Instant::now(), state: State::default() };
     let end = tokio::select! {
         biased;
         end = running => end,
         never = saver.watch() => match never {},
     };
-    let has_exited_well = end == PodEnd::Exited(Exit::Code(0));
-    if has_exited_well {
-        pod.checkpoint_path.has_ended_in_order.get_or_init(|| ());
-    }
-    if has_exited_well && !pod.spec().restart {
-        if let Some(warning) = saver.state.warning.filter(|_| !pod.session.has_sent_checkpoint()) {
-            pod.add_note(Note::new(NoteKind::UnsavedCheckpoint, warning));
-        }
-    } else if pod.session.has_started() {
-        core.storing.closed.run_until_cancelled(core.storing.first_tries.track_future(saver.save_last())).await;
+    if pod.session.has_started() {
+        core.storing.closed.run_until_cancelled(core.storing.first_tries.track_future(saver.save_last(&end))).await;
     }
     end
 }
@@ -108,185 +161,469 @@ struct Saver<'a> {
     pod: &'a Pod,
     key: AttemptKey,
     path: &'a str,
+    /// When a look has last found the path changed.
+    changed_at: Instant,
     state: State,
 }
 
 #[derive(Default)]
 struct State {
-    /// The version that the cluster has, and its files.
-    saved: Option<Version>,
-    files: StoredFiles,
-    /// The newest version that counts. Its copy may wait for the end of a pause.
+    /// The moment that the cluster has, and its files.
+    saved: Option<Moment>,
+    files: Arc<StoredFiles>,
+    /// The files of the path that were new in that save.
+    rewritten: BTreeSet<String>,
+    /// Whether files that belong to the saved version have come after its save.
+    lacks_companions: bool,
+    /// The version at the last look, and since when it is closed.
+    seen: Option<Version>,
+    closed_since: Option<Instant>,
+    /// The newest version that has counted while the job ran. Its copy may still wait for `next_save_at`.
     finished: Option<Version>,
+    /// The size of a much smaller version, and since when the path has about that size.
+    doubted: Option<(u64, Instant)>,
+    writers: Writers,
+    /// Since when each of these files is open without having shrunk.
+    open_since: BTreeMap<FileKey, Instant>,
+    /// Since when the save waits for open files beside the path.
+    held_since: Option<Instant>,
+    /// The copy of a first try that a write has spoiled.
+    spoiled: Option<LocalCopy>,
     /// A copy that counts, until the cluster has it.
-    unsent: Option<LocalCopy>,
-    /// The last version of a directory, and since when it has stayed so.
-    seen: Option<(Version, Instant)>,
-    /// The last version that was too small, and since when it has been there.
-    doubted: Option<(Version, Instant)>,
-    paused_until: Option<Instant>,
-    /// A write has spoiled the last copy, so the next one lets writers wait.
-    blocks_writers: bool,
+    unsent: Option<(Moment, LocalCopy)>,
+    /// The time that the tries of the present save have taken.
+    work: Duration,
+    next_save_at: Option<Instant>,
+    next_review_at: Option<Instant>,
     has_failed_save: bool,
-    was_writing_at_signal: bool,
+    has_ended: bool,
     obstructed_since: Option<Instant>,
     warning: Option<String>,
+}
+
+fn is_much_smaller(size: u64, other: u64) -> bool {
+    size < other - other / 10
 }
 
 impl Saver<'_> {
     async fn watch(&mut self) -> Infallible {
         let pod = self.pod;
         let stopping = pod.session.stopping.run_until_cancelled(self.keep_saving());
-        if pod.checkpoint_path.exited.run_until_cancelled(stopping).await.is_some() {
-            // A handler that exits at once leaves half a file, although no process was killed.
-            self.state.was_writing_at_signal = true;
-            self.state.was_writing_at_signal = self.new_version().await.is_err();
-        }
+        pod.checkpoint_path.exited.run_until_cancelled(stopping).await;
         std::future::pending().await
     }
 
     async fn keep_saving(&mut self) -> Infallible {
-        let mut pause = LOOK_INTERVAL;
+        let mut wait = LOOK_INTERVAL;
         loop {
-            sleep(pause).await;
+            sleep(wait).await;
             if !self.pod.session.has_started() {
                 continue;
             }
             let begun = Instant::now();
-            let version = self.new_version().await;
-            pause = LOOK_INTERVAL.max(begun.elapsed() * PAUSE_FACTOR);
-            let outcome = match version {
-                Ok(Some(version)) => self.save(version).await,
-                unchanged => unchanged.map(drop),
-            };
+            let is_due = self.is_due().await;
+            wait = (begun.elapsed() * WAIT_FACTOR).clamp(LOOK_INTERVAL, DOUBT_TIME);
+            let outcome = if matches!(is_due, Ok(true)) { self.save().await } else { is_due.map(drop) };
             self.warn(outcome.err());
         }
     }
 
     fn saved(&self) -> Option<&Version> {
-        self.state.saved.as_ref().or(self.pod.checkpoint_path.restored.get())
+        self.state.saved.as_ref().map(|moment| &moment.version).or(self.pod.checkpoint_path.restored.get())
     }
 
     fn place(&self) -> Result<Place, Obstacle> {
-        Place::of(self.pod, self.path).ok_or(Obstacle::Missing)
+        Ok(Place::new(self.pod, self.pod.work_dir_path().ok_or(Obstacle::Missing)?, self.path))
     }
 
-    /// Returns the present version if it is not saved yet, and the program seems to have finished it.
-    async fn new_version(&mut self) -> Result<Option<Version>, Obstacle> {
-        let version = match self.place()?.look().await {
-            Err(Obstacle::Missing) if self.saved().is_some() => return Ok(None),
+    /// Whether the program seems to have finished something that is not saved yet.
+    async fn is_due(&mut self) -> Result<bool, Obstacle> {
+        let version = match self.place()?.version().await {
+            Err(Obstacle::Missing) => {
+                self.review().await;
+                return if self.saved().is_some() { Ok(false) } else { Err(Obstacle::Missing) };
+            }
             version => version?,
         };
         if Some(&version) == self.saved() {
-            return Ok(None);
-        }
-        if Some(&version) == self.state.finished.as_ref() {
-            return Ok(Some(version));
-        }
-        if version.is_directory() {
-            self.state.seen.take_if(|(seen, _)| *seen != version);
-            let (_, since) = self.state.seen.get_or_insert_with(|| (version.clone(), Instant::now()));
-            if since.elapsed() < QUIET_TIME {
-                return Err(Obstacle::Changing);
+            if self.review().await {
+                self.state.lacks_companions = self.has_new_companions().await.unwrap_or(true);
             }
+            return Ok(self.state.lacks_companions);
         }
-        let version = self.place()?.check_closed(version).await?;
-        if self.is_in_doubt(&version) { Err(Obstacle::Known) } else { Ok(Some(version)) }
+        self.check_version(version, false).await.map(|()| true)
     }
 
-    /// A program whose state has really shrunk soon writes another version that is no smaller.
-    fn is_in_doubt(&mut self, version: &Version) -> bool {
-        let doubted = self.state.doubted.take();
-        let last = self.state.finished.as_ref().or(self.saved());
-        if !last.is_some_and(|last| version.is_much_smaller_than(last)) {
+    /// Looks at the open files now and then, to learn which are logs. Returns whether to look for companions too.
+    async fn review(&mut self) -> bool {
+        let (now, age) = (Instant::now(), self.changed_at.elapsed());
+        if self.state.next_review_at > Some(now) {
             return false;
         }
-        let since = match doubted {
-            Some((same, since)) if same == *version => since,
-            Some((earlier, _)) if !version.is_much_smaller_than(&earlier) => return false,
-            Some(_) | None => Instant::now(),
-        };
-        self.state.doubted = Some((version.clone(), since));
-        since.elapsed() < DOUBT_TIME
+        self.state.next_review_at = Some(now + age.clamp(SURVIVAL_TIME, COMPANION_TIME));
+        self.update_writers().await;
+        age < COMPANION_TIME && !self.state.lacks_companions
     }
 
-    async fn save(&mut self, version: Version) -> Result<(), Obstacle> {
-        let begun = Instant::now();
-        if self.state.paused_until > Some(begun) {
-            if Some(&version) != self.state.finished.as_ref() {
-                sleep(SURVIVAL_TIME).await;
-                self.state.finished = Some(version);
+    /// Whether the job has done more than append to its logs since the last save.
+    async fn has_new_companions(&self) -> Result<bool, Obstacle> {
+        let Some(saved) = self.state.saved.as_ref().filter(|_| self.pod.spec().keeps_files()) else { return Ok(false) };
+        let place = self.place()?;
+        let (before, now) = (&saved.kept, place.moment(self.pod).await?.kept);
+        if !before.files.keys().eq(now.files.keys()) || before.links != now.links {
+            return Ok(true);
+        }
+        let mut grown = Vec::new();
+        for ((name, earlier), entry) in before.files.iter().zip(now.files.values()) {
+            if entry != earlier && !entry.is_longer_than(earlier) {
+                return Ok(true);
             }
+            if entry != earlier && !self.is_log(name, entry) {
+                grown.extend(self.state.files.get(name).map(|(_, file)| (name.clone(), *earlier, file.id)));
+            }
+        }
+        let is_rewritten = move |place: &Place| {
+            Ok(grown.iter().any(|(name, earlier, id)| !copy::begins_with(place, name, earlier, *id)))
+        };
+        place.with_job_rights(is_rewritten).await
+    }
+
+    async fn update_writers(&mut self) {
+        let writers = find_writers(self.core, self.pod, self.key).await;
+        let state = &mut self.state;
+        let size_in = |writers: &Writers, key: &FileKey| writers.files.get(key).map(|writer| writer.size);
+        state.open_since.retain(|key, _| size_in(&writers, key) >= size_in(&state.writers, key));
+        for key in writers.files.keys() {
+            state.open_since.entry(key.clone()).or_insert_with(Instant::now);
+        }
+        state.writers = writers;
+    }
+
+    /// A heuristic: a log is open for appending, or has been open since well before the path has changed.
+    fn is_log(&self, name: &str, entry: &Entry) -> bool {
+        let since = self.state.open_since.get(&key_of(name, entry.stamp.inode()));
+        let is_old = since.is_some_and(|at| *at + SURVIVAL_TIME < self.changed_at && at.elapsed() >= QUIET_TIME);
+        is_old || self.state.writers.of(name, entry).is_some_and(|writer| writer.appends)
+    }
+
+    /// Checks that the program has finished a version, which must have been listed before this call.
+    async fn check_version(&mut self, version: Version, needs_writers: bool) -> Result<(), Obstacle> {
+        if Some(&version) != self.state.seen.as_ref() {
+            self.state.seen = Some(version.clone());
+            self.state.closed_since = None;
+            self.state.next_review_at = None;
+            self.changed_at = Instant::now();
+        }
+        if needs_writers || self.state.closed_since.is_none() {
+            self.update_writers().await;
+        }
+        for (name, entry) in &version.listing.files {
+            if self.state.writers.of(name, entry).is_some() && !name.ends_with("-journal") {
+                self.state.closed_since = None;
+                return Err(Obstacle::Open(name.clone()));
+            }
+        }
+        let age = self.state.closed_since.get_or_insert_with(Instant::now).elapsed();
+        let needs_rest = version.is_directory() || self.state.writers.is_incomplete && !version.is_atomic(self.saved());
+        if needs_rest && age < QUIET_TIME {
+            return Err(Obstacle::Changing);
+        }
+        if self.is_in_doubt(&version) {
+            return Err(Obstacle::Known);
+        }
+        if age >= SURVIVAL_TIME {
+            self.state.finished = Some(version);
+        }
+        Ok(())
+    }
+
+    fn is_in_doubt(&mut self, version: &Version) -> bool {
+        let size = version.size();
+        let last = self.state.finished.as_ref().or(self.saved());
+        if version.is_atomic(last) || !last.is_some_and(|last| is_much_smaller(size, last.size())) {
+            self.state.doubted = None;
+            return false;
+        }
+        self.state.doubted.take_if(|(earlier, _)| is_much_smaller(*earlier, size) || is_much_smaller(size, *earlier));
+        self.state.doubted.get_or_insert_with(|| (size, Instant::now())).1.elapsed() < DOUBT_TIME
+    }
+
+    /// Lists the directory, unless the program is still writing the path or a file that belongs to it.
+    async fn finished_moment(&mut self, place: &Place) -> Result<Moment, Obstacle> {
+        let moment = place.moment(self.pod).await?;
+        if !self.state.has_ended {
+            self.check_version(moment.version.clone(), true).await?;
+        }
+        let is_unfinished = |(name, entry): &(&String, &Entry)| {
+            self.state.writers.of(name, entry).is_some() && !self.is_log(name, entry)
+        };
+        let unfinished = moment.files().find(is_unfinished).map(|(name, _)| name.clone());
+        match unfinished {
+            Some(name) if self.state.has_ended => Err(Obstacle::Other(format!("the end has cut `{name}` short"))),
+            Some(_) if self.state.held_since.get_or_insert_with(Instant::now).elapsed() < COMPANION_TIME => {
+                Err(Obstacle::Known)
+            }
+            Some(_) | None => Ok(moment),
+        }
+    }
+
+    async fn copy_moment(&mut self, place: &Place) -> Result<(Moment, LocalCopy), Obstacle> {
+        let moment = self.finished_moment(place).await?;
+        let mut copy = match self.state.spoiled.take() {
+            Some(copy) => copy,
+            None => LocalCopy::new(place, Arc::clone(&self.state.files)).await?,
+        };
+        let writers = self.state.writers.clone();
+        place.with_job_rights(move |place| copy.copy(place, &moment, &writers).map(|()| (moment, copy))).await
+    }
+
+    /// Returns a copy of the directory at one moment.
+    async fn capture(&mut self) -> Result<(Moment, LocalCopy), Obstacle> {
+        let (core, pod, place) = (self.core, self.pod, self.place()?);
+        foreign_files::open_outputs(core, pod).await.map_err(|error| Obstacle::Other(error.reason))?;
+        // A terminal would show the stop, and the other ranks would take this one for lost.
+        let may_pause = !pod.spec().terminal && pod.rank.is_none();
+        let is_second_try = self.state.spoiled.is_some();
+        let mut pause = None;
+        if is_second_try && may_pause && !self.state.has_ended {
+            self.finished_moment(&place).await?;
+            let (mut processes, gate) = (processes_of(core, pod, self.key), Arc::clone(&core.gate).read_owned().await);
+            let stops_heartbeat_timeout = pod.session.begin_wait();
+            let begun = spawn_blocking(move || Pause::begin(&mut processes, gate)).await;
+            pause = begun.ok().map(|pause| (pause, stops_heartbeat_timeout));
+        }
+        let (moment, mut copy) = {
+            let mut copying = Box::pin(self.copy_moment(&place));
+            match timeout(MAX_PAUSE, &mut copying).await {
+                Ok(copied) => copied?,
+                Err(_) => {
+                    pause = None;
+                    copying.await?
+                }
+            }
+        };
+        let has_rested = pause.take().is_some_and(|(pause, _)| pause.is_complete) && !self.state.writers.is_incomplete;
+        if !has_rested && !self.state.has_ended {
+            match place.moment(pod).await {
+                Ok(later) => copy.compare(&moment, &later),
+                Err(_) => copy.is_spoiled = true,
+            }
+            copy.is_spoiled |= may_pause && !is_second_try && copy.has_mapped_file();
+        }
+        let check = move |place: &Place| {
+            copy.check_grown(place, &moment);
+            Ok((moment, copy))
+        };
+        let (moment, copy) = place.with_job_rights(check).await?;
+        if !copy.is_spoiled {
+            return Ok((moment, copy));
+        }
+        if !is_second_try {
+            self.state.spoiled = Some(copy);
+        }
+        Err(Obstacle::Changing)
+    }
+
+    async fn save(&mut self) -> Result<(), Obstacle> {
+        let begun = Instant::now();
+        if self.state.next_save_at > Some(begun) {
             return if self.state.has_failed_save { Err(Obstacle::Known) } else { Ok(()) };
         }
+        let is_first_try = self.state.spoiled.is_none();
+        let captured = self.capture().await;
+        self.state.work += begun.elapsed();
         self.state.has_failed_save = true;
-        let copied = self.place()?.copy(version, self.state.files.clone(), self.state.blocks_writers).await;
-        let mut work = begun.elapsed();
-        self.state.paused_until = Some(Instant::now() + work * PAUSE_FACTOR);
-        self.state.blocks_writers |= matches!(copied, Err(Obstacle::Changing));
-        let copy = copied?;
+        // The second try follows at once, while most of the first copy is still up to date.
+        if is_first_try && self.state.spoiled.is_some() {
+            return captured.map(drop);
+        }
+        let wait = std::mem::take(&mut self.state.work) * WAIT_FACTOR;
+        self.state.next_save_at = Some(Instant::now() + wait);
+        let (moment, copy) = captured?;
         sleep(SURVIVAL_TIME).await;
-        self.state.finished = Some(copy.version().clone());
-        self.state.unsent = Some(copy);
+        self.state.finished = Some(moment.version.clone());
+        self.state.unsent = Some((moment, copy));
         let begun = Instant::now();
         let sent = self.send().await;
         self.state.has_failed_save = sent.is_err();
-        work += begun.elapsed();
-        self.state.paused_until = Some(Instant::now() + MIN_SAVE_PAUSE.max(work * PAUSE_FACTOR));
+        let wait = wait.max(MAX_UPLOAD_WAIT.min(wait + begun.elapsed() * WAIT_FACTOR));
+        self.state.next_save_at = Some(Instant::now() + wait.max(MIN_SAVE_WAIT));
         sent
     }
 
     async fn send(&mut self) -> Result<(), Obstacle> {
-        let Some(copy) = &self.state.unsent else { return Ok(()) };
+        let Some((moment, copy)) = &self.state.unsent else { return Ok(()) };
         let mut files = StoredFiles::default();
-        let earlier = &self.state.files;
-        let sent = self.pod.session.save_for_pod(|store| copy.store(store, earlier, &mut files)).await;
+        let sent = self.pod.session.save_for_pod(|store| self.store(store, moment, copy, &mut files)).await;
         // After a failure, the cluster may lack pieces that seemed to be stored.
-        self.state.files = if sent.is_ok() { files } else { StoredFiles::default() };
-        let copy = self.state.unsent.take();
+        self.state.files = if sent.is_ok() { Arc::new(files) } else { Arc::default() };
+        let moment = self.state.unsent.take().map(|(moment, _)| moment);
         sent.map_err(Obstacle::Other)?;
-        self.state.saved = copy.map(|copy| copy.version().clone());
+        for (name, (entry, file)) in self.state.files.iter() {
+            if let Some(Entry { stamp, mode, modified, changed, .. }) = *entry {
+                self.pod.outputs.note_saved(name, (stamp, changed.0, changed.1), *file, mode, modified);
+            }
+        }
+        self.state.rewritten = moment.iter().flat_map(|moment| moment.version.changes_since(self.saved())).collect();
+        self.state.saved = moment;
+        self.state.lacks_companions = false;
+        self.state.held_since = None;
         Ok(())
     }
 
-    /// Saves the newest version that counts, after the processes have ended.
-    async fn save_last(&mut self) {
-        let pod = self.pod;
-        let was_killed = pod.session.grace_use.lock().was_killed || pod.facts.out_of_memory.get().is_some();
-        let risks_good_one = self.state.was_writing_at_signal && self.saved().is_some();
-        let is_orderly = pod.checkpoint_path.has_ended_in_order.get().is_some() && !was_killed && !risks_good_one;
-        let Ok(place) = self.place() else { return };
-        let new = place.clone().look().await.ok().filter(|version| Some(version) != self.saved());
-        let new = new.filter(|version| self.state.unsent.as_ref().is_none_or(|copy| copy.version() != version));
-        let counts = is_orderly || new == self.state.finished;
-        if let Some(version) = new.clone().filter(|_| counts)
-            && let Ok(copy) = place.copy(version, self.state.files.clone(), false).await
-        {
-            self.state.unsent = Some(copy);
-        }
-        if let Err(obstacle) = self.send().await {
-            pod.add_note(Note::new(
-                NoteKind::UnsavedCheckpoint,
-                format!("its last checkpoint is not saved: {}", obstacle.describe(self.path)),
-            ));
-        } else if new.is_some() && !counts {
-            let kept = if self.saved().is_some() { ", so the one before stays the checkpoint" } else { "" };
-            let cause = match pod.session.stopping.is_cancelled() {
-                true => {
-                    "the signal has hit a write, or has killed a process such as a shell: start the program with `exec`"
+    /// Stores the root of the path, and the directory beside it. Puts all their files into `files`.
+    async fn store(
+        &self,
+        of_path: Arc<dyn FileStore>,
+        moment: &Moment,
+        copy: &LocalCopy,
+        files: &mut StoredFiles,
+    ) -> Result<(StoredCheckpoint, Option<(FileRef, Save)>), NotStored> {
+        let (pod, key) = (self.pod, self.key);
+        // A node of version 0.8.0 restores only the path, so it needs this directory for as long as the job.
+        let save = pod.session.saves.next_files(key.claim);
+        let store = self.core.files.get().and_then(|store| store.for_purpose(Purpose::Save(save), Arc::default()));
+        let store = store.unwrap_or_else(|| Arc::clone(&of_path));
+        let storing = async {
+            *files = copy.store(moment, &*of_path, &*store).await?;
+            let root = copy::store_root(&*of_path, moment, files).await?;
+            let contents = copy::directory_of(&*store, moment, files).await?;
+            let mut all = Collected { contents, notes: Vec::new() };
+            if let (Some(rank), Some(cluster), true) = (&pod.rank, self.core.cluster.get(), pod.spec().keeps_files()) {
+                if !self.state.has_ended {
+                    rank.add_live_files(&mut all, &**cluster, key, FilesFor::Checkpoint).await?;
+                } else if rank.has_all_left_files() {
+                    rank.add_left_files(&mut all, &**cluster).await?;
+                } else {
+                    return Err(NotStored::lasting("the files of a rank are lost"));
                 }
-                false => "the job has ended right after it",
-            };
-            pod.add_note(Note::new(
-                NoteKind::UnsavedCheckpoint,
-                format!("the last version of `{}` may be torn{kept} ({cause})", self.path),
-            ));
-            if self.saved().is_some() {
-                pod.checkpoint_path.is_withheld.get_or_init(|| ());
+            }
+            if let Some(note) = all.notes.iter().find(|note| note.kind == NoteKind::StaleFiles) {
+                return Err(NotStored::lasting(note));
+            }
+            if all.contents.tree.entries() == 0 && moment.kept.deleted.is_empty() {
+                return Ok((root, None));
+            }
+            Ok::<_, NotStored>((root, Some((store.store_contents(&all.contents).await?, save))))
+        };
+        let stored = storing.await;
+        pod.session.check_copies(&*store);
+        if stored.as_ref().is_err_and(|error| error.lacks_space) {
+            self.core.registry.report(PodEvent::SaveAbandoned { key, save });
+        }
+        stored
+    }
+
+    /// Whether something else than the node's SIGTERM may have killed a process in the middle of a write.
+    fn was_killed(&self, end: &PodEnd) -> bool {
+        let pod = self.pod;
+        let has_sigterm = pod.checkpoint_path.at_sigterm.get().is_some();
+        let is_other_signal = |signal: i32| !has_sigterm || signal != Signal::TERM.as_raw();
+        let has_died = match end {
+            // A shell adds 128 to the signal that has killed its child.
+            PodEnd::Exited(Exit::Code(code)) | PodEnd::Stopped(Exit::Code(code)) => {
+                (129..=192).contains(code) && is_other_signal(code - 128)
+            }
+            PodEnd::Exited(Exit::Signal(signal)) | PodEnd::Stopped(Exit::Signal(signal)) => is_other_signal(*signal),
+            PodEnd::Exited(_) | PodEnd::Stopped(_) | PodEnd::Silent(_) => !has_sigterm,
+            PodEnd::ResultLost
+            | PodEnd::KilledByGuard
+            | PodEnd::CouldNotStart { .. }
+            | PodEnd::NodeCannotStart { .. } => true,
+        };
+        has_died || pod.session.grace_use.lock().was_killed || pod.facts.out_of_memory.get().is_some()
+    }
+
+    /// Whether the version that the job has left is whole. It is if its writer was not killed.
+    fn counts(&self, version: &Version, end: &PodEnd) -> bool {
+        let saved = self.saved();
+        if Some(version) == self.state.finished.as_ref() || version.is_atomic(saved) {
+            return true;
+        }
+        if self.was_killed(end) {
+            return false;
+        }
+        let mut has_chosen_end = self.pod.session.has_requeued.get().is_some();
+        if let Some((writers, at)) = self.pod.checkpoint_path.at_sigterm.get() {
+            // A handler that exits at once also leaves half a file.
+            let is_smaller = saved.is_some_and(|saved| version.size() < saved.size());
+            let mut open = version.listing.files.iter().filter_map(|(name, entry)| writers.of(name, entry));
+            let may_lack_files = version.is_directory() && writers.has_victim_of_sigterm && version.modified() <= *at;
+            if open.any(|writer| !writer.survives_sigterm || is_smaller) || may_lack_files && !has_chosen_end {
+                return false;
             }
         }
-        // The other files of the pod are finished only if it has ended in order.
-        pod.session.grace_use.lock().saved_checkpoint &= is_orderly;
+        has_chosen_end |= *end == PodEnd::Exited(Exit::Code(0));
+        // An exception closes the file too, and a script can hide the death of its child.
+        let has_shrunk = saved.is_some_and(|saved| is_much_smaller(version.size(), saved.size()));
+        let (changed, rewritten) = (version.changes_since(saved), &self.state.rewritten);
+        let is_old = |name: &String| version.listing.files.contains_key(name) && !changed.contains(name);
+        let is_mixed = !changed.is_disjoint(rewritten) && rewritten.iter().any(is_old);
+        has_chosen_end || !(has_shrunk || is_mixed)
+    }
+
+    /// Saves the newest version that counts, after the processes have ended.
+    async fn save_last(&mut self, end: &PodEnd) {
+        let pod = self.pod;
+        self.state.has_ended = true;
+        self.state.spoiled = None;
+        let mut outcome = self.capture_last(end).await;
+        if let Err(obstacle) = self.send().await {
+            outcome = Err(obstacle);
+        }
+        let is_success = *end == PodEnd::Exited(Exit::Code(0));
+        let text = match outcome {
+            Ok(()) | Err(Obstacle::Missing) => {
+                self.state.warning.take().filter(|_| is_success && !pod.session.has_sent_checkpoint())
+            }
+            Err(Obstacle::Known) => {
+                let kept = if self.saved().is_some() { ", so the one before stays the checkpoint" } else { "" };
+                Some(format!("the last version of `{}` may be torn{kept}", self.path))
+            }
+            Err(obstacle) => Some(format!("its last checkpoint is not saved: {}", obstacle.describe(self.path))),
+        };
+        if let Some(text) = text {
+            pod.add_note(Note::new(NoteKind::UnsavedCheckpoint, text));
+        }
+    }
+
+    /// The error is [`Obstacle::Known`] if the last version does not count.
+    async fn capture_last(&mut self, end: &PodEnd) -> Result<(), Obstacle> {
+        let (pod, place) = (self.pod, self.place()?);
+        let version = place.version().await?;
+        let has_exited_well = *end == PodEnd::Exited(Exit::Code(0));
+        let has_requeued = pod.session.has_requeued.get().is_some();
+        let goes_on = has_requeued || has_exited_well && pod.spec().restart;
+        let is_saved = Some(&version) == self.saved();
+        if is_saved && !goes_on && (has_exited_well || !self.state.lacks_companions) {
+            return Ok(());
+        }
+        // A short job returns the path with its other files, and has no older checkpoint that `fetch` could give.
+        if has_exited_well && !goes_on && !pod.session.has_sent_checkpoint() && self.state.unsent.is_none() {
+            let kept = place.moment(pod).await?.kept;
+            if self.saved().is_none() && version.listing.files.keys().all(|name| kept.files.contains_key(name)) {
+                return Ok(());
+            }
+        }
+        if !is_saved && !self.counts(&version, end) {
+            return Err(Obstacle::Known);
+        }
+        // If the end has hit a companion of this version, the earlier save is the better one.
+        let last_seen = std::mem::take(&mut self.state.writers);
+        if self.saved().is_some() && !has_requeued {
+            match pod.checkpoint_path.at_sigterm.get() {
+                Some((writers, at)) if version.modified() <= *at => {
+                    self.state.writers = writers.clone();
+                    self.state.writers.files.retain(|_, writer| !writer.survives_sigterm);
+                }
+                None if self.was_killed(end) && Some(&version) == self.state.seen.as_ref() => {
+                    self.state.writers = last_seen;
+                }
+                Some(_) | None => {}
+            }
+        }
+        self.state.unsent = Some(self.capture().await?);
+        Ok(())
     }
 
     fn warn(&mut self, obstacle: Option<Obstacle>) {
@@ -295,7 +632,8 @@ impl Saver<'_> {
             Some(obstacle) => {
                 let since = self.state.obstructed_since.get_or_insert_with(Instant::now);
                 // A program that opens and closes the file all the time must not cause a write of the record each time.
-                if since.elapsed() < WARNING_DELAY || self.state.warning.is_some() && obstacle.is_write() {
+                let is_write = matches!(obstacle, Obstacle::Open(_) | Obstacle::Changing);
+                if since.elapsed() < WARNING_DELAY || self.state.warning.is_some() && is_write {
                     return;
                 }
                 let effect = if self.saved().is_some() { "its newest work" } else { "it" };

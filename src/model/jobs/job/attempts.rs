@@ -68,6 +68,7 @@ impl Job {
             file_times: None,
             flow: None,
             has_unstored_files: false,
+            has_whole_directory: false,
             is_straggler: false,
             lacked_copies: false,
             memory_kill: None,

@@ -66,7 +66,9 @@ impl Runner {
                         let notes: Vec<_> =
                             start_note.into_iter().chain(checkpoint_notes::advice(record, key.claim)).collect();
                         record.start_with_note(dot, key.claim, at, remark(&notes, false));
-                        if continues.is_some() && record.spec().keeps_files() {
+                        if record.spec().checkpoint.is_some() {
+                            record.update_attempt(dot, key.claim, |attempt| attempt.has_whole_directory = true);
+                        } else if continues.is_some() && record.spec().keeps_files() {
                             record.update_attempt(dot, key.claim, |attempt| attempt.continues = continues);
                         }
                     });

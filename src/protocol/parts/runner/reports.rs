@@ -9,10 +9,12 @@
 use flockwork_model::attempt::Phase;
 use flockwork_model::blob::Blob;
 use flockwork_model::end_cause::EndCause;
+use flockwork_model::file::FileRef;
 use flockwork_model::id::AttemptKey;
 use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::PodEnd;
 use flockwork_model::report::{Checkpoint, LogTails, ResultRef, StoredCheckpoint};
+use flockwork_model::saved_work::CheckpointFiles;
 use flockwork_model::time::{Now, Timestamp};
 
 use super::Runner;
@@ -30,6 +32,7 @@ struct SavedWork {
     at: Timestamp,
     blob: Blob,
     stored: Option<StoredCheckpoint>,
+    directory: Option<FileRef>,
 }
 
 impl Runner {
@@ -59,11 +62,18 @@ impl Runner {
                 }
             }
             PodReport::Checkpoint { answer, serial, at, blob } => {
-                self.save_checkpoint(base, now, key, answer, SavedWork { serial, at, blob, stored: None });
+                self.save_checkpoint(
+                    base,
+                    now,
+                    key,
+                    answer,
+                    SavedWork { serial, at, blob, stored: None, directory: None },
+                );
             }
-            PodReport::StoredCheckpoint { answer, serial, at, stored } => {
+            PodReport::StoredCheckpoint { answer, serial, at, stored, directory } => {
                 let blob = Blob::new(StoredCheckpoint::STAND_IN);
-                self.save_checkpoint(base, now, key, answer, SavedWork { serial, at, blob, stored: Some(stored) });
+                let work = SavedWork { serial, at, blob, stored: Some(stored), directory };
+                self.save_checkpoint(base, now, key, answer, work);
             }
             PodReport::Result { answer, serial, blob } => {
                 if self.is_over(base, key) {
@@ -96,7 +106,7 @@ impl Runner {
         if self.is_stale(base, key) {
             return base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Stale) });
         }
-        let SavedWork { serial, at, blob, stored } = work;
+        let SavedWork { serial, at, blob, stored, directory } = work;
         let resumed = self.pods.get(key.claim).and_then(|pod| pod.resumed);
         let record = base.replica.unpack_cached(key.job).map(|held| held.record());
         let Some(claim) = record.as_ref().and_then(|record| record.attempts.get(&key.claim)) else {
@@ -122,8 +132,16 @@ impl Runner {
         };
         base.replica.keep_own_blobs(&base.cluster, now, [blob]);
         let mut is_newest = false;
-        base.replica
-            .write(&base.cluster, now, key.job, |record, dot| is_newest = record.save_checkpoint(dot, checkpoint));
+        base.replica.write(&base.cluster, now, key.job, |record, dot| {
+            is_newest = record.save_checkpoint(dot, checkpoint);
+            // One write has both, so no replica pairs the path with the files of another moment.
+            if is_newest && record.spec().checkpoint.is_some() {
+                record.update_attempt(dot, key.claim, |attempt| {
+                    let serial = attempt.checkpoint_files.map_or(0, |files| files.serial) + 1;
+                    attempt.checkpoint_files = Some(CheckpointFiles { serial, directory, is_behind: false });
+                });
+            }
+        });
         base.replica.drop_unreferenced_blobs();
         if !is_newest {
             return base.replica.emit(Effect::AnswerPod { answer, result: Err(Rejected::Overtaken) });

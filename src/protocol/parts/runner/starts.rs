@@ -246,6 +246,7 @@ impl Runner {
                 Some(own) => own.stored,
                 None => record.spec().resumed_work().map(|work| work.stored_checkpoint()),
             },
+            saved_files: record.files_to_restore(saved.filter(|_| has_content).map(|checkpoint| checkpoint.claim)),
             gpus: gpus_of(base, claim),
             rank: None,
             threads,

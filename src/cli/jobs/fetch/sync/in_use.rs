@@ -6,22 +6,16 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::Read;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use flockwork_io::databases::JOURNAL_ENDINGS;
 use flockwork_io::procfs;
 use parking_lot::Mutex;
-
-/// The endings of the journals of SQLite and DuckDB.
-const JOURNAL_ENDINGS: [&str; 3] = ["-wal", "-journal", ".wal"];
 
 /// For how long a look at the processes holds. A file that seems open may have been closed, so that answer ages sooner.
 const MAX_AGE: Duration = Duration::from_secs(1);
 const MAX_AGE_IF_OPEN: Duration = Duration::from_millis(100);
-
-/// The mode of an entry in `/proc/PID/fd` has this bit if the descriptor can write.
-const WRITES: u32 = 0o200;
 
 /// The files that other processes of this user have open for writing.
 #[derive(Debug, Default)]
@@ -54,8 +48,7 @@ fn open_files(with_readers: bool) -> BTreeSet<PathBuf> {
     for (process, _) in procfs::processes().filter(|(process, _)| *process != rustix::process::getpid()) {
         // Under make, other commands read the files all the time, to send them.
         let counts_reads = with_readers && fs::read_link(format!("/proc/{process}/exe")).ok() != own_binary;
-        let counts =
-            |link: &PathBuf| counts_reads || link.symlink_metadata().is_ok_and(|link| link.mode() & WRITES != 0);
+        let counts = |link: &PathBuf| counts_reads || procfs::can_write(link);
         open.extend(procfs::descriptors(process).filter(counts).filter_map(|link| fs::read_link(link).ok()));
     }
     open
