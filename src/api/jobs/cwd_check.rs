@@ -50,7 +50,7 @@ pub(super) async fn check(app: &App, headers: &HeaderMap, spec: &Spec) -> Result
     {
         let message = format!("a node has another directory than yours at {path}, and the job could start there");
         return Err(ApiError::conflict(message)
-            .with_hint("add --sync, choose nodes with --require, or upgrade all nodes, so that jobs avoid it"));
+            .with_hint("add --sync, or upgrade the remaining nodes, so that jobs can avoid that directory"));
     }
     Ok(())
 }

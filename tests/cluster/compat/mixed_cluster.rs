@@ -11,6 +11,7 @@ use crate::cluster::{Cluster, JOB_TIMEOUT, text};
 use crate::eventually;
 use crate::files::Desk;
 use crate::files::space::wait_for_pieces;
+use crate::skip::skip;
 
 const NEW: usize = 0;
 const OLD: usize = 1;
@@ -192,6 +193,9 @@ async fn impact_and_drain_say_that_the_previous_release_keeps_its_long_logs() {
 async fn old_clone_is_refused_beside_the_previous_release_and_a_shared_directory_is_not() {
     let cluster = mixed_cluster(program_of(PREVIOUS), "--slots 8").await;
     assert_eq!(shell(&cluster, NEW, "echo 'echo fit' >fit.sh; flockwork run -- sh fit.sh").await, "fit");
+    if Desk::at(&cluster).shell("unshare -m mount -t tmpfs own .").await.code != Some(0) {
+        return skip("this user cannot mount a file system");
+    }
     let script = "mkdir clone; echo 'echo old' >clone/fit.sh
         unshare -m sh -c 'mount -t tmpfs own clone; cd clone; touch fit.sh; flockwork run -- sh fit.sh 2>&1 || :'";
     let said = shell(&cluster, NEW, script).await;
