@@ -78,18 +78,18 @@ def test_removal_frees_the_inputs_of_snakemake_and_a_later_job_gets_them_again(c
     monkeypatch.setitem(sys.modules, "plugin", package)
     from plugin.transfers import PIECE_BYTES, AsyncClient, Bundle, Transfers
 
-    (tmp_path / "large").write_bytes(b"s" * (PIECE_BYTES + 1))
+    (tmp_path / "large").write_bytes(b"s" * PIECE_BYTES + b"end")
 
     async def run_twice():
         async with AsyncClient(address_of(client)) as sender:
             transfers = Transfers(sender)
             for is_first in True, False:
                 sent = await transfers.send(Bundle([tmp_path / "large"]))
-                job = client.run(["sh", "-c", f"wc -c <.{tmp_path}/large"], files_in={"./": dict(sent)})
-                assert int(job.stdout) == PIECE_BYTES + 1
+                job = client.submit(["grep", "-q", "end", f".{tmp_path}/large"], files_in={"./": dict(sent)}).wait()
+                assert job.state == "succeeded"
                 if is_first:
                     [large] = await transfers.store([tmp_path / "large"])
-                    shell(tmp_path, f"{find_program()} --addr {address_of(client)} rm last")
+                    shell(tmp_path, f"{find_program()} --addr {address_of(client)} rm {job.id}")
                     wait_until_gone(client, sent, large)
 
     asyncio.run(run_twice())

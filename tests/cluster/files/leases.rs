@@ -57,9 +57,9 @@ async fn removal_erases_small_inputs_and_inherited_values_from_every_file() {
         seq 40 | VALUE=word-inherited flockwork parallel --project head -n {} file >/dev/null
         flockwork rm $(flockwork ps -a -o id) >&2
         upload() { echo $1 | curl -fsS $FLOCKWORK_ADDR/v1/files -H 'Content-Type: application/octet-stream' -H "$2" --data-binary @-; }
-        printf '{"command": ["true"], "files_in": {"a": %s, "b": %s}}' "$(upload word-short 'Flockwork-Lease: 5')" "$(upload word-day 'X:')" |
+        printf '{"name": "http", "command": ["true"], "files_in": {"a": %s, "b": %s}}' "$(upload word-short 'Flockwork-Lease: 25')" "$(upload word-day 'X:')" |
             curl -fsS $FLOCKWORK_ADDR/v1/jobs -H 'Content-Type: application/json' --data-binary @- >/dev/null
-        flockwork wait last >&2; flockwork rm last >&2"#;
+        job=$(flockwork ps -a --name http -o id); flockwork wait $job >&2; flockwork rm $job >&2"#;
     Desk::at(&cluster).shell(script).await.success();
     let search = words_on_disks(&cluster).replace("-rhsax 'word-.*'", "-rhsaoE 'word-(streamed|inherited|short|day)'");
     wait_for_output(&cluster, &search, "word-day").await;
