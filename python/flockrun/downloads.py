@@ -69,7 +69,7 @@ async def fetch(client: AsyncClient, id: str, paths: Sequence[str], to: Path, ve
     else:
         trees = {0: tree_of(id, version, await client._file_list(id, version))}
     existing = {name for tree in trees.values() for name in [*tree.files, *tree.links]}
-    select(paths or (["checkpoint"] if "checkpoint" in version else []), list(trees.values()))
+    select(paths or (["checkpoint*"] if "checkpoint" in version else []), list(trees.values()))
     tree = merged(trees, is_array and need_own_directories(spec, list(trees.values())))
     if system.IS_WINDOWS:
         losses += _remove_names_with_colons(tree)

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use flockwork_executor::FileStore;
+use flockwork_io::databases::JOURNAL_ENDINGS;
 use flockwork_model::attempt::Attempt;
 use flockwork_model::blob::BlobRef;
 use flockwork_model::file::{FileContent, FileRef, Tree, listed};
@@ -269,5 +270,19 @@ async fn checkpoint_tree(app: &App, job: &Job) -> Result<Contents, ApiError> {
             return Ok(app.answer(app.files().combined(vec![content])).await?.0.moved_below(CHECKPOINT_PATH));
         }
     };
-    Ok(Tree { files: [(CHECKPOINT_PATH.to_owned(), file)].into(), ..Tree::default() }.into())
+    let mut tree = Tree { files: [(CHECKPOINT_PATH.to_owned(), file)].into(), ..Tree::default() };
+    // A database is whole only with its journal.
+    let saved = job.files_to_restore(job.checkpoint().map(|checkpoint| checkpoint.claim));
+    if let (Some(path), [directory]) = (&job.spec().checkpoint, saved.as_slice())
+        && let Ok(Some(beside)) = app.answer(app.files().contents(*directory)).await
+        && beside.tree.files.get(path) == Some(&file)
+    {
+        for ending in JOURNAL_ENDINGS {
+            if let Some(journal) = beside.tree.files.get(&format!("{path}{ending}")) {
+                app.files().hold(*journal, Purpose::DOWNLOAD).await?;
+                tree.files.insert(format!("{CHECKPOINT_PATH}{ending}"), *journal);
+            }
+        }
+    }
+    Ok(tree.into())
 }

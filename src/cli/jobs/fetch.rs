@@ -91,9 +91,9 @@ pub(crate) struct FetchArgs {
 
 impl FetchArgs {
     fn patterns(&self) -> Vec<String> {
-        // A checkpoint has a directory of its own, and is whole only with its hidden files.
+        // A checkpoint is whole only with its hidden files, and a database with its journal.
         if self.version.checkpoint && self.paths.is_empty() {
-            vec!["checkpoint".to_owned()]
+            vec!["checkpoint*".to_owned()]
         } else {
             self.paths.clone()
         }

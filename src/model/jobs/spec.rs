@@ -281,8 +281,8 @@ pub struct Spec {
     /// and result of that job then count as its own.
     #[serde(skip_serializing_if = "is_default")]
     pub cache: bool,
-    /// A file or directory in which the program saves its state, relative to the job's own directory. The node stores it as
-    /// the checkpoint whenever the program has finished writing it, and the next attempt finds it at the same path.
+    /// A file or directory in which the program saves its state, relative to the job's own directory. Whenever the program
+    /// has finished writing it, the node stores it with the files that the job keeps. The next attempt starts with these.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub checkpoint: Option<String>,
     /// The behaviour on a node that has no directory `cwd`. `true`: the job starts in a directory of its own, as

@@ -431,6 +431,7 @@ impl Choices {
         });
         attempt.flow = self.maybe(|choose| ObjectId(choose.number().into()));
         attempt.has_unstored_files = self.flag();
+        attempt.has_whole_directory = self.flag();
         attempt.is_straggler = self.flag();
         attempt.lacked_copies = self.flag();
         attempt.memory_kill =

@@ -24,7 +24,8 @@ fn submit(desk: &Desk<'_>, script: &str) -> &'static str {
 async fn program_continues_on_another_node_and_its_state_returns() {
     let mut cluster = Cluster::of(3).await;
     let desk = Desk::at(&cluster);
-    let job = "if grep -q saved out/state; then cat out/state; else echo saved >out/state; sleep 1000; fi";
+    let job =
+        "echo row >>log; if grep -q saved out/state; then cat out/state; else echo saved >out/state; sleep 1000; fi";
     let submit =
         format!("mkdir out; echo sent >out/state; flockwork submit --sync --checkpoint ./out/state -- sh -c '{job}'");
     let id = desk.shell(&submit).await.success().trim().to_owned();
@@ -33,7 +34,7 @@ async fn program_continues_on_another_node_and_its_state_returns() {
     let other = cluster.node((node + 1) % 3).http_addr();
     rustix::process::kill_process(Pid::from_raw(cluster.pid(node).cast_signed()).unwrap(), Signal::KILL).unwrap();
     let fetch = format!("export FLOCKWORK_ADDR={other}; flockwork fetch --follow last >&2; flockwork logs last");
-    assert_eq!(desk.shell(&format!("{fetch}; cat out/state")).await.success(), "saved\nsaved\n");
+    assert_eq!(desk.shell(&format!("{fetch}; cat out/state log")).await.success(), "saved\nsaved\nrow\nrow\n");
     drop(desk);
     cluster.kill(node).await;
 }
@@ -65,21 +66,22 @@ async fn each_attempt_after_a_kill_finds_a_whole_directory() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn save_after_sigterm_counts_only_if_no_process_was_killed() {
+async fn save_after_sigterm_counts_only_if_its_writer_was_not_killed() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
     let python = "import signal, sys
 def save(*_):
-    open('state', 'w').write('last')
+    open('state', 'w').write('last\\n')
     sys.exit(1)
 signal.signal(signal.SIGTERM, save)
 print('ready', flush=True)
 signal.pause()";
     fs::write(desk.path("handler.py"), python).unwrap();
-    for (other_process, expected) in [("true", "last\n"), ("sleep 100 & true", "first\n")] {
-        let script = format!(
-            "[ -e state ] && exec cat state; echo first >state; await_save; {other_process}; exec python3 handler.py"
-        );
+    let victim = "exec 3>state; printf 'longer, but torn' >&3; echo ready; sleep 100";
+    for (program, expected) in
+        [("exec python3 handler.py", "last\n"), ("python3 handler.py; true", "last\n"), (victim, "once\n")]
+    {
+        let script = format!("[ -e state ] && exec cat state; echo once >state; await_save; {program}");
         let submit = format!("{} --in handler.py --checkpoint state -- sh job >&2", submit(&desk, &script));
         let stop = "until flockwork logs last | grep -q ready; do sleep .1; done; flockwork cancel last >&2; flockwork wait last >&2 || true";
         let resumed = format!("{submit}; {stop}; flockwork retry last --resume --wait >&2; flockwork logs last");
@@ -89,7 +91,7 @@ signal.pause()";
 
 #[tokio::test]
 #[ignore = ".ci/run"]
-async fn torn_file_replaces_neither_the_checkpoint_nor_the_local_one() {
+async fn torn_file_returns_but_does_not_replace_the_checkpoint() {
     let cluster = Cluster::of(1).await;
     let desk = Desk::at(&cluster);
     let script = "echo 'second version' >state; await_save; sh -c 'printf thi >state; kill -9 $$'; sleep 3; exit 1";
@@ -98,7 +100,132 @@ async fn torn_file_replaces_neither_the_checkpoint_nor_the_local_one() {
     let ran = desk.shell(&format!("echo 'first version' >state; {run}")).await;
     assert!(ran.code == Some(1) && ran.err.contains("`state` may be torn"), "{ran:?}");
     let both = desk.shell("flockwork fetch last --checkpoint >&2; cat state checkpoint").await;
-    assert_eq!(both.success(), "first version\nsecond version\n");
+    assert_eq!(both.success(), "thisecond version\n");
+}
+
+/// Runs `script` with `--sync` until its second attempt has succeeded, and returns the output of `check`.
+async fn after_second_attempt(prepare: &str, path: &str, script: &str, check: &str) -> String {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    submit(&desk, script);
+    let run = "flockwork run --sync -e PATH -e ADDRESS=$FLOCKWORK_ADDR --retries 1 --backoff 0s";
+    desk.shell(&format!("{prepare}; {run} --checkpoint {path} -- bash job >&2; {check}")).await.success()
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn deleted_files_stay_deleted() {
+    let script = "if [ -e state ]; then rm work.tmp; ls inbox done >found; exit; fi
+        mkdir done; mv inbox/a done; touch work.tmp; echo 1 >state; await_save; kill -9 $$";
+    let found =
+        after_second_attempt("mkdir inbox; touch inbox/a inbox/b", "state", script, "xargs <found; echo *").await;
+    assert_eq!(found, "done: a inbox: b\ndone found inbox job state\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn link_stays_a_link() {
+    let script = "if [ -e latest ]; then mkdir two; echo 2 >two/model; ln -sfn two latest; exit; fi
+        mkdir one; echo 1 >one/model; ln -s one latest; await_save; kill -9 $$";
+    assert_eq!(after_second_attempt("true", "latest", script, "cat one/model latest/model").await, "1\n2\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn large_log_that_keeps_growing_is_saved() {
+    let script = "[ -e state ] && exit
+        seq 1000000 >log; while :; do echo more; sleep .005; done >>log & echo 1 >state; await_save; kill -9 0";
+    assert_eq!(after_second_attempt("true", "state", script, "grep -vc more log").await, "1000000\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn save_waits_for_a_file_that_is_written_after_the_checkpoint() {
+    let script = "[ -e last ] && exit
+        { printf first; echo 1 >last; sleep 4; echo ' second'; } >best; await_save; kill -9 $$";
+    assert_eq!(after_second_attempt("true", "last", script, "cat best").await, "first second\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn paused_job_gives_one_moment_and_its_shell_notices_nothing() {
+    // The token moves all the time, so a copy that is not of one moment has none or two.
+    let script = r#"[ -e state ] && exit
+        set -m; mkdir a b; touch a/token; echo 1 >state; (await_save; touch "$TMPDIR/saved") &
+        python3 -c 'import os
+while not os.path.exists(os.environ["TMPDIR"] + "/saved"):
+    for old, new in ["ab", "ba"]:
+        os.rename(old + "/token", new + "/token"); os.utime(new + "/token")' || exit 0
+        exit 1"#;
+    let check = "ls */token | wc -l; flockwork job last | grep -c 'attempt 2 succeeded'";
+    assert_eq!(after_second_attempt("true", "state", script, check).await, "1\n1\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn database_with_an_open_connection_is_saved_with_its_journal() {
+    for mode in ["wal", "delete"] {
+        let script = format!(
+            r#"python3 -c 'import os, sqlite3, time
+db = sqlite3.connect("runs.db"); db.execute("pragma journal_mode = {mode}")
+db.execute("create table if not exists rows(value)"); db.execute("insert into rows values(1)"); db.commit()
+if os.environ["FLOCKWORK_ATTEMPT"] == "1":
+    db.execute("insert into rows values(randomblob(5000000))"); time.sleep(1000)
+db.close()' &
+            if [ $FLOCKWORK_ATTEMPT = 1 ]; then await_save; kill -9 0; fi; wait"#
+        );
+        let count = r#"python3 -c 'import sqlite3; print(*sqlite3.connect("runs.db").execute("select * from rows"))'"#;
+        let found = after_second_attempt("true", "runs.db", &script, &format!("echo runs*; {count}")).await;
+        assert_eq!(found, "runs.db\n(1,) (1,)\n", "{mode}");
+    }
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn unfinished_pieces_do_not_replace_the_checkpoint() {
+    let script = "[ -e state ] && exit
+        seq 4000 >state; await_save; seq 1000 >state; sleep 2; seq 1000 >>state; sleep 5; kill -9 $$";
+    assert_eq!(after_second_attempt("true", "state", script, "wc -l <state").await, "4000\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn version_before_an_error_a_requeue_or_a_success_counts() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let script = "echo $(($(cat state || echo 0) + 1)) >next; cat next >state
+        case $FLOCKWORK_ATTEMPT in 1) exit 85;; 2) flockwork pod requeue; sleep 100;; esac";
+    let run = format!("{} --retries 1 --checkpoint state --wait -- sh job >&2", submit(&desk, script));
+    assert_eq!(
+        desk.shell(&format!("{run}; flockwork fetch last --checkpoint >&2; cat checkpoint")).await.success(),
+        "3\n"
+    );
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn resumed_retry_gets_the_corrected_script_below_the_saved_files() {
+    let cluster = Cluster::of(1).await;
+    let desk = Desk::at(&cluster);
+    let script = "echo 'echo old >>log; echo 1 >state; exit 1' >job
+        flockwork run --sync --checkpoint state -- sh job || rm log state
+        echo 'echo new >>log; cat state >>log' >job
+        flockwork retry last --resume --sync --wait >&2; cat log";
+    assert_eq!(desk.shell(script).await.success(), "old\nnew\n1\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
+async fn each_rank_gets_the_checkpoint_and_its_own_files() {
+    let cluster = Cluster::of(2).await;
+    let desk = Desk::at(&cluster);
+    let script = "echo $FLOCKWORK_RANK >>log; [ -e state ] && exit
+        if [ $FLOCKWORK_RANK = 1 ]; then echo ready; sleep 1000; fi
+        until flockwork logs $FLOCKWORK_JOB_ID --addr $ADDRESS | grep -q ready; do sleep .2; done
+        echo 1 >state; await_save; exit 1";
+    let run = format!("{} --nodes 2 --retries 1 --out log --checkpoint state --wait -- sh job", submit(&desk, script));
+    let logs = desk.shell(&format!("{run} >&2; flockwork fetch last >&2; cat log rank-1/log")).await;
+    assert_eq!(logs.success(), "0\n0\n1\n1\n");
 }
 
 #[tokio::test]

@@ -68,7 +68,7 @@ impl Version {
 
     /// Files that can change are read by their ids. A small checkpoint is no stored file.
     pub(super) fn content<'a>(self, client: &'a Client, job: ObjectId, path: &str, file: FileRef) -> Download<'a> {
-        if self.checkpoint && !path.contains('/') && file.size <= MAX_CHECKPOINT_BYTES {
+        if self.checkpoint && path == "checkpoint" && file.size <= MAX_CHECKPOINT_BYTES {
             client.checkpoint(job)
         } else if self.running || self.checkpoint {
             client.stored_file(file.id)

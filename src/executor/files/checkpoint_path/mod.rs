@@ -3,9 +3,10 @@
 //! - A save has the path, the other files that the job keeps, and its deletions. The next attempt starts with them.
 //! - The first try copies while the job runs. If a write spoils it, the job rests during the second one.
 //! - A copy is sent when the job has outlived it by [`SURVIVAL_TIME`], because a killed writer also closes its file.
-//! - After the end of the job, [`Saver::counts`] decides about the last version.
+//! - After the end of the job, [`last_version`] decides about the last version.
 
 mod copy;
+mod last_version;
 mod listing;
 mod restore;
 mod writers;
@@ -16,7 +17,6 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use rustix::process::Signal;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -32,10 +32,9 @@ use crate::pod::Pod;
 use crate::reaping::pod_marker::PodMarker;
 use crate::reaping::pod_processes::{PodProcesses, SEARCH_TIMEOUT};
 use flockwork_io::clock;
-use flockwork_model::attempt::Exit;
 use flockwork_model::file::FileRef;
 use flockwork_model::id::AttemptKey;
-use flockwork_model::notes::{Note, NoteKind};
+use flockwork_model::notes::NoteKind;
 use flockwork_model::pod::{PodEnd, PodEvent};
 use flockwork_model::report::StoredCheckpoint;
 use flockwork_model::stored::{Purpose, Save};
@@ -318,7 +317,7 @@ impl Saver<'_> {
             self.update_writers().await;
         }
         for (name, entry) in &version.listing.files {
-            if self.state.writers.of(name, entry).is_some() && !name.ends_with("-journal") {
+            if self.state.writers.of(name, entry).is_some() {
                 self.state.closed_since = None;
                 return Err(Obstacle::Open(name.clone()));
             }
@@ -512,118 +511,6 @@ impl Saver<'_> {
             self.core.registry.report(PodEvent::SaveAbandoned { key, save });
         }
         stored
-    }
-
-    /// Whether something else than the node's SIGTERM may have killed a process in the middle of a write.
-    fn was_killed(&self, end: &PodEnd) -> bool {
-        let pod = self.pod;
-        let has_sigterm = pod.checkpoint_path.at_sigterm.get().is_some();
-        let is_other_signal = |signal: i32| !has_sigterm || signal != Signal::TERM.as_raw();
-        let has_died = match end {
-            // A shell adds 128 to the signal that has killed its child.
-            PodEnd::Exited(Exit::Code(code)) | PodEnd::Stopped(Exit::Code(code)) => {
-                (129..=192).contains(code) && is_other_signal(code - 128)
-            }
-            PodEnd::Exited(Exit::Signal(signal)) | PodEnd::Stopped(Exit::Signal(signal)) => is_other_signal(*signal),
-            PodEnd::Exited(_) | PodEnd::Stopped(_) | PodEnd::Silent(_) => !has_sigterm,
-            PodEnd::ResultLost
-            | PodEnd::KilledByGuard
-            | PodEnd::CouldNotStart { .. }
-            | PodEnd::NodeCannotStart { .. } => true,
-        };
-        has_died || pod.session.grace_use.lock().was_killed || pod.facts.out_of_memory.get().is_some()
-    }
-
-    /// Whether the version that the job has left is whole. It is if its writer was not killed.
-    fn counts(&self, version: &Version, end: &PodEnd) -> bool {
-        let saved = self.saved();
-        if Some(version) == self.state.finished.as_ref() || version.is_atomic(saved) {
-            return true;
-        }
-        if self.was_killed(end) {
-            return false;
-        }
-        let mut has_chosen_end = self.pod.session.has_requeued.get().is_some();
-        if let Some((writers, at)) = self.pod.checkpoint_path.at_sigterm.get() {
-            // A handler that exits at once also leaves half a file.
-            let is_smaller = saved.is_some_and(|saved| version.size() < saved.size());
-            let mut open = version.listing.files.iter().filter_map(|(name, entry)| writers.of(name, entry));
-            let may_lack_files = version.is_directory() && writers.has_victim_of_sigterm && version.modified() <= *at;
-            if open.any(|writer| !writer.survives_sigterm || is_smaller) || may_lack_files && !has_chosen_end {
-                return false;
-            }
-        }
-        has_chosen_end |= *end == PodEnd::Exited(Exit::Code(0));
-        // An exception closes the file too, and a script can hide the death of its child.
-        let has_shrunk = saved.is_some_and(|saved| is_much_smaller(version.size(), saved.size()));
-        let (changed, rewritten) = (version.changes_since(saved), &self.state.rewritten);
-        let is_old = |name: &String| version.listing.files.contains_key(name) && !changed.contains(name);
-        let is_mixed = !changed.is_disjoint(rewritten) && rewritten.iter().any(is_old);
-        has_chosen_end || !(has_shrunk || is_mixed)
-    }
-
-    /// Saves the newest version that counts, after the processes have ended.
-    async fn save_last(&mut self, end: &PodEnd) {
-        let pod = self.pod;
-        self.state.has_ended = true;
-        self.state.spoiled = None;
-        let mut outcome = self.capture_last(end).await;
-        if let Err(obstacle) = self.send().await {
-            outcome = Err(obstacle);
-        }
-        let is_success = *end == PodEnd::Exited(Exit::Code(0));
-        let text = match outcome {
-            Ok(()) | Err(Obstacle::Missing) => {
-                self.state.warning.take().filter(|_| is_success && !pod.session.has_sent_checkpoint())
-            }
-            Err(Obstacle::Known) => {
-                let kept = if self.saved().is_some() { ", so the one before stays the checkpoint" } else { "" };
-                Some(format!("the last version of `{}` may be torn{kept}", self.path))
-            }
-            Err(obstacle) => Some(format!("its last checkpoint is not saved: {}", obstacle.describe(self.path))),
-        };
-        if let Some(text) = text {
-            pod.add_note(Note::new(NoteKind::UnsavedCheckpoint, text));
-        }
-    }
-
-    /// The error is [`Obstacle::Known`] if the last version does not count.
-    async fn capture_last(&mut self, end: &PodEnd) -> Result<(), Obstacle> {
-        let (pod, place) = (self.pod, self.place()?);
-        let version = place.version().await?;
-        let has_exited_well = *end == PodEnd::Exited(Exit::Code(0));
-        let has_requeued = pod.session.has_requeued.get().is_some();
-        let goes_on = has_requeued || has_exited_well && pod.spec().restart;
-        let is_saved = Some(&version) == self.saved();
-        if is_saved && !goes_on && (has_exited_well || !self.state.lacks_companions) {
-            return Ok(());
-        }
-        // A short job returns the path with its other files, and has no older checkpoint that `fetch` could give.
-        if has_exited_well && !goes_on && !pod.session.has_sent_checkpoint() && self.state.unsent.is_none() {
-            let kept = place.moment(pod).await?.kept;
-            if self.saved().is_none() && version.listing.files.keys().all(|name| kept.files.contains_key(name)) {
-                return Ok(());
-            }
-        }
-        if !is_saved && !self.counts(&version, end) {
-            return Err(Obstacle::Known);
-        }
-        // If the end has hit a companion of this version, the earlier save is the better one.
-        let last_seen = std::mem::take(&mut self.state.writers);
-        if self.saved().is_some() && !has_requeued {
-            match pod.checkpoint_path.at_sigterm.get() {
-                Some((writers, at)) if version.modified() <= *at => {
-                    self.state.writers = writers.clone();
-                    self.state.writers.files.retain(|_, writer| !writer.survives_sigterm);
-                }
-                None if self.was_killed(end) && Some(&version) == self.state.seen.as_ref() => {
-                    self.state.writers = last_seen;
-                }
-                Some(_) | None => {}
-            }
-        }
-        self.state.unsent = Some(self.capture().await?);
-        Ok(())
     }
 
     fn warn(&mut self, obstacle: Option<Obstacle>) {

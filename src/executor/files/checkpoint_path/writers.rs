@@ -89,7 +89,7 @@ impl Writers {
     }
 
     fn add(&mut self, key: FileKey, writer: Writer) {
-        if key.1.ends_with("-wal") {
+        if key.1.ends_with("-wal") || key.1.ends_with("-journal") {
             return;
         }
         let known = self.files.entry(key).or_insert(writer);

@@ -46,6 +46,15 @@ fn only_continued_attempts_count_and_replaced_versions_are_freed() {
 }
 
 #[test]
+fn whole_directory_replaces_the_layers_and_hands_on_its_last_save() {
+    let mut job = job_of(&[(0, 10, 11, Phase::Lost), (0, 20, 21, Phase::Failed)]);
+    job.update_attempt(dot(3), dot(2), |attempt| attempt.has_whole_directory = true);
+    assert_eq!(ids(job.file_layers()), [21]);
+    assert_eq!(ids(job.file_layers_up_to(job.attempt_with_files())), [20]);
+    assert_eq!(ids(job.files()), [10, 11, 20, 21]);
+}
+
+#[test]
 fn attempt_that_was_stopped_without_files_hides_no_earlier_ones() {
     let layers = |last| ids(job_of(&[(0, 0, 11, Phase::Returned), (0, 0, 0, last)]).file_layers());
     assert_eq!([Phase::Stopped, Phase::Succeeded, Phase::Running].map(layers), [vec![11], vec![], vec![]]);
