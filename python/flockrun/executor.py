@@ -470,8 +470,10 @@ class Executor(StandardExecutor):
             if journal.summary.written_files and not journal.stranded_files and not job._answer.get("reused_from"):
                 await self._handle_files(job, journal.summary.written_files)
             self._warn_of_globals(journal.ignored_globals)
+        # If the worker has outlived a kill, the victim was a subprocess of one of its calls.
+        has_lost_process = journal.summary is not None and job.attempts[-1].get("cause") == "out_of_memory"
         for call, (succeeded, pickled) in zip(bundle.calls, journal.outcomes, strict=False):
-            if succeeded and job.incomplete:
+            if succeeded and (job.incomplete or has_lost_process):
                 _fail(call.future, JobFailed(job))
             elif succeeded and journal.stranded_files:
                 _fail(call.future, _failure_for_files(job, journal.stranded_files))

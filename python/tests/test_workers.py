@@ -346,6 +346,9 @@ def test_memory_limit_holds_for_later_calls(node: Node, new_executor) -> None:
     with pytest.raises(JobFailed, match="out of memory"):
         executor.submit(lambda: len(b"x" * (sys.maxsize >> 34))).result()
     assert executor.submit(abs, -1).result() == 1
+    with pytest.raises(JobFailed, match="out of memory"):
+        executor.submit(os.system, "head -c 300M /dev/zero | tail -c 300M | wc -c").result()
+    assert executor.submit(abs, -2).result() == 2
 
 
 @pytest.mark.parametrize("command", ["sleep 600", "setsid sleep 600"])

@@ -13,7 +13,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use super::conclusion::Circumstances;
-use super::{background, oom_kills, storing};
+use super::{background, storing};
 use crate::context::Core;
 use crate::drivers::foreign_files;
 use crate::files::outputs::SavedFiles;
@@ -36,11 +36,9 @@ use flockwork_model::time_spent::FileTimes;
 /// A job without `files_out` records the time for storing its log or result only from this duration on.
 const MIN_RECORDED_SAVE: Duration = Duration::from_millis(100);
 
-pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, mut end: PodEnd) {
+pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end: PodEnd) {
     let (key, spec) = (start.key, &start.submission.spec);
     let driver = spec.driver;
-    let note_of_kill = oom_kills::judge_end(&core, &pod, &mut end);
-    let is_victim = pod.facts.out_of_memory.get().is_some();
     pod.entrance.close().await;
     pod.log.close();
     if pod.is_recovered {
@@ -93,10 +91,9 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, mut
         known.unkept_files = file_notes;
         known.changed_data = changed_data;
         known.lost_checkpoint = ended.facts.lost_checkpoint.get().cloned();
-        if is_victim && by_itself.is_some() {
+        if ended.facts.out_of_memory.get().is_some() && by_itself.is_some_and(|exit| exit != Exit::Code(0)) {
             clearing.registry.report(PodEvent::OutOfMemory { key });
         }
-        known.earlier.extend(note_of_kill);
         known.earlier.append(&mut ended.facts.notes.lock());
         known.has_format_error = by_itself.is_some_and(|exit| processor::has_format_error(exit, &left.tails));
         known.killed_processes = ended.facts.killed_processes.get().cloned();

@@ -197,17 +197,17 @@ impl KillProbe {
     }
 }
 
-/// Judges a pod whose processes have just ended. Returns the note about kills, if it needs one. Blocks briefly.
+/// Judges a pod whose processes have just ended. Adds the note about kills, and returns the end. Blocks briefly.
 ///
 /// A victim that has exited with 0 gets the code that a shell with `pipefail` would return, so that no client sees a success.
-pub(super) fn judge_end(core: &Arc<Core>, pod: &Pod, end: &mut PodEnd) -> Option<Note> {
+pub(super) fn judge_end(core: &Arc<Core>, pod: &Pod, end: PodEnd) -> PodEnd {
     let (watch, samples) = (&core.cgroups.oom_kills, &pod.supervised.samples);
     let mut has_unexplained_kill = false;
     if let Some(&at_start) = pod.facts.memory_kills.get()
         && !samples.has_own_counter()
     {
         // Very short jobs share one read.
-        let was_small = *end == PodEnd::Exited(Exit::Code(0)) && peak_bytes(pod) == 0;
+        let was_small = end == PodEnd::Exited(Exit::Code(0)) && peak_bytes(pod) == 0;
         if !was_small || watch.count_within(FIRST_SAMPLE) != Some(at_start) {
             blame_new_kills(core, false);
         }
@@ -226,15 +226,19 @@ pub(super) fn judge_end(core: &Arc<Core>, pod: &Pod, end: &mut PodEnd) -> Option
         }
     }
     if let Some(text) = pod.facts.out_of_memory.get() {
-        if *end == PodEnd::Exited(Exit::Code(0)) {
-            *end = PodEnd::Exited(Exit::Code(CODE_OF_KILLED_CHILD));
-        }
-        return Some(Note::new(NoteKind::OutOfMemory, text));
+        pod.facts.notes.lock().insert(0, Note::new(NoteKind::OutOfMemory, text));
+        return if end == PodEnd::Exited(Exit::Code(0)) {
+            PodEnd::Exited(Exit::Code(CODE_OF_KILLED_CHILD))
+        } else {
+            end
+        };
     }
     // The counter of a whole machine also has the kills at the limits of other programs.
-    let is_in_doubt = has_unexplained_kill && watch.kills.is_of_cgroup() && matches!(end, PodEnd::Exited(_));
-    let text = "the kernel killed an unknown process to free memory while the job ran, so its result may be incomplete";
-    is_in_doubt.then(|| Note::new(NoteKind::UnexplainedKill, text))
+    if has_unexplained_kill && watch.kills.is_of_cgroup() && matches!(end, PodEnd::Exited(_)) {
+        let text = "the kernel killed an unknown process to free memory, so its result may be incomplete";
+        pod.add_note(Note::new(NoteKind::UnexplainedKill, text));
+    }
+    end
 }
 
 fn peak_bytes(pod: &Pod) -> u64 {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::pod_deadlines::Cause;
-use super::{ending, service_checks};
+use super::{ending, oom_kills, service_checks};
 use crate::context::Core;
 use crate::drivers::process::{self, Spawned};
 use crate::drivers::{container, handler, workers};
@@ -42,7 +42,7 @@ pub(crate) async fn run_pod(
                 return end;
             }
             let _reserved = workers::make_room(&core, &start).await;
-            match driver {
+            let end = match driver {
                 Driver::Process => match begun {
                     None => workers::run(&core, &pod, &start).await,
                     Some(Ok(spawned)) => process::supervise(&core, &pod, &start, spawned).await,
@@ -51,7 +51,8 @@ pub(crate) async fn run_pod(
                 // This future is large, and would be copied for each pod of the other drivers.
                 Driver::Container => Box::pin(container::run(&core, &pod, &start)).await,
                 Driver::Handler => run_handler(&core, &pod, &start).await,
-            }
+            };
+            oom_kills::judge_end(&core, &pod, end)
         };
         let running = async {
             match &pod.rank {
