@@ -20,9 +20,9 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_below, open_dir};
-use super::outputs::{STAMP_TICK, Version, is_in_memory, version_of};
 use super::search::{Links, Outputs, find_among_inputs};
 use super::work_dirs::WorkDir;
+use flockwork_io::file_version::{FileVersion, STAMP_TICK, is_in_memory};
 use flockwork_io::private;
 use flockwork_model::blob::Blob;
 use flockwork_model::file::{FileContent, PIECE_BYTES, is_within};
@@ -50,7 +50,7 @@ pub(super) struct Snapshot {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Input {
-    version: Version,
+    version: FileVersion,
     mode: u32,
     content: Option<ObjectId>,
 }
@@ -72,7 +72,7 @@ impl Snapshot {
             let path = own.join(&name);
             let file = path.metadata()?;
             let content = contents.and_then(|contents| contents.get(&path)).copied();
-            files.insert(name, Input { version: version_of(&file), mode: file.mode(), content });
+            files.insert(name, Input { version: FileVersion::of(&file), mode: file.mode(), content });
         }
         let directories = found.directories.into_iter().map(|(path, _)| path).collect();
         let snapshot = Self { files, links: found.links.into_iter().collect(), directories, data, taken_at: None };
@@ -141,7 +141,7 @@ impl Snapshot {
         };
         let mut found = find_among_inputs(dir, view, &mut enters, stop)?;
         let other_inputs = self.files.iter().filter(|(path, _)| !self.data.contains(*path));
-        let other_inputs: BTreeSet<u64> = other_inputs.map(|(_, input)| input.version.0.inode()).collect();
+        let other_inputs: BTreeSet<u64> = other_inputs.map(|(_, input)| input.version.stamp().inode()).collect();
         let is_new = |file: Metadata| {
             // `tar` and `cp -p` give a new file an old time of modification, so its birth counts too.
             let is_later = [file.modified(), file.created()].into_iter().flatten().any(|time| time > start);
@@ -174,13 +174,12 @@ impl Snapshot {
     fn has_file(&self, dir: &Path, path: &str, links: Links, has_true_times: bool) -> bool {
         let Some(input) = self.files.get(path) else { return false };
         let Ok(found) = dir.join(path).metadata() else { return false };
-        let version = version_of(&found);
-        if version.0 != input.version.0 || found.mode() != input.mode {
+        let version = FileVersion::of(&found);
+        if version.stamp() != input.version.stamp() || found.mode() != input.mode {
             return false;
         }
-        let has_fine_times = found.ctime_nsec() != 0;
         input.content.is_none()
-            || version == input.version && has_fine_times && has_true_times
+            || version == input.version && version.has_fine_times() && has_true_times
             || open_below(dir, Path::new(path), links)
                 .and_then(|file| id_of(file, found.len()))
                 .is_ok_and(|id| Some(id) == input.content)

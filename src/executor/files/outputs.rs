@@ -7,15 +7,13 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::{File, Metadata};
 use std::io::{self, Read, Seek};
-use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_below, with_rights_of};
@@ -30,6 +28,8 @@ use crate::output::reader::log_reader;
 use crate::pod::Pod;
 use crate::sandbox::isolation::Isolation;
 use flockwork_io::clock;
+use flockwork_io::file_version::{FileVersion, is_in_memory};
+pub(crate) use flockwork_io::file_version::{STAMP_TICK, Stamp};
 use flockwork_model::blob::MAX_RESULT_BYTES;
 use flockwork_model::file::{
     DELETED_FILE, FileRef, MAX_FILE_BYTES, PIECE_BYTES, RESULT_FILE, is_within, listed, output_file,
@@ -43,10 +43,6 @@ use flockwork_model::wire::Stream;
 
 /// The mode with which a result and an output are stored.
 pub(super) const USUAL_MODE: u32 = 0o644;
-
-/// The time after which a further change gives a file other time stamps, and the same for stamps in whole seconds.
-pub(crate) const STAMP_TICK: Duration = Duration::from_millis(20);
-const COARSE_STAMP_TICK: Duration = Duration::from_secs(2);
 
 /// A stored file is trusted to exist for its retention divided by this number. The owner of its job keeps it in the rest of that time.
 const TRUST_DIVISOR: u32 = 4;
@@ -110,41 +106,11 @@ impl Occasion {
     }
 }
 
-/// Tells two versions of a file apart: its inode, its size, and its time of modification.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Stamp(u64, u64, i64, i64);
-
-impl Stamp {
-    pub(super) fn of(file: &Metadata) -> Self {
-        Self(file.ino(), file.len(), file.mtime(), file.mtime_nsec())
-    }
-
-    pub(super) fn inode(&self) -> u64 {
-        self.0
-    }
-
-    pub(super) fn size(&self) -> u64 {
-        self.1
-    }
-}
-
-/// A [`Stamp`] with the time of the last change, which no process can set back.
-pub(super) type Version = (Stamp, i64, i64);
-
-pub(super) fn version_of(file: &Metadata) -> Version {
-    (Stamp::of(file), file.ctime(), file.ctime_nsec())
-}
-
-/// Whether a file is in a tmpfs, where a write through a memory map changes no time stamp.
-pub(super) fn is_in_memory(file: impl AsFd) -> bool {
-    rustix::fs::fstatfs(file).is_ok_and(|system| system.f_type == libc::TMPFS_MAGIC)
-}
-
 /// The last stored version of a file.
 #[derive(Debug, Clone, Copy)]
 struct KnownFile {
     /// `None` if the file may have changed without a new version.
-    version: Option<Version>,
+    version: Option<FileVersion>,
     file: FileRef,
     mode: u32,
     /// When the cluster was last told to keep the file.
@@ -173,7 +139,7 @@ impl PodOutputs {
     }
 
     /// Notes a file that a checkpoint has stored, so that the end of the pod need not read it again.
-    pub(super) fn note_saved(&self, path: &str, version: Version, file: FileRef, mode: u32, modified: i64) {
+    pub(super) fn note_saved(&self, path: &str, version: FileVersion, file: FileRef, mode: u32, modified: i64) {
         let known =
             KnownFile { version: Some(version), file, mode, kept_at: clock::wall(), modified, is_replaceable: true };
         self.known.lock().insert(path.to_owned(), known);
@@ -472,7 +438,9 @@ async fn store_file(
     let (opener, name) = (Opener::new(pod, dir), path.to_owned());
     let open = move || {
         let Some((file, found)) = opener.open(&name, links, input)? else { return Ok(Opened::NoOutput) };
-        if known.and_then(|known| known.version) == Some(version_of(&found)) && (is_running || !is_in_memory(&file)) {
+        if known.and_then(|known| known.version) == Some(FileVersion::of(&found))
+            && (is_running || !is_in_memory(&file))
+        {
             return Ok(Opened::Unchanged(file));
         }
         begin_read(file, is_running)
@@ -496,7 +464,8 @@ async fn store_file(
         None => {
             let stored = store_content(store, pod, file.try_clone()?).await?;
             if is_running
-                && version_of(&tokio::fs::File::from_std(file.try_clone()?).metadata().await?) != version_of(&found)
+                && FileVersion::of(&tokio::fs::File::from_std(file.try_clone()?).metadata().await?)
+                    != FileVersion::of(&found)
                 && !has_only_grown(file.try_clone()?, found.len(), stored).await?
             {
                 return Err(has_changed().into());
@@ -505,7 +474,7 @@ async fn store_file(
         }
     };
     pod.outputs.cache(stored, file).await;
-    let version = is_settled.then(|| version_of(&found));
+    let version = is_settled.then(|| FileVersion::of(&found));
     let known = KnownFile {
         version,
         file: stored,
@@ -534,7 +503,7 @@ fn begin_read(mut file: File, is_running: bool) -> io::Result<Opened> {
         }
         let mut content = Vec::with_capacity(found.len() as usize);
         (&file).take(found.len()).read_to_end(&mut content)?;
-        if !is_running || version_of(&file.metadata()?) == version_of(&found) {
+        if !is_running || FileVersion::of(&file.metadata()?) == FileVersion::of(&found) {
             return Ok(Opened::Changed { file, found, content: Some(content), is_settled });
         }
     }
@@ -554,9 +523,8 @@ fn has_changed() -> io::Error {
     io::Error::other("it changed while it was read")
 }
 
-pub(super) fn time_until_settled(file: &Metadata) -> Duration {
-    let changed_at = Timestamp((file.ctime() * 1_000 + file.ctime_nsec() / 1_000_000).max(0).cast_unsigned());
-    (changed_at + if file.ctime_nsec() == 0 { COARSE_STAMP_TICK } else { STAMP_TICK }).since(clock::wall())
+fn time_until_settled(file: &Metadata) -> Duration {
+    FileVersion::of(file).time_until_settled(SystemTime::now())
 }
 
 async fn store_content(store: &dyn FileStore, pod: &Pod, file: File) -> Result<FileRef, NotStored> {

@@ -8,9 +8,10 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::FileStore;
 use super::access::with_rights_of;
-use super::outputs::{NotStored, Occasion, Opener, Stamp, modified, version_of};
+use super::outputs::{NotStored, Occasion, Opener, Stamp, modified};
 use super::search::Links;
 use crate::pod::Pod;
+use flockwork_io::file_version::FileVersion;
 use flockwork_model::file::FileRef;
 use flockwork_model::stored::{Contents, Pack, PackCutter, PackPlace, Packing};
 
@@ -83,8 +84,9 @@ impl Batch {
                 opened.ok().filter(|(_, found)| found.len() <= packing.max_file_bytes()).and_then(|(file, found)| {
                     let mut content = vec![0; found.len() as usize];
                     (&file).read_exact(&mut content).ok()?;
-                    (occasion != Occasion::WhileRunning || version_of(&file.metadata().ok()?) == version_of(&found))
-                        .then_some((content, found))
+                    (occasion != Occasion::WhileRunning
+                        || FileVersion::of(&file.metadata().ok()?) == FileVersion::of(&found))
+                    .then_some((content, found))
                 });
             let Some((content, found)) = read else {
                 batch.others.push((path, links));

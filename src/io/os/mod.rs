@@ -5,6 +5,7 @@ pub mod clock;
 pub mod databases;
 pub mod descriptor_table;
 pub mod directory_id;
+pub mod file_version;
 pub mod gpu_load;
 pub mod gpu_state;
 pub mod gpus;

@@ -14,7 +14,8 @@ use std::path::Path;
 use flockwork_model::file::FileRef;
 use flockwork_model::id::ObjectId;
 
-use crate::submit::input_files::{FileVersion, reference_of};
+use crate::submit::input_files::reference_of;
+use flockwork_io::file_version::FileVersion;
 
 /// The longest name of a file, in bytes.
 const MAX_NAME_BYTES: usize = 255;

@@ -4,10 +4,10 @@
 //! not sent. A recipe may be `-rm lib.a lib.so`, and then `ar cq lib.a *.o` in a line of its own. If the second line got the
 //! old archive, it would append to it, and the program would be linked with stale code.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::LazyLock;
 
+use flockwork_io::file_version::FileVersion;
 use flockwork_io::procfs::Stat;
 
 use super::ledger::{Fact, Ledger};
@@ -46,6 +46,6 @@ impl<'a> Deletions<'a> {
 
     fn fact<'b>(&'b self, path: &'b str) -> Option<Fact<'b>> {
         let found = Path::new(path).symlink_metadata().ok()?;
-        Some(Fact::Deleted { make: self.make, path, version: (found.ino(), found.ctime(), found.ctime_nsec()) })
+        Some(Fact::Deleted { make: self.make, path, version: FileVersion::of(&found) })
     }
 }

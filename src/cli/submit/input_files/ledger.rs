@@ -8,6 +8,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use flockwork_io::file_version::FileVersion;
 use flockwork_io::locked_file::LockedFile;
 use flockwork_io::private;
 use flockwork_model::id::ObjectId;
@@ -66,7 +67,7 @@ pub(crate) enum Fact<'a> {
     Deleted {
         make: &'a str,
         path: &'a str,
-        version: (u64, i64, i64),
+        version: FileVersion,
     },
     MakeHasDeleted(&'a str),
 }

@@ -40,7 +40,6 @@ use crate::client::Client;
 use crate::output::error::{Failure, Kind};
 use crate::output::render::note;
 pub(crate) use deletions::Deletions;
-pub(crate) use hash_index::FileVersion;
 pub(crate) use ledger::{Fact, Ledger};
 pub(crate) use places::Task;
 use places::{Place, has_placeholder, path_below, places_of};

@@ -13,16 +13,16 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs::{self, Metadata};
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, OnceLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use flockwork_io::private;
 use regex::bytes::{Regex, RegexBuilder};
 use serde::Deserialize;
 
 use super::git::tracked_below;
-use super::hash_index::FileVersion;
 use super::ledger::{Fact, Ledger};
 use super::written::Notes;
+use flockwork_io::file_version::FileVersion;
 
 /// The file explains each field. The Python package reads it too.
 #[derive(Debug, Deserialize)]
@@ -122,8 +122,8 @@ impl SecretFilter {
 #[derive(Debug, Default)]
 struct HarmlessFiles {
     file: Option<PathBuf>,
-    /// The time since 1970 before the directory was listed.
-    opened_at: Duration,
+    /// The time before the directory was listed.
+    opened_at: Option<SystemTime>,
     /// Other expressions give other hashes.
     key: [u8; 32],
     saved: HashSet<[u8; 16]>,
@@ -137,7 +137,7 @@ impl HarmlessFiles {
         let bytes = file.as_ref().and_then(|file| fs::read(file).ok()).unwrap_or_default();
         Self {
             file,
-            opened_at: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(),
+            opened_at: Some(SystemTime::now()),
             key: blake3::hash(FILE_RULES.private_contents.concat().as_bytes()).into(),
             saved: bytes.as_chunks().0.iter().copied().collect(),
             ..Self::default()
@@ -147,7 +147,8 @@ impl HarmlessFiles {
     /// Searches the file if its version is new.
     fn has(&mut self, root: &Path, name: &str, found: &Metadata) -> bool {
         let version = FileVersion::of(found);
-        let hash = blake3::keyed_hash(&self.key, version.bytes().as_flattened()).as_bytes().as_chunks().0[0];
+        let named = [version.bytes().as_flattened(), name.as_bytes()].concat();
+        let hash = blake3::keyed_hash(&self.key, &named).as_bytes().as_chunks().0[0];
         if self.saved.contains(&hash) {
             self.today.push(hash);
             return true;
@@ -155,7 +156,7 @@ impl HarmlessFiles {
         // The upload reports a file that cannot be read.
         let Ok(content) = fs::read(root.join(name)) else { return true };
         let is_harmless = !PRIVATE_CONTENT.is_match(&content);
-        if is_harmless && version.is_settled_at(self.opened_at) {
+        if is_harmless && self.opened_at.is_some_and(|now| version.is_settled_at(now)) {
             self.today.push(hash);
             self.has_news = true;
         }

@@ -5,12 +5,11 @@ use std::fs::{File, Metadata};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use indicatif::ProgressBar;
 
-use super::hash_index::FileVersion;
+use flockwork_io::file_version::{FileVersion, Stamp};
 use flockwork_model::blob::Blob;
 use flockwork_model::file::{FileContent, FileRef, PIECE_BYTES};
 use flockwork_model::stored::{Contents, Pack, PackCutter, PackPlace, Packing};
@@ -162,16 +161,12 @@ impl<'a> Source<'a> {
     }
 }
 
-/// The size of a file, and the time of its last write.
-type Stamp = Option<(u64, SystemTime)>;
-
-fn stamp_of(path: &Path) -> Stamp {
-    let found = path.metadata().ok()?;
-    Some((found.len(), found.modified().ok()?))
+fn stamp_of(path: &Path) -> Option<Stamp> {
+    Some(Stamp::of(&path.metadata().ok()?))
 }
 
 /// Finds the files that have changed while they were read.
-pub(super) struct Watch<'a>(Vec<(&'a Path, Stamp)>);
+pub(super) struct Watch<'a>(Vec<(&'a Path, Option<Stamp>)>);
 
 impl Watch<'_> {
     pub(super) fn changed(self) -> Vec<PathBuf> {

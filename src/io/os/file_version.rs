@@ -1,0 +1,121 @@
+//! `FileVersion` tells clients and nodes whether a file has changed, without reading it.
+//!
+//! As in the index of Git, a file is unchanged while its inode, size, mtime and ctime are. That has three exceptions:
+//!
+//! - The clock of a file system ticks, so a second write can get the times of the first. Remember a version only if it
+//!   [is settled](FileVersion::is_settled_at) before you read the file.
+//! - sshfs and exFAT have no ctime. Their versions are never settled.
+//! - In a tmpfs, a write through a memory map changes no time. See [`is_in_memory`].
+//!
+//! Both types are stored in work directories, and pass from one release of a node to the next.
+
+use std::fs::Metadata;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+
+/// The time after which a further change gives a file other times.
+pub const STAMP_TICK: Duration = Duration::from_millis(20);
+
+/// What times in whole seconds add to [`STAMP_TICK`]. FAT counts in steps of two seconds.
+const COARSE_TICK: Duration = Duration::from_secs(2);
+
+const EXFAT_TICK_NANOS: i64 = 10_000_000;
+
+/// The inode, size and mtime of a file. A new owner or hard link leaves them as they are, but so can `cp -p`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Stamp(u64, u64, i64, i64);
+
+impl Stamp {
+    pub fn of(file: &Metadata) -> Self {
+        Self(file.ino(), file.len(), file.mtime(), file.mtime_nsec())
+    }
+
+    pub fn inode(&self) -> u64 {
+        self.0
+    }
+
+    pub fn size(&self) -> u64 {
+        self.1
+    }
+}
+
+/// A [`Stamp`] with the ctime, which no process can set back. Compare only versions of the same path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct FileVersion(Stamp, i64, i64);
+
+impl FileVersion {
+    pub fn of(file: &Metadata) -> Self {
+        Self(Stamp::of(file), file.ctime(), file.ctime_nsec())
+    }
+
+    pub fn stamp(self) -> Stamp {
+        self.0
+    }
+
+    /// The input for a hash over versions.
+    pub fn bytes(self) -> [[u8; 8]; 6] {
+        let Self(Stamp(inode, size, modified, modified_nanos), changed, changed_nanos) = self;
+        [inode.cast_signed(), size.cast_signed(), modified, modified_nanos, changed, changed_nanos]
+            .map(i64::to_le_bytes)
+    }
+
+    /// Whether the ctime has fractions of a second.
+    pub fn has_fine_times(self) -> bool {
+        self.2 != 0
+    }
+
+    /// How long a further write can still get the same times.
+    pub fn time_until_settled(self, now: SystemTime) -> Duration {
+        let changed = Duration::new(self.1.max(0).cast_unsigned(), self.2 as u32);
+        let tick = if self.has_fine_times() { STAMP_TICK } else { STAMP_TICK + COARSE_TICK };
+        (changed + tick).saturating_sub(now.duration_since(UNIX_EPOCH).unwrap_or_default())
+    }
+
+    /// Whether each write after `now` gives the file another version.
+    pub fn is_settled_at(self, now: SystemTime) -> bool {
+        let Self(Stamp(_, _, modified, modified_nanos), changed, changed_nanos) = self;
+        // sshfs and exFAT report their coarse mtime as the ctime, so `cp -p` can give another content the same times.
+        let lacks_ctime =
+            (changed, changed_nanos) == (modified, modified_nanos) && changed_nanos % EXFAT_TICK_NANOS == 0;
+        !lacks_ctime && self.time_until_settled(now).is_zero()
+    }
+}
+
+/// Whether a file or directory is in a tmpfs. There, only the content tells whether a file has changed.
+pub fn is_in_memory(file: impl AsFd) -> bool {
+    rustix::fs::fstatfs(file).is_ok_and(|system| system.f_type == libc::TMPFS_MAGIC)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FINE: (i64, i64) = (1_000, 123_456_789);
+
+    fn is_settled(modified: (i64, i64), changed: (i64, i64), now_millis: u64) -> bool {
+        let version = FileVersion(Stamp(1, 9, modified.0, modified.1), changed.0, changed.1);
+        version.is_settled_at(UNIX_EPOCH + Duration::from_millis(now_millis))
+    }
+
+    #[test]
+    fn version_without_a_true_ctime_is_never_trusted() {
+        assert!(is_settled((1_000, 0), FINE, 9_000_000) && is_settled(FINE, FINE, 9_000_000));
+        assert!(!is_settled((1_000, 0), (1_000, 0), 9_000_000), "sshfs");
+        assert!(!is_settled((1_000, 10_000_000), (1_000, 10_000_000), 9_000_000), "exFAT");
+    }
+
+    #[test]
+    fn version_settles_after_a_tick_of_its_clock() {
+        assert!(!is_settled(FINE, FINE, 1_000_130) && is_settled(FINE, FINE, 1_000_150));
+        assert!(!is_settled((5, 0), (1_000, 0), 1_002_000) && is_settled((5, 0), (1_000, 0), 1_002_020));
+    }
+
+    #[test]
+    fn version_reads_the_form_that_older_nodes_have_saved() {
+        let version: FileVersion = serde_json::from_str("[[1,9,5,6],7,8]").unwrap();
+        assert_eq!(version, FileVersion(Stamp(1, 9, 5, 6), 7, 8));
+    }
+}
