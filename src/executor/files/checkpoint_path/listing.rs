@@ -17,6 +17,7 @@ use crate::files::work_dirs::WorkDir;
 use crate::launch::account::Rights;
 use crate::pod::Pod;
 use flockwork_io::databases::{JOURNAL_ENDINGS, is_sqlite};
+use flockwork_io::file_version::FileVersion;
 use flockwork_model::file::{is_within, link_destination};
 
 /// The limit of Linux for the links in one path.
@@ -29,8 +30,8 @@ pub(super) struct Entry {
     pub(super) links: Links,
     pub(super) mode: u32,
     pub(super) modified: i64,
-    /// The ctime. It is no part of the state, because the node itself gives files to other owners.
-    pub(super) changed: (i64, i64),
+    /// Its ctime is no part of the state, because the node itself gives files to other owners.
+    pub(super) version: FileVersion,
 }
 
 impl PartialEq for Entry {
@@ -41,8 +42,8 @@ impl PartialEq for Entry {
 
 impl Entry {
     fn of(file: &Metadata, links: Links) -> Self {
-        let changed = (file.ctime(), file.ctime_nsec());
-        Self { stamp: Stamp::of(file), links, mode: file.mode(), modified: modified(file), changed }
+        let version = FileVersion::of(file);
+        Self { stamp: Stamp::of(file), links, mode: file.mode(), modified: modified(file), version }
     }
 
     /// Whether this is the same file with more bytes. Only its content tells if the earlier bytes have stayed.

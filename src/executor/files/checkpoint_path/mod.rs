@@ -459,8 +459,8 @@ impl Saver<'_> {
         let moment = self.state.unsent.take().map(|(moment, _)| moment);
         sent.map_err(Obstacle::Other)?;
         for (name, (entry, file)) in self.state.files.iter() {
-            if let Some(Entry { stamp, mode, modified, changed, .. }) = *entry {
-                self.pod.outputs.note_saved(name, (stamp, changed.0, changed.1), *file, mode, modified);
+            if let Some(Entry { version, mode, modified, .. }) = *entry {
+                self.pod.outputs.note_saved(name, version, *file, mode, modified);
             }
         }
         self.state.rewritten = moment.iter().flat_map(|moment| moment.version.changes_since(self.saved())).collect();
