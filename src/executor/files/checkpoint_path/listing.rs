@@ -94,6 +94,8 @@ pub(super) struct Version {
     pub(super) exceeds_root: bool,
     pub(super) is_database: bool,
     found: Metadata,
+    /// When the newest link of the path was made, in nanoseconds since 1970.
+    linked: Option<i64>,
     parent_modified: i64,
 }
 
@@ -106,6 +108,11 @@ impl PartialEq for Version {
 impl Version {
     pub(super) fn is_directory(&self) -> bool {
         self.found.is_dir()
+    }
+
+    /// Whether the program may be between two files. A link such as `latest` is moved only after the last one.
+    pub(super) fn may_lack_files(&self) -> bool {
+        self.is_directory() && self.linked <= Some(self.modified())
     }
 
     pub(super) fn size(&self) -> u64 {
@@ -233,6 +240,8 @@ impl Place {
         let mut listing = Listing::default();
         let root = self.resolve(&mut listing.links)?;
         let mut exceeds_root = !listing.links.is_empty();
+        let links = listing.links.keys().filter_map(|link| self.own.join(link).symlink_metadata().ok());
+        let linked = links.map(|link| modified(&link)).max();
         let path = self.own.join(&root);
         let found = path.symlink_metadata()?;
         let parent_modified = modified(&path.parent().unwrap_or(&self.own).metadata()?);
@@ -257,7 +266,7 @@ impl Place {
         if listing.files.is_empty() {
             return Err(Obstacle::Missing);
         }
-        Ok(Version { root, listing, exceeds_root, is_database, found, parent_modified })
+        Ok(Version { root, listing, exceeds_root, is_database, found, linked, parent_modified })
     }
 
     /// Follows the links of the path within the job's directory, and adds them to `links`. Blocks.

@@ -323,7 +323,8 @@ impl Saver<'_> {
             }
         }
         let age = self.state.closed_since.get_or_insert_with(Instant::now).elapsed();
-        let needs_rest = version.is_directory() || self.state.writers.is_incomplete && !version.is_atomic(self.saved());
+        let needs_rest =
+            version.may_lack_files() || self.state.writers.is_incomplete && !version.is_atomic(self.saved());
         if needs_rest && age < QUIET_TIME {
             return Err(Obstacle::Changing);
         }
