@@ -107,6 +107,11 @@ async fn container_timeout_cancel_signal_and_memory_limit_work() {
     assert_eq!((&job["state"], &job["signal"]), (&json!("failed"), &json!(9)), "{job}");
     let reason = job["attempts"][0]["reason"].as_str().unwrap_or_default();
     assert!(reason.contains("out of memory") && reason.contains("24MiB"), "{job}");
+
+    let pipeline = container_spec("tail -c 1000000000 /dev/zero | wc -c");
+    let id = cluster.submit(0, with(pipeline, json!({"memory": "24MiB"}))).await;
+    let job = cluster.ended(0, &id).await;
+    assert!(job["state"] == "failed" && job["reason"].to_string().contains("out of memory"), "{job}");
     wait_until_no_containers(&docker).await;
 }
 
