@@ -30,7 +30,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 
-use super::cgroup_entry::{CgroupEntry, CgroupJoin};
+use super::cgroup_entry::CgroupJoin;
 use crate::reaping::pod_marker::{self, NodeRunMarker};
 use crate::sandbox::isolation::Isolation;
 use flockwork_io::log::warn;
@@ -350,26 +350,25 @@ impl PodCgroup {
         Ok(())
     }
 
-    /// Opens the files with which a new process joins the group. The job of another person needs the
-    /// returned entry after the start, if the group is of version 2.
+    /// Opens the files with which a new process joins the group.
     ///
     /// # Errors
     /// If the group does not exist any more.
-    pub(crate) fn prepare_join(&self, is_of_other_person: bool) -> io::Result<(CgroupJoin, Option<CgroupEntry>)> {
-        let (mut join, mut entry) = (CgroupJoin::default(), None);
+    pub(crate) fn prepare_join(&self, is_of_other_person: bool) -> io::Result<CgroupJoin> {
+        let mut join = CgroupJoin::default();
         for dir in self.dirs() {
             // Only version 1 has this file. It moves the one thread of the process without the lock of `cgroup_entry`.
             let members = match dir.join("tasks") {
                 threads if threads.exists() => threads,
                 _ if is_of_other_person => {
-                    entry = Some(join.add_successor(&dir)?);
+                    join.begin_in(&dir)?;
                     continue;
                 }
                 _ => dir.join("cgroup.procs"),
             };
             join.add_move(&members)?;
         }
-        Ok((join, entry))
+        Ok(join)
     }
 
     /// Returns a step that removes the limit of processor time. The step blocks.

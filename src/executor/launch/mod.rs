@@ -2,8 +2,7 @@
 //!
 //! - All functions here block. `process` calls them on a thread for such work, and then supervises the process.
 //! - Paths that the job names are looked up with the rights of the job.
-//! - The node looks up programs itself, not through the C library. So it can say exactly what is missing, and the
-//!   standard library can use `posix_spawn`, whose cost does not depend on the memory of the node.
+//! - The node looks up programs itself, not through the C library. So it can say exactly what is missing.
 
 pub(super) mod account;
 mod cache_access;
@@ -25,20 +24,18 @@ use std::fs::{self, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 
 use rustix::io::Errno;
-use rustix::process::Pid;
 
 use self::account::{Account, AccountError, Identity};
 use self::cache_access::CacheAccess;
 use self::failure::{could_not_start, node_cannot_start};
 use self::gpu_access::GpuVariables;
 use self::start_dir::{HIDDEN_PATH_REASON, MAX_PATH_DIRS, StartDir};
-use super::cgroups::cgroup_entry::{CgroupEntry, CgroupJoin};
+use super::cgroups::cgroup_entry::CgroupJoin;
 use super::cgroups::open_cgroup::OpenCgroup;
 use super::cgroups::pod_cgroups::{self, CgroupLimits, PodCgroup, PodCgroups};
 use super::context::Core;
@@ -60,13 +57,12 @@ use super::sandbox::planted_paths::OtherUsers;
 use super::sandbox::private_mounts::PrivateMounts;
 use super::sandbox::steps::{self, Mounts, Process, StartSteps};
 use super::sandbox::user_locks;
-use super::supervision::oom_scores;
 use super::tunnels::entrance::Surroundings;
 use super::tunnels::process_io::ProcessIo;
 use super::tunnels::pty::give_terminal;
 use crate::files::unstored::{self, Stage};
 use flockwork_io::crash_points::{self, CrashPoint};
-use flockwork_io::{priority, private};
+use flockwork_io::private;
 use flockwork_model::blob::Blob;
 use flockwork_model::notes::{Note, NoteKind};
 use flockwork_model::pod::{PodEnd, PodStart};
@@ -276,10 +272,9 @@ struct Launch<'a> {
     tmp: PathBuf,
 }
 
-/// The node's ends of the outputs of a process.
-enum Outputs {
-    /// Standard output and standard error.
-    Pipes([OwnedFd; 2]),
+/// The node's ends of the standard streams of a process.
+enum NodeEnds {
+    Pipes { stdin: Option<OwnedFd>, outputs: [OwnedFd; 2] },
     Terminal(ProcessIo),
 }
 
@@ -316,29 +311,27 @@ impl Launch<'_> {
         // itself.
         let is_looked_up = identity.is_some() && !name.contains('/');
         let mut command = Command::new(if is_looked_up { Path::new(name) } else { &program });
-        command.arg0(name).args(arguments);
-        if identity.is_none() && !spec.terminal {
-            // A process with a terminal or of another user leads a session, and with it a group.
-            command.process_group(0);
-        }
+        command.args(arguments);
         self.set_environment(&mut command, path);
         let cannot = |error| node_cannot_start(&format!("this node cannot start another process: {error}"));
         let threads = identity.map(|_| {
             let count = core.sandboxing.output_threads.count_of(spec.submitted_by.as_deref(), core.config.slots);
             count.ok_or_else(|| could_not_start(126, LOCKED_OUTPUTS.to_owned()))
         });
-        let outputs = self.set_streams(&mut command, threads.transpose()?).map_err(cannot)?;
+        let (streams, ends) = self.open_streams(&mut command, threads.transpose()?).map_err(cannot)?;
         if let Some(count) = core.cgroups.oom_kills.recent_count() {
             // `memory_kills` is set only here.
             let _ = pod.facts.memory_kills.set(count);
         }
-        let (control, joining) = control_group(core, start, identity, isolation)?.unzip();
-        let (join, entry) = joining.unzip();
+        let (control, join) = control_group(core, start, identity, isolation)?.unzip();
         let (shares, mounts) = (core.sandboxing.shares, self.mounts.clone());
-        if let Err(error) = StartSteps::add_to(&mut command, spec, pod, shares, join, Process::First(mounts), cwd) {
-            control.map(PodCgroup::end);
-            return Err(cannot(error).into());
-        }
+        let steps = match StartSteps::new(spec, pod, shares, join, Process::First(mounts), cwd) {
+            Ok(steps) => steps,
+            Err(error) => {
+                control.map(PodCgroup::end);
+                return Err(cannot(error).into());
+            }
+        };
         let watched_dir = control.as_ref().filter(|_| isolation >= Isolation::Apart).and_then(PodCgroup::unified_dir);
         let watched = watched_dir.and_then(|dir| OpenCgroup::open(dir).ok());
         let leased = spec.on_partition == OnPartition::Pause;
@@ -347,14 +340,7 @@ impl Launch<'_> {
             control.map(PodCgroup::end);
             return Err(node_cannot_start(NODE_WAS_FROZEN).into());
         }
-        let mut stdin = None;
-        let spawn = || {
-            let first = command.spawn().map(|mut child| {
-                stdin = child.stdin.take().map(OwnedFd::from);
-                Pid::from_child(&child)
-            });
-            if let Some(entry) = entry.flatten() { entry.finish(first) } else { first }
-        };
+        let spawn = || steps.start(&command, name, streams);
         let started = core.reaping.children.start(spawn, |leader| Some(leader.as_raw_nonzero().get().cast_unsigned()));
         // From here on, the process id can belong to another process.
         pod.sandbox.starting.end();
@@ -383,17 +369,14 @@ impl Launch<'_> {
             // The node was frozen before the guard knew the pod.
             kill(group);
         }
-        if identity.is_none() {
-            priority::set_oom_score_adj(group, oom_scores::of_job(spec, isolation));
-        }
         let environment = command.get_envs().filter_map(|(name, value)| Some((name.into(), value?.into()))).collect();
         let has_own_mounts = self.mounts.private.is_some() || self.mounts.data.is_some();
         let around =
             Surroundings { environment, cwd: cwd.into(), cgroup: control.clone(), has_own_mounts, marker: mark };
         pod.entrance.surroundings.get_or_init(|| Arc::new(around));
-        let mut spawned = match outputs {
-            Outputs::Pipes(pipes) => Spawned::new(group, stdin, pipes, control),
-            Outputs::Terminal(terminal) => {
+        let mut spawned = match ends {
+            NodeEnds::Pipes { stdin, outputs } => Spawned::new(group, stdin, outputs, control),
+            NodeEnds::Terminal(terminal) => {
                 pod.entrance.hand_over(terminal);
                 Spawned::without_outputs(group, control)
             }
@@ -419,25 +402,34 @@ impl Launch<'_> {
         }
     }
 
-    /// Sets the standard streams.
-    fn set_streams(&self, command: &mut Command, threads: Option<ThreadCount>) -> io::Result<Outputs> {
+    /// Returns the standard streams of the process, and their other ends.
+    fn open_streams(
+        &self,
+        command: &mut Command,
+        threads: Option<ThreadCount>,
+    ) -> io::Result<([OwnedFd; 3], NodeEnds)> {
         let (spec, is_of_other_user) = (&self.start.submission.spec, self.account.is_some());
         if let Some(terminal) = self.pod.entrance.terminal() {
-            let terminal = give_terminal(command, terminal, self.pod.sandbox.user(), self.pod.entrance.ended())?;
+            let (mut of_job, terminal) =
+                give_terminal(command, terminal, self.pod.sandbox.user(), self.pod.entrance.ended())?;
             if let Some(stdin) = &spec.stdin {
-                command.stdin(streams::input(&stdin.0)?);
+                of_job[0] = streams::input(&stdin.0)?.into();
             }
-            return Ok(Outputs::Terminal(terminal));
+            return Ok((of_job, NodeEnds::Terminal(terminal)));
         }
-        command.stdin(match spec.stdin.as_ref().filter(|stdin| !stdin.0.is_empty()) {
+        let mut stdin: Option<OwnedFd> = None;
+        let input: OwnedFd = match spec.stdin.as_ref().filter(|stdin| !stdin.0.is_empty()) {
             _ if spec.array.is_some() => job_tasks::input(spec)?.into(),
             Some(stdin) if is_of_other_user => streams::input(&stdin.0)?.into(),
-            Some(_) => Stdio::piped(),
+            Some(_) => {
+                let (reader, writer) = io::pipe()?;
+                stdin = Some(writer.into());
+                reader.into()
+            }
             None => self.core.launching.dev_null.try_clone()?.into(),
-        });
+        };
         let [stdout, stderr] = streams::outputs(threads, self.pod.sandbox.user())?;
-        command.stdout(stdout.1).stderr(stderr.1);
-        Ok(Outputs::Pipes([stdout.0, stderr.0]))
+        Ok(([input, stdout.1, stderr.1], NodeEnds::Pipes { stdin, outputs: [stdout.0, stderr.0] }))
     }
 
     /// Finds the program file with the rights of the job. See [`find_program`].
@@ -505,16 +497,13 @@ fn search_path(core: &Core, spec: &Spec, safe_paths: &BTreeMap<&str, String>) ->
     start_dir::search_path(of_job.map(String::as_str), of_node.unwrap_or_default())
 }
 
-/// The files with which a new process joins its control group, and with which the node learns the id of its successor.
-type Joining = (CgroupJoin, Option<CgroupEntry>);
-
 /// Creates the pod's control group if the job has limits that need one.
 fn control_group(
     core: &Core,
     start: &PodStart,
     identity: Option<Identity>,
     isolation: Isolation,
-) -> Result<Option<(PodCgroup, Joining)>, PodEnd> {
+) -> Result<Option<(PodCgroup, CgroupJoin)>, PodEnd> {
     let spec = &start.submission.spec;
     let processes = spec.limits.get(&Limit::Processes).copied().filter(|_| account::is_beyond_limits(identity));
     if processes.is_some() && !core.cgroups.of_pods.as_ref().is_some_and(PodCgroups::can_count_processes) {
@@ -533,7 +522,7 @@ fn control_group(
         |error: io::Error| node_cannot_start(&format!("this node cannot make a control group for the job: {error}"));
     let group = groups.make(&pod_cgroups::name_of(&start.key), bounds).map_err(wrong)?;
     match group.prepare_join(among_others.is_some()) {
-        Ok(joining) => Ok(Some((group, joining))),
+        Ok(join) => Ok(Some((group, join))),
         Err(error) => {
             group.end();
             Err(wrong(error))

@@ -26,7 +26,7 @@ use flockwork_model::call::LacksDirectory;
 use flockwork_model::spec::{CwdOrigin, FileSystemKind, Spec};
 
 /// The number of directories in `PATH` in which a program is searched. A search in more could take minutes.
-pub(super) const MAX_PATH_DIRS: usize = 256;
+pub(crate) const MAX_PATH_DIRS: usize = 256;
 
 /// Says that a path is below a directory that [`PrivateMounts`] replaces.
 pub(super) const HIDDEN_PATH_REASON: &str = "is in a temporary directory that this job cannot see";

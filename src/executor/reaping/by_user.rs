@@ -1,13 +1,13 @@
 //! Kills processes by their OS user. A job can leave its process group and remove its marker, but it keeps its user.
 
-use std::os::unix::process::CommandExt;
-use std::process::Command;
+use std::io;
 
 use rustix::fs::Uid;
-use rustix::io::Errno;
-use rustix::process::{Pid, Signal};
+use rustix::io::{Errno, retry_on_intr};
+use rustix::process::{Pid, Signal, WaitOptions};
 
 use crate::launch::account::Identity;
+use crate::sandbox::vfork::{self, Birth, Memory};
 use flockwork_io::isolated_users::{self, is_isolated_user};
 use flockwork_io::log::warn;
 use flockwork_io::procfs::{self, Status};
@@ -19,25 +19,25 @@ const MAX_KILL_ROUNDS: u32 = 100;
 pub(crate) fn kill_all_processes(user: Identity) {
     let Some((_, count)) = isolated_users::range_of(user.uid) else { return };
     let (victim, killer) = (Uid::from_raw(user.uid), Uid::from_raw(user.uid + count));
-    let in_child = move || {
+    let in_child = |_: Birth| -> io::Error {
         // The effective user decides whom this process may signal, and the two others who may signal it. So the job
         // cannot stop it.
-        rustix::thread::set_thread_res_uid(killer, victim, killer)?;
+        if let Err(error) = rustix::thread::set_thread_res_uid(killer, victim, killer) {
+            return error.into();
+        }
         // The group 1 stands for all processes that this one may signal, without itself.
         let _ = rustix::process::kill_process_group(Pid::INIT, Signal::KILL);
         // So this process ends here, and does not execute a program.
-        Err(Errno::CANCELED.into())
+        Errno::CANCELED.into()
     };
-    let mut command = Command::new("/proc/self/exe");
-    #[expect(unsafe_code, reason = "between fork and exec only system calls are made; nothing is allocated or locked")]
-    // SAFETY: `setresuid` and `kill` are async-signal-safe, and the closure uses only values from before the fork.
-    unsafe {
-        command.pre_exec(in_child);
-    }
+    let memory = Memory::for_user(user);
     for _ in 0..MAX_KILL_ROUNDS {
-        match command.spawn() {
+        #[expect(unsafe_code, reason = "the child runs in the memory of the node")]
+        // SAFETY: the child makes only two plain system calls.
+        let started = unsafe { vfork::spawn(memory, None, &in_child) };
+        match started {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::CANCELED) => return,
-            Ok(mut child) => drop(child.wait()),
+            Ok(child) => _ = retry_on_intr(|| rustix::process::waitpid(Some(child), WaitOptions::empty())),
             // The job's processes may be so many that the kernel creates no other one. Then this process kills as
             // many as it finds, and tries again.
             Err(_) => kill_found_processes(user),
@@ -72,7 +72,8 @@ fn runs_as(process: Pid, user: Identity) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::io;
+    use std::os::unix::process::CommandExt;
+    use std::process::Command;
 
     use super::*;
 

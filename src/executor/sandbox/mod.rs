@@ -9,13 +9,14 @@ pub(super) mod mapped_mount;
 pub(super) mod planted_paths;
 pub(super) mod private_mounts;
 pub(super) mod private_processes;
+mod program;
 pub(super) mod seccomp;
 pub(super) mod shares;
-mod socket_pairs;
 pub(super) mod starting;
 pub(super) mod steps;
 mod thread_waits;
 pub(super) mod user_locks;
+pub(super) mod vfork;
 
 use std::fs::File;
 use std::io;

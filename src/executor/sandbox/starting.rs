@@ -1,7 +1,7 @@
 //! Ends a process that hangs before it executes its program.
 //!
-//! The standard library returns from the start of a process only when that executes its program, and says its id only
-//! then. A process that already runs as the user of its job can be stopped by other processes of this user, or wait for
+//! The start of a process returns only when that executes its program, and the node learns its id only then.
+//! A process that already runs as the user of its job can be stopped by other processes of this user, or wait for
 //! a file system. Then the start would never end, and the job could not be cancelled.
 
 use std::io;

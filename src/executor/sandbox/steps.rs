@@ -1,35 +1,32 @@
-//! Lists the steps that a new process takes between fork and exec, in their order.
+//! Lists the steps that a new process takes before it executes its program, in their order.
 //!
-//! - The steps run in a copy of the node with one thread. Other threads may have held locks at the fork, also that of the
-//!   allocator. So a step makes only async-signal-safe calls: it does not allocate, lock, log or panic.
-//! - The node prepares all values and files for the steps before the fork.
-//! - A process without steps starts with `posix_spawn`, which is cheaper.
+//! - The steps run in the node's memory, under the rules of [`vfork`]: a step makes only system calls, and does not allocate,
+//!   free, lock, log or panic.
+//! - The node prepares all values and files for the steps before it creates the process.
 
+use std::convert::Infallible;
 use std::ffi::{CStr, CString};
 use std::fs;
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::process::CommandExt;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::path::Path;
 use std::process::Command;
 use std::sync::LazyLock;
 
 use rustix::fs::{Gid, Mode, OFlags, RawDir, Uid};
 use rustix::io::{Errno, FdFlags};
-use rustix::net::SocketType;
-use rustix::net::sockopt::socket_type;
 use rustix::process::{DumpableBehavior, Pid, Resource, Rlimit};
 
 use super::data_mounts::DataMounts;
 use super::isolation::Isolation;
-use super::private_mounts::PrivateMounts;
+use super::private_mounts::{PrivateMounts, c_string};
 use super::private_processes::LandlockDomain;
+use super::program::Program;
 use super::seccomp::SeccompFilter;
 use super::shares::Shares;
-use super::socket_pairs::SocketPairs;
 use super::starting::{IdReport, StartingProcess};
+use super::vfork::{self, Birth, Memory};
 use crate::cgroups::cgroup_entry::CgroupJoin;
 use crate::launch::account::Rights;
 use crate::pod::Pod;
@@ -37,9 +34,11 @@ use crate::supervision::oom_scores;
 use flockwork_io::open_files;
 use flockwork_model::spec::{Limit, Spec};
 
-/// Error of a new process whose user may not enter the working directory. No other step between fork and exec fails
-/// with this error.
+/// Error of a new process whose user may not enter the working directory. No other step fails with this error.
 const NO_ENTRY: Errno = Errno::XDEV;
+
+/// The memory that `exec` can need: up to 6 MiB of arguments and variables, and the tables of the kernel.
+const MAX_EXEC_BYTES: u64 = 8 << 20;
 
 /// Whether a process did not start because its user may not enter the working directory.
 pub(crate) fn is_refused_entry(error: &io::Error) -> bool {
@@ -85,8 +84,10 @@ pub(crate) struct StartSteps {
     cgroup: Option<CgroupJoin>,
     mounts: Mounts,
     namespaces: Option<Namespaces>,
-    /// The working directory, if the process enters it after the other steps.
-    cwd: Option<CString>,
+    memory: Memory,
+    cwd: CString,
+    /// Whether the process enters its working directory after the other steps.
+    enters_late: bool,
     leads_session: bool,
     /// Whether standard output becomes the controlling terminal.
     has_terminal: bool,
@@ -110,17 +111,36 @@ struct OtherUser {
     domain: Option<LandlockDomain>,
     /// Only confined jobs have a filter.
     filter: Option<SeccompFilter>,
-    /// A random number for [`SocketPairs`].
-    random: u128,
 }
 
 impl StartSteps {
+    /// Starts the program of `command` with these standard streams, and with `name` as its first argument. Returns the id
+    /// of the process, which leads a group. Blocks.
+    ///
+    /// # Errors
+    /// A step has failed, or the program cannot be executed.
+    pub(crate) fn start(self, command: &Command, name: &str, streams: [OwnedFd; 3]) -> io::Result<Pid> {
+        let program = Program::new(command, name)?;
+        let in_child = |birth: Birth| {
+            let Err(error) = self.run(birth, &streams, &program);
+            error
+        };
+        #[expect(unsafe_code, reason = "the steps run in the memory of the node")]
+        // SAFETY: the steps make only system calls, on values that are prepared already.
+        unsafe {
+            vfork::spawn(self.memory, self.cgroup.as_ref().and_then(CgroupJoin::birthplace), &in_child)
+        }
+    }
+
     /// Takes all steps, in the new process.
-    fn run(&self) -> io::Result<()> {
+    fn run(&self, birth: Birth, streams: &[OwnedFd; 3], program: &Program) -> io::Result<Infallible> {
         let is_apart = self.isolation >= Isolation::Apart;
-        // This step can replace the process with a successor, so it is the first one.
+        set_standard_streams(streams)?;
+        // Another user begins in a directory that every user may enter. Otherwise the job could use that of the node, as
+        // /proc/self/cwd.
+        rustix::process::chdir(if self.enters_late { c"/" } else { self.cwd.as_c_str() })?;
         if let Some(cgroup) = &self.cgroup {
-            cgroup.join()?;
+            cgroup.join(birth.is_in_cgroup)?;
         }
         if let Some(user) = &self.other_user {
             user.id_report.send()?;
@@ -137,6 +157,8 @@ impl StartSteps {
         if self.leads_session {
             lead_session()?;
             heed_terminal_signals();
+        } else {
+            rustix::process::setpgid(None, None)?;
         }
         if self.has_terminal {
             take_terminal()?;
@@ -151,21 +173,21 @@ impl StartSteps {
                 set_idle_priority();
             }
             // The steps above use files of the node. No step below may use one.
-            close_files_of_node(user.random, self.socket)?;
+            close_files_of_node([Some(birth.error_pipe), self.socket])?;
             if let Some(filter) = &user.filter {
                 // The process installs its filter as root, because jobs can use up the memory for the filters of other users.
                 // The process leaves the keyring first, because the filter forbids that call.
                 leave_keyring();
                 forbid_new_rights()?;
                 filter.install()?;
-                become_user(&user.rights)?;
+                become_user(&user.rights, self.memory)?;
             } else {
-                become_user(&user.rights)?;
+                become_user(&user.rights, self.memory)?;
                 leave_keyring();
             }
         }
-        if let Some(cwd) = &self.cwd {
-            enter_as_user(cwd)?;
+        if self.enters_late {
+            enter_as_user(&self.cwd)?;
         }
         if is_apart {
             forbid_new_rights()?;
@@ -187,37 +209,22 @@ impl StartSteps {
         for (resource, value) in &self.limits {
             rustix::process::setrlimit(*resource, Rlimit { current: Some(*value), maximum: Some(*value) })?;
         }
-        Ok(())
+        vfork::unblock_signals();
+        Err(program.execute())
     }
 
-    /// Whether [`run`](Self::run) would only set the OOM score, which the node can do after the start.
-    fn is_empty(&self) -> bool {
-        // A process with another user, a terminal or joined namespaces leads a session.
-        let Self { cgroup, mounts, leads_session, isolation, leaves_terminal, umask, limits, socket, .. } = self;
-        cgroup.is_none()
-            && mounts.data.is_none()
-            && !leads_session
-            && *isolation == Isolation::Trusted
-            && !leaves_terminal
-            && umask.is_none()
-            && self.open_files.is_none()
-            && limits.is_empty()
-            && socket.is_none()
-    }
-
-    /// Makes `command` start in `cwd`, after the steps for its job. The pod's sandbox must have its user already.
+    /// Prepares the steps for a process of this job that starts in `cwd`. The pod's sandbox must have its user already.
     ///
     /// # Errors
     /// The node has reached its limit of open files, or the kernel lacks the resources for a Landlock domain.
-    pub(crate) fn add_to(
-        command: &mut Command,
+    pub(crate) fn new(
         spec: &Spec,
         pod: &Pod,
         shares: Shares,
         cgroup: Option<CgroupJoin>,
         process: Process<'_>,
         cwd: &Path,
-    ) -> io::Result<()> {
+    ) -> io::Result<Self> {
         let sandbox = &pod.sandbox;
         let isolation = sandbox.isolation();
         let is_confined = isolation >= Isolation::Confined;
@@ -237,23 +244,28 @@ impl StartSteps {
                 id_report: starting.watch()?,
                 domain: if needs_domain { LandlockDomain::prepare()? } else { None },
                 filter: is_confined.then(SeccompFilter::new),
-                random: rand::random(),
             }),
             None => None,
         };
-        // Another user begins in a directory that every user may enter. Otherwise the job could use that of the node, as
-        // /proc/self/cwd.
+        let memory = match cgroup.as_ref().map_or(0, |_| spec.memory.bytes) {
+            // At the job's limit, the kernel kills its whole group, and each process that shares memory with a member.
+            1.. if !is_first => Memory::Copied,
+            // The first process is alone there, and the kernel never chooses a child of `vfork` as its victim. If the limit
+            // is too small for `exec`, the start would then fail as if the machine had no memory.
+            1..MAX_EXEC_BYTES => Memory::Copied,
+            _ => sandbox.user().map_or(Memory::Shared, Memory::for_user),
+        };
         let enters_late = other_user.is_some() || !is_first;
-        command.current_dir(if enters_late { Path::new("/") } else { cwd });
         let others = spec.limits.iter().filter(|(limit, _)| **limit != Limit::Processes);
         let processes = shares.process_limit(spec, isolation).map(|most| (Resource::Nproc, most));
         let leads_session = enters_late || has_terminal;
-        let steps = Self {
+        Ok(Self {
             cgroup,
             mounts,
             namespaces,
-            // Specs with a zero byte in a path are rejected earlier.
-            cwd: enters_late.then(|| CString::new(cwd.as_os_str().as_bytes()).unwrap_or_default()),
+            memory,
+            cwd: c_string(cwd)?,
+            enters_late,
             leads_session,
             has_terminal,
             leaves_terminal: *HAS_TERMINAL && !leads_session,
@@ -264,19 +276,21 @@ impl StartSteps {
             open_files: open_files::limit_of_jobs(),
             limits: others.map(|(limit, value)| (resource(*limit), *value)).chain(processes).collect(),
             socket: pod.worker.far_end().filter(|_| is_first),
-        };
-        if !steps.is_empty() || oom_scores::is_memory_short() {
-            #[expect(
-                unsafe_code,
-                reason = "between fork and exec only system calls are made; nothing is allocated or locked"
-            )]
-            // SAFETY: all steps are async-signal-safe, and use only values from before the fork.
-            unsafe {
-                command.pre_exec(move || steps.run());
-            }
-        }
-        Ok(())
+        })
     }
+}
+
+/// Makes these files the descriptors 0, 1 and 2. None of them has such a number, because the node keeps its own open.
+fn set_standard_streams(streams: &[OwnedFd; 3]) -> io::Result<()> {
+    for (number, stream) in (0..).zip(streams) {
+        #[expect(unsafe_code, reason = "the step replaces descriptors that the standard library owns")]
+        // SAFETY: `dup2` is async-signal-safe, and the process has a table of descriptors of its own.
+        let result = unsafe { libc::dup2(stream.as_raw_fd(), number) };
+        if result < 0 {
+            return Err(io::Error::last_os_error());
+        }
+    }
+    Ok(())
 }
 
 /// Lets the program inherit a descriptor.
@@ -366,10 +380,9 @@ fn set_idle_priority() {
 /// - A job could name `/proc/self/fd/N` as its directory or program, and reach files of other jobs.
 /// - A job can delay the opening of its program. It would keep the ports of the node and the pipes of other jobs open. The
 ///   start of another job would wait for it, too.
-fn close_files_of_node(random: u128, kept: Option<RawFd>) -> io::Result<()> {
+fn close_files_of_node(kept: [Option<RawFd>; 2]) -> io::Result<()> {
     #[expect(unsafe_code, reason = "the step closes descriptors that other values own")]
     // SAFETY: these system calls are async-signal-safe, and the buffers are on the stack. Later steps use no inherited file.
-    // A descriptor is borrowed only while the list shows it as open.
     unsafe {
         let list = match rustix::fs::open(c"/proc/self/fd", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()) {
             Err(Errno::NOENT) => return Ok(()),
@@ -377,32 +390,22 @@ fn close_files_of_node(random: u128, kept: Option<RawFd>) -> io::Result<()> {
         };
         let mut buffer = [MaybeUninit::uninit(); 2_048];
         let mut entries = RawDir::new(&list, &mut buffer);
-        let mut reports = SocketPairs::new(random);
         while let Some(entry) = entries.next().transpose()? {
             let number = entry.file_name().to_str().ok().and_then(|name| name.parse::<RawFd>().ok());
-            let number = number.filter(|file| Some(*file) != kept);
-            let Some(file) = number.filter(|file| *file > libc::STDERR_FILENO && *file != list.as_raw_fd()) else {
-                continue;
-            };
-            // The standard library reports a failed start through a socket of this type.
-            let socket = BorrowedFd::borrow_raw(file);
-            if socket_type(socket) != Ok(SocketType::SEQPACKET) {
+            if let Some(file) = number.filter(|file| *file > libc::STDERR_FILENO && *file != list.as_raw_fd())
+                && !kept.contains(&number)
+            {
                 libc::close(file);
-            } else if let Some(other_end) = reports.other_end_of(socket) {
-                // This process has only one end of its own pair. So this pair belongs to another start.
-                libc::close(file);
-                libc::close(other_end);
             }
         }
         Ok(())
     }
 }
 
-/// Makes the process run as this user, with its groups only. `Command::uid` would do so before all other steps, also
-/// before those that need the rights of the node.
-fn become_user(Rights { identity, groups }: &Rights) -> io::Result<()> {
+/// Makes the process run as this user, with its groups only.
+fn become_user(Rights { identity, groups }: &Rights, memory: Memory) -> io::Result<()> {
     let (uid, gid) = (Uid::from_raw(identity.uid), Gid::from_raw(identity.gid));
-    // These calls change only one thread, and the new process has only one.
+    // These calls change only one thread, and the new process has only one. Those of the C library would change the node.
     match rustix::thread::set_thread_groups(groups) {
         // Only root has this right, and only root can change the user.
         Ok(()) | Err(Errno::PERM) => {}
@@ -410,8 +413,10 @@ fn become_user(Rights { identity, groups }: &Rights) -> io::Result<()> {
     }
     rustix::thread::set_thread_res_gid(gid, gid, gid)?;
     rustix::thread::set_thread_res_uid(uid, uid, uid)?;
-    // Until `exec`, the process has a copy of the node's memory. `fs.suid_dumpable` could give it to the user.
-    rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+    if memory == Memory::Copied {
+        // `fs.suid_dumpable` could give the copy to the user. In shared memory, this call would change the node's flag.
+        rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+    }
     Ok(())
 }
 
@@ -449,17 +454,17 @@ mod tests {
     #[test]
     fn process_cannot_enter_a_directory_that_the_node_has_open() {
         let open = fs::File::open("/usr").unwrap();
-        let run_after = |first: fn() -> io::Result<()>| {
-            let cwd = CString::new(format!("/proc/self/fd/{}", open.as_raw_fd())).unwrap();
-            let mut command = Command::new("true");
-            #[expect(unsafe_code, reason = "the steps run between fork and exec")]
-            // SAFETY: the steps are async-signal-safe.
-            unsafe {
-                command.pre_exec(move || first().and_then(|()| enter_as_user(&cwd)));
-            }
-            command.status()
+        let cwd = CString::new(format!("/proc/self/fd/{}", open.as_raw_fd())).unwrap();
+        let enter = |closes_files: bool| {
+            let in_child = |birth: Birth| -> io::Error {
+                let closed = if closes_files { close_files_of_node([Some(birth.error_pipe), None]) } else { Ok(()) };
+                closed.and_then(|()| enter_as_user(&cwd)).err().unwrap_or(Errno::CANCELED.into())
+            };
+            #[expect(unsafe_code, reason = "the steps run in the memory of the test")]
+            // SAFETY: the steps make only system calls.
+            let started = unsafe { vfork::spawn(Memory::Shared, None, &in_child) };
+            Errno::from_io_error(&started.unwrap_err())
         };
-        assert!(run_after(|| Ok(())).unwrap().success());
-        assert!(is_refused_entry(&run_after(|| close_files_of_node(7, None)).unwrap_err()));
+        assert_eq!([enter(false), enter(true)], [Some(Errno::CANCELED), Some(NO_ENTRY)]);
     }
 }

@@ -17,10 +17,9 @@ use rustix::process::Pid;
 use tokio::time::Instant;
 
 use super::activity::MIN_PERIOD;
-use super::{oom_kills, oom_scores};
+use super::oom_kills;
 use crate::context::Core;
 use crate::pod::Pod;
-use crate::sandbox::isolation::Isolation;
 use flockwork_io::procfs::{self, Stat, Status};
 use flockwork_model::attempt::Usage;
 
@@ -29,7 +28,7 @@ use flockwork_model::attempt::Usage;
 pub(super) const FIRST_SAMPLE: Duration = Duration::from_millis(50);
 const MAX_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of processes and threads after which a sample ends.
-pub(super) const MAX_SAMPLED: usize = 1_024;
+const MAX_SAMPLED: usize = 1_024;
 
 /// Smaller processes start and end all the time, so their end is no sign of a kill.
 pub(super) const MIN_LARGE_BYTES: u64 = 16 << 20;
@@ -76,7 +75,6 @@ impl MemorySamples {
         let mut watching = std::pin::pin!(oom_kills::keep_watching(core));
         let (mut interval, mut recorded_at) = (FIRST_SAMPLE, Instant::now());
         while !(pod.facts.out_of_memory.get().is_some() && pod.activity.seems_hung()) {
-            let is_first = interval == FIRST_SAMPLE;
             tokio::select! {
                 biased;
                 never = &mut watching => match never {},
@@ -88,12 +86,6 @@ impl MemorySamples {
             let with_cpu = recorded_at.elapsed() >= MIN_PERIOD;
             let (core, sampled) = (Arc::clone(core), Arc::clone(pod));
             let sampling = tokio::task::spawn_blocking(move || {
-                if is_first && sampled.sandbox.user().is_none() {
-                    oom_scores::raise_for_early_children(
-                        leader,
-                        oom_scores::of_job(sampled.spec(), Isolation::Trusted),
-                    );
-                }
                 let tree = use_of_tree(leader, with_cpu);
                 sampled.supervised.samples.add(&core, &sampled, &tree);
                 tree

@@ -106,20 +106,17 @@ impl Visitor {
         let mut command = Command::new(program);
         command.args(arguments).env_clear().envs(around.environment.iter().map(|(name, value)| (name, value)));
         command.envs(&self.task.env);
-        let process = match &self.task.terminal {
+        let (streams, process) = match &self.task.terminal {
             Some(terminal) => give_terminal(&mut command, terminal, pod.sandbox.user(), &self.exited)?,
-            None => self.give_pipes(&mut command)?,
+            None => self.give_pipes()?,
         };
         let is_apart = pod.sandbox.user().is_some() && pod.sandbox.isolation() >= Isolation::Apart;
-        let (join, entry) = around.cgroup.as_ref().map(|group| group.prepare_join(is_apart)).transpose()?.unzip();
+        let join = around.cgroup.as_ref().map(|group| group.prepare_join(is_apart)).transpose()?;
         let namespaces = around.has_own_mounts.then(|| Namespaces::of(self.leader)).transpose()?;
         let kind =
             Process::Further { starting: &self.starting, namespaces, has_terminal: self.task.terminal.is_some() };
-        StartSteps::add_to(&mut command, spec, pod, core.sandboxing.shares, join, kind, &around.cwd)?;
-        let spawn = || {
-            let first = command.spawn().map(|child| Pid::from_child(&child));
-            if let Some(entry) = entry.flatten() { entry.finish(first) } else { first }
-        };
+        let steps = StartSteps::new(spec, pod, core.sandboxing.shares, join, kind, &around.cwd)?;
+        let spawn = || steps.start(&command, program, streams);
         let started = core.reaping.children.start(spawn, |group| Some(group.as_raw_nonzero().get().cast_unsigned()));
         self.starting.end();
         let group = started?;
@@ -128,7 +125,7 @@ impl Visitor {
     }
 
     /// The outputs are read until all processes have closed them, as with ssh.
-    fn give_pipes(&self, command: &mut Command) -> io::Result<ProcessIo> {
+    fn give_pipes(&self) -> io::Result<([OwnedFd; 3], ProcessIo)> {
         let threads = self.pod.sandbox.user().map(|_| ThreadCount::default());
         let (stdin, to_stdin): (OwnedFd, OwnedFd) = match threads {
             // Another user could lock a pipe, see `streams`.
@@ -136,11 +133,10 @@ impl Visitor {
             None => io::pipe().map(|(reader, writer)| (reader.into(), writer.into()))?,
         };
         let [stdout, stderr] = streams::outputs(threads, self.pod.sandbox.user())?;
-        command.stdin(stdin).stdout(stdout.1).stderr(stderr.1);
         let ended = self.pod.entrance.ended();
         let output =
             stream::select(output_of(stdout.0, Message::Data, ended)?, output_of(stderr.0, Message::Stderr, ended)?);
-        Ok(ProcessIo::until(ended, input_to(to_stdin)?, output.boxed(), None))
+        Ok(([stdin, stdout.1, stderr.1], ProcessIo::until(ended, input_to(to_stdin)?, output.boxed(), None)))
     }
 
     fn start_failure(&self, error: &io::Error) -> ProcessIo {

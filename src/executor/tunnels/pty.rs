@@ -15,7 +15,8 @@ use crate::launch::account::Identity;
 use flockwork_io::tunnel::Message;
 use flockwork_model::tunnel::{Terminal, WindowSize};
 
-/// Gives all standard streams of `command` a new terminal, which belongs to `user`. Its output is read until `ended`.
+/// Creates a terminal for `command`, which belongs to `user`. Returns its three standard streams, and the node's side, which
+/// is read until `ended`.
 ///
 /// # Errors
 /// The machine has no free terminal, or the node has reached its limit of open files.
@@ -24,7 +25,7 @@ pub(crate) fn give_terminal(
     terminal: &Terminal,
     user: Option<Identity>,
     ended: &CancellationToken,
-) -> io::Result<ProcessIo> {
+) -> io::Result<([OwnedFd; 3], ProcessIo)> {
     let of_node = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
     unlockpt(&of_node)?;
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
@@ -35,17 +36,14 @@ pub(crate) fn give_terminal(
     modes.input_modes |= InputModes::IUTF8;
     tcsetattr(&of_process, OptionalActions::Now, &modes)?;
     resize(&of_node, terminal.size);
-    command
-        .env("TERM", &terminal.name)
-        .stdin(of_process.try_clone()?)
-        .stdout(of_process.try_clone()?)
-        .stderr(of_process);
+    command.env("TERM", &terminal.name);
+    let streams = [of_process.try_clone()?, of_process.try_clone()?, of_process];
     let (input, output) = (input_to(of_node.try_clone()?)?, output_of(of_node.try_clone()?, Message::Data, ended)?);
     let resize = move |size| {
         resize(&of_node, size);
         std::future::ready(()).boxed()
     };
-    Ok(ProcessIo::until(ended, input, output, Some(Box::new(resize))))
+    Ok((streams, ProcessIo::until(ended, input, output, Some(Box::new(resize)))))
 }
 
 fn resize(terminal: &OwnedFd, size: WindowSize) {

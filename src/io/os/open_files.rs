@@ -1,7 +1,6 @@
 //! Raises the soft limit of open files for a node, and keeps the earlier limit for its jobs.
 //!
-//! - Jobs keep their limit, because programs that call `select` fail on descriptors above 1023.
-//! - A limit that suffices stays, because a job with a limit of its own cannot start with the cheap `posix_spawn`.
+//! Jobs keep their limit, because programs that call `select` fail on descriptors above 1023.
 
 use std::sync::OnceLock;
 
