@@ -36,6 +36,8 @@ pub(super) struct Recent {
     directories: VecDeque<(ObjectId, Option<ObjectId>, Instant, Directory)>,
     shards: VecDeque<(ObjectId, Arc<Contents>)>,
     combined: Option<(Vec<FileRef>, Combined)>,
+    /// The packs whose contents this node has checked, by the hash of their files and places.
+    pub(super) checked_packs: BTreeMap<ObjectId, FileRef>,
 }
 
 #[derive(Debug, Clone)]

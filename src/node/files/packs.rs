@@ -2,6 +2,7 @@
 //!
 //! - The directory has the same id with and without packs, so keys and cached results do not depend on them.
 //! - Equal directories share a record. So this node checks each content, and stores only the packs that follow from the list.
+//!   The id of a pack fixes its bytes, so the node checks a pack only once for the same files.
 //! - Each user of that record keeps the form that it has stored. A reader takes the packs that exist, and else single files.
 
 use std::collections::BTreeMap;
@@ -19,6 +20,9 @@ use flockwork_model::stored::{Contents, PackPlace, Purpose, fine_groups};
 
 use super::{ClusterFiles, MAX_PARALLEL_LOOKUPS, MAX_PARALLEL_PIECES};
 
+/// The number of checked packs that a node remembers. Each takes about 100 bytes of memory.
+const MAX_CHECKED_PACKS: usize = 10_000;
+
 type Places = BTreeMap<ObjectId, PackPlace>;
 
 impl ClusterFiles {
@@ -33,11 +37,21 @@ impl ClusterFiles {
     }
 
     async fn store_pack(&self, group: Vec<FileRef>, places: &Places) -> Result<FileRef, RequestError> {
+        let key = key_of(&group, places);
+        let checked = self.recent.lock().checked_packs.get(&key).copied();
+        if let Some(pack) = checked {
+            return self.record(pack).await.map(|_| pack);
+        }
         let by_id = self.read_small(group.clone(), places).map_ok(|blob| (piece_of(&blob).id, blob));
         let blobs: BTreeMap<ObjectId, Blob> = by_id.try_collect().await?;
         let pack = Blob::new(group.iter().map(|file| &blobs[&file.id].bytes()[..]).collect::<Vec<_>>().concat());
         let stored = piece_of(&pack);
         if group.iter().any(|file| places.get(&file.id).is_some_and(|place| place.pack == stored)) {
+            let checked = &mut self.recent.lock().checked_packs;
+            if checked.len() >= MAX_CHECKED_PACKS {
+                checked.clear();
+            }
+            checked.insert(key, stored);
             return Ok(stored);
         }
         self.store_piece(pack, true).await
@@ -105,6 +119,15 @@ impl ClusterFiles {
             .collect()
             .await
     }
+}
+
+/// A hash of all that a client claims about these files.
+fn key_of(files: &[FileRef], places: &Places) -> ObjectId {
+    let claims = files.iter().flat_map(|file| {
+        let place = places.get(&file.id).copied().unwrap_or(PackPlace { pack: *file, offset: 0 });
+        [file.id.0, file.size.into(), place.pack.id.0, place.offset.into()]
+    });
+    piece_of(&Blob::new(claims.flat_map(u128::to_le_bytes).collect::<Vec<u8>>())).id
 }
 
 fn piece_of(blob: &Blob) -> FileRef {
