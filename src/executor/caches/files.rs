@@ -9,6 +9,7 @@
 pub(crate) mod handover;
 pub(crate) mod outputs;
 mod saved;
+mod trees;
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -57,6 +58,9 @@ pub(crate) struct FileCache {
     entries: Mutex<BTreeMap<(ObjectId, bool), Entry>>,
     /// The entries that are outputs, by their jobs. Lock `entries` first.
     outputs: Mutex<BTreeMap<ObjectId, Vec<ObjectId>>>,
+    /// The directories of ended jobs, the oldest first.
+    trees: Mutex<Vec<Arc<trees::KeptTree>>>,
+    trees_dir: PathBuf,
     used_bytes: Arc<AtomicU64>,
     /// Numbers the uses and the files.
     counter: AtomicU64,
@@ -195,6 +199,8 @@ impl FileCache {
     pub(crate) fn new(dir: PathBuf, limit_bytes: u64) -> Self {
         let (entries, used_bytes, counter) = Default::default();
         Self {
+            trees: Mutex::default(),
+            trees_dir: dir.with_file_name(format!("trees-{:016x}", rand::random::<u64>())),
             dir,
             limit_bytes,
             entries,
@@ -300,10 +306,12 @@ impl FileCache {
     }
 
     /// Takes files and directories out of the cache. Dropping the result deletes those that no job uses, and blocks.
-    pub(super) fn take(&self, files: &[ObjectId]) -> Vec<impl Send + use<>> {
+    pub(super) fn take(&self, files: &[ObjectId]) -> Option<impl Send + use<>> {
+        let trees = self.extract_trees(|kept| kept.inputs.values().any(|input| files.contains(&input.id)));
         let mut entries = self.entries.lock();
         let keys = files.iter().flat_map(|file| [(*file, false), (*file, true), key_of_tree(*file)]);
-        keys.filter_map(|key| entries.remove(&key)).collect::<Vec<Entry>>()
+        let taken: Vec<Entry> = keys.filter_map(|key| entries.remove(&key)).collect();
+        (!trees.is_empty() || !taken.is_empty()).then_some((trees, taken))
     }
 
     fn new_place(&self) -> Place {
@@ -343,14 +351,17 @@ impl FileCache {
         Ok(Some((place, file)))
     }
 
-    /// Removes unused files until the cache is within its limit, and the disk can take `bytes` more. Returns whether both
+    /// Removes trees, and then unused files, until the cache is within its limit, and the disk can take `bytes` more. Returns whether both
     /// holds. Blocks.
     pub(crate) fn make_space(&self, bytes: u64) -> bool {
         let excess = || {
             let over_limit = self.used_bytes.load(Ordering::Relaxed).saturating_sub(self.limit_bytes);
             over_limit.max(DiskSpace::at(&self.dir).bytes_missing_for_cache(bytes))
         };
-        let excess_bytes = excess();
+        let mut excess_bytes = excess();
+        while excess_bytes > 0 && self.remove_oldest_tree() {
+            excess_bytes = excess();
+        }
         let mut entries = self.entries.lock();
         if excess_bytes == 0 && entries.len() <= MAX_FILES {
             return true;
@@ -380,7 +391,8 @@ impl FileCache {
     /// Removes the files of earlier starts of the node, at the first call. Blocks.
     pub(super) fn remove_earlier(&self) {
         let all = self.dir.parent().into_iter().flat_map(entries_of).filter(|dir| !dir.ends_with(saved::SAVED));
-        self.earlier_removed.call_once(|| all.filter(|dir| *dir != self.dir).for_each(|dir| remove_dir(&dir)));
+        let earlier = all.filter(|dir| *dir != self.dir && *dir != self.trees_dir);
+        self.earlier_removed.call_once(|| earlier.for_each(|dir| remove_dir(&dir)));
     }
 }
 

@@ -52,6 +52,7 @@ impl Caches {
             let (caches, (done, trimmed)) = (self.clone(), tokio::sync::oneshot::channel::<()>());
             let trim = move || {
                 caches.files.remove_earlier();
+                caches.files.tidy_trees();
                 caches.files.make_space(0);
                 caches.people.trim();
                 // These files are the only copies, so the other caches make space first.
@@ -75,8 +76,7 @@ impl crate::Executor {
 
     /// Deletes the cached copies of stored files. A job that uses one keeps it until its end.
     pub fn delete_cached_files(&self, files: &[ObjectId]) {
-        let taken = self.core.caches.files.take(files);
-        if !taken.is_empty() {
+        if let Some(taken) = self.core.caches.files.take(files) {
             self.core.tasks.spawn(async move { _ = tokio::task::spawn_blocking(move || drop(taken)).await });
         }
     }

@@ -3,25 +3,27 @@
 //! - The [`Snapshot`] from before the start is a file beside that directory. So it needs no memory while the job runs, and
 //!   outlasts a restart of the node.
 //! - A write can keep the size and the time of modification, but not the ctime. A new owner or hard link changes the ctime
-//!   too, so in that case the content decides. It always does in a tmpfs. Without `sync`, the size and the time decide alone.
+//!   too, so in that case the content decides. It always does in a tmpfs. For a small directory without `sync`, the size
+//!   and the time decide alone.
 //! - A directory of `data` can have a million files, so only `sync` lists them, to learn of deletions. Otherwise their
 //!   times tell the new ones. A mounted directory is empty for the node, and costs nothing.
 //! - New environments and caches are not searched. Those that came with the inputs are.
 //! - A directory of the inputs can become a cache, as `target` does if only a binary was in it. Its new files then stay too.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ffi::OsString;
 use std::fs::{self, Metadata};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use super::access::{View, open_below, open_dir};
+use super::kept_trees::Entry;
 use super::search::{Links, Outputs, find_among_inputs};
-use super::work_dirs::WorkDir;
 use flockwork_io::file_version::{FileVersion, STAMP_TICK, is_in_memory};
 use flockwork_io::private;
 use flockwork_model::blob::Blob;
@@ -34,6 +36,9 @@ pub(super) const SNAPSHOT_FILE: &str = "snapshot.json";
 
 /// Cargo writes this file into `target`. It writes `CACHEDIR.TAG` only if it has created that directory itself.
 const CARGO_MARKER: &str = ".rustc_info.json";
+
+/// The ids of the inputs of a job, by their whole paths.
+pub(super) type ContentIds = HashMap<OsString, ObjectId>;
 
 /// The working directory of a job before its start.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -56,32 +61,39 @@ struct Input {
 }
 
 impl Snapshot {
-    /// Saves the snapshot of a work directory. With `sync`, `contents` has the ids of its inputs, by their whole paths.
-    /// Blocks.
-    pub(super) fn take(
-        work_dir: &Path,
-        data: BTreeSet<String>,
-        contents: Option<&BTreeMap<PathBuf, ObjectId>>,
-    ) -> io::Result<()> {
-        let own = WorkDir::kept(work_dir.to_owned()).own();
-        let data = if contents.is_some() { BTreeSet::new() } else { data };
+    /// Lists the directory `own`, except for `data`. With `contents`, each later write changes the version of a file. Blocks.
+    pub(super) fn take(own: &Path, data: BTreeSet<String>, contents: Option<&ContentIds>) -> io::Result<Self> {
         let mut enters = |path: &Path| !path.to_str().is_some_and(|path| data.contains(path));
-        let found = find_among_inputs(&own, &View::OfNode, &mut enters, &CancellationToken::new())?;
-        let mut files = BTreeMap::new();
+        let found = find_among_inputs(own, &View::OfNode, &mut enters, &CancellationToken::new())?;
+        let mut files = Vec::with_capacity(found.files.len());
         for (name, _) in found.files {
             let path = own.join(&name);
             let file = path.metadata()?;
-            let content = contents.and_then(|contents| contents.get(&path)).copied();
-            files.insert(name, Input { version: FileVersion::of(&file), mode: file.mode(), content });
+            let content = contents.and_then(|contents| contents.get(path.as_os_str())).copied();
+            files.push((name, Input { version: FileVersion::of(&file), mode: file.mode(), content }));
+        }
+        if contents.is_some() {
+            await_next_tick(own)?;
         }
         let directories = found.directories.into_iter().map(|(path, _)| path).collect();
-        let snapshot = Self { files, links: found.links.into_iter().collect(), directories, data, taken_at: None };
+        let links = found.links.into_iter().collect();
+        Ok(Self { files: files.into_iter().collect(), links, directories, data, taken_at: None })
+    }
+
+    /// Blocks.
+    pub(super) fn save(&self, work_dir: &Path) -> io::Result<()> {
         let mut saved = private::file_options().create_new(true).write(true).open(work_dir.join(SNAPSHOT_FILE))?;
-        saved.write_all(&serde_json::to_vec(&snapshot)?)?;
-        if contents.is_some() {
-            std::thread::sleep(STAMP_TICK);
-        }
-        Ok(())
+        saved.write_all(&serde_json::to_vec(self)?)
+    }
+
+    /// The directories, and the files whose contents are known and whose versions show each change.
+    pub(super) fn into_entries(self) -> impl Iterator<Item = (String, Entry)> {
+        let after_tick = SystemTime::now() + STAMP_TICK;
+        let copies = self.files.into_iter().filter_map(move |(path, Input { version, mode, content })| {
+            let is_reliable = version.has_fine_times() && version.is_settled_at(after_tick);
+            is_reliable.then_some((path, Entry::Copy { version, mode, content: content? }))
+        });
+        copies.chain(self.directories.into_iter().map(|path| (path, Entry::Directory)))
     }
 
     /// Blocks.
@@ -184,6 +196,21 @@ impl Snapshot {
                 .and_then(|file| id_of(file, found.len()))
                 .is_ok_and(|id| Some(id) == input.content)
     }
+}
+
+/// Waits until the clock of the file system has advanced, for at most [`STAMP_TICK`]. Since Linux 6.13 it does so at once. Blocks.
+fn await_next_tick(dir: &Path) -> io::Result<()> {
+    let mode = dir.metadata()?.permissions();
+    let read_clock =
+        || fs::set_permissions(dir, mode.clone()).and_then(|()| dir.metadata()).map(|dir| FileVersion::of(&dir));
+    let first = read_clock()?;
+    for _ in 0..STAMP_TICK.as_millis() {
+        if read_clock()? != first {
+            break;
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
 }
 
 fn is_environment(dir: &Path, exists: impl Fn(&Path) -> bool) -> bool {

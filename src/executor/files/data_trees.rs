@@ -1,6 +1,7 @@
 //! Builds a large directory of `data` once in the cache, and gives it to jobs: as a mount, or else as hard links.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::DirEntryExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -8,6 +9,7 @@ use std::{fs, io};
 use futures_util::future::BoxFuture;
 
 use super::inputs::create_directories;
+use super::kept_trees::{Entry, TreeReuse};
 use super::{JobInputs, cannot_write};
 use crate::sandbox::data_mounts::DataMounts;
 use flockwork_model::file::{Attributes, FileRef, Tree};
@@ -38,12 +40,14 @@ impl JobInputs {
         let tree = cache.get_tree(directory, build).await?;
         let (is_mountable, is_container) = (self.mountable.contains(name), self.is_container);
         let (source, target) = (Arc::clone(&tree), path.to_owned());
+        let reuse = self.tree.clone();
         let place = move || {
+            is_in_place(reuse.as_deref(), &target, Entry::Directory)?;
             create_directories(&target)?;
             Ok(if is_mountable && (is_container || DataMounts::can_mount_from_cache()) {
                 Placed::Mount
             } else if source.check() {
-                Placed::Links(link_all(source.path(), &target)?)
+                Placed::Links(link_all(source.path(), &target, reuse.as_deref())?)
             } else {
                 Placed::Nothing
             })
@@ -71,12 +75,19 @@ enum Placed {
     Nothing,
 }
 
+/// Whether the directory of the job has this entry from an earlier job. Blocks.
+fn is_in_place(reuse: Option<&TreeReuse>, path: &Path, entry: Entry) -> io::Result<bool> {
+    reuse.map_or(Ok(false), |reuse| reuse.reuse_shared(path, entry))
+}
+
 /// Creates hard links to the regular files below `from`, or copies on another file system. Returns the symbolic
 /// links. Blocks.
-fn link_all(from: &Path, to: &Path) -> io::Result<BTreeMap<String, String>> {
+fn link_all(from: &Path, to: &Path, reuse: Option<&TreeReuse>) -> io::Result<BTreeMap<String, String>> {
     let (mut links, mut unread) = (BTreeMap::new(), vec![PathBuf::new()]);
     while let Some(below) = unread.pop() {
-        create_directories(&to.join(&below))?;
+        if !is_in_place(reuse, &to.join(&below), Entry::Directory)? {
+            create_directories(&to.join(&below))?;
+        }
         for entry in fs::read_dir(from.join(&below))? {
             let entry = entry?;
             let (kind, name) = (entry.file_type()?, below.join(entry.file_name()));
@@ -84,7 +95,7 @@ fn link_all(from: &Path, to: &Path) -> io::Result<BTreeMap<String, String>> {
                 unread.push(name);
             } else if kind.is_symlink() {
                 links.insert(name.display().to_string(), fs::read_link(entry.path())?.display().to_string());
-            } else {
+            } else if !is_in_place(reuse, &to.join(&name), Entry::Link { inode: entry.ino() })? {
                 match fs::hard_link(entry.path(), to.join(&name)) {
                     Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                         _ = fs::copy(entry.path(), to.join(name))?;

@@ -15,6 +15,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
+use super::changes::ContentIds;
+use super::kept_trees::TreeReuse;
 use super::window::Window;
 use crate::caches::files::{CachedFile, FileCache};
 use flockwork_model::file::{Attributes, DIRECTORY_MODE, TOP, Tree, count_with_directories};
@@ -62,8 +64,10 @@ pub struct JobInputs {
     #[doc(hidden)]
     pub notes: Mutex<Vec<Note>>,
     files: AtomicUsize,
-    /// For a job with `sync`: the ids of the written files that the job may change.
-    pub(super) contents: Option<Mutex<BTreeMap<PathBuf, ObjectId>>>,
+    /// For a job with `sync` or a `tree`: the ids of the written files that the job may change.
+    pub(super) contents: Option<Mutex<ContentIds>>,
+    /// Present if the job's directory can pass between jobs.
+    pub(super) tree: Option<Arc<TreeReuse>>,
     pub(super) threads: TaskTracker,
     pub(super) window: Window<4>,
     /// Allows one list of the files of an array in memory that is not counted yet.
@@ -98,6 +102,10 @@ impl JobInputs {
                 == 1
         };
         Self { mountable: data.iter().filter(is_alone).cloned().collect(), data, may_link, cache: Some(cache), ..self }
+    }
+
+    pub(super) fn with_tree(self, tree: TreeReuse) -> Self {
+        Self { tree: Some(Arc::new(tree)), contents: Some(Mutex::default()), ..self }
     }
 
     /// Returns the inputs with which a directory of the cache is built. Every user may read it.
@@ -169,6 +177,9 @@ impl JobInputs {
 
     /// Creates the directories and links, and sets the modes of directories. The job's directory `own` keeps its mode.
     pub(super) async fn complete(&self, own: PathBuf) -> Result<(), (PathBuf, io::Error)> {
+        if let Some(tree) = self.tree.clone().filter(|tree| tree.has_spare()) {
+            self.create(move || tree.remove_spare()).await.map_err(|error| (own.clone(), error))?;
+        }
         let (mut directories, mut links) = (BTreeMap::new(), Vec::new());
         for (dir, later) in std::mem::take(&mut *self.postponed.lock()) {
             directories.entry(dir.clone()).or_insert(DIRECTORY_MODE);

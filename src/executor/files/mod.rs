@@ -11,6 +11,7 @@ pub(super) mod checkpoint_path;
 mod data_trees;
 pub(super) mod download;
 mod inputs;
+pub(super) mod kept_trees;
 pub(super) mod left_files;
 pub(super) mod live;
 pub(super) mod outputs;
@@ -40,6 +41,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use tokio::io::AsyncRead;
 
+use self::kept_trees::{Entries, Listing, TreeReuse};
 use self::work_dirs::WorkDir;
 use super::context::Core;
 use super::launch::failure::{could_not_start, node_cannot_start};
@@ -181,25 +183,42 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
     }
     let begun = Instant::now();
     let files = core.files.get().ok_or_else(|| node_cannot_start("this node cannot reach stored files"))?;
-    let (taking, of) = (Arc::clone(&core.work_dirs), Arc::clone(&start.submission));
-    let take = move || (taking.take(&of.spec), !of.spec.data.is_empty() && placing::may_link(&of.spec));
+    // An idle worker gets only some inputs, with a spec that has no command. It writes nothing beside them.
+    let is_for_worker = spec.command != pod.spec().command;
+    let keeps_tree = !is_for_worker && kept_trees::is_possible_for(spec);
+    let (pools, cache, of) =
+        (Arc::clone(&core.work_dirs), Arc::clone(&core.caches.files), Arc::clone(&start.submission));
+    let take = move || {
+        let work_dir = pools.take(&of.spec)?;
+        let spare = if keeps_tree { cache.take_tree(&work_dir.own(), &of.spec) } else { None };
+        Ok::<_, PodEnd>((work_dir, spare, !of.spec.data.is_empty() && placing::may_link(&of.spec)))
+    };
     let taken = tokio::task::spawn_blocking(take).await;
-    let (work_dir, may_link) = taken.map_err(|_| node_cannot_start("this node is shutting down"))?;
-    let work_dir = work_dir?;
+    let (mut work_dir, spare, may_link) = taken.map_err(|_| node_cannot_start("this node is shutting down"))??;
     let bytes = Arc::default();
-    let inputs = JobInputs::of_attempt(start, &bytes).with_cache(spec, Arc::clone(&core.caches.files), may_link);
     let fetching = async {
-        write_inputs(&**files, pod, spec, &inputs, work_dir.own()).await?;
-        // An idle worker gets only some inputs, with a spec that has no command. It writes nothing beside them.
-        let is_for_worker = spec.command != pod.spec().command;
-        if spec.sync || spec.files_out.is_empty() && !is_for_worker {
-            let data = inputs::data_names(spec).map(str::to_owned).collect();
-            let (dir, contents) = (work_dir.path().to_owned(), inputs.contents.map(Mutex::into_inner));
-            let take = move || changes::Snapshot::take(&dir, data, contents.as_ref());
-            if let Err(error) = access::with_rights_of(None, take).await {
-                return Err(node_cannot_start(&format!("the inputs cannot be listed: {error}")));
+        let own = work_dir.own();
+        let new_inputs = |spare: Entries| {
+            let inputs =
+                JobInputs::of_attempt(start, &bytes).with_cache(spec, Arc::clone(&core.caches.files), may_link);
+            if keeps_tree { inputs.with_tree(TreeReuse::new(own.clone(), spare)) } else { inputs }
+        };
+        let has_tree = spare.is_some();
+        let mut inputs = new_inputs(spare.unwrap_or_default());
+        if let Err(end) = write_inputs(&**files, pod, spec, &inputs, own.clone()).await {
+            // An old file may be in the way of a new directory, or the reverse.
+            let dir = own.clone();
+            let empty = move || removal::Removal::unlimited().empty(&dir);
+            if !has_tree || pod.stop_fetch.is_cancelled() || access::with_rights_of(None, empty).await.is_err() {
+                return Err(end);
             }
+            inputs = new_inputs(Entries::new());
+            write_inputs(&**files, pod, spec, &inputs, own.clone()).await?;
         }
+        let needs_snapshot = spec.sync || spec.files_out.is_empty() && !is_for_worker;
+        let listed = list_inputs(spec, inputs, &work_dir, needs_snapshot).await;
+        work_dir.listing =
+            listed.map_err(|error| node_cannot_start(&format!("the inputs cannot be listed: {error}")))?;
         let Some(checkpoint) = start.stored_checkpoint else { return Ok(()) };
         let mut inputs = JobInputs::of_attempt(start, &bytes);
         // Only an upload of the client is worth a wait for absent nodes.
@@ -222,6 +241,34 @@ pub(super) async fn fetch_inputs(core: &Core, pod: &Pod, start: &PodStart) -> Re
         return Err(end);
     }
     Ok(Some(work_dir))
+}
+
+/// Saves the snapshot if the job `needs_snapshot`. Returns the listing of its directory, if that is worth keeping.
+async fn list_inputs(
+    spec: &Spec,
+    inputs: JobInputs,
+    work_dir: &WorkDir,
+    needs_snapshot: bool,
+) -> io::Result<Option<Box<Listing>>> {
+    let contents = inputs.contents.map(Mutex::into_inner).unwrap_or_default();
+    let shared = inputs.tree.map(|tree| std::mem::take(&mut *tree.shared.lock()));
+    let entries = shared.filter(|shared| shared.len() + contents.len() >= kept_trees::MIN_FILES);
+    if !needs_snapshot && entries.is_none() {
+        return Ok(None);
+    }
+    let contents = (spec.sync || entries.is_some()).then_some(contents);
+    let data = if spec.sync { BTreeSet::new() } else { inputs::data_names(spec).map(str::to_owned).collect() };
+    let (dir, own) = (work_dir.path().to_owned(), work_dir.own());
+    let list = move || {
+        let snapshot = changes::Snapshot::take(&own, data, contents.as_ref())?;
+        if needs_snapshot {
+            snapshot.save(&dir)?;
+        }
+        let Some(mut entries) = entries else { return Ok(None) };
+        entries.extend(snapshot.into_entries());
+        Ok(Listing::new(&own, entries).map(Box::new))
+    };
+    access::with_rights_of(None, list).await
 }
 
 /// Writes `files_in` and `files_from` into `dir`.

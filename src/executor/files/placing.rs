@@ -89,7 +89,7 @@ impl JobInputs {
         download: Download<'_>,
     ) -> Result<(), RequestError> {
         if !is_data && let Some(contents) = &self.contents {
-            contents.lock().extend(files.iter().map(|input| (input.path.clone(), input.file.id)));
+            contents.lock().extend(files.iter().map(|input| (input.path.clone().into_os_string(), input.file.id)));
         }
         // A write of the job then gives a file a new time, even within the same tick of the clock.
         let earlier = SystemTime::now() - STAMP_TICK;
@@ -98,7 +98,12 @@ impl JobInputs {
             modified: input.modified.or(Some(earlier)),
             ..input
         });
-        let (packed, files): (Vec<_>, Vec<_>) = files.partition(|input| input.place.is_some());
+        let mut files: Vec<InputFile> = files.collect();
+        if let Some(tree) = self.tree.clone().filter(|tree| tree.has_spare()) {
+            let missing = self.create(move || tree.reuse_copies(files, is_data)).await;
+            files = missing.map_err(|error| RequestError::new(ErrorCode::Internal, error.to_string()))?;
+        }
+        let (packed, files): (Vec<_>, Vec<_>) = files.into_iter().partition(|input| input.place.is_some());
         let download = |file: FileRef| self.within_window(file.size, download(file));
         tokio::try_join!(self.unpack(packed, &download), self.write_unpacked(files, is_data, &download))?;
         Ok(())

@@ -34,6 +34,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 
 use super::changes::SNAPSHOT_FILE;
+use super::kept_trees::Listing;
 use super::left_files::LEFT_NAME;
 use crate::launch::account::Identity;
 use crate::layout::Layout;
@@ -129,6 +130,8 @@ pub(crate) struct WorkDir {
     changed: Option<Vec<Change>>,
     /// Whether `changed` was old enough when the attempt began, so that any later change is visible.
     is_settled: bool,
+    /// The inputs in `own`, if a later job may get that directory.
+    pub(crate) listing: Option<Box<Listing>>,
 }
 
 /// Time of a directory's last change (ctime): seconds since 1970, and nanoseconds.
@@ -143,6 +146,7 @@ impl WorkDir {
             is_reusable: true,
             changed: None,
             is_settled: false,
+            listing: None,
         }
     }
 
@@ -312,6 +316,7 @@ impl WorkDirPool {
     /// If the work directory can be neither emptied nor removed.
     pub(crate) fn give_back(&self, mut work_dir: WorkDir) -> io::Result<()> {
         let mut removal = Removal::within(REMOVAL_TIMEOUT);
+        work_dir.listing = None;
         if work_dir.clear(&mut removal) {
             work_dir.changed = work_dir.changes().ok();
             self.give_back_untouched(work_dir);

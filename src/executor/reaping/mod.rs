@@ -3,6 +3,7 @@
 pub(super) mod by_user;
 pub(super) mod children;
 pub(super) mod cleanup;
+pub(crate) mod directory_users;
 pub(super) mod guard;
 pub(super) mod guard_link;
 pub(super) mod guard_report;

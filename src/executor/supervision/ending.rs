@@ -1,6 +1,7 @@
 //! Ends a pod whose processes are gone, for every cause and every driver: stores its files, cleans up, and reports.
 //!
-//! The work directory of a job with `files_out` is removed only after these files are stored.
+//! The work directory of a job with `files_out` is removed only after these files are stored. If it can have many
+//! files, it is also removed only after the report, so that the user does not wait for that.
 
 use std::fs;
 use std::io::{self, Read};
@@ -18,13 +19,14 @@ use crate::context::Core;
 use crate::drivers::foreign_files;
 use crate::files::outputs::SavedFiles;
 use crate::files::unstored::{self, Stage};
-use crate::files::work_dirs::WorkDirPool;
+use crate::files::work_dirs::WorkDir;
 use crate::files::{self, above, left_files};
 use crate::launch::account;
 use crate::pod::Pod;
 use crate::processor;
 use flockwork_io::clock;
 use flockwork_io::log::warn;
+use flockwork_io::machine::DiskSpace;
 use flockwork_model::attempt::Exit;
 use flockwork_model::blob::{Blob, MAX_RESULT_BYTES};
 use flockwork_model::id::AttemptKey;
@@ -86,7 +88,7 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
         && !pod.session.has_sent_checkpoint();
     let clear = move || {
         let wrote_checkpoint = has_files && may_miss_checkpoint && ended.has_checkpoint_file();
-        let (left, mut known) = collect_artifacts(&clearing.work_dirs.private, &ended, key, has_files, keeps_directory);
+        let (left, mut known) = collect_artifacts(&clearing, &ended, key, has_files, keeps_directory);
         known.wrote_checkpoint = wrote_checkpoint;
         known.unkept_files = file_notes;
         known.changed_data = changed_data;
@@ -122,7 +124,12 @@ pub(crate) async fn end_pod(core: Arc<Core>, pod: Arc<Pod>, start: PodStart, end
     if driver != Driver::Handler {
         core.reaping.escape_search.notify_one();
     }
+    let uncleared = pod.take_work_dir();
     core.registry.retire(&pod, key, end, left);
+    if let Some(work_dir) = uncleared {
+        let clearing = Arc::clone(&core);
+        core.tasks.spawn_blocking(move || give_back(&clearing, work_dir, key));
+    }
     if pod.swept.load(Ordering::Relaxed) {
         core.remove_cached_outputs(key.job);
         core.remove_logs(key.job).await;
@@ -182,9 +189,10 @@ async fn has_changed_data(pod: &Arc<Pod>) -> bool {
     has_data && tokio::task::spawn_blocking(move || files::release_data(&pod)).await.unwrap_or_default()
 }
 
-/// Collects the pod's result, log tails and usage, and deletes its other files. Blocks if there may be files.
+/// Collects the pod's result, log tails and usage, and deletes its other files, unless that can wait for the report.
+/// Blocks if there may be files.
 fn collect_artifacts(
-    pool: &WorkDirPool,
+    core: &Core,
     pod: &Pod,
     key: AttemptKey,
     has_files: bool,
@@ -197,7 +205,7 @@ fn collect_artifacts(
     let mut known = Circumstances::default();
     if !has_files {
         let work_dir = pod.take_work_dir();
-        work_dir.into_iter().for_each(|work_dir| pool.give_back_untouched(work_dir));
+        work_dir.into_iter().for_each(|work_dir| core.work_dirs.private.give_back_untouched(work_dir));
         known.lost_output = pod.log.loss();
         return (left, known);
     }
@@ -205,7 +213,7 @@ fn collect_artifacts(
         pod.log.complete_files();
     }
     let work_dir = pod.take_work_dir();
-    if let Some(work_dir) = work_dir {
+    if let Some(mut work_dir) = work_dir {
         match read_result(pod, &work_dir.result_file()) {
             Ok(Some(result)) => left.result = Some(Blob::new(result)),
             Ok(None) => {}
@@ -214,12 +222,36 @@ fn collect_artifacts(
         if !keeps_directory && pod.spec().keeps_files() {
             unstored::release(work_dir.path());
         }
-        if !keeps_directory && let Err(error) = pool.give_back(work_dir) {
-            warn!(job = %key.job, %error, "cannot remove the work directory of a pod");
+        if !keeps_directory {
+            if let Some(listing) = work_dir.listing.take() {
+                core.caches.files.keep_tree(&work_dir.own(), *listing, key.job, pod.spec());
+            }
+            if can_clear_later(pod, &work_dir) {
+                pod.keep_work_dir(work_dir);
+            } else {
+                give_back(core, work_dir, key);
+            }
         }
     }
     known.lost_output = pod.log.loss();
     (left, known)
+}
+
+/// Blocks.
+fn can_clear_later(pod: &Pod, work_dir: &WorkDir) -> bool {
+    let spec = pod.spec();
+    let may_have_many_files = spec.has_input_files() || spec.keeps_files();
+    // After the report, the next job can get the OS user of this one, and may need the space of its files.
+    let has_user_of_node = spec.driver == Driver::Process && pod.sandbox.os_user().is_none();
+    may_have_many_files && has_user_of_node && DiskSpace::at(work_dir.path()).bytes_missing_for_cache(0) == 0
+}
+
+/// Blocks.
+fn give_back(core: &Core, work_dir: WorkDir, key: AttemptKey) {
+    if let Err(error) = core.work_dirs.private.give_back(work_dir) {
+        warn!(job = %key.job, %error, "cannot remove the work directory of a pod");
+    }
+    core.caches.files.trim_trees();
 }
 
 /// Reads the job's result file, if there is one. The job can have created anything at this path. Therefore the function

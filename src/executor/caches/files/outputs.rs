@@ -77,14 +77,18 @@ impl FileCache {
     }
 
     pub(crate) fn jobs_with_outputs(&self) -> Vec<ObjectId> {
-        self.outputs.lock().keys().copied().collect()
+        let mut jobs: Vec<ObjectId> = self.outputs.lock().keys().copied().collect();
+        jobs.extend(self.trees.lock().iter().map(|kept| kept.job));
+        jobs
     }
 
-    /// Takes the outputs of a job out of the cache. Dropping the result deletes those that no job uses, and blocks.
+    /// Takes the outputs and the tree of a job out of the cache. Dropping the result deletes those that no job uses, and blocks.
     pub(crate) fn take_outputs(&self, job: ObjectId) -> Option<impl Send + use<>> {
-        let files = self.outputs.lock().remove(&job)?;
+        let trees = self.extract_trees(|kept| kept.job == job);
+        let files = self.outputs.lock().remove(&job).unwrap_or_default();
         let mut entries = self.entries.lock();
-        Some(files.into_iter().filter_map(|file| entries.remove(&(file, false))).collect::<Vec<Entry>>())
+        let taken: Vec<Entry> = files.into_iter().filter_map(|file| entries.remove(&(file, false))).collect();
+        (!trees.is_empty() || !taken.is_empty()).then_some((trees, taken))
     }
 }
 

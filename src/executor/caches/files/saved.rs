@@ -35,6 +35,8 @@ impl FileCache {
 
     /// Saves or removes all files, after the last pod has ended. Blocks.
     pub(crate) fn close(&self) {
+        drop(self.extract_trees(|_| true));
+        remove_dir(&self.trees_dir);
         if self.is_kept.load(Ordering::Relaxed)
             && self.used_bytes() > 0
             && let Err(error) = self.save()

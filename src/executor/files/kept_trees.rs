@@ -1,0 +1,231 @@
+//! Turns the directory of an ended job into that of the next one, so that a job pays only for the files that differ.
+//!
+//! The next job must find exactly what it would find in a new directory:
+//!
+//! 1. A [`Listing`] notes the inputs before the first job starts.
+//! 2. [`Listing::tidy`] removes all that differs from it, including caches such as `__pycache__`, and all symbolic links.
+//! 3. The inputs of the next job are written as usual, except that [`TreeReuse`] leaves equal files in place. These get the
+//!    times of new ones, because a build tool may compare them with its results in the cache directory.
+//! 4. [`TreeReuse::remove_spare`] removes the files that the next job does not have.
+
+use std::collections::{HashMap, HashSet};
+use std::fs::{self, File, FileTimes, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirEntryExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use parking_lot::Mutex;
+use rustix::fs::{AtFlags, CWD, IFlags, Timespec, Timestamps, UTIME_NOW};
+
+use super::placing::InputFile;
+use crate::reaping::directory_users::may_be_in_use;
+use flockwork_io::file_version::{FileVersion, is_in_memory};
+use flockwork_io::procfs::{self, ListedProcess};
+use flockwork_io::removal;
+use flockwork_model::file::DIRECTORY_MODE;
+use flockwork_model::id::ObjectId;
+use flockwork_model::spec::{Driver, Spec};
+
+/// A tree with fewer files is written in a few milliseconds.
+pub(super) const MIN_FILES: usize = 256;
+
+/// The entries of a tree, by their paths in it.
+pub(crate) type Entries = HashMap<String, Entry>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Entry {
+    Directory,
+    Copy {
+        version: FileVersion,
+        mode: u32,
+        content: ObjectId,
+    },
+    /// A hard link to shared data. The cache checks its content.
+    Link {
+        inode: u64,
+    },
+}
+
+/// Whether the directory of this job can come from an earlier one, and go to a later one.
+pub(super) fn is_possible_for(spec: &Spec) -> bool {
+    // A new owner changes the version of each file.
+    let has_user_of_node = spec.user.is_none() || !rustix::process::geteuid().is_root();
+    // The removal of the jobs of `files_from` would not reach the tree.
+    has_user_of_node && spec.driver == Driver::Process && spec.files_from.is_empty() && !spec.files_in.is_empty()
+}
+
+/// The inputs in the directory of a job.
+#[derive(Debug)]
+pub(crate) struct Listing {
+    pub(crate) entries: Entries,
+    /// The inode and the mode of the directory.
+    top: (u64, u32),
+    traits: Traits,
+    /// The processes from before the job's start. `None` when it is certain that no later one uses the directory.
+    older_processes: Option<HashSet<ListedProcess>>,
+}
+
+/// The properties that a directory passes on to new files, and that are equal for all directories of a new tree.
+#[derive(Debug, PartialEq, Eq)]
+struct Traits {
+    owner: (u32, u32),
+    /// The length of the names of the extended attributes, among which are ACLs.
+    attribute_bytes: Option<usize>,
+    flags: Option<IFlags>,
+}
+
+impl Traits {
+    fn of(dir: &File) -> io::Result<Self> {
+        let found = dir.metadata()?;
+        Ok(Self {
+            owner: (found.uid(), found.gid()),
+            attribute_bytes: rustix::fs::flistxattr(dir, &mut [0_u8; 1024][..]).ok(),
+            flags: rustix::fs::ioctl_getflags(dir).ok().map(|flags| flags & IFlags::all()),
+        })
+    }
+}
+
+impl Listing {
+    /// Returns `None` if the times of the files would not show each change. Blocks.
+    pub(super) fn new(own: &Path, entries: Entries) -> Option<Self> {
+        let dir = File::open(own).ok().filter(|dir| !is_in_memory(dir))?;
+        let found = dir.metadata().ok()?;
+        let older_processes = Some(procfs::processes().collect());
+        Some(Self { entries, top: (found.ino(), found.mode()), traits: Traits::of(&dir).ok()?, older_processes })
+    }
+
+    /// Whether the listed directory is at this path. A job can replace it. Blocks.
+    pub(crate) fn is_at(&self, path: &Path) -> bool {
+        path.symlink_metadata().is_ok_and(|found| found.is_dir() && found.ino() == self.top.0)
+    }
+
+    pub(crate) fn is_tidied(&self) -> bool {
+        self.older_processes.is_none()
+    }
+
+    /// Removes all that differs from the listing, from both the tree and the listing. `top` has a unique name. Blocks.
+    ///
+    /// # Errors
+    /// The tree must not be used again.
+    pub(crate) fn tidy(&mut self, top: &Path) -> io::Result<()> {
+        let name = top.file_name().unwrap_or_default().to_string_lossy();
+        if self.older_processes.take().is_some_and(|older| may_be_in_use(&name, older)) {
+            return Err(io::Error::other("a process may still use it"));
+        }
+        if !self.is_at(top) || !self.reset_directory(top, self.top.1)? {
+            return Err(io::Error::other("its top directory was changed"));
+        }
+        let usual_mode = DIRECTORY_MODE | (self.top.1 & libc::S_ISGID);
+        let mut listed = std::mem::take(&mut self.entries);
+        self.entries.reserve(listed.len());
+        let mut unread = vec![String::new()];
+        while let Some(below) = unread.pop() {
+            for found in fs::read_dir(top.join(&below))? {
+                let found = found?;
+                let kind = found.file_type()?;
+                let entry = found.file_name().to_str().and_then(|name| listed.remove_entry(&(below.clone() + name)));
+                let is_intact = match entry {
+                    Some((_, Entry::Directory)) => kind.is_dir() && self.reset_directory(&found.path(), usual_mode)?,
+                    Some((_, Entry::Copy { version, .. })) => FileVersion::of(&found.metadata()?) == version,
+                    Some((_, Entry::Link { inode })) => kind.is_file() && found.ino() == inode,
+                    None => false,
+                };
+                match entry {
+                    Some((path, entry)) if is_intact => {
+                        if kind.is_dir() {
+                            unread.push(format!("{path}/"));
+                        }
+                        self.entries.insert(path, entry);
+                    }
+                    _ if kind.is_dir() => removal::remove(&found.path())?,
+                    _ => fs::remove_file(found.path())?,
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives a directory the mode and the times of a new one. Returns whether it equals a new one then.
+    fn reset_directory(&self, path: &Path, mode: u32) -> io::Result<bool> {
+        fs::set_permissions(path, Permissions::from_mode(mode))?;
+        let dir = File::open(path)?;
+        let now = SystemTime::now();
+        dir.set_times(FileTimes::new().set_accessed(now).set_modified(now))?;
+        Ok(Traits::of(&dir)? == self.traits)
+    }
+}
+
+/// Matches the inputs of a job with the entries that its directory has from an earlier job.
+#[derive(Debug, Default)]
+pub(super) struct TreeReuse {
+    own: PathBuf,
+    /// The entries that no input has asked for yet.
+    spare: Mutex<Entries>,
+    /// The entries of shared directories, which a snapshot does not list.
+    pub(super) shared: Mutex<Entries>,
+}
+
+impl TreeReuse {
+    pub(super) fn new(own: PathBuf, spare: Entries) -> Self {
+        Self { own, spare: Mutex::new(spare), shared: Mutex::default() }
+    }
+
+    pub(super) fn has_spare(&self) -> bool {
+        !self.spare.lock().is_empty()
+    }
+
+    fn name_of<'a>(&self, path: &'a Path) -> Option<&'a str> {
+        Some(path.to_str()?.strip_prefix(self.own.to_str()?)?.trim_matches('/'))
+    }
+
+    /// Returns whether the spare entry at `path` `fits`, and removes a file that does not.
+    fn claim(&self, path: &Path, fits: impl FnOnce(Entry) -> bool) -> io::Result<bool> {
+        let spare = self.name_of(path).and_then(|name| self.spare.lock().remove(name));
+        match spare {
+            Some(entry) if fits(entry) => Ok(true),
+            Some(Entry::Copy { .. } | Entry::Link { .. }) => fs::remove_file(path).map(|()| false),
+            // Another input may have written into the directory. So the write must fail, and the job begins with an empty tree.
+            Some(Entry::Directory) | None => Ok(false),
+        }
+    }
+
+    /// Returns the files that must still be written. Blocks.
+    pub(super) fn reuse_copies(&self, files: Vec<InputFile>, is_data: bool) -> io::Result<Vec<InputFile>> {
+        let mut missing = Vec::new();
+        for input in files {
+            let wanted = (input.file.id, input.file.size, input.mode | libc::S_IFREG);
+            let is_equal = |entry| matches!(entry, Entry::Copy { version, mode, content } if (content, version.stamp().size(), mode) == wanted);
+            if !self.claim(&input.path, |entry| !is_data && is_equal(entry))? {
+                missing.push(input);
+                continue;
+            }
+            let modified = input.modified.unwrap_or_else(SystemTime::now).duration_since(UNIX_EPOCH);
+            let times = Timestamps {
+                last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_NOW },
+                last_modification: Timespec::try_from(modified.unwrap_or_default()).map_err(io::Error::other)?,
+            };
+            rustix::fs::utimensat(CWD, &input.path, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+        }
+        Ok(missing)
+    }
+
+    /// Notes an entry of a shared directory, and returns whether it is at `path` already. Blocks.
+    pub(super) fn reuse_shared(&self, path: &Path, entry: Entry) -> io::Result<bool> {
+        self.shared.lock().extend(self.name_of(path).map(|name| (name.to_owned(), entry)));
+        self.claim(path, |spare| spare == entry)
+    }
+
+    /// Removes the files that no input has asked for, and the directories that are empty then. Blocks.
+    pub(super) fn remove_spare(&self) -> io::Result<()> {
+        let mut spare: Vec<(String, Entry)> = self.spare.lock().drain().collect();
+        // A directory follows its entries.
+        spare.sort_unstable_by(|(one, _), (other, _)| other.cmp(one));
+        for (name, entry) in spare {
+            let path = self.own.join(name);
+            let removed = if entry == Entry::Directory { fs::remove_dir(path) } else { fs::remove_file(path) };
+            removed.or_else(|error| if error.kind() == ErrorKind::DirectoryNotEmpty { Ok(()) } else { Err(error) })?;
+        }
+        Ok(())
+    }
+}
