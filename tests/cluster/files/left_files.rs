@@ -55,7 +55,7 @@ async fn job_that_writes_nothing_or_names_its_results_leaves_nothing() {
         flockwork run --in b --out result -- touch result scratch ../scratch";
     let run = Desk::at(&cluster).shell(script).await;
     assert!(run.code == Some(0) && !run.err.contains("warning"), "{run:?}");
-    assert_eq!(Desk::at(&cluster).shell(&count_on_node(&cluster, "scratch")).await.success(), "0\n");
+    wait_for_output(&cluster, &count_on_node(&cluster, "scratch"), "0").await;
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ mod collecting;
 mod compression;
 mod ends;
 mod following;
+mod kept_trees;
 mod kept_work;
 mod large_trees;
 mod leases;
