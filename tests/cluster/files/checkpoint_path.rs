@@ -124,6 +124,13 @@ async fn deleted_files_stay_deleted() {
 
 #[tokio::test]
 #[ignore = ".ci/run"]
+async fn empty_file_can_mark_the_moment() {
+    let script = "echo row >>log; [ -e mark ] && exit; touch mark; await_save; kill -9 $$";
+    assert_eq!(after_second_attempt("true", "mark", script, "cat log").await, "row\nrow\n");
+}
+
+#[tokio::test]
+#[ignore = ".ci/run"]
 async fn link_stays_a_link() {
     let script = "if [ -e latest ]; then mkdir two; echo 2 >two/model; ln -sfn two latest; exit; fi
         mkdir one; echo 1 >one/model; ln -s one latest; await_save; kill -9 $$";

@@ -152,8 +152,15 @@ impl LocalCopy {
             after.files.iter().any(|(name, now)| !before.files.contains_key(name) && now.modified < newest);
     }
 
-    pub(super) fn has_mapped_file(&self) -> bool {
-        self.parts.values().any(|part| part.is_mapped)
+    /// Whether a write may be under way that only a pause reveals.
+    ///
+    /// `open` empties a large file long before its descriptor shows in `/proc`, but a process stops only after the call.
+    pub(super) fn may_hide_write(&self, moment: &Moment) -> bool {
+        self.parts.iter().any(|(name, part)| {
+            let had_content = self.stored.get(name).is_some_and(|(_, file)| file.size > 0);
+            let is_emptied = part.entry.stamp.size() == 0 && (had_content || *name == moment.version.root);
+            part.is_mapped || is_emptied
+        })
     }
 
     /// Checks that the files which have grown still begin with their copies. The job may run meanwhile. Blocks.

@@ -331,7 +331,8 @@ impl Saver<'_> {
         if self.is_in_doubt(&version) {
             return Err(Obstacle::Known);
         }
-        if age >= SURVIVAL_TIME {
+        // An empty file may be in the middle of its `open`.
+        if age >= SURVIVAL_TIME && version.size() > 0 {
             self.state.finished = Some(version);
         }
         Ok(())
@@ -408,7 +409,7 @@ impl Saver<'_> {
                 Ok(later) => copy.compare(&moment, &later),
                 Err(_) => copy.is_spoiled = true,
             }
-            copy.is_spoiled |= may_pause && !is_second_try && copy.has_mapped_file();
+            copy.is_spoiled |= may_pause && !is_second_try && copy.may_hide_write(&moment);
         }
         let check = move |place: &Place| {
             copy.check_grown(place, &moment);
