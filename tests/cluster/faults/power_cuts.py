@@ -92,7 +92,7 @@ class Program:
         kind = rng.choice(["append", "append", "replace", "rename", "delete", "link", "mkdir", "rmdir"])
         if kind in ("append", "replace"):
             self.write(name, APPEND if kind == "append" else REPLACE, rng.randbytes(20), rng.randbytes(20))
-        elif kind == "rename" and not os.path.isdir(name):
+        elif kind == "rename" and not os.path.isdir(name) and not os.path.isdir(other):
             self.change(os.rename, name, other)
         elif kind == "delete":
             self.change(os.unlink, name)

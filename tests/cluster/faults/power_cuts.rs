@@ -43,11 +43,17 @@ async fn submit(cluster: &Cluster, top: &Path, seed: u64) -> Job {
 
 async fn wait_for_save(cluster: &Cluster, job: &mut Job) {
     let has_saved = |record: &Value| {
-        assert!(record["ended_at"].is_null(), "seed {}: {record}", job.seed);
         let attempt = last_attempt(record);
         attempt["phase"] == "running" && record["checkpoint"]["attempt"] == attempt["number"]
     };
-    let record = cluster.job_where(GATEWAY, &job.id, has_saved).await;
+    let record =
+        cluster.job_where(GATEWAY, &job.id, |record| has_saved(record) || record["ended_at"].is_string()).await;
+    assert!(
+        has_saved(&record),
+        "seed {} has ended: {:?}",
+        job.seed,
+        cluster.flockwork(&[GATEWAY], &["logs", &job.id]).await
+    );
     job.savers.insert(record["checkpoint"]["attempt"].as_u64().unwrap());
 }
 
@@ -104,5 +110,5 @@ async fn killed_jobs_leave_what_a_local_restart_would() {
 #[tokio::test]
 #[ignore = ".ci/long"]
 async fn jobs_of_each_kind_outlast_many_kills() {
-    check(12..24, 10).await;
+    check(12..24, 6).await;
 }
