@@ -18,7 +18,8 @@ use super::http::errors::ApiError;
 use super::http::json::Json;
 use super::http::{input, openapi};
 use super::jobs::{
-    backup, bulk, events, files, logs, pieces, queues, read, schedules, services, submit, tunnels, updates, work,
+    backup, bulk, events, files, logs, patches, pieces, queues, read, schedules, services, submit, tunnels, updates,
+    work,
 };
 use super::status::{merges, results, summary, timeline, top};
 use crate::cluster::disks;
@@ -64,6 +65,8 @@ pub(super) fn documented_routes() -> (OpenApiRouter<App>, OpenApiRouter<App>) {
         .routes(routes!(files::store_directory))
         .routes(routes!(pieces::missing))
         .routes(routes!(pieces::join))
+        .routes(routes!(patches::signatures))
+        .routes(routes!(patches::read))
         .routes(routes!(crate::jobs::leases::renew, crate::jobs::leases::release))
         .routes(routes!(files::list, removal::remove))
         .routes(routes!(crate::jobs::keeping::collect))

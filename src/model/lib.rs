@@ -14,6 +14,7 @@ mod invalid_field;
 mod jobs;
 pub mod merging;
 mod messages;
+pub mod patch;
 pub mod stored;
 mod stream;
 pub mod time;

@@ -406,7 +406,11 @@ impl ClusterFiles {
         }))
     }
 
-    async fn read_piece(&self, piece: FileRef) -> Result<Bytes, RequestError> {
+    /// Reads one piece of a file.
+    ///
+    /// # Errors
+    /// There is no such piece, or no node that has it can be reached.
+    pub async fn read_piece(&self, piece: FileRef) -> Result<Bytes, RequestError> {
         let (content, nodes) = self.content(piece).await?;
         let FileContent::Piece(blob) = content else { return Err(no_such_file()) };
         Ok(self.handle.read_piece(blob, nodes).await?.bytes().clone())

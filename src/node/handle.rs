@@ -533,7 +533,8 @@ impl Handle {
         let snapshot = self.snapshot();
         let others = nodes.iter().filter(|node| **node != snapshot.node).filter_map(|node| snapshot.view.get(node));
         let others = others.map(|member| (member.info.node, member.info.cluster_addr)).collect();
-        nodes.contains(&snapshot.node) && self.read_blob(blob, Vec::new()).await.is_ok()
+        nodes.contains(&snapshot.node)
+            && (transfers.reader.was_checked(blob).await || self.read_blob(blob, Vec::new()).await.is_ok())
             || Box::pin(transfers.is_intact_on(blob, others)).await
     }
 

@@ -28,7 +28,8 @@ use crate::limits::turns::Work;
 use flockwork_executor::FileStore;
 use flockwork_io::compression::ZSTD;
 use flockwork_model::blob::BlobRef;
-use flockwork_model::file::{FileRef, MAX_FILE_BYTES, PIECE_BYTES};
+use flockwork_model::file::{FileContent, FileRef, MAX_FILE_BYTES, PIECE_BYTES};
+use flockwork_model::id::ObjectId;
 use flockwork_model::job::Job;
 use flockwork_model::request::{ErrorCode, JobSnapshot, RequestError};
 use flockwork_model::stored::{DirectoryBody, FEW_COPIES_HEADER, PACKS_HEADER, PackPlace, TimeOrder};
@@ -43,7 +44,8 @@ const MIN_UPLOAD_BYTES: u64 = 256 << 10;
 /// The nodes keep the file for a day, and longer while a job needs it. Equal files are stored once.
 #[utoipa::path(post, path = "/v1/files", tag = "files", operation_id = "store_file", security(("token" = ["submit"])),
     params(("Content-Encoding" = Option<String>, Header, description = "`zstd`, with a window of at most 8 MiB. The node stores the unpacked content"),
-        ("max_size" = Option<u64>, Query, description = "The most bytes to which a compressed body may unpack")),
+        ("max_size" = Option<u64>, Query, description = "The most bytes to which a compressed body may unpack"),
+        ("base" = Option<String>, Query, description = "The whole ID of a stored file. The body is then a patch that makes one piece from ranges of that file")),
     request_body(content = Vec<u8>, content_type = "application/octet-stream", description = "The content"),
     responses(
         (status = 201, description = "The stored file", body = FileRef,
@@ -60,6 +62,8 @@ pub(crate) async fn store(
 ) -> Result<Response, ApiError> {
     let max_size: Option<u64> = query
         .take("max_size", |text| text.parse().map_err(|_| format!("`{text}` is invalid: use a number of bytes")))?;
+    let base: Option<ObjectId> = query
+        .take("base", |text| text.parse().map_err(|_| format!("`{text}` is invalid: use the whole id of a file")))?;
     query.finish()?;
     let is_packed = headers.get(header::CONTENT_ENCODING).is_some_and(compression::is_zstd);
     if max_size.is_some() && !is_packed {
@@ -72,6 +76,7 @@ pub(crate) async fn store(
     let _slot = app.long_slot()?;
     // The node holds a piece of the file in memory, and client and disk can be slow.
     let share = app.token_share();
+    let size = if base.is_some() { None } else { size };
     let bytes = size.unwrap_or(u64::MAX).clamp(MIN_UPLOAD_BYTES, PIECE_BYTES as u64) as u32;
     let of_token = share.as_ref().map(|share| Arc::clone(&share.body_bytes).try_acquire_many_owned(bytes));
     let _counted = of_token.transpose().map_err(|_| input::too_many_bodies())?;
@@ -90,9 +95,14 @@ pub(crate) async fn store(
     }
     let content = StreamReader::new(parts);
     let files = lease.files(&app);
+    let storing = async {
+        let Some(base) = base else { return Ok(files.store(content).await?) };
+        let piece = super::patches::rebuild(&app, base, content).await?;
+        Ok::<_, ApiError>(files.store_part(FileContent::Piece(piece.reference()), Some(piece)).await?)
+    };
     let stored = tokio::select! {
         () = app.stop().cancelled() => return Err(crate::app::shutting_down()),
-        stored = files.store(content) => stored?,
+        stored = storing => stored?,
     };
     Ok(created(&files, stored))
 }
@@ -305,7 +315,7 @@ async fn send_blob(app: &App, answer: &JobSnapshot, blob: BlobRef) -> Result<Res
     Ok((headers, blob.bytes().clone()).into_response())
 }
 
-const OCTETS: &str = "application/octet-stream";
+pub(super) const OCTETS: &str = "application/octet-stream";
 
 /// The path to which clients upload files.
 pub(crate) const UPLOAD_PATH: &str = "/v1/files";

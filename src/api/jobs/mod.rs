@@ -17,6 +17,7 @@ mod named_inputs;
 mod new_inputs;
 mod origin;
 mod originals;
+pub(super) mod patches;
 pub(super) mod pieces;
 pub(super) mod queues;
 mod ranks;

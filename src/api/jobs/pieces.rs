@@ -1,6 +1,6 @@
 //! Lets a client upload only those pieces of its files that the cluster lacks.
 //!
-//! A piece counts as stored only if a holder has just checked its hash, so an upload still repairs a piece that was lost.
+//! A piece counts as stored only if a holder has checked its hash within the last hour, so an upload still repairs a piece that was lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -129,7 +129,7 @@ pub(crate) async fn join(Patient(app): Patient, lease: Lease, _: NoQuery, body: 
     Ok(super::files::created(&files, stored))
 }
 
-fn read_ids(body: &[u8], most: usize) -> Result<Vec<ObjectId>, ApiError> {
+pub(super) fn read_ids(body: &[u8], most: usize) -> Result<Vec<ObjectId>, ApiError> {
     let PiecesBody { pieces } = read_json(body, EXAMPLE)?;
     if pieces.len() > most {
         return Err(ApiError::too_large(format!("the request has more than {most} pieces")).with_field("pieces"));

@@ -103,6 +103,11 @@ impl<'a> Download<'a> {
         FileStream::new(stream, size - offset).map_err(|error| Failure::internal(error.to_string()))
     }
 
+    /// Opens an answer that may be compressed, and whose end the caller knows from its content.
+    pub(crate) async fn open_without_length(&self) -> Result<FileStream<'a>, Failure> {
+        FileStream::new(self.open().await?, u64::MAX).map_err(|error| Failure::internal(error.to_string()))
+    }
+
     /// How much of a try counts against [`retry_timeout`](Self::retry_timeout). At a prompt, it can contain an outage.
     pub(crate) fn counted(duration: Duration) -> Duration {
         if outage::is_attended() { duration.min(MAX_COUNTED_TRY) } else { duration }

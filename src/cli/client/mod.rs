@@ -512,6 +512,11 @@ impl Client {
         certificate.map(<[u8]>::to_vec).ok_or_else(|| "it does not use https".to_owned())
     }
 
+    /// Whether the node that has answered last runs on another machine. Within one, copying is faster than comparing.
+    pub(crate) fn is_remote(&self) -> bool {
+        self.bases.get(self.preferred.load(Ordering::Relaxed)).is_some_and(|base| self.links.to(base).packs_uploads())
+    }
+
     /// The addresses to which this client sends requests, with `http://` or `https://`.
     pub(crate) fn bases(&self) -> Vec<String> {
         self.bases.iter().filter(|base| self.reason_to_avoid(base).is_none()).cloned().collect()

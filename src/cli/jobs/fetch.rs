@@ -8,6 +8,7 @@ mod destination;
 mod follow;
 pub(crate) mod named;
 mod parts;
+mod patching;
 mod placing;
 mod report;
 mod selection;

@@ -1,19 +1,22 @@
 //! `FileVersion` tells clients and nodes whether a file has changed, without reading it.
 //!
-//! As in the index of Git, a file is unchanged while its inode, size, mtime and ctime are. That has three exceptions:
+//! As in the index of Git, a file is unchanged while its inode, size, mtime and ctime are. That has these exceptions:
 //!
 //! - The clock of a file system ticks, so a second write can get the times of the first. Remember a version only if it
 //!   [is settled](FileVersion::is_settled_at) before you read the file.
 //! - sshfs and exFAT have no ctime. Their versions are never settled.
 //! - In a tmpfs, a write through a memory map changes no time. See [`is_in_memory`].
+//! - On a disk, only the first such write to a page does, until the page is written back. See [`has_writer`].
 //!
 //! Both types are stored in work directories, and pass from one release of a node to the next.
 
 use std::fs::Metadata;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
 /// The time after which a further change gives a file other times.
@@ -87,6 +90,23 @@ impl FileVersion {
 /// Whether a file or directory is in a tmpfs. There, only the content tells whether a file has changed.
 pub fn is_in_memory(file: impl AsFd) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|system| system.f_type == libc::TMPFS_MAGIC)
+}
+
+/// Whether a process has a file on a local disk open or mapped for writing. Only its owner and root can find that out.
+pub fn has_writer(path: &Path) -> bool {
+    /// The crate `libc` lacks this constant for glibc.
+    const F_SETSIG: libc::c_int = 10;
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let Ok(file) = rustix::fs::open(path, flags, Mode::empty()) else { return true };
+    #[expect(unsafe_code, reason = "neither the standard library nor rustix has leases")]
+    // SAFETY: the calls take only numbers, and the descriptor is open.
+    let is_leased = unsafe {
+        // The kernel refuses a read lease beside a writer. If one comes before the file is closed, the kernel sends a
+        // signal. The usual SIGIO would end this process, and SIGURG is ignored.
+        libc::fcntl(file.as_raw_fd(), F_SETSIG, libc::SIGURG) == 0
+            && libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_RDLCK) == 0
+    };
+    !is_leased && std::io::Error::last_os_error().kind() == std::io::ErrorKind::WouldBlock
 }
 
 #[cfg(test)]

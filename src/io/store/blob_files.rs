@@ -11,10 +11,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
 
 use crate::crash_points;
+use crate::file_version::FileVersion;
 use crate::log::{error, warn};
 use crate::machine::DiskSpace;
 use crate::private::{self, Access};
@@ -23,6 +25,9 @@ use flockwork_model::blob::{Blob, BlobId, BlobRef};
 /// Smaller blobs stay in the database, where many share one sync.
 pub(super) const MIN_FILE_BYTES: u64 = 256 << 10;
 const DIRECTORY: &str = "blobs";
+
+/// For so long, a check of a hash stands for an unchanged file. Only a failing disk can damage a file without a new version.
+const CHECK_LIFETIME: Duration = Duration::from_secs(3_600);
 
 /// The files of one store. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -46,6 +51,8 @@ struct Entry {
     is_durable: bool,
     is_committed: bool,
     pins: usize,
+    /// The version whose hash was last found right, and when.
+    checked: Option<(FileVersion, Instant)>,
 }
 
 /// Keeps a file that no commit refers to yet.
@@ -101,7 +108,8 @@ impl BlobFiles {
                 fs::remove_file(entry.path())?;
             }
         }
-        let entries = found.iter().map(|blob| (blob.id, Entry { is_durable: true, is_committed: true, pins: 0 }));
+        let entries =
+            found.iter().map(|blob| (blob.id, Entry { is_durable: true, is_committed: true, ..Entry::default() }));
         let dir = Arc::new(Directory { path, entries: Mutex::new(entries.collect()), unwritten: AtomicU64::new(0) });
         let (unused, to_delete) = mpsc::channel();
         let files = Self { dir: Arc::clone(&dir), unused };
@@ -169,6 +177,32 @@ impl BlobFiles {
         let mut bytes = Vec::with_capacity(length.min(file.metadata()?.len()) as usize);
         file.seek(SeekFrom::Start(offset))?;
         file.take(length).read_to_end(&mut bytes).map(|_| bytes)
+    }
+
+    /// Reads a whole blob, and checks its hash. Blocks.
+    pub(super) fn read_checked(&self, id: BlobId, max_bytes: u64) -> io::Result<Blob> {
+        let version = self.version_of(id).filter(|version| version.is_settled_at(SystemTime::now()));
+        let found = Blob::new(self.read(id, 0, max_bytes)?);
+        if found.id() != id {
+            return Err(io::Error::other("its hash is wrong"));
+        }
+        self.update(id, |entry| entry.checked = version.map(|version| (version, Instant::now())));
+        Ok(found)
+    }
+
+    /// Whether the hash of a committed blob was right a short time ago, and its file has not changed since. Blocks.
+    pub(super) fn was_checked(&self, blob: BlobRef) -> bool {
+        let is_stored = |entry: &&Entry| entry.is_durable && entry.is_committed;
+        let checked = self.dir.entries.lock().get(&blob.id).filter(is_stored).and_then(|entry| entry.checked);
+        checked.is_some_and(|(version, at)| {
+            at.elapsed() < CHECK_LIFETIME
+                && version.stamp().size() == blob.size
+                && self.version_of(blob.id) == Some(version)
+        })
+    }
+
+    fn version_of(&self, id: BlobId) -> Option<FileVersion> {
+        Some(FileVersion::of(&self.dir.path_of(id).metadata().ok()?))
     }
 
     /// Lets the next write replace the file. Returns `false` if the blob was deleted meanwhile.

@@ -405,6 +405,11 @@ impl BlobReader {
         self.files.has(id)
     }
 
+    /// Whether a large blob is known to be undamaged without another read.
+    pub async fn was_checked(&self, blob: BlobRef) -> bool {
+        self.files.has(blob.id) && self.read_file(blob.id, move |files| Ok(files.was_checked(blob))).await == Ok(true)
+    }
+
     async fn read_file<T: Send + 'static>(
         &self,
         id: BlobId,
@@ -454,10 +459,7 @@ impl BlobReader {
     /// The same as those of [`read_part`](Self::read_part).
     pub async fn read(&self, blob: BlobRef) -> Result<Blob, BlobError> {
         if self.files.has(blob.id) {
-            let read = move |files: BlobFiles| {
-                let found = Blob::new(files.read(blob.id, 0, MAX_BLOB_BYTES as u64)?);
-                if found.id() == blob.id { Ok(found) } else { Err(std::io::Error::other("its hash is wrong")) }
-            };
+            let read = move |files: BlobFiles| files.read_checked(blob.id, MAX_BLOB_BYTES as u64);
             return self.read_file(blob.id, read).await;
         }
         let mut bytes = Vec::with_capacity(usize::try_from(blob.size).unwrap_or(0).min(MAX_BLOB_BYTES));

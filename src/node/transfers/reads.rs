@@ -80,7 +80,7 @@ impl Transfers {
         if is_lost { BlobFetchResult::Absent } else { BlobFetchResult::Failed }
     }
 
-    /// Whether one of these other nodes has just read the blob, and found its hash right. A large blob stays there.
+    /// Whether one of these other nodes has recently read the blob, and found its hash right. A large blob stays there.
     pub(crate) async fn is_intact_on(&self, blob: BlobRef, others: Vec<PeerAddress>) -> bool {
         for (_, holder) in self.rank(others, blob, LineKind::Read).await {
             let is_intact = if Self::takes_line(blob) {
@@ -227,6 +227,11 @@ impl Transfers {
     pub(crate) async fn send_blob(&self, connection: &mut CallConnection, wanted: ReadBlob) -> io::Result<()> {
         let ReadBlob { blob, offset, encoding, repair } = wanted;
         let turn = connection.wait_for(Route::PatientConnection, Box::pin(self.uplink.turn(repair))).await?;
+        // A request for no bytes only asks whether the blob is intact.
+        if offset == blob.size && self.reader.was_checked(blob).await {
+            connection.send_answer(Ok(Answer::ReadBlob(true))).await?;
+            return blocks::send(connection.stream(), bytes::Bytes::new(), encoding, |_| ()).await.map(drop);
+        }
         let found = match self.handle.read_blob(blob, Vec::new()).await {
             Err(error) if error != not_in_reach() => return Err(io::Error::other(error.message)),
             found => found.ok().filter(|found| found.reference() == blob && offset <= blob.size),

@@ -16,6 +16,7 @@ mod leftovers;
 mod links;
 mod long_logs;
 mod node_caches;
+mod patches;
 mod projects;
 mod proxies;
 mod retried_state;

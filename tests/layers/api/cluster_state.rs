@@ -269,6 +269,7 @@ async fn openapi_document_has_every_route() {
         "post /v1/directories",
         "post /v1/files",
         "post /v1/files/{id}/lease",
+        "post /v1/files/{id}/patches",
         "post /v1/import",
         "post /v1/invites",
         "post /v1/jobs",
@@ -286,6 +287,7 @@ async fn openapi_document_has_every_route() {
         "post /v1/nodes/{id}/restart",
         "post /v1/pieces/join",
         "post /v1/pieces/missing",
+        "post /v1/pieces/signatures",
         "post /v1/secrets",
         "post /v1/tokens",
     ];

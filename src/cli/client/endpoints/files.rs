@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use flockwork_model::file::FileRef;
 use flockwork_model::id::ObjectId;
+use flockwork_model::patch::Signatures;
 use flockwork_model::stored::{DirectoryBody, PACKS_HEADER};
 use flockwork_model::wire::Stream;
 use flockwork_views::{
@@ -70,6 +71,21 @@ impl Client {
 
     pub(crate) fn store_bytes(&self, bytes: Vec<u8>) -> Call<'_, FileRef> {
         self.call(self.upload_request("/v1/files").bytes(bytes).moving_file()).patient()
+    }
+
+    /// Stores the piece that `patch` makes from the stored file `base`.
+    pub(crate) fn store_patch(&self, base: ObjectId, patch: Vec<u8>) -> Call<'_, FileRef> {
+        self.call(self.upload_request("/v1/files").query("base", base).bytes(patch).moving_file()).patient()
+    }
+
+    pub(crate) fn signatures(&self, pieces: &[ObjectId]) -> Call<'_, Signatures> {
+        self.call(Request::post("/v1/pieces/signatures", Freely).uploading().json(&json!({"pieces": pieces})))
+    }
+
+    /// A stored file as patches for a local one.
+    pub(crate) fn patches(&self, file: ObjectId, base: &Signatures) -> Download<'_> {
+        let request = Request::post(format!("/v1/files/{file}/patches"), Freely).json(&json!(base));
+        self.download(request.header("Accept-Encoding", flockwork_io::compression::ZSTD))
     }
 
     /// `bar` counts the bytes that were sent.

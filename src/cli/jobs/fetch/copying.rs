@@ -16,6 +16,7 @@ use indicatif::ProgressBar;
 use tokio::io::{AsyncSeek, AsyncSeekExt, AsyncWrite, AsyncWriteExt};
 
 use super::destination::{Destination, Partial};
+use super::patching::download_changes;
 use super::staging::{Staged, Staging};
 use super::{MAX_PARALLEL_READS, Source, cannot_write, has_content};
 use crate::client::Client;
@@ -123,7 +124,9 @@ impl Copier<'_> {
                     && let Some(staged) = staging.take(&route, file, self.bar).await?
                 {
                     written = fill(written, &partial, staged).await.map_err(failed)?;
-                } else {
+                } else if *is_unstored
+                    || !download_changes(self.client, file, &local, &mut written, self.bar).await.map_err(failed)?
+                {
                     let mut target = tokio::fs::File::from_std(written);
                     let length = download(&route, file, &mut target, &local, self.bar).await;
                     written = target.into_std().await;

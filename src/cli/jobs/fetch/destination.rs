@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use flockwork_model::file::DIRECTORY_MODE;
-use rustix::fs::{AtFlags, FileType, Mode, OFlags};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
 /// The rights of the owner in a mode.
@@ -45,6 +45,13 @@ impl<'a> Destination<'a> {
 
     /// Opens the directory `path`, and creates it if it is missing. An existing directory keeps its mode.
     pub(super) fn directory(&self, path: &Path) -> io::Result<OwnedFd> {
+        // One call serves a directory that exists. The walk creates the others, explains errors, and works before Linux 5.6.
+        let rules = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+        if !path.as_os_str().is_empty()
+            && let Ok(dir) = rustix::fs::openat2(&self.top, path, DIRECTORY_FLAGS, Mode::empty(), rules)
+        {
+            return Ok(dir);
+        }
         let (mut dir, mut below) = (self.top.try_clone()?, PathBuf::new());
         for name in path {
             below.push(name);
@@ -86,10 +93,12 @@ impl<'a> Destination<'a> {
     }
 
     /// Moves a whole file to `path`, which may differ from the path for which it was created.
-    pub(super) fn complete_at(&self, partial: Partial, path: &Path, mode: Option<u32>) -> io::Result<()> {
+    pub(super) fn complete_at(&self, mut partial: Partial, path: &Path, mode: Option<u32>) -> io::Result<()> {
         set_mode(&partial.parent, Path::new(&partial.temporary), mode);
-        let Partial { parent, name, .. } = &self.partial(path)?;
-        Ok(rustix::fs::renameat(&partial.parent, &partial.temporary, parent, name)?)
+        let (parent, name) = &self.place_of(path)?;
+        rustix::fs::renameat(&partial.parent, &partial.temporary, parent, name)?;
+        partial.temporary.clear();
+        Ok(())
     }
 
     /// Moves an entry within the directory.
@@ -101,7 +110,7 @@ impl<'a> Destination<'a> {
 
     /// Sets the time of a file or directory.
     pub(super) fn touch(&self, path: &Path, time: SystemTime, mode: Option<u32>) -> io::Result<()> {
-        let Partial { parent, name, .. } = &self.partial(path)?;
+        let (parent, name) = &self.place_of(path)?;
         let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         // Some shared file systems let nobody set a time.
         let _ = std::fs::File::from(rustix::fs::openat(parent, name, flags, Mode::empty())?).set_modified(time);
@@ -115,11 +124,13 @@ impl<'a> Destination<'a> {
     }
 
     fn partial(&self, path: &Path) -> io::Result<Partial> {
-        Ok(Partial {
-            parent: self.directory(path.parent().unwrap_or(Path::new("")))?,
-            name: path.file_name().unwrap_or_default().into(),
-            temporary: temporary_name(),
-        })
+        let (parent, name) = self.place_of(path)?;
+        Ok(Partial { parent, name, temporary: temporary_name() })
+    }
+
+    /// Opens the directory above `path`, and returns it with the last name of the path.
+    fn place_of(&self, path: &Path) -> io::Result<(OwnedFd, PathBuf)> {
+        Ok((self.directory(path.parent().unwrap_or(Path::new("")))?, path.file_name().unwrap_or_default().into()))
     }
 
     /// Gives the new directories their final modes.
@@ -184,7 +195,9 @@ impl Partial {
 impl Drop for Partial {
     fn drop(&mut self) {
         // After `complete`, no file has this name.
-        let _ = rustix::fs::unlinkat(&self.parent, &self.temporary, AtFlags::empty());
+        if !self.temporary.is_empty() {
+            let _ = rustix::fs::unlinkat(&self.parent, &self.temporary, AtFlags::empty());
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use flockwork_model::spec::InvalidField;
 use flockwork_model::stored::shards::{self, Assembly};
 use flockwork_model::stored::{Contents, DirectoryBody};
 
+use super::hash_index::HashIndex;
 use super::leases::remember;
 use super::scan::Listing;
 use super::sources::Source;
@@ -17,6 +18,7 @@ use super::upload::upload;
 use crate::client::Client;
 use crate::jobs::with_spinner;
 use crate::output::error::Failure;
+use crate::output::render::note;
 
 /// How long a node may take to check the list of a large directory.
 const LARGE_LIST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -40,8 +42,12 @@ pub(super) async fn store_files_in_turn(
         .flat_map(|(at, listing)| Source::all_of(&listing.files, client.is_some()).into_iter().map(move |it| (at, it)));
     let (positions, sources): (Vec<usize>, Vec<Source<'_>>) = numbered.unzip();
     let mut stored = vec![(Contents::default(), BTreeMap::new()); listings.len()];
-    let index = listings.iter().find_map(|listing| listing.index.as_ref());
-    let uploads = upload(client, &sources, index, turn).await?;
+    let indexes: Vec<Option<HashIndex>> = listings.iter().map(|listing| HashIndex::of(listing)).collect();
+    let of_sources: Vec<Option<&HashIndex>> = positions.iter().map(|at| indexes[*at].as_ref()).collect();
+    let uploads = upload(client, &sources, &of_sources, turn).await?;
+    if let Err(error) = indexes.into_iter().flatten().try_for_each(|index| index.save(client.is_some())) {
+        note(&format!("cannot save the index of the inputs, so the next command reads them again: {error}"));
+    }
     for ((at, source), uploaded) in positions.into_iter().zip(&sources).zip(uploads) {
         let (contents, sent) = &mut stored[at];
         source.add_to(contents, uploaded.file, &uploaded.packed);
@@ -70,7 +76,7 @@ pub(super) async fn send_tree(
     };
     if !shards.is_empty() {
         let stored =
-            upload(Some(client), &shards.into_iter().map(Source::Shard).collect::<Vec<_>>(), None, None).await?;
+            upload(Some(client), &shards.into_iter().map(Source::Shard).collect::<Vec<_>>(), &[], None).await?;
         let storing =
             client.store_directory(&DirectoryBody::of(&contents, stored.iter().map(|shard| shard.file).collect()));
         let stored = with_spinner("storing the list of files", storing.within(LARGE_LIST_TIMEOUT)).await?;

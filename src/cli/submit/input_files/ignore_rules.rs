@@ -150,12 +150,12 @@ impl IgnoreRules {
         self.untidy_lines.check()
     }
 
-    pub(super) fn excludes(&self, name: &str, is_dir: bool) -> bool {
+    pub(super) fn excludes(&self, name: &str, is_dir: bool, may_be_link: bool) -> bool {
         let path = self.root.join(name);
         let is_local = || {
             self.usually_local.matched(&path, is_dir).is_ignore()
                 || self.credentials.matched(&path, is_dir).is_ignore()
-                || self.is_link_to(&self.credentials, &path, is_dir)
+                || may_be_link && self.is_link_to(&self.credentials, &path, is_dir)
                 || self.is_collected(name)
                 || self.is_hidden_in_home(name)
                 || is_dir && is_local_directory(&path, Path::exists)

@@ -11,6 +11,7 @@ pub(super) mod hook_scripts;
 mod ignore_rules;
 pub(crate) mod leases;
 mod ledger;
+mod patching;
 mod places;
 mod project;
 mod python_project;
@@ -47,7 +48,7 @@ pub(crate) use project::{PROJECT, Project, ProjectKind, StoredProject, TakenOut}
 use scan::{Listing, too_large};
 pub(crate) use task_inputs::{SharedInputs, TaskInputs};
 pub(crate) use turn::{Turn, Turns};
-pub(crate) use upload::{progress_bar, reference_of};
+pub(crate) use upload::{file_of, progress_bar, reference_of};
 pub(crate) use written::{Written, WrittenInParts, redirected_to};
 
 /// A value of `--in` or `--data`: `PATH`, or `NAME=PATH`.

@@ -25,7 +25,6 @@ use flockwork_model::stored::{Contents, MAX_TREE_FILES};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 use super::deletions::Deletions;
-use super::hash_index::HashIndex;
 use super::ignore_rules::IgnoreRules;
 use super::ledger::{Fact, Ledger};
 use super::scan::{Listing, MAX_COUNTED_FILES};
@@ -135,9 +134,6 @@ impl Project {
             Listing::of_project(IgnoreRules::new(root, kind, always, collected)?, SecretFilter::new(root));
         listing.skipped.clone_from(&options.inputs);
         listing.earlier_files = options.files;
-        if kind == ProjectKind::Synced {
-            listing.index = notes.as_ref().and_then(|notes| notes.file("index").ok()).map(HashIndex::open);
-        }
         listing.spinner = Some(listing_spinner());
         listing.add(TOP, Path::new(TOP))?;
         listing.spinner = None;

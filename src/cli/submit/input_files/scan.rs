@@ -6,10 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::fs::{self, Metadata};
+use std::fs::{self, FileType, Metadata};
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use flockwork_model::file::{
     FileContent, MAX_DIRECTORY_FILES, MAX_FILE_BYTES, TOP, Tree, check_path, count_with_directories, is_within,
@@ -18,7 +19,6 @@ use flockwork_model::file::{
 use flockwork_model::stored::{Contents, MAX_JOB_PATHS, MAX_TREE_FILES, needs_packs};
 use indicatif::ProgressBar;
 
-use super::hash_index::HashIndex;
 use super::ignore_rules::IgnoreRules;
 use super::secrets::SecretFilter;
 use super::sources::LocalFile;
@@ -27,6 +27,8 @@ use crate::output::error::Failure;
 
 /// The listing of a project ends after this many files. It continues beyond the limit to find the largest directories.
 pub(super) const MAX_COUNTED_FILES: usize = MAX_TREE_FILES + 200_000;
+
+static USER: LazyLock<u32> = LazyLock::new(|| rustix::process::geteuid().as_raw());
 
 /// The local entries of one stored directory, by their paths in it.
 #[derive(Debug, Default)]
@@ -59,7 +61,8 @@ pub(super) struct Listing {
     pub(super) secrets: SecretFilter,
     /// Whether hidden entries of the home directory are left out. They are not among `ignored`.
     pub(super) has_home: bool,
-    pub(super) index: Option<HashIndex>,
+    /// The local path that was added first. It names the index of the listing.
+    pub(super) first_path: Option<PathBuf>,
     /// Counts the entries of a project.
     pub(super) spinner: Option<ProgressBar>,
 }
@@ -72,6 +75,7 @@ impl Listing {
     /// Adds the file or directory `path` under `name`. If `path` is a link, it is followed.
     pub(super) fn add(&mut self, name: &str, path: &Path) -> Result<(), Failure> {
         let found = fs::metadata(path).map_err(|error| unreadable(path, &error))?;
+        self.first_path.get_or_insert_with(|| path.to_owned());
         self.add_found(name, path, &found, "", &mut Vec::new())
     }
 
@@ -106,7 +110,8 @@ impl Listing {
                 );
             }
             // In a large directory, the first read finds this error soon enough.
-            if found.is_file() && self.files.len() < MAX_DIRECTORY_FILES {
+            let is_own_and_readable = found.uid() == *USER && found.mode() & 0o400 != 0;
+            if found.is_file() && !is_own_and_readable && self.files.len() < MAX_DIRECTORY_FILES {
                 fs::File::open(path).map_err(|error| unreadable(path, &error))?;
             }
             self.files.insert(name.to_owned(), LocalFile::new(path.to_owned(), found));
@@ -116,8 +121,10 @@ impl Listing {
             return Err(Failure::usage(format!("--in: a link leads to {}, which contains itself", path.display())));
         }
         // The directory is closed before the next one is opened.
-        let entries = fs::read_dir(path).and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
-        let entries: Vec<_> = entries.map_err(|error| unreadable(path, &error))?;
+        let with_type = |entry: fs::DirEntry| (entry.file_name(), entry.file_type().ok());
+        let entries = fs::read_dir(path).and_then(|entries| entries.map(|entry| entry.map(with_type)).collect());
+        let (entries, types): (Vec<OsString>, Vec<Option<FileType>>) =
+            entries.map_err(|error| unreadable(path, &error))?;
         if is_directory_of_node(&entries) {
             if above.is_empty() {
                 let message = format!("--in: {} is the data directory of a node, with its private key", path.display());
@@ -129,9 +136,9 @@ impl Listing {
         self.rules.as_mut().map(|rules| rules.enter(name)).transpose()?;
         self.directories.insert(name.to_owned(), found.mode());
         above.push(identity(found));
-        for entry in entries.into_iter().filter(|entry| !is_temporary_name(entry)) {
+        for (entry, kind) in entries.into_iter().zip(types).filter(|(entry, _)| !is_temporary_name(entry)) {
             let path = path.join(&entry);
-            if self.leaves_out(&joined(name, &entry.to_string_lossy()), &path) {
+            if self.leaves_out(&joined(name, &entry.to_string_lossy()), &path, kind) {
                 continue;
             }
             let entry = entry.to_str().ok_or_else(|| {
@@ -149,14 +156,16 @@ impl Listing {
     }
 
     /// Whether an entry of a directory is not listed.
-    fn leaves_out(&mut self, name: &str, path: &Path) -> bool {
+    fn leaves_out(&mut self, name: &str, path: &Path, kind: Option<FileType>) -> bool {
         if self.skipped.contains(name) || self.file_count() >= MAX_COUNTED_FILES {
             return true;
         }
         let Some(rules) = &mut self.rules else { return false };
-        let is_dir = path.is_dir();
+        // The type from the directory saves two system calls for each file.
+        let may_be_link = kind.is_none_or(|kind| kind.is_symlink());
+        let is_dir = if may_be_link { path.is_dir() } else { kind.is_some_and(|kind| kind.is_dir()) };
         rules.handle_entry(name, is_dir);
-        let is_ignored = rules.excludes(name, is_dir);
+        let is_ignored = rules.excludes(name, is_dir, may_be_link);
         if is_ignored && rules.is_hidden_in_home(name) {
             self.has_home = true;
             return true;

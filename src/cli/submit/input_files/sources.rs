@@ -23,6 +23,7 @@ pub(crate) struct LocalFile {
     /// In nanoseconds since 1970.
     modified: i64,
     pub(super) version: FileVersion,
+    pub(super) device: u64,
     /// A pipe can be read only once.
     pub(crate) is_pipe: bool,
 }
@@ -33,7 +34,7 @@ impl LocalFile {
         // The mode of a pipe says nothing about its content.
         let mode = if found.is_file() { found.mode() } else { 0o644 };
         let version = FileVersion::of(found);
-        Self { path, size: found.len(), mode, modified, version, is_pipe: !found.is_file() }
+        Self { path, size: found.len(), mode, modified, version, device: found.dev(), is_pipe: !found.is_file() }
     }
 
     /// Whether the file was written, replaced or deleted since it was listed.

@@ -1,8 +1,8 @@
 //! Uploads local files, except for the pieces that the cluster has already.
 //!
-//! 1. All files are read once, for the ids of their pieces.
+//! 1. Each file is read for the ids of its pieces, unless the [`HashIndex`] knows them.
 //! 2. A node says which of these pieces are missing.
-//! 3. Each missing piece is sent once, and the pieces of a large file are joined.
+//! 3. Each missing piece is sent once, as a patch if there is an earlier version, and the pieces of a large file are joined.
 //!
 //! A file is sent as a whole if it is a pipe, or changes meanwhile. The client's
 //! memory holds the bytes of at most [`MAX_PARALLEL_UPLOADS`] whole pieces.
@@ -16,11 +16,13 @@ use std::time::Duration;
 
 use flockwork_model::file::{FileContent, FileRef, MAX_ASKED_PIECES, PIECE_BYTES, listed};
 use flockwork_model::id::ObjectId;
+use flockwork_model::patch::MIN_PATCHED_BYTES;
 use flockwork_model::resources::Memory;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 use super::hash_index::HashIndex;
+use super::patching::{Change, Earlier, find_earlier, store_piece};
 use super::shared_upload::{MIN_SHARED_BYTES, wait_for_turn};
 use super::sources::{Packed, Source, pieces_of};
 use super::turn::{Turn, Turns};
@@ -39,10 +41,10 @@ const MAX_SMALL_UPLOADS: usize = 32;
 const MAX_ASKED_BYTES: u64 = 64 << 20;
 
 /// How long a node may take for a question about pieces.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the upload of one piece may take. All uploads share one line, which may be slow.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(3_600);
+pub(super) const PIECE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The number of threads that read files for their ids.
 const MAX_READERS: usize = 4;
@@ -63,14 +65,14 @@ type Position = (usize, u64);
 type Hashed = Option<(Vec<FileRef>, Packed, Vec<PathBuf>)>;
 
 /// Stores the contents, and returns them in the same order. Without a client, only computes their ids.
-/// Without a turn, the upload has the link for itself.
+/// Without a turn, the upload has the link for itself. `indexes` has the index of each source, or is empty.
 pub(super) async fn upload(
     client: Option<&Client>,
     sources: &[Source<'_>],
-    index: Option<&HashIndex>,
+    indexes: &[Option<&HashIndex>],
     turn: Option<Turn>,
 ) -> Result<Vec<Uploaded>, Failure> {
-    let mut hashed = hash_all(sources, index, client.is_none()).map_err(unreadable)?;
+    let mut hashed = hash_all(sources, indexes, client.is_none()).map_err(unreadable)?;
     let Some(client) = client else {
         return Ok(hashed
             .into_iter()
@@ -88,17 +90,23 @@ pub(super) async fn upload(
     let missing = missing_pieces(client, positions.keys().copied()).await?;
     positions.retain(|piece, _| missing.contains(&piece.id));
     let is_large = positions.keys().map(|piece| piece.size).sum::<u64>() >= MIN_SHARED_BYTES;
-    let (lock, has_waited) = match index.filter(|_| is_large) {
-        Some(index) => wait_for_turn(&index.upload_lock()).await,
-        None => (None, false),
+    let (lock, has_waited) = match indexes.iter().flatten().next() {
+        // An upload with a turn must not wait for one whose turn comes later.
+        Some(index) if is_large && turn.is_none() => wait_for_turn(&index.upload_lock()).await,
+        Some(_) | None => (None, false),
     };
     if has_waited {
         let missing = missing_pieces(client, positions.keys().copied()).await?;
         positions.retain(|piece, _| missing.contains(&piece.id));
     }
     positions.iter().for_each(|(piece, (at, _))| *new_bytes[*at].get_or_insert(0) += piece.size);
+    let is_worth_patches = |source: &usize| new_bytes[*source] >= Some(MIN_PATCHED_BYTES) && client.is_remote();
+    let changes = (0..indexes.len()).filter(is_worth_patches).filter_map(|source| {
+        Some(Change { source, old: indexes[source]?.sent(&sources[source])?, new: &hashed[source].as_ref()?.0 })
+    });
+    let earlier = find_earlier(client, &changes.collect::<Vec<_>>()).await?;
     let turn = turn.unwrap_or_else(|| Turns::new(MAX_PARALLEL_UPLOADS).take());
-    let unstored = send_pieces(client, sources, positions, turn).await?;
+    let unstored = send_pieces(client, sources, positions, &earlier, turn).await?;
     drop(lock);
     hashed.iter_mut().for_each(|it| _ = it.take_if(|(pieces, ..)| pieces.iter().any(|piece| unstored.contains(piece))));
     let bar = &bar_of(
@@ -132,25 +140,31 @@ pub(super) async fn upload(
     Ok(uploaded)
 }
 
-fn hash_all(sources: &[Source<'_>], index: Option<&HashIndex>, with_pipes: bool) -> io::Result<Vec<Hashed>> {
+fn hash_all(sources: &[Source<'_>], indexes: &[Option<&HashIndex>], with_pipes: bool) -> io::Result<Vec<Hashed>> {
     let bar = bar_of("reading", sources.iter().map(Source::size).sum());
-    let hash = |source: &Source<'_>| {
+    let hash = |(at, source): &(usize, &Source<'_>)| {
         if !with_pipes && source.files().iter().any(|(_, file)| file.is_pipe) {
             return Ok(None);
         }
-        if let Some((pieces, packed)) = index.and_then(|index| index.get(source)) {
+        let mut changed = None;
+        let mut read = || {
+            let watch = source.watch();
+            let hashed = source.hash(&bar);
+            changed = Some(watch.changed());
+            hashed
+        };
+        let (pieces, packed) = match indexes.get(*at).copied().flatten() {
+            Some(index) => index.get_or_read(source, read)?,
+            None => read()?,
+        };
+        if changed.is_none() {
             bar.inc(source.size());
-            return Ok(Some((pieces, packed, Vec::new())));
         }
-        let watch = source.watch();
-        let (pieces, packed) = source.hash(&bar)?;
-        if let Some(index) = index {
-            index.add(source, &pieces, &packed);
-        }
-        io::Result::Ok(Some((pieces, packed, watch.changed())))
+        io::Result::Ok(Some((pieces, packed, changed.unwrap_or_default())))
     };
+    let numbered: Vec<(usize, &Source<'_>)> = sources.iter().enumerate().collect();
     std::thread::scope(|scope| {
-        let shares = sources.chunks(sources.len().div_ceil(MAX_READERS).max(1));
+        let shares = numbered.chunks(sources.len().div_ceil(MAX_READERS).max(1));
         let readers: Vec<_> = shares.map(|share| scope.spawn(|| share.iter().map(hash).collect::<Vec<_>>())).collect();
         readers
             .into_iter()
@@ -199,6 +213,7 @@ async fn send_pieces(
     client: &Client,
     sources: &[Source<'_>],
     positions: BTreeMap<FileRef, Position>,
+    earlier: &BTreeMap<usize, Earlier>,
     turn: Turn,
 ) -> Result<BTreeSet<FileRef>, Failure> {
     let bar = &bar_of("sending", positions.keys().map(|piece| piece.size).sum());
@@ -212,7 +227,7 @@ async fn send_pieces(
     });
     let sending = admitted.map(|((at, offset), piece, counted)| async move {
         let bytes = sources[at].read(offset, piece.size).map_err(unreadable)?;
-        let stored = client.store_bytes(bytes).within(PIECE_TIMEOUT).await?;
+        let stored = store_piece(client, bytes, earlier.get(&at)).await?;
         drop(counted);
         bar.inc(piece.size);
         Ok::<_, Failure>((stored != piece).then_some(piece))
@@ -233,7 +248,7 @@ async fn join(client: &Client, pieces: Vec<FileRef>) -> Result<Option<FileRef>, 
     }
 }
 
-fn file_of(pieces: Vec<FileRef>) -> FileRef {
+pub(crate) fn file_of(pieces: Vec<FileRef>) -> FileRef {
     if let [only] = pieces.as_slice() { *only } else { FileContent::Pieces(pieces).reference() }
 }
 

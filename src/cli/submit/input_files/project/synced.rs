@@ -5,7 +5,7 @@ use std::path::Path;
 
 use flockwork_model::file::{FileRef, TOP};
 
-use super::{HashIndex, Listing, MAX_NAMED, Project, path_list};
+use super::{Listing, MAX_NAMED, Project, path_list};
 use crate::client::Client;
 use crate::output::error::Failure;
 use crate::output::render::note;
@@ -14,7 +14,7 @@ use crate::submit::input_files::{Fact, Ledger, send_tree, store_files, warn_of_e
 impl Project {
     /// Names each path only once, because make runs a command for each line of a recipe. A dry run names all.
     pub(super) async fn store_synced(&self, client: Option<&Client>) -> Result<FileRef, Failure> {
-        let Listing { ignored, ignored_by_git, index, .. } = &self.listing;
+        let Listing { ignored, ignored_by_git, .. } = &self.listing;
         self.warn_once(client.is_none());
         let ledger = Ledger::of(Path::new(TOP));
         let is_new = |fact: Fact<'_>| client.is_none() || !ledger.has(&fact);
@@ -30,9 +30,6 @@ impl Project {
             ledger.add(ignored_by_git.iter().map(|path| Fact::MayBeSent(path)));
         }
         let (contents, _) = store_files(client, &[&self.listing]).await?.remove(0);
-        if let Some(Err(error)) = index.as_ref().map(HashIndex::save) {
-            note(&format!("cannot save the index of this directory, so the next command reads it again: {error}"));
-        }
         let stored = send_tree(client, contents, false).await?;
         if client.is_some() {
             ledger.set_time([Fact::Sent(stored.id)], self.listed_at);
