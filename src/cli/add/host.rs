@@ -35,7 +35,6 @@ impl Host {
         } else {
             let what = if programs.len() > 1 { &program.source } else { "the program" };
             let bar = show_step(name, &format!("copying {what}"), "{bytes}/{total_bytes}");
-            bar.set_length(program.bytes.len() as u64);
             connection.provide(Some(program), &facts, &bar).await?;
         }
         Ok(Self { name: name.to_owned(), connection })

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::OnceLock;
 
 use aws_lc_rs::digest::{SHA256, digest};
 
@@ -42,6 +43,8 @@ pub(super) struct Program {
     /// The path of the binary or of its archive, for messages.
     pub(super) source: String,
     pub(super) bytes: Vec<u8>,
+    /// The bytes after zstd, which all hosts share.
+    packed: OnceLock<Option<Vec<u8>>>,
     sha256: String,
     /// `None` if it is none of [`ARCHITECTURES`]. The host then finds out whether the program runs.
     architecture: Option<&'static str>,
@@ -58,6 +61,7 @@ pub(super) struct HostFacts {
     libc: String,
     /// The hash of the installed program. Empty if there is none.
     sha256: String,
+    has_zstd: bool,
 }
 
 impl HostFacts {
@@ -65,7 +69,7 @@ impl HostFacts {
     pub(super) fn parse(line: &str) -> Self {
         let mut fields = line.split(',').map(|field| field.trim_end_matches([' ', '-']).to_owned());
         let mut next = || fields.next().unwrap_or_default();
-        Self { system: next(), architecture: next(), libc: next(), sha256: next() }
+        Self { system: next(), architecture: next(), libc: next(), sha256: next(), has_zstd: !next().is_empty() }
     }
 
     /// Returns the first program that fits this host. A program that surely fits comes before one that only may.
@@ -137,7 +141,16 @@ impl Program {
             architecture: architecture.map(|(_, name)| *name),
             glibc_minor: minors.max(),
             bytes,
+            packed: OnceLock::new(),
         })
+    }
+
+    /// Returns the compressed program, if the host can unpack it.
+    pub(super) fn packed_for(&self, host: &HostFacts) -> Option<&[u8]> {
+        if !host.has_zstd {
+            return None;
+        }
+        self.packed.get_or_init(|| flockwork_io::compression::pack(&self.bytes)).as_deref()
     }
 
     pub(super) fn is_installed_on(&self, host: &HostFacts) -> bool {

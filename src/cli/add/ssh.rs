@@ -28,15 +28,16 @@ say() { echo "flockwork-add: $1"; };
 if [ "$(id -u)" = 0 ]; then dir=/usr/local/bin; else dir=$HOME/.local/bin; fi;
 program=$dir/flockwork;
 libc=$(getconf GNU_LIBC_VERSION 2>/dev/null) || { ls /lib/ld-musl-* >/dev/null 2>&1 && libc=musl; };
-say "$(uname -s),$(uname -m),$libc,$({ sha256sum <"$program"; } 2>/dev/null)";
-read -r size || exit;
+say "$(uname -s),$(uname -m),$libc,$({ sha256sum <"$program"; } 2>/dev/null),$(zstd -qV 2>/dev/null)";
+read -r size packed || exit;
 new=; [ -d "$dir" ] || new=$dir; [ -d "${dir%/*}" ] || new=${dir%/*};
 if [ "$size" -gt 0 ]; then
     (umask 022; mkdir -p "$dir") && program=$(mktemp "$dir/.flockwork.XXXXXX") || exit;
     remove() { rm -f "$program"; [ -z "$new" ] || rmdir "$dir" "$new" 2>/dev/null; };
     trap remove EXIT; trap exit HUP PIPE TERM;
     say receiving;
-    head -c "$size" >"$program" && [ $(wc -c <"$program") -eq "$size" ] && chmod 755 "$program" || exit;
+    if [ -n "$packed" ]; then head -c "$packed" | zstd -dc; else head -c "$size"; fi >"$program" || exit;
+    [ $(wc -c <"$program") -eq "$size" ] && chmod 755 "$program" || exit;
     say received;
 fi;
 version=$("$program" --version) || exit;
@@ -193,10 +194,15 @@ impl Connection {
         bar: &ProgressBar,
     ) -> Result<(), Failure> {
         const STEP: &str = "cannot copy the program";
-        self.send(format!("{}\n", program.map_or(0, |program| program.bytes.len())).as_bytes(), STEP).await?;
+        let size = program.map_or(0, |program| program.bytes.len());
+        let packed = program.and_then(|program| program.packed_for(host));
+        let packed_size = packed.map(|packed| format!(" {}", packed.len())).unwrap_or_default();
+        self.send(format!("{size}{packed_size}\n").as_bytes(), STEP).await?;
         if let Some(program) = program {
+            let bytes = packed.unwrap_or(&program.bytes);
+            bar.set_length(bytes.len() as u64);
             self.receive(STEP).await?;
-            for chunk in program.bytes.chunks(COPY_CHUNK_BYTES) {
+            for chunk in bytes.chunks(COPY_CHUNK_BYTES) {
                 self.send(chunk, STEP).await?;
                 bar.inc(chunk.len() as u64);
             }
