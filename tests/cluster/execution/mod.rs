@@ -13,3 +13,4 @@ mod ordinary_programs;
 mod output;
 mod priorities;
 mod processors;
+mod start_costs;

@@ -11,17 +11,17 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use rustix::process::{Signal, getpgrp};
-use tokio::process::Command;
+use rustix::io::Errno;
+use rustix::process::{Signal, WaitOptions, getpgrp, getpid, set_child_subreaper, wait};
 use tokio::signal::unix::{self, SignalKind};
 
 use super::batch_job::{BatchJob, DEVICE_VARIABLES};
 use super::file_names::FileNameValues;
 use super::job_limits::{JobLimits, until_before_time_limit};
-use super::links::install_links;
+use super::links::links_of_job;
 use super::numbers::JobNumber;
 use super::signals::{Receivers, relay};
 use super::step_nodes::JobNodes;
@@ -120,7 +120,7 @@ impl JobIdentity {
         task.map_or_else(|| self.number.to_string(), |task| self.number.of_task(task).to_string())
     }
 
-    /// Returns the directory for the script, the links and the state of the steps.
+    /// Returns the directory for the script and the state of the steps.
     pub(super) fn own_dir(&self) -> PathBuf {
         self.dir.join(".slurm")
     }
@@ -190,10 +190,11 @@ pub(super) async fn run() -> Outcome {
     }
 
     let own_dir = identity.own_dir();
-    let links = own_dir.join("bin");
     // An earlier attempt may have left the directory.
     let _ = std::fs::remove_dir_all(&own_dir);
-    install_links(&links, &program()?)?;
+    std::fs::create_dir_all(&own_dir)
+        .map_err(|error| Failure::internal(format!("cannot create {}: {error}", own_dir.display())))?;
+    let links = links_of_job(&own_dir, &program()?)?;
     let command = match &job.script {
         Some(script) => {
             let file = own_dir.join("slurm_script");
@@ -222,7 +223,7 @@ pub(super) async fn run() -> Outcome {
     command.args(arguments).envs(&job.environment).envs(identity.variables()).env("PATH", &path);
     if job.has_terminal {
         // The command replaces this program, because only the leader of a session learns that its terminal has hung up.
-        let error = command.stdin(std::io::stdout().as_fd().try_clone_to_owned()?).as_std_mut().exec();
+        let error = command.stdin(std::io::stdout().as_fd().try_clone_to_owned()?).exec();
         return Err(Failure::internal(format!("cannot start {program}: {error}")));
     }
     let files = identity.file_name_values();
@@ -249,34 +250,55 @@ pub(super) async fn run() -> Outcome {
         command.stderr(open_output(&files.fill(error), &identity.node, job.appends)?);
     }
     let signals = CaughtSignals::new()?;
-    let earlier = pipe_readers();
+    // The orphans of the script become children of this process. Usually there are none, which saves the search in `/proc`.
+    set_child_subreaper(Some(getpid())).map_err(std::io::Error::from)?;
     // `Command` searches a program without a slash in the `PATH` of its child.
-    let mut child = command.spawn().map_err(|error| Failure::internal(format!("cannot start {program}: {error}")))?;
-    let script = child.id();
+    let child = command.spawn().map_err(|error| Failure::internal(format!("cannot start {program}: {error}")))?;
+    let script = Some(child.id());
     let status = tokio::select! {
-        status = child.wait() => status?,
+        status = reap_until(child.id()) => status?,
         never = send_early_signal(&job, script) => match never {},
         never = relay(|signal, receivers| _ = deliver(signal, receivers, script)) => match never {},
         never = record_signals(signals, &own_dir) => match never {},
     };
-    await_pipe_readers(&earlier).await;
+    await_pipe_readers().await;
     // The directory is emptied after the attempt in any case. What the job itself left there is reported.
     let _ = std::fs::remove_dir_all(&own_dir);
     Ok(exit_code(status))
 }
 
-/// Returns the processes of this job whose standard input is a pipe, except daemons.
-fn pipe_readers() -> Vec<u32> {
-    let reads_pipe =
-        |process: &&Process| process.input.as_ref().is_some_and(|input| input.to_string_lossy().starts_with("pipe:"));
-    job_processes::find(getpgrp(), |_| false).iter().filter(reads_pipe).map(|process| number(process.id)).collect()
+/// Waits for the end of the script, and meanwhile reaps its orphans.
+async fn reap_until(script: u32) -> std::io::Result<ExitStatus> {
+    let mut ends = unix::signal(SignalKind::child())?;
+    loop {
+        while let Some((child, status)) = wait(WaitOptions::NOHANG)? {
+            if number(child) == script {
+                return Ok(ExitStatus::from_raw(status.as_raw()));
+            }
+        }
+        ends.recv().await;
+    }
+}
+
+/// Whether the script has left a process whose standard input is a pipe. Daemons have left the group, and do not count.
+fn has_pipe_readers() -> bool {
+    loop {
+        match wait(WaitOptions::NOHANG) {
+            Ok(Some(_)) => {}
+            Err(Errno::CHILD) => return false,
+            Ok(None) | Err(_) => break,
+        }
+    }
+    let group = getpgrp();
+    let is_left = |process: &Process| process.stat.parent() == Some(std::process::id()) && process.is_in_group(group);
+    let (left, _) = split_with_descendants(job_processes::find(group, |_| false), is_left);
+    left.iter().filter_map(|process| process.input.as_ref()).any(|input| input.to_string_lossy().starts_with("pipe:"))
 }
 
 /// Lets processes such as the `tee` of `exec > >(tee log)` write the rest of their input, before the node kills them.
-/// `earlier` are processes that the script has not started.
-async fn await_pipe_readers(earlier: &[u32]) {
+async fn await_pipe_readers() {
     let ended = async {
-        while pipe_readers().iter().any(|id| !earlier.contains(id)) {
+        while has_pipe_readers() {
             tokio::time::sleep(PIPE_READERS_POLL_INTERVAL).await;
         }
     };

@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use tokio::process::Command;
 
 use super::batch::{JobIdentity, program};
-use super::links::install_links;
+use super::links::links_of_job;
 use super::say;
 use super::step::find_program;
 use crate::output::error::{Failure, Outcome, exit};
@@ -36,9 +36,7 @@ pub(super) async fn stand_in(rank: usize, words: Vec<String>) -> Outcome {
 pub(super) fn run(words: &[String]) -> Outcome {
     let missing = || Failure::usage("this command only works in a job that `sbatch` or `srun` has submitted");
     let (identity, (name, arguments)) = JobIdentity::of_this_job().zip(words.split_first()).ok_or_else(missing)?;
-    let links = identity.own_dir().join("bin");
-    // Another task may create the same links at this moment.
-    let _ = install_links(&links, &program()?);
+    let links = links_of_job(&identity.own_dir(), &program()?)?;
     let inherited = std::env::var_os("PATH").unwrap_or_default();
     let path = std::env::join_paths([links].into_iter().chain(std::env::split_paths(&inherited)));
     let path = path.map_err(|error| Failure::internal(format!("PATH cannot be extended: {error}")))?;
