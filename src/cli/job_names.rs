@@ -1,16 +1,18 @@
 //! Finds the jobs that an argument stands for: an id or its beginning, a group, a name, or `last`. `.N` selects a task of each.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+use std::time::Duration;
 
 use flockwork_model::array::group::{first_number, is_group_id};
 use flockwork_model::file::listed;
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId};
 use flockwork_model::work::Reach;
 use flockwork_model::work::names::{Candidate, Pick, Target, pick};
-use flockwork_views::{JobView, short_id};
+use flockwork_views::{JobView, ListView, short_id};
 
 use crate::client::Client;
-use crate::client::job_list::note_missing_jobs;
+use crate::client::job_list::{JobList, note_missing_jobs};
 use crate::client::work::Works;
 use crate::cluster::debug::cluster::split_reason;
 use crate::cluster::nodes::members;
@@ -25,6 +27,9 @@ use crate::submit::warnings::warn;
 
 /// Commands print ids with so many digits. Such a text is never a name, which saves a request for each id of a script.
 const PRINTED_DIGITS: [usize; 2] = [12, 32];
+
+/// Beyond this number of unfinished jobs with one name, the search ends, and messages give no exact count.
+const MAX_COUNTED: usize = 100;
 
 /// What a command does with the jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -314,10 +319,12 @@ async fn candidates_of(
     by_id: Option<&JobView>,
 ) -> Result<Vec<Candidate>, Failure> {
     let (mine, prefix) = (client.jobs().mine(true).needing_all(intent.needs_all_jobs()), format!("{name}/"));
-    let (mut jobs, mut steps) = (Vec::new(), Vec::new());
-    let of_jobs = mine.clone().named(Some(name)).exact(true).for_each(|job| {
-        jobs.push(candidate_of(&job, None));
-    });
+    let (named, os_user) = (mine.clone().named(Some(name)).exact(true), user());
+    let is_own = |job: &Candidate| job.os_user.as_ref().is_none_or(|user| *user == os_user);
+    // Ended jobs cannot change the meaning of a name if its newest job is the user's own, and no retry.
+    let is_decided = |jobs: &[Candidate]| jobs.first().is_some_and(|job| is_own(job) && job.retry_of.is_none());
+    let of_jobs = read_candidates(named.clone(), &is_decided);
+    let mut steps = Vec::new();
     let mut lone_retries = BTreeMap::new();
     // Lists have no flows, but the names of their steps begin with theirs.
     let of_steps = mine.named(Some(&format!("{prefix}*"))).for_each(|step| {
@@ -327,8 +334,24 @@ async fn candidates_of(
             lone_retries.insert(step.id, old);
         }
     });
-    let missing = with_spinner("finding the job", async { tokio::try_join!(of_jobs, of_steps) }).await?;
-    let missing = if missing.0.is_empty() { missing.1 } else { missing.0 };
+    let ((mut jobs, mut missing, is_whole), missing_of_steps) =
+        with_spinner("finding the job", async { tokio::try_join!(of_jobs, of_steps) }).await?;
+    missing.extend(missing_of_steps);
+    if !is_whole {
+        // A flow can be the run of an old schedule, so steps need all jobs. Otherwise only the unfinished ones leave a doubt.
+        let has_enough = |jobs: &[Candidate]| {
+            let single =
+                jobs.iter().filter(|job| job.is_unfinished && is_own(job) && !matches!(job.target, Target::Group(_)));
+            steps.is_empty() && single.count() > MAX_COUNTED
+        };
+        let rest = read_candidates(named.since(steps.is_empty().then_some(Duration::ZERO)), &has_enough);
+        let (rest, missing_of_rest, _) = with_spinner("finding the job", rest).await?;
+        let known: BTreeSet<ObjectId> = jobs.iter().map(|job| job.job).collect();
+        jobs.extend(rest.into_iter().filter(|job| !known.contains(&job.job)));
+        missing.extend(missing_of_rest);
+    }
+    missing.sort();
+    missing.dedup();
     if intent.changes() || intent.needs_all_jobs() {
         let by_name = jobs.iter().chain(&steps).map(|candidate| shown(&candidate.target));
         check_complete(client, &missing, by_name.chain(by_id.map(JobView::short_id)).collect()).await?;
@@ -338,6 +361,21 @@ async fn candidates_of(
         step.skip_lone_retries(&lone_retries);
     }
     Ok([jobs, steps].concat())
+}
+
+/// Reads pages until `has_enough` says so. Returns the jobs, the nodes that did not answer, and whether the list has ended.
+async fn read_candidates(
+    list: JobList<'_, JobView>,
+    has_enough: &dyn Fn(&[Candidate]) -> bool,
+) -> Result<(Vec<Candidate>, Vec<NodeId>, bool), Failure> {
+    let (mut jobs, mut is_whole) = (Vec::new(), false);
+    let mut take = |page: ListView<JobView>| {
+        jobs.extend(page.jobs.iter().map(|job| candidate_of(job, None)));
+        is_whole = page.next_cursor.is_none();
+        if has_enough(&jobs) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    };
+    let missing = list.read_pages(&mut take).await?;
+    Ok((jobs, missing, is_whole))
 }
 
 fn candidate_of(job: &JobView, flow: Option<ObjectId>) -> Candidate {
@@ -363,9 +401,16 @@ fn report_doubts(
     name: &str,
     intent: Intent,
 ) -> Result<(), Failure> {
-    let (id, all) = (shown(target), listed(unfinished.iter().map(shown), unfinished.len()).unwrap_or_default());
+    let id = shown(target);
+    let (count, all) = match unfinished.len() {
+        count @ ..=MAX_COUNTED => (count.to_string(), listed(unfinished.iter().map(shown), count).unwrap_or_default()),
+        _ => (
+            format!("more than {MAX_COUNTED}"),
+            unfinished.iter().take(3).map(|other| shown(other) + ", ").collect::<String>() + "...",
+        ),
+    };
     if intent.changes() && unfinished.len() > 1 {
-        let message = format!("{} unfinished jobs have the name `{name}`: {all}", unfinished.len());
+        let message = format!("{count} unfinished jobs have the name `{name}`: {all}");
         return Err(Failure::new(Kind::Refused, message).with_hint("use an id; `flockwork cancel --name` selects all"));
     }
     if let Some(user) = other_user {

@@ -28,6 +28,11 @@ pub struct ListView<J = ListedJobView> {
     /// Nodes that are out of reach, and may have the only copies of some jobs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub absent: Vec<NodeRef>,
+    /// For the tasks of an array, with `since` as the only filter: the numbers in the span of this page whose tasks do not
+    /// exist, because they wait for their creation, were cancelled before it, or have expired. Empty if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(example = "40-1000")]
+    pub uncreated_tasks: Option<String>,
     /// The jobs, newest first.
     #[schema(value_type = Vec<ListedJobView>)]
     pub jobs: Vec<J>,

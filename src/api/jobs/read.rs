@@ -30,8 +30,9 @@ use crate::jobs::views::{
 };
 use crate::limits::turns::Work;
 use flockwork_model::array::group::is_group_id;
+use flockwork_model::array::range_text;
 use flockwork_model::id::{JobIdPrefix, NodeId, ObjectId, Partition};
-use flockwork_model::job::{JobState, MAX_REASON_BYTES};
+use flockwork_model::job::{Job, JobState, MAX_REASON_BYTES};
 use flockwork_model::load::NodeLoad;
 use flockwork_model::member::majority_in_reach;
 use flockwork_model::request::{
@@ -130,8 +131,9 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
     let (is_dependent, is_retry) = (query.take_flag("dependent")?, query.take_flag("retry")?);
     let has_index_of_retries = array.is_none();
     let is_mine = query.take_flag("mine")?;
+    let period = query.take("since", since_as_period)?;
     let selection = JobSelection {
-        since: query.take("since", since_as_period)?.map(|period| flockwork_io::clock::wall() - period),
+        since: period.map(|period| flockwork_io::clock::wall() - period),
         user: query.take("user", |text| match text.len() {
             1..=MAX_PATTERN_BYTES => Ok(text.to_owned()),
             _ => Err(format!("must have 1 to {MAX_PATTERN_BYTES} bytes")),
@@ -139,7 +141,7 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
     };
     let mut flow = None;
     let mut parent_of_tasks = None;
-    let filter = JobFilter {
+    let mut filter = JobFilter {
         state: query.take("state", state_of)?,
         name: query.take("name", |text| match text.len() {
             0..=MAX_PATTERN_BYTES => Ok(text.to_owned()),
@@ -177,6 +179,11 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
             selection.token_name().map(str::to_owned)
         },
     };
+    let is_unfiltered = filter == JobFilter { array: filter.array, ..JobFilter::default() };
+    let mut planned =
+        parent_of_tasks.as_deref().filter(|_| is_unfiltered && period.is_some()).and_then(possibly_uncreated);
+    // The nodes can skip ended jobs without unpacking them, unless this node must learn which tasks exist.
+    filter.unfinished = period == Some(Duration::ZERO) && planned.as_ref().is_none_or(BTreeSet::is_empty);
     // Each name matches itself as a pattern. So the nodes search for the pattern, and this one leaves out other names.
     let exact_name = match (query.take_flag("exact")?, &filter.name) {
         (true, None) => return Err(ApiError::invalid("exact", "needs the parameter `name`")),
@@ -239,6 +246,11 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         {
             outdated_task = monotonic_reads::outdated_task(array, &filter, part_after, &part, unfinished);
         }
+        if let Some(planned) = &mut planned {
+            for task in &part.records {
+                planned.remove(&task.position().job.task_number());
+            }
+        }
         part_after = part.next();
         jobs.json.extend(json);
         jobs.count += count;
@@ -262,11 +274,27 @@ pub(crate) async fn list(State(app): State<App>, mut query: Query) -> Result<Res
         absent.extend(assessment.unreached.holders.iter().map(|node| node_ref(*node, Names(&snapshot.view))));
     }
     let partial = !missing.is_empty() || !absent.is_empty() || filter.array.is_none() && app.seeks_cluster();
-    let empty: ListView = ListView { next_cursor: next.map(cursor_text), partial, missing, absent, jobs: Vec::new() };
+    let uncreated_tasks = planned.map(|mut planned| {
+        let [after, last] = [after, next].map(|cursor| cursor.map(|cursor| cursor.job.task_number()));
+        planned.retain(|number| Some(*number) > after && last.is_none_or(|last| *number <= last));
+        range_text(&Vec::from_iter(planned))
+    });
+    let empty: ListView =
+        ListView { next_cursor: next.map(cursor_text), partial, missing, absent, uncreated_tasks, jobs: Vec::new() };
     let empty = serde_json::to_vec(&empty).map_err(cannot_write)?;
     let (head, tail) = empty.split_at(empty.len() - "]}".len());
     let body = [head, jobs.json.strip_suffix(b",").unwrap_or_default(), tail].concat();
     Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
+}
+
+/// Returns the numbers of an array's tasks, or none of them if its counts show that all exist. `None` for a schedule.
+fn possibly_uncreated(array: &Job) -> Option<BTreeSet<u32>> {
+    let tasks = array.spec().array.as_ref().filter(|_| array.spec().schedule.is_none())?;
+    let counts = array.tasks.as_ref().map(|progress| progress.tasks);
+    if !array.is_final() && counts.is_some_and(|counts| counts.pending == 0 && counts.cancelled == 0) {
+        return Some(BTreeSet::new());
+    }
+    tasks.numbers().ok().map(BTreeSet::from_iter)
 }
 
 /// Writes up to `room` jobs of a page, or fewer if they are large. Two threads share the work for long lists.

@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::marker::PhantomData;
+use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use flockwork_model::file::listed;
@@ -139,26 +140,32 @@ impl<'a, J: DeserializeOwned + 'a> JobList<'a, J> {
 
     /// Reads all pages, and calls `take` for each job. Returns the nodes for whose jobs no node answered.
     pub(crate) async fn for_each(self, mut take: impl FnMut(J)) -> Result<Vec<NodeId>, Failure> {
-        self.read_pages(&mut take).await
+        self.read_pages(&mut |page| {
+            page.jobs.into_iter().for_each(&mut take);
+            ControlFlow::Continue(())
+        })
+        .await
     }
 
-    /// Is compiled once for each form of job, instead of once for each caller.
-    async fn read_pages(self, take: &mut dyn FnMut(J)) -> Result<Vec<NodeId>, Failure> {
+    /// Calls `take` for each page, until it breaks. Is compiled once for each form of job, instead of once for each caller.
+    pub(crate) async fn read_pages(
+        self,
+        take: &mut dyn FnMut(ListView<J>) -> ControlFlow<()>,
+    ) -> Result<Vec<NodeId>, Failure> {
         let (mut missing, mut cursor) = (Vec::new(), None);
         loop {
-            let page = self.whole_page(PAGE_SIZE, cursor.as_deref()).await?;
+            let mut page = self.whole_page(PAGE_SIZE, cursor.as_deref()).await?;
             if self.needs_all && page.partial && page.missing.is_empty() && page.absent.is_empty() {
                 let message = "the node has not reached its cluster, so it may lack newer jobs";
                 let hint = "use the whole id that the submit has printed; `flockwork status` says what is wrong";
                 return Err(Failure::new(Kind::Unreachable, message).with_hint(hint));
             }
-            missing.extend(page.missing);
+            missing.append(&mut page.missing);
             if self.needs_all {
                 missing.extend(page.absent.iter().map(|holder| holder.node));
             }
-            page.jobs.into_iter().for_each(&mut *take);
-            cursor = page.next_cursor;
-            if cursor.is_none() {
+            cursor.clone_from(&page.next_cursor);
+            if take(page).is_break() || cursor.is_none() {
                 missing.sort();
                 missing.dedup();
                 return Ok(missing);

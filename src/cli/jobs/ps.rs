@@ -355,9 +355,9 @@ fn read_page<T: DeserializeOwned>(
     body: &[u8],
     entry: impl Fn(T) -> Result<Entry, Failure>,
 ) -> Result<ListView<Entry>, Failure> {
-    let ListView { jobs, next_cursor, partial, missing, absent } = read_answer(body)?;
+    let ListView { jobs, next_cursor, partial, missing, absent, uncreated_tasks } = read_answer(body)?;
     let jobs = jobs.into_iter().map(entry).collect::<Result<_, _>>()?;
-    Ok(ListView { jobs, next_cursor, partial, missing, absent })
+    Ok(ListView { jobs, next_cursor, partial, missing, absent, uncreated_tasks })
 }
 
 /// Returns a job as an entry of the list. `raw` is the answer that describes it.

@@ -379,7 +379,9 @@ impl Packed {
     /// that does not match, but never `false` for one that matches.
     pub fn may_match(&self, filter: &JobFilter) -> bool {
         let hint = |at: usize| u16::from_le_bytes([self.0[at], self.0[at + 1]]);
+        let needs_slash = filter.name.as_ref().is_some_and(|pattern| pattern.contains('/'));
         filter.exact_name().is_none_or(|name| hint(0) == name_hint(Some(name)))
+            && (!needs_slash || hint(0) & HAS_SLASH != 0)
             && filter.node.is_none_or(|node| [node_hint(node), ANY_NODE].contains(&hint(2)))
     }
 
@@ -427,8 +429,11 @@ fn nodes_hint(record: &Job) -> u16 {
     record.representative_attempt().map_or(0, of)
 }
 
+/// The bit of a name's hint that marks a slash. Each search for a name also asks for the steps of a flow, `NAME/*`.
+const HAS_SLASH: u16 = 1;
+
 fn name_hint(name: Option<&str>) -> u16 {
-    name.map_or(0, |name| crc32fast::hash(name.as_bytes()) as u16)
+    name.map_or(0, |name| (crc32fast::hash(name.as_bytes()) as u16 & !HAS_SLASH) | u16::from(name.contains('/')))
 }
 
 fn node_hint(node: NodeId) -> u16 {
@@ -601,6 +606,7 @@ mod tests {
         let packed = PackedRecord::from(&record).body;
         assert!(packed.may_match(&JobFilter::default()) && packed.may_match(&named("nightly")));
         assert!(!packed.may_match(&named("daily")) && packed.may_match(&named("night*")));
+        assert!(!packed.may_match(&named("nightly/*")));
         let on = |node| JobFilter { node: Some(NodeId(node)), ..JobFilter::default() };
         assert!(packed.may_match(&on(0)) && !packed.may_match(&on(7)));
     }

@@ -3,6 +3,7 @@
 mod clients;
 mod console;
 mod finding;
+mod long_lists;
 mod missing_parts;
 mod notes;
 pub mod options;

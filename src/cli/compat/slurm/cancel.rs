@@ -118,6 +118,7 @@ async fn selected(client: &Client, args: &ScancelArgs, jobs: &[JobName]) -> Resu
         partitions: args.partition.clone(),
         nodes: args.nodelist.as_deref().map(host_names).transpose()?,
         only_open: true,
+        ended_since: None,
         with_details: false,
     };
     let mut rows = read(client, &selection).await?;

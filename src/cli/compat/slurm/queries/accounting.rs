@@ -140,6 +140,7 @@ pub(crate) async fn sacct(session: &Session, arguments: Vec<String>) -> Result<u
         users: args.user.clone(),
         partitions: args.partition.clone(),
         nodes: args.nodelist.as_deref().map(host_names).transpose()?,
+        ended_since: from,
         ..Selection::default()
     };
     let mut rows = read(&session.client()?, &selection).await?;

@@ -3,13 +3,14 @@
 //! The tasks of an array are jobs of their own, `N_3`. Tasks that wait are one row, `N_[4-9%2]`, as in Slurm.
 
 use std::collections::BTreeSet;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
-use flockwork_model::array::Array;
+use flockwork_model::array::{Array, numbers_of};
 use flockwork_model::job::JobState;
 use flockwork_model::resources::Memory;
-use flockwork_model::time::Timestamp;
-use flockwork_views::{AttemptView, JobView};
+use flockwork_model::time::{Timestamp, duration};
+use flockwork_views::{AttemptView, JobView, ListView};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::job_details::JobDetails;
@@ -237,11 +238,24 @@ pub(crate) struct Selection {
     pub(crate) nodes: Option<Vec<String>>,
     /// Only jobs that have not ended are needed.
     pub(crate) only_open: bool,
+    /// Jobs that have ended before this time are not needed.
+    pub(crate) ended_since: Option<Timestamp>,
     /// Whether the rows need their [`JobDetails`].
     pub(crate) with_details: bool,
 }
 
 impl Selection {
+    /// Returns the parameter `since` of a list, with which the node leaves out ended jobs.
+    fn since(&self) -> Option<Duration> {
+        if self.only_open {
+            return Some(Duration::ZERO);
+        }
+        // The node converts the time with two looks at its clock, so it gets a second to spare.
+        let unix_time = Duration::from_millis(self.ended_since?.unix_ms().saturating_sub(1_000));
+        // It would read a smaller number as a period.
+        (unix_time.as_secs_f64() >= duration::MIN_UNIX_SECONDS).then_some(unix_time)
+    }
+
     fn names_task(&self, number: JobNumber, task: Option<u32>) -> bool {
         self.jobs.is_empty() || self.jobs.iter().any(|job| job.includes(number, task))
     }
@@ -267,11 +281,9 @@ impl Selection {
 pub(crate) async fn read(client: &Client, selection: &Selection) -> Result<Vec<JobRow>, Failure> {
     let mut jobs = if selection.jobs.is_empty() {
         let names = selection.names.as_deref().map_or_else(|| vec![None], |names| names.split(',').map(Some).collect());
-        let states: &[Option<JobState>] =
-            if selection.only_open { &[Some(JobState::Pending), Some(JobState::Running)] } else { &[None] };
         let mut jobs = Vec::new();
-        for (name, state) in names.iter().flat_map(|name| states.iter().map(move |state| (*name, *state))) {
-            jobs.extend(list(client.jobs().named(name).in_state(state)).await?);
+        for name in names {
+            jobs.extend(list(client.jobs().named(name).since(selection.since())).await?);
         }
         jobs
     } else {
@@ -304,6 +316,33 @@ async fn list(list: JobList<'_, JobView>) -> Result<Vec<JobView>, Failure> {
     Ok(jobs)
 }
 
+/// Returns the tasks of an array, and the numbers of those that do not exist. The numbers are `None` if the list is whole.
+async fn list_tasks(
+    client: &Client,
+    array: &JobView,
+    since: Option<Duration>,
+) -> Result<(Vec<JobView>, Option<BTreeSet<u32>>), Failure> {
+    if since.is_some() {
+        let (mut tasks, mut uncreated) = (Vec::new(), Some(BTreeSet::new()));
+        let mut take = |page: ListView<JobView>| {
+            tasks.extend(page.jobs);
+            match (page.uncreated_tasks, &mut uncreated) {
+                // An empty text is no range.
+                (Some(range), Some(numbers)) => numbers.extend(numbers_of(&range).unwrap_or_default()),
+                _ => uncreated = None,
+            }
+            ControlFlow::Continue(())
+        };
+        let missing = client.tasks(array.id).since(since).read_pages(&mut take).await?;
+        // A node of the previous release does not name them, and its ended tasks would then seem to wait.
+        if uncreated.is_some() {
+            note_missing_jobs(&missing);
+            return Ok((tasks, uncreated));
+        }
+    }
+    Ok((list(client.tasks(array.id)).await?, None))
+}
+
 /// Returns the row of a job, or those of the selected tasks of an array.
 async fn rows_of(client: &Client, job: &JobView, selection: &Selection) -> Result<Vec<JobRow>, Failure> {
     let Some(mut whole) = JobRow::new(job).filter(|row| selection.accepts_spec(row)) else { return Ok(Vec::new()) };
@@ -314,15 +353,18 @@ async fn rows_of(client: &Client, job: &JobView, selection: &Selection) -> Resul
     if job.tasks.is_none() || !job.next_runs.is_empty() {
         return Ok(if selection.names_task(number, None) { vec![whole] } else { Vec::new() });
     }
-    let mut tasks = list(client.tasks(job.id)).await?;
+    let (mut tasks, mut unstarted) = list_tasks(client, job, selection.since()).await?;
+    if let Some(unstarted) = &mut unstarted {
+        unstarted.extend(tasks.iter().filter(|task| task.state == JobState::Pending).filter_map(|task| task.number));
+    }
     tasks.retain(|task| task.state != JobState::Pending);
     tasks.sort_by_key(|task| task.number);
     let started: BTreeSet<u32> = tasks.iter().filter_map(|task| task.number).collect();
     let rows = tasks.iter().filter(|task| selection.names_task(number, task.number)).filter_map(JobRow::new);
     let mut rows: Vec<JobRow> = rows.map(|row| JobRow { details: whole.details.clone(), ..row }).collect();
     // The other tasks wait, or were cancelled before they were created.
-    if let Some(waiting) = tasks_where(job, |task| !started.contains(&task) && selection.names_task(number, Some(task)))
-    {
+    let waits = |task: u32| unstarted.as_ref().map_or_else(|| !started.contains(&task), |all| all.contains(&task));
+    if let Some(waiting) = tasks_where(job, |task| waits(task) && selection.names_task(number, Some(task))) {
         let state = if job.state.is_terminal() { SlurmState::Cancelled } else { SlurmState::Pending };
         let running = tasks.iter().filter(|task| task.state == JobState::Running).count() as u64;
         let is_at_limit = state.is_open() && job.spec.parallel.is_some_and(|limit| running >= limit.into());

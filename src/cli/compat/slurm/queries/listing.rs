@@ -90,6 +90,7 @@ async fn list(session: &Session, args: SqueueArgs) -> Outcome {
         partitions: args.table.partition,
         nodes: args.nodelist.as_deref().map(host_names).transpose()?,
         only_open: states.as_ref().is_none_or(|states| states.iter().all(|state| state.is_open())),
+        ended_since: Some(now() - MIN_JOB_AGE),
         with_details: table.has_details(),
     };
     let client = session.client()?;
